@@ -6,6 +6,7 @@
 //!                 ├─ Connection ─ serve ─┤
 //!  local, routed ─┘   stream → requests  └─ Session   fetch, subscriptions
 //!  kafka (TCP): the same broker and sessions, over the Kafka protocol
+//!  rocketmq (TCP): a routed client for each connection, since any node serves any request
 //!  admin (HTTP): health and metrics only
 //! ```
 //! **Invariants**
@@ -33,7 +34,9 @@ mod incoming;
 pub(crate) mod kafka;
 mod metering;
 pub mod native;
-#[cfg(any(feature = "http", feature = "kafka"))]
+#[cfg(feature = "rocketmq")]
+pub(crate) mod rocketmq;
+#[cfg(any(feature = "http", feature = "kafka", feature = "rocketmq"))]
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -130,6 +133,8 @@ struct GatewayState {
     next_arbiter: AtomicU64,
     /// The way to the other nodes; absent in a gateway that belongs to no node.
     router: OnceLock<Router>,
+    #[cfg(feature = "rocketmq")]
+    rocketmq: rocketmq::Shared,
 }
 
 impl Gateway {
@@ -148,6 +153,8 @@ impl Gateway {
             certificate_expires_at_s,
             next_arbiter,
             router: OnceLock::new(),
+            #[cfg(feature = "rocketmq")]
+            rocketmq: rocketmq::Shared::default(),
         }))
     }
 

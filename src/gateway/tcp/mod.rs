@@ -5,15 +5,15 @@
 //! ```
 //! **Invariant:** a gateway gets a connection only if it satisfies the listener's TLS mode.
 
-#[cfg(feature = "kafka")]
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod listener;
-#[cfg(feature = "kafka")]
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod sasl;
 mod tls;
 
-#[cfg(feature = "kafka")]
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
 pub(super) use listener::Accepted;
-#[cfg(feature = "kafka")]
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
 pub(super) use sasl::{LoginEnded, Reply, Sasl};
 #[cfg(feature = "http")]
 pub(super) use tls::Security;

@@ -76,6 +76,16 @@ impl Sasl {
         &self.caller
     }
 
+    /// Returns whether the connection is encrypted.
+    pub(in crate::gateway) fn channel(&self) -> Channel {
+        self.channel
+    }
+
+    /// Whether the listener requires a login.
+    pub(in crate::gateway) fn is_required(&self) -> bool {
+        self.is_required
+    }
+
     /// Records the name that the client gives itself.
     pub(in crate::gateway) fn set_client_name(&mut self, name: String) {
         self.caller.client = name;

@@ -1,0 +1,75 @@
+//! The handle through which a request reaches the cluster with the rights of its caller.
+
+use super::Shared;
+use crate::{
+    auth::Caller,
+    broker::Broker,
+    client::{Client, Producer},
+    gateway::Gateway,
+    quota::Pools,
+    runtime::Env,
+};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+/// Longest time for which a send is retried, as through an election.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The context of one caller on one connection. Clones refer to the same state.
+#[derive(Clone)]
+pub(super) struct Context(Arc<State>);
+
+struct State {
+    gateway: Gateway,
+    broker: Broker,
+    pools: Pools,
+    client: OnceLock<Client>,
+    producer: OnceLock<Producer>,
+}
+
+impl Context {
+    /// Creates the context of `broker`'s caller. `pools` is its connection's share of the node's pools.
+    pub(super) fn new(gateway: Gateway, broker: Broker, pools: Pools) -> Self {
+        Self(Arc::new(State { gateway, broker, pools, client: OnceLock::new(), producer: OnceLock::new() }))
+    }
+
+    /// Returns the caller's client of the whole cluster.
+    pub(super) fn client(&self) -> &Client {
+        self.0.client.get_or_init(|| self.0.gateway.client_for(self.0.broker.caller().clone()))
+    }
+
+    /// Returns the caller's idempotent producer.
+    pub(super) fn producer(&self) -> &Producer {
+        self.0.producer.get_or_init(|| self.client().producer().delivery_timeout(DELIVERY_TIMEOUT).build())
+    }
+
+    /// Returns a client with the rights of the node. Authorize the caller before using it on the caller's behalf.
+    pub(super) fn node_client(&self) -> &Client {
+        self.shared().node_client.get_or_init(|| self.0.gateway.client_for(Caller::in_process()))
+    }
+
+    /// Returns this node's broker, with the caller's rights.
+    pub(super) fn broker(&self) -> &Broker {
+        &self.0.broker
+    }
+
+    pub(super) fn gateway(&self) -> &Gateway {
+        &self.0.gateway
+    }
+
+    pub(super) fn env(&self) -> &Env {
+        &self.0.gateway.0.env
+    }
+
+    /// Returns the connection's share of the node's memory pools.
+    pub(super) fn pools(&self) -> &Pools {
+        &self.0.pools
+    }
+
+    /// Returns the state that all RocketMQ connections of this node share.
+    pub(super) fn shared(&self) -> &Shared {
+        &self.0.gateway.0.rocketmq
+    }
+}

@@ -1,0 +1,105 @@
+//! The failure of a request, before it becomes a Remoting status or a gRPC code.
+
+use crate::api::{Code, ErrorCode};
+
+/// The categories of failure that one of the two protocols tells apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ErrorKind {
+    /// A field of the request is missing or invalid.
+    InvalidRequest,
+    InvalidTopic,
+    InvalidGroup,
+    /// The message's body or properties cannot be stored.
+    InvalidMessage,
+    MessageTooLarge,
+    /// The tag or SQL92 expression cannot be parsed.
+    InvalidFilter,
+    TopicNotFound,
+    GroupNotFound,
+    /// Any other resource, such as a queue or a message, does not exist.
+    NotFound,
+    OffsetOutOfRange,
+    /// The request contradicts the current state.
+    Conflict,
+    /// The login is missing, wrong or revoked.
+    Unauthenticated,
+    Denied,
+    /// A buffer, quota or disk is full.
+    Overloaded,
+    /// The cluster cannot serve the request at the moment. A write may or may not have been stored.
+    Unavailable,
+    Unsupported,
+    Internal,
+}
+
+/// The failure of a request. `?` converts `Refused`, and every other error that converts to [`crate::Error`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Error {
+    pub(super) kind: ErrorKind,
+    /// The problem and the next step, for the client's exception.
+    pub(super) message: String,
+}
+
+impl Error {
+    pub(super) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+
+    /// Creates an error of the kind [`ErrorKind::InvalidRequest`].
+    pub(super) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::InvalidRequest, message)
+    }
+
+    /// Creates an error of the kind [`ErrorKind::Unsupported`].
+    pub(super) fn unsupported(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Unsupported, message)
+    }
+
+    fn from_client(error: &crate::Error) -> Self {
+        let message = match error.code() {
+            // The broker's messages include their next step.
+            Some(_) => error.to_string(),
+            None => format!("{error}; {}", error.advice()),
+        };
+        Self { kind: kind_of(error), message }
+    }
+}
+
+impl std::fmt::Display for Error {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl<E: Into<crate::Error>> From<E> for Error {
+    fn from(error: E) -> Self {
+        Self::from_client(&error.into())
+    }
+}
+
+fn kind_of(error: &crate::Error) -> ErrorKind {
+    use crate::ErrorKind as Kind;
+
+    match error.code().map(|code| (code, code.class())) {
+        Some((ErrorCode::LOGIN_FAILED | ErrorCode::LOGIN_REQUIRED | ErrorCode::LOGIN_REVOKED, _)) => {
+            return ErrorKind::Unauthenticated;
+        }
+        Some((_, Code::UnknownTopic)) => return ErrorKind::TopicNotFound,
+        Some((_, Code::UnknownGroup)) => return ErrorKind::GroupNotFound,
+        Some((_, Code::BatchTooLarge)) => return ErrorKind::MessageTooLarge,
+        Some((_, Code::BadBatch)) => return ErrorKind::InvalidMessage,
+        _ => {}
+    }
+
+    match error.kind() {
+        Kind::NotFound => ErrorKind::NotFound,
+        Kind::AlreadyExists | Kind::Conflict | Kind::Lost => ErrorKind::Conflict,
+        Kind::Invalid | Kind::Decode => ErrorKind::InvalidRequest,
+        Kind::Denied => ErrorKind::Denied,
+        Kind::Overloaded => ErrorKind::Overloaded,
+        Kind::Unreachable | Kind::Unavailable | Kind::TimedOut | Kind::Offline | Kind::Closed => ErrorKind::Unavailable,
+        Kind::OutOfRange => ErrorKind::OffsetOutOfRange,
+        Kind::Unsupported => ErrorKind::Unsupported,
+        Kind::Untrusted | Kind::Damaged | Kind::Handler | Kind::Io | Kind::Internal => ErrorKind::Internal,
+    }
+}

@@ -1,0 +1,172 @@
+//! A connection as its handlers see it: the caller's context, requests to the client, and the connection's lifetime.
+
+use super::{Command, command::ONE_WAY_FLAG, outbox::Outbox, state::State};
+use crate::gateway::rocketmq::{Context, Error, ErrorKind};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    net::SocketAddr,
+    time::Duration,
+};
+use tokio::sync::{oneshot, watch};
+
+/// The two ends of a connection, and the listener that accepted it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Endpoints {
+    pub(super) local: SocketAddr,
+    pub(super) peer: SocketAddr,
+    /// The listener's index among the node's Remoting listeners.
+    pub(super) listener_index: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    Open,
+    /// No more requests are read; those in flight may still respond.
+    Draining,
+    Closed,
+}
+
+/// A client's connection, from its first authenticated request on. It lives on one arbiter.
+pub(in crate::gateway::rocketmq) struct Connection {
+    context: RefCell<Context>,
+    pub(super) endpoints: Endpoints,
+    outbox: Outbox,
+    stage: watch::Sender<Stage>,
+    next_opaque: Cell<i32>,
+    /// The requests to the client that wait for a response, by `opaque`.
+    calls: RefCell<BTreeMap<i32, oneshot::Sender<Command>>>,
+    pub(in crate::gateway::rocketmq) state: State,
+}
+
+impl Connection {
+    pub(super) fn new(context: Context, endpoints: Endpoints, outbox: Outbox) -> Self {
+        Self {
+            context: RefCell::new(context),
+            endpoints,
+            outbox,
+            stage: watch::Sender::new(Stage::Open),
+            next_opaque: Cell::new(0),
+            calls: RefCell::default(),
+            state: State::default(),
+        }
+    }
+
+    /// Returns the caller's context. It changes at most once, when an anonymous client signs a request.
+    pub(in crate::gateway::rocketmq) fn context(&self) -> Context {
+        self.context.borrow().clone()
+    }
+
+    /// Returns the address that the client has connected to: the store host of messages.
+    pub(in crate::gateway::rocketmq) fn local_address(&self) -> SocketAddr {
+        self.endpoints.local
+    }
+
+    /// Returns the client's address: the born host of messages.
+    pub(in crate::gateway::rocketmq) fn peer_address(&self) -> SocketAddr {
+        self.endpoints.peer
+    }
+
+    /// Queues a one-way request to the client. Fails if the connection is closing, or has too much queued.
+    pub(in crate::gateway::rocketmq) fn push(&self, request: Command) -> Result<(), Error> {
+        self.queue_request(Command { flags: ONE_WAY_FLAG, ..request }).map(drop)
+    }
+
+    /// Sends a request to the client, and waits for its response. Cancel safe.
+    pub(in crate::gateway::rocketmq) async fn call(
+        &self,
+        request: Command,
+        timeout: Duration,
+    ) -> Result<Command, Error> {
+        let opaque = self.queue_request(Command { flags: 0, ..request })?;
+        let (sender, response) = oneshot::channel();
+        self.calls.borrow_mut().insert(opaque, sender);
+        let _call = PendingCall { connection: self, opaque };
+
+        match tokio::time::timeout(timeout, response).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(_)) => Err(self.closed_error()),
+            Err(_) => {
+                let message = format!("client {} did not respond within {timeout:?}", self.peer_address());
+                Err(Error::new(ErrorKind::Unavailable, message))
+            }
+        }
+    }
+
+    /// Runs a task on the connection's arbiter, and drops it when the connection closes.
+    pub(in crate::gateway::rocketmq) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        let closed = self.closed();
+        self.context().env().spawn_local(async move {
+            tokio::select! {
+                biased;
+                () = closed => {}
+                () = task => {}
+            }
+        });
+    }
+
+    /// Resolves when no more requests are read, as at a shutdown. Handlers then have a short time to respond.
+    pub(in crate::gateway::rocketmq) fn draining(&self) -> impl Future<Output = ()> + use<> {
+        self.reached(Stage::Draining)
+    }
+
+    /// Resolves when the connection has closed and its handlers have been dropped.
+    pub(in crate::gateway::rocketmq) fn closed(&self) -> impl Future<Output = ()> + use<> {
+        self.reached(Stage::Closed)
+    }
+
+    pub(super) fn set_context(&self, context: Context) {
+        self.context.replace(context);
+    }
+
+    pub(super) fn advance(&self, stage: Stage) {
+        self.stage.send_replace(stage);
+        // Responses are no longer read.
+        self.calls.take();
+    }
+
+    /// Passes a response of the client to the call that waits for it, if any.
+    pub(super) fn complete_call(&self, response: Command) {
+        if let Some(call) = self.calls.borrow_mut().remove(&response.opaque) {
+            let _ = call.send(response);
+        }
+    }
+
+    fn reached(&self, stage: Stage) -> impl Future<Output = ()> + use<> {
+        let mut current = self.stage.subscribe();
+        async move {
+            let _ = current.wait_for(|current| *current >= stage).await;
+        }
+    }
+
+    fn queue_request(&self, request: Command) -> Result<i32, Error> {
+        if *self.stage.borrow() != Stage::Open {
+            return Err(self.closed_error());
+        }
+
+        let opaque = self.next_opaque.replace(self.next_opaque.get().wrapping_add(1));
+        match self.outbox.try_push(Command { opaque, ..request }) {
+            true => Ok(opaque),
+            false => {
+                let message = format!("client {} is not reading fast enough; retry later", self.peer_address());
+                Err(Error::new(ErrorKind::Overloaded, message))
+            }
+        }
+    }
+
+    fn closed_error(&self) -> Error {
+        Error::new(ErrorKind::Unavailable, format!("the connection of client {} is closed", self.peer_address()))
+    }
+}
+
+/// Forgets a call when its caller stops waiting.
+struct PendingCall<'a> {
+    connection: &'a Connection,
+    opaque: i32,
+}
+
+impl Drop for PendingCall<'_> {
+    fn drop(&mut self) {
+        self.connection.calls.borrow_mut().remove(&self.opaque);
+    }
+}

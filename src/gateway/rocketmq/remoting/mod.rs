@@ -1,0 +1,20 @@
+//! Remoting, the protocol of RocketMQ's classic SDKs. One port serves as name server and as broker.
+//!
+//! ```text
+//!  socket → serve (frames, signature) → dispatch → one handler per request → Connection (queue of frames) → socket
+//! ```
+//! **Invariants**
+//! - Requests run concurrently and are answered in any order. Each is first polled in the order of arrival.
+//! - A frame's bytes are reserved in a pool before they are buffered, and held until its handler returns.
+//! - A request that is not in `dispatch` gets the status "not supported"; a malformed frame closes its connection.
+
+mod command;
+mod connection;
+mod dispatch;
+mod outbox;
+mod state;
+mod status;
+
+pub(super) use command::{Command, Response};
+pub(super) use connection::Connection;
+pub(super) use status::Status;

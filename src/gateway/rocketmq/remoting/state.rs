@@ -1,0 +1,5 @@
+//! The state that the handlers keep for each connection.
+
+/// One field for each module that has such state. It is dropped after the connection's handlers and tasks.
+#[derive(Default)]
+pub(in crate::gateway::rocketmq) struct State {}

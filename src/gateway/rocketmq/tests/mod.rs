@@ -1,0 +1,1 @@
+//! Tests of the RocketMQ gateway, on clusters in virtual time.

@@ -226,6 +226,8 @@ pub const QUEUE_REASON_BYTES_MAX: usize = 500;
 pub const USERS_MAX: usize = 10_000;
 /// Maximum number of tokens, including expired ones.
 pub const TOKENS_MAX: usize = 10_000;
+/// Maximum number of access keys.
+pub const ACCESS_KEYS_MAX: usize = 10_000;
 /// Maximum number of ACLs. Even with the longest names, a list of all fits in [`RESPONSE_MESSAGE_BYTES_MAX`].
 pub const ACLS_MAX: usize = 50_000;
 /// Maximum number of quotas, counting each kind of each entity.

@@ -1,8 +1,8 @@
 //! Messages that change and list users, tokens, ACLs and quotas. No response carries a salt, a key or a token's hash.
 
 use crate::types::security::{
-    Acl, AclFilter, Host, Operation, Principal, Quota, ResourceType, ScramMechanism, SecurityChange, SecurityMode,
-    TokenId, UserName,
+    AccessKeyId, Acl, AclFilter, Host, Operation, Principal, Quota, ResourceType, ScramMechanism, SecurityChange,
+    SecurityMode, TokenId, UserName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ pub struct SecurityDescription {
     pub is_superuser: bool,
 }
 
-/// Requests the users and their tokens.
+/// Requests the users, their tokens and their access keys.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ListUsers {}
 
@@ -48,6 +48,9 @@ pub struct UserList {
     /// The tokens, including expired ones, ordered by id.
     #[serde(rename = "t", default)]
     pub tokens: Vec<TokenInfo>,
+    /// The access keys, ordered by id.
+    #[serde(rename = "k", default, skip_serializing_if = "Vec::is_empty")]
+    pub access_keys: Vec<AccessKeyInfo>,
 }
 
 /// A user, without its verifiers.
@@ -77,6 +80,21 @@ pub struct TokenInfo {
     #[serde(rename = "e", default)]
     pub expires_at_ms: Option<u64>,
     /// A note on the token's purpose.
+    #[serde(rename = "d", default)]
+    pub description: String,
+}
+
+/// An access key, without its secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AccessKeyInfo {
+    /// The key's id.
+    #[serde(rename = "i")]
+    pub id: AccessKeyId,
+    /// The user whose rights the key's holder has.
+    #[serde(rename = "u")]
+    pub user: UserName,
+    /// A note on the key's purpose.
     #[serde(rename = "d", default)]
     pub description: String,
 }

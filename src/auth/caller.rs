@@ -4,7 +4,7 @@ use super::Permission;
 use crate::{
     api::{Code, ErrorCode, Kind, Refused},
     controller::machine::Security,
-    types::security::{Host, Principal, ScramMechanism, TokenId, UserName},
+    types::security::{AccessKeyId, Host, Principal, ScramMechanism, TokenId, UserName},
 };
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -33,6 +33,31 @@ pub struct Caller {
     /// The source of the client's rights.
     #[serde(rename = "r")]
     pub rights: Rights,
+    /// The client's protocol, if its gateway makes its requests over routed connections, and has counted its connection.
+    #[serde(rename = "g", default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<GatewayProtocol>,
+}
+
+/// A protocol whose gateway makes its clients' requests over routed connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum GatewayProtocol {
+    /// RocketMQ's Remoting protocol.
+    #[serde(rename = "r")]
+    RocketMq,
+    /// RocketMQ's gRPC protocol.
+    #[serde(rename = "g")]
+    RocketMqGrpc,
+}
+
+impl GatewayProtocol {
+    /// Returns the name under which the protocol's clients are listed.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::RocketMq => "rocketmq",
+            Self::RocketMqGrpc => "rocketmq_grpc",
+        }
+    }
 }
 
 /// The source of a [`Caller`]'s rights.
@@ -64,7 +89,7 @@ pub struct Login {
 }
 
 /// The credential of a [`Login`], without its secret.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proof {
     /// A password.
     #[serde(rename = "p")]
@@ -85,11 +110,21 @@ pub enum Proof {
     /// A token of an identity provider.
     #[serde(rename = "e")]
     External,
+    /// A signature by an access key.
+    #[serde(rename = "k")]
+    AccessKey {
+        /// The key's id.
+        #[serde(rename = "i")]
+        id: AccessKeyId,
+        /// The version that [`Security::access_key`] returned.
+        #[serde(rename = "v")]
+        version: u64,
+    },
 }
 
 impl Login {
-    /// Checks that the user is not disabled, and that a password has not changed. A connection may replace its token
-    /// while its requests run, so only [`check_credential`](Self::check_credential) examines tokens.
+    /// Checks that the user is not disabled, and that a password or an access key has not changed. A connection may
+    /// replace its token while its requests run, so only [`check_credential`](Self::check_credential) examines tokens.
     pub fn check_user(&self, security: &Security) -> Result<(), Refused> {
         if security.is_disabled(&self.user) {
             return Err(self.revoked_error("the user is disabled"));
@@ -99,6 +134,11 @@ impl Login {
                 if security.credential(&self.user, mechanism).is_none_or(|(_, current)| current != version) =>
             {
                 Err(self.revoked_error("the password was changed or deleted"))
+            }
+            Proof::AccessKey { ref id, version }
+                if security.access_key(id.as_str()).is_none_or(|(_, current)| current != version) =>
+            {
+                Err(self.revoked_error("the access key was revoked"))
             }
             _ => Ok(()),
         }
@@ -143,6 +183,7 @@ impl Caller {
             can_manage: false,
             login: None,
             rights: Rights::None,
+            gateway: None,
         }
     }
 

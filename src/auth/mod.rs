@@ -15,7 +15,7 @@ mod resource;
 
 pub use crate::controller::machine::Security;
 pub use audit::{AUDIT_TARGET, Audit};
-pub use caller::{Caller, Login, Proof, Rights};
+pub use caller::{Caller, GatewayProtocol, Login, Proof, Rights};
 pub use login::{Authenticator, Channel, Exchange, LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Logins, Step, jwt};
 pub use permissions::Permission;
 pub use resource::Resource;

@@ -6,9 +6,11 @@
 //!   is indistinguishable from one that does not exist.
 //! - A node whose security state may be outdated denies everything, except to superusers.
 
+mod derived;
 mod groups;
 mod requests;
 
+pub(super) use derived::deciding_acl;
 pub use groups::AuthorizedGroups;
 pub(super) use groups::DeniedOffsets;
 pub(super) use requests::{check_reserved_names, describe_request};
@@ -20,7 +22,7 @@ use crate::{
     controller::machine::Metadata,
     types::{
         TopicId, kafka_group,
-        security::{CLUSTER_NAME, Host, Operation, Principal, ResourceType, SecurityMode},
+        security::{CLUSTER_NAME, Effect, Host, Operation, Principal, ResourceType, SecurityMode},
     },
 };
 use std::{borrow::Cow, sync::Arc, time::Duration};
@@ -49,7 +51,8 @@ impl Identity {
     /// Whether the ACLs allow an operation, whatever the security mode.
     fn is_allowed(&self, metadata: &Metadata, operation: Operation, resource: Resource<'_>) -> bool {
         named(metadata, resource).is_some_and(|(resource_type, name)| {
-            metadata.security.acls().allows(self.client(), operation, resource_type, &name)
+            deciding_acl((&metadata.security, metadata), self.client(), operation, (resource_type, &name))
+                .is_some_and(|acl| acl.effect == Effect::Allow)
         })
     }
 

@@ -3,10 +3,13 @@
 use super::Broker;
 use crate::{
     api::{Code, Refused},
-    auth::{Audit, Authenticator},
+    auth::{Audit, Authenticator, Caller},
     types::security::SecurityMode,
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
+
+/// Longest wait for the credentials that another node has accepted.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Broker {
     /// Returns the node's authenticator.
@@ -20,6 +23,23 @@ impl Broker {
                     Err(Refused::new(Code::NotReady, "this node has not loaded the cluster's users yet: try again"))
                 }
             })
+        })
+    }
+
+    /// Makes sure that this node knows a login that another node has accepted, unless that login has ended since.
+    ///
+    /// # Errors
+    /// Fails with a retriable error if the node does not know the login, and cannot reach the controller.
+    pub async fn catch_up_with_login(&self, caller: &Caller) -> Result<(), Refused> {
+        let Some(login) = &caller.login else { return Ok(()) };
+        let now_ms = self.env.now_ms();
+        if self.controller.with_metadata(|metadata| login.check_credential(&metadata.security, now_ms)).is_ok() {
+            return Ok(());
+        }
+
+        self.controller.sync(SYNC_TIMEOUT).await.map_err(|_| {
+            let message = format!("node {} cannot confirm the login of {} yet: try again", self.node(), login.user);
+            Refused::new(Code::NotReady, message)
         })
     }
 

@@ -11,7 +11,7 @@ use crate::{
     controller::Controller,
     limits,
     metrics::Metrics,
-    quota::{ClientIdentity, ClientMeter, ClientRegistration, ClientRegistry},
+    quota::{ClientIdentity, ClientMeter, ClientRegistration, ClientRegistry, Counting},
 };
 use std::{cmp::Reverse, net::SocketAddr, time::Duration};
 
@@ -37,6 +37,19 @@ impl Broker {
     /// # Errors
     /// Fails if the client has as many connections as its quota allows.
     pub fn register_client(&mut self, protocol: &'static str) -> Result<ClientRegistration, Refused> {
+        self.register(protocol, Counting::Counted)
+    }
+
+    /// Like [`register_client`](Self::register_client), for a native connection. One that a gateway has routed for its
+    /// client is metered, but is not another connection of that client.
+    pub(crate) fn register_native_client(&mut self) -> Result<ClientRegistration, Refused> {
+        match self.caller().gateway {
+            Some(protocol) => self.register(protocol.name(), Counting::CountedAtGateway),
+            None => self.register_client("native"),
+        }
+    }
+
+    fn register(&mut self, protocol: &'static str, counting: Counting) -> Result<ClientRegistration, Refused> {
         let caller = self.caller();
         let identity = ClientIdentity {
             principal: caller.principal(),
@@ -45,7 +58,7 @@ impl Broker {
             protocol,
             is_always_admitted: caller.rights == Rights::Superuser && caller.listener.is_some(),
         };
-        let (registration, meter) = self.clients.register(identity)?;
+        let (registration, meter) = self.clients.register_as(identity, counting)?;
         self.meter = meter;
         Ok(registration)
     }

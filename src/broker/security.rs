@@ -1,6 +1,6 @@
 //! Requests that change and list users, tokens, ACLs and quotas. `handle_request` has authorized them.
 
-use super::{Broker, COMMAND_TIMEOUT, changes::change_refused};
+use super::{Broker, COMMAND_TIMEOUT, access::deciding_acl, changes::change_refused};
 use crate::{
     api::{self, Done, Refused},
     auth::{Proof, Resource, Rights, Security},
@@ -54,7 +54,7 @@ impl Broker {
 
         let can_log_in = caller.login.as_ref().is_none_or(|login| match login.proof {
             // The caller may change its own password.
-            Proof::Password { .. } | Proof::Token(_) => {
+            Proof::Password { .. } | Proof::Token(_) | Proof::AccessKey { .. } => {
                 let has_password = after.users().any(|(name, it)| *name == login.user && !it.credentials.is_empty());
                 let now_ms = self.env.now_ms();
                 let mut valid_tokens = after.tokens().filter(|it| it.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
@@ -121,7 +121,12 @@ impl Broker {
             expires_at_ms: token.expires_at_ms,
             description: token.description.clone(),
         });
-        api::UserList { users: users.collect(), tokens: tokens.collect() }
+        let access_keys = security.access_keys().map(|key| api::AccessKeyInfo {
+            id: key.id.clone(),
+            user: key.user.clone(),
+            description: key.description.clone(),
+        });
+        api::UserList { users: users.collect(), tokens: tokens.collect(), access_keys: access_keys.collect() }
     }
 
     pub(super) async fn list_acls(&self, request: &api::ListAcls) -> api::AclList {
@@ -140,7 +145,9 @@ impl Broker {
             if may_describe { self.newest_security().await } else { self.controller.metadata().security.clone() };
         let name = if *resource_type == ResourceType::Cluster { CLUSTER_NAME } else { name };
 
-        let deciding = security.acls().decide((principal, *host), *operation, *resource_type, name).cloned();
+        let metadata = self.controller.metadata();
+        let deciding =
+            deciding_acl((&security, &metadata), (principal, *host), *operation, (*resource_type, name)).cloned();
         let is_disabled = matches!(principal, Principal::User(user) if security.is_disabled(user));
         let is_allowed = !is_disabled && deciding.as_ref().is_some_and(|acl| acl.effect == Effect::Allow);
         api::AccessExplanation { mode: security.mode(), is_allowed, is_disabled, deciding }

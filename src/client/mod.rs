@@ -127,8 +127,8 @@ pub use browse::Browse;
 pub use cluster::Topic;
 pub use consumer::{Consumer, GroupConsumer};
 
-pub use crate::api::{SecurityDescription, TokenInfo, UserInfo, UserList};
-pub use admin::CreatedToken;
+pub use crate::api::{AccessKeyInfo, SecurityDescription, TokenInfo, UserInfo, UserList};
+pub use admin::{CreatedAccessKey, CreatedToken};
 #[cfg(feature = "cli")]
 pub(crate) use credentials::read_secret;
 pub use credentials::{Credentials, read_secret_file};

@@ -17,7 +17,7 @@ mod registry;
 pub use memory::{fit_to_memory, forwarding_bytes, memory_available_and_needed, queue_cache_bytes, replicas_max};
 pub use meter::ClientMeter;
 pub use registry::ClientRegistration;
-pub(crate) use registry::{ClientIdentity, ClientRegistry};
+pub(crate) use registry::{ClientIdentity, ClientRegistry, Counting};
 
 use crate::{
     advice::Advice,

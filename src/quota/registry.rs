@@ -41,6 +41,14 @@ pub(crate) struct ClientIdentity {
     pub(crate) is_always_admitted: bool,
 }
 
+/// Whether a connection counts against its client's connection quota, and in the list of clients.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Counting {
+    Counted,
+    /// The connection is routed for one that a gateway has counted.
+    CountedAtGateway,
+}
+
 /// The connections that share a quota: those of a user, of a client id, or of both. A default entity gives each name a
 /// quota of its own.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,6 +90,7 @@ struct State {
 
 struct Entry {
     identity: ClientIdentity,
+    counting: Counting,
     meter: ClientMeter,
     opened_at: Instant,
     /// The totals at the last two samples, the older first.
@@ -131,14 +140,24 @@ impl ClientRegistry {
         Self(Arc::new(Shared { metrics, lookup, state: Mutex::default() }))
     }
 
+    #[cfg(test)]
+    fn register(&self, identity: ClientIdentity) -> Result<(ClientRegistration, ClientMeter), Refused> {
+        self.register_as(identity, Counting::Counted)
+    }
+
     /// Adds a connection, unless that exceeds its client's connection quota.
-    pub(crate) fn register(&self, mut identity: ClientIdentity) -> Result<(ClientRegistration, ClientMeter), Refused> {
+    pub(crate) fn register_as(
+        &self,
+        mut identity: ClientIdentity,
+        counting: Counting,
+    ) -> Result<(ClientRegistration, ClientMeter), Refused> {
         let end = (0..=limits::QUOTA_CLIENT_ID_BYTES_MAX).rfind(|end| identity.client_id.is_char_boundary(*end));
         identity.client_id = identity.client_id[..end.unwrap_or(0)].to_owned();
 
         // Quotas are looked up under the lock, so that no change falls between the lookup and the next `apply_quotas`.
         let state = &mut *self.0.state.lock();
-        if !identity.is_always_admitted
+        if counting == Counting::Counted
+            && !identity.is_always_admitted
             && let Some((sharers, limit)) = self.find_quota(&identity, QuotaKind::Connections)
             && state.connection_counts.get(&sharers).copied().unwrap_or(0) >= limit
         {
@@ -151,14 +170,16 @@ impl ClientRegistry {
         if state.limiters.all.len() > 2 * state.limiters.pruned_len.max(limits::IDLE_LIMITERS_MAX) {
             state.limiters.prune();
         }
-        for sharers in identity.all_sharers() {
-            *state.connection_counts.entry(sharers).or_default() += 1;
+        if counting == Counting::Counted {
+            for sharers in identity.all_sharers() {
+                *state.connection_counts.entry(sharers).or_default() += 1;
+            }
         }
 
         let opened_at = clock::now();
         let samples = [(opened_at, Totals::default()); 2];
         state.last_id += 1;
-        state.connections.insert(state.last_id, Entry { identity, meter: meter.clone(), opened_at, samples });
+        state.connections.insert(state.last_id, Entry { identity, counting, meter: meter.clone(), opened_at, samples });
         Ok((ClientRegistration { registry: self.clone(), id: state.last_id }, meter))
     }
 
@@ -228,7 +249,9 @@ impl Entry {
         let per_second = |amount: u64| u64::try_from(u128::from(amount) * 1_000 / interval_ms).unwrap_or(u64::MAX);
         let recent = |rate: Rate| per_second(totals.used[rate as usize] - before.used[rate as usize]);
 
-        usage.connections += 1;
+        if self.counting == Counting::Counted {
+            usage.connections += 1;
+        }
         usage.produce_bytes_per_s += recent(Rate::ProduceBytes);
         usage.fetch_bytes_per_s += recent(Rate::FetchBytes);
         usage.requests_per_s += recent(Rate::Requests);
@@ -241,7 +264,9 @@ impl Entry {
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
         let state = &mut *self.registry.0.state.lock();
-        let Some(entry) = state.connections.remove(&self.id) else { return };
+        let Some(entry) = state.connections.remove(&self.id).filter(|entry| entry.counting == Counting::Counted) else {
+            return;
+        };
         for sharers in entry.identity.all_sharers() {
             match state.connection_counts.get_mut(&sharers) {
                 Some(count) if *count > 1 => *count -= 1,

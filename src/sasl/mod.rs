@@ -1,5 +1,5 @@
 //! The SASL mechanisms as pure functions of bytes, for clients and nodes: SCRAM (RFC 5802, RFC 7677), PLAIN (RFC 4616)
-//! and OAUTHBEARER (RFC 7628), and the format of Highwater's tokens.
+//! and OAUTHBEARER (RFC 7628), the format of Highwater's tokens, and the signatures of access keys.
 //!
 //! **Invariants**
 //! - No error and no `Debug` output contains any part of a message.
@@ -10,6 +10,7 @@
 
 pub mod messages;
 pub mod scram;
+pub mod signature;
 pub mod token;
 
 use crate::types::security::ScramMechanism;

@@ -62,15 +62,20 @@ macro_rules! coded_enum {
     };
 }
 
+mod access_key;
 mod acl;
 mod change;
 mod credential;
+mod derived;
 mod principal;
 mod quota;
 
+pub use access_key::{AccessKey, AccessKeyId};
 pub use acl::{Acl, AclFilter, CLUSTER_NAME, Effect, Host, Operation, PatternFilter, PatternType, ResourceType};
 pub use change::{SecurityChange, SecurityMode};
 pub use credential::{SCRAM_ITERATIONS, ScramCredential, ScramMechanism, Token, TokenId, Verifier};
+#[cfg(feature = "node-core")]
+pub(crate) use derived::DerivedTopic;
 pub use principal::{Principal, UserName};
 pub use quota::{EntityName, Quota, QuotaEntity, QuotaKind};
 

@@ -440,6 +440,7 @@ fn user_list() -> UserList {
     UserList {
         users: vec![UserInfo { name: user.clone(), disabled: false, credentials }],
         tokens: vec![TokenInfo { id: security::TokenId(7), user, expires_at_ms: Some(9), description: "ci".into() }],
+        access_keys: Vec::new(),
     }
 }
 

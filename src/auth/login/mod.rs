@@ -1,4 +1,5 @@
-//! Logins, for every protocol: SASL exchanges, HTTP credentials and client certificates become a [`Caller`].
+//! Logins, for every protocol: SASL exchanges, HTTP credentials, signatures and client certificates become a
+//! [`Caller`].
 //!
 //! **Invariants**
 //! - Every failure has the same error and takes the same time, whether or not its user exists.
@@ -8,6 +9,7 @@
 //!
 //! Not here: the messages of the mechanisms (`sasl`), and the stored users (`controller`).
 
+mod access_key;
 mod exchange;
 #[cfg(feature = "http")]
 mod https;
@@ -119,15 +121,15 @@ impl From<Refused> for Rejection {
     }
 }
 
-/// The user of a password login, with the credential to check: a decoy if the user has none.
-struct Account {
+/// The user of a login by password or access key, with the credential to check: a decoy if there is none.
+struct Account<C = ScramCredential> {
     origin: Origin,
-    credential: ScramCredential,
+    credential: C,
     /// The result of a correct password; absent for a decoy.
     login: Option<Login>,
 }
 
-impl Account {
+impl<C> Account<C> {
     fn user(&self) -> Option<UserName> {
         self.login.as_ref().map(|login| login.user.clone())
     }
@@ -215,7 +217,7 @@ impl Authenticator {
     /// Finds the first credential that a user has among `mechanisms`.
     fn find_account(&self, caller: &Caller, name: &str, mechanisms: &[ScramMechanism]) -> Result<Account, Refused> {
         let security = (self.security)()?;
-        let origin = Origin::new(if let Host::Address(ip) = caller.host() { Some(ip) } else { None }, name);
+        let origin = origin_of(caller, name);
         // Made for every user, so that the time of the response reveals nothing.
         let decoy = scram::decoy_credential(mechanisms[0], security.decoy_key(), name);
 
@@ -244,13 +246,13 @@ impl Authenticator {
         self.record_password(account, if matches { Ok(()) } else { Err(Failure::WRONG_PASSWORD) })
     }
 
-    fn check_throttle(&self, account: &Account) -> Result<(), Rejection> {
+    fn check_throttle<C>(&self, account: &Account<C>) -> Result<(), Rejection> {
         let is_admitted = self.logins.throttle.lock().admits(account.origin, clock::now());
         if is_admitted { Ok(()) } else { Err(Rejection::Throttled { user: account.user() }) }
     }
 
     /// Counts the result of checking a password.
-    fn record_password(&self, account: Account, result: Result<(), Failure>) -> Result<Login, Rejection> {
+    fn record_password<C>(&self, account: Account<C>, result: Result<(), Failure>) -> Result<Login, Rejection> {
         let now = clock::now();
         let user = account.user();
         let mut throttle = self.logins.throttle.lock();
@@ -319,7 +321,11 @@ impl Authenticator {
                 (Some(login.user), "a connection cannot change its user", FAILURE_DELAY, login_failed())
             }
             Ok(login) => {
-                let token = if let Proof::Token(id) = login.proof { Some(id.to_string()) } else { None };
+                let token = match &login.proof {
+                    Proof::Token(id) => Some(id.to_string()),
+                    Proof::AccessKey { id, .. } => Some(id.to_string()),
+                    _ => None,
+                };
                 let caller = Caller { login: Some(login), ..caller.clone() };
                 self.logins.audit.login(&caller, mechanism, token.as_deref());
                 return Ok(caller);
@@ -337,6 +343,10 @@ impl Authenticator {
         tokio::time::sleep_until(started + delay).await;
         Err(error)
     }
+}
+
+fn origin_of(caller: &Caller, name: &str) -> Origin {
+    Origin::new(if let Host::Address(ip) = caller.host() { Some(ip) } else { None }, name)
 }
 
 fn login_failed() -> Refused {

@@ -20,7 +20,7 @@ pub use groups::{GroupDetails, GroupLag, GroupListing};
 pub use moves::{ChangeOutcome, ChangeProgress};
 pub use repair::{OffsetBeyondEnd, RepairOutcome, WithoutSurvivor};
 pub use topics::{Ensured, NewTopic};
-pub use users::CreatedToken;
+pub use users::{CreatedAccessKey, CreatedToken};
 
 use super::{
     ClientState, LookupError, RequestError,

@@ -1,12 +1,14 @@
-//! Administration: users, their tokens, and the security mode. Passwords and tokens never leave the client: it sends
-//! only what verifies them.
+//! Administration: users, their tokens and access keys, and the security mode. Passwords and tokens never leave the
+//! client: it sends only what verifies them.
 
 use super::{Admin, unexpected_response_error};
 use crate::{
     Error, ErrorKind, Result,
     api::{DescribeSecurity, ListUsers, Message, SecurityDescription, UserList},
-    sasl::{scram, token},
-    types::security::{ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, UserName},
+    sasl::{scram, signature, token},
+    types::security::{
+        AccessKey, AccessKeyId, ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, UserName, Verifier,
+    },
 };
 use std::{fmt, time::Duration};
 
@@ -25,6 +27,22 @@ pub struct CreatedToken {
 impl fmt::Debug for CreatedToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CreatedToken").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// An access key that was just created. No request shows its secret again.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct CreatedAccessKey {
+    /// The id, which RocketMQ's clients take as `accessKey`.
+    pub id: AccessKeyId,
+    /// The secret, which they take as `secretKey`.
+    pub secret: String,
+}
+
+impl fmt::Debug for CreatedAccessKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CreatedAccessKey").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
@@ -49,7 +67,7 @@ impl Admin {
         self.alter_security(vec![SecurityChange::SetMode(mode)]).await
     }
 
-    /// Returns the users that have a password or are disabled, and all tokens.
+    /// Returns the users that have a password or are disabled, and all tokens and access keys.
     ///
     /// # Errors
     /// Fails if no node responds, or the client may not describe the cluster.
@@ -86,7 +104,7 @@ impl Admin {
         self.alter_security(vec![SecurityChange::SetDisabled { user: user.clone(), disabled }]).await
     }
 
-    /// Deletes a user's password and tokens, if it has any, and ends the connections that logged in with them. Its ACLs
+    /// Deletes a user's password, tokens and access keys, and ends the connections that logged in with them. Its ACLs
     /// and quotas remain, and a disabled user stays disabled.
     ///
     /// # Errors
@@ -122,5 +140,41 @@ impl Admin {
     /// The same as for [`alter_security`](Self::alter_security).
     pub async fn revoke_token(&self, id: TokenId) -> Result<()> {
         self.alter_security(vec![SecurityChange::RevokeToken(id)]).await
+    }
+
+    /// Creates an access key with the rights of a user, which needs no password. RocketMQ's clients sign their requests
+    /// with it. Every node stores the secret, unencrypted.
+    ///
+    /// # Errors
+    /// The same as for [`alter_security`](Self::alter_security).
+    pub async fn create_access_key(&self, user: &UserName, description: &str) -> Result<CreatedAccessKey> {
+        let created = CreatedAccessKey { id: signature::generate_id(), secret: signature::generate_secret() };
+        self.import_access_key(user, &created.id, &created.secret, description).await?;
+        Ok(created)
+    }
+
+    /// Like [`create_access_key`](Self::create_access_key), for a key that applications have already.
+    ///
+    /// # Errors
+    /// Fails if another key has this id, if the secret has fewer than 8 or more than 256 bytes, or as
+    /// [`alter_security`](Self::alter_security) does.
+    pub async fn import_access_key(
+        &self,
+        user: &UserName,
+        id: &AccessKeyId,
+        secret: &str,
+        description: &str,
+    ) -> Result<()> {
+        let secret = Verifier(secret.into());
+        let key = AccessKey { id: id.clone(), user: user.clone(), secret, description: description.into() };
+        self.alter_security(vec![SecurityChange::CreateAccessKey(key)]).await
+    }
+
+    /// Revokes an access key, if it exists, and ends the connections that logged in with it.
+    ///
+    /// # Errors
+    /// The same as for [`alter_security`](Self::alter_security).
+    pub async fn revoke_access_key(&self, id: &AccessKeyId) -> Result<()> {
+        self.alter_security(vec![SecurityChange::RevokeAccessKey(id.clone())]).await
     }
 }

@@ -1,4 +1,4 @@
-//! The replicated security state: users, tokens, ACLs, quotas and the security mode.
+//! The replicated security state: users, tokens, access keys, ACLs, quotas and the security mode.
 //!
 //! **Invariants**
 //! - Copying the state takes constant time, so changes of other metadata do not pay for its size.
@@ -11,8 +11,8 @@ use super::{ControllerMachine, Rejection, Reply};
 use crate::{
     limits,
     types::security::{
-        EntityName, Principal, Quota, QuotaEntity, QuotaKind, ScramCredential, ScramMechanism, SecurityChange,
-        SecurityMode, Token, TokenId, UserName, Verifier,
+        AccessKey, AccessKeyId, EntityName, Principal, Quota, QuotaEntity, QuotaKind, ScramCredential, ScramMechanism,
+        SecurityChange, SecurityMode, Token, TokenId, UserName, Verifier,
     },
 };
 pub use acls::AclIndex;
@@ -93,6 +93,13 @@ pub struct Security {
     /// Ordered by entity, then by kind.
     #[serde(rename = "q")]
     quotas: Shared<Vec<Shared<Quota>>>,
+    /// Ordered by id, each with the version of the state in which it was created.
+    #[serde(rename = "s", skip_serializing_if = "is_empty")]
+    access_keys: Shared<Vec<Shared<(AccessKey, u64)>>>,
+}
+
+fn is_empty<T: Eq>(list: &Shared<Vec<T>>) -> bool {
+    list.is_empty()
 }
 
 impl Security {
@@ -127,6 +134,21 @@ impl Security {
     /// Returns a token, which may have expired; `None` also if its user is disabled.
     pub fn token(&self, id: TokenId) -> Option<&Token> {
         self.tokens.get(&id).map(Deref::deref).filter(|token| !self.is_disabled(&token.user))
+    }
+
+    /// Returns an access key and the version in which it was created; `None` also if its user is disabled.
+    pub fn access_key(&self, id: &str) -> Option<(&AccessKey, u64)> {
+        let (key, version) = &*self.access_keys[self.find_access_key(id).ok()?];
+        (!self.is_disabled(&key.user)).then_some((key, *version))
+    }
+
+    /// Returns the access keys, ordered by id.
+    pub fn access_keys(&self) -> impl Iterator<Item = &AccessKey> {
+        self.access_keys.iter().map(|entry| &entry.deref().0)
+    }
+
+    fn find_access_key(&self, id: &str) -> Result<usize, usize> {
+        self.access_keys.binary_search_by(|entry| entry.deref().0.id.as_str().cmp(id))
     }
 
     /// Whether all logins of a user are blocked.
@@ -196,6 +218,7 @@ impl Security {
 
         check_limit("users", after.users.len(), limits::USERS_MAX)?;
         check_limit("tokens", after.tokens.len(), limits::TOKENS_MAX)?;
+        check_limit("access keys", after.access_keys.len(), limits::ACCESS_KEYS_MAX)?;
         check_limit("ACLs", after.acls.len(), limits::ACLS_MAX)?;
         check_limit("quotas", after.quotas.len(), limits::QUOTAS_MAX)?;
         if after != *self {
@@ -223,6 +246,7 @@ impl Security {
             SecurityChange::DeleteUser(user) => {
                 self.edit_user(user, |user| user.credentials.clear());
                 self.tokens.edit().retain(|_, token| token.user != *user);
+                self.access_keys.edit().retain(|entry| entry.deref().0.user != *user);
             }
             SecurityChange::CreateToken(token) => {
                 let replaced = self.tokens.edit().insert(token.id, Shared(Arc::new(token.clone())));
@@ -231,6 +255,8 @@ impl Security {
                 }
             }
             SecurityChange::RevokeToken(id) => drop(self.tokens.edit().remove(id)),
+            SecurityChange::CreateAccessKey(key) => self.create_access_key(key, next_version)?,
+            SecurityChange::RevokeAccessKey(id) => self.revoke_access_key(id),
             SecurityChange::CreateAcl(acl) => self.acls.edit().insert(acl),
             SecurityChange::DeleteAcl(acl) => self.acls.edit().remove(acl),
             SecurityChange::SetQuota { entity, kind, limit } => {
@@ -244,6 +270,25 @@ impl Security {
             }
         }
         Ok(())
+    }
+
+    fn create_access_key(&mut self, key: &AccessKey, version: u64) -> Result<(), Rejection> {
+        match self.find_access_key(key.id.as_str()) {
+            Err(index) => self.access_keys.edit().insert(index, Shared(Arc::new((key.clone(), version)))),
+            // A repeated command keeps the version, and with it the logins.
+            Ok(index) if self.access_keys[index].deref().0 == *key => {}
+            Ok(_) => {
+                let reason = format!("access key {} exists; revoke it first, or choose another id", key.id);
+                return Err(Rejection::InvalidSecurityChange { reason });
+            }
+        }
+        Ok(())
+    }
+
+    fn revoke_access_key(&mut self, id: &AccessKeyId) {
+        if let Ok(index) = self.find_access_key(id.as_str()) {
+            self.access_keys.edit().remove(index);
+        }
     }
 
     /// Edits a user, which exists only while it has a password or is disabled.

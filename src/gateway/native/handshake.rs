@@ -184,7 +184,7 @@ impl<'a> Handshake<'a> {
             broker.audit().login_ended(&self.caller, &error.message);
             return Err(Refused::with_error_code(ErrorCode::LOGIN_FAILED, format!("login failed: {}", error.message)));
         }
-        let registration = broker.register_client("native")?;
+        let registration = broker.register_native_client()?;
         Ok((welcome, broker, registration))
     }
 }

@@ -1,6 +1,9 @@
 //! Changes to the cluster's security state.
 
-use super::{Acl, InvalidSecurity, QuotaEntity, QuotaKind, ScramCredential, ScramMechanism, Token, TokenId, UserName};
+use super::{
+    AccessKey, AccessKeyId, Acl, InvalidSecurity, QuotaEntity, QuotaKind, ScramCredential, ScramMechanism, Token,
+    TokenId, UserName,
+};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -18,8 +21,8 @@ coded_enum! {
     }
 }
 
-/// A change to users, tokens, ACLs, quotas or the security mode. Each is safe to repeat: removing what does not exist
-/// succeeds.
+/// A change to users, their credentials, ACLs, quotas or the security mode. Each is safe to repeat: removing what does
+/// not exist succeeds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SecurityChange {
@@ -56,7 +59,8 @@ pub enum SecurityChange {
         #[serde(rename = "d")]
         disabled: bool,
     },
-    /// Removes a user's passwords and tokens. Its ACLs and quotas remain, so a disabled user stays disabled.
+    /// Removes a user's passwords, tokens and access keys. Its ACLs and quotas remain, so a disabled user stays
+    /// disabled.
     #[serde(rename = "U")]
     DeleteUser(UserName),
     /// Adds a token.
@@ -84,6 +88,12 @@ pub enum SecurityChange {
         #[serde(rename = "l", default)]
         limit: Option<u64>,
     },
+    /// Adds an access key.
+    #[serde(rename = "k")]
+    CreateAccessKey(AccessKey),
+    /// Removes an access key.
+    #[serde(rename = "K")]
+    RevokeAccessKey(AccessKeyId),
 }
 
 impl SecurityChange {
@@ -92,6 +102,7 @@ impl SecurityChange {
         match self {
             Self::SetCredential { credential, .. } => credential.validate(),
             Self::CreateToken(token) => token.validate(),
+            Self::CreateAccessKey(key) => key.validate(),
             Self::CreateAcl(acl) | Self::DeleteAcl(acl) => acl.validate(),
             Self::SetQuota { kind, limit: Some(0), .. } if *kind != QuotaKind::Connections => {
                 Err(InvalidSecurity::new(format!("a quota of {kind} must be at least 1")))
@@ -101,6 +112,7 @@ impl SecurityChange {
             | Self::DeleteCredential { .. }
             | Self::SetDisabled { .. }
             | Self::DeleteUser(_)
+            | Self::RevokeAccessKey(_)
             | Self::RevokeToken(_) => Ok(()),
         }
     }
@@ -117,6 +129,8 @@ impl fmt::Display for SecurityChange {
             Self::DeleteUser(user) => write!(f, "delete user {user}"),
             Self::CreateToken(token) => write!(f, "create token {} for {}", token.id, token.user),
             Self::RevokeToken(id) => write!(f, "revoke token {id}"),
+            Self::CreateAccessKey(key) => write!(f, "create access key {} for {}", key.id, key.user),
+            Self::RevokeAccessKey(id) => write!(f, "revoke access key {id}"),
             Self::CreateAcl(acl) => write!(f, "create ACL: {acl}"),
             Self::DeleteAcl(acl) => write!(f, "delete ACL: {acl}"),
             Self::SetQuota { entity, kind, limit: Some(limit) } => write!(f, "set {kind} quota of {entity} to {limit}"),

@@ -1,0 +1,250 @@
+//! The identity of a RocketMQ connection: from the signature of a request to the [`Context`] in which it runs.
+//!
+//! Neither protocol has a login. The first request with a valid signature stands for one, and every further signature
+//! is verified with the key that this login returned.
+//!
+//! **Invariants**
+//! - A signature is accepted only inside TLS.
+//! - A Remoting connection has one access key, because its requests share state. A gRPC connection may have several:
+//!   the clients of a process, or of a proxy, can share it.
+//! - A connection counts once for each of its identities, here and not at the nodes to which its requests are routed.
+//! - A connection does not outlive any of its access keys.
+
+mod signature;
+
+use super::Context;
+use crate::{
+    api::{ErrorCode, Refused},
+    auth::{Caller, Channel, GatewayProtocol, LOGIN_TIMEOUT, Login, Proof},
+    broker::Broker,
+    client::Client,
+    clock,
+    quota::ClientRegistration,
+    sasl::signature::{Signed, SigningKey},
+    types::{
+        GroupName, NAME_BYTES_MAX, TopicName,
+        security::{Operation, SecurityMode},
+    },
+};
+use futures_util::{FutureExt as _, future::select_all};
+use signature::Signature;
+use std::sync::Arc;
+use tokio::{sync::watch, time::Instant};
+
+/// Most identities of one gRPC connection.
+const SESSIONS_MAX: usize = 16;
+
+/// The identities of one connection.
+pub(super) struct Access {
+    /// The node's handle, which has no rights.
+    broker: Broker,
+    /// The client without an access key: anonymous, or the user of its certificate.
+    caller: Caller,
+    channel: Channel,
+    protocol: GatewayProtocol,
+    /// When the connection ends unless it has logged in; absent if its listener requires no login.
+    login_deadline: Option<Instant>,
+    new_context: Box<dyn Fn(Broker) -> Context + Send + Sync>,
+    sessions: watch::Sender<Vec<Arc<Session>>>,
+    /// The last access key that was ignored, with the version of the security state at that time. Its lock admits one
+    /// login at a time.
+    ignored: tokio::sync::Mutex<Option<(String, u64)>>,
+}
+
+/// One identity of a connection.
+struct Session {
+    caller: Caller,
+    /// Absent for unsigned requests.
+    key: Option<SigningKey>,
+    context: Context,
+    _registration: ClientRegistration,
+}
+
+impl Session {
+    fn access_key(&self) -> Option<&str> {
+        match &self.caller.login {
+            Some(Login { proof: Proof::AccessKey { id, .. }, .. }) => Some(id.as_str()),
+            _ => None,
+        }
+    }
+
+    fn has_signed(&self, signed: Signed<'_>) -> bool {
+        self.access_key() == Some(signed.access_key) && self.key.as_ref().is_some_and(|key| key.verifies(signed))
+    }
+}
+
+impl Access {
+    /// Creates the state of a new connection. `new_context` gets the broker handle of each of its identities.
+    pub(super) fn new(
+        broker: Broker,
+        caller: Caller,
+        channel: Channel,
+        requires_login: bool,
+        protocol: GatewayProtocol,
+        new_context: impl Fn(Broker) -> Context + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            broker,
+            caller: Caller { client: protocol.name().into(), gateway: Some(protocol), ..caller },
+            channel,
+            protocol,
+            login_deadline: requires_login.then(|| clock::now() + LOGIN_TIMEOUT),
+            new_context: Box::new(new_context),
+            sessions: watch::Sender::default(),
+            ignored: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns the context of a Remoting request. It changes at most once: when the connection logs in.
+    pub(super) async fn authenticate_remoting<'a>(
+        &self,
+        fields: impl Iterator<Item = (&'a str, &'a str)>,
+        version: i32,
+        body: &'a [u8],
+    ) -> Result<Context, Refused> {
+        let signature = Signature::of_remoting(fields, version, body);
+        self.authenticate(signature.as_ref().map(Signature::as_signed), "").await
+    }
+
+    /// Returns the context of a gRPC call, given its metadata `authorization`, `x-mq-date-time` and `x-mq-client-id`.
+    pub(super) async fn authenticate_grpc(
+        &self,
+        authorization: Option<&str>,
+        date_time: Option<&str>,
+        client_id: &str,
+    ) -> Result<Context, Refused> {
+        let signature = authorization.and_then(|it| Signature::of_grpc(it, date_time.unwrap_or_default()));
+        self.authenticate(signature.as_ref().map(Signature::as_signed), client_id).await
+    }
+
+    /// Resolves, with the reason, when the connection must be closed: a login has ended, or is overdue.
+    pub(super) async fn ended(&self) -> String {
+        let mut changes = self.sessions.subscribe();
+        loop {
+            let sessions = changes.borrow_and_update().clone();
+            let deadline = self.login_deadline.filter(|_| sessions.is_empty());
+            let callers = sessions.iter().map(|session| &session.caller).chain([&self.caller]);
+            let revocations = callers.map(|caller| {
+                Box::pin(self.broker.for_caller(caller.clone()).revoked().map(move |error| (caller, error)))
+            });
+            let revoked = select_all(revocations.collect::<Vec<_>>());
+
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                ((caller, error), ..) = revoked => {
+                    self.broker.audit().login_ended(caller, &error.message);
+                    return error.message;
+                }
+                () = tokio::time::sleep_until(deadline.unwrap_or_else(clock::now)), if deadline.is_some() => {
+                    return format!("no request with a valid signature within {} s", LOGIN_TIMEOUT.as_secs());
+                }
+            }
+        }
+    }
+
+    async fn authenticate(&self, signed: Option<Signed<'_>>, client_id: &str) -> Result<Context, Refused> {
+        match self.find_context(signed) {
+            Some(context) => Ok(context),
+            None => Box::pin(self.log_in(signed, client_id)).await,
+        }
+    }
+
+    fn find_context(&self, signed: Option<Signed<'_>>) -> Option<Context> {
+        let is_match = |session: &&Arc<Session>| match signed {
+            Some(signed) => session.has_signed(signed),
+            None => session.key.is_none() || self.protocol == GatewayProtocol::RocketMq,
+        };
+        self.sessions.borrow().iter().find(is_match).map(|session| session.context.clone())
+    }
+
+    async fn log_in(&self, signed: Option<Signed<'_>>, client_id: &str) -> Result<Context, Refused> {
+        let mut ignored = self.ignored.lock().await;
+        // An earlier call may have logged in meanwhile.
+        if let Some(context) = self.find_context(signed) {
+            return Ok(context);
+        }
+        let Some(signed) = signed else { return self.unsigned_context(client_id) };
+
+        // While nothing is denied, applications that sign with the keys of another broker keep working.
+        let security = self.broker.security()?;
+        let is_optional = self.login_deadline.is_none() && security.mode() != SecurityMode::Enforce;
+        let has_failed = |(id, version): &(String, u64)| id == signed.access_key && *version == security.version();
+        if is_optional && (security.access_keys().next().is_none() || ignored.as_ref().is_some_and(has_failed)) {
+            return self.unsigned_context(client_id);
+        }
+
+        let authenticator = self.broker.authenticator();
+        match authenticator.login_with_signature(&self.named_caller(client_id), self.channel, signed).await {
+            Ok((caller, key)) => self.add_session(caller, Some(key)),
+            Err(_) if is_optional => {
+                *ignored = Some((signed.access_key.to_owned(), security.version()));
+                self.unsigned_context(client_id)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn unsigned_context(&self, client_id: &str) -> Result<Context, Refused> {
+        if let Some(context) = self.find_context(None) {
+            return Ok(context);
+        }
+        let caller = self.named_caller(client_id);
+        if self.login_deadline.is_some() {
+            self.broker.audit().login_failed(&caller, "none", None, "the listener requires a login");
+            let message = "login required: this listener accepts only requests that are signed with an access key";
+            return Err(Refused::with_error_code(ErrorCode::LOGIN_REQUIRED, message));
+        }
+        self.add_session(caller, None)
+    }
+
+    fn named_caller(&self, client_id: &str) -> Caller {
+        let name = if client_id.is_empty() { &self.caller.client } else { client_id };
+        let mut end = name.len().min(NAME_BYTES_MAX);
+        while !name.is_char_boundary(end) {
+            end -= 1;
+        }
+        Caller { client: name[..end].to_owned(), ..self.caller.clone() }
+    }
+
+    fn add_session(&self, caller: Caller, key: Option<SigningKey>) -> Result<Context, Refused> {
+        let is_remoting = self.protocol == GatewayProtocol::RocketMq;
+        let key_count = self.sessions.borrow().iter().filter(|session| session.key.is_some()).count();
+        if key.is_some() && key_count >= if is_remoting { 1 } else { SESSIONS_MAX } {
+            let message = "this connection cannot use another access key; give each key a client instance of its own";
+            return Err(Refused::with_error_code(ErrorCode::LOGIN_FAILED, message));
+        }
+
+        let mut broker = self.broker.for_caller(caller.clone());
+        let registration = broker.register_client(self.protocol.name())?;
+        let context = (self.new_context)(broker);
+        let session = Session { caller, key, context: context.clone(), _registration: registration };
+        self.sessions.send_modify(|sessions| {
+            if is_remoting {
+                sessions.clear();
+            }
+            sessions.push(Arc::new(session));
+        });
+        Ok(context)
+    }
+}
+
+/// Returns a client with all rights if the caller may write to `topic`. It is for what the role `producer` implies but
+/// does not grant: creating the topic's schedule, and keeping its half messages. Give it nothing that the caller chose.
+pub(super) fn node_client_for_topic<'a>(context: &'a Context, topic: &TopicName) -> Result<&'a Client, Refused> {
+    context.broker().check(Operation::Write, topic.into())?;
+    Ok(context.node_client())
+}
+
+/// Returns a client with all rights if the caller may consume in `group`, from `topic` if it names one. It is for what
+/// the role `consumer` implies but does not grant: creating the group's own topics and its work queue. Give it nothing
+/// that the caller chose.
+pub(super) fn node_client_for_group<'a>(
+    context: &'a Context,
+    group: &GroupName,
+    topic: Option<&TopicName>,
+) -> Result<&'a Client, Refused> {
+    context.broker().check(Operation::Read, group.into())?;
+    topic.map_or(Ok(()), |topic| context.broker().check(Operation::Read, topic.into()))?;
+    Ok(context.node_client())
+}

@@ -157,6 +157,18 @@ pub const GROUPS_PER_COORDINATOR_MAX: u32 = 10_000;
 pub const TOPICS_PER_MEMBER_MAX: u32 = 1_000;
 /// Maximum number of members of a consumer group: an assignment lists them all.
 pub const MEMBERS_PER_GROUP_MAX: u32 = 1_000;
+/// Maximum number of self-assigning members of a consumer group: each of its clients has one at every node it uses.
+pub const SELF_ASSIGNING_MEMBERS_PER_GROUP_MAX: u32 = 10 * MEMBERS_PER_GROUP_MAX;
+/// Maximum bytes of a self-assigning client's id, which is stored with each of its members and locks.
+pub const GROUP_CLIENT_ID_BYTES_MAX: usize = 512;
+/// Maximum bytes of a consumer group's settings, and of the description of a self-assigning client: both are in each
+/// checkpoint of the coordinator.
+pub const GROUP_TEXT_BYTES_MAX: usize = 4 << 10;
+/// Maximum number of partitions that the clients of a consumer group have locked: a lock needs no existing partition.
+pub const LOCKS_PER_GROUP_MAX: u32 = 10_000;
+/// Time for which a partition stays locked without a renewal, in milliseconds: twice as long as RocketMQ's clients
+/// rely on it.
+pub const PARTITION_LOCK_MS: u64 = 60_000;
 /// Maximum bytes of the metadata stored with a committed offset; the same as Kafka's limit.
 pub const COMMIT_METADATA_BYTES_MAX: u32 = 4 * KIB;
 /// Maximum bytes of commit metadata that one coordinator keeps for all its groups: they are in each of its checkpoints,

@@ -469,6 +469,8 @@ fn consumer_group_rejections() -> Vec<highwater::consumer_group::machine::Reject
         Rejection::UnknownPartition { partition },
         Rejection::NotEmpty { group: group(), members: 2 },
         Rejection::LeasesUnsupported { group: group() },
+        Rejection::HasNativeMembers { group: group() },
+        Rejection::HasSelfAssigningMembers { group: group() },
         Rejection::TooManyMembers { group: group() },
         Rejection::TooManyGroups { groups: 10_000 },
         Rejection::TooManyTopics { topics: 5_000 },

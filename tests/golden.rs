@@ -516,6 +516,11 @@ fn group_coordinator_encodes_commands_and_checkpoints_as_in_the_golden_files() {
             coordinator::STORE_ROSTER,
             coordinator::SET_KAFKA_OPTIONS,
             coordinator::RESTORE_OFFSETS,
+            coordinator::REGISTER,
+            coordinator::COMMIT_UNFENCED,
+            coordinator::LOCK,
+            coordinator::UNLOCK,
+            coordinator::CONFIGURE,
         ],
         &commands,
     );

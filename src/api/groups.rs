@@ -3,7 +3,7 @@
 //! A coordinator is a Raft group that keeps the members and offsets of consumer groups. A group's generation counts its
 //! assignments.
 
-use super::Refused;
+use super::{GroupClient, Refused};
 use crate::types::{Generation, GroupName, MemberId, NodeId, Position, TopicId, TopicName};
 use serde::{Deserialize, Serialize};
 
@@ -328,6 +328,10 @@ pub struct GroupDescription {
     /// Clients of those members that speak Kafka's protocol.
     #[serde(rename = "c", default, skip_serializing_if = "Vec::is_empty")]
     pub kafka_members: Vec<KafkaMember>,
+    /// Clients of the self-assigning members, each with the one id under which `members` lists it. Such a client is the
+    /// member of a partition while it holds that partition's lock.
+    #[serde(rename = "l", default, skip_serializing_if = "Vec::is_empty")]
+    pub clients: Vec<(MemberId, GroupClient)>,
 }
 
 /// Client of a consumer group's member that speaks Kafka's protocol.

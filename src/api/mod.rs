@@ -14,6 +14,7 @@ mod groups;
 mod health;
 mod login;
 mod moves;
+mod presence;
 mod queues;
 mod repair;
 mod replies;
@@ -30,6 +31,7 @@ pub use groups::*;
 pub use health::*;
 pub use login::*;
 pub use moves::*;
+pub use presence::*;
 pub use queues::*;
 pub use repair::*;
 pub use replies::*;
@@ -101,6 +103,8 @@ impl Kind {
             Self::AlterSecurity | Self::DescribeSecurity | Self::ListUsers => SECURITY_SINCE,
             Self::ListAcls | Self::ListQuotas | Self::ExplainAccess => SECURITY_SINCE,
             Self::ListClients => SECURITY_SINCE,
+            Self::RegisterMember | Self::ReadGroup | Self::ConfigureGroup => SELF_ASSIGNMENT_SINCE,
+            Self::CommitUnfenced | Self::LockPartitions | Self::UnlockPartitions => SELF_ASSIGNMENT_SINCE,
             _ => 0,
         }
     }
@@ -313,4 +317,20 @@ messages! {
     ListClients = 180,
     /// Response to `ListClients`.
     ClientList = 181,
+    /// Adds a member that assigns partitions to itself to a consumer group.
+    RegisterMember = 200,
+    /// Requests the settings, clients or offsets of a consumer group.
+    ReadGroup = 201,
+    /// Response to `ReadGroup`.
+    GroupRead = 202,
+    /// Replaces the settings of a consumer group.
+    ConfigureGroup = 203,
+    /// Commits offsets for members that assign partitions to themselves.
+    CommitUnfenced = 204,
+    /// Acquires or renews locks on partitions within a consumer group.
+    LockPartitions = 205,
+    /// Response to `LockPartitions`.
+    PartitionsLocked = 206,
+    /// Releases locks on partitions.
+    UnlockPartitions = 207,
 }

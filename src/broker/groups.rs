@@ -56,13 +56,12 @@ impl Broker {
         join
     }
 
-    /// Returns an error if the group's name is that of a work queue of one of the join's topics. As an ordinary
+    /// Returns an error if the group's name is that of a work queue of one of these topics. As an ordinary
     /// consumer, the member would read all records and take none out of the queue.
-    pub(super) fn queue_name_conflict_error(&self, join: &api::Join) -> Option<Refused> {
+    pub(super) fn queue_name_conflict_error(&self, group: &GroupName, topics: &[TopicName]) -> Option<Refused> {
         let has_queue =
-            |topic: &&TopicName| self.topic_id(topic.as_str()).is_some_and(|topic| self.has_queue(topic, &join.group));
-        let topic = join.topics.iter().find(has_queue)?;
-        let group = &join.group;
+            |topic: &&TopicName| self.topic_id(topic.as_str()).is_some_and(|topic| self.has_queue(topic, group));
+        let topic = topics.iter().find(has_queue)?;
 
         let message = format!(
             "{group} is a work queue of topic {topic}; consume it with `highwater work {topic} -g {group} -- COMMAND`, \
@@ -102,9 +101,14 @@ impl Broker {
     pub(super) async fn describe_group(&self, request: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
         let mut description = self.groups.describe(request).await?;
         description.partitions.retain(|partition| self.may(Operation::Describe, partition.topic.into()));
+        let mut has_hidden_topics = false;
         for (_, topics) in &mut description.members {
+            let subscribed = topics.len();
             topics.retain(|topic| self.may(Operation::Describe, topic.into()));
+            has_hidden_topics |= topics.len() < subscribed;
         }
+        // The details may name the topics.
+        description.clients.iter_mut().filter(|_| has_hidden_topics).for_each(|(_, client)| client.details.clear());
         Ok(description)
     }
 

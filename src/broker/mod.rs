@@ -20,6 +20,7 @@ mod queues;
 mod quotas;
 mod replies;
 mod security;
+mod self_assigning;
 mod status;
 mod topics;
 
@@ -301,12 +302,20 @@ impl Broker {
             Message::RestoreOffsets(restore) => self.restore_offsets(restore).await?.into(),
             Message::ValidateTopic(validate) => self.validate_topic(validate)?.into(),
             Message::FindGroup(find) => self.find_coordinator(&find).into(),
-            Message::Join(join) if let Some(error) = self.queue_name_conflict_error(&join) => return Err(error),
+            Message::Join(join) if let Some(error) = self.queue_name_conflict_error(&join.group, &join.topics) => {
+                return Err(error);
+            }
             Message::Join(join) => self.groups.join(self.with_default_session_timeout(join)).await?.into(),
             Message::Heartbeat(heartbeat) => self.heartbeat(heartbeat).await?.into(),
             Message::Leave(leave) => self.groups.leave(leave).await?.into(),
             Message::Start(start) => self.set_start_offsets(start).await?.into(),
             Message::Commit(commit) => self.commit(commit).await?.into(),
+            Message::RegisterMember(register) => self.register_member(register).await?.into(),
+            Message::CommitUnfenced(commit) => self.commit_unfenced(commit).await?.into(),
+            Message::LockPartitions(lock) => self.lock_partitions(lock).await?.into(),
+            Message::UnlockPartitions(unlock) => self.unlock_partitions(unlock).await?.into(),
+            Message::ConfigureGroup(configure) => self.configure_group(configure).await?.into(),
+            Message::ReadGroup(read) => self.groups.read(read).await?.into(),
             Message::ListGroups(_) => self.list_groups().await?.into(),
             Message::DescribeGroup(describe) => self.describe_group(describe).await?.into(),
             Message::ResetGroup(reset) => self.groups.reset(reset).await?.into(),

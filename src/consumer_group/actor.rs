@@ -3,7 +3,8 @@
 //!
 //! A *native* member speaks Highwater's protocol; a *Kafka* (or classic) member speaks Kafka's, and a *roster* is the
 //! stored copy of such members' last stable generation. A *barrier* is a read-index round, in which a quorum confirms
-//! that this replica still leads. A *turn* is one pass of the actor over its pending messages.
+//! that this replica still leads. A *turn* is one pass of the actor over its pending messages. The sessions of
+//! *self-assigning* members are handled like those of native ones.
 //!
 //! **Invariant:** a heartbeat gets its response at once if the member does not know its current assignment; else it is
 //! parked until an entry changes the assignment, its wait has passed, or the term ends.
@@ -20,6 +21,7 @@ use super::{
     machine::{self, Command, CoordinatorMachine, Effect, Reply},
     observe,
     progress::{self, TopicProgress},
+    self_assigning::{self, GrantExpiry},
 };
 use crate::{
     api::{self, Code, Refused},
@@ -66,6 +68,7 @@ pub(super) enum Request {
     DeleteOffsets(api::DeleteOffsets, ResponseSlot<api::Done>),
     /// A request of a member that speaks Kafka's protocol.
     Classic(classic::Request),
+    SelfAssigning(self_assigning::Request),
     /// A request of a client that presented a TLS certificate, wrapped with the name in that certificate.
     Authenticated(Arc<str>, Box<Self>),
     TopicsChanged,
@@ -88,9 +91,12 @@ pub(super) enum PendingRequest {
     /// A heartbeat, which is answered or parked once leadership is confirmed and any change that it reports is in the
     /// log.
     Heartbeat(PendingHeartbeat),
-    /// A request to describe a group. It carries the group's Kafka members, which the machine does not have.
-    Describe(GroupName, Option<classic::GroupDescription>, ResponseSlot<api::GroupDescription>),
+    /// A request to describe a group. It carries the group's Kafka members and the newest expired grant of locks,
+    /// which the machine does not have.
+    Describe(GroupName, Option<classic::GroupDescription>, u64, ResponseSlot<api::GroupDescription>),
     List(Vec<classic::GroupOverview>, ResponseSlot<Vec<api::GroupSummary>>),
+    Lock(ResponseSlot<api::PartitionsLocked>),
+    Read(api::ReadGroup, ResponseSlot<api::GroupRead>),
     CommitClassic(classic::Responder<api::Committed>),
     Offsets(GroupName, ResponseSlot<Vec<CommittedOffset>>),
     DescribeClassic(GroupName, Option<classic::GroupDescription>, ResponseSlot<Option<classic::GroupDescription>>),
@@ -130,6 +136,7 @@ pub(super) struct LeaderState {
     recently_updated_groups: BTreeSet<GroupName>,
     /// Members that speak Kafka's protocol.
     classic: ClassicGroups,
+    grants: GrantExpiry,
     /// Whether this leader was ready to receive heartbeats in its last turn. When it becomes ready again, all sessions
     /// restart.
     was_ready: bool,
@@ -200,6 +207,7 @@ impl LeaderState {
         | Request::Commit(api::Commit { group, member: Some(member), .. }, _)
         | Request::Heartbeat(api::Heartbeat { group, member, .. }, _)
         | Request::Start(api::Start { group, member, .. }, _)
+        | Request::SelfAssigning(self_assigning::Request::Register(api::RegisterMember { group, member, .. }, ..))
         | Request::Leave(api::Leave { group, member }, _)) = request
         else {
             return None;
@@ -327,28 +335,29 @@ impl CoordinatorLogic {
         outbox.propose(Command::TopicsChanged(command).encode(), PendingRequest::TopicUpdate);
     }
 
-    /// Returns an error if the group has Kafka members and the request is a native join, or a non-member's change to
-    /// the group or its offsets. Native and Kafka members cannot share partitions.
+    /// Returns an error if the group has Kafka members and the request is that of another kind of member, or a
+    /// non-member's change to the group or its offsets. Members of different kinds cannot share partitions.
     fn protocol_conflict_error(term: &LeaderState, machine: &CoordinatorMachine, request: &Request) -> Option<Refused> {
-        let (group, is_join) = match request {
-            Request::Join(join, _) => (&join.group, true),
-            Request::Commit(api::Commit { group, member: None, .. }, _) => (group, false),
-            Request::Reset(api::ResetGroup { group, .. }, _) | Request::Delete(group, _) => (group, false),
+        let (group, other_kind) = match request {
+            Request::Join(join, _) => (&join.group, Some("native")),
+            Request::SelfAssigning(request) => (request.consuming_group()?, Some("RocketMQ")),
+            Request::Commit(api::Commit { group, member: None, .. }, _) => (group, None),
+            Request::Reset(api::ResetGroup { group, .. }, _) | Request::Delete(group, _) => (group, None),
             Request::DeleteOffsets(api::DeleteOffsets { group, partitions }, _) => {
                 let topics =
                     partitions.iter().filter_map(|(topic, _)| Some(machine.topics().get(topic)?.name.as_str()));
-                term.classic.may_subscribe_to(group, &topics.collect()).then_some((group, false))?
+                term.classic.may_subscribe_to(group, &topics.collect()).then_some((group, None))?
             }
             _ => return None,
         };
 
         let members = term.classic.member_count(group);
-        let message = match is_join {
-            true => format!(
-                "consumer group {group} has {members} Kafka members, which cannot share partitions with native \
+        let message = match other_kind {
+            Some(kind) => format!(
+                "consumer group {group} has {members} Kafka members, which cannot share partitions with {kind} \
                  members: use a different consumer group, or stop the Kafka members first"
             ),
-            false => format!("consumer group {group} is not empty: it has {members} Kafka members"),
+            None => format!("consumer group {group} is not empty: it has {members} Kafka members"),
         };
         (members > 0).then(|| Refused::new(Code::GroupNotEmpty, message))
     }
@@ -367,7 +376,7 @@ impl CoordinatorLogic {
             R::Join(join, reply) if machine.group(&join.group).is_some_and(|group| !group.members().is_empty()) => {
                 let group = join.group;
                 let client = join.client_id;
-                tracing::info!(%group, client, "rejected join from Kafka client: consumer group has native members");
+                tracing::info!(%group, client, "rejected join from Kafka client: consumer group has members of another protocol");
                 reply.respond(Ok(Err(classic::GroupError::InconsistentProtocol)));
             }
             R::Join(join, reply) => classic.join(join, now, reply),
@@ -588,6 +597,11 @@ impl ReplicaLogic for CoordinatorLogic {
                 unreachable!("Request::Authenticated must not wrap another Request::Authenticated")
             }
             Request::Classic(request) => Self::handle_classic(term, machine, request, outbox),
+            Request::SelfAssigning(request) => {
+                term.recently_updated_groups
+                    .extend(request.updated_group().filter(|it| machine.group(it).is_some()).cloned());
+                request.submit(&mut term.grants, outbox);
+            }
             Request::TopicsChanged => self.propose_topic_changes(term, machine, outbox),
             Request::DeleteIdleGroups { now_ms, before_ms, renew_before_ms } => {
                 Self::delete_idle_groups(term, machine, now_ms, before_ms, renew_before_ms, outbox)
@@ -615,7 +629,8 @@ impl ReplicaLogic for CoordinatorLogic {
             }
             Request::Describe(group, slot) => {
                 let classic = term.classic.describe(&group);
-                outbox.barrier(PendingRequest::Describe(group, classic, slot));
+                let expired_grant = term.grants.expired_grant(clock::now());
+                outbox.barrier(PendingRequest::Describe(group, classic, expired_grant, slot));
             }
             Request::List(slot) => outbox.barrier(PendingRequest::List(term.classic.overview().collect(), slot)),
             Request::Progress(slot) => slot.respond(Ok(progress::of_all_groups(machine, &term.classic))),
@@ -692,9 +707,12 @@ impl ReplicaLogic for CoordinatorLogic {
                 Ok(_) => self.confirmed_heartbeats.push(heartbeat),
                 Err(error) => heartbeat.slot.respond(Err(error)),
             },
-            PendingRequest::Describe(group, classic, slot) => {
-                slot.respond(reply.and_then(|_| convert::describe_group(machine, &group, classic.as_ref())));
+            PendingRequest::Describe(group, classic, expired_grant, slot) => {
+                let describe = |_| convert::describe_group(machine, &group, classic.as_ref(), expired_grant);
+                slot.respond(reply.and_then(describe));
             }
+            PendingRequest::Lock(slot) => slot.respond(reply.and_then(self_assigning::to_lock_response)),
+            PendingRequest::Read(read, slot) => slot.respond(reply.map(|_| self_assigning::read_group(machine, &read))),
             PendingRequest::List(classic, slot) => {
                 slot.respond(reply.map(|_| convert::group_summaries(machine, classic)))
             }
@@ -773,6 +791,8 @@ impl ReplicaLogic for CoordinatorLogic {
             self.propose_topic_changes(term, machine, outbox);
         }
 
+        // `now` may be older than an entry of this turn.
+        term.grants.observe(machine.last_grant(), clock::now());
         self.process_heartbeats(term, machine, now);
         self.gauges.set(machine.groups().len(), term.sessions.len() + term.classic.group_and_member_counts().1);
 

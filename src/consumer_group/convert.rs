@@ -5,7 +5,7 @@ use super::{
     classic,
     handle::CommittedOffset,
     machine::{self, CommitOffset, CoordinatorMachine, Group, Rejection, Reply},
-    progress,
+    progress, self_assigning,
 };
 use crate::{
     advice::Advice,
@@ -36,6 +36,7 @@ pub(super) fn reserved_name_of_new_group(machine: &CoordinatorMachine, request: 
         | Request::Reset(api::ResetGroup { group, .. }, _)
         | Request::Classic(classic::Request::Join(classic::JoinRequest { group, .. }, _))
         | Request::Classic(classic::Request::Commit(classic::MemberIdentity { group, .. }, ..)) => group,
+        Request::SelfAssigning(request) => request.updated_group()?,
         _ => return None,
     };
     let is_new = || machine.group(group).is_none();
@@ -46,6 +47,7 @@ pub(super) fn reserved_name_of_new_group(machine: &CoordinatorMachine, request: 
 pub(super) fn metadata_limit_error(machine: &CoordinatorMachine, request: &Request) -> Option<Refused> {
     let (Request::Commit(api::Commit { group, offsets, .. }, _)
     | Request::Reset(api::ResetGroup { group, offsets }, _)
+    | Request::SelfAssigning(self_assigning::Request::Commit(api::CommitUnfenced { group, offsets }, _))
     | Request::Classic(classic::Request::Commit(classic::MemberIdentity { group, .. }, offsets, _))) = request
     else {
         return None;
@@ -78,6 +80,7 @@ pub(super) fn reject(request: Request, error: &Refused) {
         Request::Delete(_, slot) => slot.respond(Err(error.clone())),
         Request::DeleteOffsets(_, slot) => slot.respond(Err(error.clone())),
         Request::Classic(request) => request.reject(error),
+        Request::SelfAssigning(request) => request.reject(error.clone()),
         Request::Authenticated(_, request) => reject(*request, error),
         Request::TopicsChanged | Request::DeleteIdleGroups { .. } => {}
     }
@@ -179,6 +182,7 @@ pub(super) fn describe_group(
     machine: &CoordinatorMachine,
     name: &GroupName,
     classic: Option<&classic::GroupDescription>,
+    expired_grant: u64,
 ) -> Result<api::GroupDescription, Refused> {
     // A group of Kafka members may be missing from the machine until its first commit.
     let group = machine.group(name);
@@ -189,24 +193,37 @@ pub(super) fn describe_group(
     let kafka_owners = progress::kafka_owners(machine, classic);
     let mut partitions = Vec::new();
     for topic in progress::of_group(machine, name, classic) {
-        partitions.extend(topic.positions().map(|(at, _)| api::GroupPartition {
-            topic: at.topic,
-            name: topic.name.to_string(),
-            partition: at.partition,
-            committed: topic.committed.get(&at.partition).copied(),
-            member: group.and_then(|group| group.owner(at)).or(kafka_owners.get(&at)).cloned(),
-            lag_ms: None,
-            metadata: group.and_then(|group| group.committed(at)).map(|it| it.metadata.clone()).unwrap_or_default(),
+        let lock_owner =
+            |partition| progress::to_native_id(group?.lock_owner(&topic.name, partition, expired_grant)?);
+        partitions.extend(topic.positions().map(|(at, _)| {
+            api::GroupPartition {
+                topic: at.topic,
+                name: topic.name.to_string(),
+                partition: at.partition,
+                committed: topic.committed.get(&at.partition).copied(),
+                member: group
+                    .and_then(|group| group.owner(at))
+                    .or(kafka_owners.get(&at))
+                    .cloned()
+                    .or_else(|| lock_owner(at.partition)),
+                lag_ms: None,
+                metadata: group.and_then(|group| group.committed(at)).map(|it| it.metadata.clone()).unwrap_or_default(),
+            }
         }));
     }
 
-    let native_members = group.into_iter().flat_map(Group::members);
+    let native_members = group.into_iter().flat_map(Group::members).filter(|(_, member)| member.client.is_none());
     let mut members: Vec<_> =
         native_members.map(|(id, it)| (id.clone(), it.topics.iter().cloned().collect())).collect();
     let mut kafka_members = Vec::new();
     for (member, topics) in classic.map(progress::kafka_members).unwrap_or_default() {
         members.push((member.member.clone(), topics));
         kafka_members.push(member);
+    }
+    let mut clients = Vec::new();
+    for (member, client, topics) in group.map(progress::self_assigning_clients).unwrap_or_default() {
+        members.push((member.clone(), topics));
+        clients.push((member, client));
     }
 
     let start = group.map_or(Position::Latest, |group| group.spec().start);
@@ -218,6 +235,7 @@ pub(super) fn describe_group(
         partitions,
         uncommitted_start: Some(progress::uncommitted_start(machine, group, classic)).filter(|from| *from != start),
         kafka_members,
+        clients,
     })
 }
 
@@ -249,7 +267,7 @@ pub(super) fn group_overviews(
     let has_members: std::collections::BTreeSet<_> = overviews.iter().map(|overview| overview.group.clone()).collect();
     let others = machine.groups().iter().filter(|(name, _)| !has_members.contains(*name));
     overviews.extend(others.map(|(name, group)| {
-        let members = group.members().len();
+        let members = group.member_count();
         let state = if members == 0 { "Empty" } else { "Stable" };
         let protocol_type = "consumer".into();
         classic::GroupOverview { id: None, group: name.clone(), state, protocol_type, member_count: members }
@@ -270,7 +288,7 @@ pub(super) fn group_summaries(
     let summary = |(name, group): (&GroupName, &Group)| api::GroupSummary {
         group: name.clone(),
         kind: group_kind(group),
-        members: to_u32(group.members().len() + classic.remove(name).unwrap_or(0)),
+        members: to_u32(group.member_count() + classic.remove(name).unwrap_or(0)),
         generation: group.generation(),
     };
 
@@ -301,7 +319,9 @@ pub(super) fn to_api_error(rejection: &Rejection) -> Refused {
             Code::StaleGeneration
         }
         Rejection::UnknownPartition { .. } => Code::UnknownPartition,
-        Rejection::NotEmpty { .. } => Code::GroupNotEmpty,
+        Rejection::NotEmpty { .. } | Rejection::HasNativeMembers { .. } | Rejection::HasSelfAssigningMembers { .. } => {
+            Code::GroupNotEmpty
+        }
         Rejection::LeasesUnsupported { .. } => Code::Unsupported,
         Rejection::TooManyMembers { .. } | Rejection::TooManyGroups { .. } | Rejection::TooManyTopics { .. } => {
             Code::BadSetting

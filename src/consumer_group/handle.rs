@@ -9,6 +9,7 @@ use super::{
     lag::ConsumerLagTracker,
     machine,
     progress::TopicProgress,
+    self_assigning::Request as SelfAssigning,
 };
 use crate::{
     api::{self, Code, Refused},
@@ -313,6 +314,46 @@ impl Groups {
     pub async fn delete(&self, delete: api::DeleteGroup) -> Result<api::Done, Refused> {
         let group = delete.group;
         self.call(&group.clone(), Duration::ZERO, |slot| Request::Delete(group, slot)).await
+    }
+
+    /// Adds a self-assigning member. Like all their commands, this needs [`api::SELF_ASSIGNMENT_SINCE`].
+    pub async fn register(&self, register: api::RegisterMember, timeout_ms: u32) -> Result<api::Done, Refused> {
+        let group = register.group.clone();
+        self.call(&group, Duration::ZERO, |slot| {
+            Request::SelfAssigning(SelfAssigning::Register(register, timeout_ms, slot))
+        })
+        .await
+    }
+
+    /// Commits offsets for self-assigning members.
+    pub async fn commit_unfenced(&self, commit: api::CommitUnfenced) -> Result<api::Committed, Refused> {
+        let group = commit.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Commit(commit, slot))).await
+    }
+
+    /// Acquires or renews a client's locks on partitions.
+    pub async fn lock(&self, lock: api::LockPartitions) -> Result<api::PartitionsLocked, Refused> {
+        let group = lock.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Lock(lock, slot))).await
+    }
+
+    /// Releases a client's locks on partitions.
+    pub async fn unlock(&self, unlock: api::UnlockPartitions) -> Result<api::Done, Refused> {
+        let group = unlock.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Unlock(unlock, slot))).await
+    }
+
+    /// Replaces a group's settings.
+    pub async fn configure(&self, configure: api::ConfigureGroup) -> Result<api::Done, Refused> {
+        let group = configure.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Configure(configure, slot)))
+            .await
+    }
+
+    /// Returns a group's settings, clients and offsets. The response is never stale.
+    pub async fn read(&self, read: api::ReadGroup) -> Result<api::GroupRead, Refused> {
+        let group = read.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Read(read, slot))).await
     }
 
     /// Joins a member by Kafka's protocol; returns when the rebalance has gathered the group's members.

@@ -11,6 +11,7 @@ mod lag;
 pub mod machine;
 mod observe;
 mod progress;
+mod self_assigning;
 
 pub use handle::{ClusterView, CommittedOffset, GroupListing, Groups};
 pub use lag::{ConsumerLagTracker, Lag, WatermarkSamples};

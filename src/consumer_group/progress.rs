@@ -6,7 +6,7 @@
 
 use super::{
     classic::{self, ClassicGroups},
-    machine::{CoordinatorMachine, Group},
+    machine::{Client, CoordinatorMachine, Group},
 };
 use crate::{
     api,
@@ -70,6 +70,8 @@ pub(super) fn of_group(
         subscribed.extend(classic::parse_subscription(&member.metadata).unwrap_or_default());
         subscribed.extend(classic::parse_assignment(&member.assignment).into_iter().flatten().map(|(topic, _)| topic));
     }
+    let members = machine.group(name).filter(|group| group.is_self_assigning()).map(Group::members);
+    subscribed.extend(members.into_iter().flatten().flat_map(|(_, member)| &member.topics).map(TopicName::as_str));
     for topic in subscribed.into_iter().filter_map(|topic| machine.topic_id(topic)) {
         topics.entry(topic).or_default();
     }
@@ -93,13 +95,14 @@ pub(super) fn of_group(
 /// Returns the position from which a group's lag counts in partitions without a committed offset.
 ///
 /// Native members start at the group's start position. Kafka members choose their own (`auto.offset.reset`) and do not
-/// tell the coordinator, so any retained record may be unread. That stays so when they have left.
+/// tell the coordinator, so any retained record may be unread. That stays so when they have left. Self-assigning
+/// members choose their own start, too.
 pub(super) fn uncommitted_start(
     machine: &CoordinatorMachine,
     group: Option<&Group>,
     classic: Option<&classic::GroupDescription>,
 ) -> Position {
-    match group.filter(|_| classic.is_none()) {
+    match group.filter(|group| classic.is_none() && !group.is_self_assigning()) {
         // Every group that no native member has created has the start position `Latest`.
         Some(group) if group.spec().start != Position::Latest || machine.has_had_native_members(group) => {
             group.spec().start
@@ -140,13 +143,26 @@ pub(super) fn kafka_members(classic: &classic::GroupDescription) -> Vec<(api::Ka
     classic.members.iter().filter_map(describe).collect()
 }
 
+/// Describes each self-assigning client of a group once, with a member id that is made of its own id, and its topics.
+pub(super) fn self_assigning_clients(group: &Group) -> Vec<(MemberId, api::GroupClient, Vec<TopicName>)> {
+    let mut seen = BTreeSet::new();
+    let mut clients = Vec::new();
+    for member in group.members().values() {
+        let Some(client) = member.client.as_ref().filter(|client| seen.insert(client.id.as_str())) else { continue };
+        let Client { id, address, details } = client.clone();
+        let topics = member.topics.iter().cloned().collect();
+        clients.extend(to_native_id(&id).map(|member| (member, api::GroupClient { id, address, details }, topics)));
+    }
+    clients
+}
+
 fn consumers(classic: Option<&classic::GroupDescription>) -> impl Iterator<Item = &classic::MemberDescription> {
     classic.filter(|group| group.protocol_type == CONSUMER_PROTOCOL_TYPE).into_iter().flat_map(|group| &group.members)
 }
 
-/// Converts a Kafka member's id to a native one: characters that are not allowed become `_`, and an id that is too
-/// long keeps its end, which is the unique part.
-fn to_native_id(id: &str) -> Option<MemberId> {
+/// Converts the id of a Kafka member or a self-assigning client to a native one: characters that are not allowed become
+/// `_`, and an id that is too long keeps its end, which is the unique part.
+pub(super) fn to_native_id(id: &str) -> Option<MemberId> {
     let id = id.replace(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_' | '-'), "_");
     id[id.len().saturating_sub(NAME_BYTES_MAX)..].parse().ok()
 }

@@ -188,6 +188,7 @@ pub(crate) fn samples() -> Vec<Message> {
             }],
             uncommitted_start: None,
             kafka_members: Vec::new(),
+            clients: Vec::new(),
         }
         .into(),
         ResetGroup { group: group(), offsets: vec![commit_offset()] }.into(),
@@ -426,6 +427,20 @@ pub(crate) fn samples() -> Vec<Message> {
             omitted: 1,
         }
         .into(),
+        RegisterMember {
+            group: group(),
+            member: member(),
+            client: GroupClient { id: "host@1".into(), address: "10.0.0.7:4100".into(), details: "{}".into() },
+            topics: vec![name()],
+        }
+        .into(),
+        ReadGroup { group: group(), with_clients: true, partitions: vec![(TOPIC, 1), (TOPIC, 2)] }.into(),
+        GroupRead { settings: "{}".into(), clients: vec!["host@1".into()], offsets: vec![Some(77), None] }.into(),
+        ConfigureGroup { group: group(), settings: "{}".into() }.into(),
+        CommitUnfenced { group: group(), offsets: vec![commit_offset()] }.into(),
+        LockPartitions { group: group(), client: "host@1".into(), partitions: vec![(name(), 1)] }.into(),
+        PartitionsLocked { is_locked: vec![true], grant: 9 }.into(),
+        UnlockPartitions { group: group(), client: "host@1".into(), partitions: vec![(name(), 1)], grant: 9 }.into(),
     ]
 }
 

@@ -109,6 +109,21 @@ impl Broker {
                 group(O::Read, &it.group)?;
                 it.offsets.iter().try_for_each(|offset| self.check(O::Read, offset.topic.into()))
             }
+            M::RegisterMember(it) => {
+                group(O::Read, &it.group)?;
+                it.topics.iter().try_for_each(|topic| self.check(O::Read, topic.into()))
+            }
+            M::LockPartitions(api::LockPartitions { group: name, partitions, .. })
+            | M::UnlockPartitions(api::UnlockPartitions { group: name, partitions, .. }) => {
+                group(O::Read, name)?;
+                partitions.iter().try_for_each(|(topic, _)| self.check(O::Read, topic.into()))
+            }
+            M::CommitUnfenced(it) => group(O::Read, &it.group),
+            M::ReadGroup(it) => {
+                group(O::Describe, &it.group)?;
+                it.partitions.iter().try_for_each(|(topic, _)| self.check(O::Describe, (*topic).into()))
+            }
+            M::ConfigureGroup(it) => group(O::AlterConfigs, &it.group),
             M::DeleteGroup(it) => group(O::Delete, &it.group),
             M::DeleteOffsets(it) => {
                 group(O::Delete, &it.group)?;
@@ -258,6 +273,7 @@ pub(in crate::broker) fn describe_request(request: &Message) -> Vec<String> {
         Message::AlterTopic(it) => format!("alter topic {}", it.name),
         Message::DeleteTopic(it) => format!("delete topic {}", it.name),
         Message::ResetGroup(it) => format!("reset offsets of consumer group {}", it.group),
+        Message::ConfigureGroup(it) => format!("change settings of consumer group {}", it.group),
         Message::DeleteGroup(it) => format!("delete consumer group {}", it.group),
         Message::PurgeQueue(it) => {
             format!("purge records of queue {} in partition {} of topic {}", it.group, it.partition, it.topic)

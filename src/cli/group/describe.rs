@@ -2,13 +2,14 @@
 
 use super::kind_name;
 use crate::{
+    api::GroupClient,
     cli::{
         CommandContext, error_with_advice,
         output::{self, OutputFormat, or_dash},
         time,
     },
     client::{Admin, GroupDetails, GroupLag},
-    types::{GroupName, Position, TopicName},
+    types::{GroupName, MemberId, Position, TopicName},
 };
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +29,28 @@ struct Description {
     /// The age of the oldest uncommitted record; absent if any partition's is unknown.
     lag_seconds: Option<u64>,
     members: Vec<String>,
+    /// The members that are RocketMQ clients.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    clients: Vec<ClientRow>,
     partitions: Vec<PartitionRow>,
+}
+
+/// A client that assigns partitions to itself. It is the member of a partition only while it holds its lock.
+#[derive(Serialize)]
+struct ClientRow {
+    member: String,
+    client_id: String,
+    address: String,
+    topics: Vec<String>,
+}
+
+impl ClientRow {
+    const COLUMNS: [&'static str; 4] = ["MEMBER", "CLIENT ID", "ADDRESS", "TOPICS"];
+
+    fn cells(&self) -> Vec<String> {
+        let topics = Some(self.topics.join(",")).filter(|topics| !topics.is_empty());
+        vec![self.member.clone(), self.client_id.clone(), self.address.clone(), or_dash(topics)]
+    }
 }
 
 #[derive(Serialize)]
@@ -92,6 +114,16 @@ pub(super) async fn print(context: &CommandContext, admin: &Admin, group: &Group
         }
     };
 
+    let to_client_row = |(member, client): &(MemberId, GroupClient)| {
+        let topics = response.members.iter().find(|(id, _)| id == member).map(|(_, topics)| topics);
+        ClientRow {
+            member: member.to_string(),
+            client_id: client.id.clone(),
+            address: client.address.clone(),
+            topics: topics.into_iter().flatten().map(ToString::to_string).collect(),
+        }
+    };
+
     let partitions: Vec<_> = details.partitions.into_iter().map(to_row).collect();
     let description = Description {
         group: group.to_string(),
@@ -101,6 +133,7 @@ pub(super) async fn print(context: &CommandContext, admin: &Admin, group: &Group
         lag,
         lag_seconds: partitions.iter().try_fold(0, |oldest, row| Some(row.lag_seconds?.max(oldest))),
         members: details.members.iter().map(|(member, _)| member.to_string()).collect(),
+        clients: response.clients.iter().map(to_client_row).collect(),
         partitions,
     };
     if context.output == OutputFormat::Json {
@@ -110,10 +143,13 @@ pub(super) async fn print(context: &CommandContext, admin: &Admin, group: &Group
     print_table(&description, !clients.is_empty())?;
     let has_uncommitted_lag = description.partitions.iter().any(|row| row.committed.is_none() && row.lag > Some(0));
     if has_uncommitted_lag && response.uncommitted_start.is_some() {
-        output::eprint_line(
-            "lag counts from the earliest record in partitions without a committed offset: \
-             Kafka clients choose their start themselves (auto.offset.reset)",
-        );
+        let reason = match description.clients.is_empty() {
+            true => "Kafka clients choose their start themselves (auto.offset.reset)",
+            false => "RocketMQ clients choose their start themselves (consumeFromWhere)",
+        };
+        output::eprint_line(format!(
+            "lag counts from the earliest record in partitions without a committed offset: {reason}"
+        ));
     }
     format_retention_notice(&removed).into_iter().for_each(output::eprint_line);
     Ok(())
@@ -128,6 +164,10 @@ fn print_table(description: &Description, has_kafka_members: bool) -> anyhow::Re
         description.start,
         description.lag.map_or_else(|| "unknown".into(), output::format_count)
     ))?;
+    if !description.clients.is_empty() {
+        let table = output::format_table(&ClientRow::COLUMNS, description.clients.iter().map(ClientRow::cells));
+        output::print_line(format!("{table}\n"))?;
+    }
     if description.partitions.is_empty() {
         output::eprint_line("no records consumed yet");
         return Ok(());

@@ -75,6 +75,35 @@ pub struct GroupLag {
     pub member: Option<MemberId>,
 }
 
+/// Sends any request to one consumer group's coordinator, for a gateway.
+#[cfg(feature = "rocketmq")]
+pub(crate) struct GroupCoordinator {
+    admin: Admin,
+    coordinator: Coordinator,
+}
+
+#[cfg(feature = "rocketmq")]
+impl GroupCoordinator {
+    pub(crate) fn new(admin: Admin, group: GroupName) -> Self {
+        Self { admin, coordinator: Coordinator::new(group) }
+    }
+
+    /// Sends an idempotent request, and retries transient failures until the request timeout.
+    pub(crate) async fn request(&self, request: Message) -> Result<Message, RequestError> {
+        Ok(self.coordinator.request(&self.admin.client, request).await?.0.message)
+    }
+
+    /// Sends a request once. The coordinator may hold it for `max_wait`, and must respond within `margin` after that.
+    pub(crate) async fn poll(
+        &self,
+        request: Message,
+        max_wait: std::time::Duration,
+        margin: std::time::Duration,
+    ) -> Result<Message, RequestError> {
+        Ok(self.coordinator.request_once(&self.admin.client, request, max_wait, margin).await?.message)
+    }
+}
+
 impl Admin {
     /// Lists the consumer groups of all coordinators that respond, and reports the nodes that do not.
     ///

@@ -16,6 +16,8 @@ mod users;
 pub use clients::ClientListing;
 pub use dead_letters::{DeadLetter, DeadLetters};
 pub use explain::{RecordExplanation, RecordHistory, RecordProgress};
+#[cfg(feature = "rocketmq")]
+pub(crate) use groups::GroupCoordinator;
 pub use groups::{GroupDetails, GroupLag, GroupListing};
 pub use moves::{ChangeOutcome, ChangeProgress};
 pub use repair::{OffsetBeyondEnd, RepairOutcome, WithoutSurvivor};

@@ -66,7 +66,7 @@ impl Coordinator {
 
     /// Sends a request to the coordinator once. The coordinator may hold the request for `max_wait`; the timeout is
     /// `max_wait` plus `margin`. Fails early when another node turns out to be the coordinator.
-    pub(super) async fn request_once(
+    pub(in crate::client) async fn request_once(
         &self,
         inner: &ClientState,
         message: impl Into<Message>,

@@ -1,7 +1,7 @@
 //! The commands in the Raft log of a consumer group coordinator. Their bodies are MessagePack maps with one-letter
 //! keys.
 
-use super::{KafkaOptions, Roster, spec::Kind};
+use super::{CommitUnfenced, Configure, KafkaOptions, Lock, Register, Roster, Unlock, spec::Kind};
 use crate::types::{Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition, decode, encode};
 use highwater_raft::machine::Command as Raw;
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,16 @@ pub const STORE_ROSTER: u8 = 11;
 pub const SET_KAFKA_OPTIONS: u8 = 12;
 /// Number that identifies the [`RestoreOffsets`] command in the log.
 pub const RESTORE_OFFSETS: u8 = 13;
+/// Number that identifies the [`Register`] command in the log.
+pub const REGISTER: u8 = 14;
+/// Number that identifies the [`CommitUnfenced`] command in the log.
+pub const COMMIT_UNFENCED: u8 = 15;
+/// Number that identifies the [`Lock`] command in the log.
+pub const LOCK: u8 = 16;
+/// Number that identifies the [`Unlock`] command in the log.
+pub const UNLOCK: u8 = 17;
+/// Number that identifies the [`Configure`] command in the log.
+pub const CONFIGURE: u8 = 18;
 
 /// Adds a member or changes its subscription. Creates the group if it does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -284,6 +294,16 @@ pub enum Command {
     SetKafkaOptions(SetKafkaOptions),
     /// Sets offsets from a backup; see [`RestoreOffsets`].
     RestoreOffsets(RestoreOffsets),
+    /// Adds a self-assigning member; see [`Register`].
+    Register(Register),
+    /// Commits offsets for self-assigning members; see [`CommitUnfenced`].
+    CommitUnfenced(CommitUnfenced),
+    /// Acquires or renews locks on partitions; see [`Lock`].
+    Lock(Lock),
+    /// Releases locks on partitions; see [`Unlock`].
+    Unlock(Unlock),
+    /// Replaces a group's settings; see [`Configure`].
+    Configure(Configure),
 }
 
 impl Command {
@@ -303,6 +323,11 @@ impl Command {
             Self::StoreRoster(command) => (STORE_ROSTER, encode(command)),
             Self::SetKafkaOptions(command) => (SET_KAFKA_OPTIONS, encode(command)),
             Self::RestoreOffsets(command) => (RESTORE_OFFSETS, encode(command)),
+            Self::Register(command) => (REGISTER, encode(command)),
+            Self::CommitUnfenced(command) => (COMMIT_UNFENCED, encode(command)),
+            Self::Lock(command) => (LOCK, encode(command)),
+            Self::Unlock(command) => (UNLOCK, encode(command)),
+            Self::Configure(command) => (CONFIGURE, encode(command)),
         };
         Raw { kind, body }
     }
@@ -323,6 +348,11 @@ impl Command {
             STORE_ROSTER => decode(&raw.body).map(Self::StoreRoster),
             SET_KAFKA_OPTIONS => decode(&raw.body).map(Self::SetKafkaOptions),
             RESTORE_OFFSETS => decode(&raw.body).map(Self::RestoreOffsets),
+            REGISTER => decode(&raw.body).map(Self::Register),
+            COMMIT_UNFENCED => decode(&raw.body).map(Self::CommitUnfenced),
+            LOCK => decode(&raw.body).map(Self::Lock),
+            UNLOCK => decode(&raw.body).map(Self::Unlock),
+            CONFIGURE => decode(&raw.body).map(Self::Configure),
             _ => return None,
         };
         Some(decoded.map_err(|error| error.to_string()))

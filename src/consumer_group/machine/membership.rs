@@ -30,6 +30,10 @@ impl CoordinatorMachine {
             return Err(Rejection::TooManyTopics { topics: topics.len() });
         }
 
+        if self.groups.get(&name).is_some_and(Group::is_self_assigning) {
+            return Err(Rejection::HasSelfAssigningMembers { group: name });
+        }
+
         let created = self.ensure_group(&name, start)?;
         let member = member.unwrap_or_else(|| self.generate_member_id(&name));
         self.last_session_id += 1;
@@ -49,7 +53,14 @@ impl CoordinatorMachine {
         let last_commit_sequence = group.members.get(&member).map_or(0, |member| member.last_commit_sequence);
         group.members.insert(
             member.clone(),
-            Member { topics, session_timeout_ms, session_id, changed_generation: changed, last_commit_sequence },
+            Member {
+                topics,
+                session_timeout_ms,
+                session_id,
+                changed_generation: changed,
+                last_commit_sequence,
+                client: None,
+            },
         );
         effects.push(Effect::StartSessionTimer {
             group: name.clone(),
@@ -134,7 +145,7 @@ impl CoordinatorMachine {
 
     /// Reassigns the group's partitions among its members.
     pub(super) fn reassign(&mut self, name: &GroupName, effects: &mut Vec<Effect>) {
-        if let Some(group) = self.groups.get_mut(name) {
+        if let Some(group) = self.groups.get_mut(name).filter(|group| !group.is_self_assigning()) {
             let changed_members = group.reassign(&self.topics, &self.topic_ids);
             push_assignment_changed(name, group, changed_members, effects);
         }
@@ -142,8 +153,12 @@ impl CoordinatorMachine {
 
     fn remove_member(&mut self, name: &GroupName, member: &MemberId, departure: Departure, effects: &mut Vec<Effect>) {
         if let Some(group) = self.groups.get_mut(name) {
+            let members_before = group.member_count();
             group.remove_member(member, departure);
             effects.push(Effect::MemberRemoved { group: name.clone(), member: member.clone() });
+            if group.is_self_assigning() && group.member_count() < members_before {
+                group.notify_members(name, effects);
+            }
         }
         self.reassign(name, effects);
     }
@@ -169,12 +184,12 @@ enum Departure {
     Expired,
 }
 
-fn effective_session_timeout_ms(requested_ms: u32) -> u32 {
+pub(super) fn effective_session_timeout_ms(requested_ms: u32) -> u32 {
     let ms = if requested_ms == 0 { limits::SESSION_GRACE_MS_DEFAULT } else { u64::from(requested_ms) };
     u32::try_from(ms.clamp(limits::SESSION_GRACE_MS_MIN, limits::SESSION_GRACE_MS_MAX)).unwrap_or(u32::MAX)
 }
 
-fn push_assignment_changed(
+pub(super) fn push_assignment_changed(
     name: &GroupName,
     group: &Group,
     changed_members: BTreeSet<MemberId>,

@@ -14,7 +14,7 @@
 //!   that stay.
 //! * Offsets change by the owner's commit in a generation no older than its grant, by a reset or non-member's commit
 //!   while the group has no members, or by a start where there was no offset. A member's commits apply in the order in
-//!   which it sent them.
+//!   which it sent them. Self-assigning members own no partitions, and their commits are not fenced (`self_assigning`).
 //!
 //! Not here: timers and parked heartbeats (the group's actor), watermarks and lag (the partitions).
 
@@ -25,6 +25,7 @@ mod membership;
 mod offsets;
 mod reply;
 mod roster;
+mod self_assigning;
 mod spec;
 mod state;
 #[cfg(test)]
@@ -34,12 +35,14 @@ mod topics;
 pub use assign::assign;
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use command::{
-    COMMIT, Command, Commit, CommitOffset, DELETE, DELETE_OFFSETS, Delete, DeleteOffsets, EXPIRE, Expire, JOIN, Join,
-    LEAVE, Leave, RECONCILE, RESET, RESTORE_OFFSETS, Reconcile, Reset, RestoreOffsets, SET_KAFKA_OPTIONS,
-    SET_START_OFFSETS, STORE_ROSTER, SetKafkaOptions, Start, StoreRoster, TOPICS_CHANGED, TopicInfo, TopicsChanged,
+    COMMIT, COMMIT_UNFENCED, CONFIGURE, Command, Commit, CommitOffset, DELETE, DELETE_OFFSETS, Delete, DeleteOffsets,
+    EXPIRE, Expire, JOIN, Join, LEAVE, LOCK, Leave, RECONCILE, REGISTER, RESET, RESTORE_OFFSETS, Reconcile, Reset,
+    RestoreOffsets, SET_KAFKA_OPTIONS, SET_START_OFFSETS, STORE_ROSTER, SetKafkaOptions, Start, StoreRoster,
+    TOPICS_CHANGED, TopicInfo, TopicsChanged, UNLOCK,
 };
 pub use reply::{Effect, Rejection, Reply};
 pub use roster::{OpaqueBytes, Roster, RosterMember};
+pub use self_assigning::{Client, CommitUnfenced, Configure, Lock, Register, Unlock};
 pub use spec::{GroupSpec, Kind};
 pub use state::{AssignedPartition, Group, KafkaOptions, Member, OffsetAndMetadata};
 
@@ -66,6 +69,7 @@ pub struct CoordinatorMachine {
     topics_version: u64,
     last_group_id: u64,
     last_member_id: u64,
+    /// The last number that was given to a session or to a grant of locks.
     last_session_id: u64,
     /// The highest generation of any deleted group. New groups start at this generation, so that a group recreated
     /// under the same name accepts no request meant for the old one.
@@ -119,6 +123,10 @@ impl CoordinatorMachine {
             | Command::Commit(Commit { group, member: None, .. })
             | Command::StoreRoster(StoreRoster { group, .. })
             | Command::RestoreOffsets(RestoreOffsets { group, .. })
+            | Command::Register(Register { group, .. })
+            | Command::CommitUnfenced(CommitUnfenced { group, .. })
+            | Command::Lock(Lock { group, .. })
+            | Command::Configure(Configure { group, .. })
             | Command::Reset(Reset { group, .. }) => Some(group.clone()),
             _ => None,
         };
@@ -137,6 +145,11 @@ impl CoordinatorMachine {
             Command::StoreRoster(command) => self.store_roster(command),
             Command::SetKafkaOptions(command) => self.set_kafka_options(command),
             Command::RestoreOffsets(command) => self.restore_offsets(command),
+            Command::Register(command) => self.register(command, effects),
+            Command::CommitUnfenced(command) => self.commit_unfenced(command),
+            Command::Lock(command) => self.lock(command),
+            Command::Unlock(command) => Ok(self.unlock(&command, effects)),
+            Command::Configure(command) => self.configure(command),
         }?;
 
         if let Some(group) = used_group.and_then(|name| self.groups.get_mut(&name)) {

@@ -31,12 +31,23 @@ impl CoordinatorMachine {
             }
         }
 
+        Ok(self.store_offsets(&name, member.as_ref().map(|member| (member, generation)), offsets))
+    }
+
+    /// Commits the valid offsets in an existing group. With an `owner`, only those of its partitions are valid.
+    pub(super) fn store_offsets(
+        &mut self,
+        name: &GroupName,
+        owner: Option<(&MemberId, Generation)>,
+        offsets: Vec<CommitOffset>,
+    ) -> Reply {
         let mut rejected = Vec::new();
         for (index, offset) in (0u32..).zip(offsets) {
             let validated = self.validate_offset(&offset);
-            let group = self.groups.get_mut(&name).expect("consumer group was found or created above");
-            let check_ownership =
-                || member.as_ref().map_or(Ok(()), |member| group.check_ownership(member, generation, offset.partition));
+            let group = self.groups.get_mut(name).expect("the caller has found or created the consumer group");
+            let check_ownership = || {
+                owner.map_or(Ok(()), |(member, generation)| group.check_ownership(member, generation, offset.partition))
+            };
             match validated.and_then(|()| check_ownership()) {
                 Ok(()) => {
                     let progress = group.progress.entry(offset.partition).or_default();
@@ -47,7 +58,7 @@ impl CoordinatorMachine {
                 Err(rejection) => rejected.push((index, rejection)),
             }
         }
-        Ok(Reply::Committed { rejected })
+        Reply::Committed { rejected }
     }
 
     pub(super) fn set_start_offsets(&mut self, command: &Start) -> Result<Reply, Rejection> {
@@ -137,7 +148,7 @@ impl CoordinatorMachine {
 
     fn ensure_empty(&self, name: &GroupName) -> Result<(), Rejection> {
         let group = self.groups.get(name).ok_or_else(|| Rejection::UnknownGroup { group: name.clone() })?;
-        match u32::try_from(group.members.len()).unwrap_or(u32::MAX) {
+        match u32::try_from(group.member_count()).unwrap_or(u32::MAX) {
             0 => Ok(()),
             members => Err(Rejection::NotEmpty { group: name.clone(), members }),
         }

@@ -57,6 +57,15 @@ pub enum Reply {
         /// The version of the cluster's metadata that the list of topics now reflects.
         version: u64,
     },
+    /// Locks were acquired or renewed.
+    Locked {
+        /// Whether the client holds the lock, for each partition of the command.
+        is_locked: Vec<bool>,
+        /// The number of this grant.
+        grant: u64,
+    },
+    /// A command without a result was applied.
+    Done,
     /// The command was rejected and changed nothing.
     Rejected(Rejection),
 }
@@ -119,6 +128,18 @@ pub enum Rejection {
         group: GroupName,
         /// The group's number of members.
         members: u32,
+    },
+    /// The group has native members, which cannot share partitions with self-assigning ones.
+    #[error("consumer group {group} has native members, which cannot share partitions with RocketMQ consumers")]
+    HasNativeMembers {
+        /// The consumer group.
+        group: GroupName,
+    },
+    /// The group has self-assigning members, which cannot share partitions with native ones.
+    #[error("consumer group {group} has RocketMQ members, which cannot share partitions with native members")]
+    HasSelfAssigningMembers {
+        /// The consumer group.
+        group: GroupName,
     },
     /// The join asked for `Kind::Lease`, which is never accepted: a work queue has no members and cannot be joined.
     #[error("cannot join {group} as a queue worker: work queues have no group membership")]
@@ -193,6 +214,9 @@ impl Advice for Rejection {
             Self::UnknownPartition { .. } => "refresh the metadata, and check the topic and partition".into(),
             Self::NotEmpty { .. } => {
                 "stop the consumer group's members first, or wait until their sessions expire".into()
+            }
+            Self::HasNativeMembers { .. } | Self::HasSelfAssigningMembers { .. } => {
+                "use a different consumer group, or stop its members first".into()
             }
             Self::LeasesUnsupported { .. } => "consume the queue as a worker (highwater work TOPIC -g GROUP)".into(),
             Self::TooManyMembers { .. } => {

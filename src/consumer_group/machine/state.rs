@@ -1,6 +1,6 @@
 //! The replicated state of one consumer group, and read-only queries on it.
 
-use super::spec::GroupSpec;
+use super::{Client, self_assigning::PartitionLock, spec::GroupSpec};
 use crate::types::{DELIVERED_UNKNOWN, Generation, MemberId, TopicName, TopicPartition};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,9 @@ pub struct Member {
     /// The sequence number of the member's last commit; commits with a lower number are rejected.
     #[serde(rename = "n", default)]
     pub last_commit_sequence: u64,
+    /// The client of a self-assigning member; `None` for a native one.
+    #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
+    pub client: Option<Client>,
 }
 
 /// A committed offset.
@@ -140,6 +143,12 @@ pub struct Group {
     pub(super) last_used_ms: u64,
     #[serde(rename = "k", default, skip_serializing_if = "KafkaOptions::is_empty")]
     pub(super) kafka_options: KafkaOptions,
+    /// The locks of self-assigning clients, by topic and partition. Expired ones stay until the next `Lock` command.
+    #[serde(rename = "l", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) locks: BTreeMap<(TopicName, u32), PartitionLock>,
+    /// Opaque text from a gateway.
+    #[serde(rename = "a", default, skip_serializing_if = "String::is_empty")]
+    pub(super) settings: String,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if passes a reference")]
@@ -158,13 +167,15 @@ impl Group {
             progress: BTreeMap::new(),
             last_used_ms: 0,
             kafka_options: KafkaOptions::default(),
+            locks: BTreeMap::new(),
+            settings: String::new(),
         }
     }
 
     /// Returns when the group was last used, in milliseconds since 1970: `Some(0)` if no time was recorded, `None`
-    /// while it has members.
+    /// while it has members or settings.
     pub fn idle_since_ms(&self) -> Option<u64> {
-        self.members.is_empty().then_some(self.last_used_ms)
+        (self.members.is_empty() && self.settings.is_empty()).then_some(self.last_used_ms)
     }
 
     /// Returns what Kafka clients have requested for the group.

@@ -191,6 +191,7 @@ fn check_response_size(message: Message, header_bytes_max: u32, response_pool: &
         | Message::UserList(_)
         | Message::QuotaList(_)
         | Message::GroupDescription(_)
+        | Message::GroupRead(_)
         | Message::ClusterStatusAnswer(_)
         | Message::ChangePlan(_)
         | Message::MoveList(_)

@@ -106,7 +106,7 @@ async fn every_administrative_native_request_is_denied_without_manage() {
         }
         denied.sort();
         denied.dedup();
-        let expected = "AlterMoves AlterSecurity AlterTopic ApplyChange CreateTopic DeleteGroup DeleteOffsets \
+        let expected = "AlterMoves AlterSecurity AlterTopic ApplyChange ConfigureGroup CreateTopic DeleteGroup DeleteOffsets \
                         DeleteRecords DeleteTopic PlanChange PlanRepair PurgeQueue Repair ResetGroup RestoreOffsets RestoreQueue \
                         RestoreRecords TransferLeader ValidateTopic";
         assert_eq!(denied.join(" "), expected);

@@ -84,6 +84,25 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
         K::DeleteOffsets => (api::DeleteOffsets { group, partitions }.into(), &[(Delete, Group), (Read, Topic)]),
         K::DeleteGroup => (api::DeleteGroup { group }.into(), &[(Delete, Group)]),
 
+        K::RegisterMember => {
+            let client = api::GroupClient { id: "client".into(), ..Default::default() };
+            (api::RegisterMember { group, member, client, topics: vec![name] }.into(), &[(Read, Group), (Read, Topic)])
+        }
+        K::ReadGroup => {
+            (api::ReadGroup { group, with_clients: true, partitions }.into(), &[(Describe, Group), (Describe, Topic)])
+        }
+        K::ConfigureGroup => (api::ConfigureGroup { group, settings: "{}".into() }.into(), &[(AlterConfigs, Group)]),
+        K::CommitUnfenced => (api::CommitUnfenced { group, offsets }.into(), &[(Read, Group), (Read, Topic)]),
+        K::LockPartitions => {
+            let request = api::LockPartitions { group, client: "client".into(), partitions: vec![(name, 0)] };
+            (request.into(), &[(Read, Group), (Read, Topic)])
+        }
+        K::UnlockPartitions => {
+            let partitions = vec![(name, 0)];
+            let request = api::UnlockPartitions { group, client: "client".into(), partitions, grant: 1 };
+            (request.into(), &[(Read, Group), (Read, Topic)])
+        }
+
         K::Acquire => (acquire(group, topic, 0).into(), &[(Read, Group), (Read, Topic)]),
         K::Settle => {
             let partitions = vec![api::SettlePartition { topic, partition, verdicts: Vec::new() }];

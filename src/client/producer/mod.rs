@@ -8,6 +8,8 @@
 mod feeder;
 mod receipt;
 mod sender;
+#[cfg(feature = "rocketmq")]
+mod together;
 mod window;
 
 #[cfg(feature = "node-core")]
@@ -277,12 +279,7 @@ impl Producer {
         };
 
         let buffer = state.partition_buffer(&topic, state.choose_partition(&topic, &record)?)?;
-        let record_ref = RecordRef {
-            timestamp: record.timestamp.unwrap_or_else(|| state.client.host.now_ms()),
-            key: record.key.as_deref(),
-            value: record.value.as_deref(),
-            headers: &record.headers,
-        };
+        let record_ref = state.borrow_record(&record);
 
         let (receipt, should_wake) = {
             let mut window = lock(&buffer.window);
@@ -363,6 +360,15 @@ impl Producer {
 }
 
 impl ProducerState {
+    fn borrow_record<'a>(&self, record: &'a Record) -> RecordRef<'a> {
+        RecordRef {
+            timestamp: record.timestamp.unwrap_or_else(|| self.client.host.now_ms()),
+            key: record.key.as_deref(),
+            value: record.value.as_deref(),
+            headers: &record.headers,
+        }
+    }
+
     fn choose_partition(&self, topic: &Topic, record: &Record) -> Result<u32, SendError> {
         match (record.partition, &record.key) {
             (Some(partition), _) if partition < topic.partitions => Ok(partition),

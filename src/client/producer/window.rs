@@ -201,32 +201,43 @@ impl SendWindow {
         permit: OwnedSemaphorePermit,
         now: Instant,
     ) -> Result<(Receipt, bool), SendError> {
+        self.push_all(std::slice::from_ref(record), None, permit, now)
+    }
+
+    /// Like [`push`](Self::push), but adds all of the records to one batch, or none of them, and returns the receipt of
+    /// the first. If they start a batch, `compression` overrides the window's.
+    pub(super) fn push_all(
+        &mut self,
+        records: &[RecordRef<'_>],
+        compression: Option<Compression>,
+        permit: OwnedSemaphorePermit,
+        now: Instant,
+    ) -> Result<(Receipt, bool), SendError> {
         if self.closed {
             return Err(SendError::Closed);
         }
+        if records.is_empty() {
+            return Err(BuildError::Empty.into());
+        }
 
-        let mut is_new_batch = false;
-        let fits = self.entries.back().is_some_and(|entry| match &entry.content {
-            BatchContent::Open(builder) if !entry.closed => {
-                let RecordRef { timestamp, key, value, headers } = *record;
-                builder.bytes_with_record(timestamp, key, value, headers) <= self.settings.batch_bytes
-            }
-            _ => false,
+        let open = self.entries.back_mut().filter(|entry| !entry.closed).and_then(|entry| match &mut entry.content {
+            BatchContent::Open(builder) if fits(builder, records, self.settings.batch_bytes) => Some(builder),
+            _ => None,
         });
-        if !fits {
-            let mut builder = Builder::new(self.settings.compression.unwrap_or_default());
+        let index = open.as_ref().map_or(0, |builder| builder.count());
+        if let Some(builder) = open {
+            push_records(builder, records)?;
+        } else {
+            let mut builder = Builder::new(compression.or(self.settings.compression).unwrap_or_default());
             builder.allow_batch_bytes(self.batch_bytes_max);
             if self.settings.recompress {
                 builder.recompress_to_fit();
             }
-            push_record(&mut builder, record)?;
+            push_records(&mut builder, records)?;
             if let Some(entry) = self.entries.back_mut() {
                 entry.closed = true;
             }
             self.start_batch(builder, now);
-            is_new_batch = true;
-        } else if let Some(PendingBatch { content: BatchContent::Open(builder), .. }) = self.entries.back_mut() {
-            push_record(builder, record)?;
         }
 
         let entry = self.entries.back_mut().expect("a batch was started if the window had none");
@@ -238,12 +249,8 @@ impl SendWindow {
             entry.closed |= builder.bytes_len() >= self.settings.batch_bytes;
         }
 
-        let receipt = Receipt {
-            outcome: entry.outcome_future.clone(),
-            index: entry.record_count() - 1,
-            destination: self.destination.clone(),
-        };
-        Ok((receipt, is_new_batch || entry.closed))
+        let receipt = Receipt { outcome: entry.outcome_future.clone(), index, destination: self.destination.clone() };
+        Ok((receipt, index == 0 || entry.closed))
     }
 
     fn start_batch(&mut self, builder: Builder, now: Instant) {
@@ -759,8 +766,20 @@ fn build_batch(records: &[Record], compression: Compression, producer: Option<Pr
     builder.build()
 }
 
-fn push_record(builder: &mut Builder, record: &RecordRef<'_>) -> Result<(), BuildError> {
-    builder.push(record.timestamp, record.key, record.value, record.headers)
+/// Whether an open batch is certain to accept all of the records, and then has at most `bytes_max` bytes.
+fn fits(builder: &Builder, records: &[RecordRef<'_>], bytes_max: usize) -> bool {
+    /// Most bytes by which a record grows with its index: in its offset delta, and so in its length.
+    const INDEX_BYTES_MAX: usize = 5;
+
+    let added = |&RecordRef { timestamp, key, value, headers }| {
+        builder.bytes_with_record(timestamp, key, value, headers) - builder.bytes_len()
+    };
+    let bytes = builder.bytes_len() + records.iter().map(added).sum::<usize>() + (records.len() - 1) * INDEX_BYTES_MAX;
+    bytes <= bytes_max && records.iter().all(|record| record.headers.len() <= limits::RECORD_HEADERS_MAX as usize)
+}
+
+fn push_records(builder: &mut Builder, records: &[RecordRef<'_>]) -> Result<(), BuildError> {
+    records.iter().try_for_each(|record| builder.push(record.timestamp, record.key, record.value, record.headers))
 }
 
 #[cfg(test)]

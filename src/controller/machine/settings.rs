@@ -7,6 +7,7 @@
 use super::queues::TopicQueues;
 use crate::{
     advice::Advice,
+    api::ROCKETMQ_MESSAGE_TYPE_SETTING,
     batch::Compression,
     limits,
     types::{GroupName, QUEUE_SETTING, QueueConfig, QueueSpec, RESTORE_SETTING, kafka_config::KAFKA_PREFIX},
@@ -43,7 +44,9 @@ const RETENTION_HOLD_SETTING: &str = "retention.hold";
 /// Name of the setting for the partition size up to which unsettled records outlast their retention: bytes, or
 /// `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES_SETTING: &str = "retention.hold.bytes";
-/// Names of all settings except `queue.GROUP` and `kafka.NAME`.
+/// The values of `rocketmq.message.type`.
+const ROCKETMQ_MESSAGE_TYPES: [&str; 5] = ["NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"];
+/// Names of all settings except `queue.GROUP` and those of one protocol, such as `kafka.NAME`.
 pub const SETTING_NAMES: &[&str] = &[
     COMPRESSION,
     MAX_BATCH_BYTES,
@@ -62,6 +65,7 @@ const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] = &[
     (RETENTION_HOLD_SETTING, 2),
     (RETENTION_HOLD_BYTES_SETTING, 2),
     (RESTORE_SETTING, 3),
+    (ROCKETMQ_MESSAGE_TYPE_SETTING, 3),
 ];
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
 const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
@@ -398,6 +402,8 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
         }
         RESTORE_SETTING if value.len() == 16 && value.bytes().all(|byte| byte.is_ascii_hexdigit()) => Ok(value.into()),
         RESTORE_SETTING => Err(invalid("`highwater topic restore`, which sets it to the id of a backup".into())),
+        ROCKETMQ_MESSAGE_TYPE_SETTING if ROCKETMQ_MESSAGE_TYPES.contains(&value) => Ok(value.into()),
+        ROCKETMQ_MESSAGE_TYPE_SETTING => Err(invalid(format!("one of {}", ROCKETMQ_MESSAGE_TYPES.join(", ")))),
         TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
         TIMESTAMP_TYPE => Err(invalid(format!("CreateTime or {LOG_APPEND_TIME}"))),
         RETENTION_HOLD_SETTING if ["groups", "none"].contains(&value) => Ok(value.into()),
@@ -417,7 +423,8 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
 const BATCH_BYTES_MIN: u64 = 1_024;
 
 fn known_name(name: &str) -> Result<&'static str, SettingError> {
-    SETTING_NAMES.iter().copied().find(|known| *known == name).ok_or_else(|| unknown_setting(name))
+    let mut names = SETTING_NAMES.iter().copied().chain([ROCKETMQ_MESSAGE_TYPE_SETTING]);
+    names.find(|known| *known == name).ok_or_else(|| unknown_setting(name))
 }
 
 fn unknown_setting(name: &str) -> SettingError {

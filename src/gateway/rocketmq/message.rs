@@ -1,0 +1,174 @@
+//! Messages as both of RocketMQ's protocols see them, and their mapping to and from records.
+//!
+//! | Message | Record |
+//! |---|---|
+//! | body, uncompressed | value |
+//! | message group, else keys | key |
+//! | properties, including tags, keys and the id | headers of the same names |
+//! | born time | timestamp; a header if it is far from the time of storing |
+//! | flag, reconsume times | headers, unless they are 0 |
+//! | `REPLY_TO_CLIENT` and `CORRELATION_ID` of a request | the headers of a native request |
+//!
+//! **Invariant:** every record is a valid message, with the same id on every node.
+
+use crate::{
+    api::{REPLY_ID_HEADER, REPLY_TO_HEADER, ReplyAddress},
+    batch::{self, RecordHeader},
+    client::{Delivery, Record},
+    limits,
+    types::{SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicName},
+};
+use bytes::Bytes;
+
+mod properties;
+
+pub(super) use properties::Properties;
+
+/// The names of RocketMQ's system properties that the gateway reads or writes.
+pub(super) mod property {
+    /// The id that applications see.
+    pub(crate) const ID: &str = "UNIQ_KEY";
+    pub(crate) const TAGS: &str = "TAGS";
+    /// The message's keys, separated by spaces.
+    pub(crate) const KEYS: &str = "KEYS";
+    /// The message group of a FIFO message.
+    pub(crate) const MESSAGE_GROUP: &str = "__SHARDINGKEY";
+    /// The delivery time of a timed message, in milliseconds since 1970.
+    pub(crate) const DELIVER_MS: &str = "TIMER_DELIVER_MS";
+    pub(crate) const DELAY_LEVEL: &str = "DELAY";
+    pub(crate) const DELAY_SECONDS: &str = "TIMER_DELAY_SEC";
+    pub(crate) const DELAY_MS: &str = "TIMER_DELAY_MS";
+    /// `true` in a half message.
+    pub(crate) const TRANSACTION: &str = "TRAN_MSG";
+    pub(crate) const PRODUCER_GROUP: &str = "PGROUP";
+    /// The topic from which a retried message was first consumed.
+    pub(crate) const RETRY_TOPIC: &str = "RETRY_TOPIC";
+    pub(crate) const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
+    pub(crate) const REPLY_TO: &str = "REPLY_TO_CLIENT";
+    pub(crate) const CORRELATION_ID: &str = "CORRELATION_ID";
+    pub(crate) const CLUSTER: &str = "CLUSTER";
+}
+
+const FLAG_HEADER: &str = "rocketmq-flag";
+const RECONSUME_TIMES_HEADER: &str = "rocketmq-reconsume-times";
+const BORN_HEADER: &str = "rocketmq-born-ms";
+
+/// A message in either of RocketMQ's protocols.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Message {
+    /// The body, uncompressed.
+    pub(super) body: Bytes,
+    pub(super) properties: Properties,
+    /// A number that belongs to the application.
+    pub(super) flag: i32,
+    /// The producer's time of sending, in milliseconds since 1970.
+    pub(super) born_ms: i64,
+    /// The time from which consumers could read the message. It is ignored when the message is stored.
+    pub(super) stored_ms: i64,
+    /// The number of failed deliveries before this copy of the message was stored.
+    pub(super) reconsume_times: u32,
+}
+
+impl Message {
+    /// Converts the message to a record without a partition. `now_ms` is the node's time.
+    pub(super) fn into_record(self, topic: TopicName, now_ms: i64) -> Record {
+        let Self { body, mut properties, flag, born_ms, reconsume_times, .. } = self;
+        let key = properties.bytes(property::MESSAGE_GROUP).or_else(|| properties.bytes(property::KEYS)).cloned();
+
+        if properties.reply_address().is_some() {
+            properties.rename(property::REPLY_TO, REPLY_TO_HEADER);
+            properties.rename(property::CORRELATION_ID, REPLY_ID_HEADER);
+        }
+
+        let mut headers = properties.into_headers();
+        headers.retain(|header| !is_transient(&header.name));
+        if flag != 0 {
+            headers.push(RecordHeader::new(FLAG_HEADER, flag.to_string()));
+        }
+        if reconsume_times != 0 {
+            headers.push(RecordHeader::new(RECONSUME_TIMES_HEADER, reconsume_times.to_string()));
+        }
+
+        // Retention and searches by time use the timestamp, so a retry or a producer's wrong clock must not set it.
+        let is_born_now = born_ms.abs_diff(now_ms) <= limits::CLOCK_SKEW_MS_MAX;
+        if !is_born_now {
+            headers.push(RecordHeader::new(BORN_HEADER, born_ms.to_string()));
+        }
+
+        let timestamp = Some(if is_born_now { born_ms } else { now_ms });
+        Record { topic, partition: None, timestamp, key, value: Some(body), headers }
+    }
+
+    /// Converts a stored record of any producer. Headers that are not text are left out.
+    pub(super) fn from_record(topic: &TopicName, partition: u32, record: batch::Record) -> Self {
+        let batch::Record { offset, timestamp, key, value, mut headers } = record;
+        let body = value.unwrap_or_default();
+        let mut message = Self { body, born_ms: timestamp, stored_ms: timestamp, ..Self::default() };
+        headers.retain(|header| !message.read_field(header));
+
+        let mut properties = Properties::from_headers(headers);
+        if properties.get(REPLY_TO_HEADER).is_some_and(|address| address.parse::<ReplyAddress>().is_ok()) {
+            properties.rename(REPLY_TO_HEADER, property::REPLY_TO);
+            properties.rename(REPLY_ID_HEADER, property::CORRELATION_ID);
+        }
+
+        let has_key = [property::KEYS, property::MESSAGE_GROUP].iter().any(|name| properties.bytes(name).is_some());
+        if let Some(key) = key.filter(|_| !has_key) {
+            properties.set_if_text(property::KEYS, key);
+        }
+        if properties.bytes(property::ID).is_none() {
+            let topic_hash = crc32c::crc32c(topic.as_str().as_bytes());
+            properties.set(property::ID, format!("{topic_hash:08X}{partition:08X}{offset:016X}"));
+        }
+
+        Self { properties, ..message }
+    }
+
+    /// Converts a delivered record like [`from_record`](Self::from_record).
+    pub(super) fn from_delivery(delivery: Delivery) -> Self {
+        let Delivery { topic, partition, offset, timestamp, key, value, headers, .. } = delivery;
+        Self::from_record(&topic, partition, batch::Record { offset, timestamp, key, value, headers })
+    }
+
+    /// Returns the id that applications see. A message that was read from a record always has one.
+    pub(super) fn id(&self) -> &str {
+        self.properties.get(property::ID).unwrap_or_default()
+    }
+
+    /// Sets the field that a header stands for; returns `false` if the header is an ordinary property.
+    fn read_field(&mut self, header: &RecordHeader) -> bool {
+        fn number<T: std::str::FromStr>(header: &RecordHeader) -> Option<T> {
+            str::from_utf8(header.value.as_deref()?).ok()?.parse().ok()
+        }
+
+        match header.name.as_str() {
+            FLAG_HEADER => self.flag = number(header).unwrap_or(0),
+            RECONSUME_TIMES_HEADER => self.reconsume_times = number(header).unwrap_or(0),
+            BORN_HEADER => self.born_ms = number(header).unwrap_or(self.born_ms),
+            SCHEDULE_HEADER => self.stored_ms = self.stored_ms.max(number(header).unwrap_or(0)),
+            SCHEDULE_COPY_HEADER => {}
+            _ => return false,
+        }
+        true
+    }
+}
+
+/// Whether a property is not stored: it describes one send or one delivery, or has the name of a reserved header.
+fn is_transient(name: &str) -> bool {
+    matches!(
+        name,
+        "WAIT"
+            | "MIN_OFFSET"
+            | "MAX_OFFSET"
+            | "CONSUME_START_TIME"
+            | property::CLUSTER
+            | property::DELAY_LEVEL
+            | property::DELAY_SECONDS
+            | property::DELAY_MS
+            | FLAG_HEADER
+            | RECONSUME_TIMES_HEADER
+            | BORN_HEADER
+            | SCHEDULE_HEADER
+            | SCHEDULE_COPY_HEADER
+    )
+}

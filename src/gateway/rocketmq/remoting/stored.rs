@@ -1,0 +1,146 @@
+//! The form in which the Remoting protocol carries stored messages, and the numbers by which clients name them.
+
+use crate::{
+    gateway::rocketmq::{
+        Error,
+        message::{Message, Properties, property},
+        names,
+    },
+    limits,
+};
+use bytes::BufMut;
+use std::net::{IpAddr, SocketAddr};
+
+/// Begins a message whose topic has a length of one byte.
+const MAGIC: u32 = 0xDAA3_20A7;
+/// Begins a message whose topic has a length of two bytes.
+const MAGIC_LONG_TOPIC: u32 = 0xDAA3_20AB;
+/// The system flag of a half message.
+const HALF_FLAG: u32 = 0x4;
+/// The system flags of a message whose born host and store host are IPv6 addresses.
+const IPV6_FLAGS: u32 = 0x10 | 0x20;
+
+const PARTITION_BITS: u32 = 10;
+const OFFSET_BITS: u32 = 51;
+const _: () = assert!(limits::PARTITIONS_PER_TOPIC_MAX <= 1 << PARTITION_BITS);
+
+/// Which of the topics that belong to a request's topic and consumer group holds a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Location {
+    Topic = 0,
+    Retry = 1,
+    Half = 2,
+    DeadLetters = 3,
+}
+
+/// The position of a message, which clients know as one number: its offset in RocketMQ's commit log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PhysicalOffset {
+    pub(crate) location: Location,
+    pub(crate) partition: u32,
+    pub(crate) offset: u64,
+}
+
+impl PhysicalOffset {
+    /// Returns the number that clients see, which is never negative.
+    pub(crate) fn pack(self) -> i64 {
+        let queue = (self.location as u64) << PARTITION_BITS | u64::from(self.partition);
+        (queue << OFFSET_BITS | self.offset & ((1 << OFFSET_BITS) - 1)).cast_signed()
+    }
+
+    /// Reads the number in a request.
+    pub(in crate::gateway::rocketmq) fn unpack(packed: i64) -> Result<Self, Error> {
+        let invalid = |_| Error::invalid(format!("invalid message offset {packed}: it must not be negative"));
+        let packed = u64::try_from(packed).map_err(invalid)?;
+        let location = match packed >> (PARTITION_BITS + OFFSET_BITS) {
+            0 => Location::Topic,
+            1 => Location::Retry,
+            2 => Location::Half,
+            _ => Location::DeadLetters,
+        };
+        let partition = (packed >> OFFSET_BITS) as u32 & ((1 << PARTITION_BITS) - 1);
+        Ok(Self { location, partition, offset: packed & ((1 << OFFSET_BITS) - 1) })
+    }
+
+    /// Returns the id that RocketMQ's brokers give a message: the store host and the offset, in hexadecimal.
+    pub(crate) fn message_id(self, store_host: SocketAddr) -> String {
+        let mut bytes = Vec::with_capacity(28);
+        put_host(&mut bytes, store_host);
+        bytes.put_i64(self.pack());
+
+        let mut id = String::with_capacity(2 * bytes.len());
+        let digits = bytes.into_iter().flat_map(|byte| [byte >> 4, byte & 0xF]);
+        id.extend(digits.map(|digit| char::from(b"0123456789ABCDEF"[usize::from(digit)])));
+        id
+    }
+}
+
+/// Where a client is told that a message is stored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Placement<'a> {
+    /// The topic, by the name that RocketMQ's clients use.
+    pub(crate) topic: &'a str,
+    pub(crate) queue_id: u32,
+    pub(crate) queue_offset: u64,
+    pub(crate) physical: PhysicalOffset,
+    /// The address that the client has connected to.
+    pub(crate) store_host: SocketAddr,
+}
+
+/// Appends a message as pull responses and transaction checks carry it.
+pub(in crate::gateway::rocketmq) fn encode(message: &Message, placement: &Placement<'_>, out: &mut Vec<u8>) {
+    let Placement { topic, queue_id, queue_offset, physical, store_host } = *placement;
+    let short_topic_len = i8::try_from(topic.len()).ok();
+    let half_flag = if physical.location == Location::Half { HALF_FLAG } else { 0 };
+    let host_flags = if store_host.ip().to_canonical().is_ipv6() { IPV6_FLAGS } else { 0 };
+    let mut crc = flate2::Crc::new();
+    crc.update(&message.body);
+
+    let start = out.len();
+    out.put_u32(0);
+    out.put_u32(if short_topic_len.is_some() { MAGIC } else { MAGIC_LONG_TOPIC });
+    out.put_u32(crc.sum() & 0x7FFF_FFFF);
+    out.put_u32(queue_id);
+    out.put_i32(message.flag);
+    out.put_u64(queue_offset);
+    out.put_i64(physical.pack());
+    out.put_u32(half_flag | host_flags);
+
+    // Records do not have their producer's address, so the store host stands in for it.
+    for time_ms in [message.born_ms, message.stored_ms] {
+        out.put_i64(time_ms);
+        put_host(out, store_host);
+    }
+    out.put_i32(i32::try_from(message.reconsume_times).unwrap_or(i32::MAX));
+    // The offset of the half message, which no client reads.
+    out.put_u64(0);
+
+    out.put_uint(message.body.len() as u64, 4);
+    out.put_slice(&message.body);
+    out.put_uint(topic.len() as u64, if short_topic_len.is_some() { 1 } else { 2 });
+    out.put_slice(topic.as_bytes());
+
+    out.put_u16(0);
+    let properties_start = out.len();
+    encode_properties(&message.properties, out);
+
+    let properties_len = (out.len() - properties_start) as u64;
+    let len = (out.len() - start) as u64;
+    (&mut out[properties_start - 2..]).put_uint(properties_len, 2);
+    (&mut out[start..]).put_uint(len, 4);
+}
+
+/// Appends the text form of a delivered message's properties, with the cluster's name, which a replier needs.
+pub(super) fn encode_properties(properties: &Properties, out: &mut Vec<u8>) {
+    let cluster = [property::CLUSTER, "\u{1}", names::CLUSTER, "\u{2}"];
+    properties.encode(Properties::BYTES_MAX - cluster.map(str::len).iter().sum::<usize>(), out);
+    cluster.into_iter().for_each(|part| out.put_slice(part.as_bytes()));
+}
+
+fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
+    match host.ip().to_canonical() {
+        IpAddr::V4(ip) => out.put_slice(&ip.octets()),
+        IpAddr::V6(ip) => out.put_slice(&ip.octets()),
+    }
+    out.put_u32(host.port().into());
+}

@@ -1,0 +1,236 @@
+//! Administration of topics. Tools send each change to every broker of a route, so all changes can be repeated.
+
+use super::{Command, Connection, Response};
+use crate::{
+    api::{Code, ROCKETMQ_MESSAGE_TYPE_SETTING, TopicMetadata},
+    client::AdminError,
+    gateway::rocketmq::{
+        Context, Error, ErrorKind,
+        names::{self, Target},
+        publish,
+    },
+    types::{Position, TopicName},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::{collections::BTreeMap, rc::Rc};
+
+/// The permission bits of a topic that can be read and written.
+const READ_WRITE: u32 = 6;
+const MESSAGE_TYPE: &str = "message.type";
+/// The other attributes of RocketMQ's topics, each with the only value that is supported.
+const FIXED_ATTRIBUTES: [(&str, &str); 3] =
+    [("cleanup.policy", "DELETE"), ("queue.type", "SimpleCQ"), ("reserve.time", "-1")];
+
+/// A topic as RocketMQ's tools describe it. In a request, an attribute's name begins with `+` to set it, or `-`.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct TopicConfig {
+    topic_name: String,
+    read_queue_nums: u32,
+    write_queue_nums: u32,
+    perm: u32,
+    #[serde(default)]
+    attributes: BTreeMap<String, String>,
+}
+
+impl TopicConfig {
+    fn new(topic_name: String, queues: u32, settings: &[(String, String)]) -> Self {
+        let mut attributes = BTreeMap::new();
+        attributes.extend(publish::message_type(settings).map(|value| (MESSAGE_TYPE.into(), value.into())));
+        Self { topic_name, read_queue_nums: queues, write_queue_nums: queues, perm: READ_WRITE, attributes }
+    }
+
+    /// Returns the requested change of the message type: `Some(None)` removes it.
+    fn message_type_change(&self) -> Result<Option<Option<&str>>, Error> {
+        let mut change = None;
+        for (name, value) in &self.attributes {
+            let is_removed = name.starts_with('-');
+            let name = name.trim_start_matches(['+', '-']);
+            match FIXED_ATTRIBUTES.iter().find(|(fixed, _)| *fixed == name) {
+                Some((_, supported)) if is_removed || value == supported => {}
+                Some((_, supported)) => {
+                    return Err(Error::unsupported(format!("{name}={value:.100} is not supported; use {supported}")));
+                }
+                None if name == MESSAGE_TYPE => {
+                    change = Some((!is_removed && value != "UNSPECIFIED").then_some(value.as_str()));
+                }
+                None => return Err(Error::invalid(format!("unknown topic attribute \"{name:.100}\"; remove it"))),
+            }
+        }
+        Ok(change)
+    }
+}
+
+/// Creates a topic, or changes its message type and raises its number of queues (request 17).
+pub(super) async fn update(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let mut attributes = BTreeMap::new();
+    for attribute in request.get("attributes").unwrap_or_default().split(',').filter(|text| !text.is_empty()) {
+        let (name, value) = attribute.split_once('=').unwrap_or((attribute, ""));
+        attributes.insert(name.to_owned(), value.to_owned());
+    }
+
+    let config = TopicConfig {
+        topic_name: request.text("topic")?.into(),
+        read_queue_nums: request.parse("readQueueNums")?,
+        write_queue_nums: request.parse("writeQueueNums")?,
+        perm: request.optional("perm")?.unwrap_or(READ_WRITE),
+        attributes,
+    };
+    apply(&connection.context(), &config).await.map(|()| Response::ok())
+}
+
+/// Like [`update`] for several topics, up to the first that fails (request 18).
+pub(super) async fn update_many(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Body {
+        topic_config_list: Vec<TopicConfig>,
+    }
+
+    for config in request.json::<Body>()?.topic_config_list {
+        apply(&connection.context(), &config).await?;
+    }
+    Ok(Response::ok())
+}
+
+async fn apply(context: &Context, config: &TopicConfig) -> Result<(), Error> {
+    let target = names::topic(&config.topic_name)?;
+    let name = target.stored_topic()?;
+    let queues = config.read_queue_nums.max(config.write_queue_nums);
+    let type_change = config.message_type_change()?;
+    if config.perm & READ_WRITE != READ_WRITE {
+        return Err(Error::unsupported(format!("perm {} is not supported; use 6, and ACLs", config.perm)));
+    }
+    if queues == 0 || queues > 1 && !matches!(target, Target::Topic(_)) {
+        return Err(Error::invalid(format!("topic {} cannot have {queues} queues; use 1", config.topic_name)));
+    }
+
+    let admin = context.client().admin();
+    let mut new_topic = publish::new_topic(name.clone(), queues);
+    if let Some(Some(message_type)) = type_change {
+        new_topic = new_topic.setting(ROCKETMQ_MESSAGE_TYPE_SETTING, message_type);
+    }
+    if admin.ensure_topic(new_topic).await?.created {
+        return Ok(());
+    }
+
+    let topic = admin.describe_topic(&name).await?;
+    let current = queues_of(&topic);
+    if queues < current {
+        let name = &config.topic_name;
+        return Err(Error::invalid(format!(
+            "topic {name} has {current} queues, and cannot shrink; use {current} or more"
+        )));
+    }
+
+    let type_change = type_change.filter(|requested| *requested != publish::message_type(&topic.settings));
+    let setting = type_change.map(|value| (ROCKETMQ_MESSAGE_TYPE_SETTING.to_owned(), value.map(str::to_owned)));
+    if setting.is_some() || queues > current {
+        admin.alter_topic(&name, setting.into_iter().collect(), if queues > current { queues } else { 0 }).await?;
+    }
+    Ok(())
+}
+
+/// Deletes a topic with its delayed and half messages (requests 215 and 216). A missing topic is no error.
+pub(super) async fn delete(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let context = connection.context();
+    let name = request.topic("topic")?.stored_topic()?;
+    let is_deleted = |result: Result<(), AdminError>| match result {
+        Err(error) if error.code() == Some(Code::UnknownTopic) => Ok(false),
+        result => result.map(|()| true),
+    };
+    if !is_deleted(context.client().admin().delete_topic(&name).await)? {
+        return Ok(Response::ok());
+    }
+
+    // Their messages would reach the next topic of this name. The node created them, so the node deletes them.
+    let derived = [name.scheduled_records_topic(), name.half_messages_topic()];
+    let admin = context.node_client().admin();
+    for topic in admin.topics().await? {
+        if derived.iter().flatten().any(|name| *name == topic.name) && publish::is_schedule(&topic.settings) {
+            is_deleted(admin.delete_topic(&topic.name).await)?;
+        }
+    }
+    Ok(Response::ok())
+}
+
+/// Lists the names of the topics (requests 206 and 224).
+pub(super) async fn list(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let topics = match request.get("cluster") {
+        Some(cluster) if cluster != names::CLUSTER => Vec::new(),
+        _ => listed_topics(&connection.context()).await?,
+    };
+    let names: Vec<_> = topics.iter().map(|topic| names::topic_name(&topic.name)).collect();
+    Ok(Response::ok().json(&json!({ "topicList": names })))
+}
+
+/// Lists the topics that belong to the broker (requests 304 and 305). There are none.
+pub(super) async fn list_system(_: Rc<Connection>, _: Command) -> Result<Response, Error> {
+    Ok(Response::ok().body(r#"{"topicList":[]}"#))
+}
+
+/// Describes all topics (request 21).
+pub(super) async fn describe_all(connection: Rc<Connection>, _: Command) -> Result<Response, Error> {
+    let mut table = serde_json::Map::new();
+    for topic in listed_topics(&connection.context()).await? {
+        let config = TopicConfig::new(names::topic_name(&topic.name), queues_of(&topic), &topic.settings);
+        table.insert(config.topic_name.clone(), json!(config));
+    }
+    let version = json!({ "counter": 0, "stateVersion": 0, "timestamp": 0 });
+    Ok(Response::ok().json(&json!({ "topicConfigTable": table, "dataVersion": version })))
+}
+
+/// Describes a topic (request 351).
+pub(super) async fn describe(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let target = request.topic("topic")?;
+    let name = target.name().into_owned();
+    let config = match target {
+        Target::Topic(topic) => {
+            let topic = connection.context().client().admin().describe_topic(&topic).await?;
+            TopicConfig::new(name, queues_of(&topic), &topic.settings)
+        }
+        // Like their routes, these exist before their first message.
+        _ => TopicConfig::new(name, 1, &[]),
+    };
+    Ok(Response::ok().json(&config))
+}
+
+/// Reports the first and the next offset of each queue (request 202).
+pub(super) async fn stats(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let target = request.topic("topic")?;
+    let ranges = match offset_ranges(&connection.context(), &target.stored_topic()?).await {
+        Err(error) if error.kind == ErrorKind::TopicNotFound && !matches!(target, Target::Topic(_)) => vec![(0, 0, 0)],
+        ranges => ranges?,
+    };
+
+    // The keys of the table are objects, which only RocketMQ's own JSON parser reads.
+    let entry = |(queue, min, max): (u32, u64, u64)| {
+        let key = json!({ "brokerName": names::BROKER, "queueId": queue, "topic": target.name() });
+        format!("{key}:{}", json!({ "lastUpdateTimestamp": 0, "maxOffset": max, "minOffset": min }))
+    };
+    let entries: Vec<_> = ranges.into_iter().map(entry).collect();
+    Ok(Response::ok().body(format!(r#"{{"offsetTable":{{{}}}}}"#, entries.join(","))))
+}
+
+/// Returns each partition's number, log start and high watermark.
+async fn offset_ranges(context: &Context, topic: &TopicName) -> Result<Vec<(u32, u64, u64)>, Error> {
+    let admin = context.client().admin();
+    let starts = admin.list_offsets(topic, Position::Earliest).await?;
+    let ends = admin.list_offsets(topic, Position::Latest).await?;
+    Ok(ends
+        .into_iter()
+        .map(|(partition, end)| (partition, starts.get(&partition).copied().unwrap_or(0), end))
+        .collect())
+}
+
+/// Returns the topics that the caller may see, except those in which delayed and half messages wait.
+async fn listed_topics(context: &Context) -> Result<Vec<TopicMetadata>, Error> {
+    let mut topics = context.client().admin().topics().await?;
+    topics.retain(|topic| !publish::is_schedule(&topic.settings));
+    Ok(topics)
+}
+
+fn queues_of(topic: &TopicMetadata) -> u32 {
+    u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX)
+}

@@ -3,9 +3,6 @@
 use crate::types::{NodeId, TopicId, TopicName};
 use serde::{Deserialize, Serialize};
 
-/// Name of the topic setting for the type of messages that RocketMQ's gRPC producers may send to the topic.
-pub const ROCKETMQ_MESSAGE_TYPE_SETTING: &str = "rocketmq.message.type";
-
 /// Description of a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicMetadata {

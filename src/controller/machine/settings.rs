@@ -7,7 +7,6 @@
 use super::queues::TopicQueues;
 use crate::{
     advice::Advice,
-    api::ROCKETMQ_MESSAGE_TYPE_SETTING,
     batch::Compression,
     limits,
     types::{GroupName, QUEUE_SETTING, QueueConfig, QueueSpec, RESTORE_SETTING, kafka_config::KAFKA_PREFIX},
@@ -44,7 +43,8 @@ const RETENTION_HOLD_SETTING: &str = "retention.hold";
 /// Name of the setting for the partition size up to which unsettled records outlast their retention: bytes, or
 /// `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES_SETTING: &str = "retention.hold.bytes";
-/// The values of `rocketmq.message.type`.
+/// Name of the setting for the type of messages that RocketMQ's gRPC producers may send, and its values.
+const ROCKETMQ_MESSAGE_TYPE_SETTING: &str = "rocketmq.message.type";
 const ROCKETMQ_MESSAGE_TYPES: [&str; 5] = ["NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"];
 /// Names of all settings except `queue.GROUP` and those of one protocol, such as `kafka.NAME`.
 pub const SETTING_NAMES: &[&str] = &[

@@ -9,7 +9,6 @@ use super::{
     message::{Message, Properties},
 };
 use crate::{
-    api::ROCKETMQ_MESSAGE_TYPE_SETTING,
     client::{NewTopic, ProduceError, Record, SendError, Topic, producer::Receipt},
     limits::{KIB, MIB},
     types::{QUEUE_SETTING, TopicName},
@@ -21,6 +20,8 @@ pub(super) const BODY_BYTES_MAX: u32 = 4 * MIB;
 /// The `max.batch.bytes` of the topics that the gateway creates: the largest body with its key and properties.
 pub(super) const TOPIC_BATCH_BYTES: u32 = BODY_BYTES_MAX + 256 * KIB;
 
+/// Name of the topic setting that holds RocketMQ's attribute `message.type`.
+pub(super) const MESSAGE_TYPE_SETTING: &str = "rocketmq.message.type";
 const MAX_BATCH_BYTES: &str = "max.batch.bytes";
 
 /// The delays of RocketMQ's levels 1 to 18, in seconds.
@@ -161,7 +162,7 @@ pub(super) fn level_delay_ms(level: u32) -> u64 {
 
 /// Returns the type of messages that a topic with these settings was created for, such as `FIFO`.
 pub(super) fn message_type(settings: &[(String, String)]) -> Option<&str> {
-    settings.iter().find(|(name, _)| name == ROCKETMQ_MESSAGE_TYPE_SETTING).map(|(_, value)| value.as_str())
+    settings.iter().find(|(name, _)| name == MESSAGE_TYPE_SETTING).map(|(_, value)| value.as_str())
 }
 
 /// Whether a topic with these settings holds the delayed or half messages of another.

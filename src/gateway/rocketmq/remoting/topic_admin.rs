@@ -2,7 +2,7 @@
 
 use super::{Command, Connection, Response};
 use crate::{
-    api::{Code, ROCKETMQ_MESSAGE_TYPE_SETTING, TopicMetadata},
+    api::{Code, TopicMetadata},
     client::AdminError,
     gateway::rocketmq::{
         Context, Error, ErrorKind,
@@ -109,7 +109,7 @@ async fn apply(context: &Context, config: &TopicConfig) -> Result<(), Error> {
     let admin = context.client().admin();
     let mut new_topic = publish::new_topic(name.clone(), queues);
     if let Some(Some(message_type)) = type_change {
-        new_topic = new_topic.setting(ROCKETMQ_MESSAGE_TYPE_SETTING, message_type);
+        new_topic = new_topic.setting(publish::MESSAGE_TYPE_SETTING, message_type);
     }
     if admin.ensure_topic(new_topic).await?.created {
         return Ok(());
@@ -125,7 +125,7 @@ async fn apply(context: &Context, config: &TopicConfig) -> Result<(), Error> {
     }
 
     let type_change = type_change.filter(|requested| *requested != publish::message_type(&topic.settings));
-    let setting = type_change.map(|value| (ROCKETMQ_MESSAGE_TYPE_SETTING.to_owned(), value.map(str::to_owned)));
+    let setting = type_change.map(|value| (publish::MESSAGE_TYPE_SETTING.to_owned(), value.map(str::to_owned)));
     if setting.is_some() || queues > current {
         admin.alter_topic(&name, setting.into_iter().collect(), if queues > current { queues } else { 0 }).await?;
     }

@@ -34,6 +34,8 @@ pub use queue_config::{
     PRIORITY_DEFAULT, PRIORITY_HEADER, PRIORITY_MAX, QueueConfig, TARGET_QUEUE_HEADER, queue_added_in_version,
 };
 #[cfg(feature = "client")]
+#[cfg(feature = "node-core")]
+pub(crate) use schedule::SCHEDULE_CHECK_HEADER;
 pub(crate) use schedule::{SCHEDULE_COPY_HEADER, parse_schedule_copy};
 #[cfg(feature = "topic-files")]
 pub(crate) use time::normalize_setting;

@@ -172,8 +172,14 @@ fn batch_with_headers(records: &[&[(&str, &'static str)]], producer: Option<Prod
 /// Upgrades queue 64, appends the offsets 10 to 19, and applies each change that only upgraded queues accept.
 fn upgraded_queue_commands() -> Vec<Command> {
     use queue::{Isolation, LeaseHolder, RangeUpdate, RecordChange, ReserveDeliveries, UpdateRecords};
-    let holder =
-        LeaseHolder { worker: "host:7".into(), request: 5, lease_ms: 9_000, is_durable: true, is_serial: true };
+    let holder = LeaseHolder {
+        worker: "host:7".into(),
+        request: 5,
+        lease_ms: 9_000,
+        is_durable: true,
+        is_serial: true,
+        ..LeaseHolder::default()
+    };
     let updates = [
         (10, 17, RecordChange::Lease { lease: 3 << 32 | 3, until_ms: 20_000, holder: Some(holder.into()) }),
         (10, 11, RecordChange::Interrupt { not_before_ms: 11_000 }),

@@ -64,6 +64,13 @@ pub struct AcquireOptions {
     /// Whether the worker never holds more than one record.
     #[serde(rename = "1", default, skip_serializing_if = "is_default")]
     pub is_serial: bool,
+    /// Whether the leases are *timed*: they outlive the connection, and their expiry is an ordinary failure after which
+    /// the record is delivered again at once.
+    #[serde(rename = "t", default, skip_serializing_if = "is_default")]
+    pub is_timed: bool,
+    /// Whether records that `filter` does not match leave the queue, instead of being left for other workers.
+    #[serde(rename = "u", default, skip_serializing_if = "is_default")]
+    pub discards_unmatched: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -290,6 +297,10 @@ pub struct RenewPartition {
     /// the record is charged for it. A renewal without it withdraws that.
     #[serde(rename = "a", default, skip_serializing_if = "is_default")]
     pub running_alone: Option<u64>,
+    /// Makes [timed](AcquireOptions::is_timed) leases end this many milliseconds from now. From then on, renewals
+    /// without this field no longer apply to them.
+    #[serde(rename = "w", default, skip_serializing_if = "is_default")]
+    pub lease_ms: Option<u64>,
 }
 
 /// Requests the state of a work queue in partitions that the receiving node leads.
@@ -331,6 +342,9 @@ pub struct PurgeQueue {
     /// topic.
     #[serde(rename = "c", default)]
     pub keep_pending_dead_letters: bool,
+    /// Whether the records leave by being forwarded to their topic. Only for a schedule with `due=commit`.
+    #[serde(rename = "m", default, skip_serializing_if = "is_default")]
+    pub is_commit: bool,
 }
 
 /// Response to [`PurgeQueue`].

@@ -263,6 +263,7 @@ impl Admin {
             partition,
             ranges: records,
             keep_pending_dead_letters: cancel,
+            is_commit: false,
         };
         match self.call_leader(topic, at, purge.into()).await?.message {
             Message::Purged(purged) => Ok(purged.records),

@@ -85,10 +85,17 @@ impl<'a> TopicChange<'a> {
         if after.spec.mode != QueueMode::Schedule {
             // A queue of an ordinary topic that was given this mode by mistake can be changed back.
             let destination = before.and_then(|before| before.spec.dead_letter.as_ref());
-            if destination.and_then(|topic| topic.scheduled_records_topic().ok()).as_ref() == Some(self.name) {
+            if destination.and_then(|topic| topic.scheduled_records_topic().ok()).as_ref() == Some(self.name)
+                || before.is_some_and(|before| before.is_due_on_commit)
+            {
                 return reject("mode", "its records would never be delivered");
             }
-        } else if after.spec.ttl_ms.is_some() && after.spec.ttl_ms != before.and_then(|before| before.spec.ttl_ms) {
+        } else if before.is_some_and(|before| before.is_due_on_commit != after.is_due_on_commit) {
+            return reject("due", "its records would be delivered early, or never");
+        } else if !after.is_due_on_commit
+            && after.spec.ttl_ms.is_some()
+            && after.spec.ttl_ms != before.and_then(|before| before.spec.ttl_ms)
+        {
             return reject("ttl", "records would expire before they are due");
         } else if after.filter.is_some() && after.filter.as_ref() != before.and_then(|before| before.filter.as_ref()) {
             return reject("filter", "a schedule must deliver all its records");

@@ -88,10 +88,10 @@ pub(super) struct LeaseTable {
 
 impl LeaseTable {
     /// Builds a new leader's table from the leases in the log.
-    pub(super) fn inherit(cursor: &QueueCursor, now: Instant) -> Self {
+    pub(super) fn inherit(cursor: &QueueCursor, now: Instant, now_ms: u64) -> Self {
         let mut table = Self::default();
         for (first, end, state) in cursor.unsettled_runs() {
-            let DeliveryState::Leased { failures, lease, holder, .. } = state else { continue };
+            let DeliveryState::Leased { failures, lease, until_ms, holder } = state else { continue };
             let holder = holder.as_deref().cloned().unwrap_or_else(|| unknown_holder(cursor));
             let attempt = failures.deliveries().saturating_add(1);
 
@@ -100,6 +100,11 @@ impl LeaseTable {
             (lease.is_logged, lease.is_excused) = (true, true);
             if cursor.mode() == QueueMode::Any && !lease.holder.is_durable && lease.holder.request != 0 {
                 lease.until = lease.until.min(now + CLAIM_TIMEOUT);
+            }
+            // A timed lease may be a delay of hours, so it keeps its end, with a margin for the clocks.
+            if !lease.holder.kind.is_heartbeat() {
+                let remaining = Duration::from_millis(until_ms.saturating_sub(now_ms).min(lease.holder.lease_ms));
+                lease.until = lease.until.min(now + remaining + CLAIM_TIMEOUT);
             }
             (first..end).for_each(|offset| table.insert(offset, lease.clone()));
         }

@@ -122,6 +122,8 @@ pub(crate) struct Renewal {
     pub(crate) running_alone: Option<u64>,
     /// The queue's time limit for a job, in milliseconds.
     pub(crate) timeout_ms: Option<u64>,
+    /// The time after which timed leases are to end, in milliseconds.
+    pub(crate) lease_ms: Option<u64>,
 }
 
 /// The optional parts of a queue's description.
@@ -185,7 +187,7 @@ impl Handle {
     /// Notifies the leader which queues its topic has in `metadata`, so that it attaches and detaches queues to match.
     pub(crate) fn reconcile_queues(&self, metadata: &Metadata, feature_level: u32) {
         let Some(topic) = metadata.topic(self.partition().topic) else { return };
-        let mut queues: Vec<_> = topic.settings.queue_configs().map(|(_, it)| AttachQueue::from(&it.spec)).collect();
+        let mut queues: Vec<_> = topic.settings.queue_configs().map(|(_, it)| AttachQueue::from(&**it)).collect();
         queues.sort_unstable_by_key(|attach| attach.queue);
 
         if !queues.is_empty() || self.first_unsettled_offset().is_some() {
@@ -272,8 +274,21 @@ impl Handle {
     /// Removes the records in the offset ranges `first .. end` from a queue, at an operator's request. With `cancel`,
     /// pending records stay. Returns how many records were removed.
     pub async fn purge(&self, queue: u64, records: &[(u64, u64)], cancel: bool) -> Result<u64, Unavailable> {
-        let change = || if cancel { RecordChange::Cancel } else { RecordChange::Purge };
-        let update = |(first, end): &(u64, u64)| RangeUpdate { first: *first, end: *end, change: change() };
+        self.change_records(queue, records, if cancel { RecordChange::Cancel } else { RecordChange::Purge }).await
+    }
+
+    /// Marks the outstanding records in the offset ranges `first .. end` for forwarding. Returns their number.
+    pub(crate) async fn commit_records(&self, queue: u64, records: &[(u64, u64)]) -> Result<u64, Unavailable> {
+        self.change_records(queue, records, RecordChange::Due).await
+    }
+
+    async fn change_records(
+        &self,
+        queue: u64,
+        records: &[(u64, u64)],
+        change: RecordChange,
+    ) -> Result<u64, Unavailable> {
+        let update = |(first, end): &(u64, u64)| RangeUpdate { first: *first, end: *end, change: change.clone() };
         self.propose_and_wait(UpdateRecords { queue, updates: records.iter().map(update).collect() }.command()).await
     }
 

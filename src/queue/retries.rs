@@ -6,6 +6,7 @@
 //! | the worker was interrupted, or did not renew after a change or outage of the leader | yes | no |
 //! | the worker was lost | yes | only if the record ran alone |
 //! | the job failed, or exceeded its time limit | yes | yes |
+//! | a timed lease expired | yes | yes |
 //!
 //! Any record of a lost worker may have crashed it, so each becomes a *suspect*, of which a worker gets one at a time.
 //! A suspect whose worker is lost again runs alone. A loss then counts as a failure, and so do the earlier ones.
@@ -70,6 +71,10 @@ pub(super) fn change_for_loss(
     loss: WorkerLoss,
     (now, now_ms): (Instant, u64),
 ) -> RecordChange {
+    if !lease.holder.kind.is_heartbeat() {
+        return RecordChange::Release { not_before_ms: 0, reason: "not acknowledged before its lease ended".into() };
+    }
+
     let not_before_ms = retry_time_ms(cursor, offset, now_ms);
     if lease.timeout_at.is_some_and(|timeout_at| timeout_at <= now) {
         return RecordChange::Release { not_before_ms, reason: "the job exceeded the queue's time limit".into() };

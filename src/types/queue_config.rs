@@ -1,7 +1,7 @@
 //! The complete definition of a work queue, as the topic setting `queue.GROUP` stores it, and the ids of queues.
 
 use super::{
-    QueueSpec,
+    QueueMode, QueueSpec,
     queue::{format_duration, parse_duration_ms},
 };
 use std::{fmt, str::FromStr};
@@ -21,10 +21,11 @@ const TIMEOUT_MS_MIN: u64 = 100;
 const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
 
 /// Definition of a queue, parsed from the topic setting `queue.GROUP`: the options of [`QueueSpec`], then `timeout=5m`,
-/// `priorities=on` and `filter=EXPRESSION`. The filter must come last, since it extends to the end of the text.
+/// `priorities=on`, `due=commit` and `filter=EXPRESSION`. The filter must come last, since it extends to the end of the
+/// text.
 ///
-/// If an option is repeated, the last value applies. `timeout=none`, `priorities=off` and an empty `filter=` select the
-/// defaults.
+/// If an option is repeated, the last value applies. `timeout=none`, `priorities=off`, `due=time` and an empty `filter=`
+/// select the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueConfig {
@@ -37,9 +38,16 @@ pub struct QueueConfig {
     /// Expression on headers that selects the queue's records; absent: all records. Parsing a `QueueConfig` does not
     /// check its syntax; the controller does before it stores the queue.
     pub filter: Option<String>,
+    /// In mode `schedule`: whether a record is due when it is committed, instead of at a time.
+    pub is_due_on_commit: bool,
 }
 
 impl QueueConfig {
+    /// Whether the queue is a schedule whose records wait for a commit.
+    pub(crate) fn waits_for_commit(&self) -> bool {
+        self.spec.mode == QueueMode::Schedule && self.is_due_on_commit
+    }
+
     /// Splits the text of a queue into its `NAME=VALUE` options and the expression after `filter=`, if there is one.
     pub(crate) fn split_filter(text: &str) -> (&str, Option<&str>) {
         const FILTER: &str = "filter=";
@@ -54,7 +62,7 @@ impl QueueConfig {
     #[cfg(feature = "node-core")]
     pub(crate) fn names_extended_option(text: &str) -> bool {
         let (options, filter) = Self::split_filter(text);
-        let is_extended = |option: &str| matches!(option.split_once('='), Some(("timeout" | "priorities", _)));
+        let is_extended = |option: &str| matches!(option.split_once('='), Some(("timeout" | "priorities" | "due", _)));
         filter.is_some() || options.split(is_separator).any(is_extended)
     }
 }
@@ -88,6 +96,9 @@ impl FromStr for QueueConfig {
                 ("priorities", "on") => config.has_priorities = true,
                 ("priorities", "off") => config.has_priorities = false,
                 ("priorities", value) => return Err(format!("priorities with the value on or off, not {value:?}")),
+                ("due", "commit") => config.is_due_on_commit = true,
+                ("due", "time") => config.is_due_on_commit = false,
+                ("due", value) => return Err(format!("due with the value time or commit, not {value:?}")),
                 (name, value) => config.spec.set_option(name, value)?,
             }
         }
@@ -97,13 +108,16 @@ impl FromStr for QueueConfig {
 
 impl fmt::Display for QueueConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { spec, timeout_ms, has_priorities, filter } = self;
+        let Self { spec, timeout_ms, has_priorities, filter, is_due_on_commit } = self;
         write!(f, "{spec}")?;
         if let Some(timeout) = timeout_ms {
             write!(f, " timeout={}", format_duration(*timeout))?;
         }
         if *has_priorities {
             f.write_str(" priorities=on")?;
+        }
+        if *is_due_on_commit {
+            f.write_str(" due=commit")?;
         }
         filter.as_ref().map_or(Ok(()), |filter| write!(f, " filter={filter}"))
     }
@@ -144,6 +158,8 @@ mod tests {
     fn queue_config_round_trips_and_queue_spec_ignores_its_further_options() {
         for (text, expected) in [
             ("", ""),
+            ("due=commit", " due=commit"),
+            ("due=commit due=time", ""),
             ("priorities=on,timeout=300s", " timeout=5m priorities=on"),
             ("timeout=1s priorities=on timeout=none priorities=off filter= ", ""),
             ("filter= a IN ('x, y', 'filter=') AND mode=1 ", " filter=a IN ('x, y', 'filter=') AND mode=1"),

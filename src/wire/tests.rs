@@ -267,7 +267,13 @@ pub(crate) fn samples() -> Vec<Message> {
         .into(),
         Renew {
             group: group(),
-            partitions: vec![RenewPartition { topic: TOPIC, partition: 2, leases: vec![lease()], running_alone: None }],
+            partitions: vec![RenewPartition {
+                topic: TOPIC,
+                partition: 2,
+                leases: vec![lease()],
+                running_alone: None,
+                lease_ms: None,
+            }],
         }
         .into(),
         DescribeQueue {
@@ -314,6 +320,7 @@ pub(crate) fn samples() -> Vec<Message> {
             partition: 2,
             ranges: vec![(5, 8)],
             keep_pending_dead_letters: true,
+            is_commit: false,
         }
         .into(),
         Purged { records: 3 }.into(),
@@ -537,6 +544,7 @@ fn extended_samples() -> Vec<Message> {
                     filter: filter(),
                     holds_suspect: true,
                     is_serial: true,
+                    ..AcquireOptions::default()
                 };
             }
             Message::Acquired(acquired) => {

@@ -8,7 +8,7 @@ use crate::{
     partition::Unavailable,
     queue::{
         Availability, Demand, LeaseGrant, LeaseRequest, Requester, Scan,
-        machine::LeaseHolder,
+        machine::{LeaseHolder, LeaseKind},
         records::{Disposition, LeasedRecordsToSend, RecordRules},
     },
     quota,
@@ -150,8 +150,18 @@ impl Broker {
 
 impl Acquisition {
     fn new(broker: Broker, connection: Leaseholder, acquire: &api::Acquire) -> Result<Self, Refused> {
-        let AcquireOptions { worker, request, abandoned, lease_ms, is_durable, filter, holds_suspect, is_serial } =
-            &acquire.options;
+        let AcquireOptions {
+            worker,
+            request,
+            abandoned,
+            lease_ms,
+            is_durable,
+            filter,
+            holds_suspect,
+            is_serial,
+            is_timed,
+            discards_unmatched,
+        } = &acquire.options;
         if *lease_ms != 0 && !(QUEUE_LEASE_MS_MIN..=QUEUE_LEASE_MS_MAX).contains(lease_ms) {
             let message = format!("invalid lease duration {lease_ms} ms: use a duration between 1s and 12h");
             return Err(Refused::new(Code::BadRequest, message));
@@ -161,10 +171,12 @@ impl Acquisition {
             return Err(Refused::new(Code::BadRequest, message));
         }
 
-        let worker_filter = parse_filter(filter)?;
+        let mut worker_filter = parse_filter(filter)?;
+        let is_durable = *is_durable || *is_timed;
+        let needs_upgrade = *lease_ms != 0 || is_durable || worker_filter.is_some();
+        let discarding_filter = worker_filter.take_if(|_| *discards_unmatched);
         let demand =
             Demand { filter: worker_filter.as_ref().map(|_| filter.as_str().into()), holds_suspect: *holds_suspect };
-        let needs_upgrade = *lease_ms != 0 || *is_durable || worker_filter.is_some();
         let name_end = (0..=limits::QUEUE_WORKER_NAME_BYTES_MAX).rfind(|end| worker.is_char_boundary(*end));
         let bytes_max = if acquire.bytes_max == 0 { limits::FETCH_BYTES_MAX } else { acquire.bytes_max };
 
@@ -174,10 +186,11 @@ impl Acquisition {
                 worker: worker[..name_end.unwrap_or(0)].into(),
                 request: *request,
                 lease_ms: *lease_ms,
-                is_durable: *is_durable,
+                is_durable,
                 is_serial: *is_serial,
+                kind: if *is_timed { LeaseKind::Timed } else { LeaseKind::Heartbeat },
             },
-            rules: RecordRules { group: acquire.group.clone(), queue_filter: None, worker_filter },
+            rules: RecordRules { group: acquire.group.clone(), queue_filter: None, worker_filter, discarding_filter },
             records_left: u64::from(acquire.records_max).min(limits::QUEUE_SETTLED_MAX as u64),
             bytes_left: broker.meter.limit_response_bytes(bytes_max.min(limits::FETCH_BYTES_MAX)) as usize,
             response: AcquireResponse::default(),

@@ -4,6 +4,8 @@
 //! rejected, to the record.
 
 mod acquire;
+#[cfg(feature = "rocketmq")]
+mod lookup;
 
 pub use acquire::AcquireResponse;
 
@@ -15,7 +17,10 @@ use crate::{
     limits,
     partition::{Handle, Role, Unavailable},
     queue::{DescribeRequest, Renewal},
-    types::{DEAD_LETTER_QUEUE, GroupName, QueueConfig, QueueMode, TopicId, TopicPartition, security::Operation},
+    types::{
+        DEAD_LETTER_QUEUE, GroupName, QUEUE_LEASE_MS_MAX, QueueConfig, QueueMode, TopicId, TopicPartition,
+        security::Operation,
+    },
 };
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -185,6 +190,11 @@ impl Broker {
     pub async fn renew(self, holder: Leaseholder, renew: api::Renew) -> Result<api::Settled, Refused> {
         check_partition_count(renew.partitions.len())?;
         check_leases(renew.partitions.iter().flat_map(|request| &request.leases))?;
+        if let Some(lease_ms) = renew.partitions.iter().filter_map(|it| it.lease_ms).find(|ms| *ms > QUEUE_LEASE_MS_MAX)
+        {
+            let message = format!("invalid lease duration {lease_ms} ms: use a duration of at most 12h");
+            return Err(Refused::new(Code::BadRequest, message));
+        }
 
         let renewals = renew.partitions.into_iter().map(|request| {
             let partition = TopicPartition { topic: request.topic, partition: request.partition };
@@ -194,9 +204,9 @@ impl Broker {
             async move {
                 let queue = queue?;
                 holder.track_partition(&queue.handle);
-                let api::RenewPartition { leases, running_alone, .. } = request;
-                let renewal =
-                    Renewal { owner: holder.owner(), leases, running_alone, timeout_ms: queue.config.timeout_ms };
+                let api::RenewPartition { leases, running_alone, lease_ms, .. } = request;
+                let timeout_ms = queue.config.timeout_ms;
+                let renewal = Renewal { owner: holder.owner(), leases, running_alone, timeout_ms, lease_ms };
                 let result = queue.handle.renew(queue.id(), renewal).await;
                 result.map_err(|error| broker.unavailable_error(&queue, &error))
             }
@@ -244,7 +254,16 @@ impl Broker {
 
         let partition = TopicPartition { topic: purge.topic, partition: purge.partition };
         let queue = self.find_queue(QueueAccess::Purge, &purge.group, partition)?;
-        let purged = queue.handle.purge(queue.id(), &purge.ranges, purge.keep_pending_dead_letters).await;
+        let purged = if !purge.is_commit {
+            queue.handle.purge(queue.id(), &purge.ranges, purge.keep_pending_dead_letters).await
+        } else if queue.config.waits_for_commit() {
+            self.check_may_produce(purge.topic)?;
+            queue.handle.commit_records(queue.id(), &purge.ranges).await
+        } else {
+            let message =
+                format!("queue {} has no records to commit: it is not a schedule with due=commit", purge.group);
+            return Err(Refused::new(Code::BadRequest, message));
+        };
         purged.map(|records| api::Purged { records }).map_err(|error| self.unavailable_error(&queue, &error))
     }
 }

@@ -198,7 +198,7 @@ fn check_options(shared: &WorkerState, response: &AcquiredPartition) -> Result<(
 }
 
 /// Returns the count of the range that holds the offset, or 0. The ranges `(first, end, count)` must be sorted.
-fn count_at(ranges: &[(u64, u64, u32)], offset: u64) -> u32 {
+pub(super) fn count_at(ranges: &[(u64, u64, u32)], offset: u64) -> u32 {
     let range = ranges.get(ranges.partition_point(|(_, end, _)| *end <= offset));
     range.filter(|(first, ..)| *first <= offset).map_or(0, |(.., count)| *count)
 }
@@ -212,7 +212,7 @@ fn record_size(record: &Record) -> usize {
 
 /// Decodes batches into a map from offset to record, each with the epoch of the leader that appended it. Undecodable
 /// data is left out.
-fn decode_records(batches: Bytes) -> BTreeMap<u64, (Record, u64)> {
+pub(super) fn decode_records(batches: Bytes) -> BTreeMap<u64, (Record, u64)> {
     let mut records = BTreeMap::new();
     for batch in batch::split_trusted(batches).map_while(Result::ok) {
         let epoch = u64::try_from(batch.header().partition_leader_epoch).unwrap_or(0);
@@ -221,7 +221,13 @@ fn decode_records(batches: Bytes) -> BTreeMap<u64, (Record, u64)> {
     records
 }
 
-fn to_delivery(topic: &TopicName, partition: u32, record: Record, leader_epoch: u64, attempt: u32) -> Delivery {
+pub(super) fn to_delivery(
+    topic: &TopicName,
+    partition: u32,
+    record: Record,
+    leader_epoch: u64,
+    attempt: u32,
+) -> Delivery {
     let Record { offset, timestamp, key, value, headers } = record;
     let topic = topic.clone();
     let redelivered = attempt > 1;

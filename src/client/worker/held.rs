@@ -171,7 +171,7 @@ impl HeldLeases {
                 let TopicPartition { topic, partition } = *at;
                 renewals.push((
                     route_of(*at),
-                    RenewPartition { topic, partition, leases: Vec::new(), running_alone: None },
+                    RenewPartition { topic, partition, leases: Vec::new(), running_alone: None, lease_ms: None },
                 ));
             }
 

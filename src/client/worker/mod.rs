@@ -32,10 +32,14 @@ mod renewer;
 mod rotation;
 mod settler;
 mod state;
+#[cfg(feature = "rocketmq")]
+mod timed;
 
 pub use detached::DetachedJob;
 pub use error::{Failure, WorkError};
 pub use job::{Job, Jobs};
+#[cfg(feature = "rocketmq")]
+pub(crate) use timed::{LeaseQuery, TimedLease};
 
 use super::{ClientState, Delivery, RequestError, Topic, shutdown::Phase};
 use crate::{

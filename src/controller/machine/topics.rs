@@ -85,6 +85,17 @@ impl ControllerMachine {
         {
             self.remove_topic(&schedule);
         }
+        let waits_for_commit =
+            |topic: &Topic| topic.settings.queue_configs().any(|(_, queue)| queue.waits_for_commit());
+        if let Ok(half_messages) = command.name.half_messages_topic()
+            && self
+                .metadata
+                .topics
+                .get(&half_messages)
+                .is_some_and(|topic| is_schedule(topic) && waits_for_commit(topic))
+        {
+            self.remove_topic(&half_messages);
+        }
         Ok(Reply::TopicDeleted { id: self.remove_topic(&command.name) })
     }
 

@@ -223,7 +223,8 @@ async fn queue_request_is_limited_by_its_numbers_of_partitions_and_records() {
         ] {
             let lease = api::Lease { first: 1_000, end: 1_000 + records, id: 1, ..api::Lease::default() };
             let leases = Vec::from_iter((records > 0).then_some(lease));
-            let partition = api::RenewPartition { topic: node.topic, partition: 0, leases, running_alone: None };
+            let partition =
+                api::RenewPartition { topic: node.topic, partition: 0, leases, running_alone: None, lease_ms: None };
             let renew = api::Renew { group: BILLING, partitions: vec![partition; partitions] };
             assert_eq!(client.request(renew, None).await.message.kind(), expected, "{partitions}, {records}");
         }

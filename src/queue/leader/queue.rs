@@ -84,7 +84,7 @@ impl Queue {
     pub(super) fn new(id: u64, cursor: &QueueCursor, turn: &mut Turn<'_>) -> Self {
         let mut queue = Self {
             id,
-            leases: LeaseTable::inherit(cursor, turn.now),
+            leases: LeaseTable::inherit(cursor, turn.now, turn.now_ms),
             backlog: Backlog::new(cursor),
             watches: Watches::default(),
             reservation: ReservationProgress::default(),

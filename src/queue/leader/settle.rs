@@ -11,7 +11,7 @@ use crate::{
     queue::{
         Renewal,
         leases::{RecordLease, unknown_holder},
-        machine::{DeliveryState, Isolation, QueueCursor, RecordChange},
+        machine::{DeliveryState, Isolation, LeaseKind, QueueCursor, RecordChange},
         requests::QueueReplySlot,
         retries,
     },
@@ -124,7 +124,9 @@ impl Queue {
         for claimed in &renewal.leases {
             let offsets = self.claim(cursor, claimed, renewal.owner, turn).and_then(|offsets| {
                 let is_overdue = |offset: &u64| self.leases.get(*offset)?.timeout_at.filter(|at| *at <= now);
-                if offsets.iter().any(|offset| is_overdue(offset).is_some()) {
+                let excluded = if renewal.lease_ms.is_some() { LeaseKind::Heartbeat } else { LeaseKind::Fixed };
+                let is_excluded = |offset: &u64| self.leases.get(*offset).is_some_and(|it| it.holder.kind == excluded);
+                if offsets.iter().any(|offset| is_overdue(offset).is_some() || is_excluded(offset)) {
                     Err(SettleResult::LeaseLost)
                 } else {
                     Ok(offsets)
@@ -135,6 +137,10 @@ impl Queue {
             for offset in offsets.unwrap_or_default() {
                 self.activate(cursor, renewal.owner);
                 self.leases.update(offset, |lease| {
+                    if let Some(lease_ms) = renewal.lease_ms {
+                        let holder = Arc::make_mut(&mut lease.holder);
+                        (holder.lease_ms, holder.kind) = (lease_ms, LeaseKind::Fixed);
+                    }
                     lease.is_excused = false;
                     lease.until = now + Duration::from_millis(lease.holder.lease_ms);
                     if lease.holder.request != 0 || renewal.running_alone.is_some() {

@@ -2,7 +2,7 @@
 //! MessagePack maps with one-letter keys.
 
 use super::{DeadLetterProducer, Isolation, LeaseHolder};
-use crate::types::{Position, QueueMode, QueueSpec, encode};
+use crate::types::{Position, QueueConfig, QueueMode, QueueSpec, encode};
 use bytes::Bytes;
 use highwater_raft::machine::Command;
 use serde::{Deserialize, Serialize};
@@ -69,6 +69,14 @@ impl From<&QueueSpec> for AttachQueue {
             lease_ms: *lease_ms,
             version: 0,
         }
+    }
+}
+
+impl From<&QueueConfig> for AttachQueue {
+    fn from(config: &QueueConfig) -> Self {
+        let attach = Self::from(&config.spec);
+        // Workers may lease the records that wait for a commit. Giving one up would forward it, so that never happens.
+        if config.waits_for_commit() { Self { mode: QueueMode::Any, attempts_max: u32::MAX, ..attach } } else { attach }
     }
 }
 

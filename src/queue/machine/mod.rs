@@ -20,7 +20,7 @@ pub use cursor::{DeadLetterProducer, NewState, PendingRange, QueueCursor, Reserv
 pub use ranges::RangeMap;
 pub use retry_index::RetryIndex;
 pub use schedule::{REWRITE_SCHEDULED, ScheduleIndex, UPDATE_SCHEDULE};
-pub use state::{DeliveryState, Failures, Isolation, LeaseHolder, OutcomeCounts};
+pub use state::{DeliveryState, Failures, Isolation, LeaseHolder, LeaseKind, OutcomeCounts};
 
 use crate::{
     limits,

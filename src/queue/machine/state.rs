@@ -121,6 +121,31 @@ pub struct LeaseHolder {
     /// Whether the worker never holds more than one record.
     #[serde(rename = "s", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_serial: bool,
+    /// What the lease's expiry means.
+    #[serde(rename = "k", default, skip_serializing_if = "LeaseKind::is_heartbeat")]
+    pub kind: LeaseKind,
+}
+
+/// What it means when a lease expires.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeaseKind {
+    /// The worker renews the lease while it lives, so the worker was lost.
+    #[default]
+    #[serde(rename = "h")]
+    Heartbeat,
+    /// The record was not processed in time, which is a failure.
+    #[serde(rename = "t")]
+    Timed,
+    /// Like `Timed`, but the worker has chosen the lease's end, and only another such choice moves it.
+    #[serde(rename = "f")]
+    Fixed,
+}
+
+impl LeaseKind {
+    /// Whether this is [`Self::Heartbeat`].
+    pub fn is_heartbeat(&self) -> bool {
+        *self == Self::Heartbeat
+    }
 }
 
 /// The state of a delivered record. A record without a state was never delivered, or was returned unprocessed.

@@ -14,6 +14,8 @@ pub(crate) struct RecordRules {
     pub(crate) group: GroupName,
     pub(crate) queue_filter: Option<Filter>,
     pub(crate) worker_filter: Option<Filter>,
+    /// A worker's filter that applies like the queue's.
+    pub(crate) discarding_filter: Option<Filter>,
 }
 
 /// What a queue does with a record.
@@ -42,6 +44,7 @@ pub(super) struct Classifier<'a> {
     group: &'a GroupName,
     queue_filter: Option<&'a Filter>,
     worker_filter: Option<&'a Filter>,
+    discarding_filter: Option<&'a Filter>,
     now_ms: u64,
     /// A buffer for the headers that filters read.
     headers: Vec<RecordHeader>,
@@ -61,6 +64,7 @@ impl<'a> Classifier<'a> {
             group: &rules.group,
             queue_filter: rules.queue_filter.as_ref(),
             worker_filter: rules.worker_filter.as_ref(),
+            discarding_filter: rules.discarding_filter.as_ref(),
             now_ms,
             headers: Vec::new(),
             previous_headers: Vec::new(),
@@ -98,12 +102,12 @@ impl<'a> Classifier<'a> {
             }
         }
 
-        if self.queue_filter.is_some() || self.worker_filter.is_some() {
+        if self.queue_filter.is_some() || self.worker_filter.is_some() || self.discarding_filter.is_some() {
             records.decode_headers(record, &mut self.headers);
         }
         let matches = |filter: Option<&Filter>| filter.is_none_or(|filter| filter.matches(&self.headers));
         let is_for_other_queue = target.is_some_and(|name| name != self.group.as_str().as_bytes());
-        let disposition = if is_for_other_queue || !matches(self.queue_filter) {
+        let disposition = if is_for_other_queue || !matches(self.queue_filter) || !matches(self.discarding_filter) {
             Disposition::Filtered
         } else if expiry.and_then(parse_time).is_some_and(|expiry_ms| expiry_ms <= self.now_ms) {
             Disposition::Expired

@@ -32,7 +32,7 @@ use crate::{
     limits,
     partition::{Partitions, Role},
     runtime::Env,
-    types::{QueueMode, RESTORE_SETTING, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicPartition},
+    types::{QueueMode, RESTORE_SETTING, SCHEDULE_CHECK_HEADER, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicPartition},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use scheduler::Scheduler;
@@ -95,15 +95,15 @@ pub(crate) async fn run(partitions: Partitions, controller: Controller, env: Env
     }
 }
 
-/// Returns the id of the topic's queue in mode `schedule`.
+/// Returns the id of the topic's queue in mode `schedule`, unless its records wait for a commit.
 fn schedule_of(metadata: &Metadata, partition: TopicPartition) -> Option<u64> {
-    let mut specs = metadata.topic(partition.topic)?.settings.queue_configs().map(|(_, queue)| &queue.spec);
-    specs.find(|spec| spec.mode == QueueMode::Schedule).map(|spec| spec.id)
+    let mut queues = metadata.topic(partition.topic)?.settings.queue_configs().map(|(_, queue)| queue);
+    queues.find(|queue| queue.spec.mode == QueueMode::Schedule && !queue.waits_for_commit()).map(|queue| queue.spec.id)
 }
 
 /// Removes from a scheduled record the headers that its producer did not send.
 pub(crate) fn restore_record(record: &mut Record) {
-    record.headers.retain(|header| header.name != SCHEDULE_COPY_HEADER);
+    record.headers.retain(|header| header.name != SCHEDULE_COPY_HEADER && header.name != SCHEDULE_CHECK_HEADER);
 }
 
 /// Rejects batches for a schedule if a record would never be delivered: it is unreadable, or has an

@@ -109,7 +109,8 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
             (api::Settle { group, partitions }.into(), &[(Read, Group), (Read, Topic)])
         }
         K::Renew => {
-            let partitions = vec![api::RenewPartition { topic, partition, leases: Vec::new(), running_alone: None }];
+            let partitions =
+                vec![api::RenewPartition { topic, partition, leases: Vec::new(), running_alone: None, lease_ms: None }];
             (api::Renew { group, partitions }.into(), &[(Read, Group), (Read, Topic)])
         }
         K::DescribeQueue => {
@@ -119,7 +120,8 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
         }
         K::PurgeQueue => {
             let ranges = vec![(0, 1)];
-            let request = api::PurgeQueue { group, topic, partition, ranges, keep_pending_dead_letters: false };
+            let request =
+                api::PurgeQueue { group, topic, partition, ranges, keep_pending_dead_letters: false, is_commit: false };
             (request.into(), &[(Delete, Group), (Read, Topic)])
         }
 

@@ -231,7 +231,14 @@ impl Leader {
         let Worker { id, is_durable, is_serial, lease_ms, .. } = worker;
         let mut request = LeaseRequest {
             requester: Self::requester(worker),
-            holder: LeaseHolder { worker: format!("worker {id}").into(), request: id, lease_ms, is_durable, is_serial },
+            holder: LeaseHolder {
+                worker: format!("worker {id}").into(),
+                request: id,
+                lease_ms,
+                is_durable,
+                is_serial,
+                ..LeaseHolder::default()
+            },
             config: self.config.clone(),
             records_max,
             scan_end: self.machine.next_offset(),
@@ -281,8 +288,13 @@ impl Leader {
 
     fn begin_renew(&mut self, worker: Worker, lease: Lease, is_alone: bool) -> Pending<Vec<SettleResult>> {
         let running_alone = is_alone.then_some(lease.first);
-        let renewal =
-            Renewal { owner: worker.id, leases: vec![lease], running_alone, timeout_ms: self.config.timeout_ms };
+        let renewal = Renewal {
+            owner: worker.id,
+            leases: vec![lease],
+            running_alone,
+            timeout_ms: self.config.timeout_ms,
+            lease_ms: None,
+        };
         self.call(|slot| QueueRequest::Renew(renewal, slot))
     }
 

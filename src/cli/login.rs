@@ -112,7 +112,7 @@ impl LoginOptions {
     }
 }
 
-fn read_file_or_stdin(file: &Path) -> anyhow::Result<String> {
+pub(super) fn read_file_or_stdin(file: &Path) -> anyhow::Result<String> {
     match (is_stdin(file), std::io::stdin().is_terminal()) {
         (true, true) => prompt("Password or token: "),
         (true, false) => Ok(read_secret(std::io::stdin(), "stdin")?),

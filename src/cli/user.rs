@@ -1,4 +1,6 @@
-//! `highwater user`: manages users, their passwords and their tokens.
+//! `highwater user`: manages users, their passwords, tokens and access keys.
+
+mod key;
 
 use super::{
     CommandContext, error_with_advice,
@@ -25,10 +27,10 @@ pub(super) enum Command {
     Create(PasswordArgs),
     /// Change a user's password; connections with the old one end
     Password(PasswordArgs),
-    /// List the users that have a password or a token, or are disabled
+    /// List the users that have a password, a token or an access key, or are disabled
     #[command(alias = "ls")]
     List,
-    /// Delete a user's password and tokens, and end its connections; its ACLs and quotas remain
+    /// Delete a user's password, tokens and access keys, and end its connections; its ACLs and quotas remain
     #[command(alias = "rm")]
     Delete(UserArg),
     /// Block all logins of a user, also by certificate or JWT, and end its connections
@@ -38,6 +40,9 @@ pub(super) enum Command {
     /// Create, list and revoke tokens
     #[command(subcommand, alias = "tokens")]
     Token(TokenCommand),
+    /// Create, list and revoke the access keys of RocketMQ's clients
+    #[command(subcommand, alias = "keys")]
+    Key(key::Command),
 }
 
 #[derive(clap::Args)]
@@ -88,15 +93,16 @@ struct UserRow {
     disabled: bool,
     mechanisms: Vec<&'static str>,
     tokens: u64,
+    access_keys: u64,
 }
 
 impl Row for UserRow {
-    const COLUMNS: &'static [&'static str] = &["USER", "STATE", "PASSWORD", "TOKENS"];
+    const COLUMNS: &'static [&'static str] = &["USER", "STATE", "PASSWORD", "TOKENS", "KEYS"];
 
     fn cells(&self) -> Vec<String> {
         let state = if self.disabled { "disabled" } else { "enabled" };
         let password = if self.mechanisms.is_empty() { "-".into() } else { self.mechanisms.join(", ") };
-        vec![self.name.clone(), state.into(), password, self.tokens.to_string()]
+        vec![self.name.clone(), state.into(), password, self.tokens.to_string(), self.access_keys.to_string()]
     }
 }
 
@@ -109,6 +115,9 @@ fn user_rows(list: &UserList) -> Vec<UserRow> {
     }
     for token in &list.tokens {
         rows.entry(token.user.to_string()).or_default().tokens += 1;
+    }
+    for key in &list.access_keys {
+        rows.entry(key.user.to_string()).or_default().access_keys += 1;
     }
     rows.into_iter().map(|(name, row)| UserRow { name, ..row }).collect()
 }
@@ -162,6 +171,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
             context.output.print_rows(&rows, "no tokens; create one with `highwater user token create NAME`")
         }
         Command::Token(TokenCommand::Revoke { id }) => revoke_token(&context, id.parse()?).await,
+        Command::Key(command) => key::run(&context, command).await,
     }?;
     Ok(ExitCode::SUCCESS)
 }
@@ -228,8 +238,12 @@ async fn delete(context: &CommandContext, name: &UserName) -> anyhow::Result<()>
     })
     .await?;
 
-    let text = || format!("deleted user {name} and {}", pluralize(user.tokens, "token"));
-    context.output.print_value(&json!({ "user": name.as_str(), "tokens": user.tokens }), text)?;
+    let text = || match (pluralize(user.tokens, "token"), user.access_keys) {
+        (tokens, 0) => format!("deleted user {name} and {tokens}"),
+        (tokens, keys) => format!("deleted user {name}, {tokens} and {}", pluralize(keys, "access key")),
+    };
+    let value = json!({ "user": name.as_str(), "tokens": user.tokens, "access_keys": user.access_keys });
+    context.output.print_value(&value, text)?;
     context.print_hint(|| {
         let quoted = shell_quote(name.as_str());
         if user.disabled {

@@ -8,7 +8,10 @@ use super::rate::Bucket;
 use crate::clock;
 use std::{
     num::NonZeroU64,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 use tokio::{sync::Semaphore, time::Instant};
@@ -25,11 +28,19 @@ pub(super) struct Limiter {
     full_at: AtomicU64,
     /// A single permit, which the first waiter holds.
     queue: Semaphore,
+    /// The units in all [`Backlog`]s.
+    backlog: AtomicU64,
 }
 
 impl Limiter {
     pub(super) fn new(rate: u64) -> Self {
-        Self { origin: clock::now(), rate: rate.into(), full_at: AtomicU64::new(0), queue: Semaphore::new(1) }
+        Self {
+            origin: clock::now(),
+            rate: rate.into(),
+            full_at: AtomicU64::new(0),
+            queue: Semaphore::new(1),
+            backlog: AtomicU64::new(0),
+        }
     }
 
     pub(super) fn rate(&self) -> NonZeroU64 {
@@ -90,5 +101,27 @@ impl Limiter {
     fn update(&self, change: impl Fn(Bucket, u64) -> Bucket) {
         let now = self.now();
         let _ = self.full_at.fetch_update(Relaxed, Relaxed, |full_at| Some(change(Bucket { full_at }, now).full_at));
+    }
+}
+
+/// Work that a gateway has accepted, and that a quota has yet to admit here or at another node. It counts until it is
+/// dropped.
+#[derive(Default)]
+pub struct Backlog(Option<(Arc<Limiter>, u64)>);
+
+impl Backlog {
+    /// Adds `amount` to a limiter's backlog, unless that already takes more than a second to admit.
+    pub(super) fn reserve(limiter: &Arc<Limiter>, amount: u64) -> Option<Self> {
+        let add = |backlog: u64| (backlog <= limiter.rate().get()).then(|| backlog + amount);
+        limiter.backlog.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(Self(Some((limiter.clone(), amount))))
+    }
+}
+
+impl Drop for Backlog {
+    fn drop(&mut self) {
+        if let Some((limiter, amount)) = &self.0 {
+            limiter.backlog.fetch_sub(*amount, Relaxed);
+        }
     }
 }

@@ -6,9 +6,9 @@
 //!   the memory pools.
 //! - The requests that keep memberships and leases alive never wait, and are not charged ([`is_exempt`]).
 
-use super::limiter::Limiter;
+use super::limiter::{Backlog, Limiter};
 use crate::{
-    api::Kind,
+    api::{Code, Kind, Refused},
     clock, limits,
     metrics::{Metrics, QuotaLabel},
     types::security::QuotaKind,
@@ -121,6 +121,26 @@ impl ClientMeter {
         } else {
             state.admit(Rate::Requests, 1).await;
         }
+    }
+
+    /// Counts `bytes` that a gateway is about to produce for its client, until the result is dropped. It is for
+    /// protocols whose clients give up before a long wait ends, and would then send the records again.
+    ///
+    /// # Errors
+    /// Fails with `Overloaded` if the connections that share the produce quota have a second's quota outstanding.
+    pub fn reserve_backlog(&self, bytes: u64) -> Result<Backlog, Refused> {
+        let reserve = |limiter: &Arc<Limiter>| {
+            Backlog::reserve(limiter, bytes).ok_or_else(|| {
+                let message = format!(
+                    "the client exceeds its quota of {} produced bytes per second; send less, or raise the quota with \
+                     `highwater quota set`",
+                    limiter.rate()
+                );
+                Refused::new(Code::Overloaded, message)
+            })
+        };
+        let reserved = self.0.as_ref().and_then(|state| state.with_limiter(Rate::ProduceBytes, reserve));
+        reserved.unwrap_or_else(|| Ok(Backlog::default()))
     }
 
     /// Returns how long the client should pause before its next request of this kind, for protocols that tell it so.

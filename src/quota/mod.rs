@@ -14,6 +14,7 @@ mod meter;
 mod rate;
 mod registry;
 
+pub use limiter::Backlog;
 pub use memory::{fit_to_memory, forwarding_bytes, memory_available_and_needed, queue_cache_bytes, replicas_max};
 pub use meter::ClientMeter;
 pub use registry::ClientRegistration;

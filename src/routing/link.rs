@@ -3,6 +3,8 @@
 //! **Invariants**
 //! - At most [`LINK_WINDOW_BYTES`] of a link's packets are in the network. The peer returns this window as packets
 //!   arrive, whether or not their streams are read, so a slow reader holds up only its own stream.
+//! - The requests of a connection that the serving node has not read share [`CONNECTION_WINDOW_BYTES`]. Each piece
+//!   returns its part of that window once: when it is read, discarded, or not sent after all.
 //! - A packet that waits for the window leaves without its sender being polled, so a stalled runtime holds up nobody.
 //! - Packets are numbered. A link ends with its first lost packet, and never resumes.
 //! - Nothing that locks the link when it is dropped is created or dropped under the lock.
@@ -17,15 +19,21 @@ use highwater_raft::transport::{
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
 };
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 /// Maximum bytes that one direction of a link has in the network: half of what one Raft group may have in flight to a
 /// follower, and a thirty-second of the lane's send queue.
 pub(super) const LINK_WINDOW_BYTES: u32 = 2 << 20;
 /// Maximum bytes that one direction of a stream has sent and its receiver has not read.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
+/// Maximum bytes of requests that all streams of a connection have sent and the serving node has not read, unless that
+/// node has widened the window.
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// The share of a window, as a divisor, that is returned in one packet.
 pub(super) const WINDOW_RETURN_DIVISOR: u32 = 4;
 /// The key that selects the lane's stream for all links. Raft groups use their id as key, and none has this id.
@@ -34,7 +42,7 @@ pub(super) const STREAM_KEY: u64 = u64::MAX - 1;
 pub(super) struct Link {
     pub(super) id: u64,
     pub(super) peer: NodeId,
-    side: Side,
+    pub(super) side: Side,
     rpc: Arc<Rpc>,
     state: Mutex<LinkState>,
 }
@@ -62,7 +70,8 @@ struct QueuedPacket {
 }
 
 struct ConnectionState {
-    close_reason: CloseReason,
+    shared: Arc<ConnectionShared>,
+    refreshed: watch::Sender<Bytes>,
     streams: BTreeMap<u64, StreamState>,
     /// Streams that the peer opened.
     opened: mpsc::UnboundedSender<StreamEnds>,
@@ -74,13 +83,34 @@ struct StreamState {
     window: Arc<Semaphore>,
 }
 
-/// The reason why a connection was closed; empty while it is open.
-pub(super) type CloseReason = Arc<OnceLock<String>>;
+/// The state of a connection that its streams use without the link's lock.
+pub(super) struct ConnectionShared {
+    /// The reason why the connection was closed; empty while it is open.
+    pub(super) close_reason: OnceLock<String>,
+    /// At the entry node, the bytes of requests that may be sent.
+    pub(super) window: Semaphore,
+    /// At the serving node, the bytes of that window that were read and not yet returned.
+    unreturned: AtomicU32,
+}
+
+impl ConnectionShared {
+    /// Counts a piece that the serving node no longer buffers. Returns the packet that returns the window, if it is due.
+    pub(super) fn release(&self, connection: u64, cost: u32) -> Option<Packet> {
+        let unreturned = self.unreturned.fetch_add(cost, Relaxed).saturating_add(cost);
+        (unreturned >= CONNECTION_WINDOW_BYTES / WINDOW_RETURN_DIVISOR).then(|| Packet {
+            connection,
+            bytes: self.unreturned.swap(0, Relaxed),
+            ..Packet::new(Kind::ConnectionCredit)
+        })
+    }
+}
 
 /// What the user of a connection holds of it.
 pub(super) struct ConnectionEnds {
     pub(super) id: u64,
-    pub(super) close_reason: CloseReason,
+    pub(super) shared: Arc<ConnectionShared>,
+    /// The encoded caller of the last `Refresh`.
+    pub(super) refreshed: watch::Receiver<Bytes>,
     pub(super) opened: mpsc::UnboundedReceiver<StreamEnds>,
 }
 
@@ -206,8 +236,9 @@ impl Link {
             }
             // This end may have closed the connection while the packet was on its way.
             _ => {
-                if let Some(connection) = state.connections.get_mut(&packet.connection) {
-                    connection.receive(packet);
+                let connection = state.connections.get_mut(&packet.connection);
+                if let Some(credit) = connection.and_then(|connection| connection.receive(packet, self.side)) {
+                    self.enqueue(&mut state, credit);
                 }
             }
         }
@@ -238,6 +269,11 @@ impl Link {
     fn flush(&self, state: &mut LinkState) {
         while let Some(queued) = state.queue.front() {
             if queued.sent.as_ref().is_some_and(oneshot::Sender::is_closed) {
+                if let Some(connection) = state.connections.get(&queued.packet.connection)
+                    && self.side == Side::Entry
+                {
+                    connection.shared.window.add_permits(queued.packet.link_cost() as usize);
+                }
                 state.queue.pop_front();
                 continue;
             }
@@ -290,11 +326,16 @@ impl LinkState {
     }
 
     fn add_connection(&mut self, id: u64) -> ConnectionEnds {
-        let close_reason = CloseReason::default();
+        let shared = Arc::new(ConnectionShared {
+            close_reason: OnceLock::new(),
+            window: Semaphore::new(CONNECTION_WINDOW_BYTES as usize),
+            unreturned: AtomicU32::new(0),
+        });
+        let (refreshed, refreshes) = watch::channel(Bytes::new());
         let (opened, receiver) = mpsc::unbounded_channel();
-        let connection = ConnectionState { close_reason: close_reason.clone(), streams: BTreeMap::new(), opened };
+        let connection = ConnectionState { shared: shared.clone(), refreshed, streams: BTreeMap::new(), opened };
         self.connections.insert(id, connection);
-        ConnectionEnds { id, close_reason, opened: receiver }
+        ConnectionEnds { id, shared, refreshed: refreshes, opened: receiver }
     }
 
     /// Closes all connections; returns whether the link was working until now.
@@ -317,29 +358,38 @@ impl ConnectionState {
         StreamEnds { id, pieces, window }
     }
 
-    fn receive(&mut self, mut packet: Packet) {
+    /// Handles a packet at this `side` of the link. Returns a packet to send in response, if any.
+    fn receive(&mut self, mut packet: Packet, side: Side) -> Option<Packet> {
         if packet.kind == Kind::Open {
             let ends = self.add_stream(packet.stream);
             let _ = self.opened.send(ends);
         }
 
-        let Some(stream) = self.streams.get_mut(&packet.stream) else { return };
-        match packet.kind {
-            Kind::Open | Kind::Data => {
-                if let Some((pieces, piece)) = stream.pieces.as_ref().zip(packet.body.pop()) {
-                    let _ = pieces.send(piece);
+        match (packet.kind, self.streams.get_mut(&packet.stream)) {
+            (Kind::Open | Kind::Data, stream) => {
+                let cost = packet.link_cost();
+                let pieces = stream.and_then(|stream| stream.pieces.as_ref());
+                let is_queued = pieces.zip(packet.body.pop()).is_some_and(|(pieces, piece)| pieces.send(piece).is_ok());
+                if !is_queued && side == Side::Serving {
+                    return self.shared.release(packet.connection, cost);
                 }
             }
-            Kind::Credit => stream.window.add_permits(packet.bytes.min(STREAM_WINDOW_BYTES) as usize),
-            Kind::Finish => stream.pieces = None,
-            Kind::Stop => stream.window.close(),
-            Kind::Start | Kind::Reset | Kind::Ack | Kind::Connect | Kind::Close => {}
+            (Kind::Credit, Some(stream)) => stream.window.add_permits(packet.bytes.min(STREAM_WINDOW_BYTES) as usize),
+            (Kind::Finish, Some(stream)) => stream.pieces = None,
+            (Kind::Stop, Some(stream)) => stream.window.close(),
+            (Kind::ConnectionCredit, _) => {
+                self.shared.window.add_permits(packet.bytes.min(CONNECTION_WINDOW_BYTES) as usize);
+            }
+            (Kind::Refresh, _) => drop(self.refreshed.send_replace(packet.body.pop().unwrap_or_default())),
+            _ => {}
         }
+        None
     }
 
     /// Wakes all users of the connection. Receivers first get the pieces that have arrived.
     fn close(self, reason: &str) {
-        let _ = self.close_reason.set(reason.to_owned());
+        let _ = self.shared.close_reason.set(reason.to_owned());
+        self.shared.window.close();
         self.streams.values().for_each(|stream| stream.window.close());
     }
 }

@@ -15,20 +15,24 @@
 //! - When the lane breaks, or the peer is suspected or restarts, the link and its connections end at both nodes.
 //!   Nothing is sent again here: clients reconnect and retry as they do over QUIC.
 
+mod dialer;
 mod link;
 mod packet;
 mod stream;
 #[cfg(test)]
 mod tests;
 
+pub use dialer::{Refreshes, RoutingDialer};
+
 use crate::{
     auth::Caller,
-    client::{Client, Dialer, Host},
+    client::{Client, Host},
     runtime::Env,
     types::{NodeId, decode, encode},
     wire::{Connection, StreamClosed, memory_connection},
 };
 use bytes::Bytes;
+use dialer::RefreshSender;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use highwater_raft::{
     BootId, Payload,
@@ -37,7 +41,7 @@ use highwater_raft::{
         rpc::{CallError, Observer, ROUTING, ReplySender, Rpc, Service},
     },
 };
-use link::{Link, STREAM_KEY, send_reset};
+use link::{ConnectionEnds, Link, STREAM_KEY, send_reset};
 use packet::{Envelope, Kind, Packet, Side};
 use parking_lot::Mutex;
 use std::{
@@ -46,7 +50,7 @@ use std::{
     time::Duration,
 };
 use stream::RoutedConnection;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 /// Interval between a link's keep-alives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,6 +84,8 @@ pub struct Accepted {
     pub from: NodeId,
     /// The client on whose behalf the entry node has connected.
     pub caller: Caller,
+    /// The caller's later logins.
+    pub refreshes: Refreshes,
     /// The serving end of the connection.
     pub connection: Arc<dyn Connection>,
 }
@@ -119,14 +125,19 @@ impl Router {
     /// Returns a client of the whole cluster whose requests are those of `caller`. It connects to a node when it first
     /// needs it, which takes no socket and no TLS handshake.
     pub fn client(&self, caller: Caller, host: Arc<dyn Host>) -> Client {
-        let builder = Client::builder().name(caller.client.clone());
-        builder.build_in_node(self.0.node, self.dialer(caller), host)
+        self.refreshable_client(caller, host).0
     }
 
-    /// Returns a dialer whose connections are those of `caller`. It ignores addresses; a bootstrap address means this
-    /// node.
-    pub fn dialer(&self, caller: Caller) -> Arc<dyn Dialer> {
-        Arc::new(RoutingDialer { router: self.clone(), caller })
+    /// Like [`client`](Self::client); also returns the client's dialer, through which its login can be replaced.
+    pub fn refreshable_client(&self, caller: Caller, host: Arc<dyn Host>) -> (Client, Arc<RoutingDialer>) {
+        let builder = Client::builder().name(caller.client.clone());
+        let dialer = self.dialer(caller);
+        (builder.build_in_node(self.0.node, dialer.clone(), host), dialer)
+    }
+
+    /// Returns a dialer whose connections are those of `caller`.
+    pub fn dialer(&self, caller: Caller) -> Arc<RoutingDialer> {
+        Arc::new(RoutingDialer::new(self.clone(), caller))
     }
 
     /// Opens a connection to a node, which may be this one. A rejection by that node closes the connection.
@@ -134,6 +145,10 @@ impl Router {
     /// # Errors
     /// Fails if this node has stopped, or is not connected to the other.
     pub fn connect(&self, to: NodeId, caller: &Caller) -> Result<Arc<dyn Connection>, StreamClosed> {
+        self.open(to, caller).map(|(connection, _)| connection)
+    }
+
+    fn open(&self, to: NodeId, caller: &Caller) -> Result<(Arc<dyn Connection>, RefreshSender), StreamClosed> {
         let state = &self.0;
         if let Some(reason) = state.stop_reason.get() {
             return Err(StreamClosed(reason.clone()));
@@ -141,15 +156,18 @@ impl Router {
 
         if to == state.node {
             let (server, client) = memory_connection();
-            let accepted = Accepted { from: to, caller: caller.clone(), connection: Arc::new(server) };
+            let (sender, receiver) = watch::channel(Bytes::new());
+            let refreshes = Refreshes(receiver);
+            let accepted = Accepted { from: to, caller: caller.clone(), refreshes, connection: Arc::new(server) };
             let sent = state.events.send(Event::Connected(accepted));
             sent.map_err(|_| StreamClosed(format!("node {to} is shutting down")))?;
-            return Ok(Arc::new(client));
+            return Ok((Arc::new(client), RefreshSender::Local(sender)));
         }
 
         let link = state.link_to(to)?;
         let ends = link.connect(encode(caller))?;
-        Ok(Arc::new(RoutedConnection::new(link, ends)))
+        let sender = RefreshSender::Remote { link: link.clone(), connection: ends.id };
+        Ok((Arc::new(RoutedConnection::new(link, ends)), sender))
     }
 
     /// Ends all routed connections from and to this node, and rejects new ones.
@@ -205,11 +223,13 @@ impl RouterState {
         let _ = self.events.send(Event::LinkStarted(Box::pin(keep_alive(link))));
     }
 
-    fn accept_connection(&self, from: NodeId, connection: RoutedConnection, caller: &Bytes) {
+    fn accept_connection(&self, from: NodeId, link: Arc<Link>, ends: ConnectionEnds, caller: &Bytes) {
+        let refreshes = Refreshes(ends.refreshed.clone());
+        let connection = Arc::new(RoutedConnection::new(link, ends));
         match decode(caller) {
             // If the node is closing, the connection is dropped, which closes it.
             Ok(caller) => {
-                let _ = self.events.send(Event::Connected(Accepted { from, caller, connection: Arc::new(connection) }));
+                let _ = self.events.send(Event::Connected(Accepted { from, caller, refreshes, connection }));
             }
             Err(error) => connection.close(&format!("failed to decode the caller of a routed connection: {error}")),
         }
@@ -239,7 +259,7 @@ impl Service for RouterState {
             (Some(link), Kind::Reset) => link.fail(&packet.reason()),
             (Some(link), _) => {
                 if let Some((ends, caller)) = link.receive(envelope.sequence, packet) {
-                    self.accept_connection(from, RoutedConnection::new(link, ends), &caller);
+                    self.accept_connection(from, link, ends, &caller);
                 }
             }
             (None, Kind::Reset) => {}
@@ -265,16 +285,5 @@ impl Observer for RouterState {
                 link.reset(&format!("node {} has lost its connection to node {peer}", self.node));
             }
         }
-    }
-}
-
-struct RoutingDialer {
-    router: Router,
-    caller: Caller,
-}
-
-impl Dialer for RoutingDialer {
-    fn dial(&self, node: Option<NodeId>, _: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>> {
-        Box::pin(std::future::ready(self.router.connect(node.unwrap_or(self.router.0.node), &self.caller)))
     }
 }

@@ -53,12 +53,16 @@ pub(super) enum Kind {
     Finish = 9,
     /// Reports that the sender reads no more from a stream.
     Stop = 10,
+    /// Adds `bytes` to the window that the requests of a connection share.
+    ConnectionCredit = 11,
+    /// Replaces the login of a connection; the body is its encoded caller.
+    Refresh = 12,
 }
 
 impl Kind {
-    pub(super) const ALL: [Self; 10] = {
+    pub(super) const ALL: [Self; 12] = {
         use Kind::*;
-        [Start, Reset, Ack, Connect, Close, Open, Data, Credit, Finish, Stop]
+        [Start, Reset, Ack, Connect, Close, Open, Data, Credit, Finish, Stop, ConnectionCredit, Refresh]
     };
 }
 
@@ -102,7 +106,7 @@ impl Packet {
     /// sides could wait for each other.
     pub(super) fn link_cost(&self) -> u32 {
         match self.kind {
-            Kind::Start | Kind::Reset | Kind::Ack | Kind::Credit => 0,
+            Kind::Start | Kind::Reset | Kind::Ack | Kind::Credit | Kind::ConnectionCredit => 0,
             _ => window_cost(self.body.iter().map(Bytes::len).sum()),
         }
     }

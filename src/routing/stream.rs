@@ -4,8 +4,8 @@
 //! place, and keeps no other frame's memory alive. A larger one is copied once, when it is complete.
 
 use super::{
-    link::{CloseReason, ConnectionEnds, Link, STREAM_WINDOW_BYTES, StreamEnds, WINDOW_RETURN_DIVISOR},
-    packet::{Kind, Packet, window_cost},
+    link::{ConnectionEnds, ConnectionShared, Link, STREAM_WINDOW_BYTES, StreamEnds, WINDOW_RETURN_DIVISOR},
+    packet::{Kind, Packet, Side, window_cost},
 };
 use crate::{
     api::Done,
@@ -26,7 +26,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    sync::{AcquireError, OwnedSemaphorePermit, Semaphore, mpsc},
     time::timeout,
 };
 
@@ -51,24 +51,33 @@ pub(super) struct RoutedConnection {
 struct ConnectionHandle {
     link: Arc<Link>,
     id: u64,
-    close_reason: CloseReason,
+    shared: Arc<ConnectionShared>,
 }
 
 impl ConnectionHandle {
     fn closed_error(&self) -> StreamClosed {
-        StreamClosed(self.close_reason.get().cloned().unwrap_or_else(|| "stream closed".into()))
+        StreamClosed(self.shared.close_reason.get().cloned().unwrap_or_else(|| "stream closed".into()))
     }
 
     fn close(&self, reason: String) -> StreamClosed {
         self.link.close_connection(self.id, &reason);
         StreamClosed(reason)
     }
+
+    /// Returns the part of the connection's window that a received piece took, if it is part of a request.
+    fn release(&self, piece: &Bytes) {
+        if self.link.side == Side::Serving
+            && let Some(credit) = self.shared.release(self.id, window_cost(piece.len()))
+        {
+            self.link.send(credit);
+        }
+    }
 }
 
 impl RoutedConnection {
-    pub(super) fn new(link: Arc<Link>, ConnectionEnds { id, close_reason, opened }: ConnectionEnds) -> Self {
+    pub(super) fn new(link: Arc<Link>, ConnectionEnds { id, shared, opened, .. }: ConnectionEnds) -> Self {
         let stream_slots = Arc::new(Semaphore::new(STREAMS_MAX as usize));
-        Self { handle: ConnectionHandle { link, id, close_reason }, opened: opened.into(), stream_slots }
+        Self { handle: ConnectionHandle { link, id, shared }, opened: opened.into(), stream_slots }
     }
 
     /// Creates the two halves of a stream. It has a `slot` if this end opens it.
@@ -109,6 +118,12 @@ impl Connection for RoutedConnection {
     fn close(&self, reason: &str) {
         self.handle.link.close_connection(self.handle.id, reason);
         self.stream_slots.close();
+    }
+
+    fn widen_receive_window(&self) -> bool {
+        let credit = Packet { bytes: STREAM_WINDOW_BYTES, ..Packet::new(Kind::ConnectionCredit) };
+        self.handle.link.send(Packet { connection: self.handle.id, ..credit });
+        true
     }
 }
 
@@ -162,8 +177,15 @@ impl RoutedSender {
         while !parts.is_empty() {
             let (body, len) = take_piece(&mut parts);
             let connection = &self.stream.connection;
-            match timeout(STALL_TIMEOUT, self.window.acquire_many(window_cost(len))).await {
-                Ok(permit) => permit.map_err(|_| connection.closed_error())?.forget(),
+            let windows = async {
+                self.window.acquire_many(window_cost(len)).await?.forget();
+                if connection.link.side == Side::Entry {
+                    connection.shared.window.acquire_many(window_cost(len)).await?.forget();
+                }
+                Ok::<_, AcquireError>(())
+            };
+            match timeout(STALL_TIMEOUT, windows).await {
+                Ok(acquired) => acquired.map_err(|_| connection.closed_error())?,
                 Err(_) => {
                     self.has_timed_out = true;
                     let seconds = STALL_TIMEOUT.as_secs();
@@ -227,7 +249,7 @@ struct RoutedReceiver {
     pieces: mpsc::UnboundedReceiver<Bytes>,
     /// Bytes of the peer's window that were read and not yet returned.
     unreturned: u32,
-    /// The first piece of the frame whose header `peek_header` has returned.
+    /// The first piece of the frame whose header `peek_header` has returned. It still takes its windows.
     peeked: Option<Bytes>,
     partial: Option<PartialFrame>,
     admission_check: Option<AdmissionCheck>,
@@ -243,7 +265,20 @@ struct PartialFrame {
 }
 
 impl RoutedReceiver {
+    /// Takes the next piece, and returns its windows.
     async fn next_piece(&mut self) -> Result<Bytes, StreamClosed> {
+        let piece = self.wait_for_piece().await?;
+        self.stream.connection.release(&piece);
+
+        self.unreturned = self.unreturned.saturating_add(window_cost(piece.len()));
+        if self.unreturned >= STREAM_WINDOW_BYTES / WINDOW_RETURN_DIVISOR {
+            let bytes = std::mem::take(&mut self.unreturned);
+            self.stream.notify_peer(Packet { bytes, ..self.stream.packet(Kind::Credit) });
+        }
+        Ok(piece)
+    }
+
+    async fn wait_for_piece(&mut self) -> Result<Bytes, StreamClosed> {
         if let Some(piece) = self.peeked.take() {
             return Ok(piece);
         }
@@ -255,14 +290,7 @@ impl RoutedReceiver {
                 self.stream.connection.close(format!("read timed out: no more of a frame arrived for {seconds} s"))
             })?,
         };
-        let piece = piece.ok_or_else(|| self.stream.connection.closed_error())?;
-
-        self.unreturned = self.unreturned.saturating_add(window_cost(piece.len()));
-        if self.unreturned >= STREAM_WINDOW_BYTES / WINDOW_RETURN_DIVISOR {
-            let bytes = std::mem::take(&mut self.unreturned);
-            self.stream.notify_peer(Packet { bytes, ..self.stream.packet(Kind::Credit) });
-        }
-        Ok(piece)
+        piece.ok_or_else(|| self.stream.connection.closed_error())
     }
 
     fn decode_header(&self, piece: &[u8]) -> Result<Header, FrameError> {
@@ -332,7 +360,7 @@ impl FrameReceiver for RoutedReceiver {
             if let Some(partial) = &self.partial {
                 return Ok(Some(partial.header));
             }
-            let piece = self.next_piece().await?;
+            let piece = self.wait_for_piece().await?;
             let header = self.decode_header(&piece).map_err(|error| self.close_malformed(&error))?;
             self.peeked = Some(piece);
             Ok(Some(header))
@@ -354,6 +382,11 @@ impl FrameReceiver for RoutedReceiver {
 
 impl Drop for RoutedReceiver {
     fn drop(&mut self) {
+        self.pieces.close();
+        // This takes the link's lock, so a piece that the link was queueing has arrived afterwards.
         self.stream.notify_peer(self.stream.packet(Kind::Stop));
+        while let Some(piece) = self.peeked.take().or_else(|| self.pieces.try_recv().ok()) {
+            self.stream.connection.release(&piece);
+        }
     }
 }

@@ -139,6 +139,38 @@ async fn unread_streams_hold_one_window_each_and_delay_no_other_stream() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unread_requests_of_all_streams_share_one_window_which_returns_when_they_are_discarded() {
+    let mut pair = Pair::new().await;
+    let connection = pair.connect().await;
+    let request = frame(1, 200 << 10);
+    let fill = async |streams: &mut Vec<(FrameStream, FrameStream)>| {
+        let mut sent = 0;
+        for (client, server) in streams {
+            while let Ok(Ok(())) = timeout(SECOND / 10, client.sender.send(vec![request.clone()])).await {
+                sent += 200 << 10;
+                // A throttled stream reads the header of its next request, and no more.
+                server.receiver.peek_header().await.unwrap();
+            }
+        }
+        sent
+    };
+
+    for widenings in 0..3 {
+        let mut streams = Vec::new();
+        for _ in 0..12 {
+            streams.push(open_stream(&connection).await);
+        }
+        let window = CONNECTION_WINDOW_BYTES + widenings * STREAM_WINDOW_BYTES;
+        let sent = fill(&mut streams).await;
+        assert!((window - CONNECTION_WINDOW_BYTES / 3..=window).contains(&sent), "{sent} of {window}");
+
+        drop(streams);
+        assert!(connection[1].widen_receive_window());
+        sleep(SECOND).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn routed_traffic_leaves_room_in_the_send_queue_and_waits_when_it_is_full() {
     let mut pair = Pair::new().await;
     let connection = pair.connect().await;
@@ -167,13 +199,14 @@ async fn routed_traffic_leaves_room_in_the_send_queue_and_waits_when_it_is_full(
 }
 
 #[tokio::test(start_paused = true)]
-async fn senders_that_are_no_longer_polled_delay_no_other_stream() {
+async fn senders_that_are_no_longer_polled_delay_no_other_connection() {
     let mut pair = Pair::new().await;
     let connection = pair.connect().await;
     let (mut client, mut server) = open_stream(&connection).await;
+    let other = pair.connect().await;
     let mut streams = Vec::new();
     for _ in 0..32 {
-        streams.push(open_stream(&connection).await);
+        streams.push(open_stream(&other).await);
     }
 
     let request = frame(1, 900 << 10);
@@ -301,7 +334,8 @@ fn routing_packets_match_golden_file_and_truncated_ones_do_not_decode() {
         let encoded = packet.encode(envelope).contiguous();
         assert_eq!(Packet::decode(encoded.clone()), Some((envelope, packet)));
         assert!((0..encoded.len() - 4).all(|len| Packet::decode(encoded.slice(..len)).is_none()));
-        all.extend(encoded);
+        all.push(encoded);
     }
-    highwater_raft::testing::golden("peers/routing.hex", &all);
+    highwater_raft::testing::golden("peers/routing.hex", &all[..10].concat());
+    highwater_raft::testing::golden("peers/routing-connections.hex", &all[10..].concat());
 }

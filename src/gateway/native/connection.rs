@@ -17,6 +17,7 @@ use crate::{
     gateway::{Gateway, bad_input::BadInput, clients::ConnectionSlot},
     limits,
     quota::Pools,
+    routing::Refreshes,
     runtime::{BytePermit, Phase},
     session::Session,
     wire::{Connection, Frame, FrameStream},
@@ -67,9 +68,21 @@ impl Gateway {
     pub(in crate::gateway) async fn serve_native_client(
         self,
         connection: Arc<dyn Connection>,
+        slot: ConnectionSlot,
+        caller: Caller,
+        requires_login: bool,
+    ) {
+        self.serve_connection(connection, slot, caller, requires_login, None).await;
+    }
+
+    /// Serves a connection. If it is routed, `refreshes` has the logins that its entry node accepts later.
+    pub(super) async fn serve_connection(
+        self,
+        connection: Arc<dyn Connection>,
         mut slot: ConnectionSlot,
         caller: Caller,
         requires_login: bool,
+        refreshes: Option<Refreshes>,
     ) {
         let pools = self.0.pools.for_connection();
         let welcomed = Handshake::new(&self, &pools, &mut slot, caller, requires_login).run(&*connection).await;
@@ -100,6 +113,7 @@ impl Gateway {
         serve_stream(first);
 
         let mut closing = std::pin::pin!(self.0.phases.wait_for(Phase::Closing));
+        let mut following = std::pin::pin!(served.follow_refreshes(refreshes));
         let mut revoked = std::pin::pin!(served.revoked());
         let mut session_stopped = std::pin::pin!(session.closed());
         loop {
@@ -111,6 +125,10 @@ impl Gateway {
                     let idle = request_permits.acquire_many(REQUESTS_PER_CONNECTION_MAX);
                     let _ = timeout(CLOSE_TIMEOUT, idle).await;
                     connection.close("this node is shutting down");
+                    break;
+                }
+                error = &mut following => {
+                    connection.close(&error.message);
                     break;
                 }
                 error = &mut revoked => {
@@ -177,6 +195,24 @@ impl ServedConnection {
                 error = self.broker.for_caller(caller).revoked() => return error,
             }
         }
+    }
+
+    /// Adopts the new logins of a routed connection. Resolves if this node cannot confirm one.
+    async fn follow_refreshes(&self, refreshes: Option<Refreshes>) -> Refused {
+        if let Some(mut refreshes) = refreshes {
+            while let Some(caller) = refreshes.next().await {
+                // The rights of a connection are those of its first user.
+                if caller.principal() != self.broker.caller().principal() {
+                    return Refused::new(Code::BadRequest, "a connection cannot change its user");
+                }
+                // `revoked` must not see a login that this node does not know yet.
+                if let Err(error) = self.broker.catch_up_with_login(&caller).await {
+                    return error;
+                }
+                self.refreshed.send_replace(caller);
+            }
+        }
+        std::future::pending().await
     }
 
     fn refresh_token(self: Rc<Self>, request: RefreshToken, permit: BytePermit) -> PendingResponse {

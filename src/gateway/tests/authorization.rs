@@ -2,6 +2,7 @@
 
 mod hidden;
 mod revocation;
+mod routed;
 mod rules;
 mod table;
 

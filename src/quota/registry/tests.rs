@@ -1,6 +1,6 @@
 //! Tests of the registry of clients and of their meters, in virtual time.
 
-use super::{ClientIdentity, ClientMeter, ClientRegistration, ClientRegistry};
+use super::{ClientIdentity, ClientMeter, ClientRegistration, ClientRegistry, Counting};
 use crate::{
     api::{ErrorCode, Kind, Refused},
     limits,
@@ -66,6 +66,34 @@ fn identity(user: &str, client_id: &str) -> ClientIdentity {
 
 fn is_admitted_at_once(meter: &ClientMeter, kind: Kind, bytes: u64) -> bool {
     meter.admit(kind, bytes).now_or_never().is_some()
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_that_a_gateway_has_counted_is_not_counted_again_where_it_is_served() {
+    let fixture = Fixture::new(PER_USER, QuotaKind::Connections, 1);
+    let at_gateway = fixture.connect("a", "1").unwrap();
+    let routed = fixture.registry.register_as(identity("a", "1"), Counting::CountedAtGateway).unwrap();
+    assert_eq!(fixture.registry.usage(NodeId(1), |_| true)[0].connections, 1);
+
+    drop(routed);
+    assert!(fixture.connect("a", "1").is_err());
+    drop(at_gateway);
+    assert!(fixture.connect("a", "1").is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_the_connections_that_share_a_quota_is_limited_to_one_second() {
+    let fixture = Fixture::new(PER_USER, QuotaKind::ProduceBytes, 1_000);
+    let [first, second, other] = ["a", "a", "b"].map(|user| fixture.connect(user, "1").unwrap());
+
+    let large = first.1.reserve_backlog(5_000).unwrap();
+    assert!(second.1.reserve_backlog(1).is_err() && other.1.reserve_backlog(1).is_ok());
+    drop(large);
+    let small: Vec<_> = (0..20).filter_map(|_| second.1.reserve_backlog(100).ok()).collect();
+    assert_eq!(small.len(), 11);
+
+    fixture.set_limit(0);
+    assert!(first.1.reserve_backlog(1).is_ok());
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,8 +5,8 @@ use crate::{
     controller::machine::{ChangeSecurity, Command, ControllerMachine, RaiseFeatureLevel, Rejection, Reply, Security},
     limits,
     types::security::{
-        Acl, Effect, EntityName, Host, Operation, PatternType, Principal, QuotaEntity, QuotaKind, ResourceType,
-        ScramCredential, ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, Verifier,
+        AccessKey, Acl, Effect, EntityName, Host, Operation, PatternType, Principal, QuotaEntity, QuotaKind,
+        ResourceType, ScramCredential, ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, Verifier,
     },
 };
 use highwater_raft::machine::Machine;
@@ -41,6 +41,48 @@ fn password(iterations: u32) -> SecurityChange {
 fn token(user: &str) -> SecurityChange {
     let (user, hash) = (user.parse().unwrap(), Verifier(vec![204; 32]));
     SecurityChange::CreateToken(Token { id: TokenId(7), user, hash, expires_at_ms: None, description: String::new() })
+}
+
+fn access_key(id: &str, user: &str, secret: &[u8]) -> SecurityChange {
+    let (id, user, secret) = (id.parse().unwrap(), user.parse().unwrap(), Verifier(secret.into()));
+    SecurityChange::CreateAccessKey(AccessKey { id, user, secret, description: String::new() })
+}
+
+#[test]
+fn access_key_keeps_its_version_until_it_is_revoked_or_its_user_is_deleted() {
+    let mut machine = machine_at_level(limits::SECURITY_SINCE);
+    let keys = [access_key("b", "alice", &[205; 8]), access_key("a", "bob", &[205; 8])];
+    let versions = |machine: &ControllerMachine| {
+        ["a", "b"].map(|id| machine.metadata().security.access_key(id).map(|(_, version)| version))
+    };
+    change(&mut machine, keys.clone());
+    change(&mut machine, keys.clone());
+    assert_eq!(versions(&round_trip_checkpoint(&machine)), [Some(1); 2]);
+    assert!(!format!("{keys:?} {} {:?}", keys[0], machine.metadata().security).contains("205"));
+
+    for invalid in [access_key("a", "alice", &[205; 8]), access_key("a", "bob", &[1; 8]), access_key("c", "bob", b"x")]
+    {
+        let reply = change(&mut machine, [invalid]);
+        assert!(matches!(reply, Reply::Rejected(Rejection::InvalidSecurityChange { .. })), "{reply:?}");
+    }
+
+    change(&mut machine, [SecurityChange::RevokeAccessKey("a".parse().unwrap()), keys[1].clone()]);
+    assert_eq!(versions(&machine), [Some(2), Some(1)]);
+    change(&mut machine, [SecurityChange::DeleteUser("alice".parse().unwrap())]);
+    assert_eq!(versions(&machine), [Some(2), None]);
+    change(&mut machine, [SecurityChange::SetDisabled { user: "bob".parse().unwrap(), disabled: true }]);
+    assert_eq!(versions(&machine), [None; 2]);
+}
+
+#[test]
+fn access_keys_keep_their_encoding_in_commands_and_checkpoints() {
+    let key = b"\x84\xa1i\xa1a\xa1u\xa3bob\xa1s\x98\x01\x01\x01\x01\x01\x01\x01\x01\xa1d\xa0";
+    let changes = [access_key("a", "bob", &[1; 8]), SecurityChange::RevokeAccessKey("b".parse().unwrap())];
+    assert_eq!(crate::types::encode(&changes[0]), [&b"\x81\xa1k"[..], key].concat());
+    assert_eq!(crate::types::encode(&changes[1]), b"\x81\xa1K\xa1b".to_vec());
+
+    let state = crate::types::encode(&Security::default().with_changes(&changes).unwrap());
+    assert!(state.ends_with(&[&b"\xa1s\x91\x92"[..], key, b"\x01"].concat()), "{state:?}");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     api::{Code, ErrorCode},
     auth::Resource,
-    types::security::{EntityName, Host, QuotaEntity, QuotaKind, Token, TokenId, Verifier},
+    types::security::{Effect, EntityName, Host, QuotaEntity, QuotaKind, Token, TokenId, Verifier},
 };
 use Operation::{All, AlterConfigs, Create, Describe, Read, Write};
 use ResourceType::{Cluster, Group, Topic};
@@ -134,6 +134,45 @@ fn scheduling_a_record_requires_the_right_to_write_to_its_destination() {
         fixture.change([allow("mallory", All, Topic, "my-*")]).await;
         let detour = creation("my-a", &[("queue.q", "ttl=1s dead=orders.later")]);
         assert!(is_denial(&fixture.request(&user("mallory"), detour).await));
+    });
+}
+
+#[test]
+fn derived_topics_take_their_rights_from_their_consumer_group_or_topic() {
+    on_cluster(1, async |fixture| {
+        fixture.create_topic("plain.later", "jobs").await;
+        let denial = Acl { effect: Effect::Deny, ..acl("consumer", Read, Topic, "billing.rmq-dlq") };
+        fixture
+            .change([
+                allow("producer", Write, Topic, "orders"),
+                allow("producer", Write, Topic, "plain"),
+                allow("consumer", Read, Group, "billing"),
+                SecurityChange::CreateAcl(denial),
+                allow("neighbour", All, Topic, "billing*"),
+                allow("neighbour", All, Topic, "orders.*"),
+                ENFORCE,
+            ])
+            .await;
+
+        // Whether the user may read, write and describe the topic.
+        for (name, topic, expected) in [
+            ("producer", "orders.later", [false, true, true]),
+            ("producer", "orders.rmq-half", [false, true, true]),
+            ("producer", "plain.later", [false; 3]),
+            ("producer", "billing.rmq-retry", [false; 3]),
+            ("consumer", "billing.rmq-retry", [true; 3]),
+            ("consumer", "billing.rmq-retry.later", [true; 3]),
+            ("consumer", "billing.rmq-dlq", [false, true, true]),
+            ("consumer", "billing2.rmq-retry", [false; 3]),
+            ("neighbour", "billing.rmq-retry", [false, false, true]),
+            ("neighbour", "billing.rmq-retry.later", [false, false, true]),
+            ("neighbour", "billing.rmq-dlq", [false, false, true]),
+            ("neighbour", "orders.rmq-half", [false, false, true]),
+        ] {
+            let broker = fixture.broker(NODE_1, user(name));
+            let allowed = [Read, Write, Describe].map(|operation| broker.may(operation, Resource::Topic(topic)));
+            assert_eq!(allowed, expected, "{name} on {topic}");
+        }
     });
 }
 

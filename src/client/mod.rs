@@ -115,6 +115,8 @@ pub mod topic_files;
 mod trace;
 pub mod worker;
 
+#[cfg(feature = "rocketmq")]
+pub(crate) use admin::GroupCoordinator;
 pub use admin::{
     Admin, AdminError, ChangeOutcome, ChangeProgress, ClientListing, GroupDetails, GroupLag, GroupListing, NewTopic,
     OffsetBeyondEnd, RepairOutcome, WithoutSurvivor,

@@ -1,0 +1,105 @@
+//! Consumer groups whose clients assign partitions to themselves: presence, locks, commits and settings.
+//!
+//! **Invariants**, for each connection and group
+//! - Commits reach the coordinator in order, and before any later unlock, departure or read of an offset.
+//! - Locks and unlocks take effect in the order of their requests.
+
+mod commits;
+mod membership;
+mod settings;
+
+pub(super) use commits::Commit;
+pub(super) use membership::Membership;
+pub(super) use settings::{GroupConfig, GroupSettings, config, set_config, settings};
+
+use super::{Context, Error, ErrorKind};
+use crate::{
+    api::{self, Message},
+    client::GroupCoordinator,
+    types::{GroupName, TopicName, TopicPartition},
+};
+use std::{cell::RefCell, rc::Rc};
+
+/// One connection's handle to a consumer group.
+pub(super) struct Group {
+    context: Context,
+    name: GroupName,
+    coordinator: GroupCoordinator,
+    /// The batch that the last commit has joined.
+    last_commits: RefCell<Option<Rc<commits::Batch>>>,
+    /// Held by each lock and unlock until its response.
+    lock_order: tokio::sync::Mutex<()>,
+}
+
+impl Group {
+    pub(super) fn new(context: Context, name: GroupName) -> Self {
+        let coordinator = coordinator(&context, &name);
+        Self { context, name, coordinator, last_commits: RefCell::default(), lock_order: Default::default() }
+    }
+
+    /// Whether the handle has the rights of `context`. An anonymous connection gets others with its first signature.
+    pub(super) fn has_caller_of(&self, context: &Context) -> bool {
+        std::ptr::eq(self.context.broker(), context.broker())
+    }
+
+    /// Returns the ids of the clients that are present at any node, sorted.
+    pub(super) async fn clients(&self) -> Result<Vec<String>, Error> {
+        let request = api::ReadGroup { group: self.name.clone(), with_clients: true, partitions: Vec::new() };
+        Ok(read(&self.coordinator, request).await?.clients)
+    }
+
+    /// Returns the committed offset of a partition; `None` also if the group does not exist.
+    pub(super) async fn committed(&self, at: TopicPartition) -> Result<Option<u64>, Error> {
+        self.flush().await;
+        let partitions = vec![(at.topic, at.partition)];
+        let request = api::ReadGroup { group: self.name.clone(), with_clients: false, partitions };
+        Ok(read(&self.coordinator, request).await?.offsets.pop().flatten())
+    }
+
+    /// Acquires or renews a client's locks. Returns for each partition whether the client holds its lock.
+    pub(super) async fn lock(&self, client: &str, partitions: Vec<(TopicName, u32)>) -> Result<Vec<bool>, Error> {
+        let _order = self.lock_order.lock().await;
+        Ok(self.request_locks(client, partitions).await?.is_locked)
+    }
+
+    /// Releases a client's locks, once the next owner can read this connection's commits.
+    pub(super) async fn unlock(&self, client: &str, partitions: Vec<(TopicName, u32)>) -> Result<(), Error> {
+        let _order = self.lock_order.lock().await;
+        // The locks may have been granted through another connection, so the newest grant is not known here.
+        let ((), newest) = tokio::join!(biased; self.flush(), self.request_locks(client, Vec::new()));
+
+        let grant = newest?.grant;
+        let request = api::UnlockPartitions { group: self.name.clone(), client: client.into(), partitions, grant };
+        self.coordinator.request(request.into()).await?;
+        Ok(())
+    }
+
+    async fn request_locks(
+        &self,
+        client: &str,
+        partitions: Vec<(TopicName, u32)>,
+    ) -> Result<api::PartitionsLocked, Error> {
+        let request = api::LockPartitions { group: self.name.clone(), client: client.into(), partitions };
+        match self.coordinator.request(request.into()).await? {
+            Message::PartitionsLocked(locked) => Ok(locked),
+            other => Err(unexpected_response(&other)),
+        }
+    }
+}
+
+fn coordinator(context: &Context, group: &GroupName) -> GroupCoordinator {
+    GroupCoordinator::new(context.client().admin(), group.clone())
+}
+
+async fn read(coordinator: &GroupCoordinator, request: api::ReadGroup) -> Result<api::GroupRead, Error> {
+    match coordinator.request(request.into()).await? {
+        Message::GroupRead(group) => Ok(group),
+        other => Err(unexpected_response(&other)),
+    }
+}
+
+fn unexpected_response(response: &Message) -> Error {
+    let kind = response.kind();
+    let message = format!("unexpected response {kind:?} from the coordinator; run the same version on all nodes");
+    Error::new(ErrorKind::Internal, message)
+}

@@ -1,0 +1,176 @@
+//! A connection's member of a consumer group, and the task that keeps its session alive.
+//!
+//! The session is much shorter than the client's interval between heartbeats, so the members of a dead node expire
+//! soon. The client stays present while any other node keeps a member for it.
+
+use super::Group;
+use crate::{
+    api::{self, Code, GroupClient, Message},
+    gateway::rocketmq::{Error, ErrorKind},
+    types::{Generation, MemberId, TopicName},
+};
+use highwater_util::Backoff;
+use std::{rc::Rc, time::Duration};
+use tokio::sync::watch;
+
+/// Time without a renewal after which a member leaves: four of the clients' heartbeats.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Longest time for which the coordinator holds a heartbeat, in milliseconds.
+const POLL_WAIT_MS: u32 = 4_000;
+/// Time within which the coordinator must respond after that.
+const POLL_MARGIN: Duration = Duration::from_secs(2);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+
+#[derive(Clone, PartialEq, Eq)]
+enum Stage {
+    Joining,
+    Joined,
+    Leaving,
+    Rejected(Error),
+}
+
+/// A member of a consumer group. It leaves when this is dropped, or not renewed in time.
+pub(in crate::gateway::rocketmq) struct Membership {
+    client: GroupClient,
+    topics: Vec<TopicName>,
+    renewals: watch::Sender<()>,
+    /// Closed when the member has left.
+    stage: watch::Receiver<Stage>,
+}
+
+impl Membership {
+    /// Renews `current` if it is a live member with this client and these topics. Otherwise starts a new member, which
+    /// calls `on_change` whenever the client should compute its share again. `current` then leaves after the new one
+    /// has joined, so that the client stays present.
+    pub(in crate::gateway::rocketmq) fn renew(
+        current: Option<Self>,
+        group: &Rc<Group>,
+        client: GroupClient,
+        topics: Vec<TopicName>,
+        on_change: Box<dyn Fn()>,
+    ) -> Self {
+        let is_live = |it: &Self| matches!(*it.stage.borrow(), Stage::Joining | Stage::Joined);
+        let previous = match current.filter(is_live) {
+            Some(current) if current.client == client && current.topics == topics => {
+                current.renewals.send_replace(());
+                return current;
+            }
+            current => current.filter(|it| *it.stage.borrow() == Stage::Joined),
+        };
+
+        let env = group.context.env();
+        let id = format!("rocketmq-{:016x}", env.random_u64()).parse().expect("generated member id is valid");
+        let (renewals, renewed) = watch::channel(());
+        let (stage_sender, stage) = watch::channel(Stage::Joining);
+        let member = Member {
+            group: group.clone(),
+            id,
+            client: client.clone(),
+            topics: topics.clone(),
+            stage: stage_sender,
+            on_change,
+        };
+        env.spawn_local(member.run(renewed, previous));
+        Self { client, topics, renewals, stage }
+    }
+
+    /// Resolves when the coordinator lists the client, or has rejected it.
+    pub(in crate::gateway::rocketmq) fn joined(&self) -> impl Future<Output = Result<(), Error>> + use<> {
+        let mut stage = self.stage.clone();
+        async move {
+            let _ = stage.wait_for(|stage| *stage != Stage::Joining).await;
+            match &*stage.borrow() {
+                Stage::Rejected(error) => Err(error.clone()),
+                _ => Ok(()),
+            }
+        }
+    }
+
+    /// Leaves the group after the connection's commits, and waits until that has been stored or has failed.
+    pub(in crate::gateway::rocketmq) async fn leave(self) {
+        let Self { renewals, mut stage, .. } = self;
+        drop(renewals);
+        while stage.changed().await.is_ok() {}
+    }
+}
+
+struct Member {
+    group: Rc<Group>,
+    id: MemberId,
+    client: GroupClient,
+    topics: Vec<TopicName>,
+    stage: watch::Sender<Stage>,
+    on_change: Box<dyn Fn()>,
+}
+
+impl Member {
+    async fn run(self, mut renewed: watch::Receiver<()>, previous: Option<Membership>) {
+        let abandoned =
+            async { while let Ok(Ok(())) = tokio::time::timeout(SILENCE_TIMEOUT, renewed.changed()).await {} };
+        tokio::select! {
+            biased;
+            () = abandoned => {}
+            error = self.stay_registered(previous) => {
+                self.stage.send_replace(Stage::Rejected(error));
+                return;
+            }
+        }
+
+        self.stage.send_replace(Stage::Leaving);
+        self.group.flush().await;
+        // After a failure, the session expires.
+        let leave = api::Leave { group: self.group.name.clone(), member: self.id.clone() };
+        let _ = self.group.coordinator.request(leave.into()).await;
+    }
+
+    /// Registers the member, and again whenever its session has ended. Returns the error that rejects it.
+    async fn stay_registered(&self, mut previous: Option<Membership>) -> Error {
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            let register = api::RegisterMember {
+                group: self.group.name.clone(),
+                member: self.id.clone(),
+                client: self.client.clone(),
+                topics: self.topics.clone(),
+            };
+            match self.group.coordinator.request(register.into()).await.map_err(Error::from) {
+                Ok(_) => {
+                    drop(previous.take());
+                    self.stage.send_replace(Stage::Joined);
+                    self.poll_changes().await;
+                }
+                Err(error) if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded) => {}
+                Err(error) => return error,
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Sends heartbeats until the coordinator no longer accepts them from this member.
+    async fn poll_changes(&self) {
+        let wait = Duration::from_millis(POLL_WAIT_MS.into());
+        let mut generation = Generation::default();
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            let heartbeat = api::Heartbeat {
+                group: self.group.name.clone(),
+                member: self.id.clone(),
+                generation,
+                owned: Vec::new(),
+                wait_ms: POLL_WAIT_MS,
+            };
+            match self.group.coordinator.poll(heartbeat.into(), wait, POLL_MARGIN).await {
+                Ok(Message::HeartbeatAnswer(response)) => {
+                    backoff = RETRY_BACKOFF;
+                    if std::mem::replace(&mut generation, response.generation) != response.generation {
+                        (self.on_change)();
+                    }
+                }
+                Err(error) if matches!(error.code(), Some(Code::UnknownMember | Code::UnknownGroup | Code::Denied)) => {
+                    return;
+                }
+                _ => tokio::time::sleep(backoff.next_delay()).await,
+            }
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Administration of subscription groups: their configs, clients, progress and offsets.
+//!
+//! A subscription group is a consumer group for Remoting clients, and a work queue of each topic for gRPC clients.
+
+use super::{Command, Connection, Response, Status};
+use crate::{
+    api::{Code, GroupDescription},
+    client::{Admin, TopicMetadata},
+    gateway::rocketmq::{
+        Context, Error, ErrorKind,
+        groups::{self, GroupConfig, GroupSettings},
+        leases, names,
+    },
+    types::{GroupName, Position, QUEUE_SETTING, TopicName},
+};
+use futures_util::future::join_all;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::rc::Rc;
+
+/// Number of groups whose configs are read at the same time.
+const CONCURRENT_READS: usize = 16;
+
+/// Handles request 200.
+pub(super) async fn update(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    store(&connection.context(), request.json()?).await?;
+    Ok(Response::ok())
+}
+
+/// Handles request 225.
+pub(super) async fn update_all(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct ConfigList {
+        group_config_list: Vec<GroupConfig>,
+    }
+
+    for config in request.json::<ConfigList>()?.group_config_list {
+        store(&connection.context(), config).await?;
+    }
+    Ok(Response::ok())
+}
+
+async fn store(context: &Context, mut config: GroupConfig) -> Result<(), Error> {
+    let name = config.remove("groupName").unwrap_or_default();
+    let group = names::group(name.as_str().unwrap_or_default())?;
+    let settings = GroupSettings::parse(&config)?;
+
+    groups::set_config(context, &group, Some(config)).await?;
+    leases::apply_settings(context, &group, &settings).await
+}
+
+/// Handles request 352. As any group may be used without being created, each has a config.
+pub(super) async fn get(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let group = request.group("group")?;
+    let config = groups::config(&connection.context(), &group).await?;
+    Ok(Response::ok().json(&complete_config(&group, config)))
+}
+
+/// Handles request 201. It lists the groups that have a config or members, in one response.
+pub(super) async fn list(connection: Rc<Connection>, _: Command) -> Result<Response, Error> {
+    let context = connection.context();
+    let listing = context.client().admin().groups().await?;
+    if !listing.homes_missing.is_empty() {
+        return Err(Error::new(ErrorKind::Unavailable, "a consumer group coordinator has no leader; try again"));
+    }
+
+    let mut table = GroupConfig::new();
+    for summaries in listing.groups.chunks(CONCURRENT_READS) {
+        let configs = join_all(summaries.iter().map(|summary| groups::config(&context, &summary.group))).await;
+        for (summary, config) in summaries.iter().zip(configs) {
+            let config = config?;
+            if config.is_some() || summary.members > 0 {
+                table.insert(names::group_name(&summary.group).into(), complete_config(&summary.group, config));
+            }
+        }
+    }
+
+    let version = json!({ "counter": 0, "stateVersion": 0, "timestamp": 0 });
+    Ok(Response::ok().json(&json!({ "subscriptionGroupTable": table, "forbiddenTable": {}, "dataVersion": version })))
+}
+
+/// Returns a group's config with its name, and with the defaults of the settings that have an effect.
+fn complete_config(group: &GroupName, config: Option<GroupConfig>) -> Value {
+    let defaults = GroupSettings::default();
+    let mut complete = json!({
+        "consumeEnable": defaults.is_enabled,
+        "consumeMessageOrderly": defaults.fifo,
+        "retryMaxTimes": defaults.retries_max,
+    });
+    for (name, value) in config.into_iter().flatten() {
+        complete[name] = value;
+    }
+    complete["groupName"] = names::group_name(group).into();
+    complete
+}
+
+/// Handles request 207. Offsets and work queues are deleted only with `cleanOffset`, which live members rule out.
+pub(super) async fn delete(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let context = connection.context();
+    let group = request.group("groupName")?;
+    if request.optional("cleanOffset")? != Some(true) {
+        groups::set_config(&context, &group, None).await?;
+        return Ok(Response::ok());
+    }
+
+    match context.client().admin().delete_group(&group).await {
+        Err(error) if error.code() != Some(Code::UnknownGroup) => return Err(error.into()),
+        _ => leases::remove_queues(&context, &group).await?,
+    }
+    Ok(Response::ok())
+}
+
+/// Handles request 203.
+pub(super) async fn connections(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let group = request.group("consumerGroup")?;
+    let description = describe(&connection.context().client().admin(), &group).await?;
+
+    // The group's model and subscriptions are those of any one of its clients.
+    let mut body = GroupConfig::new();
+    let mut clients = Vec::new();
+    for (_, client) in description.into_iter().flat_map(|description| description.clients) {
+        body = serde_json::from_str(&client.details).unwrap_or_default();
+        let version = body.remove("version").unwrap_or_else(|| 0.into());
+        clients.push(
+            json!({ "clientId": client.id, "clientAddr": client.address, "language": "OTHER", "version": version }),
+        );
+    }
+
+    if clients.is_empty() {
+        let remark = format!("consumer group {group} has no Remoting consumers");
+        return Ok(Response::status(Status::CONSUMER_NOT_ONLINE, remark));
+    }
+    body.insert("connectionSet".into(), clients.into());
+    Ok(Response::ok().json(&body))
+}
+
+/// Handles request 208. The offset of a work queue is its end less its unsettled messages, so that the lag is right.
+pub(super) async fn progress(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let admin = connection.context().client().admin();
+    let group = request.group("consumerGroup")?;
+    let partitions = describe(&admin, &group).await?.map(|description| description.partitions).unwrap_or_default();
+
+    let named = request.get("topicList").filter(|list| !list.is_empty()).or(request.get("topic")).unwrap_or_default();
+    let named = named.split(';').filter(|name| !name.is_empty()).map(|name| names::topic(name)?.stored_topic());
+    let named = named.collect::<Result<Vec<_>, Error>>()?;
+    let is_reported = |topic: &&TopicMetadata| match named.is_empty() {
+        true => has_queue(topic, &group) || partitions.iter().any(|partition| partition.topic == topic.id),
+        false => named.contains(&topic.name),
+    };
+
+    let mut rows = Vec::new();
+    for topic in admin.topics().await?.iter().filter(is_reported) {
+        let mut add_row = |partition, end: u64, offset: u64| {
+            let row =
+                json!({ "brokerOffset": end, "consumerOffset": offset, "pullOffset": offset, "lastTimestamp": 0 });
+            rows.push((topic.name.clone(), partition, row));
+        };
+        if has_queue(topic, &group) {
+            for queue in admin.describe_queue(&group, std::slice::from_ref(&topic.name), None).await? {
+                add_row(queue.partition, queue.state.end, queue.state.end.saturating_sub(queue.state.unsettled));
+            }
+        } else {
+            for (partition, end) in admin.list_offsets(&topic.name, Position::Latest).await? {
+                let progress = partitions.iter().find(|it| it.topic == topic.id && it.partition == partition);
+                add_row(partition, end, progress.and_then(|it| it.committed).unwrap_or(0));
+            }
+        }
+    }
+    Ok(Response::ok().body(format!(r#"{{"consumeTps":0.0,"offsetTable":{}}}"#, offset_table(rows))))
+}
+
+/// Handles request 222, for a group without members. A `timestamp` of -1 stands for the end.
+pub(super) async fn reset_offsets(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let admin = connection.context().client().admin();
+    let group = request.group("group")?;
+    let topic = admin.describe_topic(&request.topic("topic")?.stored_topic()?).await?;
+    if has_queue(&topic, &group) {
+        return Err(Error::unsupported(format!(
+            "{group} is a work queue of topic {}, which cannot be reset; `highwater group reset {group} --to earliest` \
+             shows how to recreate it",
+            topic.name
+        )));
+    }
+
+    let partition = request.optional::<i64>("queueId")?.and_then(|id| u32::try_from(id).ok());
+    let offset = request.optional::<i64>("offset")?.and_then(|offset| u64::try_from(offset).ok());
+    let position = match partition.and(offset) {
+        Some(offset) => Position::Offset(offset),
+        None => Some(request.parse("timestamp")?).filter(|ms: &i64| *ms >= 0).map_or(Position::Latest, Position::Time),
+    };
+
+    let offsets = match partition {
+        Some(partition) => admin.reset_partitions(&group, &[(topic.name, partition)], position).await?,
+        None => admin.reset_group(&group, &[topic.name], position).await?,
+    };
+    let rows = offsets.into_iter().map(|(topic, partition, offset)| (topic, partition, offset.into())).collect();
+    Ok(Response::ok().body(format!(r#"{{"offsetTable":{}}}"#, offset_table(rows))))
+}
+
+async fn describe(admin: &Admin, group: &GroupName) -> Result<Option<GroupDescription>, Error> {
+    match admin.group_description(group).await {
+        Err(error) if error.code() == Some(Code::UnknownGroup) => Ok(None),
+        description => Ok(Some(description?)),
+    }
+}
+
+fn has_queue(topic: &TopicMetadata, group: &GroupName) -> bool {
+    topic.settings.iter().any(|(name, _)| name.strip_prefix(QUEUE_SETTING) == Some(group.as_str()))
+}
+
+/// Formats a map by queue as RocketMQ does, with objects as keys. This is not valid JSON.
+fn offset_table(rows: Vec<(TopicName, u32, Value)>) -> String {
+    let format_row = |(topic, partition, value)| {
+        let queue = json!({ "brokerName": names::BROKER, "queueId": partition, "topic": names::topic_name(&topic) });
+        format!("{queue}:{value}")
+    };
+    format!("{{{}}}", rows.into_iter().map(format_row).collect::<Vec<_>>().join(","))
+}

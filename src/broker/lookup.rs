@@ -1,11 +1,12 @@
-//! Lookups for gateways: topics by name, watermarks of partitions that this node leads, addresses for Kafka clients,
-//! and defaults from the node's config.
+//! Lookups for gateways: topics by name, watermarks of partitions that this node leads, addresses of listeners, and
+//! defaults from the node's config.
 
 use super::Broker;
 use crate::{
-    api::{Code, Refused},
+    api::{Code, NodeState, Refused},
     auth::Resource,
     batch::Producer,
+    config::Protocol,
     partition::{Role, Watermarks},
     types::{NodeId, TopicId, TopicName, TopicPartition, security::Operation},
 };
@@ -146,6 +147,23 @@ impl Broker {
         let reports = self.controller.replica_health();
         let address = |node| Some((node, reports.kafka_address_for(node, self.node(), listener)?));
         nodes.into_iter().filter_map(address).collect()
+    }
+
+    /// Returns the addresses at which the clients of this node's listener number `listener` of `protocol` reach the
+    /// nodes that can serve them. This node is left out if it is shutting down or has a fault, unless no other is left.
+    pub fn serving_addresses(&self, protocol: Protocol, listener: usize) -> BTreeMap<NodeId, String> {
+        let reports = self.controller.replica_health();
+        let alive = self.alive_nodes();
+        let is_isolated = self.node_fault() == Some(NodeState::Isolated);
+        let can_serve = |node: &NodeId| {
+            // An isolated node cannot tell which nodes are alive.
+            let is_up = *node == self.node() || reports.has_started(*node) && (alive.contains(node) || is_isolated);
+            is_up && !reports.is_shutting_down(*node) && reports.fault_of(*node).is_none()
+        };
+
+        let address = |node| Some((node, reports.address_for(node, self.node(), protocol, listener)?));
+        let addresses: BTreeMap<_, _> = self.nodes().into_iter().filter(can_serve).filter_map(address).collect();
+        if addresses.is_empty() { address(self.node()).into_iter().collect() } else { addresses }
     }
 
     /// Returns the default retention of topics: age in milliseconds, and bytes per partition; −1 is no limit.

@@ -9,7 +9,7 @@ use std::{collections::HashMap, net::SocketAddr, path::PathBuf};
 
 /// Protocol of a listener: the value of `kind` in `[[listener]]`. Later releases add protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Protocol {
     /// Highwater's native protocol, over QUIC (UDP).
@@ -19,9 +19,25 @@ pub enum Protocol {
     /// Health and metrics only, for monitors (TCP, with or without TLS). It is often unauthenticated, so nothing that shows
     /// records or changes the cluster is ever served on this protocol: the name `console` is reserved for that.
     Http,
+    /// Apache RocketMQ's Remoting protocol, which its classic SDKs use, over TCP, with or without TLS. The listener is
+    /// both name server and broker.
+    Rocketmq,
+    /// The gRPC protocol of Apache RocketMQ 5, over TCP, with or without TLS.
+    RocketmqGrpc,
 }
 
 impl Protocol {
+    /// Returns the value of `kind` that selects this protocol.
+    pub const fn kind_name(self) -> &'static str {
+        match self {
+            Self::Native => "native",
+            Self::Kafka => "kafka",
+            Self::Http => "http",
+            Self::Rocketmq => "rocketmq",
+            Self::RocketmqGrpc => "rocketmq_grpc",
+        }
+    }
+
     /// Whether a listener of this protocol binds a UDP port instead of a TCP port.
     pub const fn uses_udp(self) -> bool {
         matches!(self, Self::Native)
@@ -30,8 +46,8 @@ impl Protocol {
     /// Returns the name of a node's listener that has no `name` of its own and is number `index` (from 0) among the
     /// unnamed listeners of this protocol: `kafka`, `kafka-2`, `kafka-3`, and so on.
     pub fn default_listener_name(self, index: usize) -> String {
-        let kind = format!("{self:?}").to_lowercase();
-        if index == 0 { kind } else { format!("{kind}-{}", index + 1) }
+        let kind = self.kind_name();
+        if index == 0 { kind.into() } else { format!("{kind}-{}", index + 1) }
     }
 }
 
@@ -69,8 +85,8 @@ pub enum ListenerKind {
 pub struct Listener {
     /// Coarse view of [`protocol`](Self::protocol). Assigning a different kind changes the protocol to that kind's.
     pub kind: ListenerKind,
-    /// Name of the listener, unique on its node. A Kafka client is directed to the other nodes' listeners of the same
-    /// name. Default: see [`Listeners::names`].
+    /// Name of the listener, unique on its node. Kafka and RocketMQ clients are directed to the other nodes' listeners
+    /// of the same name. Default: see [`Listeners::names`].
     pub name: Option<String>,
     /// Local address that the listener binds.
     pub bind: SocketAddr,
@@ -129,7 +145,6 @@ impl Listener {
             Protocol::Native => (ListenerKind::Native, None),
             Protocol::Http => (ListenerKind::Http, None),
             Protocol::Kafka => (ListenerKind::Kafka, None),
-            #[allow(unreachable_patterns, reason = "this arm is for the variants that `Protocol` gains")]
             newer => (ListenerKind::Kafka, Some(newer)),
         };
 
@@ -153,13 +168,13 @@ impl Listener {
     }
 
     /// Returns whether connections are encrypted: always on a native listener and with client certificates, and
-    /// otherwise as [`tls`](Self::tls) says. The default is [`TlsMode::Optional`] for Kafka, [`TlsMode::Off`] for HTTP.
+    /// otherwise as [`tls`](Self::tls) says. The default is [`TlsMode::Off`] for HTTP, else [`TlsMode::Optional`].
     pub fn tls_mode(&self) -> TlsMode {
         match self.protocol() {
             Protocol::Native => TlsMode::Required,
             _ if self.client_certificates => TlsMode::Required,
             Protocol::Http => self.tls.unwrap_or(TlsMode::Off),
-            Protocol::Kafka => self.tls.unwrap_or(TlsMode::Optional),
+            Protocol::Kafka | Protocol::Rocketmq | Protocol::RocketmqGrpc => self.tls.unwrap_or(TlsMode::Optional),
         }
     }
 
@@ -331,11 +346,10 @@ mod tests {
 
     #[test]
     fn listener_config_ignores_its_protocol_override_after_its_kind_field_is_changed() {
-        // Every protocol has a kind, so `Http` plays the part of a newer one.
-        let mut listener =
-            Listener { newer_protocol: Some(Protocol::Http), ..Listener::new(ListenerKind::Kafka, loopback(1)) };
-        assert_eq!(listener.protocol(), Protocol::Http);
-        assert!(toml::to_string(&listener).unwrap().starts_with("kind = \"http\""));
+        let mut listener = Listener::with_protocol(Protocol::RocketmqGrpc, loopback(1));
+        assert_eq!((listener.kind, listener.protocol()), (ListenerKind::Kafka, Protocol::RocketmqGrpc));
+        assert!(toml::to_string(&listener).unwrap().starts_with("kind = \"rocketmq_grpc\""));
+        assert_eq!(toml::from_str::<Listener>(&toml::to_string(&listener).unwrap()).unwrap(), listener);
 
         listener.kind = ListenerKind::Native;
         assert_eq!(listener.protocol(), Protocol::Native);

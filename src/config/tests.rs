@@ -192,9 +192,9 @@ fn type_and_syntax_errors_in_config_file_are_reported_with_line_numbers() {
     x.toml:3: invalid type: string "one", expected u32
     x.toml:2: invalid value: integer `-1`, expected u32
     x.toml:2: invalid socket address syntax; expected an IP address and port, such as "127.0.0.1:7420"
-    x.toml:2: unknown listener kind "nativ", expected "native", "kafka" or "http"; did you mean "native"?
-    x.toml:2: unknown listener kind "NATIVE", expected "native", "kafka" or "http"; did you mean "native"?
-    x.toml:2: unknown listener kind "amqp", expected "native", "kafka" or "http"
+    x.toml:2: unknown listener kind "nativ", expected "native", "kafka", "http", "rocketmq" or "rocketmq_grpc"; did you mean "native"?
+    x.toml:2: unknown listener kind "NATIVE", expected "native", "kafka", "http", "rocketmq" or "rocketmq_grpc"; did you mean "native"?
+    x.toml:2: unknown listener kind "amqp", expected "native", "kafka", "http", "rocketmq" or "rocketmq_grpc"
     x.toml:1: missing field `bind`
     x.toml:2: invalid address "host" (missing port); expected "host:port"
     x.toml:2: invalid address "host:0" (the port must not be 0); expected "host:port"

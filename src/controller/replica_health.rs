@@ -1,15 +1,17 @@
 //! Replica health as reported by each node, this one included; lost replicas are in the metadata instead. Nodes also
 //! report whether they are shutting down or out of disk space, how many replicas they have memory for, their feature
-//! level (which commands and settings their release knows), their rack, and their addresses for Kafka clients. Leaders report
-//! their lagging followers. The module `health` draws the conclusions.
+//! level (which commands and settings their release knows), their rack, and the addresses of their listeners.
+//! Leaders report their lagging followers. The module `health` draws the conclusions.
 
 use crate::{
     api::{NodeState, OutOfSyncReplica},
+    config::Protocol,
     limits,
     types::NodeId,
 };
 use highwater_raft::GroupId;
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -34,6 +36,25 @@ impl ReplicaProblem {
     }
 }
 
+/// A listener that clients can be directed to. Kafka listeners are reported apart, in the form that older releases read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListenerAddress {
+    /// The protocol as text, so that a node can decode the report of a newer one.
+    #[serde(rename = "p")]
+    kind: String,
+    #[serde(rename = "n")]
+    name: String,
+    #[serde(rename = "a")]
+    address: String,
+}
+
+impl ListenerAddress {
+    /// Describes the listener `name`, which advertises `address`.
+    pub fn new(protocol: Protocol, name: &str, address: String) -> Self {
+        Self { kind: protocol.kind_name().into(), name: name.into(), address }
+    }
+}
+
 /// The latest reports, by node. Replica faults are only a hint for operators. Clones share state.
 #[derive(Clone, Default)]
 pub struct ReplicaHealth(Arc<Mutex<NodeReports>>);
@@ -48,6 +69,7 @@ struct NodeReports {
     feature_levels: BTreeMap<NodeId, u32>,
     kafka_addresses: BTreeMap<NodeId, Vec<String>>,
     kafka_listener_names: BTreeMap<NodeId, Vec<String>>,
+    listeners: BTreeMap<NodeId, Vec<ListenerAddress>>,
     faults: BTreeMap<NodeId, NodeState>,
     started: BTreeSet<NodeId>,
     /// Whether this node has caught up with its leaders once since it started.
@@ -139,6 +161,25 @@ impl ReplicaHealth {
             _ => index,
         };
         reports.kafka_addresses.get(&node)?.get(index).cloned()
+    }
+
+    /// Records a node's listeners, in the order of its config.
+    pub fn set_listeners(&self, node: NodeId, listeners: Vec<ListenerAddress>) {
+        self.lock().listeners.insert(node, listeners);
+    }
+
+    /// Returns a node's listeners.
+    pub fn listeners_of(&self, node: NodeId) -> Vec<ListenerAddress> {
+        self.lock().listeners.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Returns the address of `node` for the clients of `entry_node`'s listener number `index` of this protocol: that of
+    /// its listener with the same protocol and name.
+    pub fn address_for(&self, node: NodeId, entry_node: NodeId, protocol: Protocol, index: usize) -> Option<String> {
+        let reports = self.lock();
+        let of = |node| reports.listeners.get(&node).into_iter().flatten().filter(|it| it.kind == protocol.kind_name());
+        let entry = of(entry_node).nth(index)?;
+        of(node).find(|listener| listener.name == entry.name).map(|listener| listener.address.clone())
     }
 
     /// Records that a node is isolated or has a stalled disk, or neither. Returns the previous fault.

@@ -9,10 +9,10 @@
 //! - From 30 days before a certificate expires, a warning is logged once a day; a metric has the expiry time.
 
 use super::Gateway;
-#[cfg(any(feature = "http", feature = "kafka"))]
+#[cfg(any(feature = "http", feature = "kafka", feature = "rocketmq"))]
 use super::tcp::Tls;
 use crate::{
-    config::{self, Listener, TlsMode},
+    config::{self, Listener, Protocol, TlsMode},
     metrics::ListenerLabel,
     runtime::Phase,
     tls::{self, Clients, FileWatcher, Identity, Pem, Revoked, Roots, TlsError},
@@ -61,10 +61,16 @@ impl Certificates {
     /// Builds a listener's TLS config, which accepts all clients unless the listener requires client certificates.
     pub(super) fn server_config(&self, identity: &Identity, listener: &Listener) -> Result<ServerConfig, TlsError> {
         let clients = listener.client_certificates.then(|| self.client_auth(listener)).transpose()?;
-        match listener.protocol().uses_udp() {
-            true => tls::listener_config(identity, clients.as_ref()),
-            false => tls::tcp_listener_config(identity, clients.as_ref()),
+        if listener.protocol().uses_udp() {
+            return tls::listener_config(identity, clients.as_ref());
         }
+
+        let mut config = tls::tcp_listener_config(identity, clients.as_ref())?;
+        if listener.protocol() == Protocol::RocketmqGrpc {
+            // gRPC clients close a connection on which HTTP/2 was not negotiated.
+            config.alpn_protocols = vec![b"h2".to_vec()];
+        }
+        Ok(config)
     }
 
     fn client_auth(&self, listener: &Listener) -> Result<Clients, TlsError> {
@@ -107,7 +113,7 @@ impl Gateway {
 
     /// Loads the TLS config of a TCP listener, and keeps it up to date. The config is absent if TLS is off, or if it is
     /// optional and the node has no usable certificate.
-    #[cfg(any(feature = "http", feature = "kafka"))]
+    #[cfg(any(feature = "http", feature = "kafka", feature = "rocketmq"))]
     pub(super) fn load_tcp_tls(&self, listener: &Listener, certificates: &Certificates) -> Result<Tls, TlsError> {
         let tls = match listener.tls_mode() {
             TlsMode::Off => return Ok(Tls::off()),

@@ -35,6 +35,10 @@ label_values! {
         Native = "native",
         /// Kafka's protocol.
         Kafka = "kafka",
+        /// RocketMQ's Remoting protocol.
+        RocketMq = "rocketmq",
+        /// RocketMQ's gRPC protocol.
+        RocketMqGrpc = "rocketmq_grpc",
     }
 }
 

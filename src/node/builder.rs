@@ -11,7 +11,7 @@ use crate::{
     config::{Config, Protocol},
     consumer_group::Groups,
     controller::{
-        Controller,
+        Controller, ListenerAddress,
         machine::{Addresses, Rejection},
     },
     gateway::{self, Gateway, ListenError},
@@ -488,10 +488,13 @@ async fn open_listeners(
 ) -> Result<Vec<SocketAddr>, NodeError> {
     let certificates = gateway::Certificates::new(config, certificates.supplied.clone());
     let mut opened = Vec::new();
-    #[cfg_attr(not(feature = "kafka"), expect(unused_mut, reason = "only Kafka listeners add addresses"))]
     let mut kafka_addresses = Vec::new();
+    let mut announced = Vec::new();
 
-    for listener in &config.listeners.0 {
+    for (listener, name) in config.listeners.0.iter().zip(config.listeners.names()) {
+        let protocol = listener.protocol();
+        #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+        let index = config.listeners.0[..opened.len()].iter().filter(|other| other.protocol() == protocol).count();
         let listen_error =
             |reason: String| NodeError::Listen { what: format!("listener {}", listener.bind), why: reason };
         let convert_error = |error| match error {
@@ -499,7 +502,7 @@ async fn open_listeners(
             error => listen_error(error.to_string()),
         };
 
-        let address = match listener.protocol() {
+        let address = match protocol {
             Protocol::Native => {
                 let native = gateway.listen_native(listener, &certificates).map_err(convert_error)?;
                 let address = native.local_addr().map_err(|error| listen_error(error.to_string()))?;
@@ -516,26 +519,41 @@ async fn open_listeners(
                 opened.map_err(convert_error)?.local_addr()
             }
             #[cfg(feature = "kafka")]
-            Protocol::Kafka => {
-                let opened = gateway.listen_kafka(listener, kafka_addresses.len(), &certificates).await;
-                let address = opened.map_err(convert_error)?;
-                kafka_addresses
-                    .push(listener.advertised.as_ref().map_or_else(|| address.to_string(), ToString::to_string));
-                address
+            Protocol::Kafka => gateway.listen_kafka(listener, index, &certificates).await.map_err(convert_error)?,
+            #[cfg(feature = "rocketmq")]
+            Protocol::Rocketmq => {
+                gateway.listen_rocketmq(listener, index, &certificates).await.map_err(convert_error)?
+            }
+            #[cfg(feature = "rocketmq")]
+            Protocol::RocketmqGrpc => {
+                gateway.listen_rocketmq_grpc(listener, index, &certificates).await.map_err(convert_error)?
             }
             #[cfg(not(feature = "http"))]
             Protocol::Http => return Err(listen_error(missing_gateway("http"))),
             #[cfg(not(feature = "kafka"))]
             Protocol::Kafka => return Err(listen_error(missing_gateway("kafka"))),
+            #[cfg(not(feature = "rocketmq"))]
+            Protocol::Rocketmq | Protocol::RocketmqGrpc => return Err(listen_error(missing_gateway("rocketmq"))),
         };
         opened.push(address);
+
+        let advertised = listener.advertised.as_ref().map_or_else(|| address.to_string(), ToString::to_string);
+        match protocol {
+            Protocol::Native | Protocol::Http => {}
+            Protocol::Kafka => kafka_addresses.push(advertised),
+            Protocol::Rocketmq | Protocol::RocketmqGrpc => {
+                announced.push(ListenerAddress::new(protocol, &name, advertised));
+                // The listener already serves routes, which need its address.
+                health.controller.replica_health().set_listeners(config.node.id, announced.clone());
+            }
+        }
     }
 
     health.controller.replica_health().set_kafka_addresses(config.node.id, kafka_addresses);
     Ok(opened)
 }
 
-#[cfg(not(all(feature = "http", feature = "kafka")))]
+#[cfg(not(all(feature = "http", feature = "kafka", feature = "rocketmq")))]
 fn missing_gateway(feature: &str) -> String {
     format!(
         "this build has no {feature} gateway; enable the Cargo feature `{feature}` of highwater, or remove the listener"

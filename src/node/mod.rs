@@ -183,6 +183,13 @@ impl Node {
         self.0.gateway.connect_kafka()
     }
 
+    /// Opens an in-memory connection of RocketMQ's Remoting protocol, for simulations.
+    #[cfg(all(feature = "rocketmq", any(test, feature = "testing")))]
+    #[doc(hidden)]
+    pub fn local_rocketmq(&self) -> tokio::io::DuplexStream {
+        self.0.gateway.connect_rocketmq()
+    }
+
     /// Returns the state that the node's listeners share.
     #[cfg(test)]
     pub(crate) fn gateway(&self) -> &crate::gateway::Gateway {

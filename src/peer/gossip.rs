@@ -4,7 +4,7 @@
 use crate::{
     api::OutOfSyncReplica,
     controller::{
-        Controller, ReplicaProblem,
+        Controller, ListenerAddress, ReplicaProblem,
         machine::{GroupPurpose, Placement},
     },
     limits,
@@ -62,6 +62,9 @@ pub(crate) struct GossipMessage {
     /// The bytes that the sender can store before it is full, rounded down; older releases send none.
     #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
     pub(crate) free_bytes: Option<u64>,
+    /// The sender's RocketMQ listeners; older releases send none.
+    #[serde(rename = "t", default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) listeners: Vec<ListenerAddress>,
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
@@ -101,6 +104,7 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         lagging_followers,
         starting,
         free_bytes: controller.replica_health().free_bytes_of(controller.node()).map(round_down),
+        listeners: controller.replica_health().listeners_of(controller.node()),
     })
 }
 
@@ -124,6 +128,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         lagging_followers,
         starting,
         free_bytes,
+        listeners,
     }) = decode(message)
     else {
         return;
@@ -139,6 +144,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
     controller.replica_health().set_kafka_addresses(from, kafka_addresses);
     controller.replica_health().set_rack(from, rack);
     controller.replica_health().set_kafka_listener_names(from, kafka_listener_names);
+    controller.replica_health().set_listeners(from, listeners);
     controller.replica_health().set_started(from, !starting);
 
     let metadata = controller.metadata();

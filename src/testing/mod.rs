@@ -78,6 +78,8 @@ mod tests;
 
 #[doc(hidden)]
 pub use crate::gateway::kafka::in_process::{KafkaConnection, KafkaError};
+#[cfg(feature = "rocketmq")]
+pub use crate::gateway::rocketmq::remoting::in_process::{RocketmqConnection, RocketmqError};
 pub use cluster::{Builder, TestCluster};
 pub use highwater_raft::testing::disk::SimDisk;
 pub use server::Outage;

@@ -32,7 +32,7 @@ pub struct ClusterFile {
 }
 
 /// A node of a [`ClusterFile`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
     /// The node's id.
     pub id: u32,

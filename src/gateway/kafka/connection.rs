@@ -7,14 +7,18 @@ use super::{
     requests::{QueuedResponse, Requests},
 };
 use crate::{
-    gateway::{Gateway, bad_input::BadInput, clients::ConnectionSlot, tcp::Sasl},
+    gateway::{
+        Gateway,
+        bad_input::BadInput,
+        clients::ConnectionSlot,
+        tcp::{Sasl, WriteBatch},
+    },
     limits,
     quota::Pools,
-    runtime::{BytePermit, Phase},
+    runtime::Phase,
 };
-use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
-use std::{collections::VecDeque, io::IoSlice, time::Duration};
+use std::time::Duration;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     sync::mpsc,
@@ -23,12 +27,8 @@ use tokio::{
 
 /// Maximum in-flight requests of a connection; at the limit the connection is not read.
 const IN_FLIGHT_REQUESTS_MAX: usize = 128;
-/// Longest time for which a write to the client may make no progress.
-const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for sending the remaining responses once no more requests come.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum buffers in one vectored write: Linux's `IOV_MAX`. A fetched batch takes two.
-const IO_SLICES_MAX: usize = 1_024;
 
 impl Gateway {
     /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit,
@@ -94,58 +94,9 @@ impl Gateway {
     }
 }
 
-/// Responses that are sent together in one write.
-#[derive(Default)]
-struct WriteBatch {
-    chunks: VecDeque<Bytes>,
-    bytes: usize,
-    permit: Option<BytePermit>,
-}
-
-impl WriteBatch {
-    fn add(&mut self, response: Option<EncodedResponse>) {
-        let Some(EncodedResponse { chunks, permit }) = response else { return };
-        self.bytes += chunks.iter().map(Bytes::len).sum::<usize>();
-        self.chunks.extend(chunks.into_iter().filter(|chunk| !chunk.is_empty()));
-        match (&mut self.permit, permit) {
-            (Some(held), Some(permit)) => held.merge(permit),
-            (held @ None, permit) => *held = permit,
-            (Some(_), None) => {}
-        }
-    }
-
-    /// Writes all chunks, and releases the memory of each as soon as it is written.
-    async fn write(mut self, writer: &mut (impl AsyncWrite + Unpin)) -> Result<(), Closed> {
-        let stalled = |_| Closed::rejected(None, "write timed out: client is not reading responses");
-        let failed = |error| Closed::ordinary(format!("failed to write response: {error}"));
-
-        // A chunk keeps all its memory until its last byte is written.
-        let mut front_written = 0;
-        while !self.chunks.is_empty() {
-            let slices: Vec<_> = self.chunks.iter().take(IO_SLICES_MAX).map(|chunk| IoSlice::new(chunk)).collect();
-            let written = timeout(WRITE_STALL_TIMEOUT, writer.write_vectored(&slices)).await;
-            let mut written = written.map_err(stalled)?.map_err(failed)?;
-            if written == 0 {
-                return Err(Closed::ordinary("connection closed by client"));
-            }
-
-            while let Some(chunk) = self.chunks.front_mut().filter(|_| written > 0) {
-                let consumed = written.min(chunk.len());
-                written -= consumed;
-                front_written += consumed;
-                chunk.advance(consumed);
-                if chunk.is_empty() {
-                    self.chunks.pop_front();
-                    self.bytes -= std::mem::take(&mut front_written);
-                }
-            }
-            if let Some(permit) = &mut self.permit {
-                permit.shrink(self.bytes as u64);
-            }
-        }
-
-        // TLS buffers the last bytes until they are flushed.
-        timeout(WRITE_STALL_TIMEOUT, writer.flush()).await.map_err(stalled)?.map_err(failed)
+fn add_response(batch: &mut WriteBatch, response: Option<EncodedResponse>) {
+    if let Some(EncodedResponse { chunks, permit }) = response {
+        batch.add(chunks, permit);
     }
 }
 
@@ -168,14 +119,14 @@ async fn write_responses(
         let mut batch = WriteBatch::default();
         let mut closed = None;
         match response.await {
-            Ok(reply) => batch.add(reply),
+            Ok(reply) => add_response(&mut batch, reply),
             Err(reason) => closed = Some(Closed::rejected(Some(api), reason)),
         }
 
-        while closed.is_none() && batch.bytes < limits::WRITER_YIELD_BYTES {
+        while closed.is_none() && batch.bytes() < limits::WRITER_YIELD_BYTES {
             let Ok((api, mut pending)) = responses.try_recv() else { break };
             match (&mut pending).now_or_never() {
-                Some(Ok(reply)) => batch.add(reply),
+                Some(Ok(reply)) => add_response(&mut batch, reply),
                 Some(Err(reason)) => closed = Some(Closed::rejected(Some(api), reason)),
                 None => {
                     next = Some((api, pending));
@@ -184,9 +135,9 @@ async fn write_responses(
             }
         }
 
-        match pools.watch_send(batch.bytes, batch.write(&mut writer)).await {
+        match pools.watch_send(batch.bytes(), batch.write(&mut writer)).await {
             Ok(Ok(())) => {}
-            Ok(Err(failed)) => return closed.unwrap_or(failed),
+            Ok(Err(failed)) => return closed.unwrap_or(failed.into()),
             Err(evicted) => return Closed::rejected(Some(api), evicted.to_string()),
         }
         if let Some(closed) = closed {
@@ -199,6 +150,7 @@ async fn write_responses(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
     use std::{
         io,
         pin::Pin,

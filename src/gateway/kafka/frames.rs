@@ -1,5 +1,4 @@
-//! Reading length-prefixed frames from the socket. A frame's bytes are reserved in one of the node's memory pools
-//! before they are buffered, in steps that follow the pace of the client.
+//! Reading Kafka's request frames: their size limits, quotas and pools.
 
 use super::{
     apis::{self, PRODUCE, frame_bytes_max},
@@ -7,30 +6,16 @@ use super::{
     wire,
 };
 use crate::{
-    clock, limits,
+    gateway::tcp::{FrameSource, INITIAL_RESERVE_BYTES, StreamEnded},
+    limits,
     quota::{ClientMeter, Pools},
-    runtime::{BytePermit, BytePool, Claim, is_slow_transfer},
+    runtime::BytePermit,
 };
-use bytes::{BufMut, Bytes, BytesMut};
-use std::{cell::Cell, io, time::Duration};
-use tokio::{
-    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader},
-    time::timeout,
-};
+use bytes::{Bytes, BytesMut};
+use tokio::io::AsyncRead;
 
 /// Bytes of a request's first fields: API key, version and correlation id.
 const HEADER_PREFIX_BYTES: usize = 8;
-/// Bytes of a frame that must arrive before more pool memory is reserved, so that a length prefix alone holds almost
-/// none.
-const INITIAL_RESERVE_BYTES: usize = 4 << 10;
-/// Largest part of a frame that is read with one timeout, and after which the client's pace is measured, in bytes.
-const READ_STEP_BYTES: usize = 256 << 10;
-/// Longest idle time before a request: the default of Kafka's `connections.max.idle.ms`.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Longest wait for the next part of a partly received frame.
-const PARTIAL_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait for capacity in a frame's pool. Meanwhile the socket's buffers fill up, which slows the client.
-const MEMORY_RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The end of a connection.
 #[derive(Debug)]
@@ -68,9 +53,18 @@ impl Closed {
     }
 }
 
+impl From<StreamEnded> for Closed {
+    fn from(ended: StreamEnded) -> Self {
+        match ended {
+            StreamEnded::Ordinary(reason) => Self::ordinary(reason),
+            StreamEnded::Rejected(reason) => Self::rejected(None, reason),
+        }
+    }
+}
+
 /// Reader of a connection's request frames.
 pub(super) struct FrameReader<R> {
-    reader: BufReader<R>,
+    source: FrameSource<R>,
     pools: Pools,
     meter: ClientMeter,
     /// The size limit of any frame, in bytes. Most requests have a lower one.
@@ -79,8 +73,8 @@ pub(super) struct FrameReader<R> {
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub(super) fn new(reader: R, pools: Pools) -> Self {
-        let reader = BufReader::with_capacity(4 << 10, reader);
-        Self { reader, pools, meter: ClientMeter::default(), bytes_max: limits::FRAME_BODY_BYTES_MAX as usize }
+        let source = FrameSource::new(reader, 4 << 10);
+        Self { source, pools, meter: ClientMeter::default(), bytes_max: limits::FRAME_BODY_BYTES_MAX as usize }
     }
 
     /// Lowers the size limit of the next frames; `None` restores it.
@@ -102,24 +96,19 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Reads a SASL message that has only a length prefix.
     pub(super) async fn read_sasl_message(&mut self) -> Result<(Bytes, BytePermit), Closed> {
         let mut bytes = BytesMut::new();
-        let len = self.read_length(&mut bytes, 0).await?;
-        let permit = self.read_into_pool(&mut bytes, len, self.pools.control.clone()).await?;
+        let len = self.source.read_length(&mut bytes, 0..=self.bytes_max).await?;
+        let permit = self.source.read_into_pool(&mut bytes, len, &self.pools.control).await?;
         Ok((bytes.freeze(), permit))
     }
 
     /// Waits for the first byte of the next request, without a timeout.
     pub(super) async fn wait_for_request(&mut self) -> Result<(), Closed> {
-        match self.reader.fill_buf().await {
-            Ok([]) => Err(Closed::ordinary("connection closed by client")),
-            Ok(_) => Ok(()),
-            Err(error) => Err(read_error(&error)),
-        }
+        Ok(self.source.wait_for_frame().await?)
     }
 
     /// Reads the next request.
     pub(super) async fn read_request(&mut self) -> Result<RawRequest, Closed> {
-        let idle = |_| Closed::ordinary(format!("idle timeout: no request for {} s", IDLE_TIMEOUT.as_secs()));
-        timeout(IDLE_TIMEOUT, self.wait_for_request()).await.map_err(idle)??;
+        self.source.wait_for_frame_or_idle_timeout().await?;
 
         let mut bytes = BytesMut::with_capacity(HEADER_PREFIX_BYTES);
         match self.read_frame(&mut bytes).await {
@@ -132,7 +121,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 if let Some(fault) = closed.fault.as_mut().filter(|_| bytes.len() >= HEADER_PREFIX_BYTES) {
                     fault.request = Some(api_of(&bytes));
                     bytes.truncate(INITIAL_RESERVE_BYTES);
-                    bytes.extend_from_slice(self.reader.buffer());
+                    bytes.extend_from_slice(self.source.buffered());
                     fault.client = wire::client_id(bytes.freeze()).ok().flatten().map(|id| id.to_string());
                 }
                 Err(closed)
@@ -142,8 +131,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Reads a frame without its length prefix into `bytes`, and returns the reservation of its memory.
     async fn read_frame(&mut self, bytes: &mut BytesMut) -> Result<BytePermit, Closed> {
-        let len = self.read_length(bytes, HEADER_PREFIX_BYTES).await?;
-        self.fill(bytes, HEADER_PREFIX_BYTES).await?;
+        let len = self.source.read_length(bytes, HEADER_PREFIX_BYTES..=self.bytes_max).await?;
+        self.source.fill(bytes, HEADER_PREFIX_BYTES).await?;
         let (key, version) = api_of(bytes);
         let max = frame_bytes_max(key, version) as usize;
         if len > max {
@@ -151,81 +140,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
 
         self.wait_for_quota(key, len).await;
-        let pool = if key == PRODUCE { self.pools.produce.clone() } else { self.pools.control.clone() };
-        self.read_into_pool(bytes, len, pool).await
-    }
-
-    /// Reads and checks a frame's length prefix, and leaves `bytes` empty.
-    async fn read_length(&mut self, bytes: &mut BytesMut, min: usize) -> Result<usize, Closed> {
-        self.fill(bytes, size_of::<u32>()).await?;
-        let len = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize;
-        bytes.clear();
-        match (min..=self.bytes_max).contains(&len) {
-            true => Ok(len),
-            false => Err(Closed::rejected(None, format!("invalid frame length {len} (max {})", self.bytes_max))),
-        }
-    }
-
-    /// Reads the rest of a frame of `len` bytes, whose memory counts against `pool`.
-    async fn read_into_pool(&mut self, bytes: &mut BytesMut, len: usize, pool: BytePool) -> Result<BytePermit, Closed> {
-        let reserved = Cell::new(0);
-        let body = self.read_body(bytes, len, &pool, &reserved);
-        let watched = pool.watch_receive(|| reserved.get() as u64, body).await;
-        watched.map_err(|evicted| Closed::rejected(None, evicted.to_string()))?
-    }
-
-    /// Reads until `bytes` has `len` bytes. `reserved` is kept at the number of bytes that the returned permit covers.
-    async fn read_body(
-        &mut self,
-        bytes: &mut BytesMut,
-        len: usize,
-        pool: &BytePool,
-        reserved: &Cell<usize>,
-    ) -> Result<BytePermit, Closed> {
-        let initial = len.min(INITIAL_RESERVE_BYTES);
-        let mut permit = reserve(pool, initial, Claim::whole(initial as u64)).await?;
-        reserved.set(initial);
-
-        // Waits for memory do not count against the client's pace.
-        let mut elapsed = Duration::ZERO;
-        loop {
-            bytes.reserve(reserved.get() - bytes.len());
-            let started = clock::now();
-            let end = reserved.get().min(bytes.len() + READ_STEP_BYTES);
-            self.fill(bytes, end).await?;
-            elapsed += started.elapsed();
-            pool.record_pace(end as u64, elapsed);
-
-            if end == len {
-                return Ok(permit);
-            }
-            if end == reserved.get() {
-                let claim =
-                    Claim { total: len as u64, held: end as u64, is_slow: is_slow_transfer(end as u64, elapsed) };
-                let step = usize::try_from(pool.request_step_bytes(claim)).unwrap_or(usize::MAX).min(len - end);
-                if !permit.is_overdrawn() {
-                    permit.merge(reserve(pool, step, claim).await?);
-                }
-                reserved.set(end + step);
-            }
-        }
-    }
-
-    /// Reads from the socket until `bytes` is `end` bytes long.
-    async fn fill(&mut self, bytes: &mut BytesMut, end: usize) -> Result<(), Closed> {
-        let read = async {
-            while bytes.len() < end {
-                let remaining = end - bytes.len();
-                match self.reader.read_buf(&mut (&mut *bytes).limit(remaining)).await {
-                    Ok(0) => return Err(Closed::ordinary("connection closed by client in the middle of a frame")),
-                    Ok(_) => {}
-                    Err(error) => return Err(read_error(&error)),
-                }
-            }
-            Ok(())
-        };
-        let result = timeout(PARTIAL_FRAME_TIMEOUT, read).await;
-        result.map_err(|_| Closed::rejected(None, "timed out reading the rest of a frame"))?
+        let pool = if key == PRODUCE { &self.pools.produce } else { &self.pools.control };
+        Ok(self.source.read_into_pool(bytes, len, pool).await?)
     }
 }
 
@@ -234,21 +150,10 @@ fn api_of(frame: &[u8]) -> (i16, i16) {
     (i16::from_be_bytes([frame[0], frame[1]]), i16::from_be_bytes([frame[2], frame[3]]))
 }
 
-fn read_error(error: &io::Error) -> Closed {
-    let reason = format!("failed to read request: {error}");
-    // TLS reports damaged records as invalid data.
-    if error.kind() == io::ErrorKind::InvalidData { Closed::rejected(None, reason) } else { Closed::ordinary(reason) }
-}
-
-async fn reserve(pool: &BytePool, bytes: usize, claim: Claim) -> Result<BytePermit, Closed> {
-    let reserved = timeout(MEMORY_RESERVATION_TIMEOUT, pool.reserve(bytes as u64, claim)).await;
-    reserved.map_err(|_| Closed::rejected(None, "timed out waiting for memory in the request pool"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config;
+    use crate::{config, gateway::tcp::PARTIAL_FRAME_TIMEOUT};
     use futures_util::future::join;
     use tokio::io::AsyncWriteExt;
 

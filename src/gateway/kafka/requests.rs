@@ -7,7 +7,7 @@ use super::{
     api_versions,
     apis::{self, API_VERSIONS, SASL_AUTHENTICATE, SASL_HANDSHAKE},
     client::{Client, METADATA_WAIT_TIMEOUT},
-    frames::{Closed, FrameReader, IDLE_TIMEOUT},
+    frames::{Closed, FrameReader},
     handler::{PendingResponse, RawRequest},
     sasl::{self, LoginResponse},
     wire,
@@ -16,7 +16,7 @@ use crate::{
     gateway::{
         Gateway,
         clients::ConnectionSlot,
-        tcp::{LoginEnded, Sasl},
+        tcp::{IDLE_TIMEOUT, LoginEnded, Sasl},
     },
     quota::{ClientRegistration, Pools},
 };

@@ -32,6 +32,26 @@ pub(super) enum ErrorKind {
     Internal,
 }
 
+impl ErrorKind {
+    /// Returns the class of native errors under which the metrics count this kind.
+    pub(super) fn class(self) -> Code {
+        match self {
+            Self::InvalidRequest | Self::InvalidFilter | Self::NotFound | Self::Conflict => Code::BadRequest,
+            Self::InvalidTopic | Self::InvalidGroup => Code::BadName,
+            Self::InvalidMessage => Code::BadBatch,
+            Self::MessageTooLarge => Code::BatchTooLarge,
+            Self::TopicNotFound => Code::UnknownTopic,
+            Self::GroupNotFound => Code::UnknownGroup,
+            Self::OffsetOutOfRange => Code::OffsetOutOfRange,
+            Self::Unauthenticated | Self::Denied => Code::Denied,
+            Self::Overloaded => Code::Overloaded,
+            Self::Unavailable => Code::NotReady,
+            Self::Unsupported => Code::Unsupported,
+            Self::Internal => Code::Internal,
+        }
+    }
+}
+
 /// The failure of a request. `?` converts `Refused`, and every other error that converts to [`crate::Error`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Error {

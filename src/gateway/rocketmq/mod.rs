@@ -12,6 +12,7 @@
 //!
 //! See `docs/reference/rocketmq-compatibility.md` for what is served.
 
+mod access;
 mod context;
 mod error;
 mod names;

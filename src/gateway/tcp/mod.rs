@@ -1,4 +1,5 @@
-//! The parts of a connection that all TCP gateways share: accepting it, TLS, and logging in by SASL.
+//! The parts of a connection that all TCP gateways share: accepting it, TLS, reading frames into the pools, writing
+//! responses, and logging in by SASL.
 //!
 //! ```text
 //!  listener: accept, count, move to an arbiter → tls: handshake → the gateway's frames ⇄ sasl: login, expiry
@@ -6,15 +7,30 @@
 //! **Invariant:** a gateway gets a connection only if it satisfies the listener's TLS mode.
 
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+mod frames;
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod listener;
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+#[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "only the Kafka gateway has SASL exchanges"))]
 mod sasl;
 mod tls;
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+mod writes;
 
+#[cfg(all(test, feature = "kafka"))]
+pub(super) use frames::PARTIAL_FRAME_TIMEOUT;
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+pub(super) use frames::{FrameSource, StreamEnded};
+#[cfg(feature = "kafka")]
+pub(super) use frames::{IDLE_TIMEOUT, INITIAL_RESERVE_BYTES};
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 pub(super) use listener::Accepted;
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
-pub(super) use sasl::{LoginEnded, Reply, Sasl};
+pub(super) use sasl::Sasl;
+#[cfg(feature = "kafka")]
+pub(super) use sasl::{LoginEnded, Reply};
 #[cfg(feature = "http")]
 pub(super) use tls::Security;
 pub(super) use tls::{Stream, Tls};
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+pub(super) use writes::WriteBatch;

@@ -77,11 +77,13 @@ impl Sasl {
     }
 
     /// Returns whether the connection is encrypted.
+    #[cfg(feature = "rocketmq")]
     pub(in crate::gateway) fn channel(&self) -> Channel {
         self.channel
     }
 
     /// Whether the listener requires a login.
+    #[cfg(feature = "rocketmq")]
     pub(in crate::gateway) fn is_required(&self) -> bool {
         self.is_required
     }

@@ -95,6 +95,16 @@ pub(in crate::gateway) enum Stream {
 }
 
 impl Stream {
+    /// Returns the addresses of the connection's local end and of its client.
+    #[cfg(feature = "rocketmq")]
+    pub(in crate::gateway) fn addresses(&self) -> io::Result<(std::net::SocketAddr, std::net::SocketAddr)> {
+        let socket = match self {
+            Self::Plain(socket) => socket,
+            Self::Tls(stream) => stream.get_ref().0,
+        };
+        Ok((socket.local_addr()?, socket.peer_addr()?))
+    }
+
     pub(in crate::gateway) fn security(&self) -> Security {
         let Self::Tls(stream) = self else { return Security::default() };
         let presented = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());

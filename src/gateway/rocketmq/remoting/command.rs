@@ -31,12 +31,16 @@ pub(in crate::gateway::rocketmq) struct Fields {
 }
 
 impl Fields {
-    pub(super) fn with_capacity(bytes: usize, fields: usize) -> Self {
-        Self { text: String::with_capacity(bytes), ends: Vec::with_capacity(fields) }
+    /// Creates a buffer with room for the fields of a typical header of `len` bytes.
+    pub(super) fn for_header(len: usize) -> Self {
+        Self { text: String::with_capacity(len), ends: Vec::with_capacity(16) }
     }
 
     /// Appends a field.
     pub(in crate::gateway::rocketmq) fn push(&mut self, name: &str, value: impl Display) {
+        if self.ends.capacity() == 0 {
+            *self = Self::for_header(128);
+        }
         self.push_name(name);
         self.push_value(value);
     }
@@ -90,6 +94,8 @@ impl fmt::Debug for Fields {
 pub(in crate::gateway::rocketmq) struct Command {
     /// The kind of a request, or the status of a response.
     pub(in crate::gateway::rocketmq) code: i32,
+    /// The language of the sender's SDK, as RocketMQ spells it: `JAVA`, `GO`, `OTHER`.
+    pub(in crate::gateway::rocketmq) language: &'static str,
     /// The sender's version of RocketMQ.
     pub(in crate::gateway::rocketmq) version: i32,
     /// The id of a request, which its response repeats.
@@ -103,7 +109,7 @@ pub(in crate::gateway::rocketmq) struct Command {
 impl Command {
     /// Creates a request without fields.
     pub(in crate::gateway::rocketmq) fn new(code: i32) -> Self {
-        Self { code, version: VERSION, ..Self::default() }
+        Self { code, language: "JAVA", version: VERSION, ..Self::default() }
     }
 
     /// Adds a field.
@@ -122,7 +128,7 @@ impl Command {
         Status(self.code)
     }
 
-    pub(super) fn is_response(&self) -> bool {
+    pub(in crate::gateway::rocketmq) fn is_response(&self) -> bool {
         self.flags & RESPONSE_FLAG != 0
     }
 
@@ -180,7 +186,7 @@ impl Command {
 
 /// The response of a handler. It is dropped if the request is one-way.
 pub(in crate::gateway::rocketmq) struct Response {
-    pub(super) command: Command,
+    pub(in crate::gateway::rocketmq) command: Command,
     pub(super) permit: Option<BytePermit>,
 }
 

@@ -1,11 +1,15 @@
 //! A connection as its handlers see it: the caller's context, requests to the client, and the connection's lifetime.
 
 use super::{Command, command::ONE_WAY_FLAG, outbox::Outbox, state::State};
-use crate::gateway::rocketmq::{Context, Error, ErrorKind};
+use crate::{
+    gateway::rocketmq::{Context, Error, ErrorKind},
+    runtime::Claim,
+};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     net::SocketAddr,
+    rc::Rc,
     time::Duration,
 };
 use tokio::sync::{oneshot, watch};
@@ -31,7 +35,7 @@ pub(super) enum Stage {
 pub(in crate::gateway::rocketmq) struct Connection {
     context: RefCell<Context>,
     pub(super) endpoints: Endpoints,
-    outbox: Outbox,
+    outbox: Rc<Outbox>,
     stage: watch::Sender<Stage>,
     next_opaque: Cell<i32>,
     /// The requests to the client that wait for a response, by `opaque`.
@@ -40,7 +44,7 @@ pub(in crate::gateway::rocketmq) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(context: Context, endpoints: Endpoints, outbox: Outbox) -> Self {
+    pub(super) fn new(context: Context, endpoints: Endpoints, outbox: Rc<Outbox>) -> Self {
         Self {
             context: RefCell::new(context),
             endpoints,
@@ -144,14 +148,20 @@ impl Connection {
             return Err(self.closed_error());
         }
 
-        let opaque = self.next_opaque.replace(self.next_opaque.get().wrapping_add(1));
-        match self.outbox.try_push(Command { opaque, ..request }) {
-            true => Ok(opaque),
-            false => {
-                let message = format!("client {} is not reading fast enough; retry later", self.peer_address());
-                Err(Error::new(ErrorKind::Overloaded, message))
-            }
+        let overloaded = || {
+            let message = format!("client {} is not reading fast enough; retry later", self.peer_address());
+            Error::new(ErrorKind::Overloaded, message)
+        };
+        if self.outbox.is_full() {
+            return Err(overloaded());
         }
+        let bytes = request.body.len() as u64;
+        let reserve = || self.context().pools().response.try_reserve(bytes, Claim::whole(bytes));
+        let permit = (bytes > 0).then(reserve).transpose().map_err(|_| overloaded())?;
+
+        let opaque = self.next_opaque.replace(self.next_opaque.get().wrapping_add(1));
+        self.outbox.push(Command { opaque, ..request }, permit);
+        Ok(opaque)
     }
 
     fn closed_error(&self) -> Error {

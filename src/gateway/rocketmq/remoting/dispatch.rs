@@ -24,4 +24,7 @@ macro_rules! requests {
     };
 }
 
-requests! {}
+requests! {
+    105 => Metadata, route::route;
+    106 => Metadata, route::cluster;
+}

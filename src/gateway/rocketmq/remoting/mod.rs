@@ -11,7 +11,13 @@
 mod command;
 mod connection;
 mod dispatch;
+pub(super) mod frame;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod in_process;
+mod listener;
 mod outbox;
+mod route;
+mod serve;
 mod state;
 mod status;
 

@@ -1,1 +1,3 @@
 //! Tests of the RocketMQ gateway, on clusters in virtual time.
+
+pub(super) mod fixture;

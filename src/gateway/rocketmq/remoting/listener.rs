@@ -1,0 +1,41 @@
+//! The listener for RocketMQ's Remoting protocol.
+
+use super::connection::Endpoints;
+use crate::{
+    auth::{AdmissionPolicy, admission_policy},
+    config::Listener,
+    gateway::{Certificates, Gateway, ListenError, tcp::Accepted},
+};
+use futures_util::FutureExt;
+use std::net::SocketAddr;
+
+impl Gateway {
+    /// Accepts RocketMQ's classic clients until the node starts to shut down, and returns the bound address.
+    /// `listener_index` is the listener's index among the node's Remoting listeners. Must be called within a tokio
+    /// runtime.
+    pub async fn listen_rocketmq(
+        &self,
+        listener: &Listener,
+        listener_index: usize,
+        certificates: &Certificates,
+    ) -> Result<SocketAddr, ListenError> {
+        let auth = match admission_policy(listener)? {
+            AdmissionPolicy::Anonymous if listener.require_login => "login",
+            AdmissionPolicy::Anonymous => "none",
+            AdmissionPolicy::ClientCertificate => "client certificate",
+        };
+
+        let serve = move |gateway: Self, Accepted { stream, sasl, slot }| {
+            async move {
+                let Ok((local, peer)) = stream.addresses() else { return };
+                let [local, peer] = [local, peer].map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));
+                gateway.serve_remoting(stream, slot, sasl, Endpoints { local, peer, listener_index }).await;
+            }
+            .boxed_local()
+        };
+        let address = self.listen_tcp(listener, certificates, "the RocketMQ listener", Box::new(serve)).await?;
+
+        tracing::info!(listener = %address, auth, manage = listener.manage, "listening for RocketMQ Remoting clients");
+        Ok(address)
+    }
+}

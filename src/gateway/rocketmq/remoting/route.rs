@@ -1,0 +1,101 @@
+//! The requests of the name server: the route of a topic (105), and the cluster's brokers (106).
+//!
+//! A queue is identified by its broker name and id, and clients fetch routes only every 30 s. So a route does not
+//! follow leaders: the queue id is the partition, and every queue has the constant name [`BROKER`], at the node that
+//! responds. Each other node adds a write-only name with the same queues, on which producers retry if this node dies.
+
+use super::{Command, Connection, Response};
+use crate::{
+    config::Protocol,
+    gateway::rocketmq::{
+        Context, Error, ErrorKind,
+        names::{BROKER, CLUSTER, Target},
+    },
+    types::TopicName,
+};
+use serde_json::{Map, Value, json};
+use std::rc::Rc;
+
+/// The number of queues in the route of `TBW102`, as in RocketMQ. Producers use fewer if they are set to.
+const AUTO_CREATE_QUEUES: usize = 8;
+const WRITABLE: u8 = 2;
+const READABLE: u8 = 4;
+
+/// A broker name and its address.
+struct NamedBroker {
+    name: String,
+    address: String,
+}
+
+impl NamedBroker {
+    fn to_json(&self) -> Value {
+        json!({ "cluster": CLUSTER, "brokerName": self.name, "brokerAddrs": { "0": self.address } })
+    }
+}
+
+/// Serves `GET_ROUTEINFO_BY_TOPIC`.
+pub(super) async fn route(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let queues = queue_count(&connection.context(), &request.topic("topic")?)?;
+    let brokers = brokers(&connection);
+
+    let queue_data = |broker: &NamedBroker| {
+        json!({
+            "brokerName": broker.name,
+            // Also of a write-only name: producers take the queues of a new topic from this number.
+            "readQueueNums": queues,
+            "writeQueueNums": queues,
+            "perm": if broker.name == BROKER { READABLE | WRITABLE } else { WRITABLE },
+            "topicSysFlag": 0,
+        })
+    };
+    Ok(Response::ok().json(&json!({
+        "brokerDatas": Value::from_iter(brokers.iter().map(NamedBroker::to_json)),
+        "queueDatas": Value::from_iter(brokers.iter().map(queue_data)),
+        "filterServerTable": {},
+    })))
+}
+
+/// Serves `GET_BROKER_CLUSTER_INFO`. It lists one broker: tools send their requests to each, and add up the results.
+pub(super) async fn cluster(connection: Rc<Connection>, _: Command) -> Result<Response, Error> {
+    let table = Map::from_iter(brokers(&connection).first().map(|broker| (broker.name.clone(), broker.to_json())));
+    Ok(Response::ok().json(&json!({ "brokerAddrTable": table, "clusterAddrTable": { CLUSTER: [BROKER] } })))
+}
+
+fn queue_count(context: &Context, target: &Target) -> Result<usize, Error> {
+    let broker = context.broker();
+    let partitions = |topic: &TopicName| {
+        broker.topic_id(topic.as_str())?;
+        broker.describe_topics(Some(std::slice::from_ref(topic))).pop().map(|topic| topic.partitions.len())
+    };
+
+    let found = match target {
+        // Tools find the brokers of a cluster by the route of its name.
+        Target::Topic(topic) => partitions(topic).or((topic.as_str() == CLUSTER).then_some(1)),
+        // The topics of a consumer group are created by their first message, and consumers must be reading by then.
+        Target::Retry(_) | Target::DeadLetters(_) | Target::Reply => Some(1),
+        Target::AutoCreateKey => broker.auto_creates_topics().then_some(AUTO_CREATE_QUEUES),
+    };
+    found.ok_or_else(|| match broker.has_caught_up() {
+        true => {
+            let message = format!("topic {} does not exist; create it with `highwater topic create`", target.name());
+            Error::new(ErrorKind::TopicNotFound, message)
+        }
+        false => Error::new(ErrorKind::Unavailable, "this node is catching up with the cluster's metadata; try again"),
+    })
+}
+
+/// Returns [`BROKER`], and then the write-only names.
+fn brokers(connection: &Connection) -> Vec<NamedBroker> {
+    let context = connection.context();
+    let broker = context.broker();
+    let mut nodes = broker.serving_addresses(Protocol::Rocketmq, connection.endpoints.listener_index);
+
+    // A node that is shutting down or cannot serve sends its clients to another one.
+    let address = nodes.remove(&broker.node()).or_else(|| nodes.values().next().cloned());
+    let address = address.unwrap_or_else(|| connection.local_address().to_string());
+
+    // Nodes behind one load balancer need no names of their own.
+    nodes.retain(|_, other| *other != address);
+    let others = nodes.into_iter().map(|(node, address)| NamedBroker { name: format!("{BROKER}-{node}"), address });
+    std::iter::once(NamedBroker { name: BROKER.into(), address }).chain(others).collect()
+}

@@ -1,0 +1,339 @@
+//! Serving of one Remoting connection. One task reads its frames, runs its handlers and writes their responses.
+
+use super::{
+    Command, Connection, Response, Status,
+    connection::{Endpoints, Stage},
+    dispatch::{self, Handler},
+    frame::{self, FRAME_BYTES_MAX, FrameError, HEADER_BYTES_MAX, PEEK_BYTES, PREFIX_BYTES},
+    outbox::Outbox,
+};
+use crate::{
+    api::Kind,
+    auth::{Caller, GatewayProtocol},
+    clock,
+    gateway::{
+        Gateway,
+        bad_input::BadInput,
+        clients::ConnectionSlot,
+        metering::request_class,
+        rocketmq::{Context, Error, ErrorKind, access::Access},
+        tcp::{FrameSource, Sasl, StreamEnded},
+    },
+    metrics::RequestProtocol,
+    quota::Pools,
+    runtime::{BytePermit, Claim, Phase},
+};
+use bytes::BytesMut;
+use futures_util::{
+    FutureExt as _, StreamExt as _,
+    future::{FusedFuture as _, LocalBoxFuture, join},
+    stream::FuturesUnordered,
+};
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    future::poll_fn,
+    pin::pin,
+    rc::Rc,
+    task::{self, Poll},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, timeout},
+};
+
+/// The name of the protocol in logs. Clients tell no name of their own before their first heartbeat.
+const PROTOCOL: &str = "rocketmq";
+/// Maximum in-flight requests of a connection; at the limit it is not read. A consumer has one for each queue.
+const IN_FLIGHT_REQUESTS_MAX: usize = 4_096;
+/// Number of frames after which the reader lets the handlers, the writer and other connections run.
+const FRAMES_PER_TURN: u32 = 64;
+/// Bytes that are read ahead, so that one system call reads several small frames.
+const READ_AHEAD_BYTES: usize = 16 << 10;
+/// Maximum size of a frame that carries no messages, in bytes.
+const CONTROL_FRAME_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a frame before a required login, in bytes. Each request is signed, and the first may be a send.
+const LOGIN_FRAME_BYTES_MAX: usize = (4 << 20) + HEADER_BYTES_MAX;
+/// Size in bytes up to which a request that may wait for long releases its memory at once.
+const LONG_POLL_BYTES_MAX: u64 = 2 << 10;
+/// Size in bytes up to which the body of a response reserves nothing in the response pool.
+const SMALL_BODY_BYTES: usize = 4 << 10;
+/// Longest wait of a larger response for capacity in the response pool.
+const RESPONSE_POOL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longest wait for the cluster's metadata, which a node lacks just after its start.
+const METADATA_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for the requests in flight once no more come. A client may close right after a one-way send.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for the requests in flight when the node shuts down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Gateway {
+    /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit.
+    pub(super) async fn serve_remoting(
+        self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        mut slot: ConnectionSlot,
+        mut sasl: Sasl,
+        endpoints: Endpoints,
+    ) {
+        sasl.set_client_name(PROTOCOL.into());
+        let address = &sasl.caller().address;
+        if let Err(refused) = slot.set_client_name(PROTOCOL) {
+            return self.0.clients.record_rejection("hello", address, &refused.message);
+        }
+        // A consumer that is told its topic does not exist asks again only after 30 s.
+        if timeout(METADATA_WAIT_TIMEOUT, self.0.broker.wait_for_metadata()).await.is_err() {
+            return tracing::debug!(from = address, "RocketMQ connection closed: timed out waiting for metadata");
+        }
+
+        let server = Server::new(self.clone(), &sasl, endpoints);
+        let ended = server.run(stream).await;
+
+        // A node that cannot serve sends its clients away through no fault of theirs.
+        let is_serving = self.0.phases.current() < Phase::Closing && self.0.broker.node_fault().is_none();
+        match ended {
+            StreamEnded::Rejected(reason) if is_serving => {
+                let request = server.incoming_code.get().map(|code| code.to_string());
+                let request = request.as_deref();
+                let input =
+                    BadInput { protocol: PROTOCOL, address, client: "", request, version: None, reason: &reason };
+                self.0.clients.record_bad_input("bad_input", &input);
+            }
+            StreamEnded::Ordinary(reason) | StreamEnded::Rejected(reason) => {
+                tracing::debug!(from = address, reason, "RocketMQ connection closed");
+            }
+        }
+    }
+}
+
+/// The state that the reader, the handlers and the writer of a connection share.
+struct Server {
+    gateway: Gateway,
+    pools: Pools,
+    access: Access,
+    requires_login: bool,
+    endpoints: Endpoints,
+    outbox: Rc<Outbox>,
+    /// Created by the first request that is authenticated, or that needs no signature.
+    connection: OnceCell<Rc<Connection>>,
+    handlers: RefCell<FuturesUnordered<LocalBoxFuture<'static, ()>>>,
+    /// The code of the frame that is being read, for the log.
+    incoming_code: Cell<Option<i32>>,
+}
+
+impl Server {
+    fn new(gateway: Gateway, sasl: &Sasl, endpoints: Endpoints) -> Self {
+        let pools = gateway.0.pools.for_connection();
+        let caller = sasl.caller().clone();
+        let broker = gateway.broker_for(Caller::without_rights(), &pools);
+        let new_context = {
+            let gateway = gateway.clone();
+            let pools = pools.clone();
+            move |broker| Context::new(gateway.clone(), broker, pools.clone())
+        };
+        let requires_login = sasl.is_required();
+        Self {
+            access: Access::new(broker, caller, sasl.channel(), requires_login, GatewayProtocol::RocketMq, new_context),
+            gateway,
+            pools,
+            requires_login,
+            endpoints,
+            outbox: Rc::default(),
+            connection: OnceCell::new(),
+            handlers: RefCell::default(),
+            incoming_code: Cell::new(None),
+        }
+    }
+
+    async fn run(&self, stream: impl AsyncRead + AsyncWrite + Unpin) -> StreamEnded {
+        let shutdown = async {
+            self.gateway.0.phases.wait_for(Phase::Closing).await;
+            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            reason = self.access.ended() => StreamEnded::ordinary(reason),
+            () = shutdown => StreamEnded::ordinary("this node is shutting down"),
+            ended = self.serve(stream) => ended,
+        }
+    }
+
+    /// Serves requests until the connection ends, and then completes those in flight.
+    async fn serve(&self, stream: impl AsyncRead + AsyncWrite + Unpin) -> StreamEnded {
+        let (reader, writer) = tokio::io::split(stream);
+        let mut writing = pin!(self.outbox.write_to(writer, &self.pools).fuse());
+
+        // The order of the branches lets one poll read requests, start them, and write the responses that are ready.
+        let ended = tokio::select! {
+            biased;
+            () = self.gateway.0.phases.wait_for(Phase::Closing) => StreamEnded::ordinary("this node is shutting down"),
+            Err(ended) = self.read_requests(FrameSource::new(reader, READ_AHEAD_BYTES)) => ended,
+            ended = poll_fn(|context| {
+                let _ = self.poll_handlers(context);
+                Poll::Pending
+            }) => ended,
+            Err(ended) = &mut writing => match ended {
+                // The client does not read, and holds memory that others need.
+                StreamEnded::Rejected(_) => return ended,
+                StreamEnded::Ordinary(_) => ended,
+            },
+        };
+
+        self.connection.get().inspect(|connection| connection.advance(Stage::Draining));
+        let finish_handlers = async {
+            poll_fn(|context| self.poll_handlers(context)).await;
+            self.outbox.close();
+        };
+        let finish_writing = async {
+            if !writing.is_terminated() {
+                let _ = writing.await;
+            }
+        };
+        let _ = timeout(FINISH_TIMEOUT, join(finish_handlers, finish_writing)).await;
+        ended
+    }
+
+    /// Runs the handlers that can make progress. Ready if none is left.
+    fn poll_handlers(&self, context: &mut task::Context<'_>) -> Poll<()> {
+        let mut handlers = self.handlers.borrow_mut();
+        while std::task::ready!(handlers.poll_next_unpin(context)).is_some() {
+            if handlers.len() == IN_FLIGHT_REQUESTS_MAX - 1 {
+                self.outbox.has_room.notify_waiters();
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// Reads frames and starts their requests. Returns only with an error.
+    async fn read_requests(&self, mut source: FrameSource<impl AsyncRead + Unpin>) -> Result<(), StreamEnded> {
+        loop {
+            for _ in 0..FRAMES_PER_TURN {
+                while self.outbox.is_full() || self.handlers.borrow().len() >= IN_FLIGHT_REQUESTS_MAX {
+                    self.outbox.has_room.notified().await;
+                }
+
+                let (command, permit) = self.read_frame(&mut source).await?;
+                if !command.is_response() {
+                    self.start(command, permit).await;
+                } else if let Some(connection) = self.connection.get() {
+                    connection.complete_call(command);
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn read_frame(
+        &self,
+        source: &mut FrameSource<impl AsyncRead + Unpin>,
+    ) -> Result<(Command, BytePermit), StreamEnded> {
+        let malformed = |error: FrameError| StreamEnded::rejected(error.to_string());
+        source.wait_for_frame_or_idle_timeout().await?;
+
+        let is_admitted = !self.requires_login || self.connection.get().is_some();
+        let bytes_max = if is_admitted { FRAME_BYTES_MAX } else { LOGIN_FRAME_BYTES_MAX };
+        let mut bytes = BytesMut::with_capacity(PEEK_BYTES);
+        let len = source.read_length(&mut bytes, PREFIX_BYTES..=bytes_max).await?;
+        source.fill(&mut bytes, len.min(PEEK_BYTES)).await?;
+        let (encoding, _) = frame::decode_prefix(&bytes, len).map_err(malformed)?;
+
+        let code = frame::peek_code(&bytes, encoding);
+        self.incoming_code.set(code);
+        let pool = match code.map(dispatch::find) {
+            None | Some(Some((Kind::Produce, _))) => &self.pools.produce,
+            Some(_) if len <= CONTROL_FRAME_BYTES_MAX => &self.pools.control,
+            Some(_) => {
+                let reason = format!("request is too large: {len} bytes (max {CONTROL_FRAME_BYTES_MAX})");
+                return Err(StreamEnded::rejected(reason));
+            }
+        };
+
+        let permit = source.read_into_pool(&mut bytes, len, pool).await?;
+        let (command, _) = frame::decode(&bytes.freeze()).map_err(malformed)?;
+        self.incoming_code.set(None);
+        self.outbox.encoding.set(encoding);
+        Ok((command, permit))
+    }
+
+    /// Authenticates a request, and adds its handler to those in flight.
+    async fn start(&self, request: Command, permit: BytePermit) {
+        let served = dispatch::find(request.code);
+        let kind = served.map_or(Kind::Hello, |(kind, _)| kind);
+        let responder = Responder {
+            gateway: self.gateway.clone(),
+            outbox: self.outbox.clone(),
+            kind,
+            received: clock::now(),
+            opaque: (!request.is_one_way()).then_some(request.opaque),
+        };
+
+        let context =
+            match self.access.authenticate_remoting(request.fields.iter(), request.version, &request.body).await {
+                Ok(context) => context,
+                Err(refused) => return responder.respond(Err(refused.into())),
+            };
+        let new_connection = || Rc::new(Connection::new(context.clone(), self.endpoints, self.outbox.clone()));
+        let connection = self.connection.get_or_init(new_connection).clone();
+        connection.set_context(context);
+
+        let Some((_, handler)) = served else {
+            let message = format!("request type {} not supported by Highwater", request.code);
+            return responder.respond(Err(Error::unsupported(message)));
+        };
+        let permit = (kind != Kind::Fetch || permit.bytes() > LONG_POLL_BYTES_MAX).then_some(permit);
+        self.handlers.borrow().push(responder.run(handler, connection, request, permit).boxed_local());
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.handlers.get_mut().clear();
+        self.connection.get().inspect(|connection| connection.advance(Stage::Closed));
+    }
+}
+
+/// Sends the response to one request, and counts the request in the metrics.
+struct Responder {
+    gateway: Gateway,
+    outbox: Rc<Outbox>,
+    kind: Kind,
+    received: Instant,
+    /// Absent if the request is one-way.
+    opaque: Option<i32>,
+}
+
+impl Responder {
+    async fn run(self, handler: Handler, connection: Rc<Connection>, request: Command, permit: Option<BytePermit>) {
+        let mut outcome = handler(connection.clone(), request).await;
+        drop(permit);
+
+        if let Ok(response) = &mut outcome
+            && response.permit.is_none()
+            && response.command.body.len() > SMALL_BODY_BYTES
+        {
+            match Box::pin(reserve_response(&connection.context(), response.command.body.len() as u64)).await {
+                Ok(permit) => response.permit = Some(permit),
+                Err(error) => outcome = Err(error),
+            }
+        }
+        self.respond(outcome);
+    }
+
+    fn respond(self, outcome: Result<Response, Error>) {
+        let error = outcome.as_ref().err().map(|error| error.kind.class().name());
+        let metrics = &self.gateway.0.broker.metrics().request;
+        metrics.record(RequestProtocol::RocketMq, request_class(self.kind), self.received, error);
+
+        let Response { command, permit } = outcome.unwrap_or_else(Response::from);
+        match self.opaque {
+            Some(opaque) => self.outbox.push(Command { opaque, ..command }, permit),
+            None if command.status() == Status::SUCCESS => {}
+            None => tracing::debug!(status = command.code, error = command.remark, "one-way RocketMQ request failed"),
+        }
+    }
+}
+
+async fn reserve_response(context: &Context, bytes: u64) -> Result<BytePermit, Error> {
+    let reserved = timeout(RESPONSE_POOL_TIMEOUT, context.pools().response.reserve(bytes, Claim::whole(bytes))).await;
+    reserved.map_err(|_| Error::new(ErrorKind::Overloaded, "the node has no memory for the response; retry later"))
+}

@@ -7,7 +7,7 @@ use crate::{
     batch::RecordHeader,
     client::Record,
     limits,
-    types::{GroupName, QUEUE_SETTING, QueueMode, QueueSpec, SCHEDULE_HEADER, TopicName},
+    types::{GroupName, NameError, QUEUE_SETTING, QueueConfig, QueueMode, SCHEDULE_HEADER, TopicName},
 };
 
 /// Name of the group whose work queue holds the records that still wait.
@@ -45,16 +45,27 @@ impl Admin {
     /// - The errors of [`describe_topic`](Self::describe_topic), [`create_topic`](Self::create_topic) and
     ///   [`alter_topic`](Self::alter_topic).
     pub async fn ensure_schedule(&self, topic: &TopicName) -> Result<TopicName, AdminError> {
+        self.ensure_side_topic(topic, topic.scheduled_records_topic(), QueueConfig::default()).await
+    }
+
+    /// Like [`ensure_schedule`](Self::ensure_schedule), for a schedule with this name and these further options.
+    pub(crate) async fn ensure_side_topic(
+        &self,
+        topic: &TopicName,
+        name: Result<TopicName, NameError>,
+        mut config: QueueConfig,
+    ) -> Result<TopicName, AdminError> {
         let destination = self.describe_topic(topic).await?;
 
-        let name_too_long = |error: crate::types::NameError| {
+        let name_too_long = |error: NameError| {
             let message = format!("topic name {topic} is too long to derive the name of its schedule topic: {error}");
             let rejection = crate::api::Refused::new(Code::BadName, message);
             AdminError::Request(RequestError::Refused { refused: rejection })
         };
-        let schedule = topic.scheduled_records_topic().map_err(name_too_long)?;
+        let schedule = name.map_err(name_too_long)?;
 
-        let spec = QueueSpec { mode: QueueMode::Schedule, dead_letter: Some(topic.clone()), ..QueueSpec::default() };
+        config.spec.mode = QueueMode::Schedule;
+        config.spec.dead_letter = Some(topic.clone());
         // With equal numbers of partitions a key's records wait in the partition that they will have.
         let partitions = u32::try_from(destination.partitions.len()).unwrap_or(u32::MAX);
         let mut new_topic = NewTopic::new(schedule.clone())
@@ -63,7 +74,7 @@ impl Admin {
             // The queue keeps waiting records from retention; delivered or cancelled ones are removed after an hour.
             .setting("retention.ms", "3600000")
             .setting("retention.hold.bytes", "unlimited")
-            .setting(format!("{QUEUE_SETTING}{SCHEDULE_GROUP}"), spec.to_string());
+            .setting(format!("{QUEUE_SETTING}{SCHEDULE_GROUP}"), config.to_string());
 
         let size_limit = |settings: &[(String, String)]| {
             let value =
@@ -89,8 +100,9 @@ impl Admin {
         };
 
         let queues = existing.settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
-        let mut queues = queues.filter_map(|(_, queue)| queue.parse::<QueueSpec>().ok());
-        if !queues.any(|queue| queue.mode == spec.mode && queue.dead_letter == spec.dead_letter) {
+        let mut queues = queues.filter_map(|(_, queue)| queue.parse::<QueueConfig>().ok());
+        let role = |it: &QueueConfig| (it.spec.mode, it.spec.dead_letter.clone(), it.waits_for_commit());
+        if !queues.any(|queue| role(&queue) == role(&config)) {
             let message = format!(
                 "cannot create the schedule topic for {topic}: an unrelated topic named {schedule} already exists"
             );

@@ -183,7 +183,7 @@ pub(super) async fn delete_removed_letters(partitions: &Partitions, controller: 
             let Some(offset) = first_needed_offset(handle, &metadata).await else { continue };
             // Any topic may have a queue that happens to have the name of the dead-letter queue.
             let is_dead_letter_topic = metadata.name_of(partition.topic).is_some_and(|name| {
-                name.as_str().ends_with(".dead")
+                [".dead", ".rmq-dlq"].iter().any(|suffix| name.as_str().ends_with(suffix))
                     || explicit_targets.get_or_insert_with(|| find_explicit_targets(&metadata)).contains(name)
             });
             if !is_dead_letter_topic {

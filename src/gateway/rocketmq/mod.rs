@@ -15,11 +15,13 @@
 mod access;
 mod context;
 mod error;
+mod leases;
 mod names;
 pub(crate) mod remoting;
 mod shared;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 use context::Context;
 use error::{Error, ErrorKind};

@@ -8,4 +8,5 @@ use std::sync::OnceLock;
 pub(in crate::gateway) struct Shared {
     /// The client behind [`Context::node_client`](super::Context::node_client).
     pub(super) node_client: OnceLock<Client>,
+    pub(super) check_turns: super::transactions::CheckTurns,
 }

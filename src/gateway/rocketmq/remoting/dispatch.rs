@@ -25,6 +25,7 @@ macro_rules! requests {
 }
 
 requests! {
+    37 => PurgeQueue, transactions::end;
     105 => Metadata, route::route;
     106 => Metadata, route::cluster;
 }

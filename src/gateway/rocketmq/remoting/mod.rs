@@ -20,6 +20,7 @@ mod route;
 mod serve;
 mod state;
 mod status;
+mod transactions;
 
 pub(super) use command::{Command, Response};
 pub(super) use connection::Connection;

@@ -2,4 +2,6 @@
 
 /// One field for each module that has such state. It is dropped after the connection's handlers and tasks.
 #[derive(Default)]
-pub(in crate::gateway::rocketmq) struct State {}
+pub(in crate::gateway::rocketmq) struct State {
+    pub(super) transactions: super::transactions::State,
+}

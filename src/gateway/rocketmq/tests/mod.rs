@@ -1,3 +1,5 @@
 //! Tests of the RocketMQ gateway, on clusters in virtual time.
 
 pub(super) mod fixture;
+mod leases;
+mod transactions;

@@ -1,0 +1,92 @@
+//! The work queue that a consumer group has on each topic from which it receives, and its settings.
+
+use crate::{
+    client::{Admin, Topic},
+    gateway::rocketmq::{
+        Context, Error, access,
+        groups::{self, GroupSettings},
+    },
+    types::{
+        GroupName, Position, QUEUE_ATTEMPTS_MAX, QUEUE_SETTING, QueueConfig, QueueMode, TopicName, security::Operation,
+    },
+};
+use std::sync::Arc;
+
+/// The age up to which a topic's first message lets a new group start at the beginning, in milliseconds. RocketMQ does
+/// that while the message is in memory, which hides the race between a new consumer and its producer.
+const NEW_TOPIC_AGE_MS_MAX: u64 = 3_600_000;
+
+/// Looks up a topic, after adding the group's queue to it if necessary.
+pub(super) async fn find(context: &Context, group: &GroupName, name: &TopicName) -> Result<Arc<Topic>, Error> {
+    if let Some((last_partition, true)) = context.broker().find_queue_topic(name, group) {
+        return Ok(context.client().topic_with_id(name, last_partition).await?);
+    }
+
+    Box::pin(async {
+        let admin = access::node_client_for_group(context, group, Some(name))?.admin();
+        let setting = setting_name(group);
+        if !admin.describe_topic(name).await?.settings.iter().any(|(name, _)| *name == setting) {
+            let mut config = QueueConfig::default();
+            configure(&mut config, &groups::settings(context, group).await?);
+            config.spec.start = start_position(context, &admin, name).await?;
+            // A group that consumes its own dead letters gets the default topic for further ones.
+            config.spec.dead_letter = group.dead_letter_topic().ok().filter(|dead_letters| dead_letters != name);
+            admin.alter_topic(name, vec![(setting, Some(config.to_string()))], 0).await?;
+        }
+        Ok(context.client().topic(name).await?)
+    })
+    .await
+}
+
+/// Gives the group's queues its new settings. Queues that RocketMQ's consumers did not create stay as they are.
+pub(in crate::gateway::rocketmq) async fn apply_settings(
+    context: &Context,
+    group: &GroupName,
+    settings: &GroupSettings,
+) -> Result<(), Error> {
+    for (topic, before) in queues_of(context, group) {
+        let mut config = before.clone();
+        configure(&mut config, settings);
+        if config != before {
+            let admin = access::node_client_for_group(context, group, None)?.admin();
+            admin.alter_topic(&topic, vec![(setting_name(group), Some(config.to_string()))], 0).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the queues that RocketMQ's consumers of a group have created.
+pub(in crate::gateway::rocketmq) async fn remove_queues(context: &Context, group: &GroupName) -> Result<(), Error> {
+    context.broker().check(Operation::Delete, group.into())?;
+    for (topic, _) in queues_of(context, group) {
+        context.node_client().admin().alter_topic(&topic, vec![(setting_name(group), None)], 0).await?;
+    }
+    Ok(())
+}
+
+/// Lists the group's queues that have RocketMQ's dead-letter topic or are on it, in the topics that the caller may see.
+fn queues_of(context: &Context, group: &GroupName) -> Vec<(TopicName, QueueConfig)> {
+    let Ok(dead_letters) = group.dead_letter_topic() else { return Vec::new() };
+    let setting = setting_name(group);
+    let queues = context.broker().describe_topics(None).into_iter().filter_map(|topic| {
+        let config: QueueConfig = topic.settings.iter().find(|(name, _)| *name == setting)?.1.parse().ok()?;
+        (*config.spec.dead_letter.as_ref().unwrap_or(&topic.name) == dead_letters).then_some((topic.name, config))
+    });
+    queues.collect()
+}
+
+fn configure(config: &mut QueueConfig, settings: &GroupSettings) {
+    config.spec.mode = if settings.fifo { QueueMode::Keyed } else { QueueMode::Any };
+    config.spec.attempts_max = settings.retries_max.saturating_add(1).min(QUEUE_ATTEMPTS_MAX);
+}
+
+/// Returns the beginning if the topic still has all its messages and none is old, and otherwise the end.
+async fn start_position(context: &Context, admin: &Admin, topic: &TopicName) -> Result<Position, Error> {
+    let since_ms = context.env().now_ms().saturating_sub(NEW_TOPIC_AGE_MS_MAX);
+    let first_recent = admin.list_offsets(topic, Position::Time(since_ms.cast_signed())).await?;
+    Ok(if first_recent.values().all(|offset| *offset == 0) { Position::Earliest } else { Position::Latest })
+}
+
+fn setting_name(group: &GroupName) -> String {
+    format!("{QUEUE_SETTING}{group}")
+}

@@ -434,6 +434,11 @@ pub const PORT_STEP: u16 = 10;
 /// Default TCP port for Kafka's protocol, where Kafka clients expect it. Each further node of `dev` takes the next
 /// port.
 pub const PORT_KAFKA: u16 = 9_092;
+/// Default TCP port for RocketMQ's Remoting protocol: that of its name server. Each further node of `dev` takes the next
+/// port.
+pub const PORT_ROCKETMQ: u16 = 9_876;
+/// Default TCP port for RocketMQ's gRPC protocol: that of its proxy. Each further node of `dev` takes the next port.
+pub const PORT_ROCKETMQ_GRPC: u16 = 8_081;
 
 const _: () = {
     assert!(BATCH_BYTES_MAX <= RECORDS_BYTES_MAX);

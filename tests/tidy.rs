@@ -54,7 +54,8 @@ const LAYERS: &[(&str, &str)] = &[
     // A gateway reaches partitions, consumer groups and the controller only through broker and session.
     (
         "gateway",
-        "types sasl clock advice limits batch filter config metrics tls runtime api wire auth quota broker session client routing",
+        "error types sasl clock advice limits batch filter config metrics tls runtime api wire auth quota broker \
+         session client routing",
     ),
     (
         "node",

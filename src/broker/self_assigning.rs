@@ -47,7 +47,9 @@ impl Broker {
         self.groups.configure(configure).await
     }
 
-    async fn enable_self_assignment(&self) -> Result<(), Refused> {
+    /// Raises the cluster to the feature level of self-assigning members. A raise needs every node, so a gateway calls
+    /// this early and ignores the error: the level is then raised before a node goes down.
+    pub async fn enable_self_assignment(&self) -> Result<(), Refused> {
         self.controller.ensure_feature_level(api::SELF_ASSIGNMENT_SINCE, COMMAND_TIMEOUT).await
     }
 }

@@ -15,6 +15,7 @@
 mod access;
 mod context;
 mod error;
+mod groups;
 mod leases;
 mod names;
 pub(crate) mod remoting;

@@ -13,6 +13,7 @@ macro_rules! check {
 mod any_order;
 mod offsets;
 mod scenarios;
+mod self_assigning;
 
 pub(super) const ENTRY: EntryContext = EntryContext { index: 1, term: 1, stamp_ms: 0 };
 

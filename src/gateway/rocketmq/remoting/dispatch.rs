@@ -28,4 +28,17 @@ requests! {
     37 => PurgeQueue, transactions::end;
     105 => Metadata, route::route;
     106 => Metadata, route::cluster;
+    34 => Heartbeat, membership::heartbeat;
+    35 => Leave, membership::unregister;
+    38 => ReadGroup, membership::list_consumers;
+    41 => LockPartitions, locks::lock;
+    42 => UnlockPartitions, locks::unlock;
+    200 => ConfigureGroup, group_admin::update;
+    225 => ConfigureGroup, group_admin::update_all;
+    201 => ListGroups, group_admin::list;
+    352 => ReadGroup, group_admin::get;
+    207 => DeleteGroup, group_admin::delete;
+    203 => DescribeGroup, group_admin::connections;
+    208 => DescribeGroup, group_admin::progress;
+    222 => ResetGroup, group_admin::reset_offsets;
 }

@@ -121,9 +121,10 @@ pub(super) async fn connections(connection: Rc<Connection>, request: Command) ->
     let mut clients = Vec::new();
     for (_, client) in description.into_iter().flat_map(|description| description.clients) {
         body = serde_json::from_str(&client.details).unwrap_or_default();
+        let language = body.remove("language");
         let version = body.remove("version").unwrap_or_else(|| 0.into());
         clients.push(
-            json!({ "clientId": client.id, "clientAddr": client.address, "language": "OTHER", "version": version }),
+            json!({ "clientId": client.id, "clientAddr": client.address, "language": language, "version": version }),
         );
     }
 

@@ -104,9 +104,10 @@ impl ConsumerData {
     }
 
     /// Describes the consumer as request 203 does, without the subscriptions that exceed the coordinator's limit.
-    fn details(&self, version: i32, subscriptions: &BTreeMap<String, Rc<Subscription>>) -> String {
+    fn details(&self, request: &Command, subscriptions: &BTreeMap<String, Rc<Subscription>>) -> String {
         let mut details = json!({
-            "version": version,
+            "language": request.language,
+            "version": request.version,
             "consumeType": self.consume_type,
             "messageModel": if self.is_broadcasting() { "BROADCASTING" } else { "CLUSTERING" },
             "consumeFromWhere": self.consume_from_where,
@@ -135,7 +136,7 @@ pub(super) async fn heartbeat(connection: Rc<Connection>, request: Command) -> R
 
     // A group that is rejected does not keep the client out of its other groups.
     let consumers = heartbeat.consumer_data_set.iter().flatten();
-    let renewals = consumers.map(|data| renew(&connection, &heartbeat.client_id, request.version, data));
+    let renewals = consumers.map(|data| renew(&connection, &heartbeat.client_id, &request, data));
     let outcomes = join_all(renewals.map(async |joined| joined?.await)).await;
     outcomes.into_iter().collect::<Result<(), Error>>()?;
     Ok(Response::ok())
@@ -145,7 +146,7 @@ pub(super) async fn heartbeat(connection: Rc<Connection>, request: Command) -> R
 fn renew(
     connection: &Rc<Connection>,
     client_id: &str,
-    version: i32,
+    request: &Command,
     data: &ConsumerData,
 ) -> Result<impl Future<Output = Result<(), Error>> + use<>, Error> {
     let name = names::group(&data.group_name)?;
@@ -163,7 +164,7 @@ fn renew(
     let client = GroupClient {
         id: client_id.to_owned(),
         address: connection.peer_address().to_string(),
-        details: data.details(version, &subscriptions),
+        details: data.details(request, &subscriptions),
     };
 
     let notified = Rc::downgrade(connection);

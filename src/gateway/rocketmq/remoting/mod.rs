@@ -12,9 +12,12 @@ mod command;
 mod connection;
 mod dispatch;
 pub(super) mod frame;
+mod group_admin;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod in_process;
 mod listener;
+mod locks;
+mod membership;
 mod outbox;
 mod route;
 mod serve;

@@ -3,5 +3,6 @@
 /// One field for each module that has such state. It is dropped after the connection's handlers and tasks.
 #[derive(Default)]
 pub(in crate::gateway::rocketmq) struct State {
+    pub(super) membership: super::membership::State,
     pub(super) transactions: super::transactions::State,
 }

@@ -2,4 +2,5 @@
 
 pub(super) mod fixture;
 mod leases;
+mod members;
 mod transactions;

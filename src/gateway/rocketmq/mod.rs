@@ -16,6 +16,7 @@ mod access;
 mod context;
 mod error;
 mod groups;
+pub(crate) mod grpc;
 mod leases;
 mod names;
 pub(crate) mod remoting;

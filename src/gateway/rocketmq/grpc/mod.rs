@@ -1,0 +1,59 @@
+//! The gRPC protocol of RocketMQ 5: the service `apache.rocketmq.v2.MessagingService`.
+//!
+//! ```text
+//!  connection (HTTP/2) → call: signature, memory, framing → route, send, receive, settle, telemetry
+//!                          └─ session: what one client keeps between its calls
+//! ```
+//! **Invariants**
+//! - A request is authenticated, and its announced size is reserved in a pool, before its message is buffered.
+//! - A failure is a RocketMQ status inside the response. gRPC's own status is for broken framing and for `Telemetry`.
+//! - Any node serves any call. A receipt handle or a transaction id is valid on every node.
+
+mod call;
+mod codec;
+mod connection;
+mod convert;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod fuzz;
+pub(super) mod proto;
+mod receive;
+mod route;
+mod send;
+mod session;
+mod settle;
+pub(super) mod status;
+mod telemetry;
+mod transfer;
+
+use crate::{
+    auth::{AdmissionPolicy, admission_policy},
+    config::Listener,
+    gateway::{Certificates, Gateway, ListenError, tcp::Accepted},
+};
+use futures_util::FutureExt;
+use std::net::SocketAddr;
+
+impl Gateway {
+    /// Accepts RocketMQ's gRPC clients until the node starts to shut down, and returns the bound address. Must be called
+    /// within a tokio runtime.
+    pub(crate) async fn listen_rocketmq_grpc(
+        &self,
+        listener: &Listener,
+        _listener_index: usize,
+        certificates: &Certificates,
+    ) -> Result<SocketAddr, ListenError> {
+        let auth = match admission_policy(listener)? {
+            AdmissionPolicy::Anonymous if listener.require_login => "login",
+            AdmissionPolicy::Anonymous => "none",
+            AdmissionPolicy::ClientCertificate => "client certificate",
+        };
+
+        let serve = |gateway: Self, Accepted { stream, sasl, slot }| {
+            gateway.serve_rocketmq_grpc(Box::new(stream), sasl, slot).boxed_local()
+        };
+        let address = self.listen_tcp(listener, certificates, "the RocketMQ gRPC listener", Box::new(serve)).await?;
+
+        tracing::info!(listener = %address, auth, "listening for RocketMQ's gRPC clients");
+        Ok(address)
+    }
+}

@@ -1,0 +1,133 @@
+//! `ReceiveMessage`: the long poll of push consumers and simple consumers, on the work queue of their group.
+
+use super::{
+    call::{Call, Reply},
+    codec::Part,
+    convert,
+    proto::{ReceiveMessageRequest, ReceiveMessageResponse, Resource, Time},
+    status::{self, Code, Failure},
+};
+use crate::{
+    clock,
+    gateway::rocketmq::{
+        filter,
+        leases::{self, Leased, Receive, Renewer},
+    },
+    limits,
+};
+use futures_util::future::join_all;
+use std::time::Duration;
+
+/// The most messages in a response, as in RocketMQ.
+pub(super) const BATCH_SIZE_MAX: i32 = 32;
+/// The bounds of the wait for a message. A consumer that asks for none would otherwise poll without a pause.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(20);
+/// The clients' default timeout for a call, which they add to their wait.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// Least time that is left for the response before the client's deadline.
+const RESPONSE_TIME: Duration = Duration::from_millis(500);
+/// RocketMQ's bounds of the time for which a received message is invisible.
+const INVISIBLE_MIN: Duration = Duration::from_secs(10);
+const INVISIBLE_MAX: Duration = Duration::from_secs(12 * 3_600);
+/// The value of the enum `FilterType`.
+const SQL: i32 = 2;
+const ATTEMPT_ID_BYTES_MAX: usize = 128;
+
+/// Responds with a status, the messages and the time. The queue that the client names is ignored, as by RocketMQ.
+pub(super) async fn receive(mut call: Call, mut request: ReceiveMessageRequest) -> Result<Reply, Failure> {
+    let topic = request.message_queue.take().and_then(|queue| queue.topic).unwrap_or_default();
+    let receive = parse(&call, &topic, &request)?;
+    let is_renewed = request.auto_renew;
+    let attempt_id = request.attempt_id.take().filter(|id| id.len() <= ATTEMPT_ID_BYTES_MAX);
+    drop(request);
+    call.release_memory();
+
+    let Call { context, session, connection, .. } = &call;
+    let receiving = async {
+        if is_renewed {
+            let renewer = session.renewer.get_or_init(|| Renewer::new(context));
+            renewer.receive(context, &receive, attempt_id.as_deref()).await
+        } else {
+            leases::receive(context, &receive).await
+        }
+    };
+    let leased = tokio::select! {
+        biased;
+        () = session.ended() => Vec::new(),
+        () = connection.draining() => Vec::new(),
+        leased = receiving => leased?,
+    };
+
+    let receipts: Vec<_> = leased.iter().map(|leased| leased.receipt).collect();
+    let reply = call.reply_with(respond(&topic, leased, context.env().now_ms()));
+    if reply.is_err() {
+        receipts.iter().for_each(|receipt| session.forget(*receipt));
+        // A message that cannot be given back becomes visible when its time is up.
+        let give_back = |receipt| leases::give_back(context, &receive.group, &receive.topic, receipt);
+        join_all(receipts.into_iter().map(give_back)).await;
+    }
+    reply
+}
+
+fn parse(call: &Call, topic: &Resource, request: &ReceiveMessageRequest) -> Result<Receive, Failure> {
+    if request.batch_size < 1 {
+        return Err(Failure::new(Code::BadRequest, "the number of messages to receive must be at least 1"));
+    }
+    let invisible = match request.auto_renew {
+        true => INVISIBLE_MIN,
+        false => invisible_duration(request.invisible_duration.as_ref(), INVISIBLE_MIN)?,
+    };
+    let filter = match &request.filter_expression {
+        Some(sent) => filter::parse(if sent.kind == SQL { filter::SQL92 } else { filter::TAG }, &sent.expression)?,
+        None => None,
+    };
+
+    // Metadata is ASCII.
+    let client_id = &call.session.client_id;
+    Ok(Receive {
+        group: convert::group(request.group.as_ref())?,
+        topic: convert::topic(Some(topic))?,
+        partition: None,
+        filter,
+        count: request.batch_size.min(BATCH_SIZE_MAX).cast_unsigned(),
+        invisible,
+        wait: wait(call, request),
+        worker: client_id[..client_id.len().min(limits::QUEUE_WORKER_NAME_BYTES_MAX)].to_owned(),
+    })
+}
+
+/// Checks the time for which a message is to be invisible. Applications recognize the errors by their first words.
+pub(super) fn invisible_duration(time: Option<&Time>, min: Duration) -> Result<Duration, Failure> {
+    let problem = match time.map_or(Some(Duration::ZERO), Time::duration) {
+        Some(duration) if duration > INVISIBLE_MAX => "large",
+        Some(duration) if duration >= min => return Ok(duration),
+        _ => "small",
+    };
+    let message = format!("the invisibleTime is too {problem}; use from {} s to 12 h", min.as_secs());
+    Err(Failure::new(Code::IllegalInvisibleTime, message))
+}
+
+fn wait(call: &Call, request: &ReceiveMessageRequest) -> Duration {
+    let time_left = call.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(clock::now()));
+    // Early clients state their wait only as a part of their deadline.
+    let implied = || time_left.saturating_sub(*call.session.request_timeout.get().unwrap_or(&REQUEST_TIMEOUT) / 2);
+    let requested = request.long_polling_timeout.as_ref().and_then(Time::duration).unwrap_or_else(implied);
+    requested.clamp(WAIT_MIN, WAIT_MAX).min(time_left.saturating_sub(RESPONSE_TIME))
+}
+
+fn respond(topic: &Resource, leased: Vec<Leased>, now_ms: u64) -> Vec<Box<dyn Part>> {
+    let status = match leased.is_empty() {
+        true => Some(Failure::new(Code::MessageNotFound, "no new message").into_status()),
+        false => status::ok(),
+    };
+    let messages = leased.into_iter().map(|Leased { delivery, receipt }| {
+        let message = convert::to_consumer(topic.clone(), delivery, Some(receipt.to_string()));
+        ReceiveMessageResponse { message: Some(message), ..Default::default() }
+    });
+    let delivery_timestamp = Some(Time::from_millis(now_ms.cast_signed()));
+
+    let first = ReceiveMessageResponse { status, ..Default::default() };
+    let last = ReceiveMessageResponse { delivery_timestamp, ..Default::default() };
+    [first].into_iter().chain(messages).chain([last]).map(|part| Box::new(part) as Box<dyn Part>).collect()
+}

@@ -1,0 +1,118 @@
+//! The state of a client between its calls. Several clients may share a connection; their ids tell them apart.
+//!
+//! **Invariant:** a session ends when its client says so, is silent for too long, or loses its connection. Its long
+//! polls and its telemetry stream end with it, and its messages are no longer renewed.
+
+use super::status::{Code, Failure};
+use crate::{
+    clock,
+    gateway::rocketmq::leases::{Receipt, Renewer},
+    types::TopicName,
+};
+use parking_lot::Mutex;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+use tokio::{sync::watch, time::Instant};
+
+/// The most clients of one connection.
+const SESSIONS_MAX: usize = 128;
+/// The most topics for which one producer is asked about open transactions.
+const CHECKED_TOPICS_MAX: usize = 256;
+/// Longest time without a call, as in RocketMQ.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The sessions of a connection, each with the time of its last call.
+#[derive(Default)]
+pub(super) struct Sessions(Mutex<Vec<(Arc<Session>, Instant)>>);
+
+pub(super) struct Session {
+    pub(super) client_id: String,
+    /// Renews the messages of a push consumer, until it is dropped.
+    pub(super) renewer: OnceLock<Renewer>,
+    /// The client's timeout for a call, from its settings.
+    pub(super) request_timeout: OnceLock<Duration>,
+    /// The topics whose open transactions the client can be asked about. The list only grows.
+    pub(super) checked_topics: watch::Sender<Vec<TopicName>>,
+    /// Counts the client's telemetry streams. Each one ends when the next starts.
+    pub(super) telemetry_streams: watch::Sender<u64>,
+    has_ended: watch::Sender<bool>,
+}
+
+impl Sessions {
+    /// Returns the session of a client that makes a call, and starts one if necessary.
+    pub(super) fn touch(&self, client_id: &str) -> Result<Arc<Session>, Failure> {
+        let now = clock::now();
+        let mut sessions = self.0.lock();
+        if let Some((session, last_call)) = sessions.iter_mut().find(|(session, _)| session.client_id == client_id) {
+            *last_call = now;
+            return Ok(session.clone());
+        }
+
+        if sessions.len() == SESSIONS_MAX {
+            let message =
+                format!("more than {SESSIONS_MAX} clients share this connection; close those that are unused");
+            return Err(Failure::new(Code::TooManyRequests, message));
+        }
+        let session = Arc::new(Session {
+            client_id: client_id.to_owned(),
+            renewer: OnceLock::new(),
+            request_timeout: OnceLock::new(),
+            checked_topics: watch::Sender::default(),
+            telemetry_streams: watch::Sender::default(),
+            has_ended: watch::Sender::default(),
+        });
+        sessions.push((session.clone(), now));
+        Ok(session)
+    }
+
+    pub(super) fn end(&self, client_id: &str) {
+        self.end_if(&|session, _| session.client_id == client_id);
+    }
+
+    /// Ends the sessions of silent clients, and returns the time of the others' last call.
+    pub(super) fn expire(&self) -> Option<Instant> {
+        let now = clock::now();
+        self.end_if(&|_, last_call| now >= last_call + SILENCE_TIMEOUT);
+        self.0.lock().iter().map(|(_, last_call)| *last_call).max()
+    }
+
+    /// Ends all sessions, and returns the client id of the first.
+    pub(super) fn end_all(&self) -> Option<String> {
+        let client_id = self.0.lock().first().map(|(session, _)| session.client_id.clone());
+        self.end_if(&|_, _| true);
+        client_id
+    }
+
+    fn end_if(&self, is_over: &dyn Fn(&Session, Instant) -> bool) {
+        for (session, _) in self.0.lock().extract_if(.., |(session, last_call)| is_over(session, *last_call)) {
+            session.has_ended.send_replace(true);
+        }
+    }
+}
+
+impl Session {
+    /// Resolves when the session has ended.
+    pub(super) async fn ended(&self) {
+        let _ = self.has_ended.subscribe().wait_for(|has_ended| *has_ended).await;
+    }
+
+    /// Lets the client be asked about the open transactions of `topic`.
+    pub(super) fn check_transactions_of(&self, topic: &TopicName) {
+        self.checked_topics.send_if_modified(|topics| {
+            let is_new = topics.len() < CHECKED_TOPICS_MAX && !topics.contains(topic);
+            if is_new {
+                topics.push(topic.clone());
+            }
+            is_new
+        });
+    }
+
+    /// Stops renewing a message.
+    pub(super) fn forget(&self, receipt: Receipt) {
+        if let Some(renewer) = self.renewer.get() {
+            renewer.forget(receipt);
+        }
+    }
+}

@@ -355,6 +355,17 @@ async fn native_and_kafka_protocol_clients_cannot_join_the_same_consumer_group()
     let (slot, response) = ResponseSlot::channel();
     submit(&machine, Request::Delete(native_join.group.clone(), slot));
     assert_eq!(response.await.unwrap_err().code, Code::GroupNotEmpty);
+
+    let register = api::RegisterMember {
+        group: native_join.group.clone(),
+        member: "m-1".parse().unwrap(),
+        client: api::GroupClient::default(),
+        topics: Vec::new(),
+    };
+    let (slot, response) = ResponseSlot::channel();
+    submit(&machine, Request::SelfAssigning(self_assigning::Request::Register(register, 0, slot)));
+    let error = response.await.unwrap_err();
+    assert!(error.message.contains("cannot share partitions with RocketMQ members"), "{error:?}");
     drop(joined);
 
     let at = highwater_raft::machine::EntryContext { index: 1, term: 1, stamp_ms: 0 };

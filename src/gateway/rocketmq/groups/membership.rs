@@ -15,6 +15,8 @@ use tokio::sync::watch;
 
 /// Time without a renewal after which a member leaves: four of the clients' heartbeats.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Longest time for which a request waits for its member to join. Clients give up earlier.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest time for which the coordinator holds a heartbeat, in milliseconds.
 const POLL_WAIT_MS: u32 = 4_000;
 /// Time within which the coordinator must respond after that.
@@ -74,14 +76,19 @@ impl Membership {
         Self { client, topics, renewals, stage }
     }
 
-    /// Resolves when the coordinator lists the client, or has rejected it.
+    /// Resolves when the coordinator lists the client, or has rejected it. A timeout does not stop the member.
     pub(in crate::gateway::rocketmq) fn joined(&self) -> impl Future<Output = Result<(), Error>> + use<> {
         let mut stage = self.stage.clone();
         async move {
-            let _ = stage.wait_for(|stage| *stage != Stage::Joining).await;
-            match &*stage.borrow() {
-                Stage::Rejected(error) => Err(error.clone()),
-                _ => Ok(()),
+            drop(tokio::time::timeout(JOIN_TIMEOUT, stage.wait_for(|stage| *stage != Stage::Joining)).await);
+            let stage = stage.borrow().clone();
+            match stage {
+                Stage::Joined | Stage::Leaving => Ok(()),
+                Stage::Rejected(error) => Err(error),
+                Stage::Joining => Err(Error::new(
+                    ErrorKind::Unavailable,
+                    "the consumer group's coordinator is not available; check `highwater cluster status`",
+                )),
             }
         }
     }

@@ -18,7 +18,9 @@ mod error;
 mod groups;
 pub(crate) mod grpc;
 mod leases;
+mod message;
 mod names;
+mod publish;
 pub(crate) mod remoting;
 mod shared;
 #[cfg(test)]

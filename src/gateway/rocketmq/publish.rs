@@ -11,6 +11,7 @@ use super::{
 use crate::{
     client::{NewTopic, ProduceError, Record, SendError, Topic, producer::Receipt},
     limits::{KIB, MIB},
+    quota::Backlog,
     types::{QUEUE_SETTING, TopicName},
 };
 use std::sync::Arc;
@@ -41,6 +42,8 @@ pub(super) struct Published {
 pub(super) struct Enqueued {
     receipt: Receipt,
     is_scheduled: bool,
+    /// Counts the messages against the caller's quota while they wait for it.
+    _backlog: Backlog,
 }
 
 impl Enqueued {
@@ -91,11 +94,24 @@ pub(super) async fn enqueue(
     };
     let records: Vec<_> = messages.into_iter().map(to_record).collect();
 
-    let receipt = context.producer().send_together(topic, &records).await.map_err(|error| match error {
+    let enqueued = enqueue_records(context, topic, &records).await?;
+    Ok(Enqueued { is_scheduled: deliver_at_ms.is_some(), ..enqueued })
+}
+
+/// Like [`enqueue`], for records that already have their final headers and partition.
+pub(super) async fn enqueue_records(
+    context: &Context,
+    topic: Arc<Topic>,
+    records: &[Record],
+) -> Result<Enqueued, Error> {
+    let bytes = records.iter().map(|record| record.estimated_size() as u64).sum();
+    let _backlog = context.broker().meter().reserve_backlog(bytes)?;
+
+    let receipt = context.producer().send_together(topic, records).await.map_err(|error| match error {
         SendError::Record(_) | SendError::TooLarge { .. } => too_large(error),
         _ => error.into(),
     })?;
-    Ok(Enqueued { receipt, is_scheduled: deliver_at_ms.is_some() })
+    Ok(Enqueued { receipt, is_scheduled: false, _backlog })
 }
 
 /// Looks up a topic. With `create_with_partitions`, creates a missing one if the node's config allows that.

@@ -25,6 +25,17 @@ macro_rules! requests {
 }
 
 requests! {
+    10 | 310 | 320 => Produce, send::send;
+    324 | 325 => Produce, reply::reply;
+    370 => PurgeQueue, send::recall;
+    17 => CreateTopic, topic_admin::update;
+    18 => CreateTopic, topic_admin::update_many;
+    215 | 216 => DeleteTopic, topic_admin::delete;
+    206 | 224 => Metadata, topic_admin::list;
+    304 | 305 => Metadata, topic_admin::list_system;
+    21 => Metadata, topic_admin::describe_all;
+    351 => Metadata, topic_admin::describe;
+    202 => ListOffsets, topic_admin::stats;
     37 => PurgeQueue, transactions::end;
     105 => Metadata, route::route;
     106 => Metadata, route::cluster;

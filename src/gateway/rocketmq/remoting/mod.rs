@@ -19,10 +19,14 @@ mod listener;
 mod locks;
 mod membership;
 mod outbox;
+mod reply;
 mod route;
+mod send;
 mod serve;
 mod state;
 mod status;
+pub(super) mod stored;
+mod topic_admin;
 mod transactions;
 
 pub(super) use command::{Command, Response};

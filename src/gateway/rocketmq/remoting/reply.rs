@@ -15,11 +15,12 @@ use crate::{
     broker::ReplyOwner,
     client::Delivery,
     gateway::rocketmq::{
-        Context, Error,
+        Context, Error, ErrorKind,
         message::{Message, Properties, property},
         names::{self, Target},
     },
     limits,
+    quota::overloaded_error,
     types::TopicName,
 };
 use bytes::Bytes;
@@ -73,9 +74,14 @@ pub(super) async fn forward(context: &Context, header: SendHeader<'_>, body: &By
         return Err(Error::invalid(format!("the reply has no valid {name}; copy that property from the request")));
     }
 
-    let plain = decompress(header.system_flags, body, limits::BATCH_BYTES_MAX as usize)?;
-    let _memory = plain.as_ref().map(|plain| context.pools().produce.try_acquire(plain.len() as u64)).transpose();
-    let _memory = _memory.map_err(|full| crate::quota::overloaded_error(&full))?;
+    let plain = match decompress(header.system_flags, body, limits::BATCH_BYTES_MAX as usize) {
+        // The Go client marks a large reply as compressed, and sends it as it is.
+        Err(error) if error.kind == ErrorKind::InvalidMessage => None,
+        plain => plain?,
+    };
+    let reserved = plain.as_ref().map(|plain| context.pools().produce.try_acquire(plain.len() as u64));
+    let _memory = reserved.transpose().map_err(|full| overloaded_error(&full))?;
+
     let message = Message { body: plain.unwrap_or_else(|| body.clone()), ..header.message };
     let record = message.into_record(NO_TOPIC, context.env().now_ms().cast_signed());
 

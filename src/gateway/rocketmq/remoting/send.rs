@@ -7,13 +7,13 @@
 mod decode;
 mod order;
 
-pub(super) use decode::{SendHeader, decompress};
+pub(super) use decode::{SendHeader, batch, decompress};
 pub(super) use order::State;
 
 use super::{
     Command, Connection, Response, reply,
     stored::{Location, PhysicalOffset},
-    transactions,
+    transactions::producer_seen,
 };
 use crate::{
     client::Topic,
@@ -23,7 +23,7 @@ use crate::{
         message::{Message, Properties, property},
         names::{self, Target},
         publish::{self, Published},
-        retry,
+        retry, transactions,
     },
     quota::overloaded_error,
     runtime::BytePermit,
@@ -31,7 +31,7 @@ use crate::{
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE};
 use bytes::Bytes;
-use std::{rc::Rc, str::FromStr, time::Duration};
+use std::{rc::Rc, str::FromStr, sync::Arc, time::Duration};
 
 /// The most partitions that a topic gets when a send creates it.
 const CREATED_PARTITIONS_MAX: u32 = 8;
@@ -137,17 +137,19 @@ async fn send_half(
     let SendHeader { producer_group, partition, .. } = header;
 
     let (mut messages, _memory) = read_messages(&context, &topic, header, body).await?;
-    let message = messages.pop().unwrap_or_default();
-    transactions::send_half(connection, producer_group, &topic, partition.unwrap_or(0), message).await
+    let record = messages.pop().unwrap_or_default().into_record(name.clone(), context.env().now_ms().cast_signed());
+    let id = transactions::prepare(&context, record, partition.unwrap_or(0), producer_group, None).await?;
+    producer_seen(connection, producer_group);
+
+    let published = Published { partition: id.partition, offset: id.offset, is_scheduled: false };
+    Ok(respond(connection, Location::Half, published, 1).field("transactionId", id))
 }
 
-async fn find_topic(
-    context: &Context,
-    name: &TopicName,
-    header: &SendHeader<'_>,
-) -> Result<std::sync::Arc<Topic>, Error> {
-    let partitions = header.default_partitions.clamp(1, CREATED_PARTITIONS_MAX);
-    publish::find_topic(context, name, matches!(header.target, Target::Topic(_)).then_some(partitions)).await
+async fn find_topic(context: &Context, name: &TopicName, header: &SendHeader<'_>) -> Result<Arc<Topic>, Error> {
+    match header.target {
+        Target::DeadLetters(_) => Box::pin(retry::ensure_topic(context, &header.target)).await,
+        _ => publish::find_topic(context, name, Some(header.default_partitions.clamp(1, CREATED_PARTITIONS_MAX))).await,
+    }
 }
 
 /// Returns the messages of a send, with the reservation of their memory if that is more than the frame's.
@@ -162,7 +164,7 @@ async fn read_messages(
         false => (body.clone(), None),
     };
     let messages = match header.is_batch {
-        true => decode::batch(body, &header.message)?,
+        true => batch(body, &header.message)?,
         false => vec![Message { body, ..header.message }],
     };
     messages.iter().try_for_each(|message| publish::check(topic, message))?;

@@ -7,7 +7,7 @@ use crate::{
     gateway::rocketmq::{
         Context, Error, ErrorKind,
         names::{self, Target},
-        publish,
+        publish, retry,
     },
     types::{Position, TopicName},
 };
@@ -104,6 +104,9 @@ async fn apply(context: &Context, config: &TopicConfig) -> Result<(), Error> {
     }
     if queues == 0 || queues > 1 && !matches!(target, Target::Topic(_)) {
         return Err(Error::invalid(format!("topic {} cannot have {queues} queues; use 1", config.topic_name)));
+    }
+    if !matches!(target, Target::Topic(_)) {
+        return retry::ensure_topic(context, &target).await.map(drop);
     }
 
     let admin = context.client().admin();

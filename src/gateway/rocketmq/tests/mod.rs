@@ -3,4 +3,5 @@
 pub(super) mod fixture;
 mod leases;
 mod members;
+mod send;
 mod transactions;

@@ -108,7 +108,7 @@ pub(in crate::gateway::rocketmq::remoting) fn decompress(
 }
 
 /// Splits the body of a batch into its messages, which share the born time of `common`.
-pub(super) fn batch(mut body: Bytes, common: &Message) -> Result<Vec<Message>, Error> {
+pub(in crate::gateway::rocketmq::remoting) fn batch(mut body: Bytes, common: &Message) -> Result<Vec<Message>, Error> {
     let mut messages = Vec::new();
     while !body.is_empty() || messages.is_empty() {
         if messages.len() == BATCH_MESSAGES_MAX {

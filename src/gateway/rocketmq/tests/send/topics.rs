@@ -1,0 +1,62 @@
+//! Administration of topics.
+
+use super::{SEND, SendRequest, run};
+use crate::gateway::rocketmq::remoting::{Command, Status};
+use serde_json::{Value, json};
+
+fn update(queues: u32, attributes: &str) -> Command {
+    let request = Command::new(17).field("topic", "shop%orders").field("attributes", attributes).field("perm", 6);
+    request.field("readQueueNums", queues).field("writeQueueNums", queues)
+}
+
+#[test]
+fn rocketmq_topic_is_created_grown_and_described_and_invalid_changes_are_rejected() {
+    run(1, async |cluster| {
+        let admin = cluster.connect(1);
+        let describe = async || {
+            let config: Value = admin.ok(Command::new(351).field("topic", "shop%orders")).await.json().unwrap();
+            (config["writeQueueNums"].clone(), config["attributes"].clone())
+        };
+        for _ in 0..2 {
+            admin.ok(update(1, "+message.type=FIFO,+cleanup.policy=DELETE")).await;
+        }
+        admin.ok(update(2, "")).await;
+        assert_eq!(describe().await, (json!(2), json!({ "message.type": "FIFO" })));
+
+        for (request, status) in [
+            (update(1, ""), Status::INVALID_PARAMETER),
+            (update(0, ""), Status::INVALID_PARAMETER),
+            (update(2, "+colour=red"), Status::INVALID_PARAMETER),
+            (update(2, "+message.type=FAST"), Status::INVALID_PARAMETER),
+            (update(2, "+cleanup.policy=COMPACTION"), Status::NOT_SUPPORTED),
+            (Command::new(351).field("topic", "missing"), Status::TOPIC_NOT_EXIST),
+        ] {
+            assert_eq!(admin.call(request.clone()).await.status(), status, "{request:?}");
+        }
+
+        admin.ok(update(2, "-message.type")).await;
+        assert_eq!(describe().await, (json!(2), json!({})));
+        let all: Value = admin.ok(Command::new(21)).await.json().unwrap();
+        assert_eq!(all["topicConfigTable"]["shop%orders"]["readQueueNums"], 2);
+    });
+}
+
+#[test]
+fn rocketmq_topic_is_listed_with_its_offsets_and_deleted_with_its_schedule() {
+    run(1, async |cluster| {
+        let admin = cluster.connect(1);
+        let request = |code| Command::new(code).field("topic", "orders");
+        admin.ok(SendRequest { queue: 1, ..SEND }.command(cluster, "now")).await;
+        admin.ok(SendRequest { properties: &[("DELAY", "18")], ..SEND }.command(cluster, "later")).await;
+
+        assert_eq!(admin.ok(Command::new(206)).await.json(), Ok(json!({ "topicList": ["orders"] })));
+        let stats = admin.ok(request(202)).await;
+        let stats = str::from_utf8(&stats.body).unwrap();
+        let entry = r#""queueId":1,"topic":"orders"}:{"lastUpdateTimestamp":0,"maxOffset":1,"minOffset":0}}}"#;
+        assert!(stats.starts_with(r#"{"offsetTable":{{"brokerName":"#) && stats.ends_with(entry), "{stats}");
+
+        admin.ok(request(215)).await;
+        admin.ok(request(216)).await;
+        assert!(cluster.client(1).admin().topics().await.unwrap().is_empty());
+    });
+}

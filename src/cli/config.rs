@@ -209,6 +209,8 @@ pub(super) fn dev_node(config: &Config) -> ClusterNode {
         native: advertised(Protocol::Native),
         http: advertised(Protocol::Http),
         kafka: advertised(Protocol::Kafka),
+        rocketmq: advertised(Protocol::Rocketmq),
+        rocketmq_grpc: advertised(Protocol::RocketmqGrpc),
         config: format!("node-{}.toml", config.node.id).into(),
         pid: None,
     }

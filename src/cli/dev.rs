@@ -11,16 +11,18 @@
 //! ```
 
 mod exposure;
+mod gateways;
 
 use super::{ClusterFile, ClusterNode, output};
 use crate::{
     client::locator::{DevProfile, Environment},
     clock,
-    config::{Config, Listener, Protocol, Variables},
+    config::{Config, Variables},
     limits,
 };
 use anyhow::{Context as _, bail};
 use exposure::Exposure;
+use gateways::GatewayPorts;
 use rustix::process::{Pid, Signal};
 use std::{
     io::ErrorKind,
@@ -48,10 +50,8 @@ pub(super) struct Args {
     /// First port of a new cluster; each node uses four ports, starting ten above the previous node's [default: 7420]
     #[arg(long)]
     port: Option<u16>,
-    /// First Kafka port of a new cluster; each further node uses the next port [default: 9092, or 9192, 9292, … if that
-    /// is in use; with --port, the port after each node's four]
-    #[arg(long)]
-    kafka_port: Option<u16>,
+    #[command(flatten)]
+    gateway_ports: GatewayPorts,
     #[command(flatten)]
     exposure: Exposure,
     /// Do not restart nodes that exit
@@ -208,9 +208,7 @@ fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
     let port = args.port.unwrap_or(limits::PORT_NATIVE);
     let mut configs: Vec<Config> =
         (1..=args.nodes).map(|id| super::config::build_dev_config(port, args.nodes, id)).collect::<Result<_, _>>()?;
-    for (config, port) in configs.iter_mut().zip(kafka_ports(args)?) {
-        config.listeners.0.push(Listener::with_protocol(Protocol::Kafka, ([127, 0, 0, 1], port).into()));
-    }
+    args.gateway_ports.add_listeners(&mut configs, args.port)?;
     args.exposure.apply(&mut configs)?;
 
     if let Some(data_dir) =
@@ -253,23 +251,6 @@ fn write_cluster(dir: &Path, configs: &[Config]) -> anyhow::Result<ClusterFile> 
 
     cluster.write(&dir.join("dev.toml"))?;
     Ok(cluster)
-}
-
-/// Chooses the port of each node's Kafka listener in a new cluster.
-fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
-    let consecutive_from = |first: u16| first.checked_add(args.nodes).map(|end| (first..end).collect::<Vec<_>>());
-    let ports = match (args.kafka_port, args.port) {
-        (Some(first), _) => consecutive_from(first),
-        // An explicit port suggests a second cluster on this machine, so the Kafka ports derive from it.
-        (None, Some(port)) => (0..args.nodes).map(|node| port.checked_add(4 + node * limits::PORT_STEP)).collect(),
-        (None, None) => {
-            // If the default ports are taken, by Kafka itself for example, the next free hundred is used.
-            let is_free = |ports: &Vec<u16>| ports.iter().all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-            let candidates = (0..10).filter_map(|hundred| consecutive_from(limits::PORT_KAFKA + 100 * hundred));
-            candidates.into_iter().find(is_free).or_else(|| consecutive_from(limits::PORT_KAFKA))
-        }
-    };
-    ports.with_context(|| format!("not enough ports for {} nodes", args.nodes))
 }
 
 /// Returns advice for when the cluster's ports are in use: another `dev` may be running, and paused nodes outlive
@@ -478,9 +459,7 @@ fn print_banner(args: &Args, cluster: &ClusterFile, locator: &str, elapsed: Dura
         .map(|node| vec![format!("node {}", node.id), node.native.clone(), format!("http://{}/metrics", node.http)]);
     let table = output::format_table(&["", "ADDRESS", "METRICS"], rows);
 
-    let kafka: Vec<_> = cluster.nodes.iter().map(|node| node.kafka.as_str()).filter(|it| !it.is_empty()).collect();
-    // Comma-separated, as Kafka's `bootstrap.servers` takes it.
-    let kafka = if kafka.is_empty() { String::new() } else { format!("\nkafka {}", kafka.join(",")) };
+    let gateways = gateways::format_addresses(&cluster.nodes);
 
     let flag = if args.data_dir == Path::new("highwater-dev") && !super::target::is_selected_by_environment() {
         String::new()
@@ -491,7 +470,7 @@ fn print_banner(args: &Args, cluster: &ClusterFile, locator: &str, elapsed: Dura
     output::print_line(format!(
         "A cluster of {} is ready after {:.2} s.
 
-{table}{kafka}
+{table}{gateways}
 
 Try these commands in another terminal:
   highwater{flag} topic create orders --partitions 3
@@ -519,17 +498,17 @@ mod tests {
             nodes: 1,
             data_dir: dir.join("dev"),
             port,
-            kafka_port: None,
+            gateway_ports: GatewayPorts::default(),
             exposure: Exposure::default(),
             no_restart: false,
         }
     }
 
-    /// Returns the first of five consecutive ports that are free now.
+    /// Returns the first of eight consecutive ports that are free now.
     fn find_free_ports() -> u16 {
         let is_free = |port: &u16| {
             let at = |n: u16| ("127.0.0.1", port + n);
-            (0..5).all(|n| UdpSocket::bind(at(n)).is_ok() && TcpListener::bind(at(n)).is_ok())
+            (0..8).all(|n| UdpSocket::bind(at(n)).is_ok() && TcpListener::bind(at(n)).is_ok())
         };
         // Tests run in parallel, so each call searches its own port range.
         static CALLS: AtomicU16 = AtomicU16::new(0);
@@ -600,6 +579,22 @@ mod tests {
             let certificate = crate::tls::Certificate::read(&dir.path().join("dev/certs/node-1.pem")).unwrap();
             assert!(certificate.is_valid_for(host));
         }
+    }
+
+    #[test]
+    fn cli_dev_opens_rocketmq_listeners_and_avoids_ports_that_are_taken() {
+        let dir = tempfile::tempdir().unwrap();
+        let port = find_free_ports();
+        let _taken = TcpListener::bind(("127.0.0.1", port + 6));
+        let gateway_ports = GatewayPorts { rocketmq_port: Some(port + 7), ..GatewayPorts::default() };
+        prepare_cluster(&Args { gateway_ports, ..dev_args(dir.path(), Some(port)) }).unwrap();
+
+        let nodes = ClusterFile::read(&dir.path().join("dev/dev.toml")).unwrap().nodes;
+        assert_eq!(nodes[0].rocketmq, format!("127.0.0.1:{}", port + 7));
+        assert!(nodes[0].rocketmq_grpc.starts_with("127.0.0.1:"));
+        assert_ne!(nodes[0].rocketmq_grpc, format!("127.0.0.1:{}", port + 6));
+        assert!(gateways::format_addresses(&nodes).contains(&format!("\nrocketmq {}\n", nodes[0].rocketmq)));
+        super::super::config::load(&nodes[0].config).unwrap();
     }
 
     /// A failed restart (full disk, no file descriptors) is retried after a delay and does not stop the supervisor.

@@ -135,6 +135,10 @@ struct GatewayState {
     router: OnceLock<Router>,
     #[cfg(feature = "rocketmq")]
     rocketmq: rocketmq::Shared,
+    /// The pools of RocketMQ's frames. Each is held while its native requests wait for `pools`, so sharing those
+    /// would deadlock under overload.
+    #[cfg(feature = "rocketmq")]
+    rocketmq_pools: Pools,
 }
 
 impl Gateway {
@@ -144,6 +148,8 @@ impl Gateway {
         let certificate_expires_at_s = AtomicU64::new(0);
         let next_arbiter = AtomicU64::new(0);
         Self(Arc::new(GatewayState {
+            #[cfg(feature = "rocketmq")]
+            rocketmq_pools: halved(&pools),
             env,
             arbiters,
             phases,
@@ -168,6 +174,15 @@ impl Gateway {
         &self.0.pools
     }
 
+    /// Whether any listener has records that are not yet acknowledged.
+    pub(crate) fn has_records_in_flight(&self) -> bool {
+        #[cfg(feature = "rocketmq")]
+        if self.0.rocketmq_pools.produce.used() > 0 {
+            return true;
+        }
+        self.0.pools.produce.used() > 0
+    }
+
     /// Creates the broker handle of a connection, whose responses count against its share of the pools.
     fn broker_for(&self, caller: Caller, pools: &Pools) -> Broker {
         let mut broker = self.0.broker.for_caller(caller);
@@ -182,5 +197,21 @@ impl Gateway {
         // The first poll hands the task over, and it is not awaited. A stopped arbiter drops it, which closes the
         // connection.
         let _ = self.0.arbiters.run(&self.0.env, arbiter, make_task).now_or_never();
+    }
+}
+
+/// Creates separate pools of half the size, each with room for several batches.
+#[cfg(feature = "rocketmq")]
+fn halved(pools: &Pools) -> Pools {
+    use crate::runtime::BytePool;
+
+    let half = |name, pool: &BytePool| {
+        BytePool::new(name, (pool.limit() / 2).max(4 * u64::from(crate::limits::BATCH_BYTES_MAX)))
+    };
+    Pools {
+        produce: half("RocketMQ produce", &pools.produce),
+        response: half("RocketMQ response", &pools.response),
+        control: half("RocketMQ control", &pools.control),
+        ..pools.clone()
     }
 }

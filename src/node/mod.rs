@@ -276,7 +276,7 @@ impl Node {
         // elections.
         let peers = state.peer_client.live_peers();
         leader_balancer::transfer_all(&state.manager, &state.controller, &peers, deadline - drain_time / 2).await;
-        while state.gateway.pools().produce.used() > 0 && clock::now() < deadline {
+        while state.gateway.has_records_in_flight() && clock::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

@@ -43,6 +43,12 @@ pub struct ClusterNode {
     /// The node's listener for clients of Apache Kafka, `host:port`; empty when it has none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kafka: String,
+    /// The node's name server for the classic clients of Apache RocketMQ, `host:port`; empty when it has none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub rocketmq: String,
+    /// The node's listener for the gRPC clients of Apache RocketMQ, `host:port`; empty when it has none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub rocketmq_grpc: String,
     /// The node's config file; relative to the cluster file.
     pub config: PathBuf,
     /// The node's process id, while `dev` runs the node.

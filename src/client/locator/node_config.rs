@@ -91,9 +91,18 @@ pub(super) fn describe(table: Table, path: &Path, environment: &Environment) -> 
         return Err(error.with_advice("use the config file of a node that has one"));
     };
 
-    let [http, kafka] = ["http", "kafka"].map(|kind| address(kind).map(String::from).unwrap_or_default());
-    let node =
-        ClusterNode { id: config.node.id, native: native.to_string(), http, kafka, config: path.into(), pid: None };
+    let [http, kafka, rocketmq, rocketmq_grpc] =
+        ["http", "kafka", "rocketmq", "rocketmq_grpc"].map(|kind| address(kind).map(String::from).unwrap_or_default());
+    let node = ClusterNode {
+        id: config.node.id,
+        native: native.to_string(),
+        http,
+        kafka,
+        rocketmq,
+        rocketmq_grpc,
+        config: path.into(),
+        pid: None,
+    };
     Ok(ClusterFile {
         nodes: vec![node],
         fallback_addresses: native_addresses_of_other_seeds(&config, native.port()).unwrap_or_default(),

@@ -30,7 +30,7 @@ struct State {
 }
 
 impl Context {
-    /// Creates the context of `broker`'s caller. `pools` is its connection's share of the node's pools.
+    /// Creates the context of `broker`'s caller. `pools` is its connection's share of the gateway's pools.
     pub(super) fn new(gateway: Gateway, broker: Broker, pools: Pools) -> Self {
         Self(Arc::new(State { gateway, broker, pools, client: OnceLock::new(), producer: OnceLock::new() }))
     }
@@ -63,7 +63,7 @@ impl Context {
         &self.0.gateway.0.env
     }
 
-    /// Returns the connection's share of the node's memory pools.
+    /// Returns the connection's share of the RocketMQ gateway's memory pools.
     pub(super) fn pools(&self) -> &Pools {
         &self.0.pools
     }

@@ -8,6 +8,8 @@ mod services;
 
 pub use highwater_raft::testing::fuzz::{Input, Target};
 
+#[cfg(feature = "rocketmq")]
+use crate::gateway::rocketmq::remoting;
 use crate::{
     api::{self, Kind, Message},
     batch::{self, Batch, Builder, Compression, HEADER_LEN, Producer, Record, RecordHeader},
@@ -31,6 +33,14 @@ pub fn targets() -> Vec<Target> {
         Target { name: "kafka_request", run: kafka::fuzz::fuzz_request, seeds: kafka::fuzz::seeds, allocates_max: MIB },
         Target { name: "config", run: config, seeds: config_seeds, allocates_max: MIB },
         filter::TARGET,
+        // The limit covers the buffers of an LZ4 frame with the largest blocks.
+        #[cfg(feature = "rocketmq")]
+        Target {
+            name: "rocketmq_frame",
+            run: remoting::fuzz::run,
+            seeds: remoting::fuzz::seeds,
+            allocates_max: 32 * MIB,
+        },
     ];
     own.into_iter()
         .chain(login::TARGETS)

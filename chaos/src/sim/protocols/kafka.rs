@@ -1,7 +1,7 @@
 //! Simulated Kafka clients. They find the leader through Metadata, and reach the gateway over in-memory byte streams,
 //! also in runs in which the native clients use QUIC.
 
-use super::{Consumer, FetchError, LogEnd, Producer, RETRY_DELAY, SendOutcome};
+use super::{Consumer, FetchError, LogEnd, Producer, REQUEST_TIMEOUT, RETRY_DELAY, SendOutcome, exchange};
 use crate::{
     history::{CORRUPT_VALUE, Value},
     sim::{clients, world::World},
@@ -16,15 +16,11 @@ use highwater::{
 use std::{error::Error, rc::Rc, time::Duration};
 use tokio::time::{sleep, timeout};
 
-/// Timeout of a request, after which the client closes the connection and looks for the leader again.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The `timeout_ms` of a produce request. It is below `REQUEST_TIMEOUT`, so that the broker's own timeout is exercised.
 const PRODUCE_TIMEOUT_MS: i32 = 1_200;
 const FETCH_WAIT_MS: i32 = 500;
 /// The time for which an idempotent producer retries a batch.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum latency between a client and a node, each way, in microseconds.
-const LATENCY_US_MAX: u64 = 3_000;
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 /// The error code that promises that nothing was appended.
@@ -104,28 +100,6 @@ impl PartitionClient {
         }
         builder.build().expect("the batch is not empty")
     }
-}
-
-/// Carries a request to `node` and its response back. Either is lost while the node is cut off from clients.
-async fn exchange<T>(
-    world: &World,
-    node: u32,
-    request: impl Future<Output = Result<T, KafkaError>>,
-) -> Result<T, KafkaError> {
-    let transmit = async || {
-        sleep(Duration::from_micros(world.env.random_below(LATENCY_US_MAX))).await;
-        let is_lost = world.reachability.borrow().unreachable_nodes().contains(&node);
-        if is_lost {
-            std::future::pending::<()>().await;
-        }
-    };
-    let round_trip = async {
-        transmit().await;
-        let response = request.await;
-        transmit().await;
-        response
-    };
-    timeout(REQUEST_TIMEOUT, round_trip).await.map_err(std::io::Error::from)?
 }
 
 /// A producer with `acks=all` that resends a batch, with the same sequence number, until it is acknowledged.

@@ -5,6 +5,7 @@
 //! [`Protocol`] that spawns them. The functions here draw the load and write the history.
 
 mod kafka;
+mod rocketmq;
 mod routed;
 
 use super::{coverage, world::World};
@@ -12,10 +13,14 @@ use crate::history::{EventKind, UNKNOWN_EPOCH, Value};
 use futures_util::{FutureExt as _, future::LocalBoxFuture};
 use serde::{Deserialize, Serialize};
 use std::{rc::Rc, time::Duration};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// The first id of these clients in the history, above those of all native clients.
 pub(super) const FIRST_CLIENT_ID: u32 = 1_000_000;
+/// Timeout of a request, after which the client closes the connection.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Maximum latency between a client and a node, each way, in microseconds.
+const LATENCY_US_MAX: u64 = 3_000;
 /// Delay before a client retries after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum pause between two requests of a client, in milliseconds.
@@ -31,17 +36,19 @@ pub enum Protocol {
     Kafka,
     /// A native producer whose requests are routed through a random node.
     Routed,
+    /// A producer that never retries and a pull consumer, both of RocketMQ's Remoting protocol.
+    Rocketmq,
 }
 
 impl Protocol {
     /// All protocols.
-    pub const ALL: &[Protocol] = &[Protocol::Kafka, Protocol::Routed];
+    pub const ALL: &[Protocol] = &[Protocol::Kafka, Protocol::Routed, Protocol::Rocketmq];
 
     /// Prepares a node that has just started for this protocol's clients.
     pub(super) fn on_node_started(self, node: &highwater::node::Node) {
         match self {
             Protocol::Kafka => kafka::advertise(node),
-            Protocol::Routed => {}
+            Protocol::Routed | Protocol::Rocketmq => {}
         }
     }
 
@@ -54,6 +61,10 @@ impl Protocol {
                 run_consumer::<kafka::KafkaConsumer>(world.clone(), partition).boxed_local(),
             ],
             Protocol::Routed => vec![run_producer::<routed::RoutedProducer>(world.clone(), partition).boxed_local()],
+            Protocol::Rocketmq => vec![
+                run_producer::<rocketmq::RemotingProducer>(world.clone(), partition).boxed_local(),
+                run_consumer::<rocketmq::PullConsumer>(world.clone(), partition).boxed_local(),
+            ],
         }
     }
 }
@@ -198,6 +209,28 @@ async fn read_from(world: &World, (process, partition): (u32, u32), consumer: &m
         }
         pause(world).await;
     }
+}
+
+/// Carries a request to `node` and its response back. Either is lost while the node is cut off from clients.
+async fn exchange<T, E: From<std::io::Error>>(
+    world: &World,
+    node: u32,
+    request: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let transmit = async || {
+        sleep(Duration::from_micros(world.env.random_below(LATENCY_US_MAX))).await;
+        let is_lost = world.reachability.borrow().unreachable_nodes().contains(&node);
+        if is_lost {
+            std::future::pending::<()>().await;
+        }
+    };
+    let round_trip = async {
+        transmit().await;
+        let response = request.await;
+        transmit().await;
+        response
+    };
+    timeout(REQUEST_TIMEOUT, round_trip).await.map_err(std::io::Error::from)?
 }
 
 fn record_timeout(world: &World, process: u32, timeout: Duration) {

@@ -12,6 +12,8 @@ mod command;
 mod connection;
 mod dispatch;
 pub(super) mod frame;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod fuzz;
 mod group_admin;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod in_process;

@@ -123,7 +123,7 @@ struct Server {
 
 impl Server {
     fn new(gateway: Gateway, sasl: &Sasl, endpoints: Endpoints) -> Self {
-        let pools = gateway.0.pools.for_connection();
+        let pools = gateway.0.rocketmq_pools.for_connection();
         let caller = sasl.caller().clone();
         let broker = gateway.broker_for(Caller::without_rights(), &pools);
         let new_context = {

@@ -5,3 +5,4 @@ mod leases;
 mod members;
 mod send;
 mod transactions;
+mod wire;

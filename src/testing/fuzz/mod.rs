@@ -9,7 +9,7 @@ mod services;
 pub use highwater_raft::testing::fuzz::{Input, Target};
 
 #[cfg(feature = "rocketmq")]
-use crate::gateway::rocketmq::remoting;
+use crate::gateway::rocketmq::{grpc, remoting};
 use crate::{
     api::{self, Kind, Message},
     batch::{self, Batch, Builder, Compression, HEADER_LEN, Producer, Record, RecordHeader},
@@ -41,6 +41,8 @@ pub fn targets() -> Vec<Target> {
             seeds: remoting::fuzz::seeds,
             allocates_max: 32 * MIB,
         },
+        #[cfg(feature = "rocketmq")]
+        Target { name: "rocketmq_grpc", run: grpc::fuzz::decode, seeds: grpc::fuzz::seeds, allocates_max: 32 * MIB },
     ];
     own.into_iter()
         .chain(login::TARGETS)

@@ -35,6 +35,8 @@ pub(super) enum Stage {
 pub(in crate::gateway::rocketmq) struct Connection {
     context: RefCell<Context>,
     pub(super) endpoints: Endpoints,
+    /// Whether the client has requested a route.
+    pub(super) has_requested_route: Cell<bool>,
     outbox: Rc<Outbox>,
     stage: watch::Sender<Stage>,
     next_opaque: Cell<i32>,
@@ -48,6 +50,7 @@ impl Connection {
         Self {
             context: RefCell::new(context),
             endpoints,
+            has_requested_route: Cell::new(false),
             outbox,
             stage: watch::Sender::new(Stage::Open),
             next_opaque: Cell::new(0),

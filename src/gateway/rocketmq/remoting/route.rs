@@ -35,6 +35,12 @@ impl NamedBroker {
 
 /// Serves `GET_ROUTEINFO_BY_TOPIC`.
 pub(super) async fn route(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    if !connection.has_requested_route.replace(true) {
+        // Consumer groups need a feature level that is best raised early, while all nodes are up.
+        let context = connection.context();
+        connection.spawn(async move { _ = context.broker().enable_self_assignment().await });
+    }
+
     let queues = queue_count(&connection.context(), &request.topic("topic")?)?;
     let brokers = brokers(&connection);
 

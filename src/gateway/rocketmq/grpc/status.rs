@@ -87,11 +87,13 @@ impl Failure {
 
         let class = match self.code {
             Code::Unauthorized | Code::Forbidden => Class::Denied,
+            Code::IllegalTopic | Code::IllegalConsumerGroup => Class::BadName,
             Code::TopicNotFound => Class::UnknownTopic,
             Code::ConsumerGroupNotFound => Class::UnknownGroup,
             Code::PayloadTooLarge | Code::MessageBodyTooLarge => Class::BatchTooLarge,
             Code::TooManyRequests => Class::Overloaded,
-            Code::HaNotAvailable | Code::InternalServerError => Class::Unavailable,
+            Code::HaNotAvailable => Class::NotReady,
+            Code::InternalServerError => Class::Internal,
             Code::Unsupported => Class::Unsupported,
             _ => Class::BadRequest,
         };

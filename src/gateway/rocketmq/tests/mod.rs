@@ -1,6 +1,7 @@
 //! Tests of the RocketMQ gateway, on clusters in virtual time.
 
 pub(super) mod fixture;
+mod grpc;
 mod leases;
 mod members;
 mod send;

@@ -41,12 +41,21 @@ pub struct Records {
     records: Option<Bytes>,
     position: usize,
     next_index: u32,
+    /// The index of the first record to return.
+    first_index: u32,
     finished: bool,
 }
 
 impl Records {
     pub(super) fn new(batch: Batch) -> Self {
-        Self { batch, records: None, position: 0, next_index: 0, finished: false }
+        Self { batch, records: None, position: 0, next_index: 0, first_index: 0, finished: false }
+    }
+
+    /// Leaves out the records below an offset, without decoding their fields.
+    #[cfg(feature = "rocketmq")]
+    pub(crate) fn starting_at(self, offset: u64) -> Self {
+        let skipped = offset.saturating_sub(self.batch.header().base_offset.max(0).unsigned_abs());
+        Self { first_index: u32::try_from(skipped).unwrap_or(u32::MAX).min(self.batch.count()), ..self }
     }
 
     fn read_next(&mut self) -> Result<Option<Record>, RecordsError> {
@@ -57,6 +66,14 @@ impl Records {
                 self.records.insert(codec.decompress(&self.batch.bytes().slice(HEADER_LEN..))?).clone()
             }
         };
+
+        while self.next_index < self.first_index {
+            let mut decoder =
+                RecordDecoder { bytes: &records, position: self.position, end: records.len(), index: self.next_index };
+            decoder.read_preamble(&self.batch)?;
+            self.position = decoder.end;
+            self.next_index += 1;
+        }
 
         if self.next_index == self.batch.count() {
             return match records.len() - self.position {

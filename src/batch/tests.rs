@@ -39,6 +39,18 @@ fn build_batch(records: &[RecordFields], compression: Compression, producer: Opt
 
 const PRODUCER: Producer = Producer { id: ProducerId(0x12_3456_7890), epoch: 7, sequence: 42 };
 
+#[cfg(feature = "rocketmq")]
+#[test]
+fn record_batch_read_from_an_offset_yields_the_records_from_there_on() {
+    for compression in Compression::ALL {
+        let batch = build_batch(&golden_records(), compression, None);
+        for offset in 0..6_u8 {
+            let expected: Vec<_> = batch.records().skip(offset.into()).collect();
+            assert_eq!(batch.records().starting_at(offset.into()).collect::<Vec<_>>(), expected);
+        }
+    }
+}
+
 #[test]
 fn record_batch_parser_accepts_batches_written_by_kafka_clients() {
     for (bytes, codec, producer) in [

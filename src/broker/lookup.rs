@@ -41,6 +41,14 @@ impl Broker {
             .filter(|_| self.may_look_up(Resource::Topic(name)))
     }
 
+    /// Waits until this node knows a topic that the caller may see.
+    #[cfg(feature = "rocketmq")]
+    pub(crate) async fn wait_for_topic(&self, name: &str) {
+        let mut changes = self.controller.watch_metadata_version();
+        // The wait fails only when the node stops.
+        while self.topic_id(name).is_none() && changes.changed().await.is_ok() {}
+    }
+
     /// Finds the name of a topic that the caller may see.
     pub fn topic_name(&self, topic: TopicId) -> Option<TopicName> {
         self.controller.metadata().name_of(topic).filter(|name| self.may_look_up((*name).into())).cloned()

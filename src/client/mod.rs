@@ -107,6 +107,8 @@ mod refresher;
 mod replay;
 mod request;
 mod schedule;
+#[cfg(feature = "rocketmq")]
+mod shared_fetch;
 mod shutdown;
 mod stats;
 mod times;
@@ -144,6 +146,8 @@ pub use quic::QuicDialer;
 pub use record::{Acked, Delivery, Record};
 pub use replay::{Replay, ReplayError, SkippedLetter};
 pub use request::{Reply, Request};
+#[cfg(feature = "rocketmq")]
+pub(crate) use shared_fetch::{PartitionRead, ReadOutcome, SharedFetcher};
 pub use stats::Stats;
 pub use trace::TraceContext;
 pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};

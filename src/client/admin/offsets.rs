@@ -51,6 +51,21 @@ impl Admin {
         Ok(lookup(Position::Earliest).await?..lookup(Position::Latest).await?)
     }
 
+    /// Returns the offset at a position in one partition of a topic that this client has looked up.
+    #[cfg(feature = "rocketmq")]
+    pub(crate) async fn offset_at(
+        &self,
+        topic: &crate::client::Topic,
+        partition: u32,
+        position: Position,
+    ) -> Result<u64, AdminError> {
+        let at = TopicPartition { topic: topic.id, partition };
+        match self.query_offsets(vec![(at, topic.name.to_string(), position)]).await {
+            (_, Some(error)) => Err(error),
+            (found, None) => Ok(found.get(&at).copied().unwrap_or_default()),
+        }
+    }
+
     /// Returns the offsets at a position in those of `partitions` whose leaders respond.
     #[cfg(feature = "cli")]
     pub(crate) async fn known_offsets(

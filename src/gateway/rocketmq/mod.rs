@@ -15,6 +15,7 @@
 mod access;
 mod context;
 mod error;
+mod filter;
 mod groups;
 pub(crate) mod grpc;
 mod leases;
@@ -22,6 +23,7 @@ mod message;
 mod names;
 mod publish;
 pub(crate) mod remoting;
+mod retry;
 mod shared;
 #[cfg(test)]
 mod tests;

@@ -8,5 +8,6 @@ use std::sync::OnceLock;
 pub(in crate::gateway) struct Shared {
     /// The client behind [`Context::node_client`](super::Context::node_client).
     pub(super) node_client: OnceLock<Client>,
+    pub(super) read_ahead: OnceLock<super::remoting::ReadAhead>,
     pub(super) check_turns: super::transactions::CheckTurns,
 }

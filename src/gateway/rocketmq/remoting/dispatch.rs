@@ -37,6 +37,15 @@ requests! {
     351 => Metadata, topic_admin::describe;
     202 => ListOffsets, topic_admin::stats;
     37 => PurgeQueue, transactions::end;
+    11 | 361 => Fetch, pull::pull;
+    46 => Metadata, pull::check_filter;
+    36 => Settle, send_back::send_back;
+    14 => ReadGroup, offsets::committed;
+    15 => Commit, offsets::commit;
+    29 => ListOffsets, offsets::search;
+    30 => ListOffsets, offsets::end;
+    31 => ListOffsets, offsets::start;
+    32 => ListOffsets, offsets::earliest_store_time;
     105 => Metadata, route::route;
     106 => Metadata, route::cluster;
     34 => Heartbeat, membership::heartbeat;

@@ -4,6 +4,7 @@
 #[derive(Default)]
 pub(in crate::gateway::rocketmq) struct State {
     pub(super) membership: super::membership::State,
+    pub(super) pull: super::pull::State,
     pub(super) reply: super::reply::State,
     pub(super) send: super::send::State,
     pub(super) transactions: super::transactions::State,

@@ -1,0 +1,134 @@
+//! Offsets of a queue: those that a consumer group has committed, its start and end, and those of points in time.
+
+use super::{
+    Command, Connection, Response, Status, membership,
+    pull::{Queue, Reader},
+};
+use crate::{
+    client::Topic,
+    clock,
+    gateway::rocketmq::{Context, Error, ErrorKind, message::Message, names::Target},
+    types::{Position, TopicPartition, security::Operation},
+};
+use std::{ops::Range, rc::Rc, time::Duration};
+
+/// Age of a queue's first message up to which a new consumer group starts there, whichever start its client prefers.
+/// RocketMQ does so while that message is in memory, and applications rely on it when they start beside their producer.
+const RECENT_START_MS: u64 = 3_600_000;
+/// Time after which a client has given up on its request for a committed offset.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Serves `QUERY_CONSUMER_OFFSET`.
+pub(super) async fn committed(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let client_deadline = clock::now() + CLIENT_TIMEOUT;
+    match start_offset(&connection, &request).await {
+        Ok(Some(offset)) => Ok(Response::ok().field("offset", offset)),
+        Ok(None) => Ok(Response::status(Status::QUERY_NOT_FOUND, "the consumer group has no offset in this queue")),
+        Err(error) => {
+            // Older clients take any error for a missing offset, and skip to the end. After a timeout they ask again.
+            if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Internal) {
+                tokio::time::sleep_until(client_deadline).await;
+            }
+            Err(error)
+        }
+    }
+}
+
+/// Serves `UPDATE_CONSUMER_OFFSET`.
+pub(super) async fn commit(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let group = request.group("consumerGroup")?;
+    let queue = Queue::of_request(&request)?;
+    let offset = request.parse("commitOffset")?;
+
+    let context = connection.context();
+    context.broker().check(Operation::Read, (&group).into())?;
+    // Without its topic the queue is empty, and a consumer starts at 0 in any case.
+    if let Some(topic) = queue.find(&context, Operation::Read).await? {
+        let partition = TopicPartition { topic: topic.id, partition: queue.partition };
+        membership::commit(&connection, &group, partition, offset)?.stored().await?;
+    }
+    Ok(Response::ok())
+}
+
+/// Serves `SEARCH_OFFSET_BY_TIMESTAMP`: the first message at or after a time, or the last one at or before it.
+pub(super) async fn search(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let timestamp: i64 = request.parse("timestamp")?;
+    let offset = if request.get("boundaryType").is_some_and(|boundary| boundary.eq_ignore_ascii_case("upper")) {
+        let after = look_up(&connection, &request, Position::Time(timestamp.saturating_add(1))).await?;
+        after.saturating_sub(1).max(look_up(&connection, &request, Position::Earliest).await?)
+    } else {
+        look_up(&connection, &request, Position::Time(timestamp)).await?
+    };
+    Ok(Response::ok().field("offset", offset))
+}
+
+/// Serves `GET_MAX_OFFSET`.
+pub(super) async fn end(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    Ok(Response::ok().field("offset", look_up(&connection, &request, Position::Latest).await?))
+}
+
+/// Serves `GET_MIN_OFFSET`.
+pub(super) async fn start(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    Ok(Response::ok().field("offset", look_up(&connection, &request, Position::Earliest).await?))
+}
+
+/// Serves `GET_EARLIEST_MSG_STORETIME`. The time of an empty queue is −1.
+pub(super) async fn earliest_store_time(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let context = connection.context();
+    let queue = Queue::of_request(&request)?;
+    let mut first = None;
+    if let Some(topic) = queue.find(&context, Operation::Read).await? {
+        let start = offset_at(&context, Some(&*topic), queue.partition, Position::Earliest).await?;
+        first = Reader::of(&connection).record(topic, queue.partition, start).await?;
+    }
+
+    let stored_ms = first.map_or(-1, |record| Message::from_record(&queue.name, queue.partition, record).stored_ms);
+    Ok(Response::ok().field("timestamp", stored_ms))
+}
+
+/// Returns the offsets of a queue's messages. Without a topic, the queue is empty.
+pub(super) async fn stored_offsets(
+    context: &Context,
+    topic: Option<&Topic>,
+    partition: u32,
+) -> Result<Range<u64>, Error> {
+    let start = offset_at(context, topic, partition, Position::Earliest).await?;
+    Ok(start..offset_at(context, topic, partition, Position::Latest).await?)
+}
+
+/// Returns the offset at which a consumer group continues; `None` if its client is to choose one.
+async fn start_offset(connection: &Rc<Connection>, request: &Command) -> Result<Option<u64>, Error> {
+    let group = request.group("consumerGroup")?;
+    let queue = Queue::of_request(request)?;
+    let may_default = request.optional("setZeroIfNotFound")?.unwrap_or(true);
+
+    let context = connection.context();
+    context.broker().check(Operation::Describe, (&group).into())?;
+    let Some(topic) = queue.find(&context, Operation::Describe).await? else { return Ok(may_default.then_some(0)) };
+    let partition = TopicPartition { topic: topic.id, partition: queue.partition };
+    let committed = membership::committed(connection, &group, partition).await?;
+    if committed.is_some() || !may_default {
+        return Ok(committed);
+    }
+
+    // A consumer group must not skip its own retries.
+    if matches!(&queue.target, Target::Retry(owner) if *owner == group) {
+        return offset_at(&context, Some(&*topic), queue.partition, Position::Earliest).await.map(Some);
+    }
+    let recent = Position::Time(context.env().now_ms().saturating_sub(RECENT_START_MS).cast_signed());
+    let first_recent = offset_at(&context, Some(&*topic), queue.partition, recent).await?;
+    Ok((first_recent == 0).then_some(0))
+}
+
+/// Returns the offset at a position in the queue that a request names.
+async fn look_up(connection: &Connection, request: &Command, position: Position) -> Result<u64, Error> {
+    let context = connection.context();
+    let queue = Queue::of_request(request)?;
+    let topic = queue.find(&context, Operation::Describe).await?;
+    offset_at(&context, topic.as_deref(), queue.partition, position).await
+}
+
+async fn offset_at(context: &Context, topic: Option<&Topic>, partition: u32, position: Position) -> Result<u64, Error> {
+    let Some(topic) = topic else { return Ok(0) };
+    Ok(Box::pin(context.client().admin().offset_at(topic, partition, position)).await?)
+}

@@ -1,0 +1,248 @@
+//! A connection's reads from partitions, and the pages that it has read ahead.
+//!
+//! Clients pull 32 messages at a time, while a stored batch may hold thousands. The rest of a fetch is therefore kept
+//! for the queue's next pulls.
+//!
+//! **Invariants**
+//! - Pages count against a pool of their own, so slow consumers hold no memory that other responses need. While it is
+//!   full, pulls are still served, but each reads its batch again.
+//! - Fetched batches count against the response pool until they are encoded.
+
+use super::{
+    Pull, Pulled,
+    enabled::EnabledGroups,
+    page::{Layout, Page},
+};
+use crate::{
+    batch::{self, Compression, Record},
+    client::{PartitionRead, ReadOutcome, SharedFetcher, Topic},
+    clock,
+    gateway::rocketmq::{Context, Error, ErrorKind, remoting::Connection},
+    limits,
+    runtime::{BytePermit, BytePool, Claim},
+    types::{GroupName, TopicPartition},
+};
+use bytes::Bytes;
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    rc::{Rc, Weak},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
+
+/// Size of a fetch from one partition, in bytes.
+const FETCH_BYTES: u32 = 256 * limits::KIB;
+/// Size of a fetch from one partition while there is no memory for its rest, in bytes.
+const SCARCE_FETCH_BYTES: u32 = 32 * limits::KIB;
+/// Size in bytes up to which uncompressed batches are decoded on the connection's arbiter.
+const INLINE_BYTES_MAX: usize = 64 * limits::KIB as usize;
+/// Maximum number of other responses that a node decodes at once. Each takes a thread, and a decompressed batch.
+const DECODERS_MAX: usize = 4;
+/// Longest wait for memory, or for a decoder.
+const CAPACITY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a page that no pull has used is dropped. It may take twice as long.
+const PAGE_IDLE_TIME: Duration = Duration::from_secs(5);
+
+/// The resources that the readers of a node share.
+pub(in crate::gateway::rocketmq) struct ReadAhead {
+    /// The pool for pages, which has half the size of the response pool.
+    pool: BytePool,
+    decoders: Semaphore,
+}
+
+impl ReadAhead {
+    fn of(context: &Context) -> &Self {
+        context.shared().read_ahead.get_or_init(|| Self {
+            pool: BytePool::new("read-ahead", context.pools().response.limit() / 2),
+            decoders: Semaphore::new(DECODERS_MAX),
+        })
+    }
+
+    /// Returns the bytes that the node's pages hold.
+    #[cfg(test)]
+    pub(in crate::gateway::rocketmq) fn used_bytes(&self) -> u64 {
+        self.pool.used()
+    }
+}
+
+/// A connection's reader, from its first read on.
+#[derive(Default)]
+pub(in crate::gateway::rocketmq) struct State(RefCell<Option<Rc<Reader>>>);
+
+pub(in crate::gateway::rocketmq::remoting) struct Reader {
+    context: Context,
+    fetcher: SharedFetcher,
+    /// The connection's share of the pool for pages.
+    pool: BytePool,
+    pages: RefCell<BTreeMap<(TopicPartition, GroupName), KeptPage>>,
+    pub(super) enabled_groups: EnabledGroups,
+}
+
+struct KeptPage {
+    page: Page,
+    /// The kind and text of the filter that selected the page's messages.
+    expression: (String, String),
+    /// Whether a pull has used the page since the last check for idle ones.
+    is_used: bool,
+}
+
+impl Reader {
+    /// Returns the reader for the connection's current caller.
+    pub(in crate::gateway::rocketmq::remoting) fn of(connection: &Connection) -> Rc<Self> {
+        let context = connection.context();
+        let mut current = connection.state.pull.0.borrow_mut();
+        if let Some(reader) = current.as_ref().filter(|it| std::ptr::eq(it.context.client(), context.client())) {
+            return reader.clone();
+        }
+
+        let (fetcher, fetching) = context.client().shared_fetcher();
+        let pool = &ReadAhead::of(&context).pool;
+        let pool = pool.share("connection's read-ahead", pool.limit() / limits::POOL_SHARE);
+        let reader = Rc::new(Self {
+            context,
+            fetcher,
+            pool,
+            pages: RefCell::default(),
+            enabled_groups: EnabledGroups::default(),
+        });
+        connection.spawn(fetching);
+        connection.spawn(drop_idle_pages(Rc::downgrade(&reader)));
+        current.insert(reader).clone()
+    }
+
+    /// Reads the record at an offset; `None` if there is none.
+    pub(in crate::gateway::rocketmq::remoting) async fn record(
+        &self,
+        topic: Arc<Topic>,
+        partition: u32,
+        offset: u64,
+    ) -> Result<Option<Record>, Error> {
+        let read = PartitionRead { topic, partition, offset, filter: None, bytes_max: 1, wait_until: clock::now() };
+        let (ReadOutcome::Batches(_, batches), _permit) = self.read(&read).await? else { return Ok(None) };
+
+        let find = move |batches: Bytes| -> Result<Option<Record>, Error> {
+            let Some(batch) = batch::split_stored(batches).next().transpose()? else { return Ok(None) };
+            // A copy, so that the record does not keep its batch in memory.
+            let copy = |bytes: Option<Bytes>| bytes.map(|bytes| Bytes::copy_from_slice(&bytes));
+            Ok(batch.records().starting_at(offset).next().transpose()?.map(|mut record| {
+                record.headers.iter_mut().for_each(|header| header.value = copy(header.value.take()));
+                Record { key: copy(record.key), value: copy(record.value), ..record }
+            }))
+        };
+        self.decode(batches, find).await
+    }
+
+    /// Returns the size that the next fetch should have.
+    pub(super) fn fetch_bytes(&self) -> u32 {
+        if self.pool.try_acquire(FETCH_BYTES.into()).is_ok() { FETCH_BYTES } else { SCARCE_FETCH_BYTES }
+    }
+
+    /// Serves a pull from the queue's page, if that is possible. Drops the page unless it can serve the next pull.
+    pub(super) fn take_read_ahead(&self, topic: &Topic, pull: &Pull<'_>) -> Option<Pulled> {
+        let key = page_key(topic, pull);
+        let mut pages = self.pages.borrow_mut();
+        let kept = pages.get_mut(&key)?;
+        kept.is_used = true;
+
+        let has_same_filter = kept.expression.0 == pull.expression.kind && kept.expression.1 == pull.expression.text;
+        let is_usable = has_same_filter && kept.page.covers(pull.offset);
+        let pulled = is_usable.then(|| kept.page.slice(pull.offset, pull.limits));
+        if !pulled.as_ref().is_some_and(|pulled| kept.page.covers(pulled.next_offset)) {
+            pages.remove(&key);
+        }
+        pulled
+    }
+
+    /// Serves a pull with a new fetch, and keeps the rest of that.
+    pub(super) async fn pull(&self, read: PartitionRead, layout: Layout, pull: &Pull<'_>) -> Result<Pulled, Error> {
+        let key = page_key(&read.topic, pull);
+        let (outcome, _permit) = self.read(&read).await?;
+        let (response, batches) = match outcome {
+            ReadOutcome::Batches(response, batches) => (response, batches),
+            ReadOutcome::OutOfRange(stored) => return Ok(Pulled::out_of_range(pull.offset, stored)),
+            ReadOutcome::AtEnd => {
+                // An empty response has no log start, and no client needs it enough to justify another request.
+                let log_start = self.context.broker().replica_watermarks(key.0).map_or(0, |local| local.log_start);
+                return Ok(Pulled::at_end(log_start.min(pull.offset)..pull.offset));
+            }
+        };
+
+        let limits = pull.limits;
+        let pool = self.pool.clone();
+        let encode = move |batches: Bytes| Page::encode(&read, (response, batches), &layout, limits, &pool);
+        let page = self.decode(batches, encode).await?;
+
+        let pulled = page.slice(pull.offset, limits);
+        if page.covers(pulled.next_offset) {
+            let expression = (pull.expression.kind.to_owned(), pull.expression.text.to_owned());
+            self.pages.borrow_mut().insert(key, KeptPage { page, expression, is_used: true });
+        }
+        Ok(pulled)
+    }
+
+    /// Makes a read, and reserves its batches in the response pool.
+    async fn read(&self, read: &PartitionRead) -> Result<(ReadOutcome, Option<BytePermit>), Error> {
+        let pool = &self.context.pools().response;
+        let mut held: Option<(u64, BytePermit)> = None;
+        loop {
+            let outcome = self.fetcher.read(read).await?;
+            let bytes = match &outcome {
+                ReadOutcome::Batches(_, batches) => batches.len() as u64,
+                ReadOutcome::AtEnd | ReadOutcome::OutOfRange(_) => 0,
+            };
+            if bytes <= held.as_ref().map_or(0, |(reserved, _)| *reserved) {
+                return Ok((outcome, held.map(|(_, permit)| permit)));
+            }
+
+            let is_repeated = held.take().is_some();
+            match pool.try_reserve(bytes, Claim::whole(bytes)) {
+                Ok(permit) => return Ok((outcome, Some(permit))),
+                Err(_) if is_repeated => return Err(overloaded()),
+                // The batches are not kept while they wait for their memory: they are fetched again.
+                Err(_) => drop(outcome),
+            }
+            let bytes = bytes.max(read.bytes_max.into());
+            let permit = timeout(CAPACITY_TIMEOUT, pool.reserve(bytes, Claim::whole(bytes))).await;
+            held = Some((bytes, permit.map_err(|_| overloaded())?));
+        }
+    }
+
+    /// Runs `work` on fetched batches: on another thread, unless it is known to be short.
+    async fn decode<T: Send + 'static>(
+        &self,
+        batches: Bytes,
+        work: impl FnOnce(Bytes) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let is_plain = |batch: batch::Batch| matches!(batch.header().compression(), Ok(Compression::None));
+        if batches.len() <= INLINE_BYTES_MAX && batch::split_trusted(batches.clone()).flatten().all(is_plain) {
+            return work(batches);
+        }
+
+        let decoder = timeout(CAPACITY_TIMEOUT, ReadAhead::of(&self.context).decoders.acquire()).await;
+        let _decoder = decoder.ok().and_then(Result::ok).ok_or_else(overloaded)?;
+        self.context.env().compute(move || work(batches)).await
+    }
+}
+
+fn page_key(topic: &Topic, pull: &Pull<'_>) -> (TopicPartition, GroupName) {
+    (TopicPartition { topic: topic.id, partition: pull.queue.partition }, pull.group.clone())
+}
+
+fn overloaded() -> Error {
+    Error::new(ErrorKind::Overloaded, "this node has too many reads in progress; retry later")
+}
+
+/// Drops the pages of queues that are no longer pulled, as after a rebalance.
+async fn drop_idle_pages(reader: Weak<Reader>) {
+    loop {
+        sleep(PAGE_IDLE_TIME).await;
+        let Some(reader) = reader.upgrade() else { return };
+        reader.pages.borrow_mut().retain(|_, kept| std::mem::take(&mut kept.is_used));
+        reader.enabled_groups.forget_unused();
+    }
+}

@@ -1,0 +1,65 @@
+//! Send-back: a consumer reports a message that it has failed to process, by its position.
+
+use super::{
+    Command, Connection, Response,
+    pull::{Queue, Reader},
+    stored::{Location, PhysicalOffset},
+};
+use crate::{
+    gateway::rocketmq::{
+        Error, ErrorKind,
+        message::{Message, property},
+        names::Target,
+        retry,
+    },
+    runtime::Claim,
+    types::security::Operation,
+};
+use std::rc::Rc;
+
+/// Serves `CONSUMER_SEND_MSG_BACK`. It responds once a quorum has stored the copy, since the client then commits.
+pub(super) async fn send_back(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let group = request.group("group")?;
+    let origin = request.topic("originTopic")?;
+    let delay_level = request.optional("delayLevel")?.unwrap_or(0);
+    let retries_max = request.optional("maxReconsumeTimes")?;
+    let physical = PhysicalOffset::unpack(request.parse("offset")?)?;
+    let PhysicalOffset { location, partition, offset } = physical;
+
+    let context = connection.context();
+    context.broker().check(Operation::Read, (&group).into())?;
+    let queue = match location {
+        Location::Topic | Location::DeadLetters => Queue::new(origin.clone(), partition)?,
+        Location::Retry => Queue::new(Target::Retry(group.clone()), partition)?,
+        Location::Half => return Err(Error::invalid("a half message cannot be sent back; end its transaction")),
+    };
+
+    let record = match queue.find(&context, Operation::Read).await? {
+        Some(topic) => Reader::of(&connection).record(topic, partition, offset).await?,
+        None => None,
+    };
+    let record = record.ok_or_else(|| {
+        let problem = format!("message {}/{partition}:{offset} not found; send its content instead", queue.name);
+        Error::new(ErrorKind::NotFound, problem)
+    })?;
+
+    // The request is small, so the message that it has made this node read is counted as if it had been sent.
+    let mut message = Message::from_record(&queue.name, partition, record);
+    let bytes = (message.body.len() + message.properties.encoded_len()) as u64;
+    let _permit = context
+        .pools()
+        .produce
+        .try_reserve(bytes, Claim::whole(bytes))
+        .map_err(|full| Error::new(ErrorKind::Overloaded, format!("{full}; retry later")))?;
+
+    match location {
+        Location::Retry => retry::ensure_origin(&mut message, &group, &origin.stored_topic()?),
+        _ => retry::set_origin(&mut message, &group, &queue.name, Some((partition, offset))),
+    }
+    if message.properties.get(property::ORIGIN_MESSAGE_ID).is_none() {
+        message.properties.set(property::ORIGIN_MESSAGE_ID, physical.message_id(connection.local_address()));
+    }
+
+    retry::send_back(&context, &group, message, delay_level, retries_max).await?;
+    Ok(Response::ok())
+}

@@ -194,7 +194,7 @@ async fn respond(connection: Arc<Connection>, request: hyper::Request<Incoming>)
     let handler: Handler = if name == "Telemetry" {
         match call {
             Ok(call) => {
-                Box::new(|commands| async { Ok(tonic::Response::new(telemetry::open(call, commands))) }.boxed())
+                Box::new(|commands| async { telemetry::open(call, commands).map(tonic::Response::new) }.boxed())
             }
             Err(failure) => return failure.into_grpc_status().into_http(),
         }

@@ -1,7 +1,10 @@
 //! One HTTP/2 connection: its limits, its login and its end. Each call runs in a task of its own, which ends when the
 //! client resets its stream or the connection closes.
 
-use super::{call, session::Sessions};
+use super::{
+    call,
+    session::{SESSIONS_MAX, Sessions},
+};
 use crate::{
     auth::{GatewayProtocol, LOGIN_BYTES_MAX},
     clock,
@@ -33,7 +36,7 @@ use std::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf},
-    sync::Notify,
+    sync::{Notify, Semaphore},
     time::{sleep, timeout},
 };
 
@@ -63,6 +66,8 @@ pub(super) struct Connection {
     pub(super) pools: Pools,
     pub(super) access: Access,
     pub(super) sessions: Sessions,
+    /// Limits the telemetry streams, whose messages count against no pool.
+    pub(super) telemetry_slots: Arc<Semaphore>,
     is_admitted: AtomicBool,
     /// Wakes the reader that waits for the first login.
     admitted: AtomicWaker,
@@ -79,7 +84,7 @@ enum Closed {
 
 impl Connection {
     fn new(gateway: Gateway, sasl: &Sasl) -> Self {
-        let pools = gateway.0.pools.for_connection();
+        let pools = gateway.0.rocketmq_pools.for_connection();
         let broker = gateway.broker_for(sasl.caller().clone(), &pools);
         let new_context = {
             let gateway = gateway.clone();
@@ -94,6 +99,7 @@ impl Connection {
             pools,
             access: Access::new(broker, caller, sasl.channel(), sasl.is_required(), protocol, new_context),
             sessions: Sessions::default(),
+            telemetry_slots: Arc::new(Semaphore::new(SESSIONS_MAX)),
             is_admitted: AtomicBool::new(!sasl.is_required()),
             admitted: AtomicWaker::new(),
             stalled: Notify::new(),

@@ -17,7 +17,7 @@ use std::{
 use tokio::{sync::watch, time::Instant};
 
 /// The most clients of one connection.
-const SESSIONS_MAX: usize = 128;
+pub(super) const SESSIONS_MAX: usize = 128;
 /// The most topics for which one producer is asked about open transactions.
 const CHECKED_TOPICS_MAX: usize = 256;
 /// Longest time without a call, as in RocketMQ.
@@ -33,10 +33,9 @@ pub(super) struct Session {
     pub(super) renewer: OnceLock<Renewer>,
     /// The client's timeout for a call, from its settings.
     pub(super) request_timeout: OnceLock<Duration>,
-    /// The topics whose open transactions the client can be asked about. The list only grows.
+    /// The topics whose open transactions the client can be asked about. The list only grows. Each of the
+    /// client's telemetry streams has a receiver.
     pub(super) checked_topics: watch::Sender<Vec<TopicName>>,
-    /// Counts the client's telemetry streams. Each one ends when the next starts.
-    pub(super) telemetry_streams: watch::Sender<u64>,
     has_ended: watch::Sender<bool>,
 }
 
@@ -60,7 +59,6 @@ impl Sessions {
             renewer: OnceLock::new(),
             request_timeout: OnceLock::new(),
             checked_topics: watch::Sender::default(),
-            telemetry_streams: watch::Sender::default(),
             has_ended: watch::Sender::default(),
         });
         sessions.push((session.clone(), now));

@@ -26,7 +26,7 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tonic::Streaming;
 
 /// The value of the enum `ClientType`.
@@ -39,7 +39,7 @@ const DELAY_LEVELS: std::ops::RangeInclusive<u32> = 1..=18;
 /// Keeps the client's session alive, as every call does.
 pub(super) async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<Reply, Failure> {
     // Only a producer needs its stream after it has got its settings.
-    if request.client_type == PRODUCER && call.session.telemetry_streams.receiver_count() == 0 {
+    if request.client_type == PRODUCER && call.session.checked_topics.receiver_count() == 0 {
         let message = "the producer has no telemetry stream, and cannot be asked about transactions; send its settings";
         return Err(Failure::new(Code::UnrecognizedClientType, message));
     }
@@ -52,14 +52,16 @@ pub(super) async fn terminate(call: Call, _: NotifyClientTerminationRequest) -> 
     call.reply_ok()
 }
 
-/// Starts a client's telemetry stream, in place of its previous one.
-pub(super) fn open(call: Call, commands: Streaming<Bytes>) -> Parts {
-    call.session.telemetry_streams.send_modify(|count| *count += 1);
+/// Starts a client's telemetry stream.
+pub(super) fn open(call: Call, commands: Streaming<Bytes>) -> Result<Parts, tonic::Status> {
+    let too_many = |_| tonic::Status::resource_exhausted("this connection has too many telemetry streams");
+    let slot = call.connection.telemetry_slots.clone().try_acquire_owned().map_err(too_many)?;
+
     let mut topics = call.session.checked_topics.subscribe();
     topics.mark_changed();
 
     let telemetry = Telemetry {
-        replaced: call.session.telemetry_streams.subscribe(),
+        _slot: slot,
         call,
         commands,
         topics,
@@ -71,14 +73,13 @@ pub(super) fn open(call: Call, commands: Streaming<Bytes>) -> Parts {
         let command = telemetry.next().await.transpose()?;
         Some((command.map(|command| Box::new(command) as Box<dyn Part>), telemetry))
     };
-    stream::unfold(telemetry, next).boxed()
+    Ok(stream::unfold(telemetry, next).boxed())
 }
 
 struct Telemetry {
     call: Call,
     commands: Streaming<Bytes>,
-    /// Changes when the client opens another stream.
-    replaced: watch::Receiver<u64>,
+    _slot: OwnedSemaphorePermit,
     topics: watch::Receiver<Vec<TopicName>>,
     /// The number of `topics` that have a wait in `checks`.
     topic_count: usize,
@@ -101,7 +102,6 @@ impl Telemetry {
                     return Err(tonic::Status::unavailable("this node is shutting down"));
                 }
                 () = self.call.session.ended() => return Ok(None),
-                _ = self.replaced.changed() => return Ok(None),
                 command = self.commands.message() => {
                     let Some(command) = command? else { return Ok(None) };
                     if let Some(response) = respond(&self.call, command).await.map_err(Failure::into_grpc_status)? {

@@ -59,7 +59,7 @@ fn malformed_request_gets_a_status_and_its_connection_stays_usable() {
 
         client.metadata.clear();
         assert_eq!(code_for(&client, "Heartbeat", vec![frame(&[])], false).await, Code::ClientIdRequired as i32);
-        assert_eq!(cluster.running(1).pools().produce.used(), 0);
+        assert_eq!(cluster.gateway(1).0.rocketmq_pools.produce.used(), 0);
     });
 }
 
@@ -67,7 +67,7 @@ fn malformed_request_gets_a_status_and_its_connection_stays_usable() {
 fn stalled_request_and_unread_response_hold_pool_memory_until_they_time_out() {
     run(1, async |cluster: &Cluster| {
         cluster.create_topic(TOPIC, 1).await;
-        let pools = cluster.running(1).pools().clone();
+        let pools = cluster.gateway(1).0.rocketmq_pools.clone();
         let (writer, reader) = (Client::connect(cluster, 1).await, Client::connect(cluster, 1).await);
         writer.send(vec![Message { body: vec![1; 900_000].into(), ..message("a", |_| {}) }]).await;
 

@@ -11,6 +11,7 @@ use crate::{
             leases::context,
         },
     },
+    runtime::Phase,
 };
 use std::time::Duration;
 use tokio::time::sleep;
@@ -149,7 +150,7 @@ fn shutdown_ends_long_polls_and_streams_and_then_the_connection() {
         let started = clock::now();
         let drain = async {
             sleep(Duration::from_secs(2)).await;
-            cluster.running(1).phases().advance_to(crate::runtime::Phase::Draining);
+            cluster.running(1).phases().advance_to(Phase::Draining);
         };
         assert!(tokio::join!(client.receive(poll(20)), drain).0.is_empty());
         assert_eq!(telemetry.end().await, tonic::Code::Unavailable);

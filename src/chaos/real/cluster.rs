@@ -255,9 +255,9 @@ impl ManagedCluster {
             id: config.node.id.0,
             native: config.listeners.0[0].advertised().to_string(),
             http: config.listeners.0[1].bind.to_string(),
-            kafka: String::new(),
             config: self.dir.join(format!("node-{}.toml", config.node.id.0)),
             pid: child.as_ref().and_then(Child::id),
+            ..ClusterNode::default()
         });
         let ca = self.configs[0].tls.ca.clone();
         ClusterFile {
@@ -452,14 +452,7 @@ mod tests {
     fn chaos_tool_rejects_cluster_whose_nodes_are_not_distinct_local_processes() {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
-        let node = |id, host: &str| ClusterNode {
-            id,
-            native: format!("{host}:{port}"),
-            http: String::new(),
-            kafka: String::new(),
-            config: PathBuf::new(),
-            pid: None,
-        };
+        let node = |id, host: &str| ClusterNode { id, native: format!("{host}:{port}"), ..ClusterNode::default() };
         let check_hosts = |hosts: [&str; 2]| {
             let nodes = hosts.into_iter().zip(1..).map(|(host, id)| node(id, host)).collect();
             let file = ClusterFile {

@@ -1,4 +1,4 @@
-"""A three-node `highwater dev` cluster, which the driver inspects through confluent-kafka and raw requests."""
+"""A `highwater dev` cluster, which the driver inspects through confluent-kafka and raw requests."""
 import logging
 import os
 import re
@@ -39,15 +39,17 @@ def result(futures):
 
 
 class Cluster:
-    def __init__(self, binary, directory, port=PORT, kafka_port=KAFKA_PORT):
+    def __init__(self, binary, directory, port=PORT, kafka_port=KAFKA_PORT, nodes=NODES):
+        self.nodes = nodes
         self.binary, self.directory, self.port, self.kafka_port = binary, directory, port, kafka_port
-        self.servers = ",".join(f"127.0.0.1:{kafka_port + node - 1}" for node in NODES)
+        self.servers = ",".join(f"127.0.0.1:{kafka_port + node - 1}" for node in self.nodes)
         self.config = {"bootstrap.servers": self.servers, "reconnect.backoff.max.ms": 500, "logger": logging.getLogger("rdkafka")}
         self.dev = None
 
     def launch(self):
         log = self.directory.with_suffix(".log")
         command = [self.binary, "dev", "--data-dir", self.directory, "--port", str(self.port), "--kafka-port", str(self.kafka_port)]
+        command += ["--nodes", str(len(self.nodes))]
         # `dev` writes a profile for other commands, which must not reach the user's own directory.
         env = os.environ | {"XDG_CONFIG_HOME": str(self.directory)}
         self.dev = subprocess.Popen(command, env=env, stdout=log.open("w"), stderr=subprocess.STDOUT)
@@ -79,7 +81,8 @@ class Cluster:
 
     def wait_for_all_brokers(self):
         # The response to Metadata v1 without topics starts with the number of brokers.
-        wait_until("three brokers", lambda: all(self.request(node, 3, 1, bytes(4))[:4] == b"\0\0\0\3" for node in NODES))
+        count = struct.pack(">i", len(self.nodes))
+        wait_until("all brokers", lambda: all(self.request(node, 3, 1, bytes(4))[:4] == count for node in self.nodes))
 
     def request(self, node, key, version, body, tls=None):
         """Sends one request to one node, and returns the response body."""
@@ -93,7 +96,7 @@ class Cluster:
         """Fetches a topic's batches without decompressing them."""
         body = struct.pack(">iiiibih", -1, 0, 0, 1 << 22, 0, 1, len(topic)) + topic.encode() + struct.pack(">i", PARTITIONS)
         body += b"".join(struct.pack(">iqi", partition, 0, 1 << 20) for partition in range(PARTITIONS))
-        return b"".join(self.request(node, 1, 4, body) for node in NODES)
+        return b"".join(self.request(node, 1, 4, body) for node in self.nodes)
 
     def highwater(self, *args):
         command = [self.binary, "--cluster", self.directory / "dev.toml", *args]
@@ -109,7 +112,7 @@ class Cluster:
         result(self.admin.create_topics([NewTopic(topic, partitions, config=config or {})]))
         # Metadata v0 without topics lists all topics.
         name = struct.pack(">h", len(topic)) + topic.encode()
-        wait_until(f"all nodes to list {topic}", lambda: all(name in self.request(node, 3, 0, bytes(4)) for node in NODES))
+        wait_until(f"all nodes to list {topic}", lambda: all(name in self.request(node, 3, 0, bytes(4)) for node in self.nodes))
         return topic
 
     def produce(self, topic, records, config=None):

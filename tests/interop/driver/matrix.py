@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import sys
-import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -16,8 +15,9 @@ import history
 import outages
 import protocol
 import security
-from clients import NAMES, UNSUPPORTED, Client, NotRun
+from clients import NAMES, Client
 from cluster import Cluster, wait_until
+from outcomes import attempt, cells, print_details, stage
 
 GROUPS_AND_ADMIN = [features.reads, features.rebalance, features.resume, features.admin]
 COLUMNS = [*features.CODECS, *(feature.__name__ for feature in GROUPS_AND_ADMIN), "killed"]
@@ -26,28 +26,6 @@ LOGIN_COLUMNS = [*security.MECHANISMS, "renewal"]
 DEFAULT_LOGIN_CLIENTS = ["java", "confluent-kafka", "kcat"]
 # Number of concurrent clients: most of a step is spent waiting, but a starting JVM uses a whole core.
 CONCURRENCY = 3
-STARTED = time.monotonic()
-# Status and explanation of each cell, by row and column.
-cells = {}
-
-
-def attempt(cell, step, *arguments):
-    if cell in UNSUPPORTED:
-        cells[cell] = "n/a", UNSUPPORTED[cell]
-        return None
-    try:
-        found = step(*arguments)
-        cells[cell] = "ok", found if isinstance(found, str) else ""
-        return found
-    except NotRun as reason:
-        cells[cell] = "not run", str(reason)
-    except Exception as error:
-        cells[cell] = "FAILED", str(error) or traceback.format_exc(-1)
-        stage(f"FAILED: {', '.join(cell)}")
-
-
-def stage(name):
-    print(f"{time.monotonic() - STARTED:4.0f} s  {name}", flush=True)
 
 
 def run_concurrently(steps):
@@ -126,13 +104,6 @@ def print_matrix(names, columns):
         status, reason = cells.get((name, "install"), unreached)
         statuses = "".join(f"{cells.get((name, column), unreached)[0]:12}" for column in columns)
         print(f"{name:17}" + (statuses if status == "ok" else f"{status}: {reason}"))
-
-
-def print_details():
-    print()
-    for (row, column), (status, reason) in sorted(cells.items()):
-        if row == "broker" or (reason and column != "install"):
-            print(f"{row}, {column.replace('_', ' ')}: {status}" + (reason and f": {reason}"), flush=True)
 
 
 def main(work, binary, *names):

@@ -23,7 +23,8 @@ pub(super) const TOPIC_BATCH_BYTES: u32 = BODY_BYTES_MAX + 256 * KIB;
 
 /// Name of the topic setting that holds RocketMQ's attribute `message.type`.
 pub(super) const MESSAGE_TYPE_SETTING: &str = "rocketmq.message.type";
-const MAX_BATCH_BYTES: &str = "max.batch.bytes";
+/// Name of the topic setting that limits the size of batches.
+pub(super) const MAX_BATCH_BYTES: &str = "max.batch.bytes";
 
 /// The delays of RocketMQ's levels 1 to 18, in seconds.
 const LEVEL_DELAYS_S: [u64; 18] =

@@ -36,6 +36,7 @@ requests! {
     21 => Metadata, topic_admin::describe_all;
     351 => Metadata, topic_admin::describe;
     202 => ListOffsets, topic_admin::stats;
+    33 => Metadata, topic_admin::view_message;
     37 => PurgeQueue, transactions::end;
     11 | 361 => Fetch, pull::pull;
     46 => Metadata, pull::check_filter;

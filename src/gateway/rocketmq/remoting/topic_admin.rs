@@ -1,15 +1,20 @@
-//! Administration of topics. Tools send each change to every broker of a route, so all changes can be repeated.
+//! Administration of topics, and look-ups in them. Tools send each change to every broker of a route, so all changes can be repeated.
 
-use super::{Command, Connection, Response};
+use super::{
+    Command, Connection, Response,
+    pull::{Queue, Reader},
+    stored::{self, Location, PhysicalOffset, Placement},
+};
 use crate::{
     api::{Code, TopicMetadata},
     client::AdminError,
     gateway::rocketmq::{
         Context, Error, ErrorKind,
+        message::Message,
         names::{self, Target},
         publish, retry,
     },
-    types::{Position, TopicName},
+    types::{Position, TopicName, security::Operation},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -214,6 +219,35 @@ pub(super) async fn stats(connection: Rc<Connection>, request: Command) -> Resul
     };
     let entries: Vec<_> = ranges.into_iter().map(entry).collect();
     Ok(Response::ok().body(format!(r#"{{"offsetTable":{{{}}}}}"#, entries.join(","))))
+}
+
+/// Returns the message that an offset message id names (request 33).
+pub(super) async fn view_message(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    let Some(topic) = request.get("topic") else {
+        return Err(Error::unsupported("a message cannot be viewed without its topic; use a newer client"));
+    };
+    let physical = PhysicalOffset::unpack(request.parse("offset")?)?;
+    let PhysicalOffset { location, partition, offset } = physical;
+    let queue = Queue::new(names::topic(topic)?, partition)?;
+
+    let is_of_topic = matches!(
+        (location, &queue.target),
+        (Location::Topic, Target::Topic(_))
+            | (Location::Retry, Target::Retry(_))
+            | (Location::DeadLetters, Target::DeadLetters(_))
+    );
+    let record = match queue.find(&connection.context(), Operation::Read).await? {
+        Some(found) if is_of_topic => Reader::of(&connection).record(found, partition, offset).await?,
+        _ => None,
+    };
+    let missing = || Error::new(ErrorKind::NotFound, format!("topic {topic} has no message with this id"));
+    let message = Message::from_record(&queue.name, partition, record.ok_or_else(missing)?);
+
+    let store_host = connection.local_address();
+    let placement = Placement { topic, queue_id: partition, queue_offset: offset, physical, store_host };
+    let mut body = Vec::new();
+    stored::encode(&message, &placement, &mut body);
+    Ok(Response::ok().body(body))
 }
 
 /// Returns each partition's number, log start and high watermark.

@@ -42,12 +42,20 @@ fn rocketmq_topic_is_created_grown_and_described_and_invalid_changes_are_rejecte
 }
 
 #[test]
-fn rocketmq_topic_is_listed_with_its_offsets_and_deleted_with_its_schedule() {
+fn rocketmq_topic_is_listed_viewed_and_deleted_with_its_schedule() {
     run(1, async |cluster| {
         let admin = cluster.connect(1);
         let request = |code| Command::new(code).field("topic", "orders");
-        admin.ok(SendRequest { queue: 1, ..SEND }.command(cluster, "now")).await;
-        admin.ok(SendRequest { properties: &[("DELAY", "18")], ..SEND }.command(cluster, "later")).await;
+        let now = admin.ok(SendRequest { queue: 1, ..SEND }.command(cluster, "now")).await;
+        let delayed = SendRequest { queue: 1, properties: &[("DELAY", "18")], ..SEND };
+        let later = admin.ok(delayed.command(cluster, "later")).await;
+
+        let view = |sent: &Command| {
+            let id = sent.text("msgId").unwrap();
+            request(33).field("offset", i64::from_str_radix(&id[id.len() - 16..], 16).unwrap())
+        };
+        assert!(admin.ok(view(&now)).await.body.windows(10).any(|bytes| bytes == b"now\x06orders"));
+        assert_eq!(admin.call(view(&later)).await.status(), Status::SYSTEM_ERROR);
 
         assert_eq!(admin.ok(Command::new(206)).await.json(), Ok(json!({ "topicList": ["orders"] })));
         let stats = admin.ok(request(202)).await;

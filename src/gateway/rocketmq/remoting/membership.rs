@@ -48,6 +48,8 @@ pub(super) struct Subscription {
     /// `TAG` or `SQL92`.
     pub(super) kind: String,
     pub(super) expression: String,
+    /// The client's `subVersion`, which rises when it changes the filter.
+    pub(super) version: i64,
 }
 
 #[derive(Deserialize)]
@@ -85,6 +87,9 @@ struct SubscriptionData {
     topic: String,
     sub_string: Option<String>,
     expression_type: Option<String>,
+    /// A number, or its text in the C++ client.
+    #[serde(default)]
+    sub_version: Value,
 }
 
 impl ConsumerData {
@@ -98,7 +103,8 @@ impl ConsumerData {
         for data in self.subscription_data_set.iter().flatten() {
             let kind = data.expression_type.as_deref().filter(|kind| !kind.is_empty()).unwrap_or("TAG").to_owned();
             let expression = data.sub_string.clone().unwrap_or_default();
-            subscriptions.insert(data.topic.clone(), Rc::new(Subscription { kind, expression }));
+            let version = data.sub_version.as_i64().or_else(|| data.sub_version.as_str()?.parse().ok()).unwrap_or(0);
+            subscriptions.insert(data.topic.clone(), Rc::new(Subscription { kind, expression, version }));
         }
         subscriptions
     }

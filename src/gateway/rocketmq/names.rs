@@ -105,7 +105,7 @@ pub(super) fn group_name(group: &GroupName) -> Cow<'_, str> {
 }
 
 fn parse<T: FromStr<Err = NameError>>(name: &str, kind: ErrorKind) -> Result<T, Error> {
-    let parsed = match name.contains(['%', '|']) {
+    let parsed: Result<T, NameError> = match name.contains(['%', '|']) {
         true => ESCAPES.iter().fold(name.to_owned(), |name, (plain, escaped)| name.replace(plain, escaped)).parse(),
         false => name.parse(),
     };

@@ -49,7 +49,7 @@ impl Producer {
         // Since the lookup, the topic may have got more partitions or a higher limit.
         let is_too_large = |topic: &Topic| bytes + HEADER_LEN > topic.batch_bytes_max() as usize;
         if is_too_large(&topic) || first.partition.is_some_and(|partition| partition >= topic.partitions) {
-            topic = self.current_topic(&topic.name).await?;
+            topic = Box::pin(self.current_topic(&topic.name)).await?;
         }
         let compression = is_too_large(&topic).then_some(Compression::Zstd);
 

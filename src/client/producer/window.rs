@@ -15,7 +15,8 @@
 //!   restarts, such batches fail ([`ProduceError::OutcomeUnknown`]), so nothing is in the log twice;
 //! - the sequence restarts under the next epoch of the same producer id, so the partition rejects a batch that was
 //!   abandoned and arrives after a later one;
-//! - a batch of several records that is rejected as too large is split in two, which keep its sequence numbers;
+//! - a batch of several records that is rejected as too large is split in two, which keep its sequence numbers,
+//!   unless some of them were added together;
 //! - each record's outcome is reported exactly once; a closed window accepts no records.
 
 use super::receipt::{Destination, Outcome, OutcomeFuture, Receipt, UnreportedFailures};
@@ -117,6 +118,8 @@ struct PendingBatch {
     created_at: Instant,
     last_error: String,
     too_large: bool,
+    /// Whether the batch has records that must be stored together.
+    is_atomic: bool,
     permit: Option<OwnedSemaphorePermit>,
     outcome_sender: oneshot::Sender<Outcome>,
     outcome_future: OutcomeFuture,
@@ -241,6 +244,7 @@ impl SendWindow {
         }
 
         let entry = self.entries.back_mut().expect("a batch was started if the window had none");
+        entry.is_atomic |= records.len() > 1;
         match &mut entry.permit {
             Some(held) => held.merge(permit),
             none => *none = Some(permit),
@@ -268,6 +272,7 @@ impl SendWindow {
             created_at: now,
             last_error: "not sent yet".into(),
             too_large: false,
+            is_atomic: false,
             permit: None,
             outcome_sender: outcome,
             outcome_future: receiver.shared(),
@@ -464,7 +469,7 @@ impl SendWindow {
                         });
                     }
                     Code::Offline => self.fail_unavailable(&rejection),
-                    Code::BatchTooLarge if entry.record_count() > 1 && !entry.maybe_appended => {
+                    Code::BatchTooLarge if entry.record_count() > 1 && !entry.is_atomic && !entry.maybe_appended => {
                         entry.too_large = true;
                         self.pause_sending(SendPauseReason::Split);
                     }

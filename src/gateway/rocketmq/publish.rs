@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     client::{NewTopic, ProduceError, Record, SendError, Topic, producer::Receipt},
-    limits::{KIB, MIB},
+    limits::{CLOCK_SKEW_MS_MAX, KIB, MIB, SCHEDULE_AHEAD_MS_MAX},
     quota::Backlog,
     types::{QUEUE_SETTING, TopicName},
 };
@@ -82,7 +82,12 @@ pub(super) async fn enqueue(
 ) -> Result<Enqueued, Error> {
     let now_ms = context.env().now_ms();
     let deliver_at_ms = deliver_at_ms.filter(|at_ms| *at_ms > now_ms);
-    if deliver_at_ms.is_some() {
+    if let Some(at_ms) = deliver_at_ms {
+        // The leader would reject the whole batch, with the messages of other sends. Its clock may be behind.
+        if at_ms - now_ms > SCHEDULE_AHEAD_MS_MAX - CLOCK_SKEW_MS_MAX {
+            let message = format!("delivery time {at_ms} is more than ten years ahead; use milliseconds since 1970");
+            return Err(Error::new(ErrorKind::InvalidMessage, message));
+        }
         topic = find_schedule(context, topic, partition).await?;
     }
 

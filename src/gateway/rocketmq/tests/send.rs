@@ -85,6 +85,16 @@ async fn end_offset(cluster: &Cluster, node: u32, partition: u32) -> u64 {
     cluster.client(node).admin().list_offsets(&ORDERS, Position::Latest).await.unwrap()[&partition]
 }
 
+fn incompressible(len: usize) -> Bytes {
+    let mut state = 1_u64;
+    let mut bytes = Vec::new();
+    while bytes.len() < len {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        bytes.put_u64(state);
+    }
+    Bytes::from(bytes).slice(..len)
+}
+
 fn values(records: &[Delivery]) -> Vec<&str> {
     records.iter().map(|record| record.text().unwrap()).collect()
 }
@@ -131,7 +141,8 @@ fn rocketmq_send_with_full_field_names_or_without_a_response_is_stored() {
 #[test]
 fn rocketmq_batch_is_stored_at_consecutive_offsets_or_not_at_all() {
     run(1, async |cluster| {
-        cluster.create_topic("orders", 1).await;
+        let topic = NewTopic::new(ORDERS).setting("max.batch.bytes", "1024");
+        cluster.client(1).admin().create_topic(topic).await.unwrap();
         let producer = cluster.connect(1);
         let send = SendRequest { code: 320, ..SEND };
         let first = producer.start(SEND.command(cluster, "a")).await;
@@ -139,7 +150,10 @@ fn rocketmq_batch_is_stored_at_consecutive_offsets_or_not_at_all() {
         let names: Vec<_> = (0..2_000).map(|number| format!("p{number}")).collect();
         let too_many: Vec<_> = names.iter().map(|name| (name.as_str(), "x")).collect();
         let valid = batch_of(&[(b"b", &[("TAGS", "red")]), (b"c", &[])]);
-        for invalid in [batch_of(&[(b"x", &[]), (b"y", &too_many)]), valid[..valid.len() - 1].to_vec(), Vec::new()] {
+        let too_large = batch_of(&[(b"x", &[]), (&incompressible(2_000), &[])]);
+        for invalid in
+            [batch_of(&[(b"x", &[]), (b"y", &too_many)]), too_large, valid[..valid.len() - 1].to_vec(), Vec::new()]
+        {
             assert_eq!(producer.call(send.command(cluster, invalid)).await.status(), Status::MESSAGE_ILLEGAL);
         }
 
@@ -190,13 +204,7 @@ fn rocketmq_compressed_bodies_are_stored_plain_and_bad_ones_are_rejected() {
 fn rocketmq_body_of_4_mib_fits_a_topic_that_a_send_has_created() {
     run(1, async |cluster| {
         let producer = cluster.connect(1);
-        let mut state = 1_u64;
-        let mut body = Vec::new();
-        while body.len() <= BODY_BYTES_MAX as usize {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            body.put_u64(state);
-        }
-        let too_large = Bytes::from(body);
+        let too_large = incompressible(BODY_BYTES_MAX as usize + 1);
         let body = too_large.slice(..BODY_BYTES_MAX as usize);
 
         producer.ok(SEND.command(cluster, body.clone())).await;

@@ -22,7 +22,7 @@ fn rocketmq_delayed_messages_reach_their_queue_when_they_are_due_unless_recalled
             producer.call(SendRequest { queue: 1, properties: &[(name, value)], ..SEND }.command(cluster, body)).await
         };
         assert_eq!(send("", "DELAY", "soon").await.status(), Status::MESSAGE_ILLEGAL);
-        assert_ne!(send("", "TIMER_DELAY_SEC", &i64::MAX.to_string()).await.status(), Status::SUCCESS);
+        assert_eq!(send("", "TIMER_DELAY_SEC", &i64::MAX.to_string()).await.status(), Status::MESSAGE_ILLEGAL);
 
         let started_ms = cluster.now_ms();
         let at_ms = started_ms + 12_000;

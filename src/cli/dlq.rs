@@ -176,13 +176,25 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
     context.with_client(async |client| execute(&context, client, command).await).await.map(|()| ExitCode::SUCCESS)
 }
 
-async fn find_sole_queue_of_topic(client: &Client, topic: &TopicName) -> anyhow::Result<GroupName> {
+async fn queues_of_topic(client: &Client, topic: &TopicName) -> anyhow::Result<Vec<String>> {
     let described = client.admin().describe_topic(topic).await.map_err(error_with_advice)?;
-    let groups = described.settings.iter().filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING));
-    match groups.collect::<Vec<_>>()[..] {
-        [] => anyhow::bail!("topic {topic} has no work queue"),
+    Ok(described.settings.iter().filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING)).map(str::to_owned).collect())
+}
+
+/// Returns the topic's only work queue, or else its only consumer group that has had dead letters.
+async fn find_sole_group_of_topic(client: &Client, topic: &TopicName) -> anyhow::Result<GroupName> {
+    let mut kind = "queues";
+    let mut groups = queues_of_topic(client, topic).await?;
+    if groups.is_empty() {
+        let consumer_groups = client.admin().consumer_groups_with_dead_letters(topic).await;
+        kind = "consumer groups with dead letters";
+        groups.extend(consumer_groups.map_err(error_with_advice)?.iter().map(GroupName::to_string));
+    }
+
+    match &groups[..] {
+        [] => anyhow::bail!("topic {topic} has no work queue, and no consumer group with dead letters"),
         [group] => Ok(group.parse()?),
-        ref groups => anyhow::bail!("topic {topic} has several queues ({}); select one with -g", groups.join(", ")),
+        groups => anyhow::bail!("topic {topic} has several {kind} ({}); select one with -g", groups.join(", ")),
     }
 }
 
@@ -191,7 +203,7 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
         &command;
     let group = match &which.group {
         Some(group) => group.clone(),
-        None => find_sole_queue_of_topic(client, &which.topic).await?,
+        None => find_sole_group_of_topic(client, &which.topic).await?,
     };
 
     let mut letters = which.select(client, &group).await?;
@@ -303,9 +315,14 @@ async fn replay(
     only_queue: Option<&GroupName>,
 ) -> anyhow::Result<u64> {
     let mut replay = client.replay(to.clone());
+    let mut retry_topic = None;
     if let Some(group) = only_queue {
         replay = replay.only_queue(group.clone());
+        if !queues_of_topic(client, to).await?.contains(&group.to_string()) {
+            retry_topic = group.retry_topic().ok();
+        }
     }
+    let to = retry_topic.as_ref().unwrap_or(to);
 
     let replayed = letters.replay_with(&replay).await;
     for letter in letters.skipped() {
@@ -321,6 +338,7 @@ async fn replay(
     context.output.print_value(&result, || format!("{} replayed to {to}", output::pluralize(replayed, "record")))?;
     if replayed > 0 {
         context.print_hint(|| match only_queue {
+            Some(group) if retry_topic.is_some() => format!("only the RocketMQ consumers of {group} receive them"),
             Some(group) => format!("queue {group} and every consumer group that reads {to} receive them"),
             None => format!("every consumer group and queue that reads {to} receives them as new records"),
         });

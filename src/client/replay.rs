@@ -3,7 +3,7 @@
 //! **Invariant:** a letter is removed only after its whole record was acknowledged.
 
 use super::{
-    AdminError, Client, ConsumeError, Delivery, LookupError, ProduceError, Producer, Record, SendError,
+    AdminError, Client, ConsumeError, Delivery, LookupError, ProduceError, Producer, Record, SendError, Topic,
     consumer::OutOfRange,
 };
 use crate::{
@@ -16,12 +16,16 @@ use crate::{
         TopicName, is_routing_header,
     },
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// Longest time for which the source record of an incomplete letter is awaited.
 const SOURCE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upper bound of the bytes by which a batch of one record exceeds the record's estimated size.
 const BATCH_OVERHEAD_BYTES: usize = batch::HEADER_LEN + 32;
+/// The header with the number of a RocketMQ message's failures. A replayed message has all its retries again.
+const ROCKETMQ_FAILURES_HEADER: &str = "rocketmq-reconsume-times";
+/// The other headers that RocketMQ's retries add to a message.
+const ROCKETMQ_RETRY_HEADERS: [&str; 2] = ["RETRY_TOPIC", "ORIGIN_MESSAGE_ID"];
 
 /// Sender of dead letters back to a topic. [`Admin::dead_letters`](super::Admin::dead_letters) finds and selects them.
 ///
@@ -202,6 +206,8 @@ impl Progress<'_> {
 
 impl Replay {
     /// Addresses the records to one work queue: the topic's other queues skip them. Consumers still read them.
+    ///
+    /// For the dead letters of a consumer group of RocketMQ's, pass that group: they then go to its retry topic.
     pub fn only_queue(mut self, group: GroupName) -> Self {
         self.only_queue = Some(group);
         self
@@ -226,14 +232,8 @@ impl Replay {
     }
 
     async fn produce<'a>(&self, letters: &'a [Delivery], progress: &mut Progress<'a>) -> Result<(), ReplayError> {
-        let topic = self.client.topic(&self.topic).await?;
-        let setting = |name: &str| topic.settings.iter().find(|(key, _)| key == name).map(|(_, value)| value);
-        if let Some(group) = &self.only_queue
-            && setting(&format!("{QUEUE_SETTING}{group}")).is_none()
-        {
-            return Err(ReplayError::NoQueue { topic: self.topic.clone(), group: group.clone() });
-        }
-        let batch_bytes_max = setting("max.batch.bytes").and_then(|bytes| bytes.parse().ok());
+        let topic = self.destination(letters).await?;
+        let batch_bytes_max = setting(&topic, "max.batch.bytes").and_then(|bytes| bytes.parse().ok());
         let batch_bytes_max = batch_bytes_max.unwrap_or(limits::BATCH_BYTES_MAX as usize);
 
         // Records keep their order because each run for one producer is acknowledged before the next begins.
@@ -241,7 +241,7 @@ impl Replay {
         let mut run_is_large = false;
         for letter in letters {
             let record = match self.client.complete_letter(letter).await {
-                Ok(completed) => self.to_record(completed.as_ref().unwrap_or(letter)),
+                Ok(completed) => self.to_record(completed.as_ref().unwrap_or(letter), &topic.name),
                 Err(reason) => {
                     progress.skip(letter, reason);
                     continue;
@@ -257,6 +257,21 @@ impl Replay {
             run_is_large = is_large;
         }
         self.produce_run(&run, run_is_large, progress).await
+    }
+
+    /// Returns the topic to which the letters' records are produced.
+    async fn destination(&self, letters: &[Delivery]) -> Result<Arc<Topic>, ReplayError> {
+        let topic = self.client.topic(&self.topic).await?;
+        let lacks_queue = |group: &&GroupName| setting(&topic, &format!("{QUEUE_SETTING}{group}")).is_none();
+        let Some(group) = self.only_queue.as_ref().filter(lacks_queue) else { return Ok(topic) };
+
+        let is_own = |letter: &Delivery| {
+            letter.is_dead_letter_of(&self.topic, group) && rocketmq_group_of(&letter.topic).as_ref() == Some(group)
+        };
+        match group.retry_topic() {
+            Ok(retries) if !letters.is_empty() && letters.iter().all(is_own) => Ok(self.client.topic(&retries).await?),
+            _ => Err(ReplayError::NoQueue { topic: self.topic.clone(), group: group.clone() }),
+        }
     }
 
     async fn produce_run<'a>(
@@ -303,11 +318,22 @@ impl Replay {
     }
 
     /// Rebuilds a letter's original record.
-    fn to_record(&self, letter: &Delivery) -> Record {
-        let own = letter.headers.iter().filter(|header| !is_routing_header(&header.name)).cloned();
-        let target = self.only_queue.as_ref().map(|group| RecordHeader::new(TARGET_QUEUE_HEADER, group.to_string()));
+    fn to_record(&self, letter: &Delivery, destination: &TopicName) -> Record {
+        let is_from_rocketmq = rocketmq_group_of(&letter.topic).is_some();
+        let is_retry = *destination != self.topic;
+        let is_kept = |name: &str| match name.strip_prefix(DEAD_LETTER_HEADER_PREFIX) {
+            // In a retry topic, a record needs its origin for its next failure.
+            Some("topic" | "partition" | "offset" | "group") => is_retry,
+            _ if is_from_rocketmq && name == ROCKETMQ_FAILURES_HEADER => false,
+            _ if is_from_rocketmq && ROCKETMQ_RETRY_HEADERS.contains(&name) => is_retry,
+            _ => !is_routing_header(name),
+        };
+
+        let own = letter.headers.iter().filter(|header| is_kept(&header.name)).cloned();
+        let target = self.only_queue.as_ref().filter(|_| !is_retry);
+        let target = target.map(|group| RecordHeader::new(TARGET_QUEUE_HEADER, group.to_string()));
         Record {
-            topic: self.topic.clone(),
+            topic: destination.clone(),
             partition: None,
             timestamp: Some(letter.timestamp),
             key: letter.key.clone(),
@@ -315,6 +341,16 @@ impl Replay {
             headers: own.chain(target).collect(),
         }
     }
+}
+
+/// Returns the consumer group whose RocketMQ consumers have this dead-letter topic.
+pub(super) fn rocketmq_group_of(topic: &TopicName) -> Option<GroupName> {
+    let group: GroupName = topic.as_str().rsplit_once('.')?.0.parse().ok()?;
+    (group.dead_letter_topic().ok()? == *topic).then_some(group)
+}
+
+fn setting<'a>(topic: &'a Topic, name: &str) -> Option<&'a str> {
+    topic.settings.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
 /// Whether a batch was certainly not appended, because of its content.

@@ -67,7 +67,7 @@ impl DeadLetter {
 
 impl Delivery {
     /// Whether this is a dead letter of that queue: several queues may share a dead-letter topic.
-    pub(super) fn is_dead_letter_of(&self, topic: &TopicName, group: &GroupName) -> bool {
+    pub(in crate::client) fn is_dead_letter_of(&self, topic: &TopicName, group: &GroupName) -> bool {
         self.dead_letter_header("topic") == Some(topic.as_str())
             && self.dead_letter_header("group") == Some(group.as_str())
     }
@@ -81,6 +81,7 @@ impl Delivery {
 
 impl Admin {
     /// Selects the dead letters that the queue of `group` on `topic` has now, except those already replayed or purged.
+    /// `group` may also be a consumer group of RocketMQ's consumers.
     ///
     /// ```
     /// use highwater::{Admin, GroupName, TopicName};
@@ -91,7 +92,7 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if the topic has no such queue; otherwise fails if the cluster is unavailable.
+    /// [`ErrorKind::NotFound`] if the topic has no such queue or group; otherwise fails if the cluster is unavailable.
     pub async fn dead_letters(&self, topic: &TopicName, group: &GroupName) -> Result<DeadLetters> {
         let client = Client::from_state(self.client.clone());
         let browse = match self.dead_letter_topic(topic, group).await? {
@@ -113,20 +114,45 @@ impl Admin {
         })
     }
 
-    /// Returns a queue's dead-letter topic; `None` until the first dead letter has created it.
+    /// Returns the dead-letter topic of a queue, or else of a consumer group; `None` until the first dead letter has
+    /// created it.
     pub(super) async fn dead_letter_topic(&self, topic: &TopicName, group: &GroupName) -> Result<Option<TopicName>> {
-        let queues = self.queues_of(group).await?;
-        let queue = queues.get(topic).ok_or_else(|| {
+        let not_found = || {
             Error::new(ErrorKind::NotFound, format!("queue {group} not found in topic {topic}"))
                 .with_advice(format!("list its queues with `highwater topic describe {topic}`"))
-        })?;
+        };
+        let queues = self.queues_of(group).await?;
+        let name = match queues.get(topic) {
+            Some(queue) => queue.dead_letter_of(topic, group)?,
+            None => group.dead_letter_topic().map_err(|_| not_found())?,
+        };
 
-        let name = queue.dead_letter_of(topic, group)?;
         if self.topics().await?.iter().any(|topic| topic.name == name) {
             return Ok(Some(name));
         }
+        if !queues.contains_key(topic) && !self.has_committed(group, topic).await {
+            return Err(not_found());
+        }
         self.ensure_not_hidden(&name).await?;
         Ok(None)
+    }
+
+    /// Returns the consumer groups of a topic whose RocketMQ consumers have had dead letters, from any topic.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn consumer_groups_with_dead_letters(&self, topic: &TopicName) -> Result<Vec<GroupName>> {
+        let mut groups = Vec::new();
+        for dead in self.topics().await? {
+            if let Some(group) = crate::client::replay::rocketmq_group_of(&dead.name)
+                && self.has_committed(&group, topic).await
+            {
+                groups.push(group);
+            }
+        }
+        Ok(groups)
+    }
+
+    async fn has_committed(&self, group: &GroupName, topic: &TopicName) -> bool {
+        self.committed(group, topic).await.is_ok_and(|offsets| !offsets.is_empty())
     }
 }
 

@@ -2,15 +2,17 @@
 //! *settled* once it has left a queue: completed, dead-lettered, expired or purged.
 
 mod queue;
+mod retries;
 
 use super::{Admin, GroupListing};
 use crate::{
     Error, ErrorKind, Result,
-    client::{Client, Code, Delivery, GroupKind, QueueQuery, TopicMetadata, WorkerLeases},
+    client::{Browse, Client, Code, Delivery, GroupKind, QueueQuery, TopicMetadata, WorkerLeases},
     types::{GroupName, Position, QUEUE_SETTING, QueueConfig, TopicName},
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use queue::QueuedRecord;
+use retries::{RetriedRecord, has_retries};
 use std::time::Duration;
 
 /// Maximum number of queues that are queried at a time.
@@ -40,7 +42,8 @@ pub struct RecordHistory {
     pub progress: RecordProgress,
     /// An explanation for a person. Its wording may change.
     pub details: String,
-    /// Number of failed attempts; absent for consumer groups, and for settled records unless they were dead-lettered.
+    /// Number of failed attempts; absent for settled records unless they were dead-lettered, and for consumer groups
+    /// unless a RocketMQ consumer has sent the record back.
     pub attempts: Option<u32>,
     /// Number of deliveries, whether or not they failed; absent unless the record is in a queue.
     pub deliveries: Option<u32>,
@@ -124,10 +127,38 @@ impl Admin {
         let location = RecordLocation { topic: topic.clone(), partition, offset };
         let mut histories = self.histories_in_queues(&described, &location, offset >= stored.start).await?;
         let groups = self.groups().await?;
+        let mut in_consumer_groups = Vec::new();
         for group in groups.groups.iter().filter(|group| group.kind == GroupKind::Offset) {
-            histories.extend(self.history_in_consumer_group(&group.group, &location).await);
+            in_consumer_groups.extend(self.history_in_consumer_group(&group.group, &location).await);
         }
+
+        if !in_consumer_groups.is_empty() {
+            Box::pin(self.add_retries(&mut in_consumer_groups, &location, offset >= stored.start)).await?;
+        }
+        histories.append(&mut in_consumer_groups);
         Ok(RecordExplanation { histories, groups })
+    }
+
+    /// Adds the record's failures to its histories in those consumer groups that RocketMQ's consumers use.
+    async fn add_retries(
+        &self,
+        histories: &mut [RecordHistory],
+        location: &RecordLocation,
+        is_stored: bool,
+    ) -> Result<()> {
+        let topics = &self.topics().await?;
+        if !histories.iter().any(|history| has_retries(topics, &history.group)) {
+            return Ok(());
+        }
+
+        let client = &Client::from_state(self.client.clone());
+        let record = if is_stored { read_record(client, location).await } else { None };
+        let now_ms = self.client.host.now_ms().unsigned_abs();
+        let retried = RetriedRecord { client, location, record: record.as_ref(), topics, now_ms };
+        for history in histories {
+            retried.explain(history).await;
+        }
+        Ok(())
     }
 
     async fn histories_in_queues(
@@ -177,6 +208,15 @@ fn queue_configs(topic: &TopicMetadata) -> Vec<(GroupName, QueueConfig)> {
     let parse =
         |(name, text): &(String, String)| Some((name.strip_prefix(QUEUE_SETTING)?.parse().ok()?, text.parse().ok()?));
     topic.settings.iter().filter_map(parse).collect()
+}
+
+/// Reads to the end, and returns the last record that matches.
+async fn find_last(mut reader: Browse, is_match: &(dyn Fn(&Delivery) -> bool + Sync)) -> Result<Option<Delivery>> {
+    let mut last = None;
+    while let Some(records) = reader.next().await? {
+        last = records.into_iter().rfind(is_match).or(last);
+    }
+    Ok(last)
 }
 
 async fn read_record(client: &Client, location: &RecordLocation) -> Option<Delivery> {

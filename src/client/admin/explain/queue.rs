@@ -9,7 +9,7 @@ use crate::{
     filter::Filter,
     types::{
         DEAD_LETTER_QUEUE, EXPIRY_HEADER, GroupName, QueueConfig, QueueMode, SCHEDULE_HEADER, TARGET_QUEUE_HEADER,
-        format_duration,
+        TopicName, format_duration,
     },
 };
 use std::{borrow::Cow, time::Duration};
@@ -37,16 +37,7 @@ impl QueuedRecord<'_> {
         }
 
         match self.find_dead_letter(client).await {
-            Ok(Some(dead_letter)) => {
-                let follow_up = match is_replayed_or_purged(client, &dead_letter).await {
-                    Some(true) => "already replayed or purged".to_owned(),
-                    _ => format!("see `highwater dlq list {} -g {}`", self.location.topic, self.group),
-                };
-                let letter = DeadLetter::from(dead_letter);
-                history.progress = RecordProgress::DeadLettered;
-                history.attempts = Some(letter.attempts().unwrap_or(0));
-                history.details = format!("{}; {follow_up}", letter.reason().unwrap_or_default());
-            }
+            Ok(Some(letter)) => explain_dead_letter(client, &self.location.topic, letter.into(), &mut history).await,
             Ok(None) => {}
             Err(error) => history.details = format!("its dead letter, if it has one, could not be read: {error}"),
         }
@@ -219,14 +210,9 @@ impl QueuedRecord<'_> {
         let Some(dead) = client.admin().dead_letter_topic(topic, self.group).await? else { return Ok(None) };
         let origin = Some((topic.clone(), *partition, *offset));
 
-        let mut reader = client.read_all(&dead).await?;
-        let mut newest = None;
-        while let Some(records) = reader.next().await? {
-            let is_match =
-                |dead: &Delivery| dead.is_dead_letter_of(topic, self.group) && dead.dead_letter_origin() == origin;
-            newest = records.into_iter().rfind(is_match).or(newest);
-        }
-        Ok(newest)
+        let is_match =
+            |dead: &Delivery| dead.is_dead_letter_of(topic, self.group) && dead.dead_letter_origin() == origin;
+        super::find_last(client.read_all(&dead).await?, &is_match).await
     }
 
     /// Formats a time, in milliseconds since 1970, relative to now: `3 s ago`, `in 5 min`.
@@ -234,6 +220,22 @@ impl QueuedRecord<'_> {
         let span = format_duration(ms.abs_diff(self.now_ms));
         if ms < self.now_ms { format!("{span} ago") } else { format!("in {span}") }
     }
+}
+
+/// Ends the history of a record of `topic` with its dead letter.
+pub(super) async fn explain_dead_letter(
+    client: &Client,
+    topic: &TopicName,
+    letter: DeadLetter,
+    history: &mut RecordHistory,
+) {
+    let follow_up = match is_replayed_or_purged(client, &letter.record).await {
+        Some(true) => "already replayed or purged".to_owned(),
+        _ => format!("see `highwater dlq list {topic} -g {}`", history.group),
+    };
+    history.progress = RecordProgress::DeadLettered;
+    history.attempts = Some(letter.attempts().unwrap_or(0));
+    history.details = format!("{}; {follow_up}", letter.reason().unwrap_or_default());
 }
 
 /// `None` if that is not known: a dead-letter topic that the user created may lack the `dlq` queue.

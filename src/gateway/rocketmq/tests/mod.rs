@@ -4,6 +4,7 @@ pub(super) mod fixture;
 mod grpc;
 mod leases;
 mod members;
+mod pull;
 mod send;
 mod transactions;
 mod wire;

@@ -50,7 +50,7 @@ const PAGE_IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// The resources that the readers of a node share.
 pub(in crate::gateway::rocketmq) struct ReadAhead {
-    /// The pool for pages, which has half the size of the response pool.
+    /// The pool for pages, which has the size of the gateway's response pool.
     pool: BytePool,
     decoders: Semaphore,
 }
@@ -58,7 +58,7 @@ pub(in crate::gateway::rocketmq) struct ReadAhead {
 impl ReadAhead {
     fn of(context: &Context) -> &Self {
         context.shared().read_ahead.get_or_init(|| Self {
-            pool: BytePool::new("read-ahead", context.pools().response.limit() / 2),
+            pool: BytePool::new("read-ahead", context.pools().response.limit()),
             decoders: Semaphore::new(DECODERS_MAX),
         })
     }

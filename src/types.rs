@@ -35,7 +35,7 @@ pub use queue_config::{
 };
 #[cfg(feature = "client")]
 #[cfg(feature = "node-core")]
-pub(crate) use schedule::SCHEDULE_CHECK_HEADER;
+pub(crate) use schedule::SCHEDULE_CHECK_PREFIX;
 pub(crate) use schedule::{SCHEDULE_COPY_HEADER, parse_schedule_copy};
 #[cfg(feature = "topic-files")]
 pub(crate) use time::normalize_setting;

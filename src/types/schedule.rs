@@ -1,9 +1,8 @@
 //! The headers that records have only while they wait in a schedule.
 
-/// Header with the time from which the producer of a record that waits for a commit may be asked for its decision, in
-/// milliseconds since 1970.
+/// Prefix of the headers that say when and whom to ask about a record that waits for a commit.
 #[cfg(feature = "node-core")]
-pub(crate) const SCHEDULE_CHECK_HEADER: &str = "schedule-check-at-ms";
+pub(crate) const SCHEDULE_CHECK_PREFIX: &str = "schedule-check-";
 
 /// Header that marks the copy of a rewritten record. Its value is `ID,OFFSET`: the offset at which the record was first
 /// stored, and the offset of the record or earlier copy that this copy replaces.

@@ -147,6 +147,10 @@ impl Broker {
             );
             return Err(Refused::new(Code::UnknownGroup, message));
         };
+        // A worker that rejects a record which waits for a commit has it forwarded.
+        if matches!(access, QueueAccess::Work) && config.waits_for_commit() {
+            self.check_may_produce(partition.topic)?;
+        }
         Ok(PartitionQueue { config, handle })
     }
 

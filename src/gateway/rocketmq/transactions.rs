@@ -10,17 +10,21 @@
 //! **Invariants**
 //! - All state is in the partition's log: the first commit or rollback decides, through whichever node it comes.
 //! - Only a caller who may write to the topic can end its transactions, or is asked about them.
+//! - A check carries the message, so a caller who may not read the topic is asked only about its own messages.
 
-use super::{Context, Error, ErrorKind, access, message::property};
+use super::{Context, Error, ErrorKind, access, message::property, publish};
 use crate::{
-    api::{AcquireOptions, PurgeQueue, Verdict},
+    api::{AcquireOptions, EXPIRY_HEADER, PurgeQueue, Verdict},
     batch::RecordHeader,
     client::{
-        Admin, Delivery, Record, SendError, Topic,
+        Admin, Delivery, Record, Topic,
         worker::{LeaseQuery, TimedLease},
     },
     limits::MIB,
-    types::{QUEUE_SETTING, QueueConfig, QueueSpec, SCHEDULE_CHECK_HEADER, TopicId, TopicName, TopicPartition},
+    types::{
+        QUEUE_SETTING, QueueConfig, QueueSpec, SCHEDULE_CHECK_PREFIX, TARGET_QUEUE_HEADER, TopicId, TopicName,
+        TopicPartition, security::Operation,
+    },
 };
 use parking_lot::Mutex;
 use std::{
@@ -31,6 +35,10 @@ use std::{
     time::Duration,
 };
 
+/// The header with the time of the first check, in milliseconds since 1970. Forwarding removes it, by its prefix.
+const CHECK_AT_HEADER: &str = "schedule-check-at-ms";
+/// The header with the principal that sent a half message. Forwarding removes it too.
+const SENDER_HEADER: &str = "schedule-check-sender";
 /// The property with the seconds before the first check.
 const IMMUNITY_PROPERTY: &str = "CHECK_IMMUNITY_TIME_IN_SECONDS";
 /// The time before the first check of a message that does not choose one.
@@ -108,25 +116,29 @@ pub(super) async fn prepare(
     producer_group: &str,
     check_after: Option<Duration>,
 ) -> Result<TransactionId, Error> {
-    let topic = super::publish::find_topic(context, &record.topic, None).await?;
+    // The queue that holds the half message would obey these headers, and drop it before its commit.
+    if let Some(header) = record.headers.iter().find(|it| it.name == TARGET_QUEUE_HEADER || it.name == EXPIRY_HEADER) {
+        let message = format!("a transactional message cannot have the property {}; remove it", header.name);
+        return Err(Error::new(ErrorKind::InvalidMessage, message));
+    }
+
+    let topic = publish::find_topic(context, &record.topic, None).await?;
     let half_topic = find_half_topic(context, &topic, partition).await?;
 
     let own_immunity = || number_in(&record.headers, IMMUNITY_PROPERTY).map(Duration::from_secs);
     let immunity = check_after.or_else(own_immunity).unwrap_or(IMMUNITY_DEFAULT).min(IMMUNITY_MAX);
     let check_at_ms = context.env().now_ms() + u64::try_from(immunity.as_millis()).unwrap_or(0);
-    record.headers.retain(|header| header.name != property::PRODUCER_GROUP && header.name != SCHEDULE_CHECK_HEADER);
+    record
+        .headers
+        .retain(|header| header.name != property::PRODUCER_GROUP && !header.name.starts_with(SCHEDULE_CHECK_PREFIX));
     let record = Record { topic: half_topic.name.clone(), ..record }
         .partition(partition)
         .header(property::PRODUCER_GROUP, producer_group.to_owned())
-        .header(SCHEDULE_CHECK_HEADER, check_at_ms.to_string());
+        .header(SENDER_HEADER, context.broker().caller().principal().to_string())
+        .header(CHECK_AT_HEADER, check_at_ms.to_string());
 
     let half_topic_id = half_topic.id;
-    let receipt = context.producer().send_together(half_topic, &[record]).await.map_err(|error| match error {
-        SendError::Record(_) | SendError::TooLarge { .. } => Error { kind: ErrorKind::MessageTooLarge, ..error.into() },
-        _ => error.into(),
-    })?;
-    let offset =
-        receipt.await?.offset.ok_or_else(|| Error::new(ErrorKind::Internal, "the leader reported no offset"))?;
+    let offset = publish::enqueue_records(context, half_topic, &[record]).await?.stored().await?.offset;
     Ok(TransactionId { topic: topic.name.clone(), partition, offset, half_topic: half_topic_id })
 }
 
@@ -153,14 +165,25 @@ pub(super) async fn end(context: &Context, id: &TransactionId, decision: Decisio
 /// Waits until half messages of a producer group are due for a check, in `topic` or in any topic that the caller may
 /// write to. Each counts as checked once it is returned. The callers on one node take turns.
 pub(super) async fn checks(context: &Context, producer_group: &str, topic: Option<&TopicName>) -> Vec<Check> {
-    let key = format!("{}\n{topic:?}\n{producer_group}", context.broker().caller().principal());
+    let principal = context.broker().caller().principal().to_string();
+    let key = format!("{principal}\n{topic:?}\n{producer_group}");
     let turns = context.shared().check_turns.find(key);
     loop {
         let _turn = turns.lock().await;
-        match poll(context, producer_group, topic).await {
-            Ok(checks) if !checks.is_empty() => return checks,
-            Ok(_) => {}
-            Err(error) => tracing::debug!(producer_group, %error, "failed to poll for half messages"),
+        let mut permitted = context.broker().half_message_topics();
+        permitted.retain(|(_, destination, _)| topic.is_none_or(|only| only == destination));
+        let (readable, write_only): (Vec<_>, Vec<_>) = permitted
+            .into_iter()
+            .partition(|(_, destination, _)| context.broker().may(Operation::Read, destination.into()));
+
+        let of_group = equals(property::PRODUCER_GROUP, producer_group);
+        let of_sender = format!("{of_group} AND {}", equals(SENDER_HEADER, &principal));
+        for (topics, filter) in [(readable, of_group), (write_only, of_sender)] {
+            match poll(context, producer_group, &topics, filter).await {
+                Ok(checks) if !checks.is_empty() => return checks,
+                Ok(_) => {}
+                Err(error) => tracing::debug!(producer_group, %error, "failed to poll for half messages"),
+            }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -188,16 +211,20 @@ impl CheckTurns {
 }
 
 /// Leases waiting half messages. Returns those that are due, postpones the early ones, and removes the exhausted ones.
-async fn poll(context: &Context, producer_group: &str, only: Option<&TopicName>) -> Result<Vec<Check>, Error> {
-    let mut permitted = context.broker().half_message_topics();
-    permitted.retain(|(_, destination, _)| only.is_none_or(|only| only == destination));
+/// `permitted` has entries of `Broker::half_message_topics`.
+async fn poll(
+    context: &Context,
+    producer_group: &str,
+    permitted: &[(TopicName, TopicName, TopicPartition)],
+    filter: String,
+) -> Result<Vec<Check>, Error> {
     if permitted.is_empty() {
         return Ok(Vec::new());
     }
 
     let client = context.node_client();
     let mut topics = Vec::new();
-    for (name, _, last_partition) in &permitted {
+    for (name, _, last_partition) in permitted {
         topics.extend(client.topic_with_id(name, *last_partition).await.ok());
     }
     let group = Admin::schedule_group();
@@ -211,7 +238,7 @@ async fn poll(context: &Context, producer_group: &str, only: Option<&TopicName>)
         options: AcquireOptions {
             worker: producer_group.to_owned(),
             lease_ms: CHECK_INTERVAL_MS,
-            filter: format!("{} = '{}'", property::PRODUCER_GROUP, producer_group.replace('\'', "''")),
+            filter,
             ..AcquireOptions::default()
         },
     };
@@ -222,17 +249,17 @@ async fn poll(context: &Context, producer_group: &str, only: Option<&TopicName>)
         let Some((_, topic, _)) = permitted.iter().find(|(name, ..)| *name == delivery.topic) else { continue };
         let TopicPartition { topic: half_topic, partition } = lease.partition;
         let id = TransactionId { topic: topic.clone(), partition, offset: lease.offset, half_topic };
-        let check_at_ms = number_in(&delivery.headers, SCHEDULE_CHECK_HEADER).unwrap_or(0);
+        let check_at_ms = number_in(&delivery.headers, CHECK_AT_HEADER).unwrap_or(0);
         let delay_ms = check_at_ms.saturating_sub(context.env().now_ms());
 
         if delay_ms > 0 {
             verdicts.push((lease, Verdict::Interrupt { delay_ms }));
         } else if delivery.attempt > CHECKS_MAX {
-            tracing::warn!(%topic, producer_group, transaction = %id, "half message rolled back: no decision after all checks");
+            tracing::warn!(%topic, producer_group, transaction = %id, "undecided half message rolled back");
             verdicts.push((lease, Verdict::Expire));
         } else {
             delivery.topic = topic.clone();
-            delivery.headers.retain(|header| header.name != SCHEDULE_CHECK_HEADER);
+            delivery.headers.retain(|header| !header.name.starts_with(SCHEDULE_CHECK_PREFIX));
             checks.push(Check { id, delivery });
         }
     }
@@ -279,6 +306,11 @@ fn half_topic_name(topic: &TopicName) -> Result<TopicName, Error> {
     topic.half_messages_topic().map_err(|error| {
         Error::new(ErrorKind::InvalidTopic, format!("topic {topic} cannot have transactional messages: {error}"))
     })
+}
+
+/// Returns the filter that compares a header with a text.
+fn equals(header: &str, text: &str) -> String {
+    format!("\"{header}\" = '{}'", text.replace('\'', "''"))
 }
 
 fn number_in(headers: &[RecordHeader], name: &str) -> Option<u64> {

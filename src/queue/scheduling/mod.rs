@@ -32,7 +32,7 @@ use crate::{
     limits,
     partition::{Partitions, Role},
     runtime::Env,
-    types::{QueueMode, RESTORE_SETTING, SCHEDULE_CHECK_HEADER, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicPartition},
+    types::{QueueMode, RESTORE_SETTING, SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicPartition},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use scheduler::Scheduler;
@@ -103,7 +103,9 @@ fn schedule_of(metadata: &Metadata, partition: TopicPartition) -> Option<u64> {
 
 /// Removes from a scheduled record the headers that its producer did not send.
 pub(crate) fn restore_record(record: &mut Record) {
-    record.headers.retain(|header| header.name != SCHEDULE_COPY_HEADER && header.name != SCHEDULE_CHECK_HEADER);
+    record
+        .headers
+        .retain(|header| header.name != SCHEDULE_COPY_HEADER && !header.name.starts_with(SCHEDULE_CHECK_PREFIX));
 }
 
 /// Rejects batches for a schedule if a record would never be delivered: it is unreadable, or has an

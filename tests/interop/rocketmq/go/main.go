@@ -121,7 +121,7 @@ type decider struct{}
 
 func (decider) ExecuteLocalTransaction(message *primitive.Message) primitive.LocalTransactionState {
 	return map[string]primitive.LocalTransactionState{
-		"commit": primitive.CommitMessageState, "rollback": primitive.RollbackMessageState, "checked": primitive.UnknowState,
+		"commit": primitive.CommitMessageState, "rollback": primitive.RollbackMessageState, "checked": primitive.UnkonwnState,
 	}[string(message.Body)]
 }
 

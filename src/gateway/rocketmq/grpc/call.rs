@@ -223,7 +223,7 @@ async fn authenticate(connection: &Arc<Connection>, metadata: &HeaderMap) -> Res
     let context = connection.access.authenticate_grpc(text("authorization"), text("x-mq-date-time"), client_id).await?;
     connection.admit();
 
-    let session = connection.sessions.touch(client_id)?;
+    let session = connection.sessions.touch(context.broker().caller().principal(), client_id)?;
     let pool = connection.pools.control.clone();
     Ok(Call { connection: connection.clone(), context, session, deadline, pool, permits: Vec::new() })
 }

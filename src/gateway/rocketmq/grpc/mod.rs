@@ -34,8 +34,8 @@ use futures_util::FutureExt;
 use std::net::SocketAddr;
 
 impl Gateway {
-    /// Accepts RocketMQ's gRPC clients until the node starts to shut down, and returns the bound address. Must be called
-    /// within a tokio runtime.
+    /// Accepts RocketMQ's gRPC clients until the node starts to shut down, and returns the bound address. Must be
+    /// called within a tokio runtime.
     pub(crate) async fn listen_rocketmq_grpc(
         &self,
         listener: &Listener,
@@ -56,4 +56,10 @@ impl Gateway {
         tracing::info!(listener = %address, auth, "listening for RocketMQ's gRPC clients");
         Ok(address)
     }
+}
+
+/// Returns the names of the calls that are served.
+#[cfg(test)]
+pub(super) fn method_names() -> Vec<&'static str> {
+    call::METHODS.iter().map(|method| method.name).chain(["Telemetry"]).collect()
 }

@@ -1,4 +1,5 @@
-//! The state of a client between its calls. Several clients may share a connection; their ids tell them apart.
+//! The state of a client between its calls. Several clients may share a connection; their principals and ids tell them
+//! apart.
 //!
 //! **Invariant:** a session ends when its client says so, is silent for too long, or loses its connection. Its long
 //! polls and its telemetry stream end with it, and its messages are no longer renewed.
@@ -7,7 +8,7 @@ use super::status::{Code, Failure};
 use crate::{
     clock,
     gateway::rocketmq::leases::{Receipt, Renewer},
-    types::TopicName,
+    types::{TopicName, security::Principal},
 };
 use parking_lot::Mutex;
 use std::{
@@ -28,6 +29,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct Sessions(Mutex<Vec<(Arc<Session>, Instant)>>);
 
 pub(super) struct Session {
+    principal: Principal,
     pub(super) client_id: String,
     /// Renews the messages of a push consumer, until it is dropped.
     pub(super) renewer: OnceLock<Renewer>,
@@ -41,10 +43,11 @@ pub(super) struct Session {
 
 impl Sessions {
     /// Returns the session of a client that makes a call, and starts one if necessary.
-    pub(super) fn touch(&self, client_id: &str) -> Result<Arc<Session>, Failure> {
+    pub(super) fn touch(&self, principal: Principal, client_id: &str) -> Result<Arc<Session>, Failure> {
         let now = clock::now();
+        let is_own = |session: &Session| session.client_id == client_id && session.principal == principal;
         let mut sessions = self.0.lock();
-        if let Some((session, last_call)) = sessions.iter_mut().find(|(session, _)| session.client_id == client_id) {
+        if let Some((session, last_call)) = sessions.iter_mut().find(|(session, _)| is_own(session)) {
             *last_call = now;
             return Ok(session.clone());
         }
@@ -55,6 +58,7 @@ impl Sessions {
             return Err(Failure::new(Code::TooManyRequests, message));
         }
         let session = Arc::new(Session {
+            principal,
             client_id: client_id.to_owned(),
             renewer: OnceLock::new(),
             request_timeout: OnceLock::new(),
@@ -65,8 +69,8 @@ impl Sessions {
         Ok(session)
     }
 
-    pub(super) fn end(&self, client_id: &str) {
-        self.end_if(&|session, _| session.client_id == client_id);
+    pub(super) fn end(&self, ended: &Session) {
+        self.end_if(&|session, _| std::ptr::eq(session, ended));
     }
 
     /// Ends the sessions of silent clients, and returns the time of the others' last call.

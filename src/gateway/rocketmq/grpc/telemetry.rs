@@ -48,7 +48,7 @@ pub(super) async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<R
 
 /// Ends the client's session.
 pub(super) async fn terminate(call: Call, _: NotifyClientTerminationRequest) -> Result<Reply, Failure> {
-    call.connection.sessions.end(&call.session.client_id);
+    call.connection.sessions.end(&call.session);
     call.reply_ok()
 }
 

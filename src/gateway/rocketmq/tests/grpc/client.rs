@@ -26,13 +26,17 @@ use std::{
 };
 use tokio::{io::DuplexStream, sync::mpsc, task::JoinHandle, time::timeout};
 
-pub(super) const TOPIC: &str = "orders";
-pub(super) const GROUP: &str = "billing";
+pub(in crate::gateway::rocketmq::tests) const TOPIC: &str = "orders";
+pub(in crate::gateway::rocketmq::tests) const GROUP: &str = "billing";
 /// Virtual time after which a wait for the node fails the test.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// Opens a connection of a client with all rights.
-pub(super) fn open_stream(cluster: &Cluster, node: u32, requires_login: bool) -> DuplexStream {
+pub(in crate::gateway::rocketmq::tests) fn open_stream(
+    cluster: &Cluster,
+    node: u32,
+    requires_login: bool,
+) -> DuplexStream {
     let gateway = cluster.gateway(node);
     let (client, server) = tokio::io::duplex(16 << 10);
     let sasl = Sasl::new(gateway.0.broker.clone(), Caller::in_process(), Channel::Encrypted, requires_login);
@@ -41,15 +45,15 @@ pub(super) fn open_stream(cluster: &Cluster, node: u32, requires_login: bool) ->
     client
 }
 
-pub(super) struct Client {
+pub(in crate::gateway::rocketmq::tests) struct Client {
     sender: SendRequest<Chunks>,
-    pub(super) connection: JoinHandle<()>,
+    pub(in crate::gateway::rocketmq::tests) connection: JoinHandle<()>,
     /// The metadata of the next calls.
-    pub(super) metadata: Vec<(&'static str, &'static str)>,
+    pub(in crate::gateway::rocketmq::tests) metadata: Vec<(&'static str, &'static str)>,
 }
 
 /// One call. Dropping it cancels the call.
-pub(super) struct Call {
+pub(in crate::gateway::rocketmq::tests) struct Call {
     chunks: Option<mpsc::UnboundedSender<Bytes>>,
     response: Incoming,
     received: BytesMut,
@@ -58,11 +62,11 @@ pub(super) struct Call {
 }
 
 impl Client {
-    pub(super) async fn connect(cluster: &Cluster, node: u32) -> Self {
+    pub(in crate::gateway::rocketmq::tests) async fn connect(cluster: &Cluster, node: u32) -> Self {
         Self::over(open_stream(cluster, node, false)).await
     }
 
-    pub(super) async fn over(stream: DuplexStream) -> Self {
+    pub(in crate::gateway::rocketmq::tests) async fn over(stream: DuplexStream) -> Self {
         let mut builder = http2::Builder::new(Spawner);
         builder.initial_stream_window_size(64 << 10);
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.unwrap();
@@ -71,7 +75,12 @@ impl Client {
     }
 
     /// Starts a call with any bytes, and waits for the headers of its response.
-    pub(super) async fn start(&self, method: &str, first_chunks: Vec<Bytes>, stays_open: bool) -> Call {
+    pub(in crate::gateway::rocketmq::tests) async fn start(
+        &self,
+        method: &str,
+        first_chunks: Vec<Bytes>,
+        stays_open: bool,
+    ) -> Call {
         let (chunks, body) = mpsc::unbounded_channel();
         first_chunks.into_iter().for_each(|chunk| chunks.send(chunk).unwrap());
         let chunks = stays_open.then_some(chunks);
@@ -86,7 +95,11 @@ impl Client {
     }
 
     /// Makes a call with one response.
-    pub(super) async fn call<R: prost::Message + Default>(&self, method: &str, request: impl prost::Message) -> R {
+    pub(in crate::gateway::rocketmq::tests) async fn call<R: prost::Message + Default>(
+        &self,
+        method: &str,
+        request: impl prost::Message,
+    ) -> R {
         let mut call = self.start(method, vec![frame(&request.encode_to_vec())], false).await;
         let response = call.next().await.unwrap();
         assert_eq!(call.end().await, tonic::Code::Ok);
@@ -94,12 +107,12 @@ impl Client {
     }
 
     /// Makes a call, and returns only its status code.
-    pub(super) async fn code(&self, method: &str, request: impl prost::Message) -> i32 {
+    pub(in crate::gateway::rocketmq::tests) async fn code(&self, method: &str, request: impl prost::Message) -> i32 {
         code(&self.call::<StatusResponse>(method, request).await.status)
     }
 
     /// Opens the telemetry stream, and returns it with the settings of the node.
-    pub(super) async fn telemetry(&self, settings: Settings) -> (Call, Settings) {
+    pub(in crate::gateway::rocketmq::tests) async fn telemetry(&self, settings: Settings) -> (Call, Settings) {
         let command = TelemetryCommand { settings: Some(settings), ..Default::default() };
         let mut call = self.start("Telemetry", vec![frame(&prost::Message::encode_to_vec(&command))], true).await;
         let response: TelemetryCommand = call.next().await.unwrap();
@@ -107,14 +120,14 @@ impl Client {
         (call, response.settings.unwrap())
     }
 
-    pub(super) async fn send(&self, messages: Vec<Message>) -> Vec<SendResultEntry> {
+    pub(in crate::gateway::rocketmq::tests) async fn send(&self, messages: Vec<Message>) -> Vec<SendResultEntry> {
         let response: SendMessageResponse = self.call("SendMessage", SendMessageRequest { messages }).await;
         assert_eq!(code(&response.status), OK, "{response:?}");
         response.entries
     }
 
     /// Returns the received messages, after checking that the status agrees with them.
-    pub(super) async fn receive(&self, request: ReceiveMessageRequest) -> Vec<Message> {
+    pub(in crate::gateway::rocketmq::tests) async fn receive(&self, request: ReceiveMessageRequest) -> Vec<Message> {
         let mut call = self.start("ReceiveMessage", vec![frame(&prost::Message::encode_to_vec(&request))], false).await;
         let status = call.next::<ReceiveMessageResponse>().await.unwrap().status;
         let mut messages = Vec::new();
@@ -125,7 +138,7 @@ impl Client {
         messages
     }
 
-    pub(super) async fn acknowledge(&self, handles: &[String]) -> AckMessageResponse {
+    pub(in crate::gateway::rocketmq::tests) async fn acknowledge(&self, handles: &[String]) -> AckMessageResponse {
         let entry = |handle: &String| AckMessageEntry { receipt_handle: handle.clone(), ..Default::default() };
         let entries = handles.iter().map(entry).collect();
         self.call("AckMessage", AckMessageRequest { group: resource(GROUP), topic: resource(TOPIC), entries }).await
@@ -133,18 +146,18 @@ impl Client {
 }
 
 impl Call {
-    pub(super) async fn next<R: prost::Message + Default>(&mut self) -> Option<R> {
+    pub(in crate::gateway::rocketmq::tests) async fn next<R: prost::Message + Default>(&mut self) -> Option<R> {
         Some(R::decode(self.next_bytes().await?).unwrap())
     }
 
     /// Waits for the end of the response, and returns gRPC's own status.
-    pub(super) async fn end(&mut self) -> tonic::Code {
+    pub(in crate::gateway::rocketmq::tests) async fn end(&mut self) -> tonic::Code {
         assert_eq!(self.next_bytes().await, None);
         tonic::Status::from_header_map(&self.metadata).unwrap().code()
     }
 
     /// Sends more bytes in a request that has stayed open.
-    pub(super) fn write(&self, chunk: Bytes) {
+    pub(in crate::gateway::rocketmq::tests) fn write(&self, chunk: Bytes) {
         self.chunks.as_ref().unwrap().send(chunk).unwrap();
     }
 
@@ -187,31 +200,31 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Spawner {
     }
 }
 
-pub(super) const OK: i32 = Code::Ok as i32;
+pub(in crate::gateway::rocketmq::tests) const OK: i32 = Code::Ok as i32;
 
-pub(super) fn code(status: &Option<Status>) -> i32 {
+pub(in crate::gateway::rocketmq::tests) fn code(status: &Option<Status>) -> i32 {
     status.as_ref().unwrap().code
 }
 
 /// Returns what precedes a message of this length.
-pub(super) fn prefix(length: usize) -> Bytes {
+pub(in crate::gateway::rocketmq::tests) fn prefix(length: usize) -> Bytes {
     [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()[..]].concat().into()
 }
 
-pub(super) fn frame(message: &[u8]) -> Bytes {
+pub(in crate::gateway::rocketmq::tests) fn frame(message: &[u8]) -> Bytes {
     [&prefix(message.len())[..], message].concat().into()
 }
 
-pub(super) fn resource(name: &str) -> Option<Resource> {
+pub(in crate::gateway::rocketmq::tests) fn resource(name: &str) -> Option<Resource> {
     Some(Resource { name: name.into(), ..Default::default() })
 }
 
-pub(super) fn seconds(seconds: i64) -> Option<Time> {
+pub(in crate::gateway::rocketmq::tests) fn seconds(seconds: i64) -> Option<Time> {
     Some(Time { seconds, nanos: 0 })
 }
 
 /// Builds a message whose id is its body.
-pub(super) fn message(body: &str, change: impl FnOnce(&mut SystemProperties)) -> Message {
+pub(in crate::gateway::rocketmq::tests) fn message(body: &str, change: impl FnOnce(&mut SystemProperties)) -> Message {
     let mut system = SystemProperties { message_id: body.into(), ..Default::default() };
     change(&mut system);
     Message {
@@ -222,21 +235,21 @@ pub(super) fn message(body: &str, change: impl FnOnce(&mut SystemProperties)) ->
     }
 }
 
-pub(super) fn system(message: &Message) -> &SystemProperties {
+pub(in crate::gateway::rocketmq::tests) fn system(message: &Message) -> &SystemProperties {
     message.system_properties.as_ref().unwrap()
 }
 
-pub(super) fn handle(message: &Message) -> String {
+pub(in crate::gateway::rocketmq::tests) fn handle(message: &Message) -> String {
     system(message).receipt_handle.clone().unwrap()
 }
 
 /// Returns the id and the delivery attempt of each message.
-pub(super) fn attempts(messages: &[Message]) -> Vec<(&str, i32)> {
+pub(in crate::gateway::rocketmq::tests) fn attempts(messages: &[Message]) -> Vec<(&str, i32)> {
     messages.iter().map(system).map(|system| (system.message_id.as_str(), system.delivery_attempt.unwrap())).collect()
 }
 
 /// Builds a simple consumer's request, whose messages are invisible for 10 s.
-pub(super) fn poll(wait_s: i64) -> ReceiveMessageRequest {
+pub(in crate::gateway::rocketmq::tests) fn poll(wait_s: i64) -> ReceiveMessageRequest {
     ReceiveMessageRequest {
         group: resource(GROUP),
         message_queue: Some(QueueTopic { topic: resource(TOPIC) }),

@@ -1,6 +1,6 @@
 //! The gRPC protocol, through an HTTP/2 client on an in-memory stream.
 
 mod bad_input;
-mod client;
+pub(super) mod client;
 mod consumers;
 mod producers;

@@ -8,11 +8,10 @@ use super::{
     Context, Error, access, groups,
     message::{Message, property},
     names::{self, Target},
-    publish::{self, Published, TOPIC_BATCH_BYTES},
+    publish::{self, MAX_BATCH_BYTES, Published, TOPIC_BATCH_BYTES},
 };
 use crate::{
     client::{NewTopic, Topic},
-    controller::MAX_BATCH_BYTES,
     limits,
     types::{DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, QUEUE_SETTING, TopicName},
 };

@@ -8,6 +8,7 @@
 //! - `nextBeginOffset` skips only messages that the consumer's current filter excludes, or that were deleted.
 
 mod enabled;
+mod filters;
 mod page;
 mod reader;
 
@@ -250,7 +251,7 @@ async fn fetch(
 ) -> Result<Pulled, Error> {
     let context = connection.context();
     let Pull { group, queue, offset, wait_until, .. } = pull;
-    let filter = filter::parse(pull.expression.kind, pull.expression.text)?;
+    let (filter, _shared) = reader.filters.parse(pull.expression, &context.pools().control)?;
 
     let topic = match topic {
         Some(topic) => topic,

@@ -243,6 +243,12 @@ fn rocketmq_pull_applies_the_filter_of_the_request_or_of_the_last_heartbeat() {
         let sql = Pull { kind: "SQL92", expression: Some("TAGS > 'a'"), count: 2, ..PULL };
         assert_eq!(offsets(sql).await, (Status::SUCCESS, vec![1, 2], 4));
 
+        let long = format!("c{}", " || unused".repeat(100));
+        for _ in 0..2 {
+            let response = Pull { expression: Some(&long), ..PULL }.send(&consumer).await;
+            assert_eq!(summary(&response), (Status::SUCCESS, vec![2], 5));
+        }
+
         // Until the node knows a push consumer's current tags, it leaves the check to the client.
         let push = Pull { expression: None, ..PULL };
         assert_eq!(offsets(push).await, found(0..5));

@@ -11,6 +11,7 @@
 use super::{
     Pull, Pulled,
     enabled::EnabledGroups,
+    filters::Filters,
     page::{Layout, Page},
 };
 use crate::{
@@ -81,6 +82,7 @@ pub(in crate::gateway::rocketmq::remoting) struct Reader {
     pool: BytePool,
     pages: RefCell<BTreeMap<(TopicPartition, GroupName), KeptPage>>,
     pub(super) enabled_groups: EnabledGroups,
+    pub(super) filters: Filters,
 }
 
 struct KeptPage {
@@ -109,9 +111,10 @@ impl Reader {
             pool,
             pages: RefCell::default(),
             enabled_groups: EnabledGroups::default(),
+            filters: Filters::default(),
         });
         connection.spawn(fetching);
-        connection.spawn(drop_idle_pages(Rc::downgrade(&reader)));
+        connection.spawn(drop_unused_state(Rc::downgrade(&reader)));
         current.insert(reader).clone()
     }
 
@@ -237,12 +240,13 @@ fn overloaded() -> Error {
     Error::new(ErrorKind::Overloaded, "this node has too many reads in progress; retry later")
 }
 
-/// Drops the pages of queues that are no longer pulled, as after a rebalance.
-async fn drop_idle_pages(reader: Weak<Reader>) {
+/// Drops the pages, settings and filters of queues that are no longer pulled, as after a rebalance.
+async fn drop_unused_state(reader: Weak<Reader>) {
     loop {
         sleep(PAGE_IDLE_TIME).await;
         let Some(reader) = reader.upgrade() else { return };
         reader.pages.borrow_mut().retain(|_, kept| std::mem::take(&mut kept.is_used));
         reader.enabled_groups.forget_unused();
+        reader.filters.forget_unused();
     }
 }

@@ -119,3 +119,20 @@ fn retries_and_dead_letters_reach_only_the_users_of_their_consumer_group() {
         }
     });
 }
+
+#[test]
+fn producer_that_may_not_read_the_topic_is_asked_only_about_its_own_half_messages() {
+    run(1, async |cluster: &Cluster| {
+        enforce(cluster).await;
+        change(cluster, vec![allow(STRANGER, Operation::Write, ResourceType::Topic, "orders")]).await;
+        let properties = "TRAN_MSG\u{1}true\u{2}PGROUP\u{1}shop\u{2}";
+        connect(cluster, 1).ok(signed(send(cluster, properties, 4), PRODUCER)).await;
+
+        for (user, is_asked) in [(STRANGER, false), (PRODUCER, true)] {
+            let client = connect(cluster, 1);
+            let heartbeat = Command::new(34).body(r#"{"clientID":"test","producerDataSet":[{"groupName":"shop"}]}"#);
+            client.ok(signed(heartbeat, user)).await;
+            assert_eq!(timeout(40 * SECOND, client.request()).await.is_ok(), is_asked, "{user}");
+        }
+    });
+}

@@ -16,7 +16,7 @@ use crate::{
     batch::{self, RecordHeader},
     client::{Delivery, Record},
     limits,
-    types::{SCHEDULE_CHECK_HEADER, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicName},
+    types::{SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicName},
 };
 use bytes::Bytes;
 
@@ -146,7 +146,7 @@ impl Message {
             RECONSUME_TIMES_HEADER => self.reconsume_times = number(header).unwrap_or(0),
             BORN_HEADER => self.born_ms = number(header).unwrap_or(self.born_ms),
             SCHEDULE_HEADER => self.stored_ms = self.stored_ms.max(number(header).unwrap_or(0)),
-            SCHEDULE_CHECK_HEADER | SCHEDULE_COPY_HEADER => {}
+            SCHEDULE_COPY_HEADER => {}
             _ => return false,
         }
         true
@@ -169,7 +169,6 @@ fn is_transient(name: &str) -> bool {
             | RECONSUME_TIMES_HEADER
             | BORN_HEADER
             | SCHEDULE_HEADER
-            | SCHEDULE_CHECK_HEADER
             | SCHEDULE_COPY_HEADER
     )
 }

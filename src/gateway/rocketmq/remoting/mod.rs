@@ -38,3 +38,9 @@ pub(super) use command::{Command, Response};
 pub(super) use connection::Connection;
 pub(super) use pull::ReadAhead;
 pub(super) use status::Status;
+
+/// Whether requests with this code have a handler.
+#[cfg(test)]
+pub(super) fn is_served(code: i32) -> bool {
+    dispatch::find(code).is_some()
+}

@@ -1,5 +1,6 @@
 //! Tests of the RocketMQ gateway, on clusters in virtual time.
 
+mod access;
 pub(super) mod fixture;
 mod grpc;
 mod leases;

@@ -1,11 +1,11 @@
-//! Generator of the controller's command that changes users, tokens, ACLs and quotas.
+//! Generator of the controller's command that changes users, tokens, access keys, ACLs and quotas.
 
 use super::Input;
 use crate::{
     controller::machine::{ChangeSecurity, Command},
     types::security::{
-        Acl, Effect, EntityName, Operation, PatternType, QuotaEntity, QuotaKind, ResourceType, ScramCredential,
-        ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, UserName, Verifier,
+        AccessKey, Acl, Effect, EntityName, Operation, PatternType, QuotaEntity, QuotaKind, ResourceType,
+        ScramCredential, ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, UserName, Verifier,
     },
 };
 
@@ -37,7 +37,11 @@ fn generate_change(input: &mut Input<'_>) -> SecurityChange {
         3 => SecurityChange::SetDisabled { user, disabled: pick(&[false, true], input) },
         4 => SecurityChange::DeleteUser(user),
         5 => SecurityChange::CreateToken(Token { id, user, hash: key, expires_at_ms: None, description: name.into() }),
-        6 => SecurityChange::RevokeToken(id),
+        6 => match (input.u8() % 4, pick(&["a", "b"], input).parse().expect("the ids are valid")) {
+            (0, id) => SecurityChange::RevokeAccessKey(id),
+            (1, id) => SecurityChange::CreateAccessKey(AccessKey { id, user, secret: key, description: name.into() }),
+            _ => SecurityChange::RevokeToken(id),
+        },
         7 => {
             let names = [None, Some(EntityName::Default), Some(EntityName::Named(name.into()))];
             let entity = QuotaEntity { user: pick(&names, input), client_id: pick(&names, input) };

@@ -33,9 +33,9 @@ pub(crate) use queue_config::new_queue_id;
 pub use queue_config::{
     PRIORITY_DEFAULT, PRIORITY_HEADER, PRIORITY_MAX, QueueConfig, TARGET_QUEUE_HEADER, queue_added_in_version,
 };
-#[cfg(feature = "client")]
 #[cfg(feature = "node-core")]
 pub(crate) use schedule::SCHEDULE_CHECK_PREFIX;
+#[cfg(feature = "client")]
 pub(crate) use schedule::{SCHEDULE_COPY_HEADER, parse_schedule_copy};
 #[cfg(feature = "topic-files")]
 pub(crate) use time::normalize_setting;

@@ -1,7 +1,7 @@
 //! The complete definition of a work queue, as the topic setting `queue.GROUP` stores it, and the ids of queues.
 
 use super::{
-    QueueMode, QueueSpec,
+    QueueSpec,
     queue::{format_duration, parse_duration_ms},
 };
 use std::{fmt, str::FromStr};
@@ -44,8 +44,9 @@ pub struct QueueConfig {
 
 impl QueueConfig {
     /// Whether the queue is a schedule whose records wait for a commit.
+    #[cfg(feature = "client")]
     pub(crate) fn waits_for_commit(&self) -> bool {
-        self.spec.mode == QueueMode::Schedule && self.is_due_on_commit
+        self.spec.mode == super::QueueMode::Schedule && self.is_due_on_commit
     }
 
     /// Splits the text of a queue into its `NAME=VALUE` options and the expression after `filter=`, if there is one.

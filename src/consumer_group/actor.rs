@@ -376,7 +376,7 @@ impl CoordinatorLogic {
             R::Join(join, reply) if machine.group(&join.group).is_some_and(|group| !group.members().is_empty()) => {
                 let group = join.group;
                 let client = join.client_id;
-                tracing::info!(%group, client, "rejected join from Kafka client: consumer group has members of another protocol");
+                tracing::info!(%group, client, "rejected join from Kafka client: consumer group has other members");
                 reply.respond(Ok(Err(classic::GroupError::InconsistentProtocol)));
             }
             R::Join(join, reply) => classic.join(join, now, reply),

@@ -69,7 +69,7 @@ pub(super) async fn resend(
     }
 }
 
-/// Records the partition and offset at which a consumer group has read a message first, in place of any earlier history.
+/// Records the position at which a consumer group has first read a message, in place of any earlier history.
 pub(super) fn set_origin(message: &mut Message, group: &GroupName, topic: &TopicName, position: Option<(u32, u64)>) {
     for name in ["partition", "offset", "attempts", "reason", "first-ms", "last-ms", "lost"] {
         message.properties.remove(&history_header(name));

@@ -1,7 +1,7 @@
 //! Pulls: long polls for the messages of one queue, which is a partition.
 //!
 //! ```text
-//!  pull → Reader: the queue's page, if it has the offset → else SharedFetcher → leader; the response is a new page
+//!  pull → Reader → the queue's page, if it has the offset; else SharedFetcher → leader → a new page
 //! ```
 //! **Invariants**
 //! - Every pull is authorized when it arrives, so messages that were read ahead are subject to the current ACLs.

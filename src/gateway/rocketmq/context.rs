@@ -55,10 +55,6 @@ impl Context {
         &self.0.broker
     }
 
-    pub(super) fn gateway(&self) -> &Gateway {
-        &self.0.gateway
-    }
-
     pub(super) fn env(&self) -> &Env {
         &self.0.gateway.0.env
     }

@@ -6,7 +6,6 @@ use crate::{
         Error,
         names::{self, Target},
     },
-    runtime::BytePermit,
     types::GroupName,
 };
 use bytes::Bytes;
@@ -187,7 +186,6 @@ impl Command {
 /// The response of a handler. It is dropped if the request is one-way.
 pub(in crate::gateway::rocketmq) struct Response {
     pub(in crate::gateway::rocketmq) command: Command,
-    pub(super) permit: Option<BytePermit>,
 }
 
 impl Response {
@@ -198,10 +196,7 @@ impl Response {
 
     /// Creates a response with any status. Clients show `remark` in their exceptions.
     pub(in crate::gateway::rocketmq) fn status(status: Status, remark: impl Into<String>) -> Self {
-        Self {
-            command: Command { flags: RESPONSE_FLAG, remark: remark.into(), ..Command::new(status.0) },
-            permit: None,
-        }
+        Self { command: Command { flags: RESPONSE_FLAG, remark: remark.into(), ..Command::new(status.0) } }
     }
 
     /// Adds a field.
@@ -210,7 +205,7 @@ impl Response {
         self
     }
 
-    /// Sets the body. A large one is reserved in the response pool before it is queued, unless it has a permit.
+    /// Sets the body. A large one is reserved in the response pool before it is queued.
     pub(in crate::gateway::rocketmq) fn body(mut self, body: impl Into<Bytes>) -> Self {
         self.command.body = body.into();
         self
@@ -222,11 +217,6 @@ impl Response {
             Ok(body) => self.body(body),
             Err(error) => Self::status(Status::SYSTEM_ERROR, format!("failed to encode the response: {error}")),
         }
-    }
-
-    /// Attaches the body's permit of the connection's response pool, which is held until the body is written.
-    pub(in crate::gateway::rocketmq) fn permit(self, permit: BytePermit) -> Self {
-        Self { permit: Some(permit), ..self }
     }
 }
 

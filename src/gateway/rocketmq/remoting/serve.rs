@@ -270,7 +270,7 @@ impl Server {
         let context =
             match self.access.authenticate_remoting(request.fields.iter(), request.version, &request.body).await {
                 Ok(context) => context,
-                Err(refused) => return responder.respond(Err(refused.into())),
+                Err(refused) => return responder.respond(Err(refused.into()), None),
             };
         let new_connection = || Rc::new(Connection::new(context.clone(), self.endpoints, self.outbox.clone()));
         let connection = self.connection.get_or_init(new_connection).clone();
@@ -278,7 +278,7 @@ impl Server {
 
         let Some((_, handler)) = served else {
             let message = format!("request type {} not supported by Highwater", request.code);
-            return responder.respond(Err(Error::unsupported(message)));
+            return responder.respond(Err(Error::unsupported(message)), None);
         };
         let permit = (kind != Kind::Fetch || permit.bytes() > LONG_POLL_BYTES_MAX).then_some(permit);
         self.handlers.borrow().push(responder.run(handler, connection, request, permit).boxed_local());
@@ -304,27 +304,26 @@ struct Responder {
 
 impl Responder {
     async fn run(self, handler: Handler, connection: Rc<Connection>, request: Command, permit: Option<BytePermit>) {
-        let mut outcome = handler(connection.clone(), request).await;
+        let outcome = handler(connection.clone(), request).await;
         drop(permit);
 
-        if let Ok(response) = &mut outcome
-            && response.permit.is_none()
-            && response.command.body.len() > SMALL_BODY_BYTES
-        {
-            match Box::pin(reserve_response(&connection.context(), response.command.body.len() as u64)).await {
-                Ok(permit) => response.permit = Some(permit),
-                Err(error) => outcome = Err(error),
-            }
+        let body_bytes = outcome.as_ref().map_or(0, |response| response.command.body.len());
+        if body_bytes <= SMALL_BODY_BYTES {
+            return self.respond(outcome, None);
         }
-        self.respond(outcome);
+        match Box::pin(reserve_response(&connection.context(), body_bytes as u64)).await {
+            Ok(permit) => self.respond(outcome, Some(permit)),
+            Err(error) => self.respond(Err(error), None),
+        }
     }
 
-    fn respond(self, outcome: Result<Response, Error>) {
+    /// `permit` covers the body of the response.
+    fn respond(self, outcome: Result<Response, Error>, permit: Option<BytePermit>) {
         let error = outcome.as_ref().err().map(|error| error.kind.class().name());
         let metrics = &self.gateway.0.broker.metrics().request;
         metrics.record(RequestProtocol::RocketMq, request_class(self.kind), self.received, error);
 
-        let Response { command, permit } = outcome.unwrap_or_else(Response::from);
+        let Response { command } = outcome.unwrap_or_else(Response::from);
         match self.opaque {
             Some(opaque) => self.outbox.push(Command { opaque, ..command }, permit),
             None if command.status() == Status::SUCCESS => {}

@@ -27,6 +27,8 @@ public class Remoting extends Suite {
         client.setClientIP("127.0.0.1");
         client.setInstanceName(UUID.randomUUID().toString());
         client.setUseTLS(SIGNER != null);
+        // The default of 3 s is too short for a route while a JVM starts on a busy machine.
+        client.setMqClientApiTimeout(20_000);
         // Finds retry and dead-letter topics sooner than after the default 30 s.
         client.setPollNameServerInterval(5_000);
         return client;

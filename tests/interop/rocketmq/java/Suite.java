@@ -20,7 +20,11 @@ public class Suite {
         for (String name : Arrays.copyOfRange(args, 1, args.length)) {
             threads.add(new Thread(() -> runCase(args[0], name, classes)));
         }
-        threads.forEach(Thread::start);
+        for (Thread thread : threads) {
+            thread.start();
+            // Clients that all start at once miss their own timeouts.
+            Thread.sleep(300);
+        }
         for (Thread thread : threads) thread.join();
         Runtime.getRuntime().halt(0);
     }

@@ -98,7 +98,12 @@ pub(super) async fn forward(context: &Context, header: SendHeader<'_>, body: &By
         attempt: 1,
         redelivered: false,
     };
-    context.client().reply(&request, record.into()).await?;
+    if let Err(error) = context.client().reply(&request, record.into()).await {
+        // A requester that is gone must not look like a missing topic.
+        let error = Error::from(error);
+        let kind = if error.kind == ErrorKind::TopicNotFound { ErrorKind::NotFound } else { error.kind };
+        return Err(Error::new(kind, error.message));
+    }
     Ok(Response::ok().field("msgId", 0).field("queueId", header.partition.unwrap_or(0)).field("queueOffset", 0))
 }
 

@@ -62,12 +62,12 @@ fn rocketmq_pulls_get_every_message_of_batches_that_exceed_the_memory_for_pages(
         let consumer = start_with(cluster, &[]).await;
         produce(cluster, 1, &vec![Record::new(ORDERS, vec![b'x'; 3_000]).partition(0); 300]).await;
 
-        // Each group has a page of its own.
+        // Each group has a page of 0.9 MiB. One connection gets little more than half of the pool's 4 MiB.
         for offset in [0_u32, 100, 200] {
             for group in ["a", "b", "c", "d"] {
                 let response = Pull { group, offset: offset.into(), count: 100, ..PULL }.send(&consumer).await;
                 assert_eq!(summary(&response), found(offset.into()..u64::from(offset) + 100));
-                assert!(page_bytes(cluster) <= 2 << 20, "{}", page_bytes(cluster));
+                assert!(page_bytes(cluster) <= 3 << 20, "{}", page_bytes(cluster));
             }
         }
     });

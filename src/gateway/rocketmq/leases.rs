@@ -19,7 +19,7 @@ use crate::{
     client::{Delivery, LookupError, worker::LeaseQuery},
     filter::Filter,
     limits::MIB,
-    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicName},
+    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicName, security::Operation},
 };
 use std::time::Duration;
 
@@ -164,6 +164,8 @@ async fn settle(
 
 /// Checks that a receipt names a partition of `topic`, and not one of another or a deleted topic.
 async fn belongs_to(context: &Context, topic: &TopicName, Receipt(lease): Receipt) -> Result<bool, Error> {
+    // A topic that the caller may not know looks deleted, and a denial must not pass for an expired receipt.
+    context.broker().check(Operation::Read, topic.into())?;
     match context.client().topic_with_id(topic, lease.partition).await {
         Ok(found) => Ok(lease.partition.partition < found.partitions),
         Err(LookupError::UnknownTopic { .. }) => Ok(false),

@@ -100,11 +100,6 @@ fn every_grpc_call_has_only_the_rights_of_its_own_signature() {
 
         let denials = [None, Some(Code::Forbidden as i32), Some(Code::TopicNotFound as i32)];
         for (method, user, request) in rows {
-            // The receipt handles of a hidden topic count as expired, like those of a deleted one.
-            if method == "AckMessage" {
-                change(cluster, vec![allow("*", Operation::Describe, ResourceType::Topic, TOPIC)]).await;
-            }
-
             use_key(&mut client, Some((user.unwrap_or(CONSUMER), "wrong secret")));
             let status = outcome(&client, method, &request).await;
             assert!(status.is_none_or(|code| code == Code::Unauthorized as i32), "{method}: {status:?}");

@@ -136,6 +136,7 @@ fn scrape_every_metric() -> String {
     add_sample!(metrics::ListenerLabel { listener: any() } => certificate_expiration_timestamp_seconds);
     add_sample!(metrics::PoolLabel { pool: "" } => pool_used_bytes, pool_size_bytes);
     add_sample!(metrics::PeerStateLabel { state: "" } => peers);
+    add_sample!(metrics::QuotaLabel { quota: "" } => throttled_seconds);
 
     registry.topic_stored_bytes.replace([(metrics::TopicLabel { topic: any() }, 0)]);
     for gauges in [&registry.group_lag_records, &registry.group_lag_seconds] {

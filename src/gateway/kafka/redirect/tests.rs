@@ -9,7 +9,6 @@ use crate::{
         fuzz::encode_frame,
         wire::{
             self, FindCoordinatorRequest, KafkaDecode as _, MetadataRequest, MetadataResponse, ProduceRequest, message,
-            metadata_request::MetadataRequestTopic,
             metadata_response::MetadataResponsePartition,
             produce_request::{PartitionProduceData, TopicProduceData},
         },
@@ -217,27 +216,5 @@ fn kafka_listeners_match_by_name_and_those_of_an_older_release_by_position() {
             codes.sort_unstable();
             assert_eq!(codes, [0, code as i16, code as i16]);
         }
-    });
-}
-
-#[test]
-fn restarted_node_without_a_controller_does_not_call_a_topic_unknown_that_was_created_meanwhile() {
-    TestCluster::builder().nodes(5).run(|cluster| async move {
-        let restarted = NodeId(1);
-        sleep(Duration::from_secs(5)).await;
-        let client = cluster.client().await;
-        cluster.node(restarted).unwrap().stop().await.unwrap();
-        cluster.kill(restarted);
-        sleep(Duration::from_secs(5)).await;
-        client.admin().create_topic(NewTopic::new(ORDERS).replication_factor(3)).await.unwrap();
-        (2..5).for_each(|node| cluster.kill(NodeId(node)));
-        sleep(Duration::from_secs(5)).await;
-        cluster.start(restarted).await;
-        sleep(Duration::from_secs(2)).await;
-
-        let topics = Some(vec![message!(MetadataRequestTopic { name: Some("orders".into()) })]);
-        let request = message!(MetadataRequest { topics, allow_auto_topic_creation: false });
-        let response = Connection::new(&cluster, restarted, 0).request(9, request).await.unwrap();
-        assert_eq!(response.topics[0].error_code, i16::from(ErrorCode::LeaderNotAvailable));
     });
 }

@@ -165,14 +165,13 @@ impl Broker {
         // The records of a topic's own schedule were sent to that topic.
         let is_own_schedule = mode == QueueMode::Schedule && target.scheduled_records_topic().as_ref() == Ok(topic);
         let checked = if is_own_schedule { Ok(()) } else { self.check(Operation::Read, topic.into()) };
-        let checked =
-            checked.and_then(|()| self.check(Operation::Write, (&target).into())).and_then(|()| {
-                match metadata.topics.get(&target) {
-                    // The target may be a schedule, which moves the records on.
-                    Some(existing) => self.check_may_produce(existing.id),
-                    None => self.check_may_create(&target),
-                }
-            });
+        let checked = checked.and_then(|()| self.check(Operation::Write, (&target).into())).and_then(|()| {
+            match metadata.topics.get(&target) {
+                // The target may be a schedule, which moves the records on.
+                Some(existing) => self.check_may_produce(existing.id),
+                None => self.check_may_create(&target),
+            }
+        });
         checked.map_err(|error| Refused {
             message: format!("queue {group} would move records from {topic} to {target}, but {}", error.message),
             ..error

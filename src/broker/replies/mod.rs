@@ -1,6 +1,6 @@
 //! Reply destinations: mailboxes in this node's memory, for request and reply and for temporary queues and topics.
 //!
-//! A connection opens a destination and puts its address into the records that it produces. Whoever reads such a record
+//! A connection opens a destination and puts its address into the records that it produces. A reader of such a record
 //! can send to the address through any node; only the owning connection receives. Replies are kept in order until they
 //! are received. Acknowledgements, selectors and fan-out to the connection's subscribers are left to its gateway.
 //!

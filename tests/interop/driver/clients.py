@@ -42,7 +42,7 @@ class NotRun(Exception):
     """A toolchain is missing on this machine."""
 
 
-def require_programs(*programs):
+def require_programs(*programs: str) -> None:
     for program in programs:
         if not shutil.which(program):
             raise NotRun(f"{program} is not installed")

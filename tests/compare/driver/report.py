@@ -1,0 +1,176 @@
+"""Presents results as text, Markdown and JSON, and puts them into the docs."""
+import json
+import math
+import textwrap
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
+from statistics import median
+
+import chart
+from plan import CASES, GRID, HIGHWATER, IDLE, MANY_PARTITIONS, READ, SUBJECTS, Case, Kind
+from results import Results, Summary
+from targets import TARGETS, Verdict, evaluate
+
+# The first row is the header.
+Table = list[list[str]]
+BEGIN, END = "<!-- begin: tests/compare/run --update-docs -->\n", "<!-- end: tests/compare/run --update-docs -->\n"
+PAGE, CHART = Path("docs/internals/benchmarks.md"), Path("docs/internals/comparison.svg")
+ABSENT = "–"
+
+
+def format_ratio(ratio: float) -> str:
+    """Rounds down, so that a missed target never looks reached."""
+    return f"{math.floor(round(ratio * 100, 6)) / 100:.2f}×"
+
+
+def format_latency(summary: Summary) -> str:
+    return ABSENT if summary.p50_ms is None else f"{summary.p50_ms:.1f} / {summary.p99_ms:.1f}"
+
+
+def format_range(summary: Summary) -> str:
+    return f"{summary.lowest:,.0f} to {summary.highest:,.0f}"
+
+
+def column_title(case: Case) -> str:
+    return f"{case.partitions:,} × {case.inflight:,}" if case.kind is Kind.PRODUCE else f"{case.title}, {case.kind.value}"
+
+
+def figures(results: Results, cases: tuple[Case, ...], cell: Callable[[Summary], str]) -> Table:
+    """Builds a table of the subjects and cases that have samples."""
+    measured = [case for case in cases if results.medians(SUBJECTS, case)]
+    table = [["Subject", *map(column_title, measured)]]
+    for subject in SUBJECTS:
+        summaries = [results.summary(subject, case) for case in measured]
+        if any(summaries):
+            table.append([subject.title, *(cell(it) if it else ABSENT for it in summaries)])
+    return table
+
+
+def verdict_row(verdict: Verdict) -> list[str]:
+    target = verdict.target
+    against = "Best durable peer" if len(target.against) > 1 else "".join(it.title for it in target.against)
+    if len(target.against) > 1 and verdict.reference:
+        against += f": {verdict.reference.title}"
+    if verdict.missing:
+        against += f" ({len(verdict.missing)} not measured)"
+
+    bound = f"At least {target.bound:g}×" if target.against else f"At most {target.bound:g} {target.case.kind.value}"
+    if verdict.result is None:
+        outcome = [ABSENT, bound, "not measured"]
+    else:
+        result = format_ratio(verdict.result) if target.against else f"{verdict.result:.1f} {target.case.kind.value}"
+        outcome = [result, bound, "met" if verdict.is_met else "MISSED"]
+    return [target.subject.title, target.case.title, against or ABSENT, *outcome]
+
+
+def tables(results: Results) -> dict[str, Table]:
+    """Returns the tables that have rows, by caption."""
+    produce = (*GRID, MANY_PARTITIONS)
+    measured = [it for it in SUBJECTS if any(sample.subject == it.name for sample in results.samples)]
+    captioned = {
+        "Subjects": [["Subject", "Version", "An acknowledged record is"], *([it.title, results.versions[it.broker], it.durability] for it in measured)],
+        "Acknowledgements per second, by partitions × records in flight": figures(results, produce, lambda it: f"{it.value:,.0f}"),
+        "Latency in ms, p50 / p99": figures(results, produce, format_latency),
+        "Reading and memory": figures(results, (READ, IDLE), lambda it: f"{it.value:,.0f}"),
+        "Slowest and fastest round": figures(results, (*produce, READ), format_range),
+        "Targets": [["Subject", "Case", "Against", "Result", "Target", "Verdict"], *(verdict_row(evaluate(it, results)) for it in TARGETS)],
+    }
+    return {caption: table for caption, table in captioned.items() if len(table) > 1}
+
+
+def conditions(results: Results) -> str:
+    rounds = "one round" if results.rounds == 1 else f"medians of {results.rounds} alternating rounds"
+    sentences = [
+        f"One run of {results.minutes:.1f} minutes on {results.date}: {rounds} of {results.seconds} s,",
+        f"after {results.warm_up_seconds} s of warm-up for a cluster of JVMs. The machine: {results.machine}.",
+    ]
+    if results.busy_shares:
+        sentences.append(f"Before a turn, {median(results.busy_shares):.0%} of its CPU time was in use (median).")
+    return textwrap.fill(" ".join(sentences), 120)
+
+
+def problems(results: Results) -> str:
+    return "\n".join([*(f"- Skipped {it}" for it in results.skipped), *(f"- Failed: {it}" for it in results.failures)])
+
+
+def text_table(table: Table) -> str:
+    widths = [max(map(len, column)) for column in zip(*table)]
+    is_numeric = [all(cell[0].isdigit() or cell == ABSENT for cell in column[1:]) for column in zip(*table)]
+    lines = ([cell.rjust(width) if right else cell.ljust(width) for cell, width, right in zip(row, widths, is_numeric)] for row in table)
+    return "\n".join("  " + "  ".join(cells).rstrip() for cells in lines)
+
+
+def markdown_table(table: Table) -> str:
+    header, *rows = (f"| {' | '.join(row)} |".replace("MISSED", "**missed**") for row in table)
+    return "\n".join([header, "|" + "---|" * len(table[0]), *rows])
+
+
+def paragraphs(*blocks: str) -> str:
+    return "\n\n".join(filter(None, blocks)) + "\n"
+
+
+def as_text(results: Results) -> str:
+    captioned = (f"{caption}\n{text_table(table)}" for caption, table in tables(results).items())
+    return paragraphs(conditions(results), chart.terminal(results), *captioned, problems(results))
+
+
+def as_markdown(results: Results) -> str:
+    captioned = (f"### {caption}\n\n{markdown_table(table)}" for caption, table in tables(results).items())
+    image = f"![Bar charts of the medians in the tables below]({CHART.name})"
+    return paragraphs("## Results of the comparison", conditions(results), problems(results), image, *captioned)
+
+
+def as_json(results: Results) -> str:
+    summaries = ((subject, case, results.summary(subject, case)) for subject in SUBJECTS for case in CASES)
+    medians = [{"subject": subject.name, "case": case.name, "unit": case.kind.value} | asdict(it) for subject, case, it in summaries if it]
+    targets = [
+        {
+            "subject": it.target.subject.name,
+            "case": it.target.case.name,
+            "against": it.reference and it.reference.name,
+            "not_measured": [subject.name for subject in it.missing],
+            "at_least" if it.target.against else "at_most": it.target.bound,
+            "result": it.result,
+            "is_met": it.is_met,
+        }
+        for it in (evaluate(target, results) for target in TARGETS)
+    ]
+    return json.dumps(asdict(results) | {"medians": medians, "targets": targets}, indent=2) + "\n"
+
+
+def readme_summary(results: Results) -> str:
+    cases = GRID[:3]
+    own = [results.summary(HIGHWATER, case) for case in cases]
+    table = [["One partition", *(f"{case.inflight:,} in flight" for case in cases)]]
+    for subject in (HIGHWATER, *(it for it in SUBJECTS if it.broker not in ("highwater", "baseline"))):
+        cells = []
+        for case, ours in zip(cases, own):
+            theirs = results.summary(subject, case)
+            ratio = f" ({format_ratio(ours.value / theirs.value)})" if ours and theirs and theirs.value and subject != HIGHWATER else ""
+            cells.append(f"{theirs.value:,.0f}{ratio}" if theirs else ABSENT)
+        if set(cells) != {ABSENT}:
+            version = f" ({results.versions[subject.broker]})" if subject != HIGHWATER else ""
+            table.append([subject.title + version, *cells])
+
+    return paragraphs(
+        "Acknowledged records of 1 KiB per second, with Highwater's rate as a multiple in parentheses. Unless noted, each broker has "
+        f"three nodes and syncs to disk before it acknowledges. The client and all nodes share one machine: {results.machine}.",
+        markdown_table(table),
+        f"Absolute figures vary widely between machines. [Benchmarks]({PAGE}) has the method and all figures, and `tests/compare/run` repeats the run.",
+    )
+
+
+def replace_marked(page: str, content: str) -> str:
+    before, begin, rest = page.partition(BEGIN)
+    _, end, after = rest.partition(END)
+    if not (begin and end):
+        raise ValueError(f"a page lacks the lines {BEGIN.strip()} and {END.strip()}; restore them around its results")
+    return f"{before}{BEGIN}\n{content}\n{END}{after}"
+
+
+def update_docs(results: Results, repository: Path) -> None:
+    contents = {repository / PAGE: as_markdown(results), repository / "README.md": readme_summary(results)}
+    pages = {path: replace_marked(path.read_text(), content) for path, content in contents.items()}
+    for path, content in (pages | {repository / CHART: chart.svg(results)}).items():
+        path.write_text(content)

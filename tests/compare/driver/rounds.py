@@ -1,0 +1,143 @@
+"""Runs the rounds. In each, every broker has one turn, during which the others are paused or stopped."""
+import itertools
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import machine
+from brokers import Broker
+from brokers.base import Failure
+from clients import NotRun
+from plan import IDLE, Case, Subject
+from results import Results, Sample
+
+IDLE_SECONDS = 1
+
+Job = tuple[Subject, Case]
+
+
+def one_line(error: Exception) -> str:
+    return " ".join(str(error).split())
+
+
+class Run:
+    def __init__(self, jobs: dict[Broker, list[Job]], results: Results) -> None:
+        self.jobs, self.results = jobs, results
+        self.brokers = list(jobs)
+        self.started = time.monotonic()
+        # The client's options that were fastest in the first round.
+        self.best_options: dict[Job, str] = {}
+
+    def progress(self, message: str) -> None:
+        minutes, seconds = divmod(int(time.monotonic() - self.started), 60)
+        print(f"{minutes:2}:{seconds:02} {message}", file=sys.stderr, flush=True)
+
+    def run(self) -> None:
+        for broker in list(self.brokers):
+            self.install(broker)
+
+        measuring_since = time.monotonic()
+        try:
+            for broker in [it for it in self.brokers if it.is_paused_between_turns]:
+                with self.dropping_on_failure(broker):
+                    self.start(broker)
+                    self.warm_up(broker)
+                    broker.signal_all(signal.SIGSTOP)
+
+            for number in range(self.results.rounds):
+                # Each round begins with another broker, so that none always runs in the same place.
+                first = number % max(1, len(self.brokers))
+                for broker in self.brokers[first:] + self.brokers[:first]:
+                    with self.dropping_on_failure(broker):
+                        self.take_turn(broker, f"round {number + 1} of {self.results.rounds}")
+        finally:
+            # A second signal must not interrupt the cleanup.
+            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
+            self.results.minutes = (time.monotonic() - measuring_since) / 60
+            for broker in self.jobs:
+                broker.stop()
+
+    def install(self, broker: Broker) -> None:
+        self.progress(f"installing {broker.name}")
+        try:
+            self.results.versions[broker.name] = broker.install()
+        # The builds of tests/interop fail with an assertion.
+        except (NotRun, Failure, AssertionError, OSError) as error:
+            self.brokers.remove(broker)
+            self.results.skipped.append(f"{broker.name}: {one_line(error)}")
+            self.progress(f"skipped {self.results.skipped[-1]}")
+
+    def record_failure(self, what: str, error: Exception) -> None:
+        self.results.failures.append(f"{what}: {one_line(error)}")
+        self.progress(f"failed: {self.results.failures[-1]}")
+
+    @contextmanager
+    def dropping_on_failure(self, broker: Broker) -> Iterator[None]:
+        try:
+            yield
+        except (Failure, OSError) as error:
+            broker.stop()
+            self.brokers.remove(broker)
+            self.record_failure(broker.name, error)
+
+    def loads(self, broker: Broker) -> list[Job]:
+        return [(subject, case) for subject, case in self.jobs[broker] if case != IDLE]
+
+    def start(self, broker: Broker) -> None:
+        self.progress(f"starting {broker.name}")
+        broker.start()
+        for subject, case in self.jobs[broker]:
+            if case == IDLE:
+                time.sleep(IDLE_SECONDS)
+                self.results.samples.append(Sample(subject.name, case.name, broker.idle_megabytes()))
+        broker.wait_until_writable()
+
+    def warm_up(self, broker: Broker) -> None:
+        """Runs the broker's own cases, so that its JVMs compile the code that is measured."""
+        seconds = self.results.warm_up_seconds * broker.warm_up_share
+        if not seconds:
+            return
+        self.progress(f"warming up {broker.name} for {seconds:.0f} s")
+        deadline = time.monotonic() + seconds
+        for subject, case in itertools.cycle(self.loads(broker)):
+            if time.monotonic() > deadline:
+                break
+            try:
+                broker.measure(subject, case, 3, broker.client_options(subject, case)[0])
+            except Failure as error:
+                self.progress(f"ignored during the warm-up: {one_line(error)}")
+
+    def take_turn(self, broker: Broker, label: str) -> None:
+        # The previous broker's writes must not reach the disk during this turn.
+        os.sync()
+        if broker.is_paused_between_turns:
+            broker.signal_all(signal.SIGCONT)
+            broker.wait_until_writable()
+        else:
+            self.start(broker)
+        self.results.busy_shares.append(machine.wait_until_quiet())
+
+        for subject, case in self.loads(broker):
+            try:
+                sample = self.measure(broker, subject, case)
+            except Failure as error:
+                self.record_failure(f"{subject.name}, {case.title}, {label}", error)
+                broker.wait_until_writable()
+                continue
+            self.results.samples.append(sample)
+            self.progress(f"{label}  {subject.name:<12}{case.title:<34}{sample.value:>9,.0f} {case.kind.value}")
+
+        if broker.is_paused_between_turns:
+            broker.signal_all(signal.SIGSTOP)
+        else:
+            broker.stop()
+
+    def measure(self, broker: Broker, subject: Subject, case: Case) -> Sample:
+        known = self.best_options.get((subject, case))
+        alternatives = broker.client_options(subject, case) if known is None else [known]
+        best = max((broker.measure(subject, case, self.results.seconds, it) for it in alternatives), key=lambda it: it.value)
+        self.best_options[subject, case] = best.options
+        return best

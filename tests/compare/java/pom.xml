@@ -1,0 +1,30 @@
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>highwater</groupId>
+  <artifactId>compare</artifactId>
+  <version>1</version>
+  <!-- One profile for each broker. The report takes their versions from the names of the jars. -->
+  <profiles>
+    <profile>
+      <id>kafka</id>
+      <dependencies>
+        <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>4.4.0</version></dependency>
+        <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version></dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>rocketmq</id>
+      <dependencies>
+        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-broker</artifactId><version>5.5.0</version></dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>artemis</id>
+      <dependencies>
+        <dependency><groupId>org.apache.artemis</groupId><artifactId>artemis-server</artifactId><version>2.57.0</version></dependency>
+        <dependency><groupId>org.apache.artemis</groupId><artifactId>artemis-amqp-protocol</artifactId><version>2.57.0</version></dependency>
+        <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>2.0.20</version></dependency>
+      </dependencies>
+    </profile>
+  </profiles>
+</project>

@@ -1,0 +1,146 @@
+// The load for other brokers and for Highwater's Kafka listener. It runs the loops of `highwater bench produce` and
+// `highwater bench consume` on a temporary topic, and prints one JSON object with the same keys. Any error fails the run.
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"log"
+	"os"
+	"runtime/debug"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+// The limit for everything but the measurement itself.
+const timeout = 60 * time.Second
+
+var (
+	protocol   = flag.String("protocol", "", "kafka, nats, rabbitmq, rocketmq or artemis")
+	serverList = flag.String("servers", "", "addresses of the nodes, separated by commas")
+	partitions = flag.Int("partitions", 1, "partitions, streams or queues")
+	inflight   = flag.Int("inflight", 1, "records in flight")
+	warmUp     = flag.Duration("warm", 0, "time before the measurement")
+	duration   = flag.Duration("duration", time.Second, "time to measure")
+	megabytes  = flag.Int("read", 0, "Kafka: megabytes to write and then read, instead of the closed loop")
+	linger     = flag.Duration("linger", 0, "Kafka: how long a batch waits for more records")
+	fsync      = flag.Bool("fsync", false, "Kafka: set flush.messages=1")
+
+	name  = fmt.Sprintf("compare-%d", time.Now().UnixNano())
+	value = bytes.Repeat([]byte("x"), 1024)
+	// Without a deadline, which would cost some clients a timer for each record. `main` limits the whole run.
+	ctx = context.Background()
+)
+
+// A topic is what a broker has for a partitioned topic with a replica on each node.
+type topic interface {
+	// send returns when the broker has acknowledged one record. Senders are spread evenly over the partitions.
+	send(sender int) error
+	delete() error
+}
+
+var protocols = map[string]func(servers []string) (topic, error){
+	"artemis":  createArtemis,
+	"kafka":    createKafka,
+	"nats":     createNATS,
+	"rabbitmq": createRabbitMQ,
+	"rocketmq": createRocketMQ,
+}
+
+func main() {
+	log.SetFlags(0)
+	flag.Parse()
+	// The client shares its cores with the brokers.
+	debug.SetGCPercent(800)
+	time.AfterFunc(*warmUp+*duration+timeout, func() { log.Fatal("timed out waiting for the broker") })
+
+	if err := run(); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func run() error {
+	create, ok := protocols[*protocol]
+	if !ok || *serverList == "" {
+		return errors.New("-protocol and -servers are required; see -help")
+	}
+	topic, err := create(strings.Split(*serverList, ","))
+	if err != nil {
+		return fmt.Errorf("creating the topic: %w", err)
+	}
+
+	var result map[string]float64
+	if kafka, ok := topic.(*kafkaTopic); ok && *megabytes > 0 {
+		result, err = kafka.writeAndRead()
+	} else {
+		result, err = produce(topic)
+	}
+	if err := errors.Join(err, topic.delete()); err != nil {
+		return err
+	}
+	return json.NewEncoder(os.Stdout).Encode(result)
+}
+
+// produce runs the closed loop, and counts the acknowledgements that arrive between the warm-up and the end.
+func produce(topic topic) (map[string]float64, error) {
+	// The clock starts only when every partition has a leader.
+	if err := concurrently(*partitions, topic.send); err != nil {
+		return nil, err
+	}
+
+	start := time.Now().Add(*warmUp)
+	end := start.Add(*duration)
+	bySender := make([][]time.Duration, *inflight)
+	err := concurrently(*inflight, func(sender int) error {
+		for sent := time.Now(); sent.Before(end); {
+			if err := topic.send(sender); err != nil {
+				return err
+			}
+			now := time.Now()
+			if now.After(start) && !now.After(end) {
+				bySender[sender] = append(bySender[sender], now.Sub(sent))
+			}
+			sent = now
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+
+	latencies := slices.Concat(bySender...)
+	result := map[string]float64{"acks_per_s": float64(len(latencies)) / duration.Seconds()}
+	if len(latencies) > 0 {
+		slices.Sort(latencies)
+		result["p50_ms"] = latencies[len(latencies)/2].Seconds() * 1000
+		result["p99_ms"] = latencies[len(latencies)*99/100].Seconds() * 1000
+	}
+	return result, nil
+}
+
+// concurrently calls task(0) to task(count-1), waits for all, and returns one of their errors.
+func concurrently(count int, task func(int) error) error {
+	var tasks sync.WaitGroup
+	var once sync.Once
+	var first error
+	for index := range count {
+		tasks.Go(func() {
+			if err := task(index); err != nil {
+				once.Do(func() { first = err })
+			}
+		})
+	}
+	tasks.Wait()
+	return first
+}
+
+// partitionName names the stream or queue that stands for a partition.
+func partitionName(partition int) string {
+	return fmt.Sprintf("%s-%d", name, partition)
+}

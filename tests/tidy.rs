@@ -127,6 +127,8 @@ fn check_layering(file: &str, path: &[&str]) -> Option<&'static str> {
     let starts_nodes = own_module == "cli" && CLI_MODULES_USING_NODE.contains(&submodule);
     let is_allowed = match *path {
         ["crate", "node" | "config", ..] if starts_nodes => true,
+        // `dev` serves the console itself, so that it outlives every node.
+        ["crate", "gateway", "console", ..] if starts_nodes && submodule == "dev" => true,
         ["crate", "auth", "AUDIT_TARGET"] => true,
         // `doctor` compares a machine with what a node requests of it.
         ["crate", "quota" | "wire", ..] if starts_nodes && submodule == "doctor" => true,

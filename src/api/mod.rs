@@ -19,6 +19,7 @@ mod queues;
 mod repair;
 mod replies;
 mod security;
+mod statistics;
 mod topics;
 mod transactions;
 
@@ -37,6 +38,7 @@ pub use queues::*;
 pub use repair::*;
 pub use replies::*;
 pub use security::*;
+pub use statistics::*;
 pub use topics::*;
 pub use transactions::*;
 
@@ -97,6 +99,7 @@ impl Kind {
             Self::DescribeHealth | Self::SafeToStop => HEALTH_REPORTS_SINCE,
             Self::PlanChange | Self::ApplyChange | Self::ListMoves | Self::AlterMoves => MOVES_SINCE,
             Self::ReadClocks => CLOCKS_SINCE,
+            Self::ReadStatistics => STATISTICS_SINCE,
             Self::LogIn | Self::RefreshToken => SECURITY_SINCE,
             Self::RestoreRecords | Self::RestoreQueue | Self::RestoreOffsets | Self::ValidateTopic => RESTORE_SINCE,
             Self::PlanRepair | Self::Repair => REPAIR_SINCE,
@@ -322,6 +325,10 @@ messages! {
     ListClients = 180,
     /// Response to `ListClients`.
     ClientList = 181,
+    /// Requests the counters of a node.
+    ReadStatistics = 182,
+    /// Response to `ReadStatistics`.
+    Statistics = 183,
     /// Adds a member that assigns partitions to itself to a consumer group.
     RegisterMember = 200,
     /// Requests the settings, clients or offsets of a consumer group.

@@ -23,8 +23,8 @@ impl Permission {
         match kind {
             K::Metadata | K::ClusterStatus | K::ListOffsets => Some(Self::Describe),
             K::DescribeHealth | K::SafeToStop | K::ListMoves => Some(Self::Describe),
-            K::ReadClocks => Some(Self::Describe),
-            K::Clocks => None,
+            K::ReadClocks | K::ReadStatistics => Some(Self::Describe),
+            K::Clocks | K::Statistics => None,
             K::ListClients => Some(Self::Describe),
             K::ClientList => None,
             K::LogIn | K::LoginChallenge | K::LoggedIn | K::RefreshToken => None,

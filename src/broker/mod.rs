@@ -28,6 +28,7 @@ mod quotas;
 mod replies;
 mod security;
 mod self_assigning;
+mod statistics;
 mod status;
 mod topics;
 mod transactions;
@@ -364,6 +365,7 @@ impl Broker {
             Message::DescribeQueue(describe) => self.describe_queue(describe).await?.into(),
             Message::ListClients(list) => self.list_clients(&list).into(),
             Message::ReadClocks(_) => self.read_clocks().await.into(),
+            Message::ReadStatistics(_) => self.read_statistics().into(),
             Message::ClusterStatus(_) => self.cluster_status().into(),
             Message::DescribeHealth(describe) => self.describe_health(&describe).into(),
             Message::SafeToStop(request) => self.safe_to_stop(request.node)?.into(),

@@ -10,6 +10,7 @@
 //!   node-1/ …              each node's data; node-1.log its log
 //! ```
 
+mod console;
 mod exposure;
 mod gateways;
 
@@ -21,6 +22,7 @@ use crate::{
     limits,
 };
 use anyhow::{Context as _, bail};
+use console::{Console, ConsoleOptions};
 use exposure::Exposure;
 use gateways::GatewayPorts;
 use rustix::process::{Pid, Signal};
@@ -54,6 +56,8 @@ pub(super) struct Args {
     gateway_ports: GatewayPorts,
     #[command(flatten)]
     exposure: Exposure,
+    #[command(flatten)]
+    console: ConsoleOptions,
     /// Do not restart nodes that exit
     #[arg(long)]
     no_restart: bool,
@@ -65,6 +69,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before a node that died is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// That delay for a node that was killed from the console: long enough to watch its leaderships move.
+const KILLED_RESTART_DELAY: Duration = Duration::from_secs(8);
 /// Interval at which the supervisor checks its nodes.
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between readiness checks of nodes that were just started.
@@ -105,21 +111,30 @@ async fn start_and_supervise(
     nodes: &mut Vec<NodeProcess>,
 ) -> anyhow::Result<()> {
     let started = clock::now();
+    let mut console = Console::bind(&args.console, first_port(cluster))?;
     for node in &cluster.nodes {
         let child = Some(spawn_node(&args.data_dir, node)?);
-        nodes.push(NodeProcess { child, exited_at: None, node: node.clone(), start_errors: ErrorReporter::default() });
+        nodes.push(NodeProcess {
+            child,
+            exited_at: None,
+            restart_delay: RESTART_DELAY,
+            node: node.clone(),
+            start_errors: ErrorReporter::default(),
+        });
     }
 
     write_cluster_file(path, cluster, nodes)?;
     wait_until_ready(&args.data_dir, nodes).await?;
     let (locator, _profile) = register_profile(cluster, path);
+    let console_line = console.serve(&args.console, path)?;
     // A closed stdout must not stop the cluster.
-    let _ = print_banner(args, cluster, &locator, started.elapsed());
+    let _ = print_banner(args, cluster, &locator, &console_line, started.elapsed());
 
     let mut is_written = true;
     let mut write_errors = ErrorReporter::default();
     loop {
         tokio::time::sleep(SUPERVISE_INTERVAL).await;
+        console.serve_kills(|id| kill_node(nodes, id));
         is_written &= !restart_exited_nodes(args, nodes);
         if !is_written {
             // A failed write (a full disk, say) is retried and does not stop the running nodes.
@@ -131,8 +146,7 @@ async fn start_and_supervise(
 /// Lets this user's programs find the cluster's CA by its address, for as long as the profile lives. Returns the
 /// locator for programs, which is the path of the cluster file if no profile can be written.
 fn register_profile(cluster: &ClusterFile, path: &Path) -> (String, Option<DevProfile>) {
-    let port = cluster.nodes.first().and_then(|node| node.native.rsplit(':').next()?.parse().ok());
-    let port = port.unwrap_or(limits::PORT_NATIVE);
+    let port = first_port(cluster);
     match DevProfile::register(path, port, &Environment::of_process()) {
         Ok(profile) => (format!("localhost:{port}"), Some(profile)),
         Err(error) => {
@@ -142,10 +156,26 @@ fn register_profile(cluster: &ClusterFile, path: &Path) -> (String, Option<DevPr
     }
 }
 
+fn first_port(cluster: &ClusterFile) -> u16 {
+    let port = cluster.nodes.first().and_then(|node| node.native.rsplit(':').next()?.parse().ok());
+    port.unwrap_or(limits::PORT_NATIVE)
+}
+
+/// Sends SIGKILL to a node. Returns whether it was running.
+fn kill_node(nodes: &mut [NodeProcess], id: u32) -> bool {
+    let Some(node) = nodes.iter_mut().find(|node| node.node.id == id) else { return false };
+    let is_killed = node.child.as_mut().is_some_and(|child| child.kill().is_ok());
+    if is_killed {
+        node.restart_delay = KILLED_RESTART_DELAY;
+    }
+    is_killed
+}
+
 struct NodeProcess {
     node: ClusterNode,
     child: Option<Child>,
     exited_at: Option<Instant>,
+    restart_delay: Duration,
     start_errors: ErrorReporter,
 }
 
@@ -349,7 +379,7 @@ fn restart_exited_nodes(args: &Args, nodes: &mut [NodeProcess]) -> bool {
 
         if node.child.is_none()
             && !args.no_restart
-            && node.exited_at.is_some_and(|exited_at| exited_at.elapsed() >= RESTART_DELAY)
+            && node.exited_at.is_some_and(|exited_at| exited_at.elapsed() >= node.restart_delay)
         {
             node.child = node.start_errors.report_if_new(spawn_node(&args.data_dir, &node.node));
             if node.child.is_none() {
@@ -358,6 +388,7 @@ fn restart_exited_nodes(args: &Args, nodes: &mut [NodeProcess]) -> bool {
             }
 
             node.exited_at = None;
+            node.restart_delay = RESTART_DELAY;
             output::eprint_line(format!("node {} restarted", node.node.id));
             changed = true;
         }
@@ -459,7 +490,13 @@ fn send_signal(pid: u32, signal: Signal) {
     }
 }
 
-fn print_banner(args: &Args, cluster: &ClusterFile, locator: &str, elapsed: Duration) -> anyhow::Result<()> {
+fn print_banner(
+    args: &Args,
+    cluster: &ClusterFile,
+    locator: &str,
+    console: &str,
+    elapsed: Duration,
+) -> anyhow::Result<()> {
     let rows = cluster
         .nodes
         .iter()
@@ -477,7 +514,7 @@ fn print_banner(args: &Args, cluster: &ClusterFile, locator: &str, elapsed: Dura
     output::print_line(format!(
         "A cluster of {} is ready after {:.2} s.
 
-{table}{gateways}
+{table}{gateways}{console}
 
 Try these commands in another terminal:
   highwater{flag} topic create orders --partitions 3
@@ -507,6 +544,7 @@ mod tests {
             port,
             gateway_ports: GatewayPorts::default(),
             exposure: Exposure::default(),
+            console: ConsoleOptions::default(),
             no_restart: false,
         }
     }

@@ -22,6 +22,23 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     warnings
 }
 
+fn console_problem(listener: &Listener) -> Option<&'static str> {
+    let is_host_name = |host: &String| host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    if !listener.console {
+        (!listener.console_hosts.is_empty()).then_some("console_hosts requires console = true")
+    } else if !cfg!(feature = "console") {
+        Some("this build has no console; enable the Cargo feature `console`, or remove this key")
+    } else if listener.protocol() != Protocol::Http {
+        Some("console is allowed only on a listener of kind \"http\"")
+    } else if !listener.bind.ip().is_loopback() && listener.tls_mode() != TlsMode::Required {
+        Some("the console's logins need encryption: set tls = \"required\", or bind to 127.0.0.1")
+    } else if !listener.console_hosts.iter().all(is_host_name) {
+        Some("console_hosts takes host names without scheme, port or wildcard, such as \"console.example.org\"")
+    } else {
+        None
+    }
+}
+
 fn listener_warning(listener: &Listener) -> Option<String> {
     let bind = listener.bind;
     let address = listener.advertised.as_ref().filter(|_| listener.protocol() != Protocol::Http)?;
@@ -200,6 +217,10 @@ fn check_listener(path: &str, listener: &Listener, report: &mut ProblemReport<'_
     let is_local = !is_exposed && listener.advertised().is_loopback();
     if listener.superuser && !(is_local && listener.protocol() == Protocol::Native) {
         report.add_for_key(&key("superuser"), "superuser is allowed only on a native listener on 127.0.0.1 or [::1]");
+    }
+
+    if let Some(problem) = console_problem(listener) {
+        report.add_for_key(&key(if listener.console { "console" } else { "console_hosts" }), problem);
     }
 
     if listener.client_ca.is_some() && !listener.client_certificates {

@@ -16,8 +16,8 @@ pub enum Protocol {
     Native,
     /// Apache Kafka's protocol, over TCP, with or without TLS: see [`TlsMode`].
     Kafka,
-    /// Health and metrics only, for monitors (TCP, with or without TLS). It is often unauthenticated, so nothing that shows
-    /// records or changes the cluster is ever served on this protocol: the name `console` is reserved for that.
+    /// Health and metrics, for monitors (TCP, with or without TLS). It is often unauthenticated, so it shows no records
+    /// and changes nothing unless [`Listener::console`] is set.
     Http,
     /// Apache RocketMQ's Remoting protocol, which its classic SDKs use, over TCP, with or without TLS. The listener is
     /// both name server and broker.
@@ -116,6 +116,10 @@ pub struct Listener {
     /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete consumer
     /// groups, move leaderships.
     pub manage: bool,
+    /// Whether an HTTP listener also serves the web console and the JSON API, to clients that log in.
+    pub console: bool,
+    /// Host names by which the console may be requested, besides the advertised one, `localhost` and IP addresses.
+    pub console_hosts: Vec<String>,
     /// The protocol, if `ListenerKind` has no variant for it. It is public only so that struct update syntax works.
     #[doc(hidden)]
     pub newer_protocol: Option<Protocol>,
@@ -138,6 +142,8 @@ impl Listener {
             superuser: false,
             client_ca: None,
             manage: true,
+            console: false,
+            console_hosts: Vec::new(),
             newer_protocol: None,
         }
     }
@@ -251,6 +257,10 @@ struct ListenerTable {
     client_ca: Option<PathBuf>,
     #[serde(default = "default_true", skip_serializing_if = "is_true")]
     manage: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    console: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    console_hosts: Vec<String>,
 }
 
 const fn default_true() -> bool {
@@ -276,6 +286,8 @@ impl From<ListenerTable> for Listener {
             superuser: table.superuser,
             client_ca: table.client_ca,
             manage: table.manage,
+            console: table.console,
+            console_hosts: table.console_hosts,
             ..Self::with_protocol(table.kind, table.bind)
         }
     }
@@ -299,6 +311,8 @@ impl From<Listener> for ListenerTable {
             superuser,
             client_ca,
             manage,
+            console,
+            console_hosts,
         } = listener;
         Self {
             kind,
@@ -314,6 +328,8 @@ impl From<Listener> for ListenerTable {
             superuser,
             client_ca,
             manage,
+            console,
+            console_hosts,
         }
     }
 }

@@ -123,6 +123,8 @@ impl Config {
             manage: false,
             require_login: true,
             superuser: true,
+            console: true,
+            console_hosts: vec!["console.example.org".into()],
             ..Listener::with_protocol(Protocol::Native, bind)
         };
 
@@ -154,7 +156,7 @@ fn describe_error(error: &toml::de::Error) -> String {
 /// Describes a value that is not in the comma-separated list `known`.
 fn describe_unknown_variant(what: &str, value: &str, known: &str) -> String {
     if value == "console" {
-        return r#"kind "console" is not supported in this release; use "http" for health and metrics"#.into();
+        return r#"kind "console" is not supported in this release; use "http" with console = true"#.into();
     }
 
     let similar = known.split(", ").find(|known| strsim::damerau_levenshtein(&value.to_lowercase(), known) <= 2);

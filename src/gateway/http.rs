@@ -1,5 +1,6 @@
 //! HTTP endpoints for monitoring. Any path not in this table is 404, and none may be added that reads records or
-//! changes anything: existing configs leave these listeners open to any client that can reach them.
+//! changes anything: existing configs leave these listeners open to any client that can reach them. A listener with
+//! `console = true` also serves the routes of `console`, which need a login.
 //!
 //! | path | response |
 //! |---|---|
@@ -54,6 +55,11 @@ impl Gateway {
         let endpoints = Endpoints { node, access: Some(HttpAccess::new(self.0.broker.clone(), listener)) };
         let phases = self.0.phases.clone();
         let closing = async move { phases.wait_for(Phase::Closing).await };
+        #[cfg(feature = "console")]
+        if listener.console {
+            let monitoring = build_router(endpoints, |path| path != "/");
+            return Ok(Admin { address: self.listen_console(listener, tls, monitoring, closing)? });
+        }
         Admin::serve(listener, tls, endpoints, &self.0.env, closing).await
     }
 }
@@ -84,7 +90,7 @@ impl Admin {
         let socket = TcpListener::bind(listener.bind).await.map_err(bind_error)?;
         let address = socket.local_addr().map_err(bind_error)?;
 
-        let service = build_router(endpoints).into_make_service_with_connect_info::<Peer>();
+        let service = build_router(endpoints, |_| true).into_make_service_with_connect_info::<Peer>();
         let serving = axum::serve(BoundedListener::new(socket).with_tls(tls), service).with_graceful_shutdown(shutdown);
         env.spawn(run_critical(env.clone(), "the HTTP listener", async move {
             if let Err(error) = serving.await {
@@ -140,9 +146,9 @@ fn route_table() -> Vec<Route> {
     ]
 }
 
-fn build_router(endpoints: Endpoints) -> Router {
+fn build_router(endpoints: Endpoints, is_served: fn(&str) -> bool) -> Router {
     let mut router = Router::<Arc<Endpoints>>::new();
-    for (path, handler) in route_table() {
+    for (path, handler) in route_table().into_iter().filter(|(path, _)| is_served(path)) {
         router = router.route(path, handler);
     }
     router.with_state(Arc::new(endpoints))
@@ -311,7 +317,7 @@ mod tests {
     fn http_listener_exposes_only_index_health_and_metrics_endpoints() {
         let paths: Vec<_> = route_table().into_iter().map(|(path, _)| path).collect();
         let allowed = ["/", "/health", "/health/live", "/health/ready", "/health/safe-to-stop", "/metrics"];
-        assert_eq!(paths, allowed, "HTTP listeners are often anonymous; a console needs its own listener");
+        assert_eq!(paths, allowed, "HTTP listeners are often anonymous; other routes belong to the console");
     }
 
     #[tokio::test]

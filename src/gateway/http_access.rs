@@ -70,7 +70,13 @@ impl HttpAccess {
         Ok(Some(self.broker.for_caller(caller)))
     }
 
-    async fn log_in(&self, caller: &Caller, credentials: &HeaderValue, is_private: bool) -> Result<Caller, Refused> {
+    /// Logs in with the value of an `Authorization` header.
+    pub(super) async fn log_in(
+        &self,
+        caller: &Caller,
+        credentials: &HeaderValue,
+        is_private: bool,
+    ) -> Result<Caller, Refused> {
         let authenticator = self.broker.authenticator();
         let credentials = credentials.to_str().unwrap_or_default();
         let basic = strip_scheme(credentials, "Basic").and_then(|it| String::from_utf8(STANDARD.decode(it).ok()?).ok());

@@ -36,6 +36,19 @@ const REQUEST_BYTES_MAX: usize = 64 << 10;
 const REQUEST_LINE_BYTES_MAX: usize = 100;
 /// The starts of the responses with which the HTTP library rejects a request that it cannot parse.
 const PARSE_ERROR_RESPONSES: [&[u8]; 3] = [b"HTTP/1.1 400", b"HTTP/1.1 414", b"HTTP/1.1 431"];
+/// Those responses lack this header, which tells them from a handler's.
+const CONTENT_TYPE: &[u8] = b"content-type:";
+
+/// The limits of one request, until the first byte of its response.
+#[derive(Clone, Copy)]
+pub(super) struct RequestLimits {
+    pub(super) timeout: Duration,
+    pub(super) bytes_max: usize,
+}
+
+impl RequestLimits {
+    const MONITORING: Self = Self { timeout: REQUEST_TIMEOUT, bytes_max: REQUEST_BYTES_MAX };
+}
 
 /// Accepts connections for axum.
 pub(super) struct BoundedListener {
@@ -44,11 +57,18 @@ pub(super) struct BoundedListener {
     /// Senders that each close one open connection, oldest connection first.
     close_senders: VecDeque<oneshot::Sender<()>>,
     log: Arc<BadInputLog>,
+    pub(super) limits: RequestLimits,
 }
 
 impl BoundedListener {
     pub(super) fn new(socket: TcpListener) -> Self {
-        Self { socket, tls: Tls::off(), close_senders: VecDeque::new(), log: Arc::default() }
+        Self {
+            socket,
+            tls: Tls::off(),
+            close_senders: VecDeque::new(),
+            log: Arc::default(),
+            limits: RequestLimits::MONITORING,
+        }
     }
 
     pub(super) fn with_tls(self, tls: Tls) -> Self {
@@ -76,7 +96,9 @@ impl axum::serve::Listener for BoundedListener {
         let peer = Peer { address, security: Arc::default() };
         let handshake = handshake(self.tls.clone(), stream, peer.clone(), self.log.clone()).boxed();
         let stream = LazyStream { peer, handshake: Some(handshake), stream: None };
-        (TimeoutStream::new(stream, closed, address, self.log.clone()), address)
+        let mut stream = TimeoutStream::new(stream, closed, address, self.log.clone());
+        stream.limits = self.limits;
+        (stream, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -163,6 +185,7 @@ pub(super) struct TimeoutStream<S> {
     request_in_progress: bool,
     /// The bytes received since the last response.
     request_bytes: usize,
+    limits: RequestLimits,
     deadline: Pin<Box<Sleep>>,
     address: SocketAddr,
     log: Arc<BadInputLog>,
@@ -190,6 +213,7 @@ impl<S> TimeoutStream<S> {
             closed: Some(closed),
             request_in_progress: false,
             request_bytes: 0,
+            limits: RequestLimits::MONITORING,
             deadline: Box::pin(sleep_until(clock::now() + IDLE_TIMEOUT)),
             address,
             log,
@@ -234,13 +258,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
             // The client has closed the connection itself.
             self.fault = None;
         } else if !std::mem::replace(&mut self.request_in_progress, true) {
-            self.reset_deadline(REQUEST_TIMEOUT);
+            let timeout = self.limits.timeout;
+            self.reset_deadline(timeout);
             self.request_start = received[..received.len().min(REQUEST_LINE_BYTES_MAX)].to_vec();
             self.fault = Some("request is incomplete or not HTTP/1");
         }
 
         self.request_bytes += received.len();
-        if self.request_bytes > REQUEST_BYTES_MAX {
+        if self.request_bytes > self.limits.bytes_max {
             self.fault = Some("request is too large");
             buffer.set_filled(filled_before);
             return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
@@ -256,7 +281,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
         if std::mem::take(&mut self.request_in_progress) {
-            let is_rejection = PARSE_ERROR_RESPONSES.iter().any(|start| bytes.starts_with(start));
+            let is_rejection = PARSE_ERROR_RESPONSES.iter().any(|start| bytes.starts_with(start))
+                && !bytes.windows(CONTENT_TYPE.len()).any(|window| window == CONTENT_TYPE);
             self.fault = is_rejection.then_some("invalid request");
         }
         self.request_bytes = 0;

@@ -7,7 +7,7 @@
 //!  local, routed ─┘   stream → requests  └─ Session   fetch, subscriptions
 //!  kafka (TCP): the same broker and sessions, over the Kafka protocol
 //!  rocketmq, amqp (TCP): a routed client for each connection, since any node serves any request
-//!  admin (HTTP): health and metrics only
+//!  admin (HTTP): health and metrics; if configured, the console, with a routed client for each login
 //! ```
 //! **Invariants**
 //! - A stream's responses are sent in the order of its requests; deliveries that were queued before a response are sent
@@ -25,6 +25,8 @@ pub(crate) mod amqp;
 mod bad_input;
 mod certificates;
 mod clients;
+#[cfg(feature = "console")]
+pub(crate) mod console;
 mod health;
 #[cfg(feature = "http")]
 pub mod http;

@@ -43,6 +43,11 @@ impl LatencyHistogram {
         self.0.sum_micros.fetch_add(micros, Relaxed);
     }
 
+    /// Returns the number of durations in each bucket.
+    pub(crate) fn counts(&self) -> Vec<u64> {
+        self.0.counts.iter().map(|count| count.load(Relaxed)).collect()
+    }
+
     /// Whether any duration was recorded.
     pub(super) fn has_samples(&self) -> bool {
         self.0.counts.iter().any(|count| count.load(Relaxed) > 0)

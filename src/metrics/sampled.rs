@@ -19,6 +19,11 @@ impl<L> Default for SampledGauges<L> {
 }
 
 impl<L> SampledGauges<L> {
+    /// Returns the sum of all series.
+    pub(crate) fn sum(&self) -> u64 {
+        self.0.load().iter().fold(0, |sum, (_, value)| sum.saturating_add(*value))
+    }
+
     /// Replaces all series. No two may have the same labels.
     pub fn replace(&self, series: impl IntoIterator<Item = (L, u64)>) {
         self.0.store(Arc::new(series.into_iter().collect()));

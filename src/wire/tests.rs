@@ -442,6 +442,15 @@ pub(crate) fn samples() -> Vec<Message> {
             omitted: 1,
         }
         .into(),
+        ReadStatistics {}.into(),
+        Statistics {
+            produce_records: 1,
+            produce_bytes: 2,
+            fetch_bytes: 3,
+            lag_records: 4,
+            produce_latencies: vec![5, 6],
+        }
+        .into(),
         RegisterMember {
             group: group(),
             member: member(),

@@ -145,6 +145,7 @@ impl Broker {
             M::ReadClocks(_) | M::SafeToStop(_) | M::ListUsers(_) | M::ListAcls(_) => cluster(O::Describe),
             M::ExplainAccess(it) if it.principal == self.caller().principal() => self.check_login(),
             M::ExplainAccess(_) => cluster(O::Describe),
+            M::ReadStatistics(_) => cluster(O::Describe),
             M::ListQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
             M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),
             M::PlanRepair(_) | M::Repair(_) => cluster(O::Alter),

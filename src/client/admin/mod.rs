@@ -10,6 +10,8 @@ mod health;
 mod moves;
 mod offsets;
 mod repair;
+#[cfg(feature = "console")]
+mod statistics;
 mod topics;
 mod transactions;
 mod users;

@@ -67,7 +67,7 @@ impl Admin {
     }
 
     /// Returns the offsets at a position in those of `partitions` whose leaders respond.
-    #[cfg(feature = "cli")]
+    #[cfg(any(feature = "cli", feature = "console"))]
     pub(crate) async fn known_offsets(
         &self,
         topic: &TopicMetadata,
@@ -78,6 +78,20 @@ impl Admin {
             |partition: &u32| (TopicPartition { topic: topic.id, partition: *partition }, topic.name.to_string(), at);
         let (found, _) = self.query_offsets(partitions.iter().map(query).collect()).await;
         found.into_iter().map(|(at, offset)| (at.partition, offset)).collect()
+    }
+
+    /// Returns the offsets at a position in all of `partitions`. The topic's other partitions need no leader.
+    #[cfg(feature = "console")]
+    pub(crate) async fn partition_offsets(
+        &self,
+        topic: &TopicMetadata,
+        partitions: &[u32],
+        at: Position,
+    ) -> Result<BTreeMap<u32, u64>, AdminError> {
+        let query =
+            |partition: &u32| (TopicPartition { topic: topic.id, partition: *partition }, topic.name.to_string(), at);
+        let (found, first_error) = self.query_offsets(partitions.iter().map(query).collect()).await;
+        first_error.map_or_else(|| Ok(found.into_iter().map(|(at, offset)| (at.partition, offset)).collect()), Err)
     }
 
     async fn topic_offsets(

@@ -28,7 +28,7 @@ mod grant;
 mod held;
 mod isolation;
 mod job;
-#[cfg(any(feature = "rocketmq", feature = "amqp"))]
+#[cfg(any(feature = "rocketmq", feature = "amqp", feature = "console"))]
 mod leasing;
 #[cfg(feature = "amqp")]
 mod push;
@@ -36,18 +36,18 @@ mod renewer;
 mod rotation;
 mod settler;
 mod state;
-#[cfg(feature = "rocketmq")]
+#[cfg(any(feature = "rocketmq", feature = "console"))]
 mod timed;
 
 pub use detached::DetachedJob;
 pub use error::{Failure, WorkError};
 pub use job::{Job, Jobs};
-#[cfg(feature = "rocketmq")]
+#[cfg(any(feature = "rocketmq", feature = "console"))]
 pub(crate) use leasing::LeaseQuery;
 #[cfg(feature = "amqp")]
 pub(crate) use push::PushConsumer;
 pub(super) use settler::VERDICTS_PER_REQUEST_MAX;
-#[cfg(feature = "rocketmq")]
+#[cfg(any(feature = "rocketmq", feature = "console"))]
 pub(crate) use timed::TimedLease;
 
 use super::{ClientState, Delivery, RequestError, Topic, shutdown::Phase};

@@ -181,6 +181,7 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
             (api::RestoreOffsets { group, start: Position::Earliest, offsets }.into(), &[(Read, Group), (Read, Topic)])
         }
 
+        K::ReadStatistics => (api::ReadStatistics {}.into(), &[(Describe, Cluster)]),
         K::ReadClocks => (api::ReadClocks {}.into(), &[(Describe, Cluster)]),
         K::SafeToStop => (api::SafeToStop { node: NODE_1 }.into(), &[(Describe, Cluster)]),
         K::TransferLeader => (api::TransferLeader { topic, partition, target: NODE_1 }.into(), &[(Alter, Cluster)]),

@@ -1,0 +1,143 @@
+//! Clients, quotas, users and ACLs.
+
+use super::{Error, Operations, Result, check_confirmed, matcher, paginate};
+use crate::{
+    gateway::console::model::*,
+    types::security::{
+        Acl, AclFilter, CLUSTER_NAME, EntityName, Operation, QuotaEntity, QuotaKind, ResourceType, UserName,
+    },
+};
+use std::{cmp::Reverse, collections::HashMap};
+
+impl Operations {
+    pub(crate) async fn identity(&self, _: Nothing) -> Result<Identity> {
+        let security = self.admin.security().await?;
+        Ok(Identity {
+            principal: security.principal.to_string(),
+            is_superuser: security.is_superuser,
+            security_mode: security.mode.name().into(),
+        })
+    }
+
+    pub(crate) async fn clients(&self, query: ListQuery) -> Result<ClientList> {
+        let mut listing = self.admin.clients(None, None).await?;
+        let matches = matcher(query.search.as_deref());
+        listing.clients.retain(|it| [&it.user, &it.client_id, &it.host, &it.protocol].iter().any(|text| matches(text)));
+        listing.clients.sort_by_key(|it| Reverse(it.produce_bytes_per_s.saturating_add(it.fetch_bytes_per_s)));
+
+        let (page, paging) = paginate(listing.clients, query.page, query.per_page)?;
+        let items = page.into_iter().map(|it| ClientView {
+            node: it.node.0,
+            protocol: it.protocol,
+            user: it.user,
+            client_id: it.client_id,
+            host: it.host,
+            connections: it.connections,
+            connected_s: it.connected_s,
+            produce_bytes_per_s: it.produce_bytes_per_s,
+            fetch_bytes_per_s: it.fetch_bytes_per_s,
+            requests_per_s: it.requests_per_s,
+            throttled_percent: it.throttled_percent,
+        });
+        let is_partial = listing.omitted > 0 || !listing.failed_nodes.is_empty();
+        Ok(ClientList { items: items.collect(), paging, is_partial })
+    }
+
+    pub(crate) async fn quotas(&self, query: ListQuery) -> Result<QuotaList> {
+        let (page, paging) = query.select(self.admin.quotas().await?, |it| format!("{} {}", it.entity, it.kind))?;
+        let name = |name: EntityName| if let EntityName::Named(name) = name { name } else { "*".into() };
+        let items = page.into_iter().map(|it| QuotaView {
+            user: it.entity.user.map(name),
+            client_id: it.entity.client_id.map(name),
+            kind: it.kind.name().into(),
+            limit: it.limit,
+        });
+        Ok(QuotaList { items: items.collect(), paging, kinds: names(QuotaKind::ALL) })
+    }
+
+    pub(crate) async fn set_quota(&self, input: SetQuota) -> Result<Done> {
+        let name = |name: String| if name == "*" { EntityName::Default } else { EntityName::Named(name) };
+        let entity = QuotaEntity { user: input.user.map(name), client_id: input.client_id.map(name) };
+        self.admin.set_quota(entity, input.kind.parse()?, input.limit).await?;
+        Ok(Done {})
+    }
+
+    pub(crate) async fn users(&self, query: ListQuery) -> Result<UserList> {
+        let list = self.admin.users().await?;
+        let mut counts: HashMap<&str, (u64, u64)> = HashMap::new();
+        list.tokens.iter().for_each(|token| counts.entry(token.user.as_str()).or_default().0 += 1);
+        list.access_keys.iter().for_each(|key| counts.entry(key.user.as_str()).or_default().1 += 1);
+
+        let (page, paging) = query.select(&list.users, |user| user.name.to_string())?;
+        let items = page.into_iter().map(|user| {
+            let (tokens, access_keys) = counts.get(user.name.as_str()).copied().unwrap_or_default();
+            let has_password = !user.credentials.is_empty();
+            UserView { name: user.name.to_string(), disabled: user.disabled, has_password, tokens, access_keys }
+        });
+        Ok(UserList { items: items.collect(), paging })
+    }
+
+    pub(crate) async fn set_user(&self, input: SetUser) -> Result<Done> {
+        let user: UserName = input.user.parse()?;
+        if input.password.is_none() && input.disabled.is_none() {
+            return Err(Error::invalid("the request changes nothing", "give a password, or set disabled"));
+        }
+        if let Some(password) = &input.password {
+            self.admin.set_password(&user, password).await?;
+        }
+        if let Some(disabled) = input.disabled {
+            self.admin.set_user_disabled(&user, disabled).await?;
+        }
+        Ok(Done {})
+    }
+
+    pub(crate) async fn delete_user(&self, input: DeleteUser) -> Result<Done> {
+        let user: UserName = input.user.parse()?;
+        check_confirmed(Some(&input.confirm), user.as_str())?;
+        self.admin.delete_user(&user).await?;
+        Ok(Done {})
+    }
+
+    pub(crate) async fn acls(&self, query: ListQuery) -> Result<AclList> {
+        let acls = self.admin.acls(AclFilter::default()).await?;
+        let (page, paging) = query.select(acls, |it| format!("{} {} {}", it.principal, it.resource_type, it.name))?;
+        let items = page.into_iter().map(|it| AclView {
+            principal: it.principal.to_string(),
+            resource_type: it.resource_type.name().into(),
+            name: it.name,
+            pattern_type: it.pattern_type.name().into(),
+            operation: it.operation.name().into(),
+            host: it.host.to_string(),
+            effect: it.effect.name().into(),
+        });
+        let (resource_types, operations) = (names(ResourceType::ALL), names(Operation::ALL));
+        Ok(AclList { items: items.collect(), paging, resource_types, operations })
+    }
+
+    pub(crate) async fn create_acl(&self, input: AclInput) -> Result<Done> {
+        self.admin.create_acls([parse_acl(input)?]).await?;
+        Ok(Done {})
+    }
+
+    pub(crate) async fn delete_acl(&self, input: AclInput) -> Result<Done> {
+        check_confirmed(input.confirm.as_deref(), &input.principal)?;
+        self.admin.delete_acls([parse_acl(input)?]).await?;
+        Ok(Done {})
+    }
+}
+
+fn names(values: &[impl ToString]) -> Vec<String> {
+    values.iter().map(ToString::to_string).collect()
+}
+
+fn parse_acl(input: AclInput) -> Result<Acl> {
+    let resource_type = input.resource_type.parse()?;
+    let name = input.name.or_else(|| (resource_type == ResourceType::Cluster).then(|| CLUSTER_NAME.into()));
+    let name = name.ok_or_else(|| Error::invalid("missing field \"name\"", "name the resource, or use * for all"))?;
+    let pattern_type = input.pattern_type.as_deref().unwrap_or("literal").parse()?;
+
+    let mut acl = Acl::allow(input.principal.parse()?, input.operation.parse()?, resource_type, pattern_type, name);
+    acl.host = input.host.as_deref().unwrap_or("*").parse()?;
+    acl.effect = input.effect.as_deref().unwrap_or("allow").parse()?;
+    Ok(acl)
+}

@@ -1,0 +1,94 @@
+//! The dead letters of a work queue.
+
+use super::{Operations, PER_PAGE_DEFAULT, PER_PAGE_MAX, Result, bounded, check_confirmed};
+use crate::{
+    client::{DeadLetter, DeadLetters},
+    clock,
+    gateway::console::model::*,
+};
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The bytes of a letter's key, value and headers that a list shows.
+const LETTER_BYTES: usize = 16 << 10;
+/// The letters after the requested page that are counted.
+const COUNTED_AHEAD_MAX: u64 = 1_000;
+const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most reasons for skipped letters in a response.
+const SKIPPED_MAX: usize = 100;
+
+impl Operations {
+    pub(crate) async fn dead_letters(&self, query: DeadLetterQuery) -> Result<DeadLetterList> {
+        let per_page = bounded("per_page", query.per_page.unwrap_or(PER_PAGE_DEFAULT), 1, PER_PAGE_MAX)?;
+        let page = bounded("page", query.page.unwrap_or(1), 1, u32::MAX)?;
+        let wanted = u64::from(page - 1) * u64::from(per_page)..u64::from(page) * u64::from(per_page);
+        let mut letters = self.select_letters(&query.topic, &query.queue, query.reason, Vec::new()).await?;
+
+        let deadline = clock::now() + SCAN_TIMEOUT;
+        let mut items = Vec::new();
+        let mut total = 0;
+        let is_partial = loop {
+            let Ok(next) = tokio::time::timeout_at(deadline, letters.next()).await else { break true };
+            let Some(next) = next? else { break false };
+            if total >= wanted.end + COUNTED_AHEAD_MAX {
+                break true;
+            }
+            for letter in &next {
+                items.extend(wanted.contains(&total).then(|| view(letter)));
+                total += 1;
+            }
+        };
+
+        let pages = u32::try_from(total.div_ceil(per_page.into())).unwrap_or(u32::MAX).max(page);
+        Ok(DeadLetterList { items, paging: Paging { page, pages, per_page, total }, is_partial })
+    }
+
+    pub(crate) async fn replay_dead_letters(&self, input: DeadLetterSelection) -> Result<Affected> {
+        if input.numbers.is_empty() {
+            check_confirmed(input.confirm.as_deref(), &input.queue)?;
+        }
+        let mut letters = self.select_letters(&input.topic, &input.queue, input.reason, input.numbers).await?;
+        let records = letters.replay().await?;
+        Ok(affected(records, &letters))
+    }
+
+    pub(crate) async fn purge_dead_letters(&self, input: DeadLetterSelection) -> Result<Affected> {
+        check_confirmed(input.confirm.as_deref(), &input.queue)?;
+        let mut letters = self.select_letters(&input.topic, &input.queue, input.reason, input.numbers).await?;
+        let records = letters.purge().await?;
+        Ok(affected(records, &letters))
+    }
+
+    async fn select_letters(
+        &self,
+        topic: &str,
+        queue: &str,
+        reason: Option<String>,
+        numbers: Vec<u64>,
+    ) -> Result<DeadLetters> {
+        let mut letters = self.admin.dead_letters(&topic.parse()?, &queue.parse()?).await?;
+        if let Some(reason) = reason {
+            letters = letters.reason(reason);
+        }
+        Ok(if numbers.is_empty() { letters } else { letters.numbers(numbers) })
+    }
+}
+
+fn affected(records: u64, letters: &DeadLetters) -> Affected {
+    let skipped = letters.skipped().iter().map(|letter| format!("dead letter {}: {}", letter.offset, letter.reason));
+    let missing = letters.not_found().map(|number| format!("dead letter {number}: not found"));
+    Affected { records, skipped: skipped.chain(missing).take(SKIPPED_MAX).collect() }
+}
+
+fn view(letter: &DeadLetter) -> DeadLetterView {
+    let origin = letter.origin();
+    let failed_at = letter.failed_at().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    DeadLetterView {
+        number: letter.number(),
+        reason: letter.reason().map(str::to_owned),
+        attempts: letter.attempts(),
+        failed_at_ms: failed_at.and_then(|time| time.as_millis().try_into().ok()),
+        origin_partition: origin.as_ref().map(|origin| origin.1),
+        origin_offset: origin.as_ref().map(|origin| origin.2),
+        record: RecordView::of(&letter.record, LETTER_BYTES),
+    }
+}

@@ -1,0 +1,119 @@
+//! Everything that the pages and the JSON API can do. Each operation takes one input of [`model`](super::model) and
+//! returns one view, using only the caller's client.
+
+mod access;
+mod cluster;
+mod dead_letters;
+mod groups;
+mod jobs;
+mod produce;
+mod queues;
+mod read;
+mod topics;
+
+use super::{
+    dev::Demo,
+    error::{Error, Result},
+    history::Recorder,
+    model::{ListQuery, Paging},
+    schema::shorten,
+};
+use crate::{
+    client::{Admin, Client, Producer},
+    runtime::Env,
+    types::Position,
+};
+use axum::http::StatusCode;
+use futures_util::{StreamExt as _, stream};
+use std::{sync::Arc, time::Duration};
+
+const PER_PAGE_DEFAULT: u32 = 50;
+const PER_PAGE_MAX: u32 = 500;
+/// The longest wait of a long poll.
+const WAIT_MS_MAX: u64 = 30_000;
+/// The timeout for a detail that a view can do without, such as the lag of a partition that has no leader.
+const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of a list's items whose details are requested at the same time.
+const CONCURRENT_DETAILS: usize = 50;
+/// The time for which a produced record is retried.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The operations of one caller. Clones share the client.
+#[derive(Clone)]
+pub(crate) struct Operations {
+    client: Client,
+    admin: Admin,
+    producer: Producer,
+    env: Env,
+    recorder: Arc<Recorder>,
+    /// Present only in `highwater dev`.
+    pub(super) demo: Option<Arc<Demo>>,
+}
+
+impl Operations {
+    pub(super) fn new(client: Client, env: Env, recorder: Arc<Recorder>) -> Self {
+        let producer = client.producer().delivery_timeout(DELIVERY_TIMEOUT).build();
+        Self { admin: client.admin(), client, producer, env, recorder, demo: None }
+    }
+}
+
+/// Returns one page of `items`. A page beyond the last is the last.
+fn paginate<T>(items: Vec<T>, page: Option<u32>, per_page: Option<u32>) -> Result<(Vec<T>, Paging)> {
+    let per_page = bounded("per_page", per_page.unwrap_or(PER_PAGE_DEFAULT), 1, PER_PAGE_MAX)?;
+    let pages = u32::try_from(items.len().div_ceil(per_page as usize)).unwrap_or(u32::MAX).max(1);
+    let page = bounded("page", page.unwrap_or(1), 1, u32::MAX)?.min(pages);
+
+    let paging = Paging { page, pages, per_page, total: items.len() as u64 };
+    Ok((items.into_iter().skip((page as usize - 1) * per_page as usize).take(per_page as usize).collect(), paging))
+}
+
+/// Returns a test for names that contain `search`, in any case.
+fn matcher(search: Option<&str>) -> impl Fn(&str) -> bool + use<> {
+    let search = search.unwrap_or_default().trim().to_lowercase();
+    move |name| search.is_empty() || name.to_lowercase().contains(&search)
+}
+
+impl ListQuery {
+    /// Returns the requested page of the matching items, sorted by their names.
+    fn select<T>(&self, items: impl IntoIterator<Item = T>, name: impl Fn(&T) -> String) -> Result<(Vec<T>, Paging)> {
+        let matches = matcher(self.search.as_deref());
+        let mut named: Vec<_> = items.into_iter().map(|item| (name(&item), item)).filter(|it| matches(&it.0)).collect();
+        named.sort_by(|a, b| a.0.cmp(&b.0));
+
+        let (page, paging) = paginate(named, self.page, self.per_page)?;
+        Ok((page.into_iter().map(|(_, item)| item).collect(), paging))
+    }
+}
+
+/// Runs the requests for the details of a list's items, and returns their results in order.
+async fn fetch_details<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
+    stream::iter(requests).buffered(CONCURRENT_DETAILS).collect().await
+}
+
+fn bounded<T: PartialOrd + std::fmt::Display>(name: &str, value: T, min: T, max: T) -> Result<T> {
+    if value < min || value > max {
+        return Err(Error::invalid(format!("invalid {name}: {value}"), format!("use a value from {min} to {max}")));
+    }
+    Ok(value)
+}
+
+fn wait_time(wait_ms: Option<u64>) -> Result<Duration> {
+    Ok(Duration::from_millis(bounded("wait_ms", wait_ms.unwrap_or(0), 0, WAIT_MS_MAX)?))
+}
+
+/// Checks that a destructive request repeats the name of what it destroys.
+pub(super) fn check_confirmed(confirm: Option<&str>, name: &str) -> Result<()> {
+    if confirm == Some(name) {
+        return Ok(());
+    }
+    let advice = format!("to go ahead, confirm with {name:?}");
+    Err(Error::new(StatusCode::BAD_REQUEST, "not_confirmed", "this action cannot be undone", advice))
+}
+
+fn parse_position(name: &str, text: &str) -> Result<Position> {
+    let time = || Some(Position::Time(text.parse::<jiff::Timestamp>().ok()?.as_millisecond()));
+    text.parse().ok().or_else(time).ok_or_else(|| {
+        let advice = "use earliest, latest, an offset, or a time such as 2030-01-31T12:00:00Z";
+        Error::invalid(format!("invalid {name}: {:?}", shorten(text)), advice)
+    })
+}

@@ -1,0 +1,83 @@
+//! Producing records.
+
+use super::{Error, Operations, Result, bounded, shorten};
+use crate::{client::Record, gateway::console::model::*, types::TopicName};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+
+const RECORDS_MAX: usize = 1_000;
+
+impl Operations {
+    pub(crate) async fn produce(&self, input: Produce) -> Result<Produced> {
+        let topic: TopicName = input.topic.parse()?;
+        let count = bounded("number of records", input.records.len(), 1, RECORDS_MAX)?;
+        let mut records = Vec::new();
+        for record in input.records {
+            records.push((record.delay_ms, decode(&topic, record)?));
+        }
+
+        if records.iter().any(|(delay_ms, _)| delay_ms.is_some()) {
+            let schedule = self.admin.ensure_schedule(&topic).await?;
+            for (delay_ms, record) in &mut records {
+                let Some(delay_ms) = *delay_ms else { continue };
+                *record = record.clone().deliver_at(&schedule, self.env.now_ms().saturating_add(delay_ms));
+            }
+        }
+
+        let mut receipts = Vec::new();
+        let mut first_error = None;
+        for (_, record) in records {
+            match self.producer.send(record).await {
+                Ok(receipt) => receipts.push(receipt),
+                Err(error) => {
+                    first_error = Some(Error::from(error));
+                    break;
+                }
+            }
+        }
+
+        let mut stored = Vec::new();
+        for receipt in receipts {
+            match receipt.await {
+                Ok(it) => {
+                    stored.push(Stored { topic: it.topic.to_string(), partition: it.partition, offset: it.offset })
+                }
+                Err(error) => _ = first_error.get_or_insert(error.into()),
+            }
+        }
+
+        match first_error {
+            None => Ok(Produced { records: stored }),
+            Some(error) if stored.is_empty() => Err(error),
+            Some(error) => {
+                let message = format!("{} ({} of the {count} records were stored)", error.message, stored.len());
+                Err(Error { message, ..error })
+            }
+        }
+    }
+}
+
+fn decode(topic: &TopicName, input: NewRecord) -> Result<Record> {
+    let is_base64 = match input.encoding.as_deref() {
+        None | Some("text") => false,
+        Some("base64") => true,
+        Some(other) => {
+            return Err(Error::invalid(format!("invalid encoding: {:?}", shorten(other)), "use text or base64"));
+        }
+    };
+    let bytes = |text: String| match is_base64 {
+        false => Ok(Bytes::from(text)),
+        true => STANDARD.decode(&text).map(Bytes::from).map_err(|_| {
+            Error::invalid(format!("invalid base64: {:?}", shorten(&text)), "use the standard alphabet, with padding")
+        }),
+    };
+
+    let mut record = Record::new(topic.clone(), Bytes::new());
+    record.partition = input.partition;
+    record.key = input.key.map(bytes).transpose()?;
+    record.value = input.value.map(bytes).transpose()?;
+    for (name, value) in input.headers {
+        record = record.header(name, bytes(value)?);
+    }
+    Ok(record)
+}

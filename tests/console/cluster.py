@@ -115,7 +115,7 @@ class Cluster:
         self._wait_for_user(self.ADMIN)
 
         if self.secured:
-            self.cli("security", "mode", "enforce")
+            self.cli("security", "enforce")
             for url in self.node_urls:
                 admin = Api(url, self.ADMIN, self.PASSWORD)
                 wait_until("ACLs are enforced", lambda: admin.call("GET", "/identity")["security_mode"] == "enforce")

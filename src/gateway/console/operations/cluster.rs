@@ -98,7 +98,7 @@ fn reasons(health: &HealthReport) -> Vec<String> {
     let mut reasons: Vec<_> = nodes.map(|(node, state)| format!("node {node}: {}", state.name())).collect();
 
     let mut groups: Vec<_> = health.groups.iter().collect();
-    groups.sort_by_key(|group| group.state.can_commit());
+    groups.sort_by_key(|group| (group.state.can_commit(), group.topic.is_none()));
     let total = reasons.len() + groups.len();
     reasons.extend(groups.into_iter().take(REASONS_MAX).map(|group| {
         let replicas: String = group.out_of_sync.iter().map(|replica| format!("; {replica}")).collect();

@@ -127,6 +127,8 @@ impl Operations {
     }
 
     async fn inspect(&self, topic: &TopicMetadata, queue: &GroupName) -> Result<Partitions> {
+        // The client knows the leaders only of topics that it has looked up.
+        self.client.topic(&topic.name).await?;
         let request = self.admin.inspect_queue_in(queue, std::slice::from_ref(topic), client::QueueQuery::default());
         let timed_out = |_| {
             let message = format!("a partition of {} has no leader that responds", topic.name);

@@ -5,6 +5,8 @@ mod address;
 #[cfg(feature = "node-core")]
 pub(crate) mod cleanup;
 mod dead_letter;
+#[cfg(any(feature = "cli", feature = "console"))]
+pub(crate) mod display;
 #[cfg(feature = "node-core")]
 pub(crate) mod kafka_config;
 #[cfg(feature = "node-core")]
@@ -43,7 +45,7 @@ pub use queue_config::{
 pub(crate) use schedule::SCHEDULE_CHECK_PREFIX;
 #[cfg(feature = "client")]
 pub(crate) use schedule::{SCHEDULE_COPY_HEADER, parse_schedule_copy};
-#[cfg(feature = "topic-files")]
+#[cfg(any(feature = "topic-files", feature = "console"))]
 pub(crate) use time::normalize_setting;
 #[cfg(feature = "cli")]
 pub(crate) use time::parse_duration_ms;

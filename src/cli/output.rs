@@ -4,16 +4,13 @@
 //!
 //! Everything that is printed here is escaped, so that users' text cannot control a terminal.
 
-use crate::types::text::needs_escape;
+pub(crate) use crate::types::display::{escape, escape_for_terminal, format_count};
+use crate::types::{display::LAYOUT_CHARACTERS, text::needs_escape};
 use serde::Serialize;
 use std::{
-    borrow::Cow,
     fmt::Display,
     io::{IsTerminal as _, Write as _},
 };
-
-/// The control characters that text of several lines keeps.
-const LAYOUT_CHARACTERS: [char; 2] = ['\n', '\t'];
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -101,40 +98,6 @@ pub(crate) fn pluralize(n: u64, noun: &str) -> String {
     format!("{} {noun}{}", format_count(n), if n == 1 { "" } else { "s" })
 }
 
-/// Escapes users' text for one line of a table or message: line breaks, tabs and characters that control a terminal
-/// are shown like `\n` and `\x1b`. Escaping twice changes nothing. Tables escape their cells themselves.
-pub(crate) fn escape(text: &str) -> Cow<'_, str> {
-    if !text.contains(needs_escape) {
-        return Cow::Borrowed(text);
-    }
-
-    let mut escaped = String::with_capacity(text.len() + 8);
-    for c in text.chars() {
-        match c {
-            '\n' => escaped += "\\n",
-            '\t' => escaped += "\\t",
-            c if c.is_control() => escaped += &format!("\\x{:02x}", u32::from(c)),
-            c if needs_escape(c) => escaped.extend(c.escape_unicode()),
-            c => escaped.push(c),
-        }
-    }
-    Cow::Owned(escaped)
-}
-
-/// Like [`escape`], for text of several lines: keeps line breaks and tabs, and shows invalid UTF-8 like `\xe9`.
-pub(crate) fn escape_for_terminal(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for part in chunk.valid().split_inclusive(LAYOUT_CHARACTERS) {
-            let (content, separator) = part.split_at(part.trim_end_matches(LAYOUT_CHARACTERS).len());
-            text += &escape(content);
-            text += separator;
-        }
-        chunk.invalid().iter().for_each(|byte| text += &format!("\\x{byte:02x}"));
-    }
-    text
-}
-
 /// Formats aligned columns, numbers to the right. A table of few rows that is wider than the terminal is transposed.
 pub(crate) fn format_table(columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let escape_row = |row: Vec<String>| row.iter().map(|cell| escape(cell).into_owned()).collect();
@@ -183,19 +146,6 @@ fn align_columns(columns: &[&str], rows: Vec<Vec<String>>) -> String {
     }
     table.add_rows(rows);
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
-}
-
-/// Formats a number with thousands separators: `1,234,567`.
-pub(crate) fn format_count(n: u64) -> String {
-    let digits = n.to_string();
-    let mut out = String::with_capacity(digits.len() + digits.len() / 3);
-    for (i, digit) in digits.chars().enumerate() {
-        if i > 0 && (digits.len() - i).is_multiple_of(3) {
-            out.push(',');
-        }
-        out.push(digit);
-    }
-    out
 }
 
 #[cfg(test)]

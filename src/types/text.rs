@@ -34,7 +34,7 @@ pub(crate) fn describe_lookalike(text: &str, position: usize) -> Option<String> 
 }
 
 /// Whether a character controls a terminal, separates lines, or overrides the direction of the text after it.
-#[cfg(feature = "topic-files")]
+#[cfg(any(feature = "topic-files", feature = "console"))]
 pub(crate) fn needs_escape(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

@@ -40,7 +40,7 @@ pub(crate) fn format_duration(ms: u64) -> String {
 
 /// Parses a duration such as `5m`, `7d` or `1h 30min` into milliseconds. Months are rejected: they have no fixed
 /// length.
-#[cfg(feature = "topic-files")]
+#[cfg(any(feature = "topic-files", feature = "console"))]
 pub(crate) fn parse_duration_ms(text: &str) -> Option<i64> {
     let span = text.parse::<jiff::Span>().ok()?.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok()?;
     i64::try_from(span.as_millis()).ok().map(i64::abs)
@@ -48,7 +48,7 @@ pub(crate) fn parse_duration_ms(text: &str) -> Option<i64> {
 
 /// Converts a topic setting's value to the broker's form: for a `.ms` setting, a duration such as `7d` becomes
 /// milliseconds.
-#[cfg(feature = "topic-files")]
+#[cfg(any(feature = "topic-files", feature = "console"))]
 pub(crate) fn normalize_setting(name: &str, value: &str) -> Result<String, String> {
     let is_duration = name.ends_with(".ms") && value.starts_with(|c: char| c.is_ascii_digit());
     if !is_duration || value.parse::<u64>().is_ok() {

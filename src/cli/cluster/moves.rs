@@ -1,6 +1,7 @@
 //! `highwater cluster moves`: lists, watches, throttles and cancels running moves. Also moves in other commands' output.
 
 use super::{TABLE_ROWS_MAX, change::WATCH_OR_CANCEL, progress::ProgressDisplay};
+pub(in crate::cli) use crate::types::display::format_bytes;
 use crate::{
     cli::{
         CommandContext, await_response, error_with_advice,
@@ -180,16 +181,6 @@ pub(in crate::cli) fn parse_throttle(text: &str) -> Result<u64, String> {
 
 fn format_throttle(rate: u64) -> String {
     if rate == 0 { "unlimited".into() } else { format!("{}/s", format_bytes(rate)) }
-}
-
-/// Formats a size with a decimal unit: `512 B`, `1.5 MB`.
-pub(in crate::cli) fn format_bytes(bytes: u64) -> String {
-    const UNITS: [(u64, &str); 4] =
-        [(1_000_000_000_000, "TB"), (1_000_000_000, "GB"), (1_000_000, "MB"), (1_000, "kB")];
-    match UNITS.iter().find(|(size, _)| bytes >= *size) {
-        Some((size, unit)) => format!("{}.{} {unit}", bytes / size, bytes % size / (size / 10)),
-        None => format!("{bytes} B"),
-    }
 }
 
 #[cfg(test)]

@@ -1,48 +1,17 @@
-"""The JSON API against its OpenAPI description, its guards, and its authorization."""
+"""The JSON API against its OpenAPI description, and its responses to bad requests."""
 
+import base64
 import json
 import re
+import select
+import subprocess
 import unittest
-import urllib.parse
+from contextlib import closing
 
-from cluster import Api, Cluster, send, wait_until
+import openapi_spec_validator
 
-TYPES = {"object": dict, "array": list, "string": str, "integer": int, "number": float, "boolean": bool, "null": type(None)}
-
-
-class DescribedApi(Api):
-    """Checks each response against the description, and notes the operations that have succeeded."""
-
-    def __init__(self, *arguments):
-        super().__init__(*arguments)
-        self.description = json.loads(send(self.url, "GET", "/api/v1/openapi.json").text)
-        self.succeeded = set()
-
-    def operations(self):
-        return [(method.upper(), path, it) for path, item in self.description["paths"].items() for method, it in item.items()]
-
-    def request(self, method, path, fields=None):
-        response = super().request(method, path, fields)
-        matches = lambda template: re.fullmatch(re.sub(r"{\w+}", "[^/]+", template), path)
-        [operation] = [it for verb, template, it in self.operations() if verb == method and matches(template)]
-        described = operation["responses"].get(str(response.status), operation["responses"]["default"])
-        self.check(described["content"][response.getheader("Content-Type")]["schema"], response.json)
-        if response.status == 200:
-            self.succeeded.add(operation["operationId"])
-        return response
-
-    def check(self, schema, value):
-        if "$ref" in schema:
-            return self.check(self.description["components"]["schemas"][schema["$ref"].split("/")[-1]], value)
-        if "anyOf" in schema:
-            return self.check(schema["anyOf"][value is None], value)
-        assert type(value) is TYPES[schema["type"]], (schema, value)
-        if "properties" in schema:
-            assert set(value) == set(schema["required"]), (schema, value)
-        for item in value if schema["type"] == "array" else ():
-            self.check(schema["items"], item)
-        for name, item in value.items() if schema["type"] == "object" else ():
-            self.check(schema.get("additionalProperties") or schema["properties"][name], item)
+from cluster import Api, Cluster, Response, connect, send, wait_until
+from described import DescribedApi, input_schema
 
 
 def values(records):
@@ -54,7 +23,28 @@ class NodeApi(unittest.TestCase):
     def setUpClass(cls):
         cls.cluster = cls.enterClassContext(Cluster(secured=True))
         cls.url = cls.cluster.node_urls[0]
-        cls.api = DescribedApi(cls.url, Cluster.ADMIN, Cluster.PASSWORD)
+        cls.token = cls.cluster.create_token(Cluster.ADMIN)
+        cls.cluster.synchronize()
+
+    def setUp(self):
+        self.api = DescribedApi(self.url, None, self.token)
+        self.other_node = Api(self.cluster.node_urls[1], None, self.token)
+
+    def create_topic(self, name, **fields):
+        self.api.call("POST", "/topics", {"name": name, **fields})
+        self.cluster.synchronize()
+
+    def create_queue(self, topic, queue):
+        self.create_topic(topic)
+        self.api.call("PUT", f"/queues/{topic}/{queue}")
+        self.cluster.synchronize()
+        return f"/queues/{topic}/{queue}"
+
+    def produce(self, topic, *records):
+        return self.api.call("POST", f"/topics/{topic}/records", {"records": list(records)})["records"]
+
+    def test_description_is_valid_openapi(self):
+        openapi_spec_validator.validate(self.api.description)
 
     def test_every_operation_works_as_described(self):
         self.use_topics()
@@ -63,41 +53,41 @@ class NodeApi(unittest.TestCase):
         self.use_access()
         for path in ("/identity", "/cluster", "/cluster/partitions", "/cluster/moves", "/clients"):
             self.api.call("GET", path)
-        wait_until("a sample exists", lambda: self.api.call("GET", "/cluster/history")["samples"])
+        history = lambda: self.api.call("GET", "/cluster/history")["samples"]
+        wait_until("a sample shows the records", lambda: any(it["produce_records_per_s"] for it in history()))
         self.api.call("DELETE", "/topics/orders", {"confirm": "orders"})
         self.assertEqual(self.api.succeeded, {it["operationId"] for _, _, it in self.api.operations()})
 
     def use_topics(self):
         call = self.api.call
-        call("POST", "/topics", {"name": "orders"})
+        self.create_topic("orders")
         call("PATCH", "/topics/orders", {"settings": {"retention.ms": "86400000"}})
-        call("POST", "/topics/orders/records", {"records": [{"key": f"k{n}", "value": f'{{"n":{n}}}'} for n in range(5)]})
-        self.assertEqual(call("GET", "/topics/orders")["records"], 5)
+        self.produce("orders", *({"key": f"k{n}", "value": f'{{"n":{n}}}', "headers": {"h": str(n)}} for n in range(5)))
+        topic = call("GET", "/topics/orders")
+        self.assertEqual((topic["records"], topic["settings"]["retention.ms"]), (5, "86400000"))
         self.assertEqual(call("GET", "/topics", {"search": "ORD"})["paging"]["total"], 1)
 
         read = lambda **fields: call("GET", "/topics/orders/records", fields)
         first = read(**{"from": "earliest", "limit": 2})
         self.assertEqual(values(read(cursor=first["cursor"], limit=1)["records"]), ['{"n":2}'])
         self.assertEqual(values(read(limit=1)["records"]), ['{"n":4}'])
-        for selection in ({"key": "k3"}, {"contains": ":3"}, {"json": "n=3"}):
+        self.assertEqual(len(read(**{"from": "2020-01-01T00:00:00Z"})["records"]), 5)
+        for selection in ({"key": "k3"}, {"key_prefix": "k3"}, {"contains": ":3"}, {"json": "n=3"}, {"header": "h=3"}):
             self.assertEqual(values(read(**selection)["records"]), ['{"n":3}'])
         self.assertEqual(read(cursor="0:5", wait_ms=100)["records"], [])
 
     def use_groups(self):
         call = self.api.call
         self.cluster.cli("consume", "orders", "-g", "billing", "--count", "5")
-        self.assertEqual(call("GET", "/groups")["items"][0]["lag"], 0)
+        wait_until("the group has no lag", lambda: call("GET", "/groups", {"search": "billing"})["items"][0]["lag"] == 0)
         for fields, lag in (({"dry_run": True}, 0), ({"confirm": "billing"}, 3)):
             self.assertEqual(call("POST", "/groups/billing/reset", {"to": "2", **fields})["offsets"][0]["to"], 2)
-            self.assertEqual(call("GET", "/groups/billing")["summary"]["lag"], lag)
+            wait_until(f"the lag is {lag}", lambda: call("GET", "/groups/billing")["summary"]["lag"] == lag)
         call("DELETE", "/groups/billing", {"confirm": "billing"})
 
     def use_queues(self):
-        call, queue = self.api.call, "/queues/jobs/mailer"
-        call("POST", "/topics", {"name": "jobs"})
-        call("PUT", queue)
-        call("POST", "/topics/jobs/records", {"records": [{"value": "a"}, {"value": "later", "delay_ms": 3_600_000}]})
-        other_node = Api(self.cluster.node_urls[1], Cluster.ADMIN, Cluster.PASSWORD)
+        call, queue = self.api.call, self.create_queue("jobs", "mailer")
+        self.produce("jobs", {"value": "a"}, {"value": "later", "delay_ms": 3_600_000})
 
         def reject(api):
             [job] = call("POST", f"{queue}/acquire", {"wait_ms": 30_000})["jobs"]
@@ -105,14 +95,15 @@ class NodeApi(unittest.TestCase):
             self.assertEqual(api.call("POST", f"{queue}/acknowledge", outcome)["results"], ["applied"])
             return wait_until("a letter exists", lambda: call("GET", f"{queue}/dead-letters")["items"])[0]
 
-        letter = reject(other_node)
+        letter = reject(self.other_node)
         self.assertEqual(letter["reason"], "broken")
-        self.assertEqual(call("GET", "/queues")["items"][0]["dead_letters"], 1)
-        self.assertEqual(values(call("GET", queue)["schedule"]), ["later"])
+        listed = lambda: call("GET", "/queues", {"search": "mailer"})["items"][0]
+        wait_until("the list counts the letter", lambda: listed()["dead_letters"] == 1)
+        wait_until("the schedule is shown", lambda: values(call("GET", queue)["schedule"]) == ["later"])
         self.assertEqual(call("POST", f"{queue}/dead-letters/replay", {"numbers": [letter["number"]]})["records"], 1)
         reject(self.api)
         self.assertEqual(call("POST", f"{queue}/dead-letters/purge", {"confirm": "mailer"})["records"], 1)
-        call("POST", "/topics/jobs/records", {"records": [{"value": "b"}]})
+        self.produce("jobs", {"value": "b"})
         self.assertEqual(call("POST", f"{queue}/purge", {"confirm": "mailer"})["records"], 1)
 
     def use_access(self):
@@ -126,87 +117,115 @@ class NodeApi(unittest.TestCase):
         call("DELETE", "/acls", {**acl, "confirm": "User:carol"})
         call("DELETE", "/users/carol", {"confirm": "carol"})
 
-    def test_every_operation_needs_a_login_and_plain_listeners_have_none(self):
-        for method, template, _ in self.api.operations():
-            path = "/api/v1" + re.sub(r"{\w+}", "x", template)
-            self.assertEqual(send(self.url, method, path).status, 401, path)
-            self.assertEqual(send(self.cluster.plain_urls[0], method, path, None, self.api.headers).status, 404, path)
-        self.assertEqual(send(self.url, "POST", "/api/v1/dev/nodes/1/kill", None, self.api.headers).status, 404)
-        self.assertEqual(send(self.url, "GET", "/health/live").status, 200)
+    def test_long_polls_wait_until_another_node_produces_a_record(self):
+        queue = self.create_queue("polled", "waiter")
+        headers = {**self.api.headers, "Content-Type": "application/json"}
+        fetch, acquire = (self.enterContext(closing(connect(self.url))) for _ in range(2))
+        fetch.request("GET", "/api/v1/topics/polled/records?cursor=0:0&wait_ms=30000", None, headers)
+        acquire.request("POST", f"/api/v1{queue}/acquire", '{"wait_ms": 30000}', headers)
+        self.assertEqual(select.select([fetch.sock, acquire.sock], [], [], 1)[0], [], "a poll did not wait")
+
+        self.other_node.call("POST", "/topics/polled/records", {"records": [{"value": "news"}]})
+        self.assertEqual(values(Response(fetch.getresponse()).json["records"]), ["news"])
+        self.assertEqual(values(job["record"] for job in Response(acquire.getresponse()).json["jobs"]), ["news"])
+
+    def test_job_that_is_retried_returns_and_an_accepted_one_does_not(self):
+        queue = self.create_queue("retried", "worker")
+        self.produce("retried", {"value": "a"})
+        acknowledge = lambda **fields: self.api.call("POST", f"{queue}/acknowledge", fields)["results"]
+
+        for attempt, outcome in ((1, {"outcome": "retry", "delay_ms": 0}), (2, {})):
+            [job] = self.api.call("POST", f"{queue}/acquire", {"wait_ms": 30_000})["jobs"]
+            self.assertEqual(job["attempt"], attempt)
+            self.assertEqual(acknowledge(receipts=[job["receipt"]], outcome="renew"), ["applied"])
+            self.assertEqual(acknowledge(receipts=[job["receipt"]], **outcome), ["applied"])
+        self.assertEqual(self.api.call("POST", f"{queue}/acquire")["jobs"], [])
+
+    def test_cursor_reads_every_record_once_and_bytes_stay_intact(self):
+        self.create_topic("binary", partitions=3)
+        sent = [base64.b64encode(bytes([0xFF, n])).decode() for n in range(20)]
+        self.produce("binary", *({"value": it, "encoding": "base64", "partition": n % 3} for n, it in enumerate(sent)))
+
+        received, position = [], {"from": "earliest"}
+        while len(received) < len(sent):
+            page = self.api.call("GET", "/topics/binary/records", {"limit": 3, "wait_ms": 30_000, **position})
+            self.assertIn(len(page["records"]), (1, 2, 3))
+            received += [record["value"]["base64"] for record in page["records"]]
+            position = {"cursor": page["cursor"]}
+        self.assertCountEqual(received, sent)
+
+    def test_lists_are_paged(self):
+        self.create_topic("paged", partitions=5)
+        page = lambda number: self.api.call("GET", "/cluster/partitions", {"search": "paged", "per_page": 2, "page": number})
+        self.assertEqual([[it["partition"] for it in page(n)["items"]] for n in (1, 2, 3)], [[0, 1], [2, 3], [4]])
+        self.assertEqual(page(9)["paging"], {"page": 3, "pages": 3, "per_page": 2, "total": 5})
+
+    def test_curl_produces_and_fetches(self):
+        self.create_topic("curled")
+        url = f"{self.url}/api/v1/topics/curled/records"
+        login = ["curl", "-sS", "--fail-with-body", "--noproxy", "*", "-u", f"{Cluster.ADMIN}:{Cluster.PASSWORD}"]
+        subprocess.check_output([*login, url, "--json", '{"records": [{"value": "hello"}]}'])
+        self.assertEqual(values(json.loads(subprocess.check_output([*login, url]))["records"]), ["hello"])
 
     def test_bad_requests_get_a_client_error_with_advice(self):
+        queue = self.create_queue("target", "idle")
+        records = "/topics/target/records"
         for status, method, path, body, headers in [
             (400, "POST", "/topics", "{", {}),
             (400, "POST", "/topics", "[]", {}),
             (400, "POST", "/topics", "{}", {}),
+            (400, "POST", "/topics", b'{"name": "\xff"}', {}),
+            (400, "POST", "/topics", '{"name": ' + "[" * 100_000, {}),
             (400, "POST", "/topics", '{"name": "a b"}', {}),
             (400, "POST", "/topics", '{"name": "a", "partitions": -1}', {}),
             (400, "POST", "/topics", '{"name": "a", "partition": 1}', {}),
+            (400, "POST", "/topics", '{"name": "a", "settings": {"retention.ms": "x"}}', {}),
             (400, "GET", "/topics?per_page=100000", None, {}),
             (400, "GET", "/topics/%ff", None, {}),
-            (400, "DELETE", "/topics/a?confirm=b", None, {}),
-            (400, "POST", "/queues/a/b/acknowledge", '{"receipts": ["x"]}', {}),
-            (403, "POST", "/topics", '{"name": "a"}', {"Origin": "http://other.test"}),
-            (403, "GET", "/topics", None, {"Sec-Fetch-Site": "cross-site"}),
+            (400, "DELETE", "/topics/target?confirm=other", None, {}),
+            (400, "GET", f"{records}?cursor=x", None, {}),
+            (400, "GET", f"{records}?from=yesterday", None, {}),
+            (400, "GET", f"{records}?wait_ms=30001", None, {}),
+            (400, "POST", records, '{"records": []}', {}),
+            (400, "POST", records, json.dumps({"records": [{}] * 1_001}), {}),
+            (400, "POST", records, '{"records": [{"value": "!", "encoding": "base64"}]}', {}),
+            (400, "POST", records, json.dumps({"records": [{"value": "x" * 1_500_000}]}), {}),
+            (400, "POST", f"{queue}/acknowledge", '{"receipts": ["x"]}', {}),
+            (404, "GET", "/absent", None, {}),
             (404, "GET", "/topics/absent", None, {}),
+            (404, "GET", "/groups/absent", None, {}),
+            (404, "GET", "/queues/target/absent", None, {}),
+            (404, "GET", "/queues/target/absent/dead-letters", None, {}),
+            (404, "POST", "/topics/absent/records", '{"records": [{}]}', {}),
+            (404, "POST", records, '{"records": [{"partition": 7}]}', {}),
+            (404, "POST", "/queues/target/absent/acquire", None, {}),
             (405, "PUT", "/topics", None, {}),
+            (409, "POST", "/topics", '{"name": "target"}', {}),
             (413, "POST", "/topics", " " * (3 << 20), {}),
+            (413, "POST", "/topics", iter([b" " * (1 << 20)] * 3), {}),
+            (413, "POST", "/topics", None, {"Content-Length": str(1 << 40)}),
             (415, "POST", "/topics", "name=a", {"Content-Type": "text/plain"}),
-            (421, "GET", "/topics", None, {"Host": "other.test"}),
         ]:
-            with self.subTest(path=path, body=(body or "")[:40], headers=headers):
+            with self.subTest(method=method, path=path, body=str(body)[:60], headers=headers):
                 headers = {**self.api.headers, "Content-Type": "application/json", **headers}
                 response = send(self.url, method, "/api/v1" + path, body, headers)
                 self.assertEqual(response.status, status, response.text)
-                self.assertTrue(json.loads(response.text)["advice"])
-                self.assertIn("default-src 'none'", response.getheader("Content-Security-Policy"))
+                self.assertTrue(response.json["advice"])
+                self.assertLess(len(response.text), 2_000)
+        self.assertEqual(send(self.url, "GET", "/api/v1/topics?search=" + "x" * 70_000).status, 414)
 
-    def test_user_without_rights_neither_sees_nor_changes_a_topic(self):
-        self.api.call("POST", "/topics", {"name": "secret"})
-        self.cluster.add_user("guest")
-        guest = Api(self.url, "guest", Cluster.PASSWORD)
-        self.assertEqual(guest.call("GET", "/topics")["items"], [])
-        for request in [
-            ("GET", "/topics/secret"),
-            ("GET", "/topics/secret/records"),
-            ("POST", "/topics/secret/records", {"records": [{"value": "x"}]}),
-            ("DELETE", "/topics/secret", {"confirm": "secret"}),
-            ("GET", "/cluster/history"),
-            ("PUT", "/users/admin", {"disabled": True}),
-        ]:
-            self.assertIn(guest.request(*request).status, (403, 404), request)
-        self.assertEqual(self.api.call("GET", "/topics/secret")["records"], 0)
+    def test_no_value_of_any_described_field_causes_a_server_error(self):
+        self.create_queue("extreme", "extreme")
+        api = Api(self.url, None, self.token)
+        valid = {"records": [{}], "receipts": ["x"], "to": "0", "kind": "requests", "user": "extreme", "confirm": "no"}
+        valid |= {"name": "extreme", "principal": "User:extreme", "resource_type": "topic", "operation": "read"}
 
-    def test_session_needs_its_csrf_token_and_ends_with_its_password(self):
-        self.cluster.add_user("dave")
-        form = urllib.parse.urlencode({"user": "dave", "password": Cluster.PASSWORD, "next": "//other.test"})
-        login = send(self.url, "POST", "/login", form)
-        self.assertEqual((login.status, login.getheader("Location")), (303, "/"))
-        self.assertIn("HttpOnly; SameSite=Strict", login.getheader("Set-Cookie"))
-
-        cookie = {"Cookie": login.getheader("Set-Cookie").split(";")[0]}
-        status = lambda: send(self.url, "GET", "/api/v1/identity", None, cookie).status
-        self.assertEqual(send(self.url, "POST", "/logout", "csrf=wrong", cookie).status, 403)
-        self.assertEqual(status(), 200)
-        self.api.call("PUT", "/users/dave", {"password": "another long password"})
-        wait_until("the session ends", lambda: status() == 401)
-
-
-class DevApi(unittest.TestCase):
-    def test_killed_node_returns_and_no_acknowledged_record_is_lost(self):
-        with Cluster() as cluster:
-            api = DescribedApi(cluster.url)
-            self.assertEqual(api.call("GET", "/topics")["items"], [])
-            api.call("PUT", "/dev/demo", {"running": True})
-            wait_until("records are verified", lambda: api.call("GET", "/dev")["verified"])
-
-            pid = cluster.pid(1)
-            api.call("POST", "/dev/nodes/1/kill", {"confirm": "1"})
-            wait_until("the node returns", lambda: cluster.pid(1) not in (None, pid))
-            api.call("PUT", "/dev/demo", {"running": False})
-
-            def settled():
-                demo = api.call("GET", "/dev")
-                return demo["verified"] + demo["lost"] == demo["acknowledged"] and demo
-
-            self.assertEqual(wait_until("all records are read back", settled)["lost"], 0)
+        for method, template, operation in self.api.operations():
+            path, schema = re.sub(r"{\w+}", "extreme", template), input_schema(operation)
+            required = {name: valid[name] for name in schema["required"]}
+            for name in schema["properties"]:
+                for value in ({"a": [[]]}, -1, 2**32 - 1, 2**64 - 1, "\0<é>" * 2_000):
+                    with self.subTest(method=method, path=path, field=name, value=str(value)[:20]):
+                        response = api.request(method, path, {**required, name: value})
+                        self.assertLess(response.status, 500, response.text[:500])
+                        self.assertTrue(response.status == 200 or len(response.text) < 2_000, response.text[:500])

@@ -1,0 +1,67 @@
+"""The console while nodes fail."""
+
+import os
+import signal
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+
+from cluster import Api, Cluster, log_in, send, wait_until
+from described import DescribedApi
+
+PAGES = ["/", "/topology", "/topics", "/topics/orders", "/topics/orders/messages", "/groups", "/groups/billing"]
+PAGES += ["/queues", "/queues/orders/mailer", "/queues/orders/mailer/dead-letters", "/clients", "/quotas", "/users", "/acls"]
+
+
+class Faults(unittest.TestCase):
+    def freeze(self, cluster, node):
+        pid = cluster.pid(node)
+        os.kill(pid, signal.SIGSTOP)
+        self.addCleanup(os.kill, pid, signal.SIGCONT)
+
+    def test_killed_node_returns_and_no_acknowledged_record_is_lost(self):
+        cluster = self.enterContext(Cluster())
+        api = DescribedApi(cluster.url)
+        self.assertEqual(api.call("GET", "/topics")["items"], [])
+        api.call("PUT", "/dev/demo", {"running": True})
+        wait_until("records are verified", lambda: api.call("GET", "/dev")["verified"])
+
+        pid = cluster.pid(1)
+        self.assertEqual(api.request("POST", "/dev/nodes/1/kill", {"confirm": "2"}).status, 400)
+        self.assertEqual(api.request("POST", "/dev/nodes/9/kill", {"confirm": "9"}).status, 409)
+        api.call("POST", "/dev/nodes/1/kill", {"confirm": "1"})
+        wait_until("the node returns", lambda: cluster.pid(1) not in (None, pid))
+        api.call("PUT", "/dev/demo", {"running": False})
+
+        def settled():
+            demo = api.call("GET", "/dev")
+            return demo["verified"] + demo["lost"] == demo["acknowledged"] and demo
+
+        self.assertEqual(wait_until("all records are read back", settled)["lost"], 0)
+
+    def test_pages_work_with_a_frozen_node_and_report_the_loss_of_the_majority(self):
+        cluster = self.enterContext(Cluster(console_on_nodes=True))
+        url = cluster.node_urls[0]
+        api, session = Api(url, Cluster.ADMIN, Cluster.PASSWORD), log_in(url, Cluster.ADMIN)
+        api.call("POST", "/topics", {"name": "orders", "partitions": 3})
+        api.call("PUT", "/queues/orders/mailer")
+        api.call("POST", "/topics/orders/records", {"records": [{"value": "a"}]})
+        cluster.cli("consume", "orders", "-g", "billing", "--count", "1")
+
+        self.freeze(cluster, 3)
+        view = wait_until("leaders have moved", lambda: (it := api.call("GET", "/cluster"))["health"] == "degraded" and it)
+        self.assertIn("node 3: unreachable", view["reasons"])
+        consoles = [(url, session | {"X-Live": "1"}), (cluster.url, {"X-Live": "1"})]
+        for console, headers in consoles:
+            for path in PAGES:
+                wait_until(f"{path} is served", lambda: send(console, "GET", path, None, headers).status == 200)
+        self.assertTrue(api.call("GET", "/clients")["is_partial"])
+
+        self.freeze(cluster, 2)
+        wait_until("the cluster is unavailable", lambda: api.call("GET", "/cluster")["health"] == "unavailable")
+        with ThreadPoolExecutor(2 * len(PAGES)) as pool:
+            responses = [(path, pool.submit(send, console, "GET", path, None, headers)) for console, headers in consoles for path in PAGES]
+        for path, response in responses:
+            self.assertIn(response.result().status, (200, 503, 504), path)
+        for console, headers in consoles:
+            for path in ("/", "/topology"):
+                wait_until(f"{path} is served", lambda: send(console, "GET", path, None, headers).status == 200)

@@ -111,7 +111,6 @@ async fn start_and_supervise(
     nodes: &mut Vec<NodeProcess>,
 ) -> anyhow::Result<()> {
     let started = clock::now();
-    let mut console = Console::bind(&args.console, first_port(cluster))?;
     for node in &cluster.nodes {
         let child = Some(spawn_node(&args.data_dir, node)?);
         nodes.push(NodeProcess {
@@ -126,7 +125,7 @@ async fn start_and_supervise(
     write_cluster_file(path, cluster, nodes)?;
     wait_until_ready(&args.data_dir, nodes).await?;
     let (locator, _profile) = register_profile(cluster, path);
-    let console_line = console.serve(&args.console, path)?;
+    let (mut console, console_line) = Console::start(&args.console, first_port(cluster), path)?;
     // A closed stdout must not stop the cluster.
     let _ = print_banner(args, cluster, &locator, &console_line, started.elapsed());
 
@@ -675,8 +674,13 @@ mod tests {
         let args = dev_args(dir.path(), None);
         let config = super::super::config::build_dev_config(14_000, 1, 1).unwrap();
         let node = super::super::config::dev_node(&config);
-        let mut nodes =
-            [NodeProcess { node, child: None, exited_at: Some(clock::now()), start_errors: ErrorReporter::default() }];
+        let mut nodes = [NodeProcess {
+            node,
+            child: None,
+            exited_at: Some(clock::now()),
+            restart_delay: RESTART_DELAY,
+            start_errors: ErrorReporter::default(),
+        }];
 
         for _ in 0..3 {
             tokio::time::sleep(RESTART_DELAY).await;

@@ -1,6 +1,8 @@
 //! The web console of a `dev` cluster. The supervisor serves it, so that it outlives every node. It needs no login, and
 //! therefore listens only on loopback, whatever `--bind` says.
 
+#[cfg(feature = "console")]
+use crate::gateway::console::serve_dev;
 use anyhow::Context as _;
 use std::{
     net::{Ipv4Addr, TcpListener},
@@ -27,39 +29,32 @@ pub(super) struct ConsoleOptions {
 
 /// The supervisor's end of the console.
 pub(super) struct Console {
-    socket: Option<TcpListener>,
     /// The ids of the nodes to kill, each with the sender of the result.
     kills: Option<mpsc::Receiver<(u32, oneshot::Sender<bool>)>>,
 }
 
 impl Console {
-    /// Takes the console's port.
-    pub(super) fn bind(options: &ConsoleOptions, first_port: u16) -> anyhow::Result<Self> {
-        if !cfg!(feature = "console") && (options.demo || options.console_port.is_some()) {
-            anyhow::bail!("this build has no console; enable the Cargo feature `console`");
+    /// Serves the cluster that `cluster_file` describes, and returns the console's paragraph of the banner too. Call it
+    /// when the nodes are ready, since their listeners take precedence over the console's default port.
+    pub(super) fn start(
+        options: &ConsoleOptions,
+        first_port: u16,
+        cluster_file: &Path,
+    ) -> anyhow::Result<(Self, String)> {
+        let is_requested = options.demo || options.console_port.is_some();
+        if options.no_console || !(cfg!(feature = "console") || is_requested) {
+            return Ok((Self { kills: None }, String::new()));
         }
 
         let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
         let socket = match options.console_port {
-            _ if options.no_console || !cfg!(feature = "console") => None,
-            Some(port) => Some(bind(port).with_context(|| {
+            Some(port) => bind(port).with_context(|| {
                 format!("failed to listen on 127.0.0.1:{port}; choose another port with --console-port")
-            })?),
-            None => Some(bind(first_port.saturating_add(PORT_OFFSET)).or_else(|_| bind(0))?),
+            })?,
+            None => bind(first_port.saturating_add(PORT_OFFSET)).or_else(|_| bind(0))?,
         };
-        Ok(Self { socket, kills: None })
-    }
-
-    /// Starts to serve the cluster that `cluster_file` describes. Returns the console's paragraph of the banner.
-    #[cfg_attr(not(feature = "console"), expect(unused_variables))]
-    pub(super) fn serve(&mut self, options: &ConsoleOptions, cluster_file: &Path) -> anyhow::Result<String> {
-        let Some(socket) = self.socket.take() else { return Ok(String::new()) };
-        let address = socket.local_addr()?;
-        #[cfg(feature = "console")]
-        {
-            self.kills = Some(crate::gateway::console::serve_dev(socket, cluster_file, options.demo)?);
-        }
-        Ok(format!("\n\nConsole: http://{address}/"))
+        let paragraph = format!("\n\nConsole: http://{}/", socket.local_addr()?);
+        Ok((Self { kills: Some(serve_dev(socket, cluster_file, options.demo)?) }, paragraph))
     }
 
     /// Passes the nodes that the console wants killed to `kill`, which returns whether the node was running.
@@ -68,4 +63,9 @@ impl Console {
             let _ = result.send(kill(node));
         }
     }
+}
+
+#[cfg(not(feature = "console"))]
+fn serve_dev<Kills>(_: TcpListener, _: &Path, _: bool) -> anyhow::Result<Kills> {
+    anyhow::bail!("this build has no console; enable the Cargo feature `console`")
 }

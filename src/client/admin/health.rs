@@ -36,6 +36,17 @@ impl Admin {
         self.health(Some(topic.clone())).await
     }
 
+    /// Like [`cluster_health`](Self::cluster_health), for callers that poll: asks all nodes only if the first response
+    /// may be stale.
+    #[cfg(feature = "console")]
+    pub(crate) async fn cluster_health_of_any_node(&self) -> Result<HealthReport, AdminError> {
+        let request = self.client().cluster.call_any_node(DescribeHealth { topic: None });
+        match tokio::time::timeout(SECOND_OPINION_TIMEOUT, request).await.map(|it| it.map(|(_, frame)| frame.message)) {
+            Ok(Ok(Message::HealthReport(report))) if !report.may_be_stale() => Ok(report),
+            _ => self.cluster_health().await,
+        }
+    }
+
     async fn health(&self, topic: Option<TopicName>) -> Result<HealthReport, AdminError> {
         match self.call_informed_node(DescribeHealth { topic }.into()).await? {
             Message::HealthReport(report) => Ok(report),

@@ -8,7 +8,7 @@ use super::{
     leasing::{LeaseQuery, Leasing, RETRY_DELAY, Shard, may_pass},
 };
 use crate::{
-    api::{Lease, Message, PurgeQueue, Renew, RenewPartition, Settle, SettlePartition, SettleResult, Verdict},
+    api::{Lease, Message, Renew, RenewPartition, Settle, SettlePartition, SettleResult, Verdict},
     client::{Client, Delivery, LookupError, RequestError, Topic, pool::unexpected_response},
     clock,
     types::{GroupName, TopicId, TopicName, TopicPartition},
@@ -111,7 +111,8 @@ impl Client {
     }
 
     /// Commits or cancels records of a schedule, whose topic this client has looked up.
-    pub(crate) async fn purge_records(&self, purge: PurgeQueue) -> Result<(), RequestError> {
+    #[cfg(feature = "rocketmq")]
+    pub(crate) async fn purge_records(&self, purge: crate::api::PurgeQueue) -> Result<(), RequestError> {
         let at = TopicPartition { topic: purge.topic, partition: purge.partition };
         self.call_queue(&purge.group.clone(), at, purge.into()).await.map(drop)
     }

@@ -17,6 +17,9 @@ use axum::{
 };
 use serde::Serialize;
 
+/// The characters that a long message keeps at each end. Messages may quote a client's text of any length.
+const KEPT_CHARS: usize = 250;
+
 pub(super) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a request has failed.
@@ -36,7 +39,7 @@ impl Error {
         message: impl Into<String>,
         advice: impl Into<String>,
     ) -> Self {
-        Self { status, code, message: message.into(), advice: advice.into() }
+        Self { status, code, message: abridge(message.into()), advice: abridge(advice.into()) }
     }
 
     pub(super) fn invalid(message: impl Into<String>, advice: impl Into<String>) -> Self {
@@ -60,6 +63,13 @@ impl Error {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
         }
         response
+    }
+}
+
+fn abridge(text: String) -> String {
+    match (text.char_indices().nth(KEPT_CHARS), text.char_indices().nth_back(KEPT_CHARS)) {
+        (Some((end, _)), Some((start, _))) if end < start => format!("{}…{}", &text[..end], &text[start..]),
+        _ => text,
     }
 }
 

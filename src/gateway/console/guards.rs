@@ -2,7 +2,7 @@
 //! against the console.
 
 use super::{
-    BODY_BYTES_MAX, Console, HANDLER_TIMEOUT,
+    BODY_BYTES_MAX, Console, HANDLER_TIMEOUT, LIVE_UPDATE_TIMEOUT,
     error::{Error, Result},
     schema::shorten,
 };
@@ -33,11 +33,16 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
 /// Checks a request's host and origin, bounds its time, and adds the security headers to its response.
 pub(super) async fn protect(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
+    let is_change = !request.method().is_safe();
     let checked = check_host(&console.hosts, request.headers()).and_then(|()| check_origin(&request));
+    let timeout = if is_live_update(request.headers()) { LIVE_UPDATE_TIMEOUT } else { HANDLER_TIMEOUT };
     let result = match checked {
-        Ok(()) => tokio::time::timeout(HANDLER_TIMEOUT, next.run(request)).await.map_err(|_| {
-            let message = format!("the request did not finish within {} s", HANDLER_TIMEOUT.as_secs());
-            let advice = "check the cluster's health; a change may have taken effect, in whole or in part";
+        Ok(()) => tokio::time::timeout(timeout, next.run(request)).await.map_err(|_| {
+            let message = format!("the request did not finish within {} s", timeout.as_secs());
+            let advice = match is_change {
+                true => "check the cluster's health; the change may have taken effect, in whole or in part",
+                false => "check the cluster's health",
+            };
             Error::new(StatusCode::GATEWAY_TIMEOUT, "timed_out", message, advice)
         }),
         Err(error) => Err(error),
@@ -53,6 +58,11 @@ pub(super) async fn protect(State(console): State<Arc<Console>>, request: Reques
 /// Returns the value of a header; a value that is not ASCII is empty.
 pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
+}
+
+/// Whether a page's script has sent the request, rather than its user.
+pub(super) fn is_live_update(headers: &HeaderMap) -> bool {
+    headers.contains_key("x-live")
 }
 
 /// Rejects the names of other sites, which their owners could resolve to this address (DNS rebinding).

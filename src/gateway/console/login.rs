@@ -6,7 +6,7 @@
 use super::{
     Access, BODY_BYTES_MAX, Console, Visit, api,
     error::{Error, Result},
-    guards::{header_text, read_body},
+    guards::{header_text, is_live_update, read_body},
     history::Recorder,
     operations::Operations,
     pages,
@@ -90,7 +90,7 @@ impl Logins {
         }
 
         let id = self.session_id(peer, headers).ok_or_else(login_required)?;
-        let is_activity = !headers.contains_key("x-live");
+        let is_activity = !is_live_update(headers);
         let session = self.sessions.lock().find(id, is_activity, clock::now()).ok_or_else(login_required)?;
         // ACLs can name hosts, so the address is that of this request.
         let caller = Caller { address: peer.address.to_string(), ..session.caller };
@@ -143,7 +143,7 @@ pub(super) async fn require(
 ) -> Response {
     let uri = request.uri().clone();
     let is_page_view =
-        request.method() == Method::GET && !api::contains(uri.path()) && !request.headers().contains_key("x-live");
+        request.method() == Method::GET && !api::contains(uri.path()) && !is_live_update(request.headers());
 
     match admit(&console, &peer, request, is_page_view).await {
         Ok(request) => next.run(request).await,
@@ -190,7 +190,7 @@ async fn admit(console: &Console, peer: &Peer, request: Request, is_page_view: b
         false => console.cluster_name.get_or_try_init(|| operations.cluster_name()).await.ok().cloned(),
     };
     parts.extensions.insert(Visit {
-        operations,
+        operations: operations.for_request(is_live_update(&parts.headers)),
         user,
         csrf_token: csrf_token.unwrap_or_default(),
         is_dev: matches!(console.access, Access::Dev(_)),

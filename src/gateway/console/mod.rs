@@ -54,7 +54,9 @@ use tokio::sync::OnceCell;
 const BODY_BYTES_MAX: usize = 2 << 20;
 /// The time for a handler. It exceeds the longest wait of a long poll.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(45);
-/// The limits at which a connection is closed without a response; they leave room for the errors about the two above.
+/// That time for a live update: shorter than the page's script waits, so that the page can show the reason.
+const LIVE_UPDATE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The limits at which a connection is closed without a response; they leave room for the errors about those above.
 const REQUEST_LIMITS: RequestLimits = RequestLimits { timeout: Duration::from_secs(60), bytes_max: 8 * BODY_BYTES_MAX };
 
 /// The state of one listener's console.

@@ -103,7 +103,7 @@ views! {
         in_sync: bool,
         /// Why it is out of sync.
         reason: Option<String>,
-        /// The log entries that it lacks; 0 while it is in sync.
+        /// The log entries that it lacks; 0 while it is in sync, and for a learner.
         lag_entries: u64,
         /// For how long it has been behind; 0 while it is in sync.
         lag_ms: u64,
@@ -155,7 +155,7 @@ views! {
         produce_p50_ms: Option<f64>,
         /// The 99th percentile of that latency.
         produce_p99_ms: Option<f64>,
-        /// Records that consumer groups have not committed.
+        /// Records that consumer groups have not committed. Each node adds up its 200 largest lags by group and topic.
         lag_records: u64,
         /// The number of nodes that responded.
         nodes: u64,

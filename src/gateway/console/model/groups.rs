@@ -51,13 +51,13 @@ views! {
     struct GroupSummary {
         /// Its name.
         name: String,
-        /// `offset` if it commits offsets, `lease` if it leases records.
+        /// `offset` if it commits offsets, `lease` if it leases records from the work queues of its name, as share groups do.
         kind: String,
         /// The number of its members.
         members: u64,
         /// The topics that it reads.
         topics: Vec<String>,
-        /// The records that it has not committed; null if unknown.
+        /// The records that it has not committed or settled; null if unknown.
         lag: Option<u64>,
     }
 

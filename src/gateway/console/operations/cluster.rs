@@ -2,7 +2,9 @@
 
 use super::{Operations, Result, matcher, paginate};
 use crate::{
-    api::{HealthReport, NodeState, OutOfSyncReason, PartitionMetadata, RaftGroupHealth},
+    api::{
+        HealthReport, NodeState, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, RaftGroupHealth, ReplicaMove,
+    },
     gateway::console::model::*,
     types::NodeId,
 };
@@ -16,7 +18,8 @@ impl Operations {
     }
 
     pub(crate) async fn cluster(&self, _: Nothing) -> Result<ClusterView> {
-        let (status, health) = tokio::try_join!(self.admin.cluster_status(), self.admin.cluster_health())?;
+        let state = self.cluster_state().await?;
+        let (status, health) = &*state;
         let nodes = status.nodes.iter().map(|node| NodeView {
             id: node.node.0,
             address: node.address.clone(),
@@ -39,7 +42,7 @@ impl Operations {
             nodes: nodes.collect(),
             name: status.name.clone(),
             health: verdict.into(),
-            reasons: reasons(&health),
+            reasons: reasons(health),
             risks: health.risks.iter().map(|risk| risk.message.clone()).collect(),
             controller: status.controller.map(|node| node.0),
             topics: status.topics,
@@ -55,18 +58,17 @@ impl Operations {
     }
 
     pub(crate) async fn partitions(&self, query: PartitionQuery) -> Result<PartitionList> {
-        let (mut topics, health) = tokio::try_join!(self.admin.topics(), self.admin.cluster_health())?;
+        let (topics, state, moves) = tokio::join!(self.all_topics(), self.cluster_state(), self.running_moves());
+        let (topics, state, moves) = (topics?, state?, moves.unwrap_or_default());
         let matches = matcher(query.search.as_deref());
-        topics.retain(|topic| matches(topic.name.as_str()));
-        topics.sort_by(|a, b| a.name.cmp(&b.name));
 
-        let problems = Problems::of(&health);
+        let conditions = Conditions::of(&state.1, &moves);
         let mut selected = Vec::new();
-        for topic in &topics {
+        for topic in topics.iter().filter(|topic| matches(topic.name.as_str())) {
             for (number, partition) in (0..).zip(&topic.partitions) {
                 let name = topic.name.as_str();
                 if query.node.is_none_or(|node| partition.replicas.contains(&NodeId(node)))
-                    && (!query.unhealthy || problems.0.contains_key(&(name, number)))
+                    && (!query.unhealthy || conditions.unhealthy.contains_key(&(name, number)))
                 {
                     selected.push((name, number, partition));
                 }
@@ -74,12 +76,13 @@ impl Operations {
         }
 
         let (page, paging) = paginate(selected, query.page, query.per_page)?;
-        let items = page.into_iter().map(|(topic, number, partition)| problems.view(topic, number, partition));
+        let items = page.into_iter().map(|(topic, number, partition)| conditions.view(topic, number, partition));
         Ok(PartitionList { items: items.collect(), paging })
     }
 
     pub(crate) async fn moves(&self, query: ListQuery) -> Result<MoveList> {
-        let (page, paging) = query.select(self.admin.moves().await?.moves, |it| it.name())?;
+        let moves = self.running_moves().await?;
+        let (page, paging) = query.select(moves.iter(), |it| it.name())?;
         let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
         let items = page.into_iter().map(|it| MoveView {
             name: it.name(),
@@ -87,7 +90,7 @@ impl Operations {
             to: ids(&it.to),
             bytes: it.bytes,
             bytes_copied: it.bytes_copied,
-            waiting_for: it.waiting_for,
+            waiting_for: it.waiting_for.clone(),
         });
         Ok(MoveList { items: items.collect(), paging })
     }
@@ -112,19 +115,31 @@ fn reasons(health: &HealthReport) -> Vec<String> {
     reasons
 }
 
-/// The unhealthy partitions of a report, by topic and number.
-pub(super) struct Problems<'a>(HashMap<(&'a str, u32), &'a RaftGroupHealth>);
+/// The partitions that are unhealthy or moving, by topic and number.
+pub(super) struct Conditions<'a> {
+    unhealthy: HashMap<(&'a str, u32), &'a RaftGroupHealth>,
+    moving: HashMap<(&'a str, u32), &'a ReplicaMove>,
+}
 
-impl<'a> Problems<'a> {
-    pub(super) fn of(health: &'a HealthReport) -> Self {
-        let entry = |group: &'a RaftGroupHealth| Some(((group.topic.as_ref()?.as_str(), group.partition), group));
-        Self(health.groups.iter().filter_map(entry).collect())
+impl<'a> Conditions<'a> {
+    pub(super) fn of(health: &'a HealthReport, moves: &'a [ReplicaMove]) -> Self {
+        let unhealthy = health.groups.iter().filter_map(|it| Some(((it.topic.as_ref()?.as_str(), it.partition), it)));
+        let moving = moves.iter().filter_map(|it| Some(((it.topic.as_ref()?.as_str(), it.partition), it)));
+        Self { unhealthy: unhealthy.collect(), moving: moving.collect() }
     }
 
     pub(super) fn view(&self, topic: &'a str, number: u32, partition: &PartitionMetadata) -> PartitionView {
-        let health = self.0.get(&(topic, number));
+        let health = self.unhealthy.get(&(topic, number));
         let leader = health.map_or(partition.leader, |health| health.leader);
-        let out_of_sync = health.map_or(&[][..], |health| &health.out_of_sync);
+        let mut out_of_sync = health.map(|health| health.out_of_sync.clone()).unwrap_or_default();
+        // Until they vote, the replicas that a move adds are neither in the metadata nor in the report.
+        let joining = self.moving.get(&(topic, number)).into_iter().flat_map(|it| it.adding());
+        out_of_sync.extend(joining.filter(|node| !partition.replicas.contains(node)).map(|node| OutOfSyncReplica {
+            node,
+            reason: OutOfSyncReason::Joining,
+            ..OutOfSyncReplica::default()
+        }));
+
         let mut nodes = partition.replicas.clone();
         nodes.extend(out_of_sync.iter().map(|replica| replica.node));
         nodes.sort_unstable();

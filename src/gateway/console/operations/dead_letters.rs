@@ -1,6 +1,6 @@
 //! The dead letters of a work queue.
 
-use super::{Operations, PER_PAGE_DEFAULT, PER_PAGE_MAX, Result, bounded, check_confirmed};
+use super::{Operations, PER_PAGE_DEFAULT, PER_PAGE_MAX, Result, bounded, check_confirmed, read::size};
 use crate::{
     client::{DeadLetter, DeadLetters},
     clock,
@@ -10,6 +10,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// The bytes of a letter's key, value and headers that a list shows.
 const LETTER_BYTES: usize = 16 << 10;
+/// A page ends early at this size, which only letters with very many headers reach.
+const PAGE_BYTES_MAX: usize = 32 << 20;
 /// The letters after the requested page that are counted.
 const COUNTED_AHEAD_MAX: u64 = 1_000;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,15 +27,19 @@ impl Operations {
 
         let deadline = clock::now() + SCAN_TIMEOUT;
         let mut items = Vec::new();
+        let mut bytes = 0;
         let mut total = 0;
         let is_partial = loop {
             let Ok(next) = tokio::time::timeout_at(deadline, letters.next()).await else { break true };
             let Some(next) = next? else { break false };
-            if total >= wanted.end + COUNTED_AHEAD_MAX {
+            if total >= wanted.end + COUNTED_AHEAD_MAX || bytes >= PAGE_BYTES_MAX {
                 break true;
             }
             for letter in &next {
-                items.extend(wanted.contains(&total).then(|| view(letter)));
+                if wanted.contains(&total) {
+                    bytes += size(&letter.record, LETTER_BYTES);
+                    items.push(view(letter));
+                }
                 total += 1;
             }
         };

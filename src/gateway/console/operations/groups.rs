@@ -23,14 +23,16 @@ impl Operations {
     }
 
     async fn summarize_group(&self, group: api::GroupSummary) -> GroupSummary {
-        let details = timeout(DETAIL_TIMEOUT, self.admin.describe_group(&group.group)).await.ok().and_then(Result::ok);
-        GroupSummary {
-            name: group.group.to_string(),
-            kind: kind_name(group.kind).into(),
-            members: group.members.into(),
-            topics: distinct(details.iter().flat_map(|it| &it.partitions).map(|it| it.topic.as_str())),
-            lag: details.and_then(|details| details.lag()),
-        }
+        let (topics, lag) = if group.kind == GroupKind::Lease {
+            self.queue_backlog(&group.group).await.unwrap_or_default()
+        } else {
+            let details = timeout(DETAIL_TIMEOUT, self.admin.describe_group(&group.group)).await;
+            let details = details.ok().and_then(Result::ok);
+            let topics = distinct(details.iter().flat_map(|it| &it.partitions).map(|it| it.topic.as_str()));
+            (topics, details.and_then(|details| details.lag()))
+        };
+        let kind = kind_name(group.kind).into();
+        GroupSummary { name: group.group.to_string(), kind, members: group.members.into(), topics, lag }
     }
 
     pub(crate) async fn group(&self, query: GroupQuery) -> Result<GroupView> {
@@ -38,13 +40,14 @@ impl Operations {
         let group = self.admin.group_description(&name).await?;
         let details = timeout(DETAIL_TIMEOUT, self.admin.group_details(&name, group.clone())).await.ok();
 
-        let summary = GroupSummary {
-            name: name.to_string(),
-            kind: kind_name(group.kind).into(),
-            members: group.members.len() as u64,
-            topics: distinct(group.partitions.iter().map(|it| it.name.as_str())),
-            lag: details.as_ref().and_then(|details| details.lag()),
+        let (topics, lag) = if group.kind == GroupKind::Lease {
+            self.queue_backlog(&name).await.unwrap_or_default()
+        } else {
+            let topics = distinct(group.partitions.iter().map(|it| it.name.as_str()));
+            (topics, details.as_ref().and_then(|details| details.lag()))
         };
+        let kind = kind_name(group.kind).into();
+        let summary = GroupSummary { name: name.to_string(), kind, members: group.members.len() as u64, topics, lag };
 
         let lags = details.iter().flat_map(|details| &details.partitions);
         let lags: HashMap<_, _> = lags.map(|it| ((it.topic_id, it.partition), it)).collect();

@@ -15,8 +15,12 @@ const JOBS_MAX: u32 = 100;
 
 impl Operations {
     pub(crate) async fn acquire(&self, input: Acquire) -> Result<JobList> {
+        let topic: TopicName = input.topic.parse()?;
+        let queue: GroupName = input.queue.parse()?;
+        self.check_queue_exists(&topic, &queue).await?;
+
         let query = LeaseQuery {
-            group: input.queue.parse()?,
+            group: queue,
             partition: None,
             records_max: bounded("limit", input.limit.unwrap_or(1), 1, JOBS_MAX)?,
             bytes_max: u32::try_from(RESPONSE_BYTES).unwrap_or(u32::MAX),
@@ -26,7 +30,7 @@ impl Operations {
                 lease_ms: lease_length("lease_ms", input.lease_ms)?.unwrap_or(0),
                 ..AcquireOptions::default()
             },
-            topics: vec![self.client.topic(&input.topic.parse()?).await?],
+            topics: vec![self.client.topic(&topic).await?],
         };
 
         let jobs = self.client.lease_records(query).await?.into_iter().map(|(lease, record)| JobView {
@@ -54,12 +58,12 @@ impl Operations {
             }
         };
 
+        self.check_queue_exists(&topic, &queue).await?;
         let mut by_partition: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
         for (index, receipt) in input.receipts.iter().enumerate() {
             let lease = decode_receipt(receipt).ok_or_else(|| invalid_receipt(receipt))?;
             let found = self.client.topic_with_id(&topic, lease.partition).await;
             if !found.is_ok_and(|found| lease.partition.partition < found.partitions) {
-                self.client.topic(&topic).await?;
                 return Err(invalid_receipt(receipt));
             }
             let (indexes, leases) = by_partition.entry(lease.partition).or_default();

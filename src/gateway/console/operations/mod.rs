@@ -9,6 +9,7 @@ mod jobs;
 mod produce;
 mod queues;
 mod read;
+mod snapshots;
 mod topics;
 
 use super::{
@@ -20,11 +21,13 @@ use super::{
 };
 use crate::{
     client::{Admin, Client, Producer},
+    clock,
     runtime::Env,
     types::Position,
 };
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
+use snapshots::{Freshness, Snapshots};
 use std::{sync::Arc, time::Duration};
 
 const PER_PAGE_DEFAULT: u32 = 50;
@@ -46,6 +49,8 @@ pub(crate) struct Operations {
     producer: Producer,
     env: Env,
     recorder: Arc<Recorder>,
+    snapshots: Arc<Snapshots>,
+    freshness: Freshness,
     /// Present only in `highwater dev`.
     pub(super) demo: Option<Arc<Demo>>,
 }
@@ -53,7 +58,22 @@ pub(crate) struct Operations {
 impl Operations {
     pub(super) fn new(client: Client, env: Env, recorder: Arc<Recorder>) -> Self {
         let producer = client.producer().delivery_timeout(DELIVERY_TIMEOUT).build();
-        Self { admin: client.admin(), client, producer, env, recorder, demo: None }
+        let freshness = Freshness { arrived_at: clock::now(), is_live_update: false };
+        Self {
+            admin: client.admin(),
+            client,
+            producer,
+            env,
+            recorder,
+            snapshots: Arc::default(),
+            freshness,
+            demo: None,
+        }
+    }
+
+    /// Returns the operations for a request that has just arrived.
+    pub(super) fn for_request(self, is_live_update: bool) -> Self {
+        Self { freshness: Freshness { arrived_at: clock::now(), is_live_update }, ..self }
     }
 }
 
@@ -88,6 +108,19 @@ impl ListQuery {
 /// Runs the requests for the details of a list's items, and returns their results in order.
 async fn fetch_details<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
     stream::iter(requests).buffered(CONCURRENT_DETAILS).collect().await
+}
+
+/// Waits for a detail of the cluster; `problem` says why it may take too long.
+async fn await_detail<T, E: Into<Error>>(
+    request: impl Future<Output = Result<T, E>>,
+    problem: impl FnOnce() -> String,
+) -> Result<T> {
+    match tokio::time::timeout(DETAIL_TIMEOUT, request).await {
+        Ok(result) => result.map_err(Into::into),
+        Err(_) => {
+            Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", problem(), "check the cluster's health"))
+        }
+    }
 }
 
 fn bounded<T: PartialOrd + std::fmt::Display>(name: &str, value: T, min: T, max: T) -> Result<T> {

@@ -1,16 +1,13 @@
 //! Work queues and their schedules.
 
-use super::{DETAIL_TIMEOUT, Error, Operations, Result, check_confirmed, fetch_details};
+use super::{DETAIL_TIMEOUT, Error, Operations, Result, await_detail, check_confirmed, fetch_details};
 use crate::{
     api::{QueueDetails, TopicMetadata},
     client::{self, Admin, NewQueue, QueueState},
     gateway::console::model::*,
     types::{DEAD_LETTER_QUEUE, GroupName, QUEUE_SETTING, QueueConfig, QueueMode, QueueSpec, TopicName},
 };
-use std::{
-    collections::{BTreeMap, HashMap},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 use tokio::time::timeout;
 
 /// The scheduled records that a queue's view shows, and the bytes of each.
@@ -19,28 +16,32 @@ const SCHEDULE_RECORD_BYTES: usize = 1 << 10;
 
 type Partitions = Vec<(QueueState, QueueDetails)>;
 
-/// Returns a topic's queues, except those that track dead letters and scheduled records.
-pub(super) fn queues_of(topic: &TopicMetadata) -> Vec<(GroupName, QueueSpec)> {
-    let queues = topic.settings.iter().filter_map(|(key, value)| {
+/// Returns the queues in a topic's settings, except those that track dead letters and scheduled records.
+pub(super) fn queues_of(settings: &[(String, String)]) -> Vec<(GroupName, QueueSpec)> {
+    let queues = settings.iter().filter_map(|(key, value)| {
         let name = key.strip_prefix(QUEUE_SETTING).filter(|name| *name != DEAD_LETTER_QUEUE)?;
         Some((name.parse().ok()?, value.parse::<QueueConfig>().ok()?.spec))
     });
     queues.filter(|(_, spec)| spec.mode != QueueMode::Schedule).collect()
 }
 
+/// Finds a topic among those of [`Operations::all_topics`].
+fn find_topic<'a>(topics: &'a [TopicMetadata], name: &TopicName) -> Option<&'a TopicMetadata> {
+    topics.binary_search_by(|topic| topic.name.cmp(name)).ok().map(|index| &topics[index])
+}
+
 impl Operations {
     pub(crate) async fn queues(&self, query: ListQuery) -> Result<QueueList> {
-        let topics = self.admin.topics().await?;
-        let by_name: HashMap<_, _> = topics.iter().map(|topic| (&topic.name, topic)).collect();
+        let topics = self.all_topics().await?;
         let mut all = Vec::new();
-        for topic in &topics {
-            all.extend(queues_of(topic).into_iter().map(|(queue, spec)| (topic, queue, spec)));
+        for topic in topics.iter() {
+            all.extend(queues_of(&topic.settings).into_iter().map(|(queue, spec)| (topic, queue, spec)));
         }
         let (page, paging) = query.select(all, |(topic, queue, _)| format!("{} {queue}", topic.name))?;
 
         let mut requests = Vec::new();
         for (topic, queue, spec) in &page {
-            let dead = spec.dead_letter_of(&topic.name, queue).ok().and_then(|name| by_name.get(&name).copied());
+            let dead = spec.dead_letter_of(&topic.name, queue).ok().and_then(|name| find_topic(&topics, &name));
             requests.push(self.summarize_queue(topic, queue, spec, dead));
         }
         let items = fetch_details(requests).await.into_iter().map(|(summary, _)| summary).collect();
@@ -50,8 +51,8 @@ impl Operations {
     pub(crate) async fn queue(&self, query: QueueQuery) -> Result<QueueView> {
         let (topic, queue, spec) = self.find_queue(&query.topic, &query.queue).await?;
         // A lookup of a topic that does not exist would wait for it to appear.
-        let topics = self.admin.topics().await?;
-        let find = |name: Option<TopicName>| topics.iter().find(|topic| Some(&topic.name) == name.as_ref());
+        let topics = self.all_topics().await?;
+        let find = |name: Option<TopicName>| find_topic(&topics, &name?);
         let dead_letter_topic = spec.dead_letter_of(&topic.name, &queue).ok();
         let (dead, schedule) = (find(dead_letter_topic.clone()), find(topic.name.scheduled_records_topic().ok()));
 
@@ -115,10 +116,34 @@ impl Operations {
         Ok(Affected { records, skipped: Vec::new() })
     }
 
+    /// Fails unless a queue exists. Leaders report an unknown queue as a transient error, which requests would retry.
+    pub(super) async fn check_queue_exists(&self, topic: &TopicName, queue: &GroupName) -> Result<()> {
+        let cached = self.client.topic(topic).await?;
+        if !queues_of(&cached.settings).iter().any(|(name, _)| name == queue) {
+            self.find_queue(topic.as_str(), queue.as_str()).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the topics that have a queue of this name, and the number of records that have not left those queues.
+    pub(super) async fn queue_backlog(&self, queue: &GroupName) -> Result<(Vec<String>, Option<u64>)> {
+        let topics = self.all_topics().await?;
+        let mut names = Vec::new();
+        let mut requests = Vec::new();
+        for topic in topics.iter() {
+            if topic.settings.iter().any(|(key, _)| key.strip_prefix(QUEUE_SETTING) == Some(queue.as_str())) {
+                names.push(topic.name.to_string());
+                requests.push(self.count_unsettled(Some(topic), queue.clone()));
+            }
+        }
+        let counts = timeout(DETAIL_TIMEOUT, fetch_details(requests)).await;
+        Ok((names, counts.ok().and_then(|counts| counts.into_iter().sum())))
+    }
+
     async fn find_queue(&self, topic: &str, queue: &str) -> Result<(TopicMetadata, GroupName, QueueSpec)> {
         let queue: GroupName = queue.parse()?;
         let topic = self.admin.describe_topic(&topic.parse()?).await?;
-        match queues_of(&topic).into_iter().find(|(name, _)| *name == queue) {
+        match queues_of(&topic.settings).into_iter().find(|(name, _)| *name == queue) {
             Some((_, spec)) => Ok((topic, queue, spec)),
             None => {
                 Err(Error::not_found(format!("topic {} has no queue {queue}", topic.name), "create the queue first"))
@@ -130,11 +155,7 @@ impl Operations {
         // The client knows the leaders only of topics that it has looked up.
         self.client.topic(&topic.name).await?;
         let request = self.admin.inspect_queue_in(queue, std::slice::from_ref(topic), client::QueueQuery::default());
-        let timed_out = |_| {
-            let message = format!("a partition of {} has no leader that responds", topic.name);
-            crate::Error::new(crate::ErrorKind::Unavailable, message).with_advice("check the cluster's health")
-        };
-        Ok(timeout(DETAIL_TIMEOUT, request).await.map_err(timed_out)??)
+        await_detail(request, || format!("a partition of {} has no leader that responds", topic.name)).await
     }
 
     /// Counts the records that have not left a queue of a topic, which may not exist yet.

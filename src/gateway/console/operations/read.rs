@@ -19,6 +19,8 @@ pub(super) const RESPONSE_BYTES: usize = 2 << 20;
 const SCAN_RECORDS_MAX: u64 = 50_000;
 const SCAN_BYTES_MAX: usize = 64 << 20;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
+/// What a read without filters fetches ahead. It needs only its first records, however busy the topic is.
+const UNFILTERED_PREFETCH_BYTES: usize = 256 << 10;
 /// The interval at which a read checks whether it has passed offsets without records.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// What a record or a header costs in a response, besides its contents.
@@ -39,13 +41,19 @@ impl Operations {
 
         let truncate = query.truncate.map_or(usize::MAX, |bytes| bytes as usize);
         let mut scan = Scan { next, ends, limit: limit as usize, truncate, is_newest, ..Scan::default() };
-        if scan.is_at_end() && wait.is_zero() {
+        scan.stops_at_ends = wait.is_zero();
+
+        let mut starts = Vec::new();
+        for (partition, offset) in scan.next.iter().filter(|(it, offset)| **offset < scan.stop_offset(**it)) {
+            starts.push((name.clone(), *partition, Position::Offset(*offset)));
+        }
+        if starts.is_empty() {
             return Ok(scan.finish());
         }
 
-        let starts: Vec<_> =
-            scan.next.iter().map(|(it, offset)| (name.clone(), *it, Position::Offset(*offset))).collect();
-        let mut consumer = self.client.consumer().prefetch_bytes(RESPONSE_BYTES).assign(starts).await?;
+        let mut open: Vec<u32> = starts.iter().map(|(_, partition, _)| *partition).collect();
+        let prefetch_bytes = if filter.is_empty() { UNFILTERED_PREFETCH_BYTES } else { RESPONSE_BYTES };
+        let mut consumer = self.client.consumer().prefetch_bytes(prefetch_bytes).assign(starts).await?;
         let started = clock::now();
         while !scan.is_full() {
             let elapsed = clock::now() - started;
@@ -60,9 +68,10 @@ impl Operations {
             };
             if records.iter().all(|record| scan.examine(record, &filter)) {
                 // Compaction and transactions leave offsets without records.
-                for (partition, next) in &mut scan.next {
-                    *next = consumer.position(&name, *partition).unwrap_or(0).max(*next);
-                }
+                open.retain(|partition| {
+                    let is_complete = scan.skip_to(*partition, consumer.position(&name, *partition).unwrap_or(0));
+                    !is_complete || consumer.pause(&name, *partition).is_err()
+                });
             }
             tokio::task::yield_now().await;
         }
@@ -126,6 +135,8 @@ struct Scan {
     truncate: usize,
     /// Whether newer records displace older ones, instead of ending the read at the limit.
     is_newest: bool,
+    /// Whether records after `ends` are left for the next read.
+    stops_at_ends: bool,
     /// The matches with their sizes, by timestamp if `is_newest`, and then in the order of arrival.
     found: BTreeMap<(i64, u64), (RecordView, usize)>,
     found_bytes: usize,
@@ -138,6 +149,19 @@ impl Scan {
         self.next.values().zip(self.ends.values()).all(|(next, end)| next >= end)
     }
 
+    /// Returns the first offset of a partition that this read leaves out.
+    fn stop_offset(&self, partition: u32) -> u64 {
+        self.ends.get(&partition).copied().filter(|_| self.stops_at_ends).unwrap_or(u64::MAX)
+    }
+
+    /// Passes a partition's offsets before `offset`. Returns whether the partition is read completely.
+    fn skip_to(&mut self, partition: u32, offset: u64) -> bool {
+        let stop = self.stop_offset(partition);
+        let next = self.next.entry(partition).or_default();
+        *next = offset.min(stop).max(*next);
+        *next >= stop
+    }
+
     fn is_full(&self) -> bool {
         let has_enough = !self.is_newest && (self.found.len() >= self.limit || self.found_bytes >= RESPONSE_BYTES);
         has_enough || self.scanned >= SCAN_RECORDS_MAX || self.scanned_bytes >= SCAN_BYTES_MAX
@@ -148,7 +172,11 @@ impl Scan {
         if self.is_full() {
             return false;
         }
-        self.next.insert(record.partition, record.offset + 1);
+        self.skip_to(record.partition, record.offset + 1);
+        if record.offset >= self.stop_offset(record.partition) {
+            return true;
+        }
+
         self.scanned += 1;
         self.scanned_bytes += size(record, usize::MAX);
         if !filter.matches(record) {

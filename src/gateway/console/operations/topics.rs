@@ -1,7 +1,7 @@
 //! Topics and their settings.
 
 use super::{
-    DETAIL_TIMEOUT, Operations, Result, bounded, check_confirmed, cluster::Problems, paginate, queues::queues_of,
+    DETAIL_TIMEOUT, Operations, Result, bounded, check_confirmed, cluster::Conditions, paginate, queues::queues_of,
 };
 use crate::{
     api::TopicMetadata,
@@ -13,28 +13,31 @@ use std::collections::BTreeMap;
 
 impl Operations {
     pub(crate) async fn topics(&self, query: ListQuery) -> Result<TopicList> {
-        let (page, paging) = query.select(self.admin.topics().await?, |topic| topic.name.to_string())?;
-        Ok(TopicList { items: page.iter().map(summarize).collect(), paging })
+        let topics = self.all_topics().await?;
+        let (page, paging) = query.select(topics.iter(), |topic| topic.name.to_string())?;
+        Ok(TopicList { items: page.into_iter().map(summarize).collect(), paging })
     }
 
     pub(crate) async fn topic(&self, query: TopicQuery) -> Result<TopicView> {
         let name: TopicName = query.topic.parse()?;
         let topic = self.admin.describe_topic(&name).await?;
-        let (health, starts, ends) = tokio::join!(
+        let (health, moves, starts, ends) = tokio::join!(
             self.admin.topic_health(&name),
+            self.running_moves(),
             self.known_offsets(&topic, Position::Earliest),
             self.known_offsets(&topic, Position::Latest),
         );
         let health = health?;
+        let moves = moves.unwrap_or_default();
 
         let partitions: Vec<(u32, _)> = (0..).zip(&topic.partitions).collect();
         let records = partitions.iter().map(|(it, _)| Some(ends.get(it)?.saturating_sub(*starts.get(it)?))).sum();
         let (page, paging) = paginate(partitions, query.page, query.per_page)?;
-        let problems = Problems::of(&health);
+        let conditions = Conditions::of(&health, &moves);
         let items = page.into_iter().map(|(number, partition)| PartitionView {
             start_offset: starts.get(&number).copied(),
             end_offset: ends.get(&number).copied(),
-            ..problems.view(name.as_str(), number, partition)
+            ..conditions.view(name.as_str(), number, partition)
         });
 
         Ok(TopicView {
@@ -88,6 +91,6 @@ fn summarize(topic: &TopicMetadata) -> TopicSummary {
         partitions: topic.partitions.len() as u64,
         replication_factor: topic.replication_factor,
         leaderless: topic.partitions.iter().filter(|partition| partition.leader.is_none()).count() as u64,
-        queues: queues_of(topic).into_iter().map(|(name, _)| name.to_string()).collect(),
+        queues: queues_of(&topic.settings).into_iter().map(|(name, _)| name.to_string()).collect(),
     }
 }

@@ -1,0 +1,107 @@
+//! A caller's latest views of the whole cluster, whose cost to the nodes grows with the number of partitions.
+//!
+//! **Invariants**
+//! - Snapshots are never shared between callers, because the nodes filter them by the caller's rights.
+//! - Only a live update uses a snapshot that was requested before the update itself arrived.
+
+use super::{Error, Operations, Result, await_detail};
+use crate::{
+    api::{ClusterStatusAnswer, HealthReport, ReplicaMove, TopicMetadata},
+    clock,
+};
+use axum::http::StatusCode;
+use futures_util::{FutureExt as _, future::Shared};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
+use tokio::{sync::oneshot, time::Instant};
+
+/// The age up to which live updates use a snapshot. It grows with the cluster, so that the nodes' work per second does
+/// not.
+const AGE_BASE: Duration = Duration::from_millis(500);
+const AGE_PER_PARTITION: Duration = Duration::from_millis(1);
+const AGE_MAX: Duration = Duration::from_secs(5);
+
+/// A result that may not have arrived yet.
+type Pending<T> = Shared<oneshot::Receiver<Result<Arc<T>>>>;
+
+/// The latest request for a view, with its time.
+type Snapshot<T> = Mutex<Option<(Instant, Pending<T>)>>;
+
+#[derive(Default)]
+pub(super) struct Snapshots {
+    state: Snapshot<(ClusterStatusAnswer, HealthReport)>,
+    topics: Snapshot<Vec<TopicMetadata>>,
+    moves: Snapshot<Vec<ReplicaMove>>,
+}
+
+impl Operations {
+    pub(super) async fn cluster_state(&self) -> Result<Arc<(ClusterStatusAnswer, HealthReport)>> {
+        let admin = self.admin.clone();
+        let load = async move { Ok(tokio::try_join!(admin.cluster_status(), admin.cluster_health_of_any_node())?) };
+        self.reuse_or_load(&self.snapshots.state, |(status, _)| status.partitions as usize, load).await
+    }
+
+    /// Returns the topics, sorted by name.
+    pub(super) async fn all_topics(&self) -> Result<Arc<Vec<TopicMetadata>>> {
+        let admin = self.admin.clone();
+        let load = async move { Ok(admin.topics().await?) };
+        let count_partitions = |topics: &Vec<TopicMetadata>| topics.iter().map(|topic| topic.partitions.len()).sum();
+        self.reuse_or_load(&self.snapshots.topics, count_partitions, load).await
+    }
+
+    pub(super) async fn running_moves(&self) -> Result<Arc<Vec<ReplicaMove>>> {
+        let admin = self.admin.clone();
+        let problem = || "no node has a current list of the moves".into();
+        let load = async move { Ok(await_detail(admin.moves(), problem).await?.moves) };
+        self.reuse_or_load(&self.snapshots.moves, Vec::len, load).await
+    }
+
+    async fn reuse_or_load<T: Send + Sync + 'static>(
+        &self,
+        snapshot: &Snapshot<T>,
+        count_partitions: fn(&T) -> usize,
+        load: impl Future<Output = Result<T>> + Send + 'static,
+    ) -> Result<Arc<T>> {
+        let is_usable = |(requested_at, pending): &(Instant, Pending<T>)| {
+            let partitions = if let Some(Ok(Ok(view))) = pending.peek() { count_partitions(view) } else { 0 };
+            *requested_at + self.freshness.age_max(partitions) > self.freshness.arrived_at
+        };
+        let start = || {
+            // The request has a task of its own, because a browser may abandon it while other requests wait for it.
+            let (sender, receiver) = oneshot::channel();
+            let requested_at = clock::now();
+            self.env.spawn(async move { drop(sender.send(load.await.map(Arc::new))) });
+            (requested_at, receiver.shared())
+        };
+
+        let pending = {
+            let mut latest = snapshot.lock();
+            let usable = latest.take().filter(is_usable);
+            latest.insert(usable.unwrap_or_else(start)).1.clone()
+        };
+        pending.await.unwrap_or_else(|_| {
+            Err(Error::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "unavailable",
+                "the console is closing",
+                "use another node",
+            ))
+        })
+    }
+}
+
+/// Which snapshots a request accepts.
+#[derive(Clone, Copy)]
+pub(super) struct Freshness {
+    pub(super) arrived_at: Instant,
+    pub(super) is_live_update: bool,
+}
+
+impl Freshness {
+    fn age_max(self, partitions: usize) -> Duration {
+        if !self.is_live_update {
+            return Duration::ZERO;
+        }
+        AGE_MAX.min(AGE_BASE + AGE_PER_PARTITION * u32::try_from(partitions).unwrap_or(u32::MAX))
+    }
+}

@@ -25,10 +25,13 @@ use axum::{
 use minijinja::{Value, context, value::Serde};
 use request::PageRequest;
 use serde::Serialize;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use templates::render;
+use tokio::time::timeout;
 
 const OVERVIEW_PARTITIONS: u32 = 6;
+/// Only the controller knows the moves, and the topology is needed most while it has no leader.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(2);
 const LISTED_RECORDS: u32 = 50;
 /// A list shows this much of each key, value and header, and links to the record's own page.
 const LISTED_PAYLOAD_BYTES: u32 = 2 << 10;
@@ -149,21 +152,21 @@ async fn topology(request: Arc<PageRequest>) -> Result<Value, Error> {
     let (cluster, partitions, moves, dev) = tokio::join!(
         operations.cluster(Nothing {}),
         operations.partitions(selected_partitions),
-        operations.moves(ListQuery { search: None, page: moves_page, per_page: Some(10) }),
+        timeout(MOVES_TIMEOUT, operations.moves(ListQuery { search: None, page: moves_page, per_page: Some(10) })),
         operations.dev(Nothing {}),
     );
     Ok(context! {
         cluster => Serde(cluster?),
         partitions => Serde(partitions?),
-        moves => part(moves),
+        moves => Serde(moves.ok().and_then(Result::ok)),
         dev => Serde(dev.ok()),
     })
 }
 
 async fn messages(request: Arc<PageRequest>) -> Result<Value, Error> {
     match read_records(&request, LISTED_RECORDS, LISTED_PAYLOAD_BYTES).await {
-        Err(error) if error.status == StatusCode::NOT_FOUND => Err(error),
-        // A user who may not read a topic may still write to it, and a wrong filter is corrected in its form.
+        // A wrong filter is corrected in its form, and a user who may not read a topic may still write to it.
+        Err(error) if ![StatusCode::BAD_REQUEST, StatusCode::FORBIDDEN].contains(&error.status) => Err(error),
         records => Ok(context! { records => part(records) }),
     }
 }

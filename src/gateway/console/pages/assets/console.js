@@ -4,7 +4,7 @@
 // only from the server's templates: this script never builds any from text.
 "use strict";
 
-const REQUEST_TIMEOUT_MS = 10_000;
+const REQUEST_TIMEOUT_MS = 20_000;
 const RETRY_MS_MAX = 4_000;
 const TAIL_ROWS_MAX = 200;
 
@@ -109,6 +109,8 @@ function applyPage(page) {
 function startPolling(main, toggle) {
   const intervalMs = Number(main.dataset.interval);
   const tailToggle = document.querySelector("[data-pause]");
+  // The page for an unavailable cluster is replaced as soon as there is another one.
+  const isWaiting = Boolean(byId("retry"));
   let paused = false;
   let failures = 0;
   let timer;
@@ -130,15 +132,16 @@ function startPolling(main, toggle) {
     if (response.redirected || response.status === 401) return "Your session has ended. Reload the page to log in.";
 
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
-    if (!response.ok) return page.getElementById("error")?.textContent.trim() ?? `HTTP status ${response.status}.`;
-    applyPage(page);
+    if (isWaiting) return response.status < 500 ? location.replace(main.dataset.poll) : undefined;
+    if (response.ok && page.getElementById("main")?.dataset.poll) return applyPage(page);
+    return page.querySelector("[role=alert]")?.textContent.trim() ?? `HTTP status ${response.status}.`;
   }
 
   async function poll() {
     const own = (request = new AbortController());
     const started = performance.now();
     const signal = AbortSignal.any([own.signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]);
-    const problem = await refresh(signal).catch(() => "The node that serves this page does not respond.");
+    const problem = await refresh(signal).catch(() => "The console does not respond.");
     if (own.signal.aborted) return;
 
     failures = problem ? failures + 1 : 0;
@@ -178,10 +181,6 @@ document.addEventListener("DOMContentLoaded", () => {
   byId("theme")?.removeAttribute("hidden");
   byId("theme")?.addEventListener("click", switchTheme);
   document.addEventListener("keydown", focusSearch);
-
-  // On a phone, the navigation scrolls sideways.
-  const section = document.querySelector(".side [aria-current]");
-  if (section) section.parentNode.scrollLeft = section.offsetLeft - innerWidth / 3;
 
   // A notice reports one action, so it must not return with a reload or a bookmark.
   const url = new URL(location);

@@ -143,7 +143,7 @@ class Benchmark:
         """Runs `highwater bench produce`, and yields its topic."""
         command = [self.cluster.binary, "bench", "produce", "--partitions", "3", "--seconds", "3600"]
         command += ["--inflight", str(self.options.inflight), "--size", str(self.options.size)]
-        with subprocess.Popen(command, cwd=self.cluster.home, env=self.cluster.environment, stdout=subprocess.DEVNULL) as load:
+        with subprocess.Popen(command, cwd=self.cluster.home, env=self.cluster.environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as load:
             try:
                 [topic] = wait_until("the load starts", lambda: self.api.call("GET", "/topics", {"search": "bench"})["items"])
                 wait_until("records arrive", lambda: self.api.call("GET", f"/topics/{topic['name']}")["records"])

@@ -107,7 +107,7 @@ class Benchmark:
                 self.api.call("POST", f"/topics/{name}/records", {"records": [{"value": "x" * 100}] * 50})
                 self.cluster.cli("consume", name, "-g", f"group-{number:04}", "--count", "1")
 
-        with ThreadPoolExecutor(8) as pool:
+        with ThreadPoolExecutor(40) as pool:
             list(pool.map(create, range(self.topics, topics)))
         self.topics = topics
         wait_until("the cluster is healthy", lambda: self.api.call("GET", "/cluster")["health"] == "healthy")

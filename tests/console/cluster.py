@@ -62,6 +62,8 @@ class Cluster:
         self.console_on_nodes = console_on_nodes or secured
         self.secured = secured
         self.parent = parent
+        self.port = free_ports(30)
+        self.dev_options: list[str] = []
         self.process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:
@@ -70,7 +72,6 @@ class Cluster:
         self.directory = self.home / "highwater-dev"
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("HIGHWATER")}
         self.environment.update(HOME=str(self.home), XDG_CONFIG_HOME=str(self.home))
-        self.port = free_ports(30)
         self.plain_urls = [f"http://{self.address(node, 3)}" for node in (1, 2, 3)]
         try:
             self._start()
@@ -92,7 +93,7 @@ class Cluster:
     def _start(self) -> None:
         log = self.home / "dev.log"
         with log.open("w") as output:
-            command = [self.binary, "dev", "--port", str(self.port)]
+            command = [self.binary, "dev", "--port", str(self.port), *self.dev_options]
             self.process = subprocess.Popen(command, cwd=self.home, env=self.environment, stdout=output, stderr=output)
 
         def find_url() -> re.Match[str] | None:

@@ -1,4 +1,4 @@
-"""The console while nodes fail."""
+"""The console while nodes fail, or its port is taken."""
 
 import os
 import signal
@@ -37,6 +37,13 @@ class Faults(unittest.TestCase):
             return demo["verified"] + demo["lost"] == demo["acknowledged"] and demo
 
         self.assertEqual(wait_until("all records are read back", settled)["lost"], 0)
+
+    def test_dev_console_leaves_its_default_port_to_a_node(self):
+        cluster = Cluster()
+        cluster.dev_options = ["--nodes", "1", "--kafka-port", str(cluster.port + 8)]
+        with cluster:
+            self.assertIn(f"kafka {cluster.address(1, 8)}", cluster.banner)
+            self.assertEqual(len(Api(cluster.url).call("GET", "/cluster")["nodes"]), 1)
 
     def test_pages_work_with_a_frozen_node_and_report_the_loss_of_the_majority(self):
         cluster = self.enterContext(Cluster(console_on_nodes=True))

@@ -114,6 +114,20 @@ class Protocols(unittest.TestCase):
         self.assertGreaterEqual(unsettled, len(records))
         self.assertEqual(self.wait_for_group("sharers", members=1, lag=unsettled)["summary"]["topics"], ["shared"])
 
+    def test_read_passes_the_markers_of_kafka_transactions(self):
+        self.api.call("POST", "/topics", {"name": "transacted"})
+        producer = confluent_kafka.Producer({"bootstrap.servers": self.address("kafka"), "transactional.id": "writer"})
+        producer.init_transactions(60)
+        for value in ("first", "second"):
+            producer.begin_transaction()
+            producer.produce("transacted", value)
+            producer.commit_transaction(60)
+
+        read = lambda: self.api.call("GET", "/topics/transacted/records", {"from": "earliest"})
+        result = wait_until("the cursor is after the last marker", lambda: (it := read())["cursor"] == "0:4" and it)
+        self.assertEqual([record["value"]["text"] for record in result["records"]], ["first", "second"])
+        self.assertTrue(result["is_at_end"])
+
     def test_rocketmq_group_shows_members_and_lag_and_can_be_reset(self):
         self.create_topic("rocket")
         connection = self.open_socket("rocketmq")

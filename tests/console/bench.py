@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from statistics import fmean, median, stdev
@@ -99,16 +100,27 @@ class Benchmark:
     def grow(self, topics: int) -> str:
         """Adds topics with five partition replicas on average. Every tenth has records, a queue and a consumer group."""
 
-        def create(number: int) -> None:
-            name = f"topic-{number:04}"
-            self.api.call("POST", "/topics", {"name": name, "partitions": 1 if number % 3 == 2 else 2})
-            if number % 10 == 0:
-                self.api.call("PUT", f"/queues/{name}/worker")
-                self.api.call("POST", f"/topics/{name}/records", {"records": [{"value": "x" * 100}] * 50})
-                self.cluster.cli("consume", name, "-g", f"group-{number:04}", "--count", "1")
+        def create(api: Api, number: int) -> None:
+            topic = {"name": f"topic-{number:04}", "partitions": 1 if number % 3 == 2 else 2}
+            wait_until("a topic exists", lambda: api.request("POST", "/topics", topic).status in (200, 409))
 
-        with ThreadPoolExecutor(40) as pool:
-            list(pool.map(create, range(self.topics, topics)))
+        def fill(api: Api, number: int) -> None:
+            name = f"topic-{number:04}"
+            wait_until("a queue exists", lambda: api.request("PUT", f"/queues/{name}/worker").status == 200)
+            api.call("POST", f"/topics/{name}/records", {"records": [{"value": "x" * 100}] * 50})
+            consume = ("consume", name, "-g", f"group-{number:04}", "--count", "1")
+            wait_until("a group has committed", lambda: self.cluster.run(*consume).returncode == 0)
+
+        # A client refreshes every topic that it has used after each change, so each batch has its own.
+        for first in range(self.topics, topics, 100):
+            token = self.cluster.create_token(Cluster.ADMIN)
+            self.cluster.synchronize()
+            api = Api(self.cluster.node_urls[0], None, token)
+            numbers = range(first, min(first + 100, topics))
+            with ThreadPoolExecutor(10) as pool:
+                list(pool.map(partial(create, api), numbers))
+                list(pool.map(partial(fill, api), [number for number in numbers if number % 10 == 0]))
+
         self.topics = topics
         wait_until("the cluster is healthy", lambda: self.api.call("GET", "/cluster")["health"] == "healthy")
         view = self.api.call("GET", "/cluster")

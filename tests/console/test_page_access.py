@@ -77,7 +77,15 @@ class PageAccess(BrowserTest):
         expect(page.locator("tbody th")).to_have_text(["public"])
 
         topic, queue = "/topics/secret", "/queues/secret/secret-jobs"
-        for path in (topic, f"{topic}/settings", f"{topic}/messages", f"{topic}/messages/0/0", queue, f"{queue}/dead-letters", "/groups/secret-readers"):
+        for path in (
+            topic,
+            f"{topic}/settings",
+            f"{topic}/messages",
+            f"{topic}/messages/0/0",
+            queue,
+            f"{queue}/dead-letters",
+            "/groups/secret-readers",
+        ):
             page.goto(path)
             expect(page.get_by_role("alert")).to_be_visible()
             self.assertEqual(page.locator("table, .stats, .record, .payload").count(), 0, path)
@@ -99,14 +107,24 @@ class PageAccess(BrowserTest):
             {"action": "delete_group", "group": "secret-readers", "confirm": "secret-readers"},
             {"action": "set_user", "user": Cluster.ADMIN, "password": "another password"},
             {"action": "set_quota", "user": Cluster.ADMIN, "kind": "requests", "limit": "1"},
-            {"action": "create_acl", "principal": "User:reader", "resource_type": "topic", "name": "*", "operation": "all"},
+            {
+                "action": "create_acl",
+                "principal": "User:reader",
+                "resource_type": "topic",
+                "name": "*",
+                "operation": "all",
+            },
         ):
             # A topic that the user may not describe is reported as missing.
             self.assertIn(self.post(fields), (403, 404) if fields.get("topic") == "secret" else (403,), fields)
 
         topics = self.admin.call("GET", "/topics")["items"]
-        self.assertEqual([(it["name"], it["partitions"]) for it in topics if "." not in it["name"]], [("public", 1), ("secret", 1)])
-        self.assertEqual([self.admin.call("GET", f"/topics/{name}")["records"] for name in ("public", "secret")], [1, 1])
+        self.assertEqual(
+            [(it["name"], it["partitions"]) for it in topics if "." not in it["name"]], [("public", 1), ("secret", 1)]
+        )
+        self.assertEqual(
+            [self.admin.call("GET", f"/topics/{name}")["records"] for name in ("public", "secret")], [1, 1]
+        )
         self.assertEqual(self.admin.call("GET", "/groups/secret-readers")["partitions"][0]["committed"], 1)
 
     def test_live_tail_stops_with_the_right_resumes_with_it_and_ends_with_the_user(self):

@@ -27,7 +27,10 @@ class Pages(BrowserTest):
         cls.api = Api(cls.cluster.url)
         cls.api.call("PUT", "/dev/demo", {"running": False})
         # Users need a feature level that a new cluster reaches soon after its start.
-        wait_until("a user is created", lambda: cls.api.request("PUT", "/users/first", {"password": Cluster.PASSWORD}).status == 200)
+        wait_until(
+            "a user is created",
+            lambda: cls.api.request("PUT", "/users/first", {"password": Cluster.PASSWORD}).status == 200,
+        )
 
     def visit(self, path, **options):
         return self.open(self.cluster.url, path, **options)
@@ -44,8 +47,12 @@ class Pages(BrowserTest):
     def reject_jobs(self, topic, queue, count, reason):
         path = f"/queues/{topic}/{queue}"
         for _ in range(count):
-            [job] = wait_until("a job is leased", lambda: self.api.call("POST", f"{path}/acquire", {"wait_ms": 1000})["jobs"])
-            self.api.call("POST", f"{path}/acknowledge", {"receipts": [job["receipt"]], "outcome": "reject", "reason": reason})
+            [job] = wait_until(
+                "a job is leased", lambda: self.api.call("POST", f"{path}/acquire", {"wait_ms": 1000})["jobs"]
+            )
+            self.api.call(
+                "POST", f"{path}/acknowledge", {"receipts": [job["receipt"]], "outcome": "reject", "reason": reason}
+            )
         letters = lambda: self.api.request("GET", f"{path}/dead-letters", {"reason": reason}).json.get("items", [])
         wait_until("the letters are stored", lambda: len(letters()) == count)
 
@@ -57,7 +64,9 @@ class Pages(BrowserTest):
         request += struct.pack(">i", 1) + kafka_string("range") + struct.pack(">i", len(subscription)) + subscription
 
         def join(node):
-            connection = self.enterContext(socket.create_connection(("127.0.0.1", self.cluster.port + 10 * node + 4), 60))
+            connection = self.enterContext(
+                socket.create_connection(("127.0.0.1", self.cluster.port + 10 * node + 4), 60)
+            )
             connection.sendall(struct.pack(">i", len(request)) + request)
             return struct.unpack(">iih", connection.recv(10, socket.MSG_WAITALL))[2] == 0
 
@@ -129,7 +138,15 @@ class Pages(BrowserTest):
         self.expect_markup_as_text("tbody th", 0)
 
         page.goto("/acls")
-        self.submit("Create ACL", {"Principal": f"User:{MARKUP}", "Resource type": "transactional-id", "Operation": "write", "Resource name": MARKUP})
+        self.submit(
+            "Create ACL",
+            {
+                "Principal": f"User:{MARKUP}",
+                "Resource type": "transactional-id",
+                "Operation": "write",
+                "Resource name": MARKUP,
+            },
+        )
         self.expect_markup_as_text("tbody th, td", 2)
         self.audit("acls")
         self.submit("Delete")
@@ -145,7 +162,12 @@ class Pages(BrowserTest):
             expect(page.get_by_label(label, exact=True)).to_have_value(MARKUP)
         self.audit("new-topic-error")
 
-        for path in ("/topics/<img class=injected>", "/groups/<img class=injected>", "/<img class=injected>", "/topics?page=<img class=injected>"):
+        for path in (
+            "/topics/<img class=injected>",
+            "/groups/<img class=injected>",
+            "/<img class=injected>",
+            "/topics?page=<img class=injected>",
+        ):
             self.assertIn(page.goto(path).status, (400, 404))
             expect(page.get_by_role("alert")).to_be_visible()
             self.assertEqual(page.locator(".injected").count(), 0)
@@ -155,14 +177,18 @@ class Pages(BrowserTest):
 
     def test_content_security_policy_blocks_an_inline_script(self):
         page = self.visit("/new-topic")
-        page.evaluate("document.body.append(Object.assign(document.createElement('script'), {text: 'window.ran = true'}))")
+        page.evaluate(
+            "document.body.append(Object.assign(document.createElement('script'), {text: 'window.ran = true'}))"
+        )
         self.assertIsNone(page.evaluate("window.ran"))
         self.assertIn("Content Security Policy", self.problems.pop())
 
     def test_messages_are_selected_by_position_and_filters_and_shown_in_each_format(self):
         binary = {"value": base64.b64encode(b"\x00\xffA").decode(), "encoding": "base64"}
         document = '{"customer":{"id":7}}'
-        self.create_topic("browse", {"key": "eu-1", "value": "apple"}, {"value": document, "headers": {"region": "us"}}, binary)
+        self.create_topic(
+            "browse", {"key": "eu-1", "value": "apple"}, {"value": document, "headers": {"region": "us"}}, binary
+        )
         page = self.visit("/topics/browse/messages")
         self.expect_values(r"\x00\xffA", document, "apple")
 
@@ -183,7 +209,11 @@ class Pages(BrowserTest):
         page.locator(".record > summary").click()
         self.audit("messages")
         self.follow("Open this message")
-        for name, text in (("JSON", '{\n  "customer": {\n    "id": 7\n  }\n}'), ("Text", document), ("Hex", "000000  7b 22 63 75")):
+        for name, text in (
+            ("JSON", '{\n  "customer": {\n    "id": 7\n  }\n}'),
+            ("Text", document),
+            ("Hex", "000000  7b 22 63 75"),
+        ):
             self.follow(name)
             self.assertIn(text, page.locator(".payload").inner_text())
         self.audit("message")
@@ -291,7 +321,9 @@ class Pages(BrowserTest):
         self.follow("Queues")
         self.audit("queues")
         self.follow("resize")
-        expect(page.get_by_role("region", name="Scheduled records")).to_contain_text(re.compile(r"\d\d:\d\d:\d\d\s+tomorrow.png"))
+        expect(page.get_by_role("region", name="Scheduled records")).to_contain_text(
+            re.compile(r"\d\d:\d\d:\d\d\s+tomorrow.png")
+        )
         self.audit("queue")
 
         self.follow("Dead letters")
@@ -386,5 +418,7 @@ class Pages(BrowserTest):
         finally:
             for process in stopped:
                 os.kill(process, signal.SIGCONT)
-            wait_until("the cluster is healthy", lambda: self.api.request("GET", "/cluster").json.get("health") == "healthy")
+            wait_until(
+                "the cluster is healthy", lambda: self.api.request("GET", "/cluster").json.get("health") == "healthy"
+            )
         self.expect_values("kept")

@@ -27,7 +27,9 @@ class Story(BrowserTest):
         expect(page.locator("#nodes article", has_text="alive")).to_have_count(3)
         expect(page.locator("#health")).to_have_text("Healthy.")
         for chart in ("Throughput", "Produce latency", "Consumer lag"):
-            expect(page.get_by_role("region", name=chart).locator("path.series-1")).to_have_attribute("d", re.compile("^M"))
+            expect(page.get_by_role("region", name=chart).locator("path.series-1")).to_have_attribute(
+                "d", re.compile("^M")
+            )
         expect(page.get_by_role("region", name="Throughput").locator(".chart-value")).to_have_text(POSITIVE)
 
         before = self.number("Acknowledged")

@@ -105,7 +105,7 @@ class PageAccess(BrowserTest):
             {"action": "purge_queue", "topic": "secret", "queue": "secret-jobs", "confirm": "secret-jobs"},
             {"action": "reset_group", "group": "secret-readers", "to": "earliest", "confirm": "secret-readers"},
             {"action": "delete_group", "group": "secret-readers", "confirm": "secret-readers"},
-            {"action": "set_user", "user": Cluster.ADMIN, "password": "another password"},
+            {"action": "set_user", "user": Cluster.ADMIN, "password": "another password", "confirm": Cluster.ADMIN},
             {"action": "set_quota", "user": Cluster.ADMIN, "kind": "requests", "limit": "1"},
             {
                 "action": "create_acl",

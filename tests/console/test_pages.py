@@ -126,10 +126,15 @@ class Pages(BrowserTest):
         self.submit("Remove")
         self.expect_markup_as_text("dd")
         self.submit("Remove quota")
-        expect(page.get_by_text("No quotas")).to_be_visible()
+        self.expect_notice("Quota removed")
+        self.expect_markup_as_text("td", 0)
 
         self.follow("Access")
-        self.submit("Save user", {"User": MARKUP, "New password": Cluster.PASSWORD})
+        self.submit("Choose a password", {"User": MARKUP})
+        self.submit("Create user", {"New password": Cluster.PASSWORD})
+        self.submit("Choose a password", {"User": MARKUP})
+        expect(page.get_by_text("replaces the password of an existing user")).to_be_visible()
+        self.submit("Set password", {"New password": "another password"})
         self.expect_markup_as_text("tbody th")
         self.audit("users")
         self.submit(f"Delete: {MARKUP}")
@@ -342,6 +347,24 @@ class Pages(BrowserTest):
         self.submit("Purge queue", {"Type resize to confirm": "resize"})
         self.expect_notice("Purged 3 jobs.")
         expect(self.figure("Ready")).to_have_text("0")
+
+    def test_quota_of_an_empty_client_id_is_removed_alone(self):
+        general = {"user": "shop", "client_id": None, "kind": "requests", "limit": 7}
+        self.api.call("PUT", "/quotas", general)
+        self.api.call("PUT", "/quotas", {**general, "client_id": "", "limit": 5})
+        page = self.visit("/quotas?search=shop")
+        self.submit("Remove", within=page.get_by_role("row", name="empty id"))
+        self.submit("Remove quota")
+        self.assertEqual(self.api.call("GET", "/quotas", {"search": "shop"})["items"], [general])
+
+    def test_oversized_form_is_rejected_with_a_reason(self):
+        self.create_topic("small")
+        page = self.visit("/topics/small/messages")
+        page.get_by_label("Value", exact=True).evaluate(
+            "field => { field.hidden = true; field.value = 'x'.repeat(3e6) }"
+        )
+        self.submit("Send")
+        self.expect_error("exceeds")
 
     def test_topology_shows_a_running_move_until_it_ends(self):
         self.create_topic("moving", *["x" * 500_000] * 3, replication_factor=1)

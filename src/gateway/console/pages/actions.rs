@@ -4,7 +4,7 @@ use super::request::{NOTICE, PageRequest};
 use crate::{
     gateway::console::{
         Error,
-        model::{Affected, AlterTopic, CreateTopic, NewRecord, Produce, ResetGroup},
+        model::{Affected, AlterTopic, CreateTopic, ListQuery, NewRecord, Produce, ResetGroup, SetQuota},
         schema::from_pairs,
     },
     types::normalize_setting,
@@ -13,7 +13,7 @@ use minijinja::{Value, value::Serde};
 use std::collections::BTreeMap;
 
 /// Actions that are performed only with the field `confirm`, which `confirm.html` adds.
-const DESTRUCTIVE_ACTIONS: [&str; 12] = [
+const DESTRUCTIVE_ACTIONS: [&str; 13] = [
     "alter_topic",
     "delete_acl",
     "delete_group",
@@ -26,6 +26,7 @@ const DESTRUCTIVE_ACTIONS: [&str; 12] = [
     "remove_quota",
     "replay_all",
     "reset_group",
+    "set_user",
 ];
 
 pub(super) enum Outcome {
@@ -55,14 +56,25 @@ pub(super) async fn submit(request: &PageRequest) -> Outcome {
     }
 }
 
-/// Returns what an action would change, if its operation has a dry run.
+/// Returns what an action would change: the new offsets of a consumer group, or whether a user is new.
 async fn preview(request: &PageRequest, action: &str) -> Result<Value, Error> {
-    if action != "reset_group" {
-        return Ok(Value::from(()));
+    let operations = &request.visit.operations;
+    match action {
+        "reset_group" => {
+            let reset: ResetGroup = from_pairs(request.fields())?;
+            let changes = operations.reset_group(ResetGroup { dry_run: true, ..reset }).await?;
+            Ok(Value::from(Serde(changes)))
+        }
+        "set_user" => {
+            let name = request.field("user");
+            let query = ListQuery { search: Some(name.to_owned()), page: None, per_page: Some(500) };
+            let users = operations.users(query).await?;
+            // If the search has more matches, the user may be among them.
+            let is_new = users.paging.pages == 1 && users.items.iter().all(|user| user.name != name);
+            Ok(Value::from(is_new))
+        }
+        _ => Ok(Value::from(())),
     }
-    let reset: ResetGroup = from_pairs(request.fields())?;
-    let changes = request.visit.operations.reset_group(ResetGroup { dry_run: true, ..reset }).await?;
-    Ok(Value::from(Serde(changes)))
 }
 
 /// Performs an action, and returns the numbers for its notice.
@@ -86,7 +98,8 @@ async fn perform(request: &PageRequest, action: &str) -> Result<Vec<u64>, Error>
         "purge_queue" => count(call!(purge_queue)?),
         "replay" | "replay_all" => count(call!(replay_dead_letters)?),
         "purge_dead_letters" => count(call!(purge_dead_letters)?),
-        "set_quota" | "remove_quota" => call!(set_quota).map(no_numbers),
+        "set_quota" => call!(set_quota).map(no_numbers),
+        "remove_quota" => remove_quota(request).await,
         "set_user" | "enable_user" | "disable_user" => call!(set_user).map(no_numbers),
         "delete_user" => call!(delete_user).map(no_numbers),
         "create_acl" => call!(create_acl).map(no_numbers),
@@ -139,6 +152,13 @@ async fn alter_topic(request: &PageRequest) -> Result<Vec<u64>, Error> {
         input.settings.insert(name.to_owned(), Some(value).filter(|value| !value.is_empty()));
     }
     request.visit.operations.alter_topic(input).await.map(no_numbers)
+}
+
+async fn remove_quota(request: &PageRequest) -> Result<Vec<u64>, Error> {
+    let mut input: SetQuota = from_pairs(request.fields())?;
+    // An empty client id names another quota than an absent one.
+    input.client_id = request.fields().remove("client_id");
+    request.visit.operations.set_quota(input).await.map(no_numbers)
 }
 
 fn setting_value(name: &str, value: &str) -> Result<String, Error> {

@@ -1,7 +1,8 @@
 //! Connections of an HTTP listener, limited in number and in idle time.
 //!
 //! **Invariant:** however many connections monitors leave open, they hold at most [`limits::HTTP_CONNECTIONS_MAX`] file
-//! descriptors, and a new connection is always served: at the limit the oldest one is closed.
+//! descriptors, and a new connection is always served: at the limit the oldest one is closed, if possible one
+//! that is not being served.
 
 use super::{
     bad_input::{BadInput, BadInputLog},
@@ -15,7 +16,10 @@ use std::{
     io,
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -54,8 +58,8 @@ impl RequestLimits {
 pub(super) struct BoundedListener {
     socket: TcpListener,
     tls: Tls,
-    /// Senders that each close one open connection, oldest connection first.
-    close_senders: VecDeque<oneshot::Sender<()>>,
+    /// Senders that each close one open connection, oldest connection first, each with [`Peer::is_being_served`].
+    close_senders: VecDeque<(oneshot::Sender<()>, Arc<AtomicBool>)>,
     log: Arc<BadInputLog>,
     pub(super) limits: RequestLimits,
 }
@@ -83,17 +87,18 @@ impl axum::serve::Listener for BoundedListener {
     async fn accept(&mut self) -> (Self::Io, SocketAddr) {
         let (stream, address) = axum::serve::Listener::accept(&mut self.socket).await;
 
-        self.close_senders.retain(|connection| !connection.is_closed());
+        self.close_senders.retain(|(close, _)| !close.is_closed());
+        let oldest_idle = self.close_senders.iter().position(|(_, is_being_served)| !is_being_served.load(Relaxed));
         if self.close_senders.len() >= limits::HTTP_CONNECTIONS_MAX
-            && let Some(oldest) = self.close_senders.pop_front()
+            && let Some((close, _)) = self.close_senders.remove(oldest_idle.unwrap_or(0))
         {
-            let _ = oldest.send(());
+            let _ = close.send(());
         }
 
         let (close, closed) = oneshot::channel();
-        self.close_senders.push_back(close);
+        let peer = Peer { address, security: Arc::default(), is_being_served: Arc::default() };
+        self.close_senders.push_back((close, peer.is_being_served.clone()));
 
-        let peer = Peer { address, security: Arc::default() };
         let handshake = handshake(self.tls.clone(), stream, peer.clone(), self.log.clone()).boxed();
         let stream = LazyStream { peer, handshake: Some(handshake), stream: None };
         let mut stream = TimeoutStream::new(stream, closed, address, self.log.clone());
@@ -112,6 +117,8 @@ pub(super) struct Peer {
     pub(super) address: SocketAddr,
     /// Set by the handshake, and so before the first request.
     security: Arc<OnceLock<Security>>,
+    /// Set while a request that has logged in is handled. Such connections are the last to make room for new ones.
+    pub(super) is_being_served: Arc<AtomicBool>,
 }
 
 impl Peer {

@@ -126,6 +126,32 @@ class Access(unittest.TestCase):
         self.cluster.synchronize()
         self.assertEqual(send(self.url, "GET", "/api/v1/identity", None, session).status, 401)
 
+    def test_session_ends_when_its_user_is_deleted_or_disabled_for_a_moment(self):
+        for name, changes in [
+            ("gone", [("DELETE", {"confirm": "gone"}), ("PUT", {"password": Cluster.PASSWORD})]),
+            ("paused", [("PUT", {"disabled": True}), ("PUT", {"disabled": False})]),
+        ]:
+            self.cluster.add_user(name)
+            session = log_in(self.url, name)
+            self.assertEqual(send(self.url, "GET", "/login?next=/topics", None, session).getheader("Location"), "/topics")
+            for method, fields in changes:
+                self.admin.call(method, f"/users/{name}", fields)
+                self.cluster.synchronize()
+            self.assertEqual(send(self.url, "GET", "/api/v1/identity", None, session).status, 401, name)
+            self.assertEqual(send(self.url, "POST", "/logout", None, session).getheader("Location"), "/login")
+
+    def test_quota_throttles_a_user_of_the_api(self):
+        self.admin.call("POST", "/topics", {"name": "metered"})
+        self.cluster.add_user("noisy")
+        self.admin.call("PUT", "/quotas", {"user": "noisy", "kind": "produce-bytes", "limit": 100_000})
+        self.grant("noisy", "write", "topic", "metered")
+
+        def is_throttled():
+            Api(self.url, "noisy", Cluster.PASSWORD).call("POST", "/topics/metered/records", {"records": [{"value": "x" * 100_000}]})
+            return any(it["throttled_percent"] for it in self.admin.call("GET", "/clients", {"search": "noisy"})["items"])
+
+        wait_until("the user is throttled", is_throttled)
+
     def test_login_leads_only_to_own_pages_and_takes_small_forms(self):
         for target, expected in (("/topics", "/topics"), ("//other.test", "/"), ("/\\other.test", "/"), ("http://other.test", "/")):
             login = send(self.url, "POST", "/login", login_form(Cluster.ADMIN, next=target))
@@ -143,6 +169,8 @@ class Access(unittest.TestCase):
                 (421, "GET", "/api/v1/topics", {"Host": "other.test"}),
                 (421, "GET", "/", {"Host": "localhost.other.test"}),
                 (200, "GET", "/api/v1/identity", {"Host": "localhost:80"}),
+                # A proxy has removed the port from the host.
+                (200, "GET", "/api/v1/identity", {"Host": "localhost", "Origin": "https://localhost:8443", "Sec-Fetch-Site": "same-origin"}),
             ]:
                 with self.subTest(url=url, path=path, headers=extra):
                     response = send(url, method, path, None, headers | extra)
@@ -197,7 +225,15 @@ class Access(unittest.TestCase):
             ("DELETE", "/acls", {**acl, "principal": "User:admin", "confirm": "User:admin"}),
         ]
         for name in ("secret", "public"):
+            queue = f"/queues/{name}/{name}-queue"
+            acquire = lambda: self.admin.call("POST", f"{queue}/acquire", {"wait_ms": 30_000, "lease_ms": 600_000})["jobs"][0]
+            self.admin.call("POST", f"{queue}/acknowledge", {"receipts": [acquire()["receipt"]], "outcome": "reject"})
+            wait_until("a letter exists", lambda: self.admin.call("GET", f"{queue}/dead-letters")["items"])
+            self.admin.call("POST", f"/topics/{name}/records", {"records": [{}]})
             denied += [
+                ("POST", f"{queue}/acknowledge", {"receipts": [acquire()["receipt"]]}),
+                ("POST", f"{queue}/dead-letters/replay", {"confirm": f"{name}-queue"}),
+                ("POST", f"{queue}/dead-letters/purge", {"confirm": f"{name}-queue"}),
                 ("POST", f"/topics/{name}/records", {"records": [{"value": "x"}]}),
                 ("PATCH", f"/topics/{name}", {"partitions": 2}),
                 ("DELETE", f"/topics/{name}", {"confirm": name}),
@@ -213,8 +249,15 @@ class Access(unittest.TestCase):
                 self.assertIn(response.status, (403, 404), response.text)
 
         for name in ("secret", "public"):
-            wait_until("the topic is unchanged", lambda: self.admin.call("GET", f"/topics/{name}")["records"] == 1)
-            wait_until("the group is unchanged", lambda: self.admin.call("GET", f"/groups/{name}-group")["summary"]["lag"] == 0)
+            wait_until("the topic is unchanged", lambda: self.admin.call("GET", f"/topics/{name}")["records"] == 2)
+            self.assertEqual({it["committed"] for it in self.admin.call("GET", f"/groups/{name}-group")["partitions"]}, {1})
+            summary = lambda: self.admin.call("GET", f"/queues/{name}/{name}-queue")["summary"]
+            wait_until("the queue is unchanged", lambda: (it := summary())["depth"] and it["depth"]["unsettled"] == it["dead_letters"] == 1)
+
+        # What the guest may not know is not reported as zero.
+        [listed] = guest.call("GET", "/queues")["items"]
+        self.assertEqual((listed["depth"], listed["dead_letters"]), (None, None))
+        self.assertEqual(send(self.url, "GET", "/queues", None, session).status, 200)
 
     def test_removed_acl_hides_a_topic_at_once_and_from_live_updates_soon(self):
         self.admin.call("POST", "/topics", {"name": "lent"})

@@ -114,16 +114,23 @@ class NodeApi(unittest.TestCase):
         call("PUT", "/quotas", {"user": "carol", "kind": "requests", "limit": 100})
         for path in ("/users", "/acls", "/quotas"):
             wait_until(f"{path} lists the user", lambda: call("GET", path, {"search": "carol"})["items"])
+        call("PUT", "/quotas", {"user": "carol", "kind": "requests", "confirm": "requests"})
         call("DELETE", "/acls", {**acl, "confirm": "User:carol"})
         call("DELETE", "/users/carol", {"confirm": "carol"})
 
-    def test_long_polls_wait_until_another_node_produces_a_record(self):
+    def test_long_polls_outlast_idle_connections_and_end_when_another_node_produces(self):
         queue = self.create_queue("polled", "waiter")
         headers = {**self.api.headers, "Content-Type": "application/json"}
         fetch, acquire = (self.enterContext(closing(connect(self.url))) for _ in range(2))
         fetch.request("GET", "/api/v1/topics/polled/records?cursor=0:0&wait_ms=30000", None, headers)
         acquire.request("POST", f"/api/v1{queue}/acquire", '{"wait_ms": 30000}', headers)
         self.assertEqual(select.select([fetch.sock, acquire.sock], [], [], 1)[0], [], "a poll did not wait")
+
+        # These exceed the listener's limit. Each is accepted before the next one opens.
+        for _ in range(130):
+            idle = self.enterContext(closing(connect(self.url)))
+            idle.request("GET", "/health/live")
+            idle.getresponse().read()
 
         self.other_node.call("POST", "/topics/polled/records", {"records": [{"value": "news"}]})
         self.assertEqual(values(Response(fetch.getresponse()).json["records"]), ["news"])
@@ -140,6 +147,38 @@ class NodeApi(unittest.TestCase):
             self.assertEqual(acknowledge(receipts=[job["receipt"]], outcome="renew"), ["applied"])
             self.assertEqual(acknowledge(receipts=[job["receipt"]], **outcome), ["applied"])
         self.assertEqual(self.api.call("POST", f"{queue}/acquire")["jobs"], [])
+
+    def test_replay_reaches_only_the_queue_in_which_the_job_failed(self):
+        failing, other = self.create_queue("both", "mail"), "/queues/both/bill"
+        self.api.call("PUT", other)
+        self.produce("both", {"value": "replayed"})
+
+        def work(queue, outcome):
+            [job] = self.api.call("POST", f"{queue}/acquire", {"wait_ms": 30_000})["jobs"]
+            self.api.call("POST", f"{queue}/acknowledge", {"receipts": [job["receipt"]], "outcome": outcome})
+            return job["record"]["value"]["text"]
+
+        self.assertEqual([work(other, "accept"), work(failing, "reject")], ["replayed"] * 2)
+        wait_until("a letter exists", lambda: self.api.call("GET", f"{failing}/dead-letters")["items"])
+        self.assertEqual(self.api.call("POST", f"{failing}/dead-letters/replay", {"confirm": "mail"})["records"], 1)
+        self.produce("both", {"value": "next"})
+        self.assertEqual([work(failing, "accept"), work(other, "accept")], ["replayed", "next"])
+
+    def test_newest_records_are_found_after_more_bytes_than_one_read_scans(self):
+        self.create_topic("large")
+        for _ in range(38):
+            self.produce("large", *[{"value": "x" * 900_000}] * 2)
+        self.produce("large", {"value": "needle"})
+
+        # On a busy machine, a read may also run out of time.
+        read = lambda: self.api.call("GET", "/topics/large/records", {"contains": "needle"})
+        self.assertEqual(values(wait_until("a read ends", lambda: (it := read())["is_at_end"] and it)["records"]), ["needle"])
+
+    def test_partly_stored_request_names_the_records_that_failed(self):
+        self.create_topic("partly")
+        response = self.api.request("POST", "/topics/partly/records", {"records": [{}, {"value": "x" * 1_500_000}]})
+        self.assertEqual((response.status, response.json["code"]), (400, "partly_stored"))
+        self.assertIn("except those at [1]", response.json["message"])
 
     def test_cursor_reads_every_record_once_and_bytes_stay_intact(self):
         self.create_topic("binary", partitions=3)
@@ -190,6 +229,9 @@ class NodeApi(unittest.TestCase):
             (400, "POST", records, json.dumps({"records": [{}] * 1_001}), {}),
             (400, "POST", records, '{"records": [{"value": "!", "encoding": "base64"}]}', {}),
             (400, "POST", records, json.dumps({"records": [{"value": "x" * 1_500_000}]}), {}),
+            (400, "POST", records, '{"records": [{}, {"partition": 7}]}', {}),
+            (400, "PATCH", "/topics/target", '{"settings": {"queue.idle": null}}', {}),
+            (400, "PUT", "/quotas", '{"user": "a", "kind": "requests"}', {}),
             (400, "POST", f"{queue}/acknowledge", '{"receipts": ["x"]}', {}),
             (404, "GET", "/absent", None, {}),
             (404, "GET", "/topics/absent", None, {}),
@@ -197,7 +239,6 @@ class NodeApi(unittest.TestCase):
             (404, "GET", "/queues/target/absent", None, {}),
             (404, "GET", "/queues/target/absent/dead-letters", None, {}),
             (404, "POST", "/topics/absent/records", '{"records": [{}]}', {}),
-            (404, "POST", records, '{"records": [{"partition": 7}]}', {}),
             (404, "POST", "/queues/target/absent/acquire", None, {}),
             (405, "PUT", "/topics", None, {}),
             (409, "POST", "/topics", '{"name": "target"}', {}),
@@ -213,6 +254,8 @@ class NodeApi(unittest.TestCase):
                 self.assertTrue(response.json["advice"])
                 self.assertLess(len(response.text), 2_000)
         self.assertEqual(send(self.url, "GET", "/api/v1/topics?search=" + "x" * 70_000).status, 414)
+        self.assertEqual(self.api.call("GET", "/topics/target")["records"], 0)
+        self.assertEqual(self.api.call("PUT", queue), {"created": False})
 
     def test_no_value_of_any_described_field_causes_a_server_error(self):
         self.create_queue("extreme", "extreme")

@@ -1,7 +1,8 @@
-"""The console while nodes fail, or its port is taken."""
+"""The console while nodes fail, and the address of the console of `highwater dev`."""
 
 import os
 import signal
+import socket
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
@@ -37,6 +38,14 @@ class Faults(unittest.TestCase):
             return demo["verified"] + demo["lost"] == demo["acknowledged"] and demo
 
         self.assertEqual(wait_until("all records are read back", settled)["lost"], 0)
+
+    def test_dev_console_stays_on_loopback_whatever_the_nodes_bind(self):
+        cluster = Cluster()
+        cluster.dev_options = ["--nodes", "1", "--bind", "127.0.0.2"]
+        with cluster:
+            Api(cluster.url).call("GET", "/cluster")
+            socket.create_connection(("127.0.0.2", cluster.port + 3)).close()
+            self.assertRaises(ConnectionRefusedError, socket.create_connection, ("127.0.0.2", cluster.port + 8))
 
     def test_dev_console_leaves_its_default_port_to_a_node(self):
         cluster = Cluster()

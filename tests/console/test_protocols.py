@@ -80,7 +80,7 @@ class Protocols(unittest.TestCase):
     def wait_for_queue(self, topic, queue, **depth):
         def matches():
             listed = [it for it in self.api.call("GET", "/queues")["items"] if (it["topic"], it["queue"]) == (topic, queue)]
-            return listed and depth.items() <= listed[0]["depth"].items()
+            return listed and depth.items() <= (listed[0]["depth"] or {}).items()
 
         wait_until(f"{queue} has {depth}", matches)
         self.assertEqual(send(self.cluster.url, "GET", f"/queues/{topic}/{queue}", None, {"X-Live": "1"}).status, 200)
@@ -100,6 +100,17 @@ class Protocols(unittest.TestCase):
                 [member] = self.wait_for_group(name, members=1, lag=3)["members"]
                 self.assertEqual((member["client_id"], member["topics"], member["partitions"]), ("kafka-client", [name], 1))
                 self.check_reset(name, consumer.close)
+
+    def test_kafka_group_is_found_by_an_id_that_is_no_valid_name(self):
+        self.create_topic("regional")
+        options = {"bootstrap.servers": self.address("kafka"), "group.id": "billing:eu/1"}
+        with closing(confluent_kafka.Consumer(options)) as consumer:
+            consumer.commit(offsets=[confluent_kafka.TopicPartition("regional", 0, 2)], asynchronous=False)
+
+        [listed] = wait_until("the group is listed", lambda: self.api.call("GET", "/groups", {"search": "g:eu"})["items"])
+        self.assertEqual(listed["id"], "billing:eu/1")
+        self.assertEqual(self.api.call("GET", "/groups/billing%3Aeu%2F1")["summary"]["name"], listed["name"])
+        self.assertIn("billing:eu", send(self.cluster.url, "GET", f"/groups/{listed['name']}", None, {"X-Live": "1"}).text)
 
     def test_kafka_share_group_shows_its_members_and_its_queue(self):
         self.create_topic("shared")

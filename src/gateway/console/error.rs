@@ -97,13 +97,13 @@ impl From<crate::Error> for Error {
             ErrorKind::Internal | ErrorKind::Damaged => (StatusCode::INTERNAL_SERVER_ERROR, "internal"),
             _ => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
         };
-        let status = match error.code() {
+        let code = error.code().and_then(ErrorCode::name).unwrap_or(code);
+        match error.code() {
             Some(ErrorCode::LOGIN_FAILED | ErrorCode::LOGIN_REQUIRED | ErrorCode::LOGIN_REVOKED) => {
-                StatusCode::UNAUTHORIZED
+                Self::new(StatusCode::UNAUTHORIZED, code, error.to_string(), "log in with a valid password or token")
             }
-            _ => status,
-        };
-        Self::new(status, error.code().and_then(ErrorCode::name).unwrap_or(code), error.to_string(), error.advice())
+            _ => Self::new(status, code, error.to_string(), error.advice()),
+        }
     }
 }
 

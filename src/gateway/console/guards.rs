@@ -87,10 +87,12 @@ fn check_host(hosts: &[String], headers: &HeaderMap) -> Result<()> {
 fn check_origin(request: &Request) -> Result<()> {
     let header = |name| header_text(request.headers(), name);
     let is_link = request.method() == Method::GET && header("sec-fetch-dest") == Some("document");
-    let is_own_site = matches!(header("sec-fetch-site"), None | Some("same-origin" | "none"));
-    // The scheme is not compared, because a proxy may have ended TLS.
-    let is_own_origin = header("origin").is_none_or(|origin| origin.split_once("://").map(|it| it.1) == header("host"));
-    if is_link || (is_own_site && is_own_origin) {
+    let is_own = match header("sec-fetch-site") {
+        Some(site) => site == "same-origin" || site == "none",
+        // The scheme is not compared, because a proxy may have ended TLS.
+        None => header("origin").is_none_or(|origin| origin.split_once("://").map(|it| it.1) == header("host")),
+    };
+    if is_link || is_own {
         return Ok(());
     }
 

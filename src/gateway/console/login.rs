@@ -28,8 +28,13 @@ use axum::{
 };
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
-use std::{collections::HashMap, fmt::Write as _, sync::Arc};
+use std::{
+    collections::HashMap,
+    fmt::Write as _,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 use subtle::ConstantTimeEq as _;
+use tokio::sync::watch;
 
 /// The logins of a node's console.
 pub(super) struct Logins {
@@ -101,6 +106,20 @@ impl Logins {
         Ok((caller, Some(session.csrf_token)))
     }
 
+    /// Starts a session, and returns its id. The session stays ended even if its user is enabled again.
+    fn start_session(&self, caller: Caller) -> String {
+        let revoked = self.gateway.0.broker.for_caller(caller.clone()).revoked();
+        let (revoke, is_revoked) = watch::channel(false);
+        self.gateway.0.env.spawn(async move {
+            tokio::select! {
+                biased;
+                () = revoke.closed() => {}
+                _ = revoked => _ = revoke.send(true),
+            }
+        });
+        self.sessions.lock().start(caller, is_revoked, clock::now())
+    }
+
     fn operations_for(&self, caller: &Caller) -> Operations {
         self.clients.lock().get_or_create(caller, clock::now(), || {
             let client = self.gateway.client_for(caller.clone());
@@ -146,7 +165,15 @@ pub(super) async fn require(
         request.method() == Method::GET && !api::contains(uri.path()) && !is_live_update(request.headers());
 
     match admit(&console, &peer, request, is_page_view).await {
-        Ok(request) => next.run(request).await,
+        Ok(request) => {
+            peer.is_being_served.store(true, Relaxed);
+            let response = next.run(request).await;
+            peer.is_being_served.store(false, Relaxed);
+            response
+        }
+        Err(error) if uri.path() == "/logout" && error.status == StatusCode::UNAUTHORIZED => {
+            Redirect::to("/login").into_response()
+        }
         Err(error) if is_page_view && error.status == StatusCode::UNAUTHORIZED => {
             let target = uri.path_and_query().map_or("/", |target| target.as_str());
             Redirect::to(&format!("/login?next={}", percent_encode(target))).into_response()
@@ -225,11 +252,18 @@ fn next_page(fields: &HashMap<String, String>) -> &str {
     fields.get("next").map(String::as_str).filter(is_local).unwrap_or("/")
 }
 
-pub(super) async fn show_form(State(console): State<Arc<Console>>, uri: Uri) -> Response {
+pub(super) async fn show_form(
+    State(console): State<Arc<Console>>,
+    ConnectInfo(peer): ConnectInfo<Peer>,
+    headers: HeaderMap,
+    uri: Uri,
+) -> Response {
     let query = Query::try_from_uri(&uri).map(|Query(fields)| fields).unwrap_or_default();
-    match console.access {
-        Access::Login(_) => pages::login_page(next_page(&query), None),
-        Access::Dev(_) => Redirect::to("/").into_response(),
+    match &console.access {
+        Access::Login(logins) if logins.identify(&peer, &headers, false).await.is_err() => {
+            pages::login_page(next_page(&query), None)
+        }
+        _ => Redirect::to(next_page(&query)).into_response(),
     }
 }
 
@@ -247,7 +281,7 @@ pub(super) async fn log_in(
 
     match logins.log_in_with_form(&peer, &form).await {
         Ok(caller) => {
-            let id = logins.sessions.lock().start(caller, clock::now());
+            let id = logins.start_session(caller);
             (logins.set_cookie(&peer, &headers, &id), Redirect::to(next_page(&form))).into_response()
         }
         Err(error) => (error.status, pages::login_page(next_page(&form), Some(&error))).into_response(),

@@ -7,7 +7,7 @@ use ring::{
     rand::{SecureRandom as _, SystemRandom},
 };
 use std::{collections::HashMap, time::Duration};
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 const SESSIONS_MAX: usize = 1_024;
 /// Keeps one user from ending the sessions of all others.
@@ -30,13 +30,14 @@ pub(super) fn new_secret() -> String {
 pub(super) struct Session {
     pub(super) caller: Caller,
     pub(super) csrf_token: String,
+    is_revoked: watch::Receiver<bool>,
     started: Instant,
     used: Instant,
 }
 
 impl Session {
     fn has_expired(&self, now: Instant) -> bool {
-        now >= self.used + SESSION_IDLE_TIMEOUT || now >= self.started + SESSION_LIFETIME
+        *self.is_revoked.borrow() || now >= self.used + SESSION_IDLE_TIMEOUT || now >= self.started + SESSION_LIFETIME
     }
 }
 
@@ -50,14 +51,14 @@ fn hash(id: &str) -> Vec<u8> {
 
 impl Sessions {
     /// Starts a session, and returns its id. At a limit, the session that was used least recently ends.
-    pub(super) fn start(&mut self, caller: Caller, now: Instant) -> String {
+    pub(super) fn start(&mut self, caller: Caller, is_revoked: watch::Receiver<bool>, now: Instant) -> String {
         self.0.retain(|_, session| !session.has_expired(now));
         let principal = caller.principal();
         self.make_room(SESSIONS_PER_USER_MAX, |session| session.caller.principal() == principal);
         self.make_room(SESSIONS_MAX, |_| true);
 
         let id = new_secret();
-        self.0.insert(hash(&id), Session { caller, csrf_token: new_secret(), started: now, used: now });
+        self.0.insert(hash(&id), Session { caller, csrf_token: new_secret(), is_revoked, started: now, used: now });
         id
     }
 
@@ -118,8 +119,8 @@ mod tests {
     fn console_session_ends_when_idle_despite_live_updates_and_at_its_lifetime_despite_activity() {
         let start = crate::clock::now();
         let mut sessions = Sessions::default();
-        let idle = sessions.start(Caller::without_rights(), start);
-        let active = sessions.start(Caller::without_rights(), start);
+        let idle = sessions.start(Caller::without_rights(), watch::channel(false).1, start);
+        let active = sessions.start(Caller::without_rights(), watch::channel(false).1, start);
 
         for minutes in (10..=800).step_by(10) {
             let now = start + Duration::from_secs(minutes * 60);
@@ -133,7 +134,9 @@ mod tests {
         let start = crate::clock::now();
         let mut sessions = Sessions::default();
         let at = |second| start + Duration::from_secs(second);
-        let ids: Vec<_> = (0..40).map(|second| sessions.start(Caller::without_rights(), at(second))).collect();
+        let ids: Vec<_> = (0..40)
+            .map(|second| sessions.start(Caller::without_rights(), watch::channel(false).1, at(second)))
+            .collect();
 
         let open: Vec<_> = ids.iter().map(|id| sessions.find(id, false, at(40)).is_some()).collect();
         assert_eq!(open, [vec![false; 8], vec![true; SESSIONS_PER_USER_MAX]].concat());

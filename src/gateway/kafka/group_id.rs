@@ -17,7 +17,7 @@ const DIGEST_BYTES: usize = 16;
 const STORED_ID_BYTES_MAX: usize = 1_024;
 
 /// Converts a Kafka group id to a native group name. Fails only for the empty id.
-pub(super) fn parse(id: &str) -> Result<GroupName, NameError> {
+pub(in crate::gateway) fn parse(id: &str) -> Result<GroupName, NameError> {
     match id.parse() {
         Err(NameError::Character { .. } | NameError::Reserved { .. } | NameError::TooLong { .. }) => escape(id).parse(),
         parsed => parsed,

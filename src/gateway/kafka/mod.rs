@@ -47,7 +47,7 @@ pub(crate) mod fuzz;
 mod group_configs;
 mod group_describe;
 mod group_heartbeat;
-mod group_id;
+pub(super) mod group_id;
 mod handler;
 mod heartbeat;
 #[cfg(any(test, feature = "testing"))]

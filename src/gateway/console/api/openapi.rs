@@ -77,6 +77,9 @@ impl Components {
     fn schema(&mut self, shape: &Shape) -> Value {
         match shape {
             Shape::Boolean => json!({ "type": "boolean" }),
+            Shape::Integer { min: 0, max } if *max < u64::MAX => {
+                json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": max })
+            }
             Shape::Integer { min: 0, .. } => json!({ "type": "integer", "format": "int64", "minimum": 0 }),
             Shape::Integer { .. } => json!({ "type": "integer", "format": "int64" }),
             Shape::Number => json!({ "type": "number" }),

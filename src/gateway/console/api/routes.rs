@@ -42,7 +42,7 @@ pub(super) fn common() -> Vec<Endpoint> {
         POST "/queues/{topic}/{queue}/acknowledge" acknowledge "Settle jobs, or renew their leases";
         POST "/queues/{topic}/{queue}/purge" purge_queue "Remove a work queue's records";
         GET "/queues/{topic}/{queue}/dead-letters" dead_letters "List dead letters";
-        POST "/queues/{topic}/{queue}/dead-letters/replay" replay_dead_letters "Replay dead letters";
+        POST "/queues/{topic}/{queue}/dead-letters/replay" replay_dead_letters "Replay dead letters to their queue; the topic's other queues skip them";
         POST "/queues/{topic}/{queue}/dead-letters/purge" purge_dead_letters "Purge dead letters";
         GET "/clients" clients "List connected clients";
         GET "/quotas" quotas "List quotas";

@@ -13,6 +13,8 @@ inputs! {
         kind: String,
         /// The limit at each node; null removes the quota.
         limit: Option<u64>,
+        /// The kind again; needed only to remove the quota.
+        confirm: Option<String>,
     }
 
     /// A user to create or to change.

@@ -51,6 +51,9 @@ views! {
     struct GroupSummary {
         /// Its name.
         name: String,
+        /// The id by which its clients know it. It differs from the name if a Kafka client's id has characters that a
+        /// name cannot have. Paths take either.
+        id: String,
         /// `offset` if it commits offsets, `lease` if it leases records from the work queues of its name, as share groups do.
         kind: String,
         /// The number of its members.

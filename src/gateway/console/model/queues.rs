@@ -96,6 +96,12 @@ inputs! {
 }
 
 views! {
+    /// The result of a request to create a queue.
+    struct QueueCreation {
+        /// False if the queue existed; it then keeps its options.
+        created: bool,
+    }
+
     /// A page of work queues.
     struct QueueList {
         /// The queues, by topic and name.
@@ -112,8 +118,8 @@ views! {
         queue: String,
         /// Its mode, such as `any` or `keyed`.
         mode: String,
-        /// The sums over its partitions.
-        depth: QueueDepth,
+        /// The sums over its partitions; null if unknown, for a reason in `problems`.
+        depth: Option<QueueDepth>,
         /// The dead letters that are neither replayed nor purged; null if unknown. Includes those of other queues with
         /// the same dead-letter topic.
         dead_letters: Option<u64>,
@@ -157,8 +163,8 @@ views! {
         partitions: Vec<QueuePartition>,
         /// The workers that hold records.
         workers: Vec<WorkerView>,
-        /// The number of the topic's records that are scheduled for later.
-        scheduled: u64,
+        /// The number of the topic's records that are scheduled for later; null if unknown.
+        scheduled: Option<u64>,
         /// Up to 20 of those records, with their due times in the header `deliver-at-ms`.
         schedule: Vec<RecordView>,
     }

@@ -34,6 +34,8 @@ inputs! {
         partitions: Option<u32>,
         /// Settings to change; null restores the default.
         settings: BTreeMap<String, Option<String>>,
+        /// The topic's name again; needed only to remove a setting `queue.NAME`, which deletes that queue.
+        confirm: Option<String>,
     }
 
     /// A topic to delete with all its records.

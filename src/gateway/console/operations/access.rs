@@ -56,6 +56,9 @@ impl Operations {
     }
 
     pub(crate) async fn set_quota(&self, input: SetQuota) -> Result<Done> {
+        if input.limit.is_none() {
+            check_confirmed(input.confirm.as_deref(), &input.kind)?;
+        }
         let name = |name: String| if name == "*" { EntityName::Default } else { EntityName::Named(name) };
         let entity = QuotaEntity { user: input.user.map(name), client_id: input.client_id.map(name) };
         self.admin.set_quota(entity, input.kind.parse()?, input.limit).await?;

@@ -6,7 +6,10 @@ use crate::{
     clock,
     gateway::console::model::*,
 };
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 /// The bytes of a letter's key, value and headers that a list shows.
 const LETTER_BYTES: usize = 16 << 10;
@@ -15,6 +18,8 @@ const PAGE_BYTES_MAX: usize = 32 << 20;
 /// The letters after the requested page that are counted.
 const COUNTED_AHEAD_MAX: u64 = 1_000;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
+/// A replay starts no further page after this time, so that its request gets a response.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most reasons for skipped letters in a response.
 const SKIPPED_MAX: usize = 100;
 
@@ -53,15 +58,35 @@ impl Operations {
             check_confirmed(input.confirm.as_deref(), &input.queue)?;
         }
         let mut letters = self.select_letters(&input.topic, &input.queue, input.reason, input.numbers).await?;
-        let records = letters.replay().await?;
-        Ok(affected(records, &letters))
+        let replay = Arc::new(self.client.replay(input.topic.parse()?).only_queue(input.queue.parse()?));
+
+        let deadline = clock::now() + REPLAY_TIMEOUT;
+        let mut records = 0;
+        let mut skipped = Vec::new();
+        while let Some(page) = letters.next().await? {
+            if clock::now() >= deadline {
+                skipped.insert(0, "further dead letters: out of time; replay again to continue".into());
+                return Ok(Affected { records, skipped });
+            }
+
+            // A page that is cancelled halfway would be replayed twice.
+            let page: Vec<_> = page.into_iter().map(|letter| letter.record).collect();
+            let (replay, count) = (replay.clone(), page.len());
+            let sent = self.spawn(async move { replay.send(&page).await.map_err(crate::Error::from) });
+            let left = sent.await??;
+
+            records += (count - left.len()) as u64;
+            skipped.extend(left.iter().map(|letter| format!("dead letter {}: {}", letter.offset, letter.reason)));
+            skipped.truncate(SKIPPED_MAX);
+        }
+        Ok(affected(records, skipped, &letters))
     }
 
     pub(crate) async fn purge_dead_letters(&self, input: DeadLetterSelection) -> Result<Affected> {
         check_confirmed(input.confirm.as_deref(), &input.queue)?;
         let mut letters = self.select_letters(&input.topic, &input.queue, input.reason, input.numbers).await?;
         let records = letters.purge().await?;
-        Ok(affected(records, &letters))
+        Ok(affected(records, Vec::new(), &letters))
     }
 
     async fn select_letters(
@@ -79,10 +104,9 @@ impl Operations {
     }
 }
 
-fn affected(records: u64, letters: &DeadLetters) -> Affected {
-    let skipped = letters.skipped().iter().map(|letter| format!("dead letter {}: {}", letter.offset, letter.reason));
+fn affected(records: u64, skipped: Vec<String>, letters: &DeadLetters) -> Affected {
     let missing = letters.not_found().map(|number| format!("dead letter {number}: not found"));
-    Affected { records, skipped: skipped.chain(missing).take(SKIPPED_MAX).collect() }
+    Affected { records, skipped: skipped.into_iter().chain(missing).take(SKIPPED_MAX).collect() }
 }
 
 fn view(letter: &DeadLetter) -> DeadLetterView {

@@ -4,7 +4,7 @@ use super::{DETAIL_TIMEOUT, Error, Operations, Result, check_confirmed, fetch_de
 use crate::{
     api::{self, GroupKind},
     gateway::console::model::*,
-    types::{GroupName, TopicName},
+    types::{GroupName, TopicName, kafka_group::acl_name},
 };
 use std::collections::{BTreeSet, HashMap};
 use tokio::time::timeout;
@@ -13,7 +13,8 @@ impl Operations {
     pub(crate) async fn groups(&self, query: ListQuery) -> Result<GroupList> {
         let listing = self.admin.groups().await?;
         let is_partial = !listing.missing.is_empty() || !listing.homes_missing.is_empty();
-        let (page, paging) = query.select(listing.groups, |group| group.group.to_string())?;
+        let (page, paging) =
+            query.select(listing.groups, |group| format!("{} {}", acl_name(group.group.as_str()), group.group))?;
 
         let mut requests = Vec::new();
         for group in page {
@@ -32,11 +33,12 @@ impl Operations {
             (topics, details.and_then(|details| details.lag()))
         };
         let kind = kind_name(group.kind).into();
-        GroupSummary { name: group.group.to_string(), kind, members: group.members.into(), topics, lag }
+        let id = acl_name(group.group.as_str()).into();
+        GroupSummary { name: group.group.to_string(), id, kind, members: group.members.into(), topics, lag }
     }
 
     pub(crate) async fn group(&self, query: GroupQuery) -> Result<GroupView> {
-        let name: GroupName = query.group.parse()?;
+        let name = parse_group(&query.group)?;
         let group = self.admin.group_description(&name).await?;
         let details = timeout(DETAIL_TIMEOUT, self.admin.group_details(&name, group.clone())).await.ok();
 
@@ -47,7 +49,9 @@ impl Operations {
             (topics, details.as_ref().and_then(|details| details.lag()))
         };
         let kind = kind_name(group.kind).into();
-        let summary = GroupSummary { name: name.to_string(), kind, members: group.members.len() as u64, topics, lag };
+        let id = acl_name(name.as_str()).into();
+        let summary =
+            GroupSummary { name: name.to_string(), id, kind, members: group.members.len() as u64, topics, lag };
 
         let lags = details.iter().flat_map(|details| &details.partitions);
         let lags: HashMap<_, _> = lags.map(|it| ((it.topic_id, it.partition), it)).collect();
@@ -71,10 +75,10 @@ impl Operations {
     }
 
     pub(crate) async fn reset_group(&self, input: ResetGroup) -> Result<ResetView> {
-        let name: GroupName = input.group.parse()?;
+        let name = parse_group(&input.group)?;
         let to = parse_position("to", &input.to)?;
         if !input.dry_run {
-            check_confirmed(input.confirm.as_deref(), name.as_str())?;
+            check_confirmed(input.confirm.as_deref(), &input.group)?;
         }
 
         let group = self.admin.group_description(&name).await?;
@@ -107,11 +111,20 @@ impl Operations {
     }
 
     pub(crate) async fn delete_group(&self, input: DeleteGroup) -> Result<Done> {
-        let name: GroupName = input.group.parse()?;
-        check_confirmed(Some(&input.confirm), name.as_str())?;
+        let name = parse_group(&input.group)?;
+        check_confirmed(Some(&input.confirm), &input.group)?;
         self.admin.delete_group(&name).await?;
         Ok(Done {})
     }
+}
+
+/// Parses a consumer group's name, or the id by which Kafka clients know it.
+fn parse_group(text: &str) -> Result<GroupName> {
+    #[cfg(feature = "kafka")]
+    let name = crate::gateway::kafka::group_id::parse(text);
+    #[cfg(not(feature = "kafka"))]
+    let name = text.parse::<GroupName>();
+    Ok(name?)
 }
 
 fn kind_name(kind: GroupKind) -> &'static str {

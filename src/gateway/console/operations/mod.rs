@@ -26,9 +26,10 @@ use crate::{
     types::Position,
 };
 use axum::http::StatusCode;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
 use snapshots::{Freshness, Snapshots};
 use std::{sync::Arc, time::Duration};
+use tokio::sync::oneshot;
 
 const PER_PAGE_DEFAULT: u32 = 50;
 const PER_PAGE_MAX: u32 = 500;
@@ -74,6 +75,20 @@ impl Operations {
     /// Returns the operations for a request that has just arrived.
     pub(super) fn for_request(self, is_live_update: bool) -> Self {
         Self { freshness: Freshness { arrived_at: clock::now(), is_live_update }, ..self }
+    }
+
+    /// Runs `work` to its end, even if the request is abandoned.
+    fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> BoxFuture<'static, Result<T>> {
+        let (sender, receiver) = oneshot::channel();
+        self.env.spawn(async move { drop(sender.send(work.await)) });
+
+        let closing = |_| {
+            Error::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", "the console is closing", "use another node")
+        };
+        receiver.map(move |result| result.map_err(closing)).boxed()
     }
 }
 

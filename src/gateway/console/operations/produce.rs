@@ -16,6 +16,14 @@ impl Operations {
             records.push((record.delay_ms, decode(&topic, record)?));
         }
 
+        if let Some(highest) = records.iter().filter_map(|(_, record)| record.partition).max()
+            && highest >= self.client.topic(&topic).await?.partitions
+        {
+            // Partitions may have been added since the client cached the topic.
+            let partitions = self.admin.describe_topic(&topic).await?.partitions.len();
+            bounded("partition", highest as usize, 0, partitions.saturating_sub(1))?;
+        }
+
         if records.iter().any(|(delay_ms, _)| delay_ms.is_some()) {
             let schedule = self.admin.ensure_schedule(&topic).await?;
             for (delay_ms, record) in &mut records {
@@ -37,21 +45,27 @@ impl Operations {
         }
 
         let mut stored = Vec::new();
-        for receipt in receipts {
+        let mut failed = Vec::new();
+        let unsent = receipts.len()..count;
+        for (index, receipt) in receipts.into_iter().enumerate() {
             match receipt.await {
                 Ok(it) => {
                     stored.push(Stored { topic: it.topic.to_string(), partition: it.partition, offset: it.offset })
                 }
-                Err(error) => _ = first_error.get_or_insert(error.into()),
+                Err(error) => {
+                    failed.push(index);
+                    first_error.get_or_insert(error.into());
+                }
             }
         }
+        failed.extend(unsent);
 
         match first_error {
             None => Ok(Produced { records: stored }),
             Some(error) if stored.is_empty() => Err(error),
             Some(error) => {
-                let message = format!("{} ({} of the {count} records were stored)", error.message, stored.len());
-                Err(Error { message, ..error })
+                let message = format!("{}; all records were stored except those at {failed:?}", error.message);
+                Err(Error { code: "partly_stored", message, ..error })
             }
         }
     }

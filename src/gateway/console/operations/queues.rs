@@ -87,8 +87,12 @@ impl Operations {
         })
     }
 
-    pub(crate) async fn create_queue(&self, input: CreateQueue) -> Result<Done> {
-        let mut queue = NewQueue::new(input.queue.parse()?, [input.topic.parse()?]);
+    pub(crate) async fn create_queue(&self, input: CreateQueue) -> Result<QueueCreation> {
+        let name: GroupName = input.queue.parse()?;
+        let topic = self.admin.describe_topic(&input.topic.parse()?).await?;
+        let created = !queues_of(&topic.settings).iter().any(|(existing, _)| *existing == name);
+
+        let mut queue = NewQueue::new(name, [topic.name]);
         if let Some(attempts) = input.attempts {
             queue = queue.attempts(attempts);
         }
@@ -99,7 +103,7 @@ impl Operations {
             queue = queue.backoff(Duration::from_millis(backoff_ms));
         }
         self.admin.ensure_queue(queue).await?;
-        Ok(Done {})
+        Ok(QueueCreation { created })
     }
 
     pub(crate) async fn purge_queue(&self, input: PurgeQueue) -> Result<Affected> {
@@ -184,12 +188,15 @@ impl Operations {
         problems.sort();
         problems.dedup();
 
+        let depth = partitions.is_ok().then(|| self.depth(known));
+        // A dead-letter topic that is not listed may also be hidden from the caller.
+        let is_known = dead.is_some() || depth.as_ref().is_some_and(|depth| depth.dead_lettered == 0);
         let summary = QueueSummary {
             topic: topic.name.to_string(),
             queue: queue.to_string(),
             mode: spec.mode.name().into(),
-            depth: self.depth(known),
-            dead_letters,
+            depth,
+            dead_letters: dead_letters.filter(|_| is_known),
             problems,
         };
         (summary, partitions)
@@ -212,9 +219,9 @@ impl Operations {
     }
 
     /// Returns the number of a schedule's records, and the first ones that the caller may read.
-    async fn read_schedule(&self, schedule: Option<&TopicMetadata>) -> (u64, Vec<RecordView>) {
-        let count = self.count_unsettled(schedule, Admin::schedule_group()).await.unwrap_or(0);
-        let Some(schedule) = schedule.filter(|_| count > 0) else { return (count, Vec::new()) };
+    async fn read_schedule(&self, schedule: Option<&TopicMetadata>) -> (Option<u64>, Vec<RecordView>) {
+        let count = self.count_unsettled(schedule, Admin::schedule_group()).await;
+        let Some(schedule) = schedule.filter(|_| count > Some(0)) else { return (count, Vec::new()) };
 
         let mut views = Vec::new();
         let read = async {

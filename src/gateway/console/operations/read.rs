@@ -36,19 +36,32 @@ impl Operations {
         let wait = wait_time(query.wait_ms)?;
         let filter = Filter::parse(&query)?;
         let is_newest = query.cursor.is_none() && query.from.as_deref().is_none_or(|from| from == "newest");
-        let window = if filter.is_empty() { limit.into() } else { SCAN_RECORDS_MAX };
-        let (next, ends) = self.find_range(&name, &query, is_newest.then_some(window)).await?;
-
         let truncate = query.truncate.map_or(usize::MAX, |bytes| bytes as usize);
-        let mut scan = Scan { next, ends, limit: limit as usize, truncate, is_newest, ..Scan::default() };
-        scan.stops_at_ends = wait.is_zero();
 
+        let mut window = if filter.is_empty() { limit.into() } else { SCAN_RECORDS_MAX };
+        loop {
+            let (next, ends) = self.find_range(&name, &query, is_newest.then_some(window)).await?;
+            let stops_at_ends = wait.is_zero();
+            let mut scan =
+                Scan { next, ends, limit: limit as usize, truncate, is_newest, stops_at_ends, ..Scan::default() };
+            self.run_scan(&name, &mut scan, &filter, wait).await?;
+
+            // Records are read forwards, so a window that exceeds the budget would leave out the newest ones.
+            let has_missed_newest = is_newest && scan.is_full() && !scan.is_at_end();
+            if !has_missed_newest || window == 1 {
+                return Ok(scan.finish());
+            }
+            window = (window.min(scan.scanned / scan.ends.len() as u64) / 2).max(1);
+        }
+    }
+
+    async fn run_scan(&self, name: &TopicName, scan: &mut Scan, filter: &Filter<'_>, wait: Duration) -> Result<()> {
         let mut starts = Vec::new();
         for (partition, offset) in scan.next.iter().filter(|(it, offset)| **offset < scan.stop_offset(**it)) {
             starts.push((name.clone(), *partition, Position::Offset(*offset)));
         }
         if starts.is_empty() {
-            return Ok(scan.finish());
+            return Ok(());
         }
 
         let mut open: Vec<u32> = starts.iter().map(|(_, partition, _)| *partition).collect();
@@ -66,16 +79,16 @@ impl Operations {
                 Err(error) if error.is_transient() => continue,
                 records => records?,
             };
-            if records.iter().all(|record| scan.examine(record, &filter)) {
+            if records.iter().all(|record| scan.examine(record, filter)) {
                 // Compaction and transactions leave offsets without records.
                 open.retain(|partition| {
-                    let is_complete = scan.skip_to(*partition, consumer.position(&name, *partition).unwrap_or(0));
-                    !is_complete || consumer.pause(&name, *partition).is_err()
+                    let is_complete = scan.skip_to(*partition, consumer.position(name, *partition).unwrap_or(0));
+                    !is_complete || consumer.pause(name, *partition).is_err()
                 });
             }
             tokio::task::yield_now().await;
         }
-        Ok(scan.finish())
+        Ok(())
     }
 
     /// Returns the first offsets to read, and the high watermarks. With a `window`, the read starts that many records

@@ -4,16 +4,18 @@
 //! - Snapshots are never shared between callers, because the nodes filter them by the caller's rights.
 //! - Only a live update uses a snapshot that was requested before the update itself arrived.
 
-use super::{Error, Operations, Result, await_detail};
+use super::{Operations, Result, await_detail};
 use crate::{
     api::{ClusterStatusAnswer, HealthReport, ReplicaMove, TopicMetadata},
     clock,
 };
-use axum::http::StatusCode;
-use futures_util::{FutureExt as _, future::Shared};
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::Instant;
 
 /// The age up to which live updates use a snapshot. It grows with the cluster, so that the nodes' work per second does
 /// not.
@@ -22,7 +24,7 @@ const AGE_PER_PARTITION: Duration = Duration::from_millis(1);
 const AGE_MAX: Duration = Duration::from_secs(5);
 
 /// A result that may not have arrived yet.
-type Pending<T> = Shared<oneshot::Receiver<Result<Arc<T>>>>;
+type Pending<T> = Shared<BoxFuture<'static, Result<Result<Arc<T>>>>>;
 
 /// The latest request for a view, with its time.
 type Snapshot<T> = Mutex<Option<(Instant, Pending<T>)>>;
@@ -66,27 +68,15 @@ impl Operations {
             let partitions = if let Some(Ok(Ok(view))) = pending.peek() { count_partitions(view) } else { 0 };
             *requested_at + self.freshness.age_max(partitions) > self.freshness.arrived_at
         };
-        let start = || {
-            // The request has a task of its own, because a browser may abandon it while other requests wait for it.
-            let (sender, receiver) = oneshot::channel();
-            let requested_at = clock::now();
-            self.env.spawn(async move { drop(sender.send(load.await.map(Arc::new))) });
-            (requested_at, receiver.shared())
-        };
+        // The request has a task of its own, because a browser may abandon it while other requests wait for it.
+        let start = || (clock::now(), self.spawn(async move { load.await.map(Arc::new) }).shared());
 
         let pending = {
             let mut latest = snapshot.lock();
             let usable = latest.take().filter(is_usable);
             latest.insert(usable.unwrap_or_else(start)).1.clone()
         };
-        pending.await.unwrap_or_else(|_| {
-            Err(Error::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "unavailable",
-                "the console is closing",
-                "use another node",
-            ))
-        })
+        pending.await?
     }
 }
 

@@ -7,7 +7,7 @@ use crate::{
     api::TopicMetadata,
     client::NewTopic,
     gateway::console::model::*,
-    types::{Position, TopicName},
+    types::{Position, QUEUE_SETTING, TopicName},
 };
 use std::collections::BTreeMap;
 
@@ -72,6 +72,9 @@ impl Operations {
 
     pub(crate) async fn alter_topic(&self, input: AlterTopic) -> Result<Done> {
         let partitions = input.partitions.map(|count| bounded("partitions", count, 1, u32::MAX)).transpose()?;
+        if input.settings.iter().any(|(name, value)| name.starts_with(QUEUE_SETTING) && value.is_none()) {
+            check_confirmed(input.confirm.as_deref(), &input.topic)?;
+        }
         let settings = input.settings.into_iter().collect();
         self.admin.alter_topic(&input.topic.parse()?, settings, partitions.unwrap_or(0)).await?;
         Ok(Done {})

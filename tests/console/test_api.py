@@ -6,7 +6,7 @@ import re
 import select
 import subprocess
 import unittest
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import openapi_spec_validator
 
@@ -174,6 +174,22 @@ class NodeApi(unittest.TestCase):
         read = lambda: self.api.call("GET", "/topics/large/records", {"contains": "needle"})
         self.assertEqual(values(wait_until("a read ends", lambda: (it := read())["is_at_end"] and it)["records"]), ["needle"])
 
+    def test_responses_that_are_not_read_take_bounded_memory(self):
+        self.create_topic("bulky")
+        # Each of these bytes takes six in JSON.
+        self.produce("bulky", {"value": base64.b64encode(bytes(1_000_000)).decode(), "encoding": "base64"})
+        self.produce("bulky", {"value": base64.b64encode(bytes(1_000_000)).decode(), "encoding": "base64"})
+
+        def start_reading(connections):
+            connection = connections.enter_context(closing(connect(self.url)))
+            connection.request("GET", "/api/v1/topics/bulky/records", None, self.api.headers)
+            return connections.enter_context(connection.getresponse()).status
+
+        with ExitStack() as connections:
+            self.assertIn(429, (start_reading(connections) for _ in range(40)))
+        response = wait_until("there is room", lambda: (it := self.api.request("GET", "/topics/bulky/records")).status == 200 and it)
+        self.assertEqual(values(response.json["records"]), ["\0" * 1_000_000] * 2)
+
     def test_partly_stored_request_names_the_records_that_failed(self):
         self.create_topic("partly")
         response = self.api.request("POST", "/topics/partly/records", {"records": [{}, {"value": "x" * 1_500_000}]})
@@ -223,6 +239,7 @@ class NodeApi(unittest.TestCase):
             (400, "GET", "/topics/%ff", None, {}),
             (400, "DELETE", "/topics/target?confirm=other", None, {}),
             (400, "GET", f"{records}?cursor=x", None, {}),
+            (400, "GET", f"{records}?cursor=0:99", None, {}),
             (400, "GET", f"{records}?from=yesterday", None, {}),
             (400, "GET", f"{records}?wait_ms=30001", None, {}),
             (400, "POST", records, '{"records": []}', {}),

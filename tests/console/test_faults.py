@@ -74,6 +74,8 @@ class Faults(unittest.TestCase):
 
         self.freeze(cluster, 2)
         wait_until("the cluster is unavailable", lambda: api.call("GET", "/cluster")["health"] == "unavailable")
+        wait_until("acquire fails", lambda: Api(cluster.url).request("POST", "/queues/orders/mailer/acquire").status == 503)
+        wait_until("the depth is unknown", lambda: api.call("GET", "/queues")["items"][0]["depth"] is None)
         with ThreadPoolExecutor(2 * len(PAGES)) as pool:
             responses = [(path, pool.submit(send, console, "GET", path, None, headers)) for console, headers in consoles for path in PAGES]
         for path, response in responses:

@@ -2,19 +2,23 @@
 //! against the console.
 
 use super::{
-    BODY_BYTES_MAX, Console, HANDLER_TIMEOUT, LIVE_UPDATE_TIMEOUT,
+    BODY_BYTES_MAX, Console, HANDLER_TIMEOUT, LIVE_UPDATE_TIMEOUT, UNSENT_BYTES_MAX,
     error::{Error, Result},
     schema::shorten,
 };
 use axum::{
-    body::{Body, Bytes},
+    body::{Body, Bytes, HttpBody},
     extract::{Request, State},
     http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header, uri::Authority},
     middleware::Next,
     response::Response,
 };
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, stream};
 use std::{net::IpAddr, sync::Arc};
+use tokio::sync::Semaphore;
+
+/// A larger response counts against [`UNSENT_BYTES_MAX`], and is sent in pieces of this size.
+const PIECE_BYTES: usize = 256 << 10;
 
 const SECURITY_HEADERS: [(&str, &str); 6] = [
     (
@@ -48,11 +52,40 @@ pub(super) async fn protect(State(console): State<Arc<Console>>, request: Reques
         Err(error) => Err(error),
     };
 
+    let result = result.and_then(|response| reserve_memory(&console.unsent_bytes, response));
     let mut response = result.unwrap_or_else(|error| error.respond(uri.path()));
     for (name, value) in SECURITY_HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
     response
+}
+
+/// Holds the bytes of a large response in `budget` until it is sent, or its connection closes.
+fn reserve_memory(budget: &Arc<Semaphore>, response: Response) -> Result<Response> {
+    let size = HttpBody::size_hint(response.body()).lower();
+    if size <= PIECE_BYTES as u64 {
+        return Ok(response);
+    }
+
+    let bytes = u32::try_from(size).unwrap_or(u32::MAX).min(UNSENT_BYTES_MAX);
+    let Ok(permit) = budget.clone().try_acquire_many_owned(bytes) else {
+        let message = "too many large responses are being sent";
+        return Err(Error::new(StatusCode::TOO_MANY_REQUESTS, "overloaded", message, "retry later, or request less"));
+    };
+
+    // The HTTP library would copy a single piece into its own buffer at once.
+    let split = |data: std::result::Result<Bytes, axum::Error>| {
+        let data = data.unwrap_or_default();
+        let starts = (0..data.len()).step_by(PIECE_BYTES);
+        stream::iter(starts.map(move |start| data.slice(start..data.len().min(start + PIECE_BYTES))))
+    };
+    let (mut parts, body) = response.into_parts();
+    parts.headers.insert(header::CONTENT_LENGTH, HeaderValue::from(size));
+    let pieces = body.into_data_stream().flat_map(split).map(move |piece| {
+        let _held = &permit;
+        Ok::<Bytes, axum::Error>(piece)
+    });
+    Ok(Response::from_parts(parts, Body::from_stream(pieces)))
 }
 
 /// Returns the value of a header; a value that is not ASCII is empty.

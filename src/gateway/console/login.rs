@@ -114,7 +114,7 @@ impl Logins {
             tokio::select! {
                 biased;
                 () = revoke.closed() => {}
-                _ = revoked => _ = revoke.send(true),
+                _ = revoked => revoke.send_modify(|is_revoked| *is_revoked = true),
             }
         });
         self.sessions.lock().start(caller, is_revoked, clock::now())

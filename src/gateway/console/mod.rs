@@ -48,10 +48,12 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
 /// Maximum size of a request's body.
 const BODY_BYTES_MAX: usize = 2 << 20;
+/// Maximum size of all large responses that their clients have not read yet.
+const UNSENT_BYTES_MAX: u32 = 128 << 20;
 /// The time for a handler. It exceeds the longest wait of a long poll.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(45);
 /// That time for a live update: shorter than the page's script waits, so that the page can show the reason.
@@ -65,6 +67,8 @@ struct Console {
     /// The names that a request's `Host` may have, besides `localhost` and IP addresses.
     hosts: Vec<String>,
     cluster_name: OnceCell<String>,
+    /// What is left of [`UNSENT_BYTES_MAX`].
+    unsent_bytes: Arc<Semaphore>,
 }
 
 /// How a request gets its client.
@@ -133,7 +137,8 @@ impl Gateway {
 impl Console {
     fn router(access: Access, hosts: Vec<String>) -> Router {
         let is_dev = matches!(access, Access::Dev(_));
-        let console = Arc::new(Self { access, hosts, cluster_name: OnceCell::new() });
+        let unsent_bytes = Arc::new(Semaphore::new(UNSENT_BYTES_MAX as usize));
+        let console = Arc::new(Self { access, hosts, cluster_name: OnceCell::new(), unsent_bytes });
 
         let logout = Router::new().route("/logout", post(login::log_out)).with_state(console.clone());
         let private = pages::routes().merge(api::routes(is_dev)).merge(logout);

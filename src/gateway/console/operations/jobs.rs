@@ -8,6 +8,7 @@ use crate::{
     gateway::console::model::*,
     types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicId, TopicName, TopicPartition},
 };
+use axum::http::StatusCode;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use std::collections::BTreeMap;
 
@@ -33,12 +34,27 @@ impl Operations {
             topics: vec![self.client.topic(&topic).await?],
         };
 
-        let jobs = self.client.lease_records(query).await?.into_iter().map(|(lease, record)| JobView {
+        let leased = self.client.lease_records(query).await?;
+        if leased.is_empty() {
+            self.check_available(&topic).await?;
+        }
+        let jobs = leased.into_iter().map(|(lease, record)| JobView {
             receipt: encode_receipt(lease),
             attempt: record.attempt,
             record: RecordView::of(&record, usize::MAX),
         });
         Ok(JobList { jobs: jobs.collect() })
+    }
+
+    /// Fails if no partition of a topic can commit, so that an outage does not look like an empty queue.
+    async fn check_available(&self, topic: &TopicName) -> Result<()> {
+        let health = self.admin.topic_health(topic).await?;
+        let unavailable = health.groups.iter().filter(|partition| !partition.state.can_commit()).count();
+        if unavailable < self.client.topic(topic).await?.partitions as usize {
+            return Ok(());
+        }
+        let message = format!("no partition of {topic} is available");
+        Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message, "check the cluster's health"))
     }
 
     pub(crate) async fn acknowledge(&self, input: Acknowledge) -> Result<Acknowledged> {

@@ -116,6 +116,11 @@ impl Operations {
             self.admin.partition_offsets(&topic, &partitions, Position::Latest),
         )?;
 
+        if cursor.iter().flatten().any(|(partition, offset)| ends.get(partition).is_some_and(|end| offset > end)) {
+            let advice = "start again without it; the topic may have been created anew";
+            return Err(Error::invalid(format!("the cursor is beyond the end of topic {name}"), advice));
+        }
+
         let share = (SCAN_RECORDS_MAX / partitions.len().max(1) as u64).max(1);
         let start = |(partition, end): (&u32, &u64)| {
             let wanted = match (&cursor, window, from) {

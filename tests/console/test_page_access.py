@@ -67,6 +67,14 @@ class PageAccess(BrowserTest):
             page.close()
 
     def test_user_without_a_right_neither_sees_nor_changes_the_resource(self):
+        # The topology names a topic with a single replica as a risk, and lists its move.
+        self.admin.call("POST", "/topics", {"name": "secret.moving", "replication_factor": 1})
+        self.admin.call("POST", "/topics/secret.moving/records", {"records": [{"value": "x" * 500_000}] * 3})
+        self.cluster.cli(*"topic alter secret.moving --replication-factor 3 --throttle 1kB --no-wait".split())
+        page = self.log_in(Cluster.ADMIN, "/topology")
+        expect(page.locator("#cluster .banner, #moves")).to_contain_text(["secret.moving"] * 2)
+        page.close()
+
         self.add_reader("reader")
         page = self.log_in("reader", "/")
         self.audit("overview-restricted")

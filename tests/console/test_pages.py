@@ -253,11 +253,11 @@ class Pages(BrowserTest):
         self.expect_values("while paused", "first")
 
         page.context.set_offline(True)
-        expect(page.get_by_text("This page is out of date")).to_be_visible()
+        expect(page.locator("#stale")).to_be_visible()
         self.produce("tail", "while offline")
         page.context.set_offline(False)
         self.expect_values("while offline", "while paused", "first")
-        expect(page.get_by_text("This page is out of date")).to_be_hidden()
+        expect(page.locator("#stale")).to_be_hidden()
 
         # Updates leave alone what the user has opened or typed.
         expect(page.locator(".record[open] .payload")).to_have_text("first")
@@ -371,12 +371,12 @@ class Pages(BrowserTest):
         self.cluster.cli("topic", "alter", "moving", "--replication-factor", "3", "--throttle", "1kB", "--no-wait")
         page = self.visit("/topology?search=moving")
         expect(page.locator("#moves")).to_contain_text("moving/0")
-        expect(page.locator(".replica.learner").first).to_be_visible()
+        expect(page.locator(".matrix .learner").first).to_be_visible()
         self.audit("topology-move")
 
         self.cluster.cli("cluster", "moves", "--throttle", "unlimited")
         expect(page.locator("#moves")).to_have_count(0)
-        expect(page.locator(".replica.follower")).to_have_count(2)
+        expect(page.locator(".matrix .follower")).to_have_count(2)
         for name, link in (("topics", "Topics"), ("topic", "moving"), ("settings", "Settings")):
             self.follow(link)
             self.audit(name)

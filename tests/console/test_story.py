@@ -41,7 +41,7 @@ class Story(BrowserTest):
         self.follow("New topic")
         self.submit("Create topic", {"Name": "greetings", "Partitions": "3"})
         self.expect_notice("Topic created")
-        expect(self.page.get_by_text("Waiting for messages")).to_be_visible()
+        expect(self.page.get_by_role("heading", name="Waiting for messages")).to_be_visible()
         self.audit("messages-empty")
 
         # The first window only watches, so the message can reach it by the live tail alone.
@@ -53,7 +53,7 @@ class Story(BrowserTest):
 
         self.page = watcher
         expect(watcher.locator(".record.arrived > summary")).to_contain_text(["hello, world"])
-        expect(watcher.get_by_text("Waiting for messages")).to_be_hidden()
+        expect(watcher.get_by_role("heading", name="Waiting for messages")).to_be_hidden()
 
     def kill_a_leader(self):
         page = self.page

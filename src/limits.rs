@@ -85,6 +85,9 @@ pub const KAFKA_COMMANDS_SINCE: u32 = 2;
 pub const QUEUE_UPGRADE_SINCE: u32 = 3;
 /// Feature level from which batches may exceed [`BATCH_BYTES_MAX`], or [`RECORDS_BYTES_MAX`] before compression.
 pub const LARGE_BATCHES_SINCE: u32 = 3;
+/// Feature level that all nodes must support before a node keeps large batches in shared files, which releases of lower
+/// levels cannot read.
+pub(crate) const SHARED_FILES_SINCE: u32 = 3;
 /// Feature level from which Raft groups can move to other nodes, and nodes can be drained and removed.
 pub const REASSIGNMENTS_SINCE: u32 = 3;
 /// Feature level from which the cluster stores users, tokens, ACLs and quotas.
@@ -99,18 +102,27 @@ pub const KAFKA_GROUPS_SINCE: u32 = 3;
 pub const RESERVED_PREFIX: &str = "__";
 /// Default number of partitions of a new topic: a single one keeps all records in order.
 pub const PARTITIONS_DEFAULT: u32 = 1;
-/// Maximum number of partitions of a topic. Each is a Raft group of up to 1.4 MB of memory per replica.
+/// Maximum number of partitions of a topic. Each is a Raft group.
 pub const PARTITIONS_PER_TOPIC_MAX: u32 = 1_000;
-/// Maximum number of partition replicas on one node: a replica that has ever been active takes 1.2–1.4 MB of memory.
-pub const REPLICAS_PER_NODE_MAX: u32 = 4_000;
+/// Maximum number of replicas on one node, whatever `topics.replicas_max` says.
+pub const REPLICAS_PER_NODE_MAX: u32 = 51_000;
+/// Upper bound of the replica limit that a node derives from its memory: the number that has been tested, most of them
+/// idle.
+pub const REPLICAS_PER_NODE_DEFAULT: u32 = 10_100;
+/// Feature level from which a node may host more than `LOADED_REPLICAS_MAX` replicas.
+pub const MANY_REPLICAS_SINCE: u32 = 3;
+/// Upper bound of the number of loaded replicas that a node derives from its memory. Earlier releases keep all replicas
+/// loaded, and host no more than this.
+pub const LOADED_REPLICAS_MAX: u32 = 4_000;
 /// Maximum number of topics, of work queues, and of pairs of consumer group and topic, that get a metric label of their
 /// own, so that a scrape stays small. Further topics and queues share one label; of the pairs, those with the least lag
 /// are left out.
 pub const METRIC_LABEL_VALUES_MAX: usize = 200;
-/// Upper estimate of the memory of a replica that has ever been active, in bytes.
+/// Upper estimate of the memory of a loaded replica, in bytes.
 pub const REPLICA_BYTES: u32 = 1_400_000;
-/// Lower bound of the replica limit that a node derives from its memory. It may exceed what the memory allows for
-/// active replicas, because on so small a node most replicas are idle.
+/// Estimate of the memory of a replica that is idle and unloaded, in bytes.
+pub const IDLE_REPLICA_BYTES: u32 = 36_000;
+/// Lower bound of the numbers of hosted and of loaded replicas that a node derives from its memory.
 pub const REPLICAS_PER_NODE_MIN: u32 = 250;
 /// Default replication factor of a new topic, if the cluster has enough nodes: it survives one failure.
 pub const REPLICATION_FACTOR_DEFAULT: u32 = 3;

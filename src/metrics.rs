@@ -117,6 +117,10 @@ pub struct MetricFamilies {
     pub partitions_led: Gauge,
     /// Partitions of which this node has a replica. Written by the node at each scrape.
     pub partitions_hosted: Gauge,
+    /// Replicas on this node that are loaded.
+    pub replicas_loaded: Gauge,
+    /// Loaded replicas that this node has memory for.
+    pub replicas_loaded_max: Gauge,
     /// Replicas of this node that are damaged, under repair, or failed. Written by the node at each scrape.
     pub replicas_unhealthy: Gauge,
     /// The health of the cluster and of this node. Written by the node at each scrape.
@@ -143,6 +147,8 @@ pub struct MetricFamilies {
     pub wal_bytes: Gauge,
     /// Files of the write-ahead log. Written by the node at each scrape.
     pub wal_files: Gauge,
+    /// Bytes on disk of the former write-ahead log files that hold large batches. Written by the node at each scrape.
+    pub shared_file_bytes: Gauge,
     /// Free bytes on the data directory's file system. Written by the node at each scrape.
     pub disk_free_bytes: Gauge,
 }
@@ -275,6 +281,9 @@ impl MetricFamilies {
             "Partitions with a replica on this node",
             self.partitions_hosted.clone(),
         );
+        registry.register("replicas_loaded", "Replicas on this node that are loaded", self.replicas_loaded.clone());
+        let help = "Loaded replicas that this node has memory for";
+        registry.register("replicas_loaded_max", help, self.replicas_loaded_max.clone());
         let help = "Replicas on this node that are damaged, under repair or failed";
         register_with_alias(registry, "replicas_unhealthy", help, &self.replicas_unhealthy);
         self.health.register(registry);
@@ -304,6 +313,8 @@ impl MetricFamilies {
         registry.register_with_unit("wal_flush", help, Unit::Seconds, self.wal_flush_seconds.clone());
         registry.register_with_unit("wal", "Bytes in the write-ahead log", Unit::Bytes, self.wal_bytes.clone());
         registry.register("wal_files", "Number of write-ahead log files", self.wal_files.clone());
+        let help = "Disk space of the former write-ahead log files that hold large batches";
+        registry.register_with_unit("shared_file", help, Unit::Bytes, self.shared_file_bytes.clone());
         let help = "Free space on the data directory's file system";
         registry.register_with_unit("disk_free", help, Unit::Bytes, self.disk_free_bytes.clone());
     }

@@ -57,6 +57,9 @@ pub struct SeedArgs {
     /// Also run JMS clients: producers, and with `--queue any` or `--transactions` consumers and transacted sessions
     #[arg(long)]
     pub amqp: bool,
+    /// Unload idle replicas in all seeds, not only in every fifth
+    #[arg(long)]
+    pub unloading: bool,
     /// Run every N-th seed with QUIC and TLS over simulated UDP; 1: all, 0: none
     #[arg(long, default_value_t = sim::FULL_MODE_SEED_INTERVAL, value_name = "N")]
     pub full_every: u64,
@@ -71,6 +74,7 @@ impl SeedArgs {
         let options = if self.membership { options.with_membership_changes() } else { options };
         let options = if self.compaction { options.with_compaction() } else { options };
         let options = if self.transactions { options.with_transactions() } else { options };
+        let options = if self.unloading || seed % 5 == 3 { options.with_unloading() } else { options };
         let options = if self.amqp { options.with_amqp() } else { options };
         if self.uneven { options.with_perturbations() } else { options }
     }
@@ -86,6 +90,7 @@ impl SeedArgs {
         command.args(["sim", "--totals"]).args(self.brief.then_some("--brief")).args(self.uneven.then_some("--uneven"));
         command.args(self.membership.then_some("--membership")).args(self.compaction.then_some("--compaction"));
         command.args(self.transactions.then_some("--transactions")).args(self.amqp.then_some("--amqp"));
+        command.args(self.unloading.then_some("--unloading"));
         for (name, number) in ["--seed", "--runs", "--jobs", "--seconds", "--full-every"].into_iter().zip(&numbers) {
             command.args([name, number]);
         }

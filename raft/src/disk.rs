@@ -33,6 +33,10 @@ pub trait Disk: Send + Sync + 'static {
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
     /// Returns the free space of the file system in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
+    /// Whether the first write to an allocated block may need a commit of the file system's journal to become durable.
+    fn has_journal(&self) -> bool {
+        false
+    }
 }
 
 /// Block size in bytes for aligned writes; at least as large as the unit in which disks write.
@@ -55,6 +59,17 @@ pub trait File: Send + Sync + 'static {
     fn allocate<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
         self.set_len(len)
     }
+    /// Frees the blocks of `len` bytes from `position` on, which read as zeros afterwards; both are multiples of
+    /// [`BLOCK`]. The file keeps its length. Fails with [`io::ErrorKind::Unsupported`] where that is not possible.
+    fn punch_hole<'a>(&'a self, _position: u64, _len: u64) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
+    }
+    /// Returns the bytes that the file takes from the file system, which excludes its holes.
+    fn occupied_bytes<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>> {
+        self.len()
+    }
+    /// Starts reading `len` bytes from `position` on into the page cache, without waiting for them. Only a hint.
+    fn prefetch(&self, _position: u64, _len: u64) {}
     /// Evicts the file from the page cache where possible, so that the next read comes from the medium.
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))

@@ -10,6 +10,7 @@ use crate::{
         machine::{AlterTopic, Command, CreateTopic, Metadata, SettingError, Settings, Topic},
         planner,
     },
+    replica::Leaders,
     types::{
         NodeId, TopicId, TopicName, TopicPartition,
         kafka_config::{KAFKA_PREFIX, find_config},
@@ -67,9 +68,18 @@ impl Broker {
         if tokio::time::timeout(max_wait, changed).await.is_ok() {
             // Changes come in bursts: a new term is followed by its leader, and a node's leaderships move together.
             let other_waiters = waiter.0.load(Ordering::Relaxed).saturating_sub(1);
-            tokio::time::sleep((COALESCE_DELAY + COALESCE_DELAY_PER_WAITER * other_waiters).min(COALESCE_DELAY_MAX))
-                .await;
+            let delay = (COALESCE_DELAY + COALESCE_DELAY_PER_WAITER * other_waiters).min(COALESCE_DELAY_MAX);
+            let delay = Leaders::coalescing_delay_for(self.count_partitions(request.topics.as_deref()), delay);
+            tokio::time::sleep(delay).await;
         }
+    }
+
+    /// Counts the partitions of the named topics, or of all.
+    fn count_partitions(&self, names: Option<&[TopicName]>) -> usize {
+        let metadata = self.controller.metadata();
+        let Some(names) = names else { return metadata.groups.len() };
+        let topics = names.iter().filter_map(|name| metadata.topics.get(name));
+        topics.map(|topic| topic.partitions.len()).sum::<usize>().min(metadata.groups.len())
     }
 
     pub(super) fn metadata(&self, request: &api::Metadata) -> Result<api::MetadataAnswer, Refused> {
@@ -109,7 +119,17 @@ impl Broker {
                 .collect(),
             Some(names) => {
                 let names: BTreeSet<_> = names.iter().filter(|name| self.may_look_up((*name).into())).collect();
-                names.into_iter().filter_map(|name| metadata.topics.get_key_value(name)).map(topic).collect()
+                let found = names.into_iter().filter_map(|name| metadata.topics.get_key_value(name));
+                found.map(topic).inspect(|topic| self.prioritize_elections(topic)).collect()
+            }
+        }
+    }
+
+    /// Lets the leaderless partitions of a topic that a client asks for elect before those that nobody uses.
+    fn prioritize_elections(&self, topic: &api::TopicMetadata) {
+        for (partition, _) in (0..).zip(&topic.partitions).filter(|(_, partition)| partition.leader.is_none()) {
+            if let Some(handle) = self.partitions.find(TopicPartition { topic: topic.id, partition }) {
+                handle.prioritize_election();
             }
         }
     }

@@ -3,7 +3,7 @@
 use crate::{
     advice::{Advice, Reaction},
     api::{Code, ErrorCode, Refused},
-    batch::{BuildError, RecordsError},
+    batch::BuildError,
     types::{GroupName, TopicName},
     wire::quic::CERTIFICATE_REQUIRED_MESSAGE,
 };
@@ -447,7 +447,7 @@ fn describe_log_bound(offset: u64, nearest: u64) -> String {
 }
 
 impl ConsumeError {
-    pub(super) fn damaged(topic: &TopicName, partition: u32, offset: u64, error: &RecordsError) -> Self {
+    pub(super) fn damaged(topic: &TopicName, partition: u32, offset: u64, error: &impl std::fmt::Display) -> Self {
         Self::Damaged { topic: topic.clone(), partition, offset, why: error.to_string() }
     }
 }

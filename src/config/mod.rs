@@ -211,6 +211,8 @@ pub struct Topics {
     pub replication_factor: u32,
     /// Maximum number of replicas that this node hosts; 0: as many as it has memory for.
     pub replicas_max: u32,
+    /// Number of replicas that may be loaded at once; 0: as many as the node has memory for.
+    pub loaded_replicas_max: u32,
     /// Whether a topic that a Kafka client requests is created when it does not exist.
     pub auto_create: bool,
 }
@@ -360,6 +362,7 @@ impl Default for Topics {
             partitions: limits::PARTITIONS_DEFAULT,
             replication_factor: limits::REPLICATION_FACTOR_DEFAULT,
             replicas_max: 0,
+            loaded_replicas_max: 0,
             auto_create: true,
         }
     }

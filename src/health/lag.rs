@@ -97,6 +97,12 @@ impl LagTracker {
         verdict
     }
 
+    /// Whether time alone can change the verdict: a follower that counts as in sync lacks entries.
+    pub fn is_undecided(&self, last_index: u64, followers: &[FollowerProgress]) -> bool {
+        let is_reported = |follower: &FollowerProgress| self.lagging.iter().any(|it| it.node == follower.node);
+        followers.iter().any(|follower| follower.matched < Some(last_index) && !is_reported(follower))
+    }
+
     fn sample(&mut self, now: Instant, last_index: u64, followers: &[FollowerProgress]) {
         if self.samples.back().is_none_or(|(at, index)| *index < last_index && now >= *at + SAMPLE_INTERVAL) {
             self.samples.push_back((now, last_index));

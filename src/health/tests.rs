@@ -59,3 +59,17 @@ fn first_write_after_a_long_idle_time_does_not_count_as_lag() {
     let lagging = tracker.update(start + Duration::from_secs(65), 9, &follower);
     assert_eq!((lagging[0].lag_ms, lagging[0].lag_entries), (5_000, 2));
 }
+
+#[test]
+fn verdict_is_undecided_while_a_follower_lacks_entries_and_is_not_reported() {
+    let start = Instant::now();
+    let follower = |matched| [FollowerProgress { node: NodeId(2), matched: Some(matched), is_down: false }];
+    let mut tracker = LagTracker::new(start, 10, &[]);
+    assert!(!tracker.is_undecided(10, &follower(10)));
+
+    assert!(tracker.update(start, 10, &follower(9)).is_empty());
+    assert!(tracker.is_undecided(10, &follower(9)));
+
+    assert_eq!(tracker.update(start + Duration::from_secs(5), 10, &follower(9)).len(), 1);
+    assert!(!tracker.is_undecided(10, &follower(9)));
+}

@@ -192,7 +192,8 @@ impl Builder {
             None if is_alone => (Arc::new(NoNetwork) as Arc<dyn Network>, None),
             None => {
                 let quic =
-                    start_quic_network(&config, &directory, &certificates, boot, accept_older_copies, &env).await?;
+                    start_quic_network(&config, &directory, &certificates, boot, accept_older_copies, &env, &arbiters)
+                        .await?;
                 (quic.clone() as Arc<dyn Network>, Some(quic))
             }
         };
@@ -235,6 +236,7 @@ impl Builder {
             controller.clone(),
             groups.clone(),
             (partitions.clone(), context),
+            quota::ReplicaMemory::new(&config, &env),
         );
 
         let discovery = ClusterDiscovery::new(&config, directory.clone(), peer_client.clone(), env.clone());
@@ -336,6 +338,7 @@ impl Builder {
         let startup = Startup {
             config,
             env: env.clone(),
+            arbiters: state.arbiters.clone(),
             directory,
             host,
             quic,
@@ -359,16 +362,16 @@ impl Builder {
             let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
             move || super::queue_metrics::run(partitions.clone(), controller.clone(), metrics.clone(), env.clone())
         };
-        startup.spawn_restarting("queue monitor", queue_monitor);
+        startup.spawn_independent("queue monitor", queue_monitor);
         let storage_monitor = {
             let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
             move || super::storage_metrics::run(partitions.clone(), controller.clone(), metrics.clone())
         };
-        startup.spawn_restarting("storage monitor", storage_monitor);
-        startup.spawn_restarting("consumer lag monitor", move || {
+        startup.spawn_independent("storage monitor", storage_monitor);
+        startup.spawn_independent("consumer lag monitor", move || {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
-        startup.spawn_restarting("client monitor", move || gateway.monitor_clients());
+        startup.spawn_independent("client monitor", move || gateway.monitor_clients());
         startup.spawn_restarting("transactions", move || transactions.clone().run_transactions());
         startup.spawn_critical("router", routed_connections);
         super::recovery::spawn(&startup, recovery_inbox);
@@ -459,6 +462,7 @@ async fn start_quic_network(
     boot: BootId,
     accept_older_copies: bool,
     env: &Env,
+    arbiters: &Arbiters,
 ) -> Result<Arc<QuicNetwork>, NodeError> {
     let identity = certificates.load_peer_identity(config)?;
     let (peer, control) = config.advertised_to_peers();
@@ -470,7 +474,8 @@ async fn start_quic_network(
         rollback_detection::reset_rollback_detection(directory).await.map_err(NodeError::Storage)?;
     }
     rollback_detection::prepare_transport(directory, &mut options).await?;
-    QuicNetwork::start(options, env.clone()).await.map_err(NodeError::Network)
+    let runtimes = arbiters.network_runtimes(env).await.map_err(|error| NodeError::Threads(error.to_string()))?;
+    QuicNetwork::start_on(options, env.clone(), runtimes).await.map_err(NodeError::Network)
 }
 
 fn read_pem_file(path: &Path) -> Result<Vec<u8>, NodeError> {

@@ -5,8 +5,8 @@
 //! | full | transferred to voters with space, if there are any | rejects records; see `highwater_raft`'s `full_nodes` |
 //! | hung | given up at once, unless the replica is the only voter | acknowledges nothing, and is suspected by its peers |
 
-use super::{leader_balancer, replicas::HostedReplica, startup::Startup};
-use crate::{config::Config, controller::machine::ReplicaState};
+use super::{leader_balancer, replicas::HostedReplica, startup::Startup, sweep};
+use crate::{clock, config::Config, controller::machine::ReplicaState, limits};
 use std::{collections::BTreeSet, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -21,7 +21,28 @@ pub(super) fn hung_after(config: &Config) -> Duration {
 
 /// Watches the disk for as long as the node runs.
 pub(super) async fn run(node: Startup) {
-    tokio::join!(watch_free_space(&node), transfer_while_full(&node), watch_write_age(&node));
+    tokio::join!(
+        watch_free_space(&node),
+        transfer_while_full(&node),
+        watch_write_age(&node),
+        allow_shared_files(&node)
+    );
+}
+
+/// Lets the log write large batches only once, as soon as no node runs an older release. Until then the data directory
+/// keeps its format, so that an upgrade can be rolled back.
+async fn allow_shared_files(node: &Startup) {
+    let controller = &node.controller;
+    let is_upgraded = || {
+        let metadata = controller.metadata();
+        let mut others = metadata.nodes.keys().filter(|id| **id != controller.node());
+        !metadata.nodes.is_empty()
+            && others.all(|id| controller.replica_health().feature_level_of(*id) >= Some(limits::SHARED_FILES_SINCE))
+    };
+    while controller.feature_level() < limits::SHARED_FILES_SINCE && !is_upgraded() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    node.directory.allow_shared_files();
 }
 
 /// Measures free space even while nothing is written, so that records are accepted again once there is space. Tells the
@@ -30,6 +51,7 @@ async fn watch_free_space(node: &Startup) {
     let health = node.controller.replica_health();
     let this_node = node.controller.node();
     let mut was_full = health.is_disk_full(this_node);
+    let mut next_publication = clock::now();
     loop {
         node.directory.refresh_free_space();
         let free_bytes = node.directory.stats().free_bytes.saturating_sub(node.config.log.free_bytes_min);
@@ -46,8 +68,9 @@ async fn watch_free_space(node: &Startup) {
         for id in node.controller.metadata().nodes.keys().filter(|id| health.is_disk_full(**id)) {
             full_nodes.insert((*id).into());
         }
-        if !full_nodes.is_empty() {
+        if !full_nodes.is_empty() && clock::now() >= next_publication {
             publish_faulty_members(node);
+            next_publication = clock::now() + sweep::pause_after(node.manager.hosted_count(), Duration::ZERO);
         }
         node.host.set_full_nodes(full_nodes);
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -80,9 +103,11 @@ fn log_free_space(node: &Startup, is_full: bool) {
 }
 
 async fn transfer_while_full(node: &Startup) {
+    let mut visited = 0;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(sweep::pause_after(std::mem::take(&mut visited), POLL_INTERVAL)).await;
         if node.directory.is_low_on_space() {
+            visited = node.manager.hosted_count();
             let peers = node.peer_client.live_peers();
             leader_balancer::transfer_where_possible(&node.manager, &node.controller, &peers).await;
         }

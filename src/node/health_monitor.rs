@@ -1,7 +1,10 @@
 //! The task that feeds the [model of health](crate::health) with what only this node can measure: the lag of its
 //! followers, its own disk, its reach, and the progress of its start.
 
-use super::replicas::{HostedReplica, ReplicaManager};
+use super::{
+    replicas::{HostedReplica, ReplicaManager},
+    sweep::{self, Sweep},
+};
 use crate::{
     api::{HEALTH_REPORTS_SINCE, NodeState},
     clock,
@@ -57,6 +60,9 @@ struct History {
     minority_since: Option<Instant>,
     /// The tracker of each Raft group that this node leads, with its term.
     trackers: BTreeMap<GroupId, (u64, LagTracker)>,
+    /// The Raft groups whose verdict may change even while their replica is unloaded.
+    undecided: BTreeSet<GroupId>,
+    sweep: Sweep,
     /// Peers, each with the index of a local Kafka listener that it lacks.
     missing_listeners: BTreeSet<(NodeId, usize)>,
 }
@@ -155,22 +161,31 @@ impl HealthMonitor {
     fn check_followers(&self, now: Instant, history: &mut History) -> bool {
         let reports = self.controller.replica_health();
         let is_down = |node| history.unreachable_since.get(&node).is_some_and(|since| now >= *since + OUTAGE_MIN);
-        let mut previous_trackers = std::mem::take(&mut history.trackers);
         let mut changed = false;
 
-        for (group, hosted) in self.manager.hosted_replicas() {
+        // A verdict that says "in sync" must never wait for the sweep: an operator may stop another node because of it.
+        let mut urgent = self.manager.host().take_unloaded_groups();
+        urgent.append(&mut history.undecided);
+        for (group, hosted) in self.manager.sweep(&mut history.sweep, urgent) {
+            let previous_tracker = history.trackers.remove(&group);
             let Some((term, followers)) = follower_progress(&hosted, is_down) else { continue };
             // A leader that is cut off may learn of its successor by gossip before it does by Raft.
             let is_replaced = self.controller.leaders().get(group).is_some_and(|leader| leader.epoch > term);
             let Some(last) = hosted.raft.log().last().filter(|_| !is_replaced) else { continue };
 
-            let mut tracker = match previous_trackers.remove(&group) {
+            let mut tracker = match previous_tracker {
                 Some((tracked_term, tracker)) if tracked_term == term => tracker,
                 _ => LagTracker::new(now, last.index, &reports.lagging_followers(group)),
             };
             changed |= reports.set_lagging_followers(group, tracker.update(now, last.index, &followers));
+            history.undecided.extend(tracker.is_undecided(last.index, &followers).then_some(group));
             history.trackers.insert(group, (term, tracker));
         }
+
+        if !history.sweep.is_complete() {
+            return changed;
+        }
+        history.trackers.retain(|group, _| self.manager.is_hosted(*group));
 
         // A node that is starting hears of Raft groups before its metadata has them.
         if reports.has_started(self.controller.node()) {
@@ -236,8 +251,7 @@ impl HealthMonitor {
                     raft_groups = blocked.len(),
                     "no data connection to a majority of the replicas; giving up leaderships (check the peer ports)"
                 );
-                let hosted = self.manager.hosted_replicas();
-                blocked.iter().filter_map(|group| hosted.get(group)).for_each(HostedReplica::resign);
+                blocked.iter().filter_map(|group| self.manager.hosted_replica(*group)).for_each(|it| it.resign());
             }
         }
     }
@@ -264,7 +278,7 @@ impl HealthMonitor {
                 reports.set_started(this_node, true);
                 self.controller.leaders().notify_subscribers();
             } else {
-                tokio::time::sleep(POLL_INTERVAL / 5).await;
+                tokio::time::sleep(sweep::pause_after(self.manager.hosted_count() / 4, POLL_INTERVAL / 5)).await;
             }
         }
 
@@ -280,11 +294,10 @@ impl HealthMonitor {
     /// Whether each replica of this node is open, or is reported as having a problem.
     fn has_opened_replicas(&self) -> bool {
         let this_node = self.controller.node();
-        let open = self.manager.hosted_replicas();
         let problems = self.controller.replica_health().problems_of(this_node);
         let metadata = self.controller.metadata();
         metadata.hosted_by(this_node).all(|(group, _, replica)| {
-            open.contains_key(&group) || problems.contains_key(&group) || replica.state != ReplicaState::Voter
+            self.manager.is_hosted(group) || problems.contains_key(&group) || replica.state != ReplicaState::Voter
         })
     }
 

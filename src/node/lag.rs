@@ -4,6 +4,7 @@
 //! Partitions with a replica here are sampled even if no such group reads them. So the ages of their records are known
 //! when a group starts to read, or its coordinator moves here.
 
+use super::sweep;
 use crate::{
     clock,
     consumer_group::{Groups, Lag, TopicProgress, WatermarkSamples},
@@ -54,15 +55,17 @@ pub(super) async fn run(
         for (partition, handle) in hosted.iter() {
             let local = handle.watermarks();
             samples.ranges.extend(local.ready.then_some((*partition, local.log_start..local.high_watermark)));
+            tokio::task::coop::consume_budget().await;
         }
         samples.ranges.extend(remote.into_iter().map(|(partition, it)| (partition, it.log_start..it.high_watermark)));
 
         let is_needed = |partition| consumed.contains(&partition) || hosted.contains_key(&partition);
         groups.lag_tracker().record(clock::now(), samples, is_needed);
+        let pause = sweep::pause_after(hosted.len(), SAMPLE_INTERVAL);
         drop(hosted);
 
         publish(&progress, &groups, &metrics).await;
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        tokio::time::sleep(pause).await;
     }
 }
 

@@ -1,7 +1,10 @@
 //! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node
 //! shuts down, while its disk is full, and while it is drained or removed.
 
-use super::replicas::{HostedReplica, ReplicaManager};
+use super::{
+    replicas::{HostedReplica, ReplicaManager},
+    sweep::Sweep,
+};
 use crate::{
     clock,
     controller::{
@@ -27,11 +30,14 @@ const LAG_ENTRIES_MAX: u64 = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which no node must have joined, left or restarted before leaders move back to their preferred nodes.
 const REBALANCE_DELAY: Duration = Duration::from_secs(5);
+/// A node with many replicas moves one leadership per poll for each this many, so that balancing takes no longer.
+const REPLICAS_PER_MOVE: usize = 500;
 
 /// Moves this node's leaderships to where they belong, for as long as the node runs.
 pub(super) async fn run(manager: &ReplicaManager, controller: &Controller, peer_client: &dyn PeerClient) {
     let mut liveness = BTreeMap::new();
     let mut stable_since = clock::now();
+    let mut sweep = Sweep::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let current_liveness = manager.liveness_snapshot();
@@ -43,17 +49,22 @@ pub(super) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
         if !controller.metadata().is_active(controller.node()) {
             transfer_where_possible(manager, controller, &peer_client.live_peers()).await;
         } else if stable_since.elapsed() >= REBALANCE_DELAY {
-            balance(controller, &manager.hosted_replicas(), &peer_client.live_peers()).await;
+            let moves_max = limits::TRANSFERS_AT_ONCE.max(manager.partitions().all().len() / REPLICAS_PER_MOVE);
+            balance(controller, &manager.sweep(&mut sweep, []), &peer_client.live_peers(), moves_max).await;
         }
     }
 }
 
 /// Transfers leaderships of this node to their Raft groups' preferred leaders, except in groups that are moving.
-async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, HostedReplica>, peers: &[NodeId]) {
+async fn balance(
+    controller: &Controller,
+    hosted: &BTreeMap<GroupId, HostedReplica>,
+    peers: &[NodeId],
+    moves_max: usize,
+) {
     let this_node = controller.node();
     let alive: BTreeSet<NodeId> = peers.iter().copied().chain([this_node]).collect();
-    let known_leaders = controller.leaders().all();
-    let leaders = known_leaders.into_iter().filter_map(|(group, leader)| Some((group, leader.node?))).collect();
+    let leaders = hosted.keys().filter_map(|group| Some((*group, controller.leaders().get(*group)?.node?))).collect();
     let metadata = controller.metadata();
 
     let moves = placement::plan_leader_moves(&metadata, &leaders, &alive, usize::MAX);
@@ -61,7 +72,7 @@ async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, HostedRepli
     let is_allowed = |leader_move: &LeaderMove| {
         leader_move.from == this_node && is_settled(leader_move.group) && may_lead(controller, leader_move.to)
     };
-    let own_moves = moves.into_iter().filter(is_allowed).take(limits::TRANSFERS_AT_ONCE);
+    let own_moves = moves.into_iter().filter(is_allowed).take(moves_max);
 
     for leader_move in own_moves {
         let Some((hosted, placement)) = hosted.get(&leader_move.group).zip(metadata.groups.get(&leader_move.group))
@@ -89,9 +100,7 @@ pub(super) async fn transfer_all(
     controller.replica_health().set_shutting_down(controller.node(), true);
     controller.leaders().notify_subscribers();
 
-    let led: Vec<_> =
-        manager.hosted_replicas().into_values().filter(|hosted| hosted.raft.role().borrow().leading).collect();
-    for chunk in led.chunks(limits::TRANSFERS_AT_ONCE) {
+    for chunk in led_replicas(manager).chunks(limits::TRANSFERS_AT_ONCE) {
         let transfers = chunk.iter().map(|hosted| {
             let candidates = successors(hosted, controller, peers);
             let target = candidates.iter().find(|id| is_caught_up(hosted, **id)).or(candidates.first()).copied();
@@ -113,7 +122,7 @@ pub(super) async fn transfer_all(
 
 /// Transfers each leadership of this node for which a voter that may lead has caught up. The others stay.
 pub(super) async fn transfer_where_possible(manager: &ReplicaManager, controller: &Controller, peers: &[NodeId]) {
-    let led = manager.hosted_replicas().into_values().filter(|hosted| hosted.raft.role().borrow().ready);
+    let led = led_replicas(manager).into_iter().filter(|hosted| hosted.raft.role().borrow().ready);
     let transfer_one = |hosted: HostedReplica| async move {
         let target = successors(&hosted, controller, peers).into_iter().find(|id| is_caught_up(&hosted, *id));
         if let Some(target) = target
@@ -123,6 +132,15 @@ pub(super) async fn transfer_where_possible(manager: &ReplicaManager, controller
         }
     };
     stream::iter(led).for_each_concurrent(limits::TRANSFERS_AT_ONCE, transfer_one).await;
+}
+
+/// Returns the replicas that lead, the loaded ones first: clients use those, and time may not suffice for all.
+fn led_replicas(manager: &ReplicaManager) -> Vec<HostedReplica> {
+    let loaded = manager.host().loaded_groups();
+    let mut led: Vec<_> = manager.hosted_replicas().into_values().collect();
+    led.retain(|hosted| hosted.raft.role().borrow().leading);
+    led.sort_by_key(|hosted| !loaded.contains(&hosted.raft.id()));
+    led
 }
 
 /// Whether leaderships may be transferred to a node.

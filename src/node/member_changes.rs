@@ -10,12 +10,13 @@
 use super::{
     leader_balancer, moves,
     replicas::{HostedReplica, ReplicaManager},
+    sweep::{self, MatchingGroups, Sweep},
 };
 use crate::{
     clock,
     controller::{
         Controller,
-        machine::{Command, MembersReport, Placement, ReplicaCaughtUp, ReportMembers, VotersChanged},
+        machine::{Command, MembersReport, Placement, ReplicaCaughtUp, ReplicaState, ReportMembers, VotersChanged},
         member_steps::{LeaderView, MemberStep, caught_up_learners, next_step},
     },
     limits,
@@ -112,19 +113,27 @@ struct LedGroup {
 impl MemberChanger<'_> {
     async fn run_steps(&self) {
         let mut steps = FuturesUnordered::new();
+        let mut sweep = Sweep::default();
+        let mut changing = MatchingGroups::new(|placement| {
+            placement.reassignment.is_some() || placement.replicas.iter().any(|it| it.state != ReplicaState::Voter)
+        });
+        let mut changing_count = 0;
         loop {
             let is_active = clock::now() < self.active_until.get();
-            let next_poll = clock::now() + if is_active { ACTIVE_POLL_INTERVAL } else { POLL_INTERVAL };
+            let interval = if is_active { ACTIVE_POLL_INTERVAL } else { POLL_INTERVAL };
+            let next_poll = clock::now() + sweep::pause_after(changing_count, interval).min(POLL_INTERVAL * 2);
             while let Ok(Some(())) = tokio::time::timeout_at(next_poll, steps.next()).await {}
             tokio::time::sleep_until(next_poll).await;
 
             let metadata = self.controller.metadata();
-            let hosted = self.manager.hosted_replicas();
-            let queued = moves::regulate(self.manager, self.controller, &metadata, &hosted).await;
+            let changing = changing.update(&metadata);
+            changing_count = changing.len();
+            let hosted = self.manager.sweep(&mut sweep, changing.iter().copied());
+            let queued = moves::regulate(self.manager, self.controller, &metadata, changing, &hosted).await;
             let unfit = metadata.nodes.keys().copied().filter(|id| !leader_balancer::may_lead(self.controller, *id));
             let round = Rc::new(Round { queued, unfit: unfit.collect(), synced: OnceCell::new() });
             let live_peers = self.peer_client.live_peers();
-            self.synced_terms.borrow_mut().retain(|group, _| hosted.contains_key(group));
+            self.synced_terms.borrow_mut().retain(|group, _| self.manager.is_hosted(*group));
 
             for (id, hosted) in hosted {
                 let Some(term) = ready_term(&hosted).filter(|_| self.is_idle(id)) else { continue };

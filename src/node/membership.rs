@@ -4,10 +4,14 @@
 use super::{
     leader_balancer, member_changes,
     replicas::{HostedReplica, ReplicaManager},
+    sweep::{MatchingGroups, Sweep},
 };
 use crate::{
     api::NodeState,
-    controller::{Controller, machine::GroupPurpose},
+    controller::{
+        Controller,
+        machine::{GroupPurpose, Placement},
+    },
     runtime::PeerClient,
 };
 use highwater_raft::{
@@ -43,6 +47,8 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
     // This task may have been restarted: leaders that it marked as isolated must still be notified when the majority
     // is back.
     let mut isolated = controller.leaders().isolated();
+    let mut sweep = Sweep::default();
+    let mut previous_view = None;
     loop {
         // The timeout catches changes of roles and members, which send no notification here.
         if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, liveness.changed()).await {
@@ -52,7 +58,13 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
         let peers = liveness.borrow_and_update().clone();
         let has_stalled_disk = controller.replica_health().fault_of(controller.node()) == Some(NodeState::DiskStalled);
 
-        let hosted = manager.hosted_replicas();
+        let view = Some((peers.clone(), has_stalled_disk));
+        let hosted = match previous_view == view {
+            true => manager.sweep(&mut sweep, isolated.keys().copied()),
+            false => manager.hosted_replicas(),
+        };
+        previous_view = view;
+
         let isolated_term = |(group, hosted): (&GroupId, &HostedReplica)| {
             let role = hosted.raft.role();
             let role = role.borrow();
@@ -92,15 +104,14 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
 async fn watch_offline_partitions(manager: &ReplicaManager, controller: &Controller) {
     // This task may have been restarted, so any leader may already be marked as having lost its quorum.
     let mut checked: BTreeSet<_> = manager.hosted_replicas().into_keys().collect();
+    let mut offline_groups = MatchingGroups::new(Placement::is_offline);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let hosted = manager.hosted_replicas();
         let metadata = controller.metadata();
-        let offline: BTreeSet<GroupId> =
-            metadata.groups.iter().filter(|(_, placement)| placement.is_offline()).map(|(group, _)| *group).collect();
+        let offline = offline_groups.update(&metadata).clone();
         let led_partition = |group: &GroupId| {
             let GroupPurpose::Partition(partition) = metadata.groups.get(group)?.purpose else { return None };
-            let raft = hosted.get(group)?.raft.clone();
+            let raft = manager.hosted_replica(*group)?.raft;
             let handle = manager.partitions().find(partition).filter(|_| raft.role().borrow().leading)?;
             Some((handle, raft))
         };

@@ -44,6 +44,7 @@ mod segment_repair;
 mod startup;
 mod status;
 mod storage_metrics;
+mod sweep;
 #[cfg(test)]
 mod tests;
 
@@ -302,7 +303,7 @@ impl Node {
     /// replica.
     #[cfg(any(test, feature = "testing"))]
     pub fn fail_replica(&self, group: highwater_raft::GroupId) -> bool {
-        let hosted = self.0.manager.hosted_replicas().remove(&group);
+        let hosted = self.0.manager.hosted_replica(group);
         let failed_replica =
             hosted.map(|it| replicas::FailedReplica { group, replica: it.replica, reason: "injected failure".into() });
         failed_replica.map(|failed_replica| self.0.manager.report_failure(failed_replica)).is_some()

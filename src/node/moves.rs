@@ -45,16 +45,18 @@ impl Copies {
 
 /// Sets the throttles of all moves, and returns the learners that must not be added to their Raft groups yet. Call it
 /// with the metadata from which memberships are changed next, so that no learner starts without its throttle.
+/// `changing` must include all Raft groups that move.
 pub(super) async fn regulate(
     manager: &ReplicaManager,
     controller: &Controller,
     metadata: &Metadata,
+    changing: &BTreeSet<GroupId>,
     hosted: &BTreeMap<GroupId, HostedReplica>,
 ) -> BTreeSet<ReplicaId> {
     let this_node = controller.node();
     let mut senders = BTreeMap::<(NodeId, u64), BTreeSet<NodeId>>::new();
     let mut local = Vec::new();
-    for (group, placement) in &metadata.groups {
+    for (group, placement) in changing.iter().filter_map(|group| metadata.groups.get_key_value(group)) {
         for learner in joining_learners(placement) {
             let leader = controller.leaders().get(*group).and_then(|leader| leader.node);
             if let Some(leader) = leader.filter(|leader| *leader != this_node) {

@@ -22,14 +22,13 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
     let mut metadata = controller.watch_metadata_version();
     let mut leaders = controller.leaders().subscribe();
     loop {
-        tokio::time::sleep(DEBOUNCE_DELAY).await;
+        tokio::time::sleep(controller.leaders().coalescing_delay(DEBOUNCE_DELAY)).await;
         metadata.mark_unchanged();
         leaders.mark_unchanged();
 
         let snapshot = controller.metadata();
         let feature_level = controller.feature_level();
-        let handles = manager.hosted_replicas().into_values().filter_map(|hosted| hosted.handle);
-        for handle in handles.filter(|handle| handle.watermarks().role == Role::Leader) {
+        for handle in manager.partitions().all().values().filter(|handle| handle.watermarks().role == Role::Leader) {
             handle.reconcile_queues(&snapshot, feature_level);
         }
 

@@ -10,7 +10,7 @@
 //! **Invariant:** a replica is opened again only after its previous actor has stopped. A late turn of that actor would
 //! publish older state than the new one.
 
-use super::{error::NodeError, restart_backoff::RestartTracker};
+use super::{error::NodeError, restart_backoff::RestartTracker, sweep::Sweep};
 use crate::{
     api::raft_group_name,
     clock,
@@ -22,6 +22,7 @@ use crate::{
     },
     partition::{Handle, PartitionContext, Partitions, machine as partition_machine},
     queue::machine::REWRITE_SCHEDULED,
+    quota::ReplicaMemory,
     replica::{ReplicaHandle, ReplicaIdentity},
     runtime::{Arbiters, Env},
     types::NodeId,
@@ -101,6 +102,7 @@ struct ManagerState {
     groups: Groups,
     partitions: Partitions,
     context: PartitionContext,
+    replica_memory: ReplicaMemory,
     hosted: Mutex<BTreeMap<GroupId, HostedReplica>>,
     /// Replicas being opened, each with any failure reported meanwhile. When both locks are needed, this one is taken
     /// before `hosted`.
@@ -127,6 +129,7 @@ impl ReplicaManager {
         controller: Controller,
         groups: Groups,
         (partitions, context): (Partitions, PartitionContext),
+        replica_memory: ReplicaMemory,
     ) -> (Self, mpsc::UnboundedReceiver<FailedReplica>) {
         if directory.metadata(SECURITY_SEEN_KEY).is_some() {
             controller.expect_security();
@@ -142,6 +145,7 @@ impl ReplicaManager {
             groups,
             partitions,
             context,
+            replica_memory,
             hosted: Mutex::default(),
             opening: Mutex::default(),
             failures,
@@ -178,9 +182,32 @@ impl ReplicaManager {
         &self.0.groups
     }
 
-    /// Returns the replicas that are running here.
+    /// Returns a copy of all replicas that are running here. Frequent checks use [`Self::sweep`] instead.
     pub(super) fn hosted_replicas(&self) -> BTreeMap<GroupId, HostedReplica> {
         self.0.hosted.lock().clone()
+    }
+
+    pub(super) fn hosted_replica(&self, group: GroupId) -> Option<HostedReplica> {
+        self.0.hosted.lock().get(&group).cloned()
+    }
+
+    pub(super) fn hosted_count(&self) -> usize {
+        self.0.hosted.lock().len()
+    }
+
+    pub(super) fn is_hosted(&self, group: GroupId) -> bool {
+        self.0.hosted.lock().contains_key(&group)
+    }
+
+    /// Returns the replicas for the next round of a periodic check, with those of the Raft groups in `urgent`.
+    pub(super) fn sweep(
+        &self,
+        sweep: &mut Sweep,
+        urgent: impl IntoIterator<Item = GroupId>,
+    ) -> BTreeMap<GroupId, HostedReplica> {
+        let mut groups = self.0.host.loaded_groups();
+        groups.extend(urgent);
+        sweep.select(&self.0.hosted.lock(), &groups)
     }
 
     fn lock_restart_tracker(&self) -> MutexGuard<'_, RestartTracker> {
@@ -205,7 +232,7 @@ impl ReplicaManager {
     pub(super) fn logs(&self) -> BTreeMap<GroupId, log::Group> {
         let waiting = self.lock_restart_tracker().awaiting_repair.clone();
         let closed = waiting.into_iter().filter_map(|group| Some((group, self.0.directory.group(group)?)));
-        let open = self.hosted_replicas().into_iter().map(|(group, hosted)| (group, hosted.raft.log()));
+        let open: Vec<_> = self.0.hosted.lock().iter().map(|(group, hosted)| (*group, hosted.raft.log())).collect();
         closed.chain(open).collect()
     }
 
@@ -283,6 +310,8 @@ impl ReplicaManager {
                         raft.reject_records_when_full(holds_records);
                         handle.set_raft_group(raft.clone());
                         state.partitions.insert(handle.clone());
+                    } else {
+                        raft.keep_loaded();
                     }
                     replica_handle.set_consensus(Arc::new(raft.clone()));
                     Ok(HostedReplica { replica, raft, handle, purpose, replica_handle })
@@ -346,7 +375,7 @@ impl ReplicaManager {
                 return;
             }
             // A failure report for a replica that is gone does not apply to its successor.
-            let Some(hosted) = self.hosted_replicas().remove(&group).filter(|hosted| hosted.replica == replica) else {
+            let Some(hosted) = self.hosted_replica(group).filter(|hosted| hosted.replica == replica) else {
                 return;
             };
             hosted
@@ -384,10 +413,7 @@ impl ReplicaManager {
         let group = controller::CONTROLLER_GROUP;
         let must_stay_closed =
             self.groups_in_backoff().contains(&group) || self.awaits_repair(group) && self.has_damaged_segments(group);
-        if must_stay_closed
-            || self.hosted_replicas().contains_key(&group)
-            || self.lock_restart_tracker().closing.contains(&group)
-        {
+        if must_stay_closed || self.is_hosted(group) || self.lock_restart_tracker().closing.contains(&group) {
             return Ok(());
         }
 
@@ -424,7 +450,7 @@ impl ReplicaManager {
         purpose: GroupPurpose,
     ) -> Result<Group, NodeError> {
         let _guard = self.0.change_lock.lock().await;
-        if let Some(hosted) = self.hosted_replicas().remove(&group).filter(|hosted| hosted.replica >= successor) {
+        if let Some(hosted) = self.hosted_replica(group).filter(|hosted| hosted.replica >= successor) {
             return Ok(hosted.raft);
         }
         self.close(group).await;
@@ -492,24 +518,20 @@ impl ReplicaManager {
             return Ok(());
         }
 
-        let mut local_replicas: BTreeMap<_, _> =
-            self.hosted_replicas().into_iter().map(|(group, hosted)| (group, hosted.replica)).collect();
-        let on_disk: Vec<_> = self.0.directory.groups();
+        let open: BTreeMap<_, _> =
+            self.0.hosted.lock().iter().map(|(group, hosted)| (*group, hosted.replica)).collect();
+        let on_disk = self.0.directory.groups().into_iter().map(|(group, replica, health)| (group, (replica, health)));
+        let on_disk: BTreeMap<_, _> = on_disk.collect();
         // The stored replica of a group that is not open is compared too, so that it is removed when the metadata drops
         // it.
-        for (group, replica, _) in &on_disk {
+        let mut local_replicas = open.clone();
+        for (group, (replica, _)) in &on_disk {
             local_replicas.entry(*group).or_insert(*replica);
         }
-        let open = self.hosted_replicas();
-        let to_open = local_replicas
-            .iter()
-            .filter(|(group, _)| !open.contains_key(group))
-            .map(|(group, replica)| (*group, *replica));
-        let closed: BTreeMap<_, _> = to_open.collect();
 
         let steps = reconcile::plan(&metadata, self.0.controller.node(), &local_replicas);
-        let reopen =
-            reconcile::plan(&metadata, self.0.controller.node(), &open.iter().map(|(g, h)| (*g, h.replica)).collect());
+        let reopen = reconcile::plan(&metadata, self.0.controller.node(), &open);
+        self.0.host.set_loaded_replicas_max(self.0.replica_memory.loaded_max(open.len() + reopen.len()));
         if steps.is_empty() && reopen.is_empty() {
             self.lock_restart_tracker().awaiting_repair.clear();
             return Ok(());
@@ -521,13 +543,16 @@ impl ReplicaManager {
         }
 
         // Removals can wait until the end, except that a replaced replica must be gone before its successor is created.
-        let will_host =
-            |group| reopen.iter().any(|step| matches!(step, ReconcileStep::Open { group: it, .. } if *it == group));
+        let opened = reopen.iter().filter_map(|step| match step {
+            ReconcileStep::Open { group, .. } => Some(*group),
+            ReconcileStep::Remove { .. } => None,
+        });
+        let opened: BTreeSet<_> = opened.collect();
         let removed = steps.iter().filter_map(|step| match step {
             ReconcileStep::Remove { group } => Some(*group),
             ReconcileStep::Open { .. } => None,
         });
-        let (replaced, deleted): (Vec<_>, Vec<_>) = removed.partition(|group| will_host(*group));
+        let (replaced, deleted): (Vec<_>, Vec<_>) = removed.partition(|group| opened.contains(group));
         self.remove(&replaced).await?;
 
         let known_damaged = std::mem::take(&mut self.lock_restart_tracker().damaged);
@@ -549,10 +574,9 @@ impl ReplicaManager {
                 self.report_damage(group, replica, reason);
                 continue;
             }
-            let health =
-                on_disk.iter().find(|(id, stored, _)| *id == group && *stored == replica).map(|(.., health)| health);
+            let health = on_disk.get(&group).filter(|(stored, _)| *stored == replica).map(|(_, health)| health);
             if let Some(Health::Faulty(reason)) = health
-                && closed.contains_key(&group)
+                && !open.contains_key(&group)
             {
                 self.report_damage(group, replica, reason);
                 continue;
@@ -566,22 +590,24 @@ impl ReplicaManager {
                 continue;
             }
 
-            starts.push(async move {
-                let Err(error) = self.start_replica(group, replica, purpose, initial).await else { return Ok(None) };
-                match self.fault_reason(group) {
-                    Some(reason) => self.report_damage(group, replica, &reason),
-                    None if self.has_damaged_segments(group) => {
-                        tracing::warn!(raft_group = %self.name_of(group), %error, "replica is waiting for a segment from a peer");
-                        return Ok(Some(group));
-                    }
-                    None => return Err(self.record_open_failure(group, error)),
-                }
-                Ok(None)
-            });
+            starts.push((group, replica, purpose, initial));
         }
 
+        let start = |(group, replica, purpose, initial)| async move {
+            let Err(error) = self.start_replica(group, replica, purpose, initial).await else { return Ok(None) };
+            match self.fault_reason(group) {
+                Some(reason) => self.report_damage(group, replica, &reason),
+                None if self.has_damaged_segments(group) => {
+                    tracing::warn!(raft_group = %self.name_of(group), %error, "replica is waiting for a segment from a peer");
+                    return Ok(Some(group));
+                }
+                None => return Err(self.record_open_failure(group, error)),
+            }
+            Ok(None)
+        };
+
         // A replica that cannot be opened does not keep the others from opening.
-        let outcomes: Vec<_> = stream::iter(starts).buffered(CONCURRENT_OPENS_MAX).collect().await;
+        let outcomes: Vec<_> = stream::iter(starts).map(start).buffered(CONCURRENT_OPENS_MAX).collect().await;
         let mut result = Ok(());
         for outcome in outcomes {
             match outcome {

@@ -13,7 +13,10 @@
 //! **Invariant:** a peer's entries replace a segment only as a whole, and the log itself checks their index range,
 //! offsets and checksums.
 
-use super::replicas::{FailedReplica, ReplicaManager};
+use super::{
+    replicas::{FailedReplica, ReplicaManager},
+    sweep,
+};
 use crate::{
     controller::{Controller, ReplicaProblem},
     runtime::{PeerClient, Service},
@@ -140,7 +143,7 @@ pub(super) fn entries_handler(manager: ReplicaManager) -> crate::peer::ServiceHa
 
 async fn read_page(manager: &ReplicaManager, request: &Bytes) -> Option<EntriesPage> {
     let EntriesRequest { group, from, to } = decode(request).ok()?;
-    let hosted = manager.hosted_replicas().remove(&GroupId(group))?;
+    let hosted = manager.hosted_replica(GroupId(group))?;
     let log = hosted.raft.log();
     let entries = log.read_range(from, to, PAGE_BYTES_MAX).await.ok()?;
     let first_retained = log.purged().map_or(0, |purged| purged.index + 1);
@@ -153,10 +156,11 @@ async fn read_page(manager: &ReplicaManager, request: &Bytes) -> Option<EntriesP
 /// Handles damage in this node's replicas, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(sweep::pause_after(manager.hosted_count(), POLL_INTERVAL)).await;
 
         let mut repairing = BTreeMap::new();
         for (group, log) in manager.logs() {
+            tokio::task::coop::consume_budget().await;
             if let Some(reason) = log.fault() {
                 manager.report_failure(FailedReplica { group, replica: log.replica(), reason });
                 continue;

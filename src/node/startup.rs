@@ -37,6 +37,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Startup {
     pub(super) config: Config,
     pub(super) env: Env,
+    pub(super) arbiters: crate::runtime::Arbiters,
     pub(super) directory: Directory,
     pub(super) host: RaftHost,
     pub(super) quic: Option<Arc<QuicNetwork>>,
@@ -48,6 +49,18 @@ pub(super) struct Startup {
     pub(super) addresses: Addresses,
     pub(super) phases: PhaseTracker,
     pub(super) failure: FirstFailure,
+}
+
+async fn restart_until_closing<F: Future<Output = ()>>(
+    phases: PhaseTracker,
+    name: &'static str,
+    make_task: impl FnMut() -> F,
+) {
+    tokio::select! {
+        biased;
+        () = phases.wait_for(Phase::Closing) => {}
+        () = restart_on_panic(name, make_task) => {}
+    }
 }
 
 impl Startup {
@@ -147,14 +160,18 @@ impl Startup {
         name: &'static str,
         make_task: impl FnMut() -> F + 'static,
     ) {
+        self.env.spawn_local(restart_until_closing(self.phases.clone(), name, make_task));
+    }
+
+    /// Like [`spawn_restarting`](Self::spawn_restarting), but on any arbiter: for tasks that do not change the node's
+    /// replicas or membership.
+    pub(super) fn spawn_independent<F: Future<Output = ()> + 'static>(
+        &self,
+        name: &'static str,
+        make_task: impl FnMut() -> F + Send + 'static,
+    ) {
         let phases = self.phases.clone();
-        self.env.spawn_local(async move {
-            tokio::select! {
-                biased;
-                () = phases.wait_for(Phase::Closing) => {}
-                () = restart_on_panic(name, make_task) => {}
-            }
-        });
+        self.arbiters.spawn_background(&self.env, move || restart_until_closing(phases, name, make_task));
     }
 
     async fn join_cluster(self) -> Result<(), NodeError> {
@@ -243,22 +260,22 @@ impl Startup {
         self.spawn_restarting("queue sync", move || queues::run(handles().0, handles().1));
         let startup = self.clone();
         let handles = parts.clone();
-        self.spawn_restarting("forwarding", move || {
+        self.spawn_independent("forwarding", move || {
             let pool_bytes = crate::quota::forwarding_bytes(&startup.config);
             forwarding::run(handles().1, handles().2, startup.partitions.clone(), pool_bytes, startup.env.clone())
         });
         let startup = self.clone();
-        self.spawn_restarting("scheduling", move || {
+        self.spawn_independent("scheduling", move || {
             scheduling::run(startup.partitions.clone(), startup.controller.clone(), startup.env.clone())
         });
         let startup = self.clone();
         let clock = retention::TrustedClock::new(self.controller.clone(), self.peer_client.clone(), self.env.clone());
         let shared_clock = clock.clone();
-        self.spawn_restarting("retention", move || {
+        self.spawn_independent("retention", move || {
             retention::run(parts().0, parts().1, parts().2, shared_clock.clone(), startup.config.retention.clone())
         });
         let startup = self.clone();
-        self.spawn_restarting("compaction", move || {
+        self.spawn_independent("compaction", move || {
             let compactor = crate::partition::Compactor::new(
                 startup.env.clone(),
                 startup.manager.metrics().clone(),

@@ -82,6 +82,8 @@ impl NodeHealth {
         let led = partitions.iter().filter(|handle| handle.watermarks().role == Role::Leader).count();
         metrics.partitions_hosted.set(gauge(partitions.len() as u64));
         let unhealthy = self.controller.replica_health().problems_of(self.controller.node()).len();
+        metrics.replicas_loaded.set(gauge(self.host.loaded_groups().len() as u64));
+        metrics.replicas_loaded_max.set(gauge(self.host.loaded_replicas_max() as u64));
         metrics.replicas_unhealthy.set(gauge(unhealthy as u64));
         metrics.partitions_led.set(gauge(led as u64));
 
@@ -94,6 +96,7 @@ impl NodeHealth {
         let stats = self.directory.stats();
         metrics.wal_files.set(gauge(stats.wal_files as u64));
         metrics.wal_bytes.set(gauge(stats.wal_bytes));
+        metrics.shared_file_bytes.set(gauge(self.directory.shared_file_bytes()));
         metrics.disk_free_bytes.set(gauge(stats.free_bytes));
 
         let byte_pools = self.gateway.named_pools().map(|(pool, bytes)| (pool, bytes.used(), bytes.limit()));

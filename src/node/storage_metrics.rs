@@ -1,6 +1,7 @@
 //! Samples the bytes that this node stores for each topic, for metrics. The size of a segment may have to be read from
 //! the disk, so a scrape does not wait for it.
 
+use super::sweep;
 use crate::{
     controller::Controller,
     limits,
@@ -16,6 +17,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) async fn run(partitions: Partitions, controller: Controller, metrics: Metrics) {
     loop {
         let hosted: Vec<_> = partitions.all().keys().copied().collect();
+        let pause = sweep::pause_after(hosted.len(), SAMPLE_INTERVAL);
         let mut sizes = BTreeMap::<TopicId, u64>::new();
         for handle in hosted.into_iter().filter_map(|partition| partitions.find(partition)) {
             let bytes = handle.bytes_on_disk().await;
@@ -28,7 +30,7 @@ pub(super) async fn run(partitions: Partitions, controller: Controller, metrics:
         metrics.topic_stored_bytes.replace(label_largest(named.collect()));
         drop(metadata);
 
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        tokio::time::sleep(pause).await;
     }
 }
 

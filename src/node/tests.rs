@@ -40,6 +40,7 @@ mod repair;
 mod retention;
 mod routing;
 mod seeds;
+mod segment_files;
 mod storage;
 mod task_failures;
 

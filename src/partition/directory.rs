@@ -3,14 +3,47 @@
 use super::Handle;
 use crate::{queue::records::RecordTableCache, types::TopicPartition};
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
+
+/// Number of parts of the index for requests. Opening or closing a replica copies one part.
+const SHARD_COUNT: usize = 256;
+
+type HandleMap = BTreeMap<TopicPartition, Handle>;
 
 /// The map of hosted partitions. Requests read it without a lock; it is written only when the node opens or closes a
 /// replica. Clones share the map.
 #[derive(Clone, Default)]
 pub struct Partitions {
-    replicas: Arc<ArcSwap<BTreeMap<TopicPartition, Handle>>>,
+    replicas: Arc<Replicas>,
     record_tables: RecordTableCache,
+}
+
+struct Replicas {
+    /// Copied by a change only while the result of `all` is in use. Its lock also orders the changes of `shards`.
+    ordered: Mutex<Arc<HandleMap>>,
+    shards: Vec<ArcSwap<HandleMap>>,
+}
+
+impl Default for Replicas {
+    fn default() -> Self {
+        Self { ordered: Mutex::default(), shards: (0..SHARD_COUNT).map(|_| ArcSwap::default()).collect() }
+    }
+}
+
+impl Replicas {
+    fn shard(&self, partition: TopicPartition) -> &ArcSwap<HandleMap> {
+        let topic: usize = partition.topic.0.iter().copied().map(usize::from).sum();
+        &self.shards[topic.wrapping_add(partition.partition as usize) % SHARD_COUNT]
+    }
+
+    fn change(&self, partition: TopicPartition, change: impl Fn(&mut HandleMap)) {
+        let mut ordered = self.ordered.lock();
+        change(Arc::make_mut(&mut ordered));
+        let mut shard = HandleMap::clone(&self.shard(partition).load());
+        change(&mut shard);
+        self.shard(partition).store(Arc::new(shard));
+    }
 }
 
 impl Partitions {
@@ -21,12 +54,12 @@ impl Partitions {
 
     /// Returns the local replica of a partition, if there is one.
     pub fn find(&self, partition: TopicPartition) -> Option<Handle> {
-        self.replicas.load().get(&partition).cloned()
+        self.replicas.shard(partition).load().get(&partition).cloned()
     }
 
     /// Returns all hosted partitions, in order.
     pub fn all(&self) -> Arc<BTreeMap<TopicPartition, Handle>> {
-        self.replicas.load_full()
+        self.replicas.ordered.lock().clone()
     }
 
     /// Returns the node's cache of decoded batches, from which the work queues of all partitions deliver single
@@ -36,18 +69,10 @@ impl Partitions {
     }
 
     pub(crate) fn insert(&self, handle: Handle) {
-        self.replicas.rcu(|map| {
-            let mut map = BTreeMap::clone(map);
-            map.insert(handle.partition(), handle.clone());
-            map
-        });
+        self.replicas.change(handle.partition(), |map| drop(map.insert(handle.partition(), handle.clone())));
     }
 
     pub(crate) fn remove(&self, partition: TopicPartition) {
-        self.replicas.rcu(|map| {
-            let mut map = BTreeMap::clone(map);
-            map.remove(&partition);
-            map
-        });
+        self.replicas.change(partition, |map| drop(map.remove(&partition)));
     }
 }

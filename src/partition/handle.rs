@@ -506,6 +506,13 @@ impl Handle {
         self.0.address.send(Request::Panic);
     }
 
+    /// Notes that a client is waiting for the partition to get a leader.
+    pub(crate) fn prioritize_election(&self) {
+        if let Some(raft) = self.0.raft.get() {
+            raft.prioritize_election();
+        }
+    }
+
     /// Transfers leadership to the replica `target`; fails unless this replica leads.
     pub(crate) async fn transfer_leadership(&self, target: ReplicaId) -> Result<(), TransferError> {
         let raft = self.0.raft.get().ok_or(TransferError::NotLeader { hint: None })?;

@@ -17,7 +17,7 @@ use highwater_raft::{GroupId, group::TERMS_PER_ERA};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// The delay during which changes of this node's state are batched into one message.
+/// The shortest delay during which changes of this node's state are batched into one message.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// The interval at which this node's state is sent again even if unchanged, to make up for lost messages.
 const RESEND_INTERVAL: Duration = Duration::from_secs(5);
@@ -203,7 +203,7 @@ pub async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, env: 
             last_recipients = others;
         }
 
-        tokio::time::sleep(BATCH_DELAY).await;
+        tokio::time::sleep(controller.leaders().coalescing_delay(BATCH_DELAY)).await;
         tokio::select! {
             biased;
             result = changed.changed() => if result.is_err() { return },

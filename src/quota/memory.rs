@@ -120,10 +120,42 @@ pub fn replicas_max(config: &Config) -> u32 {
     }
 }
 
+/// A quarter of the memory is kept for loaded replicas.
 fn replicas_max_for_memory(config: &Config, memory: Option<u64>) -> u32 {
-    let fitting = memory.map(|memory| memory.saturating_sub(total_size(config)) / u64::from(limits::REPLICA_BYTES));
-    let replicas = fitting.map_or(limits::REPLICAS_PER_NODE_MAX, |fitting| u32::try_from(fitting).unwrap_or(u32::MAX));
-    replicas.clamp(limits::REPLICAS_PER_NODE_MIN, limits::REPLICAS_PER_NODE_MAX)
+    let spare = memory.map(|memory| memory.saturating_sub(total_size(config)));
+    let fitting = spare.map(|spare| spare / 4 * 3 / u64::from(limits::IDLE_REPLICA_BYTES));
+    let replicas =
+        fitting.map_or(limits::REPLICAS_PER_NODE_DEFAULT, |fitting| u32::try_from(fitting).unwrap_or(u32::MAX));
+    replicas.clamp(limits::REPLICAS_PER_NODE_MIN, limits::REPLICAS_PER_NODE_DEFAULT)
+}
+
+/// The memory that a node has for its replicas.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplicaMemory {
+    /// `topics.loaded_replicas_max`.
+    configured: u32,
+    /// The memory beside caches and pools, if known.
+    spare_bytes: Option<u64>,
+}
+
+impl ReplicaMemory {
+    pub(crate) fn new(config: &Config, env: &crate::runtime::Env) -> Self {
+        let memory = if env.is_simulated() { None } else { memory_bytes(Path::new("/")) };
+        let spare_bytes = memory.map(|memory| memory.saturating_sub(total_size(config)));
+        Self { configured: config.topics.loaded_replicas_max, spare_bytes }
+    }
+
+    /// Returns how many replicas may be loaded on a node that hosts `hosted`.
+    pub(crate) fn loaded_max(self, hosted: usize) -> usize {
+        let idle_bytes = (hosted as u64).saturating_mul(limits::IDLE_REPLICA_BYTES.into());
+        let fitting =
+            self.spare_bytes.unwrap_or(u64::MAX).saturating_sub(idle_bytes) / u64::from(limits::REPLICA_BYTES);
+        let replicas = match self.configured {
+            0 => fitting.clamp(limits::REPLICAS_PER_NODE_MIN.into(), limits::LOADED_REPLICAS_MAX.into()),
+            configured => configured.into(),
+        };
+        usize::try_from(replicas).unwrap_or(usize::MAX)
+    }
 }
 
 /// Returns the minimum of the machine's memory and the limits of this process's control group and its parents, in
@@ -157,13 +189,13 @@ mod tests {
     #[test]
     fn maximum_number_of_replicas_per_node_scales_with_its_memory() {
         let mut config = Config::default();
-        let limit_for_gib = |gib: u64| replicas_max_for_memory(&config, Some(gib << 30));
+        let limit_for_mib = |mib: u64| replicas_max_for_memory(&config, Some(mib << 20));
         assert_eq!(
-            (limit_for_gib(1), limit_for_gib(2), limit_for_gib(1_000)),
-            (425, 1_192, limits::REPLICAS_PER_NODE_MAX)
+            (limit_for_mib(512), limit_for_mib(1_024), limit_for_mib(1_000_000)),
+            (1_223, limits::REPLICAS_PER_NODE_DEFAULT, limits::REPLICAS_PER_NODE_DEFAULT)
         );
         assert_eq!(replicas_max_for_memory(&config, Some(0)), limits::REPLICAS_PER_NODE_MIN);
-        assert_eq!(replicas_max_for_memory(&config, None), limits::REPLICAS_PER_NODE_MAX);
+        assert_eq!(replicas_max_for_memory(&config, None), limits::REPLICAS_PER_NODE_DEFAULT);
         assert!(memory_bytes(Path::new("/")).is_none_or(|bytes| bytes > 1 << 26));
         config.topics.replicas_max = 7;
         assert_eq!(replicas_max(&config), 7);

@@ -15,6 +15,7 @@ mod rate;
 mod registry;
 
 pub use limiter::Backlog;
+pub(crate) use memory::ReplicaMemory;
 #[cfg(feature = "rocketmq")]
 pub(crate) use memory::SIZE_BYTES_MIN;
 #[cfg(any(feature = "rocketmq", feature = "amqp"))]

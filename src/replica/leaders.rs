@@ -6,8 +6,11 @@
 use crate::types::NodeId;
 use highwater_raft::GroupId;
 use parking_lot::{Mutex, MutexGuard};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;
+
+/// Pause, for each Raft group, between two passes over all of them. It is some twenty times the cost of a pass.
+const PAUSE_PER_GROUP: Duration = Duration::from_micros(20);
 
 /// The leader of a Raft group in one epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +118,17 @@ impl Leaders {
     /// changes: replica health.
     pub fn notify_subscribers(&self) {
         self.0.changed.send_modify(|count| *count += 1);
+    }
+
+    /// Returns for how long a subscriber that passes over all Raft groups lets changes accumulate, at least `shortest`.
+    /// Its share of the CPU then does not grow with their number, however often leaders change.
+    pub(crate) fn coalescing_delay(&self, shortest: Duration) -> Duration {
+        Self::coalescing_delay_for(self.lock().groups.len(), shortest)
+    }
+
+    /// Like [`Self::coalescing_delay`], for a subscriber that passes over this many Raft groups.
+    pub(crate) fn coalescing_delay_for(groups: usize, shortest: Duration) -> Duration {
+        shortest.max(PAUSE_PER_GROUP * u32::try_from(groups).unwrap_or(u32::MAX))
     }
 
     /// Removes a deleted Raft group.

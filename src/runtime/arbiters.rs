@@ -1,5 +1,5 @@
 //! Arbiters: the threads that run actors. A real node has threads of its own; in simulation everything runs on the
-//! current thread. Work is placed on them through [`Arbiters::run`] only.
+//! current thread. Actors are placed on them through [`Arbiters::run`] only.
 
 use super::catch_panic;
 use crate::{
@@ -7,6 +7,7 @@ use crate::{
     clock,
 };
 use actix::{Actor, Addr, AsyncContext, Context};
+use futures_util::FutureExt as _;
 use highwater_raft::env::Env;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
@@ -15,11 +16,12 @@ use std::{
     io,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 use tokio::{
+    runtime::Handle,
     sync::{mpsc, oneshot, watch},
     time::Instant,
 };
@@ -30,8 +32,12 @@ pub struct Arbiters(Arc<Mode>);
 
 enum Mode {
     CurrentThread,
-    Dedicated { arbiters: Vec<Arbiter>, heartbeats: Heartbeats, on_exit: ExitCallback },
+    Dedicated { arbiters: Vec<Arbiter>, heartbeats: Heartbeats, on_exit: ExitCallback, background_tasks: AtomicUsize },
 }
+
+/// Number of arbiters from which they share the connections between nodes. With fewer, the additional thread crossings
+/// cost more than one arbiter's share of the work.
+const SPREAD_NETWORK_ARBITERS_MIN: usize = 4;
 
 /// The callback for an arbiter that exits unexpectedly.
 type ExitCallback = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
@@ -126,7 +132,7 @@ impl Arbiters {
             let heartbeats = heartbeats.clone();
             arbiter.submit(move || drop(tokio::task::spawn_local(heartbeats.run(n))));
         }
-        Ok(Self(Arc::new(Mode::Dedicated { arbiters, heartbeats, on_exit })))
+        Ok(Self(Arc::new(Mode::Dedicated { arbiters, heartbeats, on_exit, background_tasks: AtomicUsize::new(0) })))
     }
 
     /// Sets the callback for an arbiter that exits unexpectedly, taking all its tasks with it. The callback may run on
@@ -188,6 +194,34 @@ impl Arbiters {
             }
         }
         receiver.await.map_err(|_| ArbitersError::Stopped { arbiter })
+    }
+
+    /// Starts a background task on the next arbiter, counting down from the last, and does not wait for it. A stopped
+    /// arbiter drops the task.
+    pub(crate) fn spawn_background<F>(&self, env: &Env, start: impl FnOnce() -> F + Send + 'static)
+    where
+        F: Future<Output = ()> + 'static,
+    {
+        let arbiter = match &*self.0 {
+            Mode::CurrentThread => 0,
+            Mode::Dedicated { arbiters, background_tasks, .. } => {
+                arbiters.len() - 1 - background_tasks.fetch_add(1, Relaxed) % arbiters.len()
+            }
+        };
+        // The first poll hands the task over.
+        let _ = self.run(env, arbiter, start).now_or_never();
+    }
+
+    /// Returns the runtimes for the connections between nodes; none if they are to stay on arbiter 0. The list starts
+    /// with arbiter 1, which thus receives from peers while arbiter 0 receives from clients.
+    pub(crate) async fn network_runtimes(&self, env: &Env) -> Result<Vec<Handle>, ArbitersError> {
+        let mut runtimes = Vec::new();
+        if self.len() >= SPREAD_NETWORK_ARBITERS_MIN {
+            for arbiter in 1..self.len() {
+                runtimes.push(self.run(env, arbiter, || async { Handle::current() }).await?);
+            }
+        }
+        Ok(runtimes)
     }
 
     /// Stops the threads, dropping the tasks that still run on them.
@@ -286,6 +320,29 @@ mod tests {
             .collect();
         assert!(ids[0] != ids[1] && ids[1] != ids[2] && ids[0] != ids[2]);
         arbiters.stop();
+    }
+
+    #[tokio::test]
+    async fn background_tasks_take_the_arbiters_in_turn() {
+        let arbiters = Arbiters::spawn("test-turns", 3).unwrap();
+        let mut threads = Vec::new();
+        for _ in 0..4 {
+            let (sender, thread) = oneshot::channel();
+            let name = || std::thread::current().name().unwrap().to_owned();
+            arbiters.spawn_background(&Env::real(), move || async move { sender.send(name()).unwrap() });
+            threads.push(thread.await.unwrap());
+        }
+        assert_eq!(threads, ["test-turns-2", "test-turns-1", "test-turns-0", "test-turns-2"]);
+        arbiters.stop();
+    }
+
+    #[tokio::test]
+    async fn peer_connections_leave_the_first_arbiter_only_on_nodes_with_enough_arbiters() {
+        for (count, runtimes) in [(1, 0), (3, 0), (4, 3)] {
+            let arbiters = Arbiters::spawn("test-network", count).unwrap();
+            assert_eq!(arbiters.network_runtimes(&Env::real()).await.unwrap().len(), runtimes);
+            arbiters.stop();
+        }
     }
 
     #[test]

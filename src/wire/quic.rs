@@ -2,7 +2,7 @@
 //! a fixed-size header, an encoded message and a body (record batches).
 //!
 //! Invariants:
-//! - no buffer is larger than its frame, or than twice what has arrived, whatever a header claims;
+//! - no buffer is larger than its frame, or, on a node, than twice what has arrived, whatever a header claims;
 //! - limits and admission are checked before the first byte is buffered;
 //! - `receive` may be dropped at any await: what has arrived stays in the stream;
 //! - a malformed or truncated frame closes the connection, and the reason is sent to the peer;
@@ -57,6 +57,8 @@ const COALESCE_THRESHOLD_BYTES: usize = 16 << 10;
 const READ_CHUNK_BYTES: usize = 64 << 10;
 /// Initial size of a frame's receive buffer, in bytes; the buffer grows only as bytes arrive.
 const INITIAL_BUFFER_BYTES: usize = 16 << 10;
+/// The same on a client: enough for a full fetch response, whose records would be copied each time the buffer grows.
+const CLIENT_INITIAL_BUFFER_BYTES: usize = limits::FETCH_BYTES_MAX as usize + (1 << 20);
 
 /// Requested size of a UDP socket's send and receive buffers: with the usual 208 KiB a burst of large frames loses
 /// packets in the kernel.
@@ -177,7 +179,11 @@ pub async fn connect(
     let connection = connecting
         .await
         .map_err(|e| StreamClosed(format!("failed to connect to {address}: {}", map_connection_error(e).0)))?;
-    Ok(QuicConnection { message_bytes_max: limits::RESPONSE_MESSAGE_BYTES_MAX, ..QuicConnection::new(connection) })
+    Ok(QuicConnection {
+        message_bytes_max: limits::RESPONSE_MESSAGE_BYTES_MAX,
+        initial_buffer_bytes: CLIENT_INITIAL_BUFFER_BYTES,
+        ..QuicConnection::new(connection)
+    })
 }
 
 /// A connection over QUIC.
@@ -187,6 +193,8 @@ pub struct QuicConnection {
     /// Size limit of a received frame's message, in bytes. A client's limit is higher than a node's, as responses may
     /// be longer than requests.
     message_bytes_max: u32,
+    /// Bytes allocated for a received frame before they have arrived.
+    initial_buffer_bytes: usize,
     /// The connection's receive window, in bytes.
     receive_window: Arc<AtomicU32>,
 }
@@ -195,7 +203,12 @@ impl QuicConnection {
     /// Wraps an established connection on the accepting side.
     pub fn new(connection: quinn::Connection) -> Self {
         let receive_window = Arc::new(AtomicU32::new(CONNECTION_WINDOW));
-        Self { connection, message_bytes_max: limits::FRAME_MESSAGE_BYTES_MAX, receive_window }
+        Self {
+            connection,
+            message_bytes_max: limits::FRAME_MESSAGE_BYTES_MAX,
+            initial_buffer_bytes: INITIAL_BUFFER_BYTES,
+            receive_window,
+        }
     }
 
     /// Sets the connection's flow-control window for each direction, in bytes.
@@ -240,6 +253,7 @@ impl QuicConnection {
         QuicReceiver {
             connection: self.connection.clone(),
             message_bytes_max: self.message_bytes_max,
+            initial_buffer_bytes: self.initial_buffer_bytes,
             stream,
             admission_check: None,
             chunk: Bytes::new(),
@@ -395,6 +409,7 @@ fn encode_chunks(frames: Vec<Frame>) -> Vec<Bytes> {
 struct QuicReceiver {
     connection: quinn::Connection,
     message_bytes_max: u32,
+    initial_buffer_bytes: usize,
     stream: quinn::RecvStream,
     admission_check: Option<AdmissionCheck>,
     /// Bytes read from the stream and not yet consumed.
@@ -439,7 +454,7 @@ impl QuicReceiver {
                     self.last_received_at = clock::now();
                 }
                 let header = self.read_header().await?;
-                let initial_range = 0..header.payload_len().min(INITIAL_BUFFER_BYTES);
+                let initial_range = 0..header.payload_len().min(self.initial_buffer_bytes);
                 let admitted = self.admission_check.as_mut().is_none_or(|check| check(&header, initial_range));
                 *self.current_frame.insert((header, admitted))
             }
@@ -474,9 +489,9 @@ impl QuicReceiver {
     fn buffer_bytes(&mut self, count: usize, header: &Header) -> bool {
         let len = self.buffer.len();
         let payload_len = header.payload_len();
-        let admitted_bytes = self.buffer.capacity().max(payload_len.min(INITIAL_BUFFER_BYTES));
+        let admitted_bytes = self.buffer.capacity().max(payload_len.min(self.initial_buffer_bytes));
         if self.buffer.capacity() < len + count {
-            let capacity = (2 * len).max(INITIAL_BUFFER_BYTES).max(len + count).min(payload_len);
+            let capacity = (2 * len).max(self.initial_buffer_bytes).max(len + count).min(payload_len);
             if capacity > admitted_bytes
                 && !self.admission_check.as_mut().is_none_or(|check| check(header, admitted_bytes..capacity))
             {
@@ -485,7 +500,8 @@ impl QuicReceiver {
             self.buffer.reserve_exact(capacity - len);
         }
 
-        self.buffer.extend_from_slice(&self.chunk.split_to(count));
+        self.buffer.extend_from_slice(&self.chunk[..count]);
+        self.chunk.advance(count);
         true
     }
 

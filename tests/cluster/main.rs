@@ -51,3 +51,4 @@ mod security;
 mod service;
 mod shutdown;
 mod support;
+mod write_amplification;

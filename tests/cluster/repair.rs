@@ -203,11 +203,13 @@ fn partition_files(cluster: &Cluster, suffix: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The first record of node 3's oldest replica: its segment, and where it is. Other bytes of a segment may be padding,
+/// The first record of node 3's oldest replica: its segment or shared file, and where it is. Other bytes of a segment may be padding,
 /// which is never read, and newer records may still be read from the write-ahead log.
 fn oldest_record(cluster: &Cluster) -> (PathBuf, u64) {
     let first = b"before 00000";
-    let found = partition_files(cluster, ".seg").into_iter().filter_map(|path| {
+    let wal = fs::read_dir(cluster.data_dir(3).join("wal")).unwrap().map(|file| file.unwrap().path());
+    let shared = wal.filter(|path| path.extension().is_some_and(|suffix| suffix == "shared"));
+    let found = partition_files(cluster, ".seg").into_iter().chain(shared).filter_map(|path| {
         let position = fs::read(&path).ok()?.windows(first.len()).position(|window| window == first)?;
         Some((fs::metadata(&path).ok()?.modified().ok()?, path, position as u64))
     });

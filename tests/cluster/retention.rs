@@ -25,15 +25,22 @@ const RECORD_BYTES: usize = 16 << 10;
 const RECORD_OVERHEAD_BYTES_MAX: u64 = 1 << 10;
 const RECORDS: u64 = 2_048;
 
-/// Bytes in the segments of a node's partitions.
+/// Bytes in the segments of a node's partitions, with the payloads in shared files that they refer to.
 fn segment_bytes(data: &Path) -> u64 {
     let groups = fs::read_dir(data.join("groups")).into_iter().flatten();
     // Raft groups with lower ids are internal to the cluster.
     let is_partition = |name: &str| u64::from_str_radix(name.get(..16).unwrap_or(""), 16).is_ok_and(|id| id >= 1_024);
     let partitions = groups.filter_map(Result::ok).filter(|entry| is_partition(&entry.file_name().to_string_lossy()));
     let files = partitions.flat_map(|entry| fs::read_dir(entry.path()).into_iter().flatten()).filter_map(Result::ok);
-    let segments = files.filter(|file| file.file_name().to_string_lossy().ends_with(".seg"));
-    segments.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+    let size = |file: fs::DirEntry| {
+        let name = file.file_name().into_string().ok()?;
+        match name.strip_suffix(".refs") {
+            // The name of a reference list ends with the size of its payloads.
+            Some(name) => u64::from_str_radix(name.rsplit('-').next()?, 16).ok(),
+            None => file.metadata().ok().filter(|_| name.ends_with(".seg")).map(|file| file.len()),
+        }
+    };
+    files.filter_map(size).sum()
 }
 
 async fn produce_records(client: &Client, name: &TopicName) {

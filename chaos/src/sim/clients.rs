@@ -102,6 +102,7 @@ pub(super) async fn run_producer(world: Rc<World>, process: u32) {
 
         let delay_ms = world.env.random_below(40);
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        world.wait_while_producers_pause().await;
     }
 
     let _ = producer.close().await;

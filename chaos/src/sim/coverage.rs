@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 /// States that a set of runs must reach. The string literals are reported by the product's `observe::reached`; the
 /// simulator itself counts the states that are named by constants.
-const COVERAGE_POINTS: [&str; 26] = [
+const COVERAGE_POINTS: [&str; 30] = [
     UNSYNCED_BYTES_LOST,
     TORN_WRITE,
     SEND_FAILED,
@@ -23,7 +23,11 @@ const COVERAGE_POINTS: [&str; 26] = [
     "proposal refused in mid-pipeline",
     "split vote",
     "transfer timed out",
+    "replica unloaded",
+    "unloaded leader resumed its term",
     "write-ahead log file recycled",
+    "write-ahead log file shared",
+    "holes punched into a shared file",
     "tail carried forward",
     "duplicate answered with its original offset",
     "trim past a follower",

@@ -187,6 +187,11 @@ impl Options {
         Self { schedule: Arc::new(schedule), ..self }
     }
 
+    /// Returns these options with replicas that are unloaded as soon as they are idle.
+    pub fn with_unloading(self) -> Self {
+        Self { schedule: Arc::new(FaultSchedule { unloading: true, ..FaultSchedule::clone(&self.schedule) }), ..self }
+    }
+
     /// Returns these options with JMS clients.
     pub fn with_amqp(mut self) -> Self {
         self.protocols.push(Protocol::Amqp);

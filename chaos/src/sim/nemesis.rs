@@ -243,8 +243,11 @@ fn draw_fault(world: &World, kind: FaultKind) -> Fault {
                 21 + u32::try_from(world.env.random_below(world.options.schedule.members.into())).unwrap_or(0);
             Fault::IsolateClient { process, ms: random_between(world, 1_000, 6_000) }
         }
-        FaultKind::BitFlip if world.env.random_below(2) == 0 => draw_bit_flip(world, ".seg"),
-        FaultKind::BitFlip => draw_bit_flip(world, "wal/"),
+        FaultKind::BitFlip => match world.env.random_below(6) {
+            0 | 1 => draw_bit_flip(world, ".seg"),
+            2 => draw_bit_flip(world, ".shared"),
+            _ => draw_bit_flip(world, "wal/"),
+        },
         FaultKind::Wipe => match world.pick_node_to_damage() {
             Some(node) => Fault::Wipe { node, down_ms: random_between(world, 100, 2_000) },
             None => Fault::BreakConnections { from: 2, to: 1 },

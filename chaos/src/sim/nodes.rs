@@ -328,8 +328,11 @@ impl World {
     pub(super) fn flip_bit(&self, id: u32, path_contains: &str, random: u64) -> bool {
         let mut flipped = false;
         self.with_disk(id, |disk| {
-            let files: Vec<_> =
-                disk.files().into_iter().filter(|(path, len)| *len > 0 && path.contains(path_contains)).collect();
+            // Shared files are in `wal/` too, but their content belongs to segments.
+            let is_wanted = |path: &str| {
+                path.contains(path_contains) && !(path_contains.contains("wal") && path.ends_with(".shared"))
+            };
+            let files: Vec<_> = disk.files().into_iter().filter(|(path, len)| *len > 0 && is_wanted(path)).collect();
             let Some((path, len)) =
                 usize::try_from(random).ok().and_then(|random| files.get(random % files.len().max(1)))
             else {
@@ -424,6 +427,7 @@ fn node_config(options: &Options, net: &Net, id: u32, seeds: &[u32]) -> Config {
     config.log.free_bytes_min = 1 << 20;
     config.retention.check_ms = 1_000;
     config.retention.compaction_bytes = super::compaction::MEMORY_BYTES;
+    config.topics.loaded_replicas_max = u32::from(options.schedule.unloading);
     config.listeners.0.clear();
 
     if let Some(address) = net.address_of(id) {

@@ -77,6 +77,7 @@ async fn send_batches(
             break;
         }
         tokio::time::sleep(Duration::from_millis(world.env.random_below(6))).await;
+        world.wait_while_producers_pause().await;
     }
 
     let _ = tokio::time::timeout(Duration::from_secs(10), responses).await;

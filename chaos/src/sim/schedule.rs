@@ -111,6 +111,9 @@ pub struct FaultSchedule {
     /// Whether clients with transactions run too, with crashes aimed at the steps of a transaction.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub transactions: bool,
+    /// Whether nodes unload each replica as soon as it is idle, and the producers pause now and then.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unloading: bool,
 }
 
 impl Default for FaultSchedule {
@@ -143,6 +146,7 @@ impl Default for FaultSchedule {
             membership: None,
             compaction: false,
             transactions: false,
+            unloading: false,
         }
     }
 }

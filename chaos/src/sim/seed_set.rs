@@ -364,6 +364,7 @@ mod tests {
                 compaction: false,
                 transactions: false,
                 amqp: false,
+                unloading: false,
                 full_every: super::super::FULL_MODE_SEED_INTERVAL,
             };
             let mut full = (0, 0);

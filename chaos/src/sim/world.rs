@@ -477,6 +477,20 @@ impl World {
         }
     }
 
+    /// With unloading, waits while all producers of the main topic pause, so that its replicas become idle. Each pause
+    /// takes another share of its period, so that writes arrive before, during and after an unload.
+    pub(super) async fn wait_while_producers_pause(&self) {
+        const PERIOD_MS: u64 = 3_000;
+        let now_ms = self.now_us() / 1_000;
+        let period = now_ms / PERIOD_MS;
+        let pause_ms =
+            highwater_raft::observe::digest([&self.options.seed.to_be_bytes()[..], &period.to_be_bytes()[..]])
+                % (PERIOD_MS * 3 / 4);
+        if self.options.schedule.unloading && now_ms % PERIOD_MS < pause_ms {
+            tokio::time::sleep(Duration::from_millis(pause_ms - now_ms % PERIOD_MS)).await;
+        }
+    }
+
     /// Whether the fault phase has ended.
     pub(super) fn faults_stopped(&self) -> bool {
         self.faults_stopped.get()

@@ -60,4 +60,7 @@ impl Disk for FdRetryDisk {
     fn free_bytes(&self) -> io::Result<u64> {
         self.0.free_bytes()
     }
+    fn has_journal(&self) -> bool {
+        self.0.has_journal()
+    }
 }

@@ -240,6 +240,20 @@ impl Disk for RealDisk {
         let fs = rustix::fs::statvfs(&self.root).map_err(|e| with_path(e.into(), "get free space of", &self.root))?;
         Ok(fs.f_bavail.saturating_mul(fs.f_frsize))
     }
+    #[cfg(target_os = "linux")]
+    fn has_journal(&self) -> bool {
+        ext4_journal_task(&self.root).is_none_or(|task| task.trim() != "<none>")
+    }
+}
+
+/// Returns what sysfs reports as the journal's thread, if `path` is on ext4.
+#[cfg(target_os = "linux")]
+fn ext4_journal_task(path: &Path) -> Option<String> {
+    use std::os::unix::fs::MetadataExt;
+    let device = fs::metadata(path).ok()?.dev();
+    let link = format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+    let target = fs::read_link(link).ok()?;
+    fs::read_to_string(Path::new("/sys/fs/ext4").join(target.file_name()?).join("journal_task")).ok()
 }
 
 struct RealFile {
@@ -397,6 +411,37 @@ impl File for RealFile {
     }
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
         ready_future(self.file.set_len(len).map_err(|e| with_path(e, "set length of", &self.path)))
+    }
+    #[cfg(target_os = "linux")]
+    fn punch_hole<'a>(&'a self, position: u64, len: u64) -> BoxFuture<'a, io::Result<()>> {
+        use rustix::{fs::FallocateFlags, io::Errno};
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let punched = rustix::fs::fstatfs(&self.file).and_then(|file_system| match file_system.f_type {
+            // ext4, XFS, tmpfs and overlayfs. Others, such as btrfs and ZFS, accept the call but free only larger units.
+            0xef53 | 0x5846_5342 | 0x0102_1994 | 0x794c_7630 => {
+                rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, flags, position, len))
+            }
+            _ => Err(Errno::OPNOTSUPP),
+        });
+        let punched = punched.map_err(|error| match error {
+            // File systems and sandboxes differ in how they reject the call.
+            Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM => io::ErrorKind::Unsupported.into(),
+            other => io::Error::from(other),
+        });
+        ready_future(punched.map_err(|e| with_path(e, "punch a hole into", &self.path)))
+    }
+    #[cfg(target_os = "linux")]
+    fn occupied_bytes<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>> {
+        use std::os::unix::fs::MetadataExt;
+        // `st_blocks` counts units of 512 bytes, whatever the block size.
+        let bytes = self.file.metadata().map(|metadata| metadata.blocks() * 512);
+        ready_future(bytes.map_err(|e| with_path(e, "get size of", &self.path)))
+    }
+    #[cfg(target_os = "linux")]
+    fn prefetch(&self, position: u64, len: u64) {
+        if let Some(len) = std::num::NonZeroU64::new(len) {
+            let _ = rustix::fs::fadvise(&self.file, position, Some(len), rustix::fs::Advice::WillNeed);
+        }
     }
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         ready_future(evict_page_cache(&self.file).map_err(|e| with_path(e, "evict cached pages of", &self.path)))

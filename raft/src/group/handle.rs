@@ -9,7 +9,7 @@ use crate::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 use tokio::sync::watch;
 
@@ -46,7 +46,7 @@ impl Group {
     /// Runs a read-index barrier: confirms with a quorum that this replica still leads, then waits until all entries
     /// committed before the call are applied here. Returns the index of the last of those entries.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
-        self.replica.read_index_barrier().await
+        self.replica.load().await?.read_index_barrier().await
     }
 
     /// Makes this replica campaign at once, while the other voters wait for the length of a leader lease. Meant for a
@@ -55,15 +55,27 @@ impl Group {
         self.replica.campaign_first();
     }
 
+    /// Keeps this replica from being [unloaded](super::RaftHost::set_loaded_replicas_max), so that its operations and
+    /// elections never wait for those of other groups.
+    pub fn keep_loaded(&self) {
+        self.replica.keeps_loaded.store(true, Relaxed);
+    }
+
+    /// Notes that a client is waiting for this group to get a leader. If the replica is unloaded, its election then
+    /// comes before those of other groups.
+    pub fn prioritize_election(&self) {
+        self.replica.prioritize_election();
+    }
+
     /// Adds a replica that gets the log but does not vote.
     pub async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> Result<(), ChangeError> {
-        self.replica.add_learner(replica, node).await
+        self.replica.load().await?.add_learner(replica, node).await
     }
 
     /// Sets the voters, which must be members already. Former voters leave the group if `remove_others` is set, else
     /// they stay as learners.
     pub async fn set_voters(&self, voters: BTreeSet<ReplicaId>, remove_others: bool) -> Result<(), ChangeError> {
-        self.replica.set_voters(voters, remove_others).await
+        self.replica.load().await?.set_voters(voters, remove_others).await
     }
 
     /// Returns the members in this replica's log, which may be uncommitted or slightly outdated.
@@ -73,19 +85,20 @@ impl Group {
 
     /// Confirms with a quorum that this replica leads in `term`, and returns the members if they are committed.
     pub async fn confirm_members(&self, term: u64) -> Result<Members, ChangeError> {
-        self.replica.confirm_members(term).await
+        self.replica.load().await?.confirm_members(term).await
     }
 
     /// Makes a change, provided that the group still has the leader and the members of `current`.
     pub async fn change_members(&self, current: &Members, change: MemberChange) -> Result<(), ChangeError> {
-        self.replica.change_members(current, change).await
+        self.replica.load().await?.change_members(current, change).await
     }
 
     /// Transfers leadership to another voter, after confirming that it responds and has caught up. If `to` then has not
     /// taken over within `Timing::transfer`, the other voters are asked to start an election.
     pub async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
-        self.replica.confirm_successor(to).await?;
-        self.replica.transfer(to).await
+        let instance = self.replica.load().await?;
+        instance.confirm_successor(to).await?;
+        instance.transfer(to).await
     }
 
     /// Gives up the leadership of `term` without a successor and without using the disk: this replica stops sending

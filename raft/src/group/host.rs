@@ -45,9 +45,10 @@ pub struct HostOptions {
     pub append_window: usize,
     /// Maximum bytes of in-flight append requests to one follower.
     pub append_window_bytes: usize,
-    /// Maximum time for which a new commit index is held back, so that it can travel with the next entry. Zero sends it
+    /// Time for which a new commit index is held back, so that it can travel with the next entry. Zero sends it
     /// at once, which costs a lone entry a second round trip. Under load, 1 append in 100 carries only a commit index
-    /// if this is 3 ms, and 1 in 12 if it is 1 ms.
+    /// if this is 3 ms, and 1 in 12 if it is 1 ms. A node with many busy groups and slow appends extends the time, to
+    /// [`Timing::heartbeat`] at most.
     pub commit_hold: Duration,
     /// Limit on the entry bytes in one append request.
     pub append_bytes: usize,
@@ -216,6 +217,30 @@ impl RaftHost {
     /// the bulk lane, and `catch_up_bytes_per_s` does not apply to them.
     pub fn set_move_limits(&self, learners: BTreeMap<(GroupId, ReplicaId), super::MoveLimit>) {
         self.node.net.move_throttle.set(learners);
+    }
+
+    /// Sets the number of loaded replicas that this node has memory for, at up to 1.4 MB each; the default is 4,000.
+    ///
+    /// Idle replicas are unloaded, and loaded again when they are needed. The closer the node is to this number, the
+    /// sooner it unloads and the slower it loads. Replicas that are in use stay loaded even beyond it.
+    pub fn set_loaded_replicas_max(&self, replicas: usize) {
+        self.node.net.residency.set_loaded_max(replicas);
+    }
+
+    /// Returns the groups whose replica is loaded. The role, members and log of the others do not change.
+    pub fn loaded_groups(&self) -> BTreeSet<GroupId> {
+        self.node.net.residency.loaded_groups()
+    }
+
+    /// Returns the number that [`set_loaded_replicas_max`](Self::set_loaded_replicas_max) has set.
+    pub fn loaded_replicas_max(&self) -> usize {
+        self.node.net.residency.loaded_max()
+    }
+
+    /// Returns the groups whose replica was unloaded since the previous call. A task that polls these and the
+    /// [loaded ones](Self::loaded_groups) misses no change of a replica.
+    pub fn take_unloaded_groups(&self) -> BTreeSet<GroupId> {
+        self.node.net.residency.take_unloaded_groups()
     }
 
     /// Returns the bytes sent so far to followers that were far behind.

@@ -6,11 +6,13 @@
 use super::{
     Applied, Checkpoint, Entry, Group, ReadError, Stamp, checkpoint,
     context::DirectoryContext,
+    core::RecyclerJob,
     entry::{EntryHeader, ReplicaKey},
     index::SparseIndex,
     io::write_atomically,
     reader::{ReadPurpose, WalEntryRef},
-    segment::{self, DAMAGED_SUFFIX, Segment, SegmentCursor},
+    segment::{self, DAMAGED_SUFFIX, Segment, SegmentCursor, StoredEntry},
+    shared_reader,
     state::{EntryLocation, GroupState, SharedGroupState},
 };
 use crate::observe;
@@ -83,6 +85,7 @@ impl Group {
     }
 
     /// Reads the entries of one segment for which `filter` is true, from the position that `start` finds in its index.
+    /// `filter` must not depend on the payload, which may not be loaded yet.
     async fn scan_segment(
         &self,
         purpose: ReadPurpose,
@@ -125,6 +128,9 @@ impl Group {
     async fn quarantine(&self, first: u64, end: u64, error: &io::Error) -> Result<Vec<Applied>, ReadError> {
         let (group, path) = {
             let mut state = self.shared.state();
+            if state.removed {
+                return Err(io::Error::new(io::ErrorKind::NotFound, "the replica has been removed").into());
+            }
             let Some(segment) = state.segments.iter_mut().find(|s| s.first == first) else {
                 // Retention removed the segment meanwhile.
                 return Err(ReadError::BelowStart { start: state.start_offset });
@@ -224,10 +230,13 @@ impl Group {
             .readers
             .run(ReadPurpose::Fetch, move || async move { rewrite_segment(&context, owner, &segment, &entries).await })
             .await??;
+        let _ = self.core.recycler_jobs.send(RecyclerJob::Reclaim);
 
         if let Some(replaced) = self.shared.state().segments.iter_mut().find(|s| s.first == first) {
             replaced.damaged = false;
             replaced.index = None;
+            // The new file is longer if the old one had references.
+            replaced.len = 0;
             observe::reached("damaged segment replaced");
         }
         Ok(())
@@ -412,6 +421,9 @@ async fn rewrite_segment(
     for applied in entries {
         segment::encode_entry(owner, applied, &mut parts);
     }
+
+    // The new file holds all its payloads. After a crash in between, the segment is still damaged.
+    context.release_references(owner, segment.first..segment.first + entries.len() as u64).await?;
     let path = segment.path(owner);
     write_atomically(&*context.disk, &segment::replica_dir(owner), &path, parts.concat().into()).await?;
     context.disk.remove(&segment.index_path(owner)).await?;
@@ -442,42 +454,44 @@ async fn read_segment_range(
     filter: impl Fn(&Applied) -> bool,
     bytes_max: usize,
 ) -> io::Result<Vec<Applied>> {
-    let index = load_and_cache_index(context, shared, range).await?;
-    collect_entries(context, shared.owner, range, start(&index), filter, bytes_max).await
+    let start = start(&*load_and_cache_index(context, shared, range).await?);
+    if start == u64::MAX {
+        return Ok(Vec::new());
+    }
+
+    let mut cursor = SegmentCursor::open(&*context.disk, shared.owner, &range.segment, range.is_open, start).await?;
+    if context.references.has_lists(shared.owner, range.segment.first..range.end) {
+        cursor.expect_references();
+    }
+    let entries = collect_entries(&mut cursor, range, filter, bytes_max).await?;
+    shared_reader::load_payloads(context, entries, &mut cursor).await
 }
 
 async fn collect_entries(
-    context: &DirectoryContext,
-    owner: ReplicaKey,
+    cursor: &mut SegmentCursor,
     range: &SegmentRange,
-    start: u64,
     filter: impl Fn(&Applied) -> bool,
     bytes_max: usize,
-) -> io::Result<Vec<Applied>> {
-    let mut entries: Vec<Applied> = Vec::new();
-    if start == u64::MAX {
-        return Ok(entries);
-    }
-
-    let mut cursor = SegmentCursor::open(&*context.disk, owner, &range.segment, range.is_open, start).await?;
+) -> io::Result<Vec<StoredEntry>> {
+    let mut entries = Vec::new();
     let mut bytes = 0;
     let mut next = None;
-    while let Some((applied, _)) = cursor.next().await? {
-        let index = applied.entry.index;
+    while let Some(stored) = cursor.next().await? {
+        let index = stored.applied.entry.index;
         if next.is_some_and(|next| next != index) || index >= range.end {
             return Err(super::io::corruption_error(format!("unexpected entry {index} in segment, expected {next:?}")));
         }
         next = Some(index + 1);
 
-        if !filter(&applied) {
+        if !filter(&stored.applied) {
             continue;
         }
 
-        bytes += applied.entry.payload.len();
+        bytes += stored.payload_len();
         if bytes > bytes_max && !entries.is_empty() {
             return Ok(entries);
         }
-        entries.push(applied);
+        entries.push(stored);
         // The peeked length is unverified. If it is damaged, this read only ends early, and the next read detects the
         // damage.
         if bytes >= bytes_max || cursor.peek_len().await? > bytes_max - bytes {

@@ -5,6 +5,7 @@
 
 use super::{
     io::{clone_error, closed_error},
+    references::ReferenceIndex,
     state::SharedGroupState,
     wal_files::{LiveWalFiles, SpareFiles},
 };
@@ -88,12 +89,15 @@ pub(super) struct DirectoryContext {
     pub(super) spares: SpareFiles,
     pub(super) gauges: Gauges,
     pub(super) space: SpaceState,
+    pub(super) sharing: SharingState,
+    pub(super) references: ReferenceIndex,
     groups: Mutex<BTreeMap<GroupId, Arc<SharedGroupState>>>,
     failure: watch::Sender<Option<Arc<io::Error>>>,
 }
 
 impl DirectoryContext {
     pub(super) fn new(id: DirectoryId, disk: Arc<dyn Disk>, options: Options, env: Env) -> Self {
+        let sharing = SharingState { has_journal: AtomicBool::new(disk.has_journal()), ..SharingState::default() };
         Self {
             id,
             disk,
@@ -103,6 +107,8 @@ impl DirectoryContext {
             spares: SpareFiles::default(),
             gauges: Gauges::new(),
             space: SpaceState::default(),
+            sharing,
+            references: ReferenceIndex::default(),
             groups: Mutex::default(),
             failure: watch::Sender::new(None),
         }
@@ -158,6 +164,19 @@ pub(super) struct SpaceState {
     /// Whether a `RecyclerJob::ManageSpace` is queued.
     pub(super) is_check_queued: AtomicBool,
     pub(super) wait_warnings: LogLimiter,
+}
+
+/// What decides whether segments may refer to WAL files; see [`sharing`](super::sharing).
+#[derive(Default)]
+pub(super) struct SharingState {
+    pub(super) is_allowed: AtomicBool,
+    /// What [`Disk::has_journal`] returned at the start.
+    pub(super) has_journal: AtomicBool,
+    /// Whether this process has tried to punch a hole, and whether the file system has rejected that.
+    pub(super) is_probed: AtomicBool,
+    pub(super) is_unsupported: AtomicBool,
+    /// Whether this process has stored the format version that references need.
+    pub(super) is_format_upgraded: AtomicBool,
 }
 
 /// Guard that each thread of the log holds. If the thread panics, the guard fails the directory, since no other thread

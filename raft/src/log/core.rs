@@ -67,10 +67,12 @@ pub(super) enum RecyclerJob {
     DeletePurgedSegments(Arc<SharedGroupState>, LogId),
     /// Deletes the files of a replica whose removal or replacement is durable.
     DeleteReplicaFiles(ReplicaKey),
-    /// Creates a zero-filled spare file for the WAL to continue in, unless a spare is ready.
+    /// Creates spare files for the WAL to continue in, unless enough are ready.
     CreateSpare,
     /// Restores the reserve, or retires WAL files to make room; see [`space`](super::space).
     ManageSpace,
+    /// Frees the unused space of shared files, as the recycler also does after any other job.
+    Reclaim,
     /// Ends a group's open segment at its last applied entry.
     Roll(Arc<SharedGroupState>),
     /// Signals when all earlier jobs are done.

@@ -195,6 +195,19 @@ impl Directory {
         }
     }
 
+    /// Lets segments refer to large payloads in WAL files instead of copying them, so that they are written only once.
+    /// The first such reference raises the directory's format version, after which release `70eead6` cannot open it.
+    /// Lasts until the directory is closed; has no effect on a file system other than ext4, XFS, tmpfs and overlayfs.
+    pub fn allow_shared_files(&self) {
+        self.inner.core.context.sharing.is_allowed.store(true, Relaxed);
+    }
+
+    /// Returns the bytes on disk of the former WAL files that segments refer to. After a start the figure grows until
+    /// all of them are measured.
+    pub fn shared_file_bytes(&self) -> u64 {
+        self.inner.core.context.references.occupied_bytes()
+    }
+
     /// Sets the callback that is given the duration of each flush, `fdatasync` included. It runs on the WAL thread. A
     /// second call panics.
     pub fn observe_flushes(&self, observer: impl Fn(Duration) + Send + Sync + 'static) {

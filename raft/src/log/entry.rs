@@ -22,7 +22,7 @@ pub(super) const INDEX_UPPER_BOUND: u64 = 1 << 62;
 pub(super) const ZERO_COPY_PART_BYTES_MIN: usize = 16 << 10;
 
 /// Replica that an entry belongs to; seeds the CRC of the entry's header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReplicaKey {
     pub(super) group: GroupId,
     pub(super) replica: ReplicaId,

@@ -1,12 +1,12 @@
-//! The sparse index of a segment: one point per *block* of about 32 KiB of entries. It is derived data: an
-//! index file that does not verify is rebuilt from the segment.
+//! The sparse index of a segment: one point per *block* of about 32 KiB of entries, or of 8 references to shared
+//! files. It is derived data: an index file that does not verify is rebuilt from the segment.
 //!
 //! ```text
 //!  magic u32 | version u16 | 0 ×2 | first u64 | bytes u64 | count u32 | 0 ×4
 //!  | count × ( index u64 | offset u64 | max_timestamp i64 | position u64 ) | crc u32
 //! ```
 
-use super::Stamp;
+use super::{Stamp, segment::PayloadRef};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Size of a segment file's header in bytes, and so the position of its first entry.
@@ -14,6 +14,9 @@ pub(super) const SEGMENT_HEADER_LEN: u64 = 64;
 
 /// Distance between two index points, in bytes of the segment.
 const INDEX_INTERVAL_BYTES: u64 = 32 << 10;
+/// Distance in entries from which a reference gets a point. References are short, so a read would otherwise verify
+/// hundreds of them before its first entry.
+const INDEX_INTERVAL_REFERENCES: u64 = 8;
 const MAGIC: u32 = 0x4953_5748;
 const VERSION: u16 = 1;
 const INDEX_HEADER_LEN: usize = 32;
@@ -35,12 +38,14 @@ pub(super) struct SparseIndex {
 }
 
 impl SparseIndex {
-    /// Adds the next entry, which starts at `position` of the segment.
-    pub(super) fn add(&mut self, stamp: &Stamp, position: u64) {
+    /// Adds the next entry, which starts at `position` of the segment and may hold a `reference` instead of its payload.
+    pub(super) fn add(&mut self, stamp: &Stamp, position: u64, reference: Option<PayloadRef>) {
+        let is_in_block = |point: &IndexPoint| {
+            position - point.position < INDEX_INTERVAL_BYTES
+                && (reference.is_none() || stamp.index.saturating_sub(point.index) < INDEX_INTERVAL_REFERENCES)
+        };
         match self.points.last_mut() {
-            Some(last) if position - last.position < INDEX_INTERVAL_BYTES => {
-                last.max_timestamp = last.max_timestamp.max(stamp.max_timestamp)
-            }
+            Some(last) if is_in_block(last) => last.max_timestamp = last.max_timestamp.max(stamp.max_timestamp),
             _ => self.points.push(IndexPoint {
                 index: stamp.index,
                 offset: stamp.offset,

@@ -9,23 +9,27 @@ use super::{
     entry::ReplicaKey,
     io::is_out_of_space,
     record::SegmentProgress,
+    references::ReferenceList,
     replay::ReplayedGroup,
     segment::{self, Segment},
     state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
-    wal_recycler,
+    wal_files, wal_recycler,
 };
 use highwater_util::Bug;
-use std::{io, sync::Arc};
+use std::{collections::BTreeSet, io, sync::Arc};
 
-/// Loads a group; the inner error says why it is faulty.
+/// Loads a group whose directory has the files `names`; the inner error says why it is faulty. `files` has the
+/// sequences of all WAL files and shared files.
 pub(super) async fn load_group(
     context: &DirectoryContext,
     owner: ReplicaKey,
     replayed: ReplayedGroup,
+    names: &[String],
+    files: &BTreeSet<u64>,
 ) -> io::Result<Result<Arc<SharedGroupState>, String>> {
     // Files from before an install may still be there.
     let from = replayed.installed.as_ref().map_or(0, |checkpoint| checkpoint.last.index + 1);
-    let mut segments = match load_segments(context, owner, replayed.hard_state.moved.as_ref(), from).await? {
+    let mut segments = match load_segments(context, owner, names, replayed.hard_state.moved.as_ref(), from).await? {
         Ok(segments) => segments,
         Err(reason) => return Ok(Err(reason)),
     };
@@ -39,6 +43,22 @@ pub(super) async fn load_group(
         return Ok(Err(format!("the segment with entry {expected_index} is missing")));
     };
     wal_recycler::remove_segments(context, owner, segments.drain(..first_retained)).await?;
+    context.release_references(owner, 0..segments[0].first).await?;
+    // Lists of writes that the WAL has not recorded must not reappear once their entries are written again.
+    let unrecorded = replayed.hard_state.moved.as_ref().map_or(0, |moved| moved.upto.index + 1)..u64::MAX;
+    if context.release_references(owner, unrecorded).await? {
+        context.disk.sync_directory(&segment::replica_dir(owner)).await?;
+    }
+    for name in names.iter().filter(|name| ReferenceList::is_incomplete(name)) {
+        context.disk.remove(&format!("{}/{name}", segment::replica_dir(owner))).await?;
+    }
+    if let Err(reason) = mark_segments_without_payloads(&context.references.lists_of(owner), files, &mut segments) {
+        return Ok(Err(reason));
+    }
+
+    for entry in replayed.entries.values().filter(|entry| entry.header.len >= context.large_payload_bytes_min()) {
+        context.files.add_large_payload_bytes(entry.file, entry.header.len.into());
+    }
 
     let mut state = build_state(replayed, segments);
     if let Err(reason) = load_restart_checkpoint(context, owner, &mut state).await? {
@@ -61,11 +81,11 @@ pub(super) async fn load_group(
 async fn load_segments(
     context: &DirectoryContext,
     owner: ReplicaKey,
+    names: &[String],
     moved: Option<&SegmentProgress>,
     from: u64,
 ) -> io::Result<Result<Vec<Segment>, String>> {
     let directory = segment::replica_dir(owner);
-    let names = context.disk.list(&directory).await?;
     let no_progress = SegmentProgress::default();
     let has_moved = moved.is_some();
     let moved = moved.unwrap_or(&no_progress);
@@ -110,6 +130,27 @@ async fn load_segments(
 
     segments.push(open);
     Ok(Ok(segments))
+}
+
+/// Marks the sealed segments that refer to a missing file as damaged, so that they are fetched from a peer. They keep
+/// their names, and are intact after a start that finds the file again. Fails if the open segment refers to one.
+fn mark_segments_without_payloads(
+    lists: &[ReferenceList],
+    files: &BTreeSet<u64>,
+    segments: &mut [Segment],
+) -> Result<(), String> {
+    for list in lists.iter().filter(|list| !files.contains(&list.file)) {
+        let path = wal_files::shared_path(list.file);
+        let count = segments.partition_point(|segment| segment.first <= list.first);
+        if count == segments.len() {
+            return Err(format!("{path} is missing, and the open segment refers to it"));
+        }
+        if let Some(segment) = segments[..count].last_mut() {
+            tracing::error!(raft_group = %list.owner.group, path, "shared file is missing; repairing from a peer");
+            segment.damaged = true;
+        }
+    }
+    Ok(())
 }
 
 fn build_state(replayed: ReplayedGroup, segments: Vec<Segment>) -> GroupState {

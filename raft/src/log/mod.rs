@@ -7,6 +7,7 @@
 //!                                                   ▼
 //!  recycler thread: applied entries ─▶ segments (synced) ─▶ restart checkpoint ─▶ rest carried forward ─▶ recycle
 //! ```
+//! Large payloads are not copied: the segment refers to them, and their WAL file is kept as a *shared file*.
 //!
 //! * **Invariant:** a `Done` fires with `Ok` only after `fdatasync` of the frame that holds its record and of all
 //!   before it.
@@ -35,6 +36,7 @@ mod frame;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod group;
+mod identity;
 mod index;
 mod io;
 mod load;
@@ -42,11 +44,14 @@ mod open;
 mod reader;
 mod record;
 mod recovery;
+mod references;
 mod replay;
 mod retention;
 mod scan;
 mod segment;
 mod segment_writer;
+mod shared_reader;
+mod sharing;
 mod space;
 mod state;
 mod wal;

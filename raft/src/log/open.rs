@@ -9,11 +9,12 @@ use super::{
     context::DirectoryContext,
     core::{DirectoryCore, RecyclerJob},
     entry::ReplicaKey,
-    frame,
-    io::{GROUPS_DIR, write_atomically},
+    frame, identity,
+    io::GROUPS_DIR,
     load::load_group,
     reader::ReaderPool,
     recovery::{RecoveredWal, recover},
+    references::ReferenceList,
     replay::ReplayedGroup,
     segment,
     wal::{WalWriter, create_file},
@@ -26,15 +27,13 @@ use crate::{
     env::{Env, LocalFuture},
     observe,
 };
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use std::{collections::BTreeMap, io, sync::Arc};
+use bytes::Bytes;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+};
 use tokio::sync::mpsc;
-
-/// Name of the file with the directory's id: `magic u64 | version u16 | id u64 | crc u32`. A first start writes it as
-/// its last file.
-const IDENTITY_FILE: &str = "directory";
-const MAGIC: u64 = 0x5249_445f_5257_4748;
-const VERSION: u16 = 1;
 
 /// Opened data directory with its faulty groups and metadata.
 pub(super) struct OpenedDirectory {
@@ -49,7 +48,7 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
     disk.create_directory(GROUPS_DIR).await?;
     disk.sync_directory("").await?;
 
-    let stored_id = read_identity(&*disk).await?;
+    let stored_id = identity::read(&*disk).await?;
     let existing_id = match stored_id {
         Some(id) => Some(id),
         None => recover_identity(&*disk).await?,
@@ -59,30 +58,35 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
     let recovered = recover(&*disk, id, existing_id.is_none(), &env).await?;
     let context = Arc::new(DirectoryContext::new(id, disk, options, env));
     let (wal, recovered, jobs_rx) = create_first_wal_file(&context, recovered).await?;
-    if stored_id.is_none() {
-        store_identity(&*context.disk, id).await?;
-    }
-
-    for path in &recovered.obsolete_files {
-        context.disk.remove(path).await?;
-    }
     if existing_id.is_some() {
         remove_orphaned_replicas(&*context.disk, &recovered.replay.groups).await?;
     }
 
     let jobs = wal.recycler_jobs.clone();
-    let (wal, faulty) = load_groups(&context, wal, recovered.replay.groups).await?;
+    let live_files = context.files.end_positions().into_iter().map(|(sequence, _)| sequence);
+    let files = live_files.chain(recovered.obsolete_files.iter().chain(&recovered.shared_files).copied()).collect();
+    let (wal, faulty) = load_groups(&context, wal, recovered.replay.groups, &files).await?;
+    if stored_id.is_none() {
+        let version =
+            if context.references.is_empty() { identity::FIRST_VERSION } else { identity::VERSION_WITH_SHARED_FILES };
+        identity::store(&*context.disk, id, version).await?;
+    }
+
+    // Only now is it known which files the segments refer to.
+    for sequence in recovered.obsolete_files {
+        if !context.keep_if_referenced(sequence).await? {
+            context.disk.remove(&wal_files::path(sequence)).await?;
+        }
+    }
+    recovered.shared_files.iter().for_each(|sequence| context.references.request_check(*sequence));
+    if context.has_space_to_reclaim() {
+        let _ = jobs.send(RecyclerJob::Reclaim);
+    }
+
     let metadata = wal.metadata.clone();
     context.update_free_bytes();
     let core = spawn_threads(&context, wal, jobs, jobs_rx)?;
     Ok(OpenedDirectory { core, faulty, metadata })
-}
-
-async fn read_identity(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
-    if !disk.list("").await?.iter().any(|name| name == IDENTITY_FILE) {
-        return Ok(None);
-    }
-    decode_identity(&disk.open(IDENTITY_FILE, false).await?.read_at(0, 64).await?).map(Some)
 }
 
 /// Finds the id of a directory whose identity file is missing. Returns `None` after an interrupted first start, which
@@ -105,42 +109,10 @@ async fn recover_identity(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenEr
     let Some((id, _)) = wal_files::read_newest_file_marker(disk).await? else {
         let reason = "the file is missing but the directory contains records: restore the file, or move the directory \
                    away to start empty";
-        return Err(OpenError::Damaged { file: IDENTITY_FILE.into(), why: reason.into() });
+        return Err(OpenError::Damaged { file: identity::PATH.into(), why: reason.into() });
     };
-    tracing::warn!(directory = %id, file = IDENTITY_FILE, "identity file is missing, recreating it from the WAL");
+    tracing::warn!(directory = %id, file = identity::PATH, "identity file is missing, recreating it from the WAL");
     Ok(Some(id))
-}
-
-pub(super) fn decode_identity(bytes: &Bytes) -> Result<DirectoryId, OpenError> {
-    let damaged = |reason: &str| OpenError::Damaged { file: IDENTITY_FILE.into(), why: reason.into() };
-    if bytes.len() != 22 {
-        return Err(damaged("invalid length"));
-    }
-    let mut reader = bytes.clone();
-    let magic = reader.get_u64_le();
-    let version = reader.get_u16_le();
-    let id = reader.get_u64_le();
-    if reader.get_u32_le() != crc32c::crc32c(&bytes[..18]) || magic != MAGIC {
-        return Err(damaged("checksum mismatch"));
-    }
-    if version != VERSION {
-        return Err(OpenError::Version { file: IDENTITY_FILE.into(), found: version, known: VERSION });
-    }
-    Ok(DirectoryId(id))
-}
-
-pub(super) fn encode_identity(id: DirectoryId) -> Bytes {
-    let mut out = BytesMut::new();
-    out.put_u64_le(MAGIC);
-    out.put_u16_le(VERSION);
-    out.put_u64_le(id.0);
-    let crc = crc32c::crc32c(&out);
-    out.put_u32_le(crc);
-    out.freeze()
-}
-
-async fn store_identity(disk: &dyn Disk, id: DirectoryId) -> io::Result<()> {
-    write_atomically(disk, "", IDENTITY_FILE, encode_identity(id)).await
 }
 
 /// Metadata key that counts the starts of the directory. The count is in each WAL file's first frame, so it is durable
@@ -217,18 +189,23 @@ async fn remove_orphaned_replicas(disk: &dyn Disk, replayed: &BTreeMap<GroupId, 
 type FaultyGroups = BTreeMap<GroupId, (ReplicaId, String)>;
 
 /// Opens the groups. A group with damaged files is marked faulty in its hard state, which is written at the start of
-/// the next WAL file.
+/// the next WAL file. `files` has the sequences of all WAL files and shared files.
 async fn load_groups(
     context: &DirectoryContext,
     mut wal: WalWriter,
     replayed: BTreeMap<GroupId, ReplayedGroup>,
+    files: &BTreeSet<u64>,
 ) -> io::Result<(WalWriter, FaultyGroups)> {
     let mut faulty = FaultyGroups::new();
     for (group, replayed_group) in replayed {
         let owner = ReplicaKey { group, replica: replayed_group.hard_state.replica };
+        let names = context.disk.list(&segment::replica_dir(owner)).await?;
+        // The payloads of a faulty replica stay too, like its other files.
+        names.iter().filter_map(|name| ReferenceList::parse(owner, name)).for_each(|list| context.references.add(list));
+
         let loaded = match replayed_group.hard_state.faulty.clone() {
             Some(reason) => Err(reason),
-            None => load_group(context, owner, replayed_group).await?,
+            None => load_group(context, owner, replayed_group, &names, files).await?,
         };
 
         match loaded {

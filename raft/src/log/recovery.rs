@@ -49,24 +49,28 @@ pub(super) struct RecoveredWal {
     pub(super) next_sequence: u64,
     pub(super) sync_seq: u64,
     pub(super) digest: u32,
-    /// Paths of WAL files that are no longer needed and are to be deleted.
-    pub(super) obsolete_files: Vec<String>,
+    /// Sequences of the WAL files that are no longer part of the WAL.
+    pub(super) obsolete_files: Vec<u64>,
+    /// Sequences of the shared files.
+    pub(super) shared_files: Vec<u64>,
     pub(super) spares: Vec<String>,
 }
 
-/// Listing of the WAL directory: the sequences of its WAL files, and the paths of spare files that wait for reuse.
+/// Listing of the WAL directory: the sequences of its WAL files and shared files, and the paths of its spare files.
+#[derive(Default)]
 struct WalListing {
     sequences: Vec<u64>,
+    shared_files: Vec<u64>,
     spares: Vec<String>,
 }
 
 async fn list_wal_files(disk: &dyn Disk) -> io::Result<WalListing> {
-    let mut listing = WalListing { sequences: Vec::new(), spares: Vec::new() };
+    let mut listing = WalListing::default();
     for name in disk.list(wal_files::WAL_DIR).await? {
         match wal_files::parse_sequence(&name) {
             Some(sequence) => listing.sequences.push(sequence),
             None if name.starts_with("spare-") => listing.spares.push(format!("{}/{name}", wal_files::WAL_DIR)),
-            None => {}
+            None => listing.shared_files.extend(wal_files::parse_shared_sequence(&name)),
         }
     }
     listing.sequences.sort_unstable();
@@ -97,7 +101,7 @@ pub(super) async fn recover(
     is_new: bool,
     env: &Env,
 ) -> Result<RecoveredWal, OpenError> {
-    let WalListing { sequences, spares } = list_wal_files(disk).await?;
+    let WalListing { sequences, shared_files, spares } = list_wal_files(disk).await?;
     let mut recovered = RecoveredWal {
         replay: Replay::default(),
         files: Vec::new(),
@@ -107,11 +111,12 @@ pub(super) async fn recover(
         sync_seq: 0,
         digest: 0,
         obsolete_files: Vec::new(),
+        shared_files,
         spares,
     };
 
     if is_new {
-        recovered.obsolete_files = sequences.into_iter().map(wal_files::path).collect();
+        recovered.obsolete_files = sequences;
         return Ok(recovered);
     }
 
@@ -133,7 +138,7 @@ pub(super) async fn recover(
     recovered.next_sequence = highest_sequence + 1;
 
     let live: Vec<u64> = recovered.files.iter().map(|(sequence, ..)| *sequence).collect();
-    recovered.obsolete_files = sequences.iter().filter(|s| !live.contains(s)).map(|s| wal_files::path(*s)).collect();
+    recovered.obsolete_files = sequences.into_iter().filter(|sequence| !live.contains(sequence)).collect();
     recovered.replay.finish(|| DirectoryId(env.random_u64()));
     Ok(recovered)
 }

@@ -2,16 +2,34 @@
 //! see [`Group::trim`] and [`Group::roll`].
 
 use super::{
-    Applied, Entry, Group, ReadError, core::RecyclerJob, io::corruption_error, reader::ReadPurpose, segment::Segment,
-    state::EntryLocation,
+    Applied, Entry, Group, ReadError,
+    core::RecyclerJob,
+    io::corruption_error,
+    reader::ReadPurpose,
+    segment::Segment,
+    state::{EntryLocation, GroupState},
 };
 use std::io;
 use tokio::sync::oneshot;
 
 impl Group {
-    /// Returns the size in bytes of the open segment's file.
+    /// Returns the size in bytes of the open segment, with the payloads that it refers to.
     pub fn open_segment_bytes(&self) -> u64 {
-        self.shared.state().segments.last().map_or(0, |open| open.len)
+        self.open_segment_bytes_in(&self.shared.state())
+    }
+
+    fn open_segment_bytes_in(&self, state: &GroupState) -> u64 {
+        let end = state.moved.map_or(0, |moved| moved.index + 1);
+        let references = &self.core.context.references;
+        state.segments.last().map_or(0, |open| open.len + references.bytes(self.shared.owner, open.first..end))
+    }
+
+    /// Returns the segments, and the size in bytes of all entries that are not in a sealed one.
+    fn segments_and_unsealed_bytes(&self) -> (Vec<Segment>, u64) {
+        let state = self.shared.state();
+        let unmoved = state.slots.iter().filter(|slot| slot.location != EntryLocation::Segment);
+        let unmoved_bytes: u64 = unmoved.map(|slot| u64::from(slot.header.len)).sum();
+        (state.segments.clone(), unmoved_bytes + self.open_segment_bytes_in(&state))
     }
 
     /// Whether the open segment's file holds records below the log start.
@@ -81,39 +99,34 @@ impl Group {
     /// Returns the log start offset that keeps at least the newest `bytes` bytes. It is always the start of a segment,
     /// so that trimming to it frees whole files.
     pub async fn offset_within(&self, bytes: u64) -> io::Result<u64> {
-        let (mut segments, mut retained_bytes) = {
-            let state = self.shared.state();
-            let unmoved = state.slots.iter().filter(|slot| slot.location != EntryLocation::Segment);
-            (state.segments.clone(), unmoved.map(|slot| u64::from(slot.header.len)).sum::<u64>())
-        };
-        let Some(open) = segments.pop() else { return Ok(0) };
-        retained_bytes += open.len;
-        let mut start = open.offset;
-        while retained_bytes < bytes
-            && let Some(segment) = segments.pop()
-        {
-            retained_bytes += self.sealed_segment_len(&segment).await?;
-            start = segment.offset;
+        let (segments, mut retained_bytes) = self.segments_and_unsealed_bytes();
+        let mut start = segments.last().map_or(0, |open| open.offset);
+        for pair in segments.windows(2).rev() {
+            if retained_bytes >= bytes {
+                break;
+            }
+            retained_bytes += self.sealed_segment_bytes(&pair[0], &pair[1]).await?;
+            start = pair[0].offset;
         }
         Ok(start)
     }
 
     /// Size of all retained entries in bytes.
     pub async fn bytes(&self) -> io::Result<u64> {
-        let (mut segments, mut bytes) = {
-            let state = self.shared.state();
-            let unmoved = state.slots.iter().filter(|slot| slot.location != EntryLocation::Segment);
-            (state.segments.clone(), unmoved.map(|slot| u64::from(slot.header.len)).sum::<u64>())
-        };
-        bytes += segments.pop().map_or(0, |open| open.len);
-        for segment in &segments {
-            bytes += self.sealed_segment_len(segment).await?;
+        let (segments, mut bytes) = self.segments_and_unsealed_bytes();
+        for pair in segments.windows(2) {
+            bytes += self.sealed_segment_bytes(&pair[0], &pair[1]).await?;
         }
         Ok(bytes)
     }
 
-    /// Returns the size in bytes of a segment that is no longer written. The size is read from the disk once after a
-    /// start.
+    /// Returns the size in bytes of the segment before `next`, with the payloads that it refers to.
+    async fn sealed_segment_bytes(&self, segment: &Segment, next: &Segment) -> io::Result<u64> {
+        let referenced = self.core.context.references.bytes(self.shared.owner, segment.first..next.first);
+        Ok(self.sealed_segment_len(segment).await? + referenced)
+    }
+
+    /// Returns the length of a sealed segment's file. It is read from the disk once after a start.
     async fn sealed_segment_len(&self, segment: &Segment) -> io::Result<u64> {
         if segment.len > 0 || segment.damaged {
             return Ok(segment.len);

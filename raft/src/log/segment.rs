@@ -4,10 +4,11 @@
 //! ```text
 //!  <first index>-<offset>-<term before>.seg, three times 16 hex digits, in groups/<group>-<replica>/
 //!  header  magic u32 | version u16 | 0 ×2 | group u64 | replica u64 | first u64 | offset u64 | crc u32 | 0 ×20
-//!  entry   len u32 | note len u32 | kind u8 | 0 ×7 | term u64 | index u64 | offset u64 | offset_end u64
-//!          | max_timestamp i64 | payload crc u32 | header crc u32 (over header and note, seeded by the owner)
-//!          | note | payload
+//!  entry   len u32 | note len u32 | kind u8 | is reference u8 | 0 ×6 | term u64 | index u64 | offset u64 | offset_end u64
+//!          | max_timestamp i64 | payload crc u32 | header crc u32 (over all but the payload, seeded by the owner)
+//!          | note | payload, or a reference to it: WAL file u64 | position u64
 //! ```
+//! References to [shared files](super::sharing) occur only in a data directory of version 2, in segments of any version.
 //! Each write starts on a 4 KiB boundary, so an entry begins either where the previous one ended or at the next block.
 //! Files of version 1 have no such gaps, unless a later release appended to them.
 //! The file name holds all that start-up needs, so sealed segments are not opened then. The index file beside a segment
@@ -30,14 +31,19 @@ use crate::{
     disk::{BLOCK, Disk, File},
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use std::{io, sync::Arc};
+use std::{io, ops::Range, sync::Arc};
 
 const SEGMENT_ENTRY_HEADER_LEN: usize = 64;
+const REFERENCE_LEN: usize = 16;
+/// Exclusive upper bound of positions in a shared file. No file reaches it, and adding a length to it cannot overflow.
+pub(super) const POSITION_UPPER_BOUND: u64 = 1 << 62;
 const MAGIC: u32 = 0x4753_5748;
 /// Version of the segment format that is written; version 1 is read too.
 pub(super) const VERSION: u16 = 2;
 /// Size of one read from a segment in bytes.
 const READ_CHUNK_BYTES: usize = 256 << 10;
+/// Size of the first read from a segment with references, which is enough for 2 MiB of their payloads.
+const REFERENCES_CHUNK_BYTES: usize = 16 << 10;
 
 /// Suffix of the file name of a damaged segment.
 pub(super) const DAMAGED_SUFFIX: &str = ".damaged";
@@ -57,6 +63,38 @@ pub(super) struct Segment {
     pub(super) index: Option<Arc<SparseIndex>>,
     /// Whether the segment is damaged and waits for entries from a peer.
     pub(super) damaged: bool,
+}
+
+/// Location and checksum of a payload in a shared file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PayloadRef {
+    /// Sequence of the WAL file.
+    pub(super) file: u64,
+    pub(super) position: u64,
+    pub(super) len: u32,
+    pub(super) crc: u32,
+}
+
+impl PayloadRef {
+    pub(super) fn range(&self) -> Range<u64> {
+        self.position..self.position + u64::from(self.len)
+    }
+}
+
+/// An entry as a segment holds it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct StoredEntry {
+    /// The entry; its payload is empty if there is a `reference`.
+    pub(super) applied: Applied,
+    pub(super) reference: Option<PayloadRef>,
+    /// Byte position in the segment.
+    pub(super) position: u64,
+}
+
+impl StoredEntry {
+    pub(super) fn payload_len(&self) -> usize {
+        self.reference.map_or(self.applied.entry.payload.len(), |reference| reference.len as usize)
+    }
 }
 
 /// Directory of a replica's files.
@@ -166,13 +204,38 @@ pub(super) fn encode_entry_with_crc(
     payload_crc: u32,
     parts: &mut Vec<Bytes>,
 ) -> u64 {
+    let payload = &applied.entry.payload;
+    let len = u32::try_from(payload.len()).expect("entry length fits in u32");
+    let header = encode_entry_header(owner, applied, len, payload_crc, &[]);
+    let encoded_len = header.len() + payload.len();
+    parts.push(header);
+    parts.extend(payload.parts().iter().cloned());
+    encoded_len as u64
+}
+
+/// Encodes an applied entry as `encode_entry` does, but with a reference in place of its payload.
+pub(super) fn encode_reference(
+    owner: ReplicaKey,
+    applied: &Applied,
+    reference: PayloadRef,
+    parts: &mut Vec<Bytes>,
+) -> u64 {
+    let location = [reference.file.to_le_bytes(), reference.position.to_le_bytes()];
+    let header = encode_entry_header(owner, applied, reference.len, reference.crc, location.as_flattened());
+    let encoded_len = header.len();
+    parts.push(header);
+    encoded_len as u64
+}
+
+/// Encodes all of an entry but its payload; `reference` is empty if the payload follows.
+fn encode_entry_header(owner: ReplicaKey, applied: &Applied, len: u32, payload_crc: u32, reference: &[u8]) -> Bytes {
     let Applied { entry, stamp } = applied;
-    let len = |bytes: usize| u32::try_from(bytes).expect("entry length fits in u32");
-    let mut out = BytesMut::with_capacity(SEGMENT_ENTRY_HEADER_LEN + stamp.note.len());
-    out.put_u32_le(len(entry.payload.len()));
-    out.put_u32_le(len(stamp.note.len()));
+    let mut out = BytesMut::with_capacity(SEGMENT_ENTRY_HEADER_LEN + stamp.note.len() + reference.len());
+    out.put_u32_le(len);
+    out.put_u32_le(u32::try_from(stamp.note.len()).expect("note length fits in u32"));
     out.put_u8(entry.kind);
-    out.put_bytes(0, 7);
+    out.put_u8(u8::from(!reference.is_empty()));
+    out.put_bytes(0, 6);
     out.put_u64_le(entry.term);
     out.put_u64_le(entry.index);
     out.put_u64_le(stamp.offset);
@@ -180,13 +243,11 @@ pub(super) fn encode_entry_with_crc(
     out.put_i64_le(stamp.max_timestamp);
     out.put_u32_le(payload_crc);
 
-    let crc = crc32c::crc32c_append(crc32c::crc32c_append(owner.crc_seed(), &out), &stamp.note);
+    let crc = [&out[..], &stamp.note, reference].into_iter().fold(owner.crc_seed(), crc32c::crc32c_append);
     out.put_u32_le(crc);
     out.extend_from_slice(&stamp.note);
-
-    parts.push(out.freeze());
-    parts.extend(entry.payload.parts().iter().cloned());
-    (SEGMENT_ENTRY_HEADER_LEN + stamp.note.len() + entry.payload.len()) as u64
+    out.extend_from_slice(reference);
+    out.freeze()
 }
 
 /// A reader that iterates over a segment's entries.
@@ -199,6 +260,8 @@ pub(super) struct SegmentCursor {
     /// Whether the segment is sealed, in which case its file may end with padding.
     sealed: bool,
     buffer: Bytes,
+    /// Size of the next read, unless an entry is longer.
+    chunk_bytes: usize,
     /// Index of the last entry that was read.
     last_index: Option<u64>,
 }
@@ -227,7 +290,23 @@ impl SegmentCursor {
 
         check_header(&file.read_at(0, 64).await?, owner, segment, &path)?;
         let position = position.max(SEGMENT_HEADER_LEN);
-        Ok(Self { file, owner, path, position, end, sealed: !is_open, buffer: Bytes::new(), last_index: None })
+        let chunk_bytes = READ_CHUNK_BYTES;
+        Ok(Self {
+            file,
+            owner,
+            path,
+            position,
+            end,
+            sealed: !is_open,
+            buffer: Bytes::new(),
+            chunk_bytes,
+            last_index: None,
+        })
+    }
+
+    /// Begins with a short read, because the entries are probably references.
+    pub(super) fn expect_references(&mut self) {
+        self.chunk_bytes = REFERENCES_CHUNK_BYTES;
     }
 
     async fn fill_buffer(&mut self, needed: usize) -> io::Result<()> {
@@ -236,7 +315,8 @@ impl SegmentCursor {
             return Err(self.corrupt_entry_error("is truncated"));
         }
         if self.buffer.len() < needed {
-            self.buffer = self.file.read_at(self.position, needed.max(READ_CHUNK_BYTES).min(remaining)).await?;
+            self.buffer = self.file.read_at(self.position, needed.max(self.chunk_bytes).min(remaining)).await?;
+            self.chunk_bytes = READ_CHUNK_BYTES.min(4 * self.chunk_bytes);
         }
         if self.buffer.len() < needed { Err(self.corrupt_entry_error("is truncated")) } else { Ok(()) }
     }
@@ -261,10 +341,10 @@ impl SegmentCursor {
         Ok(header.try_get_u32_le().map_or(0, |len| len as usize))
     }
 
-    /// Reads and verifies the next entry; returns it with its position.
-    pub(super) async fn next(&mut self) -> io::Result<Option<(Applied, u64)>> {
+    /// Reads and verifies the next entry. A reference is not followed.
+    pub(super) async fn next(&mut self) -> io::Result<Option<StoredEntry>> {
         while let Some(entry) = self.read_entry_skipping_padding().await? {
-            let index = entry.0.entry.index;
+            let index = entry.applied.entry.index;
             // The first release appended within the last block. Entries that it wrote there without recording them in
             // the WAL are repeated from the next block on: skip the duplicates.
             if self.last_index.is_none_or(|last| index > last) {
@@ -275,7 +355,7 @@ impl SegmentCursor {
         Ok(None)
     }
 
-    async fn read_entry_skipping_padding(&mut self) -> io::Result<Option<(Applied, u64)>> {
+    async fn read_entry_skipping_padding(&mut self) -> io::Result<Option<StoredEntry>> {
         if self.position >= self.end {
             return Ok(None);
         }
@@ -295,29 +375,31 @@ impl SegmentCursor {
         self.buffer.advance(padding_len.min(self.buffer.len()));
         self.position = next;
         match self.read_entry().await {
-            Ok(entry) if entry.0.entry.index <= last + 1 => Ok(Some(entry)),
+            Ok(entry) if entry.applied.entry.index <= last + 1 => Ok(Some(entry)),
             Err(other) if other.kind() != io::ErrorKind::InvalidData => Err(other),
             _ => Err(error),
         }
     }
 
-    async fn read_entry(&mut self) -> io::Result<(Applied, u64)> {
+    async fn read_entry(&mut self) -> io::Result<StoredEntry> {
         self.fill_buffer(SEGMENT_ENTRY_HEADER_LEN).await?;
         let mut header = self.buffer.slice(..SEGMENT_ENTRY_HEADER_LEN);
-        let len = header.get_u32_le() as usize;
-        let note_len = header.get_u32_le() as usize;
-        self.fill_buffer(SEGMENT_ENTRY_HEADER_LEN.saturating_add(note_len)).await?;
+        let len = header.get_u32_le();
+        let note_end = SEGMENT_ENTRY_HEADER_LEN.saturating_add(header.get_u32_le() as usize);
+        let kind = header.get_u8();
+        let is_reference = header.get_u8() != 0;
+        let header_end = note_end.saturating_add(if is_reference { REFERENCE_LEN } else { 0 });
+        self.fill_buffer(header_end).await?;
 
         let crc = crc32c::crc32c_append(self.owner.crc_seed(), &self.buffer[..SEGMENT_ENTRY_HEADER_LEN - 4]);
-        let crc =
-            crc32c::crc32c_append(crc, &self.buffer[SEGMENT_ENTRY_HEADER_LEN..SEGMENT_ENTRY_HEADER_LEN + note_len]);
+        let crc = crc32c::crc32c_append(crc, &self.buffer[SEGMENT_ENTRY_HEADER_LEN..header_end]);
         if (&self.buffer[SEGMENT_ENTRY_HEADER_LEN - 4..SEGMENT_ENTRY_HEADER_LEN]).get_u32_le() != crc {
             return Err(self.corrupt_entry_error("has a header checksum mismatch"));
         }
 
-        self.fill_buffer((SEGMENT_ENTRY_HEADER_LEN + note_len).saturating_add(len)).await?;
-        let kind = header.get_u8();
-        header.advance(7);
+        let end = header_end.saturating_add(if is_reference { 0 } else { len as usize });
+        self.fill_buffer(end).await?;
+        header.advance(6);
         let term = header.get_u64_le();
         let index = header.get_u64_le();
         let offset = header.get_u64_le();
@@ -327,18 +409,28 @@ impl SegmentCursor {
             return Err(self.corrupt_entry_error("has an out-of-range index"));
         }
 
-        let payload =
-            self.buffer.slice(SEGMENT_ENTRY_HEADER_LEN + note_len..SEGMENT_ENTRY_HEADER_LEN + note_len + len).into();
-        if !crc_matches(header.get_u32_le(), payload_crc(&payload)) {
-            return Err(self.corrupt_entry_error("has a payload checksum mismatch"));
+        let crc = header.get_u32_le();
+        let payload = self.buffer.slice(header_end..end).into();
+        let reference = is_reference.then(|| {
+            let mut location = &self.buffer[note_end..header_end];
+            PayloadRef { file: location.get_u64_le(), position: location.get_u64_le(), len, crc }
+        });
+        match reference {
+            Some(reference) if reference.position >= POSITION_UPPER_BOUND => {
+                return Err(self.corrupt_entry_error("has an out-of-range reference"));
+            }
+            None if !crc_matches(crc, payload_crc(&payload)) => {
+                return Err(self.corrupt_entry_error("has a payload checksum mismatch"));
+            }
+            _ => {}
         }
 
-        let note_bytes = self.buffer.slice(SEGMENT_ENTRY_HEADER_LEN..SEGMENT_ENTRY_HEADER_LEN + note_len);
-        let start = self.position;
-        self.position += (SEGMENT_ENTRY_HEADER_LEN + note_len + len) as u64;
-        self.buffer.advance(SEGMENT_ENTRY_HEADER_LEN + note_len + len);
-        let stamp = Stamp { index, offset, offset_end, max_timestamp, note: note_bytes };
-        Ok((Applied { entry: Entry { index, term, kind, payload }, stamp }, start))
+        let note = self.buffer.slice(SEGMENT_ENTRY_HEADER_LEN..note_end);
+        let position = self.position;
+        self.position += end as u64;
+        self.buffer.advance(end);
+        let stamp = Stamp { index, offset, offset_end, max_timestamp, note };
+        Ok(StoredEntry { applied: Applied { entry: Entry { index, term, kind, payload }, stamp }, reference, position })
     }
 }
 
@@ -357,8 +449,8 @@ pub(super) async fn load_index(
     }
     let mut index = SparseIndex::default();
     let mut cursor = SegmentCursor::open(disk, owner, segment, is_open, SEGMENT_HEADER_LEN).await?;
-    while let Some((applied, position)) = cursor.next().await? {
-        index.add(&applied.stamp, position);
+    while let Some(entry) = cursor.next().await? {
+        index.add(&entry.applied.stamp, entry.position, entry.reference);
     }
     Ok(Arc::new(index))
 }

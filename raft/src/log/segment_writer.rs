@@ -4,6 +4,8 @@
 //!  applied, not moved ─▶ bytes (memory, else WAL) ─▶ segment file, synced ─▶ slots: Segment ─▶ WAL record, synced
 //!                                       at a boundary: base checkpoint of the next segment ─┘
 //! ```
+//! Large payloads may stay in their WAL file, with only a reference in the segment; see [`sharing`](super::sharing).
+//!
 //! * **Invariant:** a `MovedToSegments` record is queued only after the entries that it names are synced in segments.
 //! * **Invariant:** no segment goes past a boundary whose base checkpoint is not written.
 //!
@@ -15,22 +17,26 @@ use super::{
     Applied, Checkpoint, LogId, Stamp, checkpoint,
     context::DirectoryContext,
     core::{DirectoryCore, WalOpBody},
+    entry::ENTRY_HEADER_LEN,
     index::{SEGMENT_HEADER_LEN, SparseIndex},
     io::{GROUPS_DIR, completion_channel, is_out_of_space, write_atomically},
     reader::{self, WalEntryRef},
     record::{Record, SegmentProgress},
-    segment::{self, Segment},
-    state::{EntryLocation, GroupState, SharedGroupState},
+    references::ReferenceList,
+    segment::{self, PayloadRef, Segment},
+    state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
 };
 use crate::clock;
 use crate::disk::BLOCK;
 use bytes::Bytes;
-use std::{io, sync::Arc};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 /// Payload bytes that are written to a segment and synced at once: few enough not to delay the WAL's own syncs. With 64
 /// records in flight the p99 latency is 5 ms at this size with a pause after each write, and 15 ms at 4 MiB without the
 /// pause.
 const WRITE_BATCH_BYTES_MAX: usize = 512 << 10;
+/// Bytes that an entry with a reference counts towards `WRITE_BATCH_BYTES_MAX`.
+const REFERENCE_BYTES: usize = 128;
 
 /// Applied entries for one write to a segment.
 struct WriteBatch {
@@ -41,10 +47,34 @@ struct WriteBatch {
     next_base: Option<Checkpoint>,
 }
 
+impl WriteBatch {
+    fn references(&self) -> impl Iterator<Item = PayloadRef> {
+        self.items.iter().filter(|item| item.is_reference).map(BatchEntry::reference)
+    }
+
+    fn referenced_bytes(&self) -> u64 {
+        self.references().map(|reference| u64::from(reference.len)).sum()
+    }
+}
+
 struct BatchEntry {
-    uncached: Option<WalEntryRef>,
+    location: WalEntryRef,
+    /// Whether the segment gets a reference instead of the payload. All references of a batch are to one file.
+    is_reference: bool,
+    /// Whether `applied` has its payload.
+    is_cached: bool,
     applied: Applied,
-    payload_crc: u32,
+}
+
+impl BatchEntry {
+    fn reference(&self) -> PayloadRef {
+        let WalEntryRef { header, file, position } = self.location;
+        PayloadRef { file, position: position + ENTRY_HEADER_LEN as u64, len: header.len, crc: header.payload_crc }
+    }
+
+    fn needs_payload(&self) -> bool {
+        !self.is_reference && !self.is_cached
+    }
 }
 
 /// Moves all applied entries into segments. Durable on return, unless a checkpoint was installed or the group removed
@@ -88,16 +118,17 @@ pub(super) async fn write_applied_below(
     end: u64,
 ) -> io::Result<bool> {
     let mut wrote_any = false;
+    let shareable_files = context.shareable_files().await?;
     loop {
-        let batch = next_batch(&shared.state(), end);
+        let batch = next_batch(context, &shared.state(), end, &shareable_files);
         let Some(mut batch) = batch else { break };
         match load_payloads(context, shared, &mut batch).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             other => other?,
         }
         if !batch.items.is_empty() {
-            context
-                .check_room_for_segment(batch.items.iter().map(|item| item.applied.entry.payload.len() as u64).sum())?;
+            let copied = batch.items.iter().filter(|item| !item.is_reference);
+            context.check_room_for_segment(copied.map(|item| u64::from(item.location.header.len)).sum())?;
         }
 
         let started = clock::now();
@@ -111,7 +142,12 @@ pub(super) async fn write_applied_below(
     Ok(wrote_any)
 }
 
-fn next_batch(state: &GroupState, end: u64) -> Option<WriteBatch> {
+fn next_batch(
+    context: &DirectoryContext,
+    state: &GroupState,
+    end: u64,
+    shareable_files: &BTreeMap<u64, u64>,
+) -> Option<WriteBatch> {
     if state.removed {
         return None;
     }
@@ -123,44 +159,47 @@ fn next_batch(state: &GroupState, end: u64) -> Option<WriteBatch> {
 
     let mut items = Vec::new();
     let mut bytes = 0;
+    let mut referenced_file = None;
     let slots = (from..end).map_while(|index| state.slot(index));
     for slot in slots {
         let (Some(stamp), EntryLocation::Wal { file, position }) = (slot.stamp.clone(), slot.location) else { break };
-        bytes += slot.header.len as usize;
-        if bytes > WRITE_BATCH_BYTES_MAX && !items.is_empty() {
+        let is_reference = slot.header.len >= context.large_payload_bytes_min() && shareable_files.contains_key(&file);
+        bytes += if is_reference { REFERENCE_BYTES } else { slot.header.len as usize };
+        if (bytes > WRITE_BATCH_BYTES_MAX && !items.is_empty())
+            || (is_reference && *referenced_file.get_or_insert(file) != file)
+        {
             break;
         }
-        items.push(batch_entry(slot, stamp, file, position));
+        items.push(batch_entry(slot, stamp, WalEntryRef { header: slot.header, file, position }, is_reference));
     }
 
     let upto = from + items.len() as u64;
     let next_base = boundary.filter(|b| b.last.index + 1 == upto).cloned();
     let segment = state.segments.last().cloned()?;
-    (!items.is_empty() || next_base.is_some()).then_some(WriteBatch {
-        segment_resets: state.segment_resets,
-        segment,
-        items,
-        next_base,
-    })
+    let mut batch = WriteBatch { segment_resets: state.segment_resets, segment, items, next_base };
+    if referenced_file.is_some_and(|file| batch.referenced_bytes() < shareable_files[&file]) {
+        batch.items.iter_mut().for_each(|item| item.is_reference = false);
+    }
+    (!batch.items.is_empty() || batch.next_base.is_some()).then_some(batch)
 }
 
-fn batch_entry(slot: &super::state::EntrySlot, stamp: Stamp, file: u64, position: u64) -> BatchEntry {
+fn batch_entry(slot: &EntrySlot, stamp: Stamp, location: WalEntryRef, is_reference: bool) -> BatchEntry {
     let LogId { term, index } = slot.header.id;
-    let uncached = slot.payload.is_none().then_some(WalEntryRef { header: slot.header, file, position });
     let payload = slot.payload.clone().unwrap_or_default();
     let applied = Applied { entry: super::Entry { index, term, kind: slot.header.kind, payload }, stamp };
-    BatchEntry { uncached, applied, payload_crc: slot.header.payload_crc }
+    BatchEntry { location, is_reference, is_cached: slot.payload.is_some(), applied }
 }
 
-/// Reads the payloads that are not in memory from WAL files.
+/// Reads the payloads that are to be copied and not in memory from WAL files.
 async fn load_payloads(
     context: &DirectoryContext,
     shared: &SharedGroupState,
     batch: &mut WriteBatch,
 ) -> io::Result<()> {
-    let wal_entries: Vec<WalEntryRef> = batch.items.iter().filter_map(|item| item.uncached).collect();
+    let wal_entries: Vec<WalEntryRef> =
+        batch.items.iter().filter(|item| item.needs_payload()).map(|item| item.location).collect();
     let mut read = reader::read_wal(context, shared, &wal_entries).await?.into_iter();
-    for item in batch.items.iter_mut().filter(|item| item.uncached.is_some()) {
+    for item in batch.items.iter_mut().filter(|item| item.needs_payload()) {
         item.applied.entry = read.next().expect("one entry is read per WAL location");
     }
     Ok(())
@@ -168,6 +207,15 @@ async fn load_payloads(
 
 /// Writes a batch to its segment, syncs it, and updates the group's state so that readers find it there.
 async fn write_batch(context: &DirectoryContext, shared: &SharedGroupState, batch: WriteBatch) -> io::Result<()> {
+    let payloads: Vec<_> = batch.references().map(|reference| reference.range()).collect();
+    let list = batch.references().next().map(|PayloadRef { file, .. }| {
+        let first = batch.items[0].applied.entry.index;
+        ReferenceList { owner: shared.owner, first, file, bytes: batch.referenced_bytes() }
+    });
+    if list.is_some() {
+        context.upgrade_format().await?;
+    }
+
     let WriteBatch { segment_resets, segment, items, next_base } = batch;
     let path = segment.path(shared.owner);
     let is_new = segment.len == 0;
@@ -188,8 +236,12 @@ async fn write_batch(context: &DirectoryContext, shared: &SharedGroupState, batc
     }
     let mut added = Vec::with_capacity(items.len());
     for item in &items {
-        added.push((item.applied.stamp.clone(), position));
-        position += segment::encode_entry_with_crc(shared.owner, &item.applied, item.payload_crc, &mut parts);
+        let payload = item.reference();
+        added.push((item.applied.stamp.clone(), position, item.is_reference.then_some(payload)));
+        position += match item.is_reference {
+            true => segment::encode_reference(shared.owner, &item.applied, payload, &mut parts),
+            false => segment::encode_entry_with_crc(shared.owner, &item.applied, payload.crc, &mut parts),
+        };
     }
 
     let len = if parts.is_empty() { segment.len } else { position };
@@ -212,6 +264,9 @@ async fn write_batch(context: &DirectoryContext, shared: &SharedGroupState, batc
     if is_new {
         context.disk.sync_directory(&segment::replica_dir(shared.owner)).await?;
     }
+    if let Some(list) = list {
+        context.add_references(list, &payloads).await?;
+    }
 
     publish_write(shared, segment_resets, len, &added);
     match next_base {
@@ -226,7 +281,7 @@ fn padding(position: u64) -> Bytes {
     vec![0; usize::try_from(len).expect("padding is shorter than a block")].into()
 }
 
-fn publish_write(shared: &SharedGroupState, segment_resets: u32, len: u64, added: &[(Stamp, u64)]) {
+fn publish_write(shared: &SharedGroupState, segment_resets: u32, len: u64, added: &[(Stamp, u64, Option<PayloadRef>)]) {
     let mut state = shared.state();
     if state.segment_resets != segment_resets {
         return;
@@ -235,10 +290,10 @@ fn publish_write(shared: &SharedGroupState, segment_resets: u32, len: u64, added
     open.len = len;
     if let Some(index) = &mut open.index {
         let index: &mut SparseIndex = Arc::make_mut(index);
-        added.iter().for_each(|(stamp, position)| index.add(stamp, *position));
+        added.iter().for_each(|(stamp, position, reference)| index.add(stamp, *position, *reference));
     }
 
-    for (stamp, _) in added {
+    for (stamp, ..) in added {
         if let Some(slot) = state.slot_mut(stamp.index) {
             slot.location = EntryLocation::Segment;
             let id = slot.header.id;

@@ -41,10 +41,12 @@ impl DirectoryContext {
         if self.has_free(bytes + self.reserve_bytes() / 4) { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
     }
 
-    /// Whether the reserve or a spare WAL file is missing, or a job has to be repeated.
+    /// Whether the reserve or a spare WAL file is missing, a job has to be repeated, or shared files waste space.
     pub(super) fn needs_space_management(&self) -> bool {
-        let is_prepared = self.space.has_reserve.load(Relaxed) && self.spares.count() > 0;
-        self.space.has_postponed_job.load(Relaxed) || (self.reserve_bytes() > 0 && !is_prepared)
+        let is_prepared = self.space.has_reserve.load(Relaxed) && self.spares.count() >= self.spares_wanted();
+        self.space.has_postponed_job.load(Relaxed)
+            || (self.reserve_bytes() > 0 && !is_prepared)
+            || self.has_space_to_reclaim()
     }
 
     /// Deletes the reserve. Returns whether there was one.

@@ -53,10 +53,10 @@ impl SharedGroupState {
         self.state.lock()
     }
     /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason
-    /// is kept.
+    /// is kept. A removed replica is never faulty: a read that outlives it finds its files deleted.
     pub(super) fn mark_faulty(&self, reason: String) {
         let mut state = self.state();
-        if state.fault.is_none() {
+        if state.fault.is_none() && !state.removed {
             let ReplicaKey { group, replica } = self.owner;
             tracing::error!(raft_group = %self.name(), %replica, reason, "replica is faulty");
             observe::replica_faulty(group, replica, &reason);

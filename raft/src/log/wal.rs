@@ -16,6 +16,7 @@ use super::{
     cache::PayloadCache,
     context::{DirectoryContext, PanicGuard},
     core::{AppendOp, RecyclerJob, WalOp, WalOpBody},
+    entry::ENTRY_HEADER_LEN,
     frame::{self, CrcSeed, FrameRecord},
     io::{clone_error, closed_error},
     record::{HardState, NO_GROUP, Record, StateTable, kind},
@@ -251,7 +252,7 @@ impl WalWriter {
         self.position += frame.len;
         self.bytes_since_retire += self.bytes_counted_for_recycling(frame_records, frame.len);
 
-        self.context.files.set_end(self.sequence, self.position);
+        self.context.files.add_flush(self.sequence, self.position);
         self.context.gauges.record_flush(self.sync_seq);
         if self.sync_seq.is_multiple_of(FLUSHES_PER_FREE_SPACE_CHECK) {
             self.context.update_free_bytes();
@@ -410,6 +411,14 @@ impl WalWriter {
         let AppendOp { shared, first, end, epoch, carried_from, entry_positions, len, .. } = append;
         shared.state().set_wal_locations(first, &entry_positions, epoch, carried_from, self.sequence, start);
         done(Ok(()));
+
+        let ends = entry_positions.iter().skip(1).chain([&len]);
+        let payload_lens = entry_positions.iter().zip(ends).map(|(start, end)| end - start - ENTRY_HEADER_LEN as u64);
+        let large_bytes = payload_lens.filter(|len| *len >= self.context.large_payload_bytes_min().into()).sum();
+        if large_bytes > 0 {
+            self.context.files.add_large_payload_bytes(self.sequence, large_bytes);
+        }
+
         if carried_from.is_none() {
             self.applying.entry(shared.owner.group).or_insert_with(|| Arc::downgrade(&shared));
             let bytes = len + (end - first) * size_of::<EntrySlot>() as u64;

@@ -2,7 +2,8 @@
 //! next WAL file).
 //!
 //! `wal/<sequence, 16 hex digits>.wal`; `wal/spare-<number>`. A file is recycled by renaming it, never by rewriting
-//! it under its name: the sequence in the name seeds every CRC in it.
+//! it under its name: the sequence in the name seeds every CRC in it. A retired file that segments refer to is renamed
+//! to `wal/<sequence>.shared` instead.
 //!
 //! `wal/newest` holds the sequence of the newest WAL file: without it a log that lost its last file would look like a
 //! shorter one.
@@ -40,13 +41,25 @@ pub(super) fn path(sequence: u64) -> String {
     format!("{WAL_DIR}/{sequence:016x}.wal")
 }
 
+pub(super) fn shared_path(sequence: u64) -> String {
+    format!("{WAL_DIR}/{sequence:016x}.shared")
+}
+
 pub(super) fn spare_path(number: u64) -> String {
     format!("{WAL_DIR}/spare-{number:016x}")
 }
 
 /// Parses the sequence in the name of a WAL file.
 pub(super) fn parse_sequence(name: &str) -> Option<u64> {
-    let digits = name.strip_suffix(".wal")?;
+    parse_digits(name.strip_suffix(".wal")?)
+}
+
+/// Parses the sequence in the name of a shared file.
+pub(super) fn parse_shared_sequence(name: &str) -> Option<u64> {
+    parse_digits(name.strip_suffix(".shared")?)
+}
+
+fn parse_digits(digits: &str) -> Option<u64> {
     (digits.len() == 16)
         .then(|| u64::from_str_radix(digits, 16).ok())?
         .filter(|sequence| *sequence < SEQUENCE_UPPER_BOUND)
@@ -62,6 +75,10 @@ pub(super) struct LiveWalFile {
     pub(super) file: Arc<dyn File>,
     /// Byte position after the last flush in the file.
     pub(super) end: u64,
+    /// Bytes of the entries in the file that are large enough for a segment to refer to them.
+    pub(super) large_payload_bytes: u64,
+    /// Number of frames that this process has written to the file.
+    pub(super) flushes: u64,
 }
 
 impl LiveWalFiles {
@@ -69,12 +86,22 @@ impl LiveWalFiles {
         self.0.lock()
     }
     pub(super) fn insert(&self, sequence: u64, file: Arc<dyn File>, end: u64) {
-        self.lock().insert(sequence, LiveWalFile { file, end });
+        self.lock().insert(sequence, LiveWalFile { file, end, large_payload_bytes: 0, flushes: 0 });
     }
-    pub(super) fn set_end(&self, sequence: u64, end: u64) {
+    pub(super) fn add_flush(&self, sequence: u64, end: u64) {
         if let Some(live) = self.lock().get_mut(&sequence) {
             live.end = end;
+            live.flushes += 1;
         }
+    }
+    pub(super) fn add_large_payload_bytes(&self, sequence: u64, bytes: u64) {
+        if let Some(live) = self.lock().get_mut(&sequence) {
+            live.large_payload_bytes += bytes;
+        }
+    }
+    /// Returns each file with its sequence number, ascending.
+    pub(super) fn all(&self) -> Vec<(u64, LiveWalFile)> {
+        self.lock().iter().map(|(sequence, live)| (*sequence, live.clone())).collect()
     }
     pub(super) fn file(&self, sequence: u64) -> Option<Arc<dyn File>> {
         self.lock().get(&sequence).map(|live| live.file.clone())

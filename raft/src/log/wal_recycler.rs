@@ -2,7 +2,8 @@
 //!
 //! A WAL file is retired in these steps: move applied entries to segments (synced) → write restart checkpoints → copy
 //! the other entries to the newest file ("carry forward") → sync a `Retired` record → recycle. A crash in between
-//! repeats work but loses none. So does a lack of disk space; see [`space`](super::space).
+//! repeats work but loses none. So does a lack of disk space; see [`space`](super::space). A file that segments refer to
+//! is not recycled, but [shared](super::sharing).
 //!
 //! A *checkpoint* is a snapshot of a group's state machine; the next start resumes applying from the *restart*
 //! checkpoint, which the group's *owner* (the replica code that uses its log) supplies. The *purge point* is the last
@@ -64,7 +65,11 @@ impl WalRecycler {
                 let _ = done.send(());
                 continue;
             }
-            match self.run_or_postpone(&job).await {
+            let work = async {
+                self.run_or_postpone(&job).await?;
+                self.context.reclaim_space(|| !jobs.is_empty()).await
+            };
+            match work.await {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
                 Err(error) => self.stop(error),
                 Ok(()) => {}
@@ -98,15 +103,18 @@ impl WalRecycler {
     async fn run_job(&mut self, job: &RecyclerJob) -> io::Result<()> {
         match job {
             RecyclerJob::Retire(upto) => self.retire(*upto).await,
-            RecyclerJob::CreateSpare => self.ensure_spare().await,
+            RecyclerJob::CreateSpare => self.ensure_spares().await,
             RecyclerJob::PersistInstall(shared, last) => {
                 persist_installed_checkpoint(&self.context, shared, *last).await
             }
             RecyclerJob::DeletePurgedSegments(shared, upto) => self.delete_purged_segments(shared, *upto).await,
-            RecyclerJob::DeleteReplicaFiles(owner) => self.context.disk.remove(&segment::replica_dir(*owner)).await,
+            RecyclerJob::DeleteReplicaFiles(owner) => {
+                self.context.references.remove(*owner, 0..u64::MAX);
+                self.context.disk.remove(&segment::replica_dir(*owner)).await
+            }
             RecyclerJob::ManageSpace => self.manage_space().await,
             RecyclerJob::Roll(shared) => self.roll(shared).await,
-            RecyclerJob::Barrier(_) => Ok(()),
+            RecyclerJob::Reclaim | RecyclerJob::Barrier(_) => Ok(()),
         }
     }
 
@@ -142,15 +150,21 @@ impl WalRecycler {
         confine_damage(shared, move_applied_below(&self.context, &core, shared, end).await)
     }
 
-    async fn ensure_spare(&mut self) -> io::Result<()> {
-        let Some(number) = self.next_spare_number() else { return Ok(()) };
-        wal_files::create_spare(&*self.context.disk, &self.context.spares, number, self.context.options.wal_file_bytes)
-            .await
+    async fn ensure_spares(&mut self) -> io::Result<()> {
+        for _ in 0..wal_files::SPARES_MAX {
+            let Some(number) = self.next_spare_number() else { break };
+            let DirectoryContext { disk, spares, options, .. } = &*self.context;
+            match self.context.expects_sharing() {
+                true => self.context.allocate_spare(number).await?,
+                false => wal_files::create_spare(&**disk, spares, number, options.wal_file_bytes).await?,
+            }
+        }
+        Ok(())
     }
 
-    /// Returns an unused number for a new spare; `None` if a spare is ready or space is short.
+    /// Returns an unused number for a new spare; `None` if enough spares are ready or space is short.
     fn next_spare_number(&mut self) -> Option<u64> {
-        if self.context.spares.count() > 0 || self.context.is_short_of_space() {
+        if self.context.spares.count() >= self.context.spares_wanted() || self.context.is_short_of_space() {
             return None;
         }
         self.spares_created += 1;
@@ -162,7 +176,6 @@ impl WalRecycler {
     /// quarter had to be carried forward.
     async fn retire(&mut self, upto: u64) -> io::Result<()> {
         let files = self.context.files.end_positions();
-        let normal_len = self.context.options.wal_file_bytes.next_multiple_of(BLOCK);
         for (file, end) in files.iter().filter(|(file, _)| *file <= upto) {
             let core = self.core.upgrade().ok_or_else(closed_error)?;
             let Some(carried) = self.drain_file(&core, *file).await? else {
@@ -171,24 +184,33 @@ impl WalRecycler {
             };
 
             core.write_record(None, Record::Retired { next: file + 1 }).await?;
+            let is_shared = self.context.keep_if_referenced(*file).await?;
             self.context.files.remove(*file);
-            let is_short = self.context.is_short_of_space();
-            let spares_max = match () {
-                // A file that a large record made longer would never shrink, and each start reads WAL files whole.
-                () if *end > normal_len => 0,
-                () if is_short => 1,
-                () => wal_files::SPARES_MAX,
-            };
-            wal_files::recycle(&*self.context.disk, &self.context.spares, *file, spares_max).await?;
-            if is_short {
-                // A start after a power loss could not create another spare.
-                self.context.disk.sync_directory(wal_files::WAL_DIR).await?;
+            if !is_shared {
+                self.recycle(*file, *end).await?;
             }
-            observe::reached("write-ahead log file recycled");
             if carried > self.context.options.wal_file_bytes / 4 {
                 return Ok(());
             }
         }
+        Ok(())
+    }
+
+    /// Turns a retired file of `end` bytes into a spare, or deletes it.
+    async fn recycle(&self, file: u64, end: u64) -> io::Result<()> {
+        let is_short = self.context.is_short_of_space();
+        let spares_max = match () {
+            // A file that a large record made longer would never shrink, and each start reads WAL files whole.
+            () if end > self.context.options.wal_file_bytes.next_multiple_of(BLOCK) => 0,
+            () if is_short => 1,
+            () => wal_files::SPARES_MAX,
+        };
+        wal_files::recycle(&*self.context.disk, &self.context.spares, file, spares_max).await?;
+        if is_short {
+            // A start after a power loss could not create another spare.
+            self.context.disk.sync_directory(wal_files::WAL_DIR).await?;
+        }
+        observe::reached("write-ahead log file recycled");
         Ok(())
     }
 
@@ -337,13 +359,17 @@ impl WalRecycler {
     /// Deletes whole segments that are below both the log start and `upto`, the purge point that the next start would
     /// find.
     async fn delete_purged_segments(&self, shared: &SharedGroupState, upto: LogId) -> io::Result<()> {
-        let purged: Vec<Segment> = {
+        let (purged, released_end) = {
             let mut state = shared.state();
             let start = state.start_offset;
             let keep = state.segments.iter().rposition(|s| s.offset <= start && s.base <= Some(upto)).unwrap_or(0);
-            state.segments.drain(..keep).collect()
+            let purged: Vec<Segment> = state.segments.drain(..keep).collect();
+            // A first segment past `upto` comes from a later install or purge, which may not be durable yet.
+            let first = state.segments.first().filter(|segment| segment.base <= Some(upto));
+            (purged, first.map_or(0, |segment| segment.first))
         };
-        remove_segments(&self.context, shared.owner, purged).await
+        remove_segments(&self.context, shared.owner, purged).await?;
+        self.context.release_references(shared.owner, 0..released_end).await.map(drop)
     }
 }
 
@@ -384,8 +410,9 @@ pub(super) async fn remove_segments(
 ) -> io::Result<()> {
     for segment in segments {
         let path = segment.path(owner);
-        let path = if segment.damaged { path + segment::DAMAGED_SUFFIX } else { path };
-        for path in [path, segment.index_path(owner), segment.base_path(owner)] {
+        // A damaged segment keeps its name if only its shared file is missing.
+        let quarantined = segment.damaged.then(|| format!("{path}{}", segment::DAMAGED_SUFFIX));
+        for path in quarantined.into_iter().chain([path, segment.index_path(owner), segment.base_path(owner)]) {
             context.disk.remove(&path).await?;
         }
     }
@@ -562,6 +589,7 @@ async fn write_installed_checkpoint(
 
 /// Deletes the files of segments that begin below the index `first`, durably.
 async fn remove_segments_below(context: &DirectoryContext, owner: ReplicaKey, first: u64) -> io::Result<()> {
+    context.release_references(owner, 0..first).await?;
     let directory = segment::replica_dir(owner);
     for name in context.disk.list(&directory).await? {
         let first_index = name.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());

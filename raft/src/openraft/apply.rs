@@ -35,17 +35,36 @@ pub(crate) struct Applier {
     shared: Arc<SharedReplicaState>,
     applied: Option<LogId>,
     metadata: CheckpointMetadata,
+    /// Where the applier goes when openraft drops it. Taken while it applies, so that a failed one never returns.
+    return_to: Option<oneshot::Sender<Applier>>,
+}
+
+impl Drop for Applier {
+    fn drop(&mut self) {
+        if let Some(return_to) = self.return_to.take() {
+            let metadata = std::mem::take(&mut self.metadata);
+            let applier = Applier { shared: self.shared.clone(), applied: self.applied, metadata, return_to: None };
+            let _ = return_to.send(applier);
+        }
+    }
 }
 
 impl Applier {
     /// Creates the applier, and restores the owner's state from the log's newest checkpoint if there is one.
     pub(super) async fn start(shared: Arc<SharedReplicaState>) -> io::Result<Self> {
         let newest = shared.log.newest_checkpoint().await?;
-        let mut applier = Applier { shared, applied: None, metadata: CheckpointMetadata::default() };
+        let mut applier = Applier { shared, applied: None, metadata: CheckpointMetadata::default(), return_to: None };
         if let Some(checkpoint) = newest {
             applier.restore(checkpoint).await?;
         }
         Ok(applier)
+    }
+
+    /// Returns the channel on which this applier comes back once openraft has stopped using it.
+    pub(super) fn return_on_drop(&mut self) -> oneshot::Receiver<Applier> {
+        let (return_to, returned) = oneshot::channel();
+        self.return_to = Some(return_to);
+        returned
     }
 
     pub(super) fn applied_index(&self) -> Option<u64> {
@@ -85,7 +104,10 @@ impl Applier {
     fn set_applied(&mut self, last: log::LogId) {
         self.applied = Some(to_openraft_log_id(last));
         self.shared.unapplied.remove_applied(last.index);
-        self.shared.applied.send_replace(Some(last));
+        let previous = self.shared.applied.send_replace(Some(last));
+        if previous.is_none_or(|previous| previous.term != last.term) {
+            self.shared.term_applied.notify_one();
+        }
     }
 
     /// Applies entries `from..end`, in chunks bounded by bytes and cut at segment boundaries.
@@ -198,7 +220,9 @@ impl RaftStateMachine<TypeConfig> for Applier {
         }
 
         let Some((from, end)) = range else { return Ok(()) };
+        let return_to = self.return_to.take();
         self.apply_range(from, end).await?;
+        self.return_to = return_to;
         responders.into_iter().for_each(|responder| responder.send(()));
         Ok(())
     }
@@ -218,13 +242,16 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let sets = meta.last_membership.membership().get_joint_config();
         observe::raft_entry_appended(self.shared.group, self.shared.replica, checkpoint.last, sets);
 
+        let return_to = self.return_to.take();
         let (done, installed) = oneshot::channel();
         // Local entries after the checkpoint stay: openraft has already truncated any that conflict with it.
         self.shared.log.install(checkpoint.clone(), Box::new(move |result| drop(done.send(result))));
         installed.await.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))?;
 
         observe::reached("checkpoint installed");
-        self.restore(checkpoint).await
+        self.restore(checkpoint).await?;
+        self.return_to = return_to;
+        Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {

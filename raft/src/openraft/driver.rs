@@ -2,7 +2,8 @@
 //! follower's elections.
 //!
 //! A leader sends heartbeats while it has recent proposals or uncommitted entries; otherwise the group is idle and its
-//! lease expires. Beyond [`WARM_LEADERS_MAX`], a leader is idle as soon as a quorum has responded.
+//! lease expires. Beyond [`WARM_LEADERS_MAX`], a leader is idle as soon as a quorum has responded, and sends
+//! no heartbeat while its lease lasts.
 //!
 //! A follower starts elections when its leader's node is suspected or has restarted, when its leader has
 //! left the group, when no leader is known, or when it is asked to. Live voters campaign by rank: rank k waits k times
@@ -21,6 +22,7 @@ use super::{
     codec::Request,
     codec::Route,
     election_backoff::ElectionBackoff,
+    instance::Instance,
     replica::{Replica, SharedReplicaState},
 };
 use crate::{
@@ -39,13 +41,11 @@ use highwater_util::{Backoff, Bug};
 use openraft_rt::{Instant as _, WatchReceiver};
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::Arc,
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
-use tokio::{
-    sync::{OwnedSemaphorePermit, mpsc},
-    time::Instant,
-};
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
 /// A command to the driver.
 pub(super) enum Command {
@@ -87,7 +87,7 @@ const SIMULATED_WAKEUP_DELAY_FACTOR: u32 = 50;
 
 type LivenessMap = BTreeMap<NodeId, PeerLiveness>;
 
-struct ElectionDriver {
+pub(super) struct ElectionDriver {
     replica: Arc<Replica>,
     opened_at: Instant,
     /// The highest term whose leader is treated as dead, because an election was requested.
@@ -111,7 +111,7 @@ struct ElectionDriver {
     /// Number of the heartbeat interval, counted from the node's `NodeNetwork::heartbeat_epoch`, in which the last
     /// heartbeat was sent.
     last_heartbeat_period: Option<u32>,
-    /// Send times of the latest heartbeats, as many as fit in a lease.
+    /// Times of the latest heartbeats, as many as fit in a lease; those that a crowded node has left out count too.
     heartbeat_times: VecDeque<Instant>,
     previous_liveness: LivenessMap,
     /// Replicas that sent `FindLeader` since the previous step.
@@ -136,58 +136,95 @@ struct ElectionState {
     attempts: u32,
 }
 
-pub(super) async fn run(replica: Arc<Replica>, mut commands: mpsc::UnboundedReceiver<Command>) {
-    let mut roles = replica.role.subscribe();
-    let mut liveness = replica.shared.net.liveness.clone();
-    let mut last_activity = replica.last_activity.subscribe();
-    let mut driver = ElectionDriver {
-        replica: replica.clone(),
-        opened_at: clock::now(),
-        deposed_term: None,
-        abandoned_term: None,
-        campaigns_first: false,
-        election: None,
-        backoff: ElectionBackoff::default(),
-        previous_term: None,
-        fallback_timer_enabled: false,
-        leader_term: None,
-        active_since: None,
-        warm_permit: None,
-        last_heartbeat_period: None,
-        heartbeat_times: VecDeque::new(),
-        previous_liveness: LivenessMap::new(),
-        restarted_replicas: Vec::new(),
-        leader_requested_at: None,
-    };
-
-    loop {
-        let role = roles.borrow_and_update().clone();
-        let current_liveness = liveness.borrow_and_update().clone();
-        last_activity.borrow_and_update();
-        let wake_at = driver.step(clock::now(), &role, current_liveness).await;
-
-        let idle = role.leading && wake_at.is_none();
-        tokio::select! {
-            biased;
-            Some(command) = commands.recv() => driver.handle_command(&command),
-            changed = roles.changed() => if changed.is_err() { return },
-            changed = liveness.changed() => match (changed, replica.env.injected_delay()) {
-                (Err(_), _) => return,
-                (Ok(()), Some(delay)) => tokio::time::sleep(delay * SIMULATED_WAKEUP_DELAY_FACTOR).await,
-                (Ok(()), None) => {}
-            },
-            changed = last_activity.changed(), if idle => if changed.is_err() { return },
-            Some(()) = OptionFuture::from(wake_at.map(tokio::time::sleep_until)) => {}
+impl ElectionDriver {
+    pub(super) fn new(replica: Arc<Replica>) -> Self {
+        Self {
+            replica,
+            opened_at: clock::now(),
+            deposed_term: None,
+            abandoned_term: None,
+            campaigns_first: false,
+            election: None,
+            backoff: ElectionBackoff::default(),
+            previous_term: None,
+            fallback_timer_enabled: false,
+            leader_term: None,
+            active_since: None,
+            warm_permit: None,
+            last_heartbeat_period: None,
+            heartbeat_times: VecDeque::new(),
+            previous_liveness: LivenessMap::new(),
+            restarted_replicas: Vec::new(),
+            leader_requested_at: None,
         }
     }
-}
 
-impl ElectionDriver {
+    /// Drives an instance. Cancel safe while `Instance::is_driver_idle` is set.
+    pub(super) async fn run(&mut self, instance: &Instance) -> Infallible {
+        let mut roles = instance.role.subscribe();
+        let mut liveness = instance.shared.net.liveness.clone();
+        let mut last_activity = instance.last_activity.subscribe();
+
+        loop {
+            instance.is_driver_idle.store(false, Relaxed);
+            let role = roles.borrow_and_update().clone();
+            let current_liveness = liveness.borrow_and_update().clone();
+            last_activity.borrow_and_update();
+            let wake_at = self.step(instance, clock::now(), &role, current_liveness).await;
+
+            let is_hopeless = || !role.leading && !instance.shared.net.has_live_majority(&role);
+            instance.is_driver_idle.store(wake_at.is_none() || is_hopeless(), Relaxed);
+            let is_idle_leader = role.leading && wake_at.is_none();
+            tokio::select! {
+                biased;
+                Some(command) = instance.commands.recv() => self.handle_command(&command),
+                _ = roles.changed() => {}
+                changed = liveness.changed() => match (changed, instance.env.injected_delay()) {
+                    // The failure detector has stopped, and this node stops with it.
+                    (Err(_), _) => return std::future::pending().await,
+                    (Ok(()), Some(delay)) => tokio::time::sleep(delay * SIMULATED_WAKEUP_DELAY_FACTOR).await,
+                    (Ok(()), None) => {}
+                },
+                _ = last_activity.changed(), if is_idle_leader => {}
+                Some(()) = OptionFuture::from(wake_at.map(tokio::time::sleep_until)) => {}
+            }
+        }
+    }
+
+    /// Forgets the state that belongs to an instance that is being unloaded.
+    pub(super) fn suspend(&mut self) {
+        self.election = None;
+        self.fallback_timer_enabled = false;
+        self.warm_permit = None;
+        self.heartbeat_times = VecDeque::new();
+    }
+
+    /// Whether an unloaded leader has a follower that has restarted, or that has returned and `may_lag`.
+    pub(super) fn has_returned_follower(&self, liveness: &LivenessMap, may_lag: bool) -> bool {
+        let role = self.replica.role.borrow();
+        let has_recovered = || may_lag && !self.newly_recovered_replicas(&role, liveness).is_empty();
+        role.leading && (!self.restarted_replicas.is_empty() || has_recovered())
+    }
+
+    /// Returns the delay after which an unloaded replica has to be loaded for an election; `None` if none is due.
+    pub(super) fn election_delay(&self, liveness: &LivenessMap) -> Option<Duration> {
+        let role = self.replica.role.borrow();
+        if role.leading {
+            return (self.abandoned_term == Some(role.term)).then_some(Duration::ZERO);
+        }
+
+        let is_voter = role.members.get(&self.replica.shared.replica).is_some_and(|member| member.voter);
+        let has_leader = matches!(self.leader_status(clock::now(), &role, liveness), LeaderStatus::Alive);
+        // Each node thus queues first the groups in which it campaigns first; their vote requests load the others.
+        (is_voter && !has_leader && self.replica.shared.net.has_live_majority(&role))
+            .then(|| self.campaign_rank(&role, liveness) * self.timing().rank_step)
+    }
+
     fn timing(&self) -> &Timing {
         &self.replica.shared.options.timing
     }
 
-    fn handle_command(&mut self, command: &Command) {
+    pub(super) fn handle_command(&mut self, command: &Command) {
         match command {
             Command::Elect { term } => self.deposed_term = self.deposed_term.max(Some(*term)),
             Command::Resign { term } => self.abandoned_term = Some(*term),
@@ -197,21 +234,21 @@ impl ElectionDriver {
     }
 
     /// Sends due heartbeats or starts a due election; returns when to run next.
-    async fn step(&mut self, now: Instant, role: &Role, liveness: LivenessMap) -> Option<Instant> {
+    async fn step(&mut self, instance: &Instance, now: Instant, role: &Role, liveness: LivenessMap) -> Option<Instant> {
         let applied_term = self.replica.shared.applied.borrow().map(|applied_term| applied_term.term);
         self.backoff.update(now, role.term, applied_term);
 
         let next = if role.leading {
             self.campaigns_first = false;
-            self.clear_election();
-            self.step_leader(now, role, &liveness).await
+            self.clear_election(instance);
+            self.step_leader(instance, now, role, &liveness).await
         } else {
             self.leader_term = None;
             self.abandoned_term = None;
             self.warm_permit = None;
             self.active_since = None;
-            self.replica.resume_heartbeats();
-            self.step_follower(now, role, &liveness).await
+            instance.resume_heartbeats();
+            self.step_follower(instance, now, role, &liveness).await
         };
 
         self.previous_term = Some(role.term);
@@ -220,14 +257,20 @@ impl ElectionDriver {
         next
     }
 
-    async fn step_leader(&mut self, now: Instant, role: &Role, liveness: &LivenessMap) -> Option<Instant> {
+    async fn step_leader(
+        &mut self,
+        instance: &Instance,
+        now: Instant,
+        role: &Role,
+        liveness: &LivenessMap,
+    ) -> Option<Instant> {
         if self.leader_term != Some(role.term) {
             self.leader_term = Some(role.term);
             // A quorum has just elected this replica, so an earlier heartbeat pause no longer applies.
-            self.replica.resume_heartbeats();
+            instance.resume_heartbeats();
             tracing::debug!(group = %self.replica.shared.group, term = role.term, "became leader");
             observe::leader_elected(self.replica.shared.group, self.replica.shared.replica, role.term);
-            self.replica.last_activity.send_if_modified(|last_activity| {
+            instance.last_activity.send_if_modified(|last_activity| {
                 *last_activity = now;
                 false
             });
@@ -238,7 +281,7 @@ impl ElectionDriver {
         let any_returned = !returned.is_empty();
         if any_returned {
             // Returning replicas may not know the leader, and replication to them may be in a long backoff.
-            let _ = self.replica.raft.trigger().reset_backoff(returned).await;
+            let _ = instance.raft.trigger().reset_backoff(returned).await;
         }
 
         if self.abandoned_term == Some(role.term) {
@@ -250,7 +293,7 @@ impl ElectionDriver {
             return Some(now + self.timing().transfer);
         }
 
-        let active = self.is_active(now);
+        let active = self.is_active(instance, now);
         if active && self.active_since.is_none() {
             // The first heartbeat waits for the next period, to leave with those of all other groups.
             self.active_since = Some(now);
@@ -259,7 +302,7 @@ impl ElectionDriver {
         } else if !active {
             self.active_since = None;
         }
-        if let Some(until) = self.pause_heartbeats_if_quorum_lost(now, role, liveness) {
+        if let Some(until) = self.pause_heartbeats_if_quorum_lost(instance, now, role, liveness) {
             return Some(until);
         }
 
@@ -272,10 +315,32 @@ impl ElectionDriver {
                 self.last_heartbeat_period = Some(self.heartbeat_period(now));
                 self.heartbeat_times.push_back(now);
             }
-            let _ = self.replica.raft.trigger().heartbeat().await;
+            if any_returned || self.needs_heartbeat(instance, now, role, liveness) {
+                let _ = instance.raft.trigger().heartbeat().await;
+            }
         }
 
         active.then_some(next)
+    }
+
+    /// Whether an active leader sends the heartbeat of this period. On a crowded node responses are late because of the
+    /// load, and a heartbeat for each late response would delay them further.
+    fn needs_heartbeat(&self, instance: &Instance, now: Instant, role: &Role, liveness: &LivenessMap) -> bool {
+        if !self.is_crowded_with_live_quorum(role, liveness) {
+            return true;
+        }
+
+        let lease = self.timing().election_max;
+        let acked = instance.raft.data_metrics().borrow_watched().last_quorum_acked;
+        let ack_age = acked.map_or(Duration::MAX, |acked| acked.elapsed());
+        if self.warm_permit.is_some() {
+            return ack_age >= lease / 2;
+        }
+
+        // The other leaders take turns, and each sends one heartbeat per lease.
+        let periods_per_lease = (lease.as_nanos() / self.timing().heartbeat.as_nanos().max(1)).max(1);
+        let turn = u128::from(self.heartbeat_period(now)) + u128::from(self.replica.shared.group.0);
+        ack_age >= lease && turn.is_multiple_of(periods_per_lease)
     }
 
     /// Pauses the heartbeats of a leader that gets no responses from a quorum, and returns when the pause ends.
@@ -283,6 +348,7 @@ impl ElectionDriver {
     /// then sends heartbeats for one lease to probe for a quorum.
     fn pause_heartbeats_if_quorum_lost(
         &mut self,
+        instance: &Instance,
         now: Instant,
         role: &Role,
         liveness: &LivenessMap,
@@ -293,7 +359,7 @@ impl ElectionDriver {
             false => self.backoff.scale(lease),
         };
 
-        let mut paused_until = self.replica.heartbeats_paused_until.lock();
+        let mut paused_until = instance.heartbeats_paused_until.lock();
         if let Some(until) = paused_until.filter(|until| now < *until) {
             return Some(until);
         }
@@ -308,8 +374,7 @@ impl ElectionDriver {
         }
 
         // Time since the sending of the newest message that a quorum has acknowledged.
-        let ack_age =
-            self.replica.raft.data_metrics().borrow_watched().last_quorum_acked.map(|ack_age| ack_age.elapsed());
+        let ack_age = instance.raft.data_metrics().borrow_watched().last_quorum_acked.map(|ack_age| ack_age.elapsed());
         if ack_age.is_some_and(|ack_age| ack_age <= quorum_timeout) {
             return None;
         }
@@ -344,7 +409,7 @@ impl ElectionDriver {
     /// responses then mean overload, to which elections would add.
     fn is_crowded_with_live_quorum(&self, role: &Role, liveness: &LivenessMap) -> bool {
         let voters = || role.members.values().filter(|member| member.voter);
-        self.replica.shared.net.warm_leaders.available_permits() == 0
+        self.replica.shared.net.is_crowded()
             && 2 * voters().filter(|member| is_suspected(liveness, member.node)).count() < voters().count()
     }
 
@@ -358,25 +423,26 @@ impl ElectionDriver {
 
     /// Whether this leader sends heartbeats. One that has no response to its last proposal always does, so that it
     /// notices the loss of its quorum.
-    fn is_active(&mut self, now: Instant) -> bool {
-        let quiet_time = now - *self.replica.last_activity.borrow();
+    fn is_active(&mut self, instance: &Instance, now: Instant) -> bool {
+        let quiet_time = now - *instance.last_activity.borrow();
         if quiet_time >= self.timing().idle {
             self.warm_permit = None;
-            return self.has_uncommitted();
+            return Self::has_uncommitted(instance);
         }
 
-        if self.warm_permit.is_none() {
+        // A warm leader stays loaded, and so do its followers.
+        if self.warm_permit.is_none() && !self.replica.shared.net.residency.is_crowded() {
             self.warm_permit = self.replica.shared.net.warm_leaders.clone().try_acquire_owned().ok();
         }
         let is_confirmed = || {
-            let acked = self.replica.raft.data_metrics().borrow_watched().last_quorum_acked;
+            let acked = instance.raft.data_metrics().borrow_watched().last_quorum_acked;
             acked.is_some_and(|acked| acked.elapsed() <= quiet_time)
         };
-        self.warm_permit.is_some() || self.has_uncommitted() || !is_confirmed()
+        self.warm_permit.is_some() || Self::has_uncommitted(instance) || !is_confirmed()
     }
 
-    fn has_uncommitted(&self) -> bool {
-        let metrics = self.replica.raft.data_metrics();
+    fn has_uncommitted(instance: &Instance) -> bool {
+        let metrics = instance.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let index = |id: Option<&super::types::LogId>| id.map(|id| id.index);
         index(metrics.last_log.as_ref()) > index(metrics.local_committed.as_ref())
@@ -392,20 +458,26 @@ impl ElectionDriver {
         self.replica.shared.net.heartbeat_epoch + self.timing().heartbeat * (self.heartbeat_period(now) + 1)
     }
 
-    async fn step_follower(&mut self, now: Instant, role: &Role, liveness: &LivenessMap) -> Option<Instant> {
-        if !self.may_campaign(role) {
-            self.clear_election();
+    async fn step_follower(
+        &mut self,
+        instance: &Instance,
+        now: Instant,
+        role: &Role,
+        liveness: &LivenessMap,
+    ) -> Option<Instant> {
+        if !self.may_campaign(instance, role) {
+            self.clear_election(instance);
             return None;
         }
 
         let rank_delay = match self.leader_status(now, role, liveness) {
             LeaderStatus::Alive => {
                 self.campaigns_first = false;
-                self.clear_election();
+                self.clear_election(instance);
                 return None;
             }
             LeaderStatus::Leaving { until } => {
-                self.clear_election();
+                self.clear_election(instance);
                 return Some(until);
             }
             LeaderStatus::Unknown { until } => {
@@ -427,7 +499,7 @@ impl ElectionDriver {
         let lease_end =
             self.replica.shared.leader_contact().map_or(default_lease_end, |contact| contact.received_at + lease);
 
-        let campaigning = self.replica.raft.server_metrics().borrow_watched().state == ServerState::Candidate;
+        let campaigning = instance.raft.server_metrics().borrow_watched().state == ServerState::Candidate;
         // A new term without a leader means that another replica campaigns, most likely the target of a leadership
         // transfer. It has passed a pre-vote, and campaigning against it now would end its term.
         let has_rival = !campaigning && self.previous_term.is_some_and(|seen| seen < role.term);
@@ -477,7 +549,7 @@ impl ElectionDriver {
                 attempt = election.attempts,
                 "starting election"
             );
-            let _ = self.replica.raft.trigger().elect(true).await;
+            let _ = instance.raft.trigger().elect(true).await;
         }
 
         if now >= fallback && !self.fallback_timer_enabled {
@@ -486,7 +558,7 @@ impl ElectionDriver {
                 term = role.term,
                 "Raft group has no leader; enabling the fallback election timer"
             );
-            self.replica.raft.runtime_config().tick(true);
+            instance.raft.runtime_config().tick(true);
             self.fallback_timer_enabled = true;
         }
 
@@ -497,9 +569,9 @@ impl ElectionDriver {
     /// Whether this replica may campaign: it is a voter in the newest or in the last committed membership. The latter
     /// matters for a leader that removed itself: it may be the only replica left with the entry that removes it, and no
     /// candidate without that entry can win.
-    fn may_campaign(&self, role: &Role) -> bool {
+    fn may_campaign(&self, instance: &Instance, role: &Role) -> bool {
         let me = self.replica.shared.replica;
-        let metrics = self.replica.raft.server_metrics();
+        let metrics = instance.raft.server_metrics();
         role.members.get(&me).is_some_and(|member| member.voter)
             || metrics.borrow_watched().committed_membership_config.membership().voter_ids().any(|voter| voter == me)
     }
@@ -557,10 +629,10 @@ impl ElectionDriver {
         rank.saturating_add(u32::try_from(preferred).unwrap_or(u32::MAX))
     }
 
-    fn clear_election(&mut self) {
+    fn clear_election(&mut self, instance: &Instance) {
         self.election = None;
         if self.fallback_timer_enabled {
-            self.replica.raft.runtime_config().tick(false);
+            instance.raft.runtime_config().tick(false);
             self.fallback_timer_enabled = false;
         }
     }

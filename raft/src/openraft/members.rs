@@ -2,6 +2,7 @@
 //! leader nor the members have changed meanwhile.
 
 use super::{
+    instance::Instance,
     replica::Replica,
     types::{StoredMembership, TypeConfig, from_openraft_log_id, to_openraft_log_id},
 };
@@ -11,7 +12,6 @@ use crate::{
     log::LogId,
 };
 use ::openraft::{ChangeMembers, Precondition};
-use openraft_rt::WatchReceiver;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The members of a group, as a replica has them in its log.
@@ -65,11 +65,12 @@ pub enum MemberChange {
 
 impl Replica {
     pub(crate) fn members(&self) -> Members {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        Members::new(metrics.vote.leader_id.term, &metrics.membership_config)
+        let (term, membership) = self.membership();
+        Members::new(term, &membership)
     }
+}
 
+impl Instance {
     pub(crate) async fn confirm_members(&self, term: u64) -> Result<Members, ChangeError> {
         self.read_index_barrier().await.map_err(|error| match error {
             BarrierError::NotLeader { hint } => ChangeError::NotLeader { hint },

@@ -12,15 +12,23 @@
 //! **Invariant:** `IOFlushed` fires only after `fdatasync`, and `save_vote` returns only after it.
 //! **Invariant:** openraft's timers (ticks) are off, except in a group that has had no leader for longer than
 //! `Timing::backstop`.
+//!
+//! An idle replica may be unloaded: it then has no openraft instance (`lifecycle.rs`).
 
 mod apply;
 mod codec;
+mod commit_hold;
 mod completions;
 mod driver;
 mod election_backoff;
 mod full_nodes;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+mod idleness;
+mod instance;
+mod lifecycle;
+mod load_window;
+mod mailbox;
 mod members;
 mod network;
 mod node;
@@ -29,6 +37,7 @@ mod proposer;
 mod rate_limiter;
 mod recovery;
 mod replica;
+mod residency;
 mod runtime;
 mod serve;
 mod store;

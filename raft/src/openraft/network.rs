@@ -249,7 +249,11 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
             }
             let checkpoint = snapshot.snapshot;
             let bytes = checkpoint.machine.len() + checkpoint.membership.len();
-            tokio::time::sleep(net.catch_up_limiter.reserve(bytes)).await;
+            // A leader that resumes its term without any entry left sends its checkpoint also to followers that have
+            // everything, and its first write waits for that.
+            if !self.shared.has_acknowledged(self.target, vote.leader_id.term, checkpoint.last.index) {
+                tokio::time::sleep(net.catch_up_limiter.reserve(bytes)).await;
+            }
             self.call(Lane::Bulk, SNAPSHOT, Request::Snapshot { vote, checkpoint }, checkpoint_timeout(bytes)).await
         };
 

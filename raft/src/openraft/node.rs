@@ -4,17 +4,19 @@
 
 use super::{
     codec::to_log_entry,
+    commit_hold::CommitHolds,
     completions::IoCompletionChannels,
     full_nodes::FullNodes,
     rate_limiter::{MoveThrottle, RateLimiter},
     replica::Replica,
+    residency::Residency,
     serve::Demux,
     types::{Entry, EntryContent, Membership, to_openraft_log_id},
 };
 use crate::{
     GroupId, NodeId, ReplicaId, clock,
     env::Env,
-    group::{HostOptions, OpenError, Owner},
+    group::{HostOptions, OpenError, Owner, Role},
     log,
     transport::{
         Network, Peer,
@@ -51,6 +53,8 @@ pub(crate) struct NodeNetwork {
     pub(crate) heartbeat_epoch: Instant,
     /// One permit for each leader that may keep its lease alive between proposals.
     pub(crate) warm_leaders: Arc<Semaphore>,
+    pub(super) commit_holds: CommitHolds,
+    pub(crate) residency: Residency,
 }
 
 impl NodeNetwork {
@@ -60,8 +64,23 @@ impl NodeNetwork {
         self.next_stream_id.fetch_add(1, Relaxed)
     }
 
+    /// Whether this node has so many active leaders that some have no permit to stay warm.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.warm_leaders.available_permits() == 0
+    }
+
     pub(super) fn is_suspected(&self, node: NodeId) -> bool {
         self.liveness.borrow().get(&node).is_some_and(|peer| matches!(peer.state, State::Suspected(_)))
+    }
+
+    pub(super) fn is_alive(&self, node: NodeId) -> bool {
+        node == self.node || self.liveness.borrow().get(&node).is_some_and(|peer| peer.state == State::Alive)
+    }
+
+    /// Whether a majority of the voters is on nodes that are alive.
+    pub(super) fn has_live_majority(&self, role: &Role) -> bool {
+        let voters = || role.members.values().filter(|member| member.voter);
+        2 * voters().filter(|member| self.is_alive(member.node)).count() > voters().count()
     }
 
     /// Waits until the node is not suspected.
@@ -146,6 +165,8 @@ impl RaftNode {
             move_throttle: MoveThrottle::default(),
             heartbeat_epoch: clock::now(),
             warm_leaders: Arc::new(Semaphore::new(super::driver::WARM_LEADERS_MAX)),
+            commit_holds: CommitHolds::default(),
+            residency: Residency::default(),
         });
         let options = Arc::new(options);
         Ok(Arc::new(RaftNode {
@@ -261,7 +282,10 @@ impl RaftNode {
         if let Some(replica) = self.replica(group) {
             self.lock_groups_closed_without_flush().insert(group);
             replica.stop().await;
-            self.lock_replicas().remove(&group);
+            self.net.residency.record_close(group);
+            let mut replicas = self.lock_replicas();
+            replicas.remove(&group);
+            self.net.residency.set_open(replicas.len());
         }
     }
 
@@ -336,6 +360,7 @@ impl Drop for OpeningGuard<'_> {
                 self.node.lock_replicas().remove(&self.group);
             }
         }
+        self.node.net.residency.set_open(self.node.lock_replicas().len());
         self.node.open_finished.notify_waiters();
     }
 }

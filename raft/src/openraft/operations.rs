@@ -2,7 +2,8 @@
 
 use super::{
     driver::{self, Command},
-    replica::Replica,
+    instance::Instance,
+    replica::{Replica, Stopped},
     types::{TypeConfig, from_openraft_log_id, leader_hint},
 };
 use crate::{
@@ -20,6 +21,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
     io,
+    sync::atomic::Ordering::Relaxed,
     time::Duration,
 };
 
@@ -32,6 +34,48 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Replica {
+    pub(crate) fn campaign_first(&self) {
+        // An error means that the replica has stopped, and the command no longer matters.
+        let _ = self.commands.send(Command::CampaignFirst);
+    }
+
+    pub(crate) fn prioritize_election(&self) {
+        if !self.is_leader_awaited.swap(true, Relaxed) {
+            self.load_requested.notify_one();
+        }
+    }
+
+    pub(crate) fn resign(&self, term: u64) {
+        let _ = self.commands.send(Command::Resign { term });
+    }
+
+    pub(crate) fn progress(&self) -> Option<BTreeMap<ReplicaId, Option<log::LogId>>> {
+        let Some(instance) = self.current_instance() else {
+            let summary = self.summary.lock();
+            return (!summary.progress.is_empty()).then(|| summary.progress.iter().copied().collect());
+        };
+
+        let (term, _) = self.membership();
+        let metrics = instance.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let summary = self.summary.lock();
+        // A leader that resumes its term has to find the end of each follower's log again.
+        let merge = |(replica, matching): (&ReplicaId, &Option<_>)| {
+            let earlier = summary.progress.iter().find(|(id, _)| id == replica && summary.term == term);
+            (*replica, matching.as_ref().map(from_openraft_log_id).max(earlier.and_then(|(_, matching)| *matching)))
+        };
+        Some(metrics.replication.as_ref()?.iter().map(merge).collect())
+    }
+
+    /// Compacts the log: moves its start to `start_offset`, has openraft take a snapshot, then purges the entries
+    /// before the start. The log deletes files after the purge.
+    pub(crate) async fn compact(&self, start_offset: u64) -> io::Result<()> {
+        let Some(upto) = self.shared.log.trim(start_offset) else { return Ok(()) };
+        self.load().await?.purge(upto).await
+    }
+}
+
+impl Instance {
     /// Confirms with a quorum that this replica still leads, and waits until all that is committed is applied (a
     /// read-index barrier); see [`crate::group::Group::barrier`].
     pub(crate) async fn read_index_barrier(&self) -> Result<u64, BarrierError> {
@@ -56,18 +100,9 @@ impl Replica {
         let caught_up = applied.wait_for(|applied| applied.is_some_and(|applied| applied.index >= index));
         match tokio::time::timeout(timeout, caught_up).await {
             Ok(Ok(_)) => Ok(index),
-            Ok(Err(_)) => Err(BarrierError::Gone { why: "replica has stopped".into() }),
+            Ok(Err(_)) => Err(Stopped.into()),
             Err(_) => Err(no_quorum),
         }
-    }
-
-    pub(crate) fn campaign_first(&self) {
-        // An error means that the replica has stopped, and the command no longer matters.
-        let _ = self.commands.send(Command::CampaignFirst);
-    }
-
-    pub(crate) fn resign(&self, term: u64) {
-        let _ = self.commands.send(Command::Resign { term });
     }
 
     pub(crate) async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> Result<(), ChangeError> {
@@ -149,7 +184,7 @@ impl Replica {
                 {
                     return Ok(());
                 }
-                metrics.changed().await.map_err(|_| TransferError::Gone { why: "replica has stopped".into() })?;
+                metrics.changed().await.map_err(|_| TransferError::from(Stopped))?;
             }
         };
 
@@ -188,7 +223,7 @@ impl Replica {
 
         match transferred {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(TransferError::Gone { why: "replica has stopped".into() }),
+            Ok(Err(_)) => Err(Stopped.into()),
             Err(_) => {
                 observe::reached("transfer timed out");
                 Err(TransferError::TimedOut { to, after: timeout })
@@ -196,22 +231,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn progress(&self) -> Option<BTreeMap<ReplicaId, Option<log::LogId>>> {
-        let metrics = self.raft.data_metrics();
-        let metrics = metrics.borrow_watched();
-        let replication = metrics.replication.as_ref()?;
-        Some(
-            replication
-                .iter()
-                .map(|(replica, matching)| (*replica, matching.as_ref().map(from_openraft_log_id)))
-                .collect(),
-        )
-    }
-
-    /// Compacts the log: moves its start to `start_offset`, has openraft take a snapshot, then purges the entries
-    /// before the start. The log deletes files after the purge.
-    pub(crate) async fn compact(&self, start_offset: u64) -> io::Result<()> {
-        let Some(upto) = self.shared.log.trim(start_offset) else { return Ok(()) };
+    async fn purge(&self, upto: log::LogId) -> io::Result<()> {
         let is_lagging = |matching: &Option<log::LogId>| matching.is_none_or(|id| id.index < upto.index);
         if self.progress().is_some_and(|progress| progress.values().any(is_lagging)) {
             observe::reached("trim past a follower");
@@ -222,7 +242,7 @@ impl Replica {
         let snapshot_taken = async {
             while metrics.borrow_watched().snapshot.as_ref().is_none_or(|snapshot| snapshot.index < upto.index) {
                 if metrics.changed().await.is_err() {
-                    return Err(io::Error::other("replica has stopped"));
+                    return Err(io::Error::from(Stopped));
                 }
             }
             Ok(())
@@ -237,6 +257,7 @@ impl Replica {
             }
         }
 
+        self.purge_end.fetch_max(upto.index + 1, Relaxed);
         self.raft.trigger().purge_log(upto.index).await.map_err(io::Error::other)
     }
 }
@@ -256,6 +277,32 @@ impl Drop for TransferGuard<'_> {
             driver::request_election(self.replica);
             self.replica.resign(self.term);
         }
+    }
+}
+
+const STOPPED: &str = "replica has stopped";
+
+impl From<Stopped> for BarrierError {
+    fn from(_: Stopped) -> Self {
+        Self::Gone { why: STOPPED.into() }
+    }
+}
+
+impl From<Stopped> for ChangeError {
+    fn from(_: Stopped) -> Self {
+        Self::Gone { why: STOPPED.into() }
+    }
+}
+
+impl From<Stopped> for TransferError {
+    fn from(_: Stopped) -> Self {
+        Self::Gone { why: STOPPED.into() }
+    }
+}
+
+impl From<Stopped> for io::Error {
+    fn from(_: Stopped) -> Self {
+        Self::other(STOPPED)
     }
 }
 

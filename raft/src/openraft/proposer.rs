@@ -1,18 +1,19 @@
 //! The task that feeds a group's proposals to Raft, in order.
 //!
-//! **Invariant:** Raft gets proposals in the order of [`Replica::propose`]; each has exactly one outcome: it is
+//! **Invariant:** Raft gets proposals in the order of `Replica::propose`; each has exactly one outcome: it is
 //! applied, or rejected.
 //! The queue needs no bound, because the caller of `propose` limits the bytes of its pending proposals.
 
 use super::{
-    replica::Replica,
+    instance::Instance,
+    replica::UsageGuard,
     types::{Proposal, ProposalResponder},
 };
 use crate::Payload;
 use crate::clock;
 use openraft_rt::{Instant as _, WatchReceiver};
 use std::sync::Arc;
-use tokio::{sync::mpsc, time::Instant};
+use tokio::time::Instant;
 
 /// A queued proposal.
 pub(crate) struct QueuedProposal {
@@ -24,10 +25,11 @@ pub(crate) struct QueuedProposal {
     pub(crate) payload: Payload,
 }
 
-pub(super) async fn run(replica: Arc<Replica>, mut proposals: mpsc::UnboundedReceiver<QueuedProposal>) {
+pub(super) async fn run(replica: Arc<Instance>) {
     // `None` at first: a lease may have expired before the first proposal.
     let mut last_proposal_at: Option<Instant> = None;
-    while let Some(QueuedProposal { id: proposal, term, payload }) = proposals.recv().await {
+    while let Some(QueuedProposal { id: proposal, term, payload }) = replica.proposals.recv().await {
+        let usage = UsageGuard::new(replica.shared.clone());
         let now = clock::now();
         if last_proposal_at
             .is_none_or(|last_proposal_at| now - last_proposal_at > replica.shared.options.timing.heartbeat)
@@ -39,7 +41,7 @@ pub(super) async fn run(replica: Arc<Replica>, mut proposals: mpsc::UnboundedRec
         last_proposal_at = Some(now);
         replica.last_activity.send_replace(now);
 
-        let responder = ProposalResponder::new(replica.shared.clone(), proposal);
+        let responder = ProposalResponder::new(usage, proposal);
         let write = replica.raft.write(Proposal { payload, id: Some(proposal) }).with_leader(term).responder(responder);
         // An error means that Raft has stopped: dropping the responder has already reported the outcome.
         let _ = write.await;
@@ -47,11 +49,15 @@ pub(super) async fn run(replica: Arc<Replica>, mut proposals: mpsc::UnboundedRec
 }
 
 /// Whether this replica leads and its leader lease has expired or is about to, as happens when the group was idle.
-fn is_lease_expiring(replica: &Replica) -> bool {
+fn is_lease_expiring(replica: &Instance) -> bool {
     if !replica.role.borrow().leading {
         return false;
     }
+
+    // On a crowded node, a barrier for each slow proposal costs more than the few proposals that Raft rejects.
+    let lease = replica.shared.options.timing.election_max;
+    let age_max = if replica.shared.net.is_crowded() { lease * 7 / 8 } else { lease / 2 };
     let metrics = replica.raft.data_metrics();
     let acked = metrics.borrow_watched().last_quorum_acked;
-    acked.is_none_or(|acked| acked.elapsed() > replica.shared.options.timing.election_max / 2)
+    acked.is_none_or(|acked| acked.elapsed() > age_max)
 }

@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{GroupId, Payload, ReplicaId, group::RaftHost, log};
 use futures_util::future::BoxFuture;
-use openraft_rt::WatchReceiver as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -46,9 +45,8 @@ impl RaftHost {
     pub fn voter_sets<'a>(&'a self, log: &'a log::Group) -> BoxFuture<'a, io::Result<Vec<BTreeSet<ReplicaId>>>> {
         Box::pin(async move {
             if let Some(replica) = self.node.replica(log.id()) {
-                let metrics = replica.raft.server_metrics();
-                let sets = metrics.borrow_watched().membership_config.membership().get_joint_config().clone();
-                return Ok(sets);
+                let (_, membership) = replica.membership();
+                return Ok(membership.get_joint_config().clone());
             }
 
             let mut sets = Vec::new();

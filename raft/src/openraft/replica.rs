@@ -1,4 +1,5 @@
-//! A replica: an openraft instance over its log, and its helper tasks, which end at the latest with [`Replica::stop`].
+//! A replica: its log, role and queues, and the openraft [`Instance`] that runs over them while it is loaded. Its tasks
+//! end at the latest with [`Replica::stop`].
 //!
 //! The owner is the holder of the group's state machine, and receives the replica's events. The driver is the task that
 //! sends heartbeats and starts elections in place of openraft's timers (ticks). A checkpoint is a snapshot of the state
@@ -8,43 +9,48 @@ use super::{
     apply::Applier,
     completions::CompletionSender,
     driver::{self, Command},
-    network::ClientFactory,
+    instance::Instance,
+    lifecycle,
+    mailbox::Mailbox,
     node::NodeNetwork,
-    proposer::{self, QueuedProposal},
+    proposer::QueuedProposal,
+    residency::LoadReason,
     runtime,
-    serve::{self, InboundRequest},
-    store::{LogStore, UnappliedEntries},
-    types::{Raft, TypeConfig},
+    serve::InboundRequest,
+    store::UnappliedEntries,
+    types::{StoredMembership, TypeConfig},
 };
 use crate::{
-    BootId, GroupId, NodeId, Payload, ReplicaId, clock,
+    BootId, GroupId, NodeId, Payload, ReplicaId,
     env::{Env, supervisor},
-    group::{Event, HostOptions, Member, Owner, Role, Timing},
+    group::{Event, HostOptions, Owner, Refusal, Role},
     log, observe,
 };
-use ::openraft::{
-    Config, ServerState, SnapshotPolicy, alias,
-    errors::Fatal,
-    metrics::RaftServerMetrics,
-    raft::{StreamAppendError, StreamAppendResult},
-};
-use highwater_util::Bug;
+use ::openraft::raft::{StreamAppendError, StreamAppendResult};
+use futures_util::future::BoxFuture;
 use openraft_rt::WatchReceiver;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     future::Future,
     io,
+    ops::Deref,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicU64, AtomicUsize,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
     time::Duration,
 };
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{Notify, oneshot, watch},
     time::Instant,
 };
+
+/// Timeout for Raft's shutdown after a failure.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State shared by the storage, state machine, network and tasks of one replica.
 pub(crate) struct SharedReplicaState {
@@ -56,12 +62,20 @@ pub(crate) struct SharedReplicaState {
     pub(super) net: Arc<NodeNetwork>,
     pub(super) unapplied: UnappliedEntries,
     /// Bytes that were appended to the log since the replica was opened, counted as replication counts them.
-    pub(super) appended_bytes: std::sync::atomic::AtomicU64,
+    pub(super) appended_bytes: AtomicU64,
     /// The index from which replication last failed to read because of a damaged segment; `u64::MAX` if it never has.
-    pub(super) unreadable_index: std::sync::atomic::AtomicU64,
+    pub(super) unreadable_index: AtomicU64,
+    /// The end of the log when this replica was last unloaded as leader; 0 once a follower turns out to lack entries.
+    /// Below it, replication only searches for the ends of the followers' logs, for which single entries suffice.
+    pub(super) replicated_end: AtomicU64,
     /// Channel for the log's flush completions.
     pub(super) completions: CompletionSender,
     pub(super) applied: watch::Sender<Option<log::LogId>>,
+    /// Notified when the last applied entry is of a new term.
+    pub(super) term_applied: Notify,
+    pub(super) usage: Usage,
+    /// The number of appends that the log has not flushed yet.
+    pub(super) unflushed_appends: AtomicUsize,
     leader_contact: Mutex<Option<LeaderContact>>,
     /// Per follower, the term and the highest index that it acknowledged to this replica as leader.
     follower_acks: Mutex<BTreeMap<ReplicaId, (u64, u64)>>,
@@ -89,6 +103,12 @@ impl SharedReplicaState {
     pub(super) fn leader_contact(&self) -> Option<LeaderContact> {
         *self.leader_contact.lock()
     }
+
+    /// Whether a follower has acknowledged the entry at `index` to this replica as the leader of `term`.
+    pub(super) fn has_acknowledged(&self, follower: ReplicaId, term: u64, index: u64) -> bool {
+        self.follower_acks.lock().get(&follower).is_some_and(|acked| acked.0 == term && acked.1 >= index)
+    }
+
     /// Records a follower's response to an append that this replica sent in `term`. Returns false if the follower now
     /// lacks entries that it acknowledged before, which never happens to a healthy replica.
     pub(super) fn record_append_result(
@@ -105,6 +125,7 @@ impl SharedReplicaState {
                 true
             }
             Err(StreamAppendError::Conflict(conflict)) => {
+                self.replicated_end.store(0, Relaxed);
                 acked_index.is_none_or(|acked_index| conflict.index > acked_index)
             }
             Ok(None) | Err(StreamAppendError::HigherVote(_)) => true,
@@ -112,26 +133,115 @@ impl SharedReplicaState {
     }
 }
 
+/// The counts of the operations that keep a replica loaded while they run.
+#[derive(Default)]
+pub(super) struct Usage {
+    started: AtomicU64,
+    finished: AtomicU64,
+}
+
+impl Usage {
+    pub(super) fn is_in_use(&self) -> bool {
+        self.count_if_unused().is_none()
+    }
+
+    fn count_if_unused(&self) -> Option<u64> {
+        let finished = self.finished.load(SeqCst);
+        (self.started.load(SeqCst) == finished).then_some(finished)
+    }
+}
+
+/// A running operation. Until it is dropped, the replica is not unloaded.
+pub(super) struct UsageGuard(Arc<SharedReplicaState>);
+
+impl UsageGuard {
+    pub(super) fn new(shared: Arc<SharedReplicaState>) -> Self {
+        shared.usage.started.fetch_add(1, SeqCst);
+        Self(shared)
+    }
+}
+
+impl Deref for UsageGuard {
+    type Target = SharedReplicaState;
+
+    fn deref(&self) -> &SharedReplicaState {
+        &self.0
+    }
+}
+
+impl Drop for UsageGuard {
+    fn drop(&mut self) {
+        self.0.usage.finished.fetch_add(1, SeqCst);
+    }
+}
+
+/// An instance that stays loaded until this value is dropped.
+pub(crate) struct InstanceInUse {
+    instance: Arc<Instance>,
+    _usage: UsageGuard,
+}
+
+impl Deref for InstanceInUse {
+    type Target = Instance;
+
+    fn deref(&self) -> &Instance {
+        &self.instance
+    }
+}
+
+/// The error of an operation on a replica that has stopped.
+#[derive(Debug)]
+pub(crate) struct Stopped;
+
+#[derive(Clone)]
+pub(super) enum State {
+    Loaded(Arc<Instance>),
+    Unloaded,
+    Stopped,
+}
+
+/// What the previous instance knew, to answer queries without a load.
+#[derive(Default)]
+pub(super) struct Summary {
+    pub(super) term: u64,
+    pub(super) membership: Arc<StoredMembership>,
+    /// The last matching entry of each member; empty unless the replica led.
+    pub(super) progress: Vec<(ReplicaId, Option<log::LogId>)>,
+}
+
 /// A replica of a group.
 pub(crate) struct Replica {
     pub(crate) shared: Arc<SharedReplicaState>,
-    pub(super) raft: Raft,
     pub(crate) role: watch::Sender<Role>,
-    pub(super) commands: mpsc::UnboundedSender<Command>,
-    proposals: mpsc::UnboundedSender<QueuedProposal>,
-    /// Time of the last proposal or membership change. The driver of an idle group waits for this value to change.
-    pub(super) last_activity: watch::Sender<Instant>,
-    /// The time until which this replica, a leader without a quorum, sends no heartbeats, so that its followers' leases
-    /// expire.
-    pub(super) heartbeats_paused_until: Mutex<Option<Instant>>,
+    pub(super) state: watch::Sender<State>,
+    /// Held while an instance starts or stops.
+    pub(super) transition: tokio::sync::Mutex<()>,
+    pub(super) load_requested: Notify,
+    pub(crate) keeps_loaded: AtomicBool,
+    /// Whether a client has waited for a leader since this replica was last unloaded.
+    pub(super) is_leader_awaited: AtomicBool,
+    pub(super) summary: Mutex<Summary>,
+    pub(super) commands: Mailbox<Command>,
+    pub(super) proposals: Mailbox<QueuedProposal>,
+    pub(super) messages: Arc<Mailbox<InboundRequest>>,
+    pub(super) checkpoint_requests: Arc<Mailbox<oneshot::Sender<log::Checkpoint>>>,
     /// The test for entries that this replica rejects while its disk is full; without one it accepts all.
     pub(crate) holds_records: OnceLock<fn(&Payload) -> bool>,
     /// Members whose data are lost or damaged, although their node may be alive.
     pub(crate) faulty_members: Mutex<Vec<ReplicaId>>,
-    stop: watch::Sender<bool>,
+    stop_requested: Notify,
     /// Whether the owner was notified that this replica failed.
     failed: AtomicBool,
     pub(super) env: Env,
+}
+
+/// Stops the replica's tasks when its lifecycle task is dropped, since the replica and its instance refer to each other.
+struct StopOnDrop(Arc<Replica>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.stop_tasks();
+    }
 }
 
 impl Replica {
@@ -144,9 +254,10 @@ impl Replica {
         options: Arc<HostOptions>,
         net: Arc<NodeNetwork>,
         env: Env,
-        messages: mpsc::UnboundedReceiver<InboundRequest>,
+        messages: Arc<Mailbox<InboundRequest>>,
         completions: CompletionSender,
     ) -> io::Result<Arc<Replica>> {
+        let permit = net.residency.admit(LoadReason::Open).await;
         runtime::seed_rng(&env);
         let shared = Arc::new(SharedReplicaState {
             group,
@@ -159,7 +270,11 @@ impl Replica {
             unapplied: UnappliedEntries::default(),
             appended_bytes: 0.into(),
             unreadable_index: u64::MAX.into(),
+            replicated_end: 0.into(),
             completions,
+            term_applied: Notify::new(),
+            usage: Usage::default(),
+            unflushed_appends: 0.into(),
             leader_contact: Mutex::default(),
             follower_acks: Mutex::default(),
         });
@@ -169,51 +284,64 @@ impl Replica {
         observe::replica_opened(group, replica, end, applier.applied_index().map_or(0, |index| index + 1));
         shared.unapplied.load(&shared.log, applier.applied_index()).await?;
 
-        let config = openraft_config(&shared.options).validate().map_err(io::Error::other)?;
-        let raft =
-            Raft::new(replica, Arc::new(config), ClientFactory(shared.clone()), LogStore(shared.clone()), applier);
-        let panic_report = runtime::PanicReport::default();
-        let raft = runtime::with_panic_report(panic_report.clone(), raft).await.map_err(io::Error::other)?;
-
-        let (commands, command_receiver) = mpsc::unbounded_channel();
-        let (proposals, proposal_receiver) = mpsc::unbounded_channel();
         let this = Arc::new(Replica {
             shared,
-            raft,
             role: watch::Sender::default(),
-            commands,
-            proposals,
-            last_activity: watch::Sender::new(clock::now()),
-            heartbeats_paused_until: Mutex::default(),
+            state: watch::Sender::new(State::Unloaded),
+            transition: tokio::sync::Mutex::default(),
+            load_requested: Notify::new(),
+            keeps_loaded: AtomicBool::new(false),
+            is_leader_awaited: AtomicBool::new(false),
+            summary: Mutex::default(),
+            commands: Mailbox::default(),
+            proposals: Mailbox::default(),
+            messages,
+            checkpoint_requests: Arc::default(),
             holds_records: OnceLock::new(),
             faulty_members: Mutex::default(),
-            stop: watch::Sender::new(false),
+            stop_requested: Notify::new(),
             failed: AtomicBool::new(false),
             env,
         });
 
-        this.publish_role();
-        this.spawn_critical("Raft monitor", monitor_raft(this.clone(), panic_report.subscribe()));
-        this.spawn_critical("checkpoint task", serve_checkpoint_requests(this.clone()));
-        this.spawn_critical("proposer", proposer::run(this.clone(), proposal_receiver));
-        this.spawn_critical("Raft request server", serve::serve(this.clone(), messages));
-        this.spawn_critical("election driver", driver::run(this.clone(), command_receiver));
+        let loaded = Instance::start(this.clone(), applier, false).await?;
+        let checkpoint_requests = this.checkpoint_requests.clone();
+        this.shared.log.set_checkpointer(Box::new(move |reply| drop(checkpoint_requests.send(reply))));
+        loaded.instance.serve();
+        loaded.instance.hold_until_settled(permit);
+
+        let guard = StopOnDrop(this.clone());
+        let lifecycle = this.supervise("election driver", lifecycle::run(this.clone(), loaded));
+        this.env.spawn(async move {
+            tokio::select! {
+                biased;
+                () = guard.0.stop_requested.notified() => {}
+                () = lifecycle => {}
+            }
+            drop(guard);
+        });
         Ok(this)
     }
 
-    /// Spawns a task that is critical to this replica: a panic in the task fails the replica, which the owner may then
+    /// Wraps a task that is critical to this replica: a panic in the task fails the replica, which the owner may then
     /// open again.
-    fn spawn_critical(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn supervise(
+        self: &Arc<Self>,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
         let this = self.clone();
-        self.spawn(async move {
+        // Each future that wraps the task would otherwise have room for a copy of it.
+        let task = Box::pin(task);
+        Box::pin(async move {
             if let Err(reason) = supervisor::catch_panic(name, task).await {
-                this.fail(reason).await;
+                Box::pin(this.fail(reason)).await;
             }
-        });
+        })
     }
 
     /// Shuts Raft down after a failure and reports the reason to the owner. Only the first call has an effect.
-    async fn fail(&self, reason: String) {
+    pub(super) async fn fail(&self, reason: String) {
         if self.failed.swap(true, Relaxed) {
             return;
         }
@@ -224,7 +352,9 @@ impl Replica {
         }
 
         // The owner must be notified even if openraft's core does not stop.
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await;
+        if let Some(instance) = self.current_instance() {
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, instance.raft.shutdown()).await;
+        }
         self.role.send_modify(|role| {
             let members = std::mem::take(&mut role.members);
             *role = Role { term: role.term, members, members_at: role.members_at, ..Role::default() }
@@ -232,203 +362,95 @@ impl Replica {
         self.shared.owner.event(Event::Failed { why: reason });
     }
 
-    /// Runs a task on the current runtime, and drops the task when this replica is stopped.
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut stop = self.stop.subscribe();
-        self.env.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = stop.wait_for(|stop| *stop) => {}
-                () = task => {}
-            }
-        });
+    pub(super) fn has_failed(&self) -> bool {
+        self.failed.load(Relaxed)
     }
 
-    pub(crate) fn propose(&self, proposed: QueuedProposal) {
-        if let Err(mpsc::error::SendError(proposed)) = self.proposals.send(proposed) {
-            self.reject(&proposed);
+    /// Returns the instance if the replica is loaded.
+    pub(super) fn current_instance(&self) -> Option<Arc<Instance>> {
+        match &*self.state.borrow() {
+            State::Loaded(instance) => Some(instance.clone()),
+            State::Unloaded | State::Stopped => None,
         }
     }
 
-    /// Whether this replica leads without a quorum and has paused its heartbeats, so that the others can elect a
-    /// leader.
-    pub(super) fn are_heartbeats_paused(&self) -> bool {
-        let until = self.heartbeats_paused_until.lock();
-        until.is_some_and(|until| clock::now() < until)
+    /// Returns the instance, after loading the replica if necessary. Cancel safe.
+    pub(crate) async fn load(&self) -> Result<InstanceInUse, Stopped> {
+        let usage = UsageGuard::new(self.shared.clone());
+        let mut states = self.state.subscribe();
+        loop {
+            let state = states.borrow_and_update().clone();
+            match state {
+                State::Loaded(instance) => return Ok(InstanceInUse { instance, _usage: usage }),
+                State::Unloaded => self.load_requested.notify_one(),
+                State::Stopped => return Err(Stopped),
+            }
+            states.changed().await.map_err(|_| Stopped)?;
+        }
     }
 
-    /// Ends the pause in heartbeats, once the term in which this replica led without a quorum is over.
-    pub(super) fn resume_heartbeats(&self) {
-        *self.heartbeats_paused_until.lock() = None;
+    /// Returns a number that rises with each operation and message; `None` while one is queued or running.
+    pub(super) fn activity(&self) -> Option<u64> {
+        let sent = self.proposals.sent_count() + self.messages.sent_count() + self.commands.sent_count();
+        let is_drained = self.proposals.is_empty() && self.messages.is_empty() && self.commands.is_empty();
+        self.shared.usage.count_if_unused().filter(|_| is_drained).map(|operations| operations + sent)
     }
 
-    fn reject(&self, proposed: &QueuedProposal) {
-        let reason = crate::group::Refusal::Fatal;
-        self.shared.owner.event(Event::Refused { proposal: proposed.id, why: reason });
+    /// Returns the term and the newest membership.
+    pub(super) fn membership(&self) -> (u64, Arc<StoredMembership>) {
+        let Some(instance) = self.current_instance() else {
+            let summary = self.summary.lock();
+            return (summary.term, summary.membership.clone());
+        };
+        let metrics = instance.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        (metrics.vote.leader_id.term, metrics.membership_config.clone())
+    }
+
+    pub(super) fn save_summary(&self) {
+        let (term, membership) = self.membership();
+        let progress = self.progress().into_iter().flatten().collect();
+        *self.summary.lock() = Summary { term, membership, progress };
+    }
+
+    pub(super) fn shrink_mailboxes(&self) {
+        self.commands.shrink();
+        self.proposals.shrink();
+        self.messages.shrink();
+        self.checkpoint_requests.shrink();
+    }
+
+    pub(crate) fn propose(&self, proposed: QueuedProposal) {
+        if let Err(proposed) = self.proposals.send(proposed) {
+            self.shared.owner.event(Event::Refused { proposal: proposed.id, why: Refusal::Fatal });
+        }
     }
 
     /// Shuts Raft down. A leader first asks the other voters to start an election.
     pub(crate) async fn stop(&self) {
+        let _transition = self.transition.lock().await;
         if self.role.borrow().leading {
             driver::request_election_with_retries(self);
         }
-        self.stop.send_replace(true);
-        let _ = self.raft.shutdown().await;
-    }
 
-    /// Recomputes this replica's `Role` (term, leader, members), and notifies the owner if it changed.
-    fn publish_role(&self) {
-        let role = self.current_role();
-        let changed = self.role.send_if_modified(|current| {
-            let changed = *current != role;
-            current.clone_from(&role);
-            changed
-        });
-        if changed {
-            self.shared.owner.event(Event::Role(role));
+        let instance = self.current_instance();
+        self.save_summary();
+        self.stop_tasks();
+        if let Some(instance) = instance {
+            let _ = instance.raft.shutdown().await;
         }
     }
 
-    fn current_role(&self) -> Role {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let term = metrics.vote.leader_id.term;
-        let leading = metrics.state == ServerState::Leader;
-        let membership = metrics.membership_config.membership();
-        let voters: Vec<ReplicaId> = membership.voter_ids().collect();
-        let member = |(replica, node): (&ReplicaId, &NodeId)| {
-            (*replica, Member { node: *node, voter: voters.contains(replica) })
-        };
-
-        Role {
-            term,
-            leader: self.current_leader(&metrics, leading),
-            leading,
-            ready: leading && self.shared.applied.borrow().is_some_and(|applied| applied.term == term),
-            members: membership.nodes().map(member).collect(),
-            members_at: metrics.membership_config.log_id().as_ref().map_or(0, |id| id.index),
+    fn stop_tasks(&self) {
+        self.stop_requested.notify_one();
+        if let State::Loaded(instance) = self.state.send_replace(State::Stopped) {
+            instance.stop_tasks();
         }
-    }
+        self.summary.lock().progress.clear();
 
-    fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>, leading: bool) -> Option<(ReplicaId, NodeId)> {
-        let leader = metrics.current_leader?;
-        if leader == self.shared.replica {
-            // After a restart the saved vote may name this replica although it does not lead.
-            return leading.then_some((leader, self.shared.net.node));
-        }
-        let member_node = metrics.membership_config.membership().get_node(&leader).copied();
-        let contact_node =
-            self.shared.leader_contact().filter(|contact| contact.replica == leader).map(|contact| contact.node);
-        Some((leader, member_node.or(contact_node)?))
-    }
-}
-
-/// Capacity, in commands, of the queue from openraft's core to the state machine. While the queue is full the core
-/// waits, so a replica that applies nothing for minutes stops taking appends.
-const STATE_MACHINE_QUEUE_CAPACITY: u64 = 1 << 16;
-/// Capacity, in notifications, of the queue from the state machine and replication to openraft's core. If this queue
-/// and that of `STATE_MACHINE_QUEUE_CAPACITY` were both full, core and state machine would deadlock. So the capacity
-/// exceeds the number of responses that followers can send while the core waits: they get only entries that the core
-/// appended before. Unused capacity costs nothing.
-const NOTIFICATION_QUEUE_CAPACITY: u64 = 1 << 20;
-
-/// Timeout for Raft's shutdown.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Returns the timeouts for responses to heartbeats and to vote requests, which openraft gets as its heartbeat interval
-/// and minimum election timeout. openraft drops later responses, so with shorter timeouts a leader whose followers are
-/// slow, but respond within its lease, would never reach a quorum.
-fn response_timeouts(timing: &Timing) -> (Duration, Duration) {
-    let vote_timeout = timing.election_min.max(timing.election_max * 7 / 8);
-    // openraft requires `heartbeat_min`, the period and one tick (a fifth of the period) to fit into the election
-    // timeout.
-    let heartbeat_timeout = vote_timeout.saturating_sub(timing.heartbeat_min) * 4 / 5;
-    (timing.heartbeat.max(heartbeat_timeout), vote_timeout)
-}
-
-/// Returns openraft's settings: ticks are off, since the driver starts elections, and openraft never builds snapshots
-/// on its own.
-fn openraft_config(options: &HostOptions) -> Config {
-    let timing = &options.timing;
-    let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let (heartbeat_timeout, vote_timeout) = response_timeouts(timing);
-
-    Config {
-        cluster_name: "highwater".into(),
-        heartbeat_interval: ms(heartbeat_timeout),
-        heartbeat_min_interval: Some(ms(timing.heartbeat_min)),
-        election_timeout_min: ms(vote_timeout),
-        election_timeout_max: ms(timing.election_max),
-        max_payload_entries: 1024,
-        max_append_entries: Some(4096),
-        snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: u64::MAX,
-        api_channel_size: Some(1024),
-        api_batch_capacity: 256,
-        notification_channel_size: Some(NOTIFICATION_QUEUE_CAPACITY),
-        state_machine_channel_size: Some(STATE_MACHINE_QUEUE_CAPACITY),
-        log_stage_capacity: Some(16),
-        enable_tick: false,
-        enable_pre_vote: Some(true),
-        enable_leader_restore: Some(Bug::LeaderRestore.is_injected()),
-        // openraft's probing after a quorum loss would also hold back the read-index that wakes an idle group; the
-        // driver itself pauses the heartbeats of a leader without a quorum.
-        quorum_loss_probe_interval: None,
-        ..Config::default()
-    }
-}
-
-/// Reports role changes, and the end of Raft, to the owner.
-async fn monitor_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Option<String>>) {
-    let mut metrics: alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>> = replica.raft.server_metrics();
-    let mut applied = replica.shared.applied.subscribe();
-    let mut term = None;
-
-    loop {
-        let changed = tokio::select! {
-            biased;
-            // openraft's core may outlive a task that panicked, and anything that waits for that task would hang.
-            Ok(_) = panic_report.wait_for(Option::is_some) => false,
-            changed = metrics.changed() => changed.is_ok(),
-            // The first entry of a term makes its leader ready.
-            _ = applied.wait_for(|last| last.map(|last| last.term) != term) => true,
-        };
-        if !changed {
-            break;
-        }
-
-        drop(metrics.borrow_and_update());
-        term = applied.borrow_and_update().map(|last| last.term);
-        // Simulation only: on a real node, peers may learn of a new leader before this replica's owner does.
-        if let Some(delay) = replica.env.injected_delay() {
-            tokio::time::sleep(delay).await;
-        }
-        replica.publish_role();
-    }
-
-    let panic_report = panic_report.borrow().clone();
-    let reason = panic_report.unwrap_or_else(|| match &replica.raft.metrics().borrow_watched().running_state {
-        Ok(()) | Err(Fatal::Stopped) => "Raft has stopped".to_owned(),
-        Err(fatal) => fatal.to_string(),
-    });
-    replica.fail(reason).await;
-}
-
-/// Serves the log's requests for checkpoints. Each checkpoint is taken between two batches of applied entries.
-async fn serve_checkpoint_requests(replica: Arc<Replica>) {
-    let (sender, mut requests) = mpsc::unbounded_channel::<oneshot::Sender<log::Checkpoint>>();
-    replica.shared.log.set_checkpointer(Box::new(move |reply| drop(sender.send(reply))));
-    while let Some(reply) = requests.recv().await {
-        // Dropping `reply` tells the log that there is no checkpoint.
-        let submitted = replica.raft.external_state_machine_request(move |applier: &mut Applier| {
-            Box::pin(async move {
-                if let Some(checkpoint) = applier.take_checkpoint().await {
-                    let _ = reply.send(checkpoint);
-                }
-            })
-        });
-        if submitted.await.is_err() {
-            return;
-        }
+        self.commands.close();
+        self.proposals.close();
+        self.messages.close();
+        self.checkpoint_requests.close();
     }
 }

@@ -12,7 +12,9 @@
 use super::{
     codec::{Reply, Request},
     driver::Command,
-    replica::{LeaderContact, Replica},
+    instance::Instance,
+    mailbox::Mailbox,
+    replica::{LeaderContact, Replica, UsageGuard},
     types::{Snapshot, TypeConfig},
 };
 use crate::{
@@ -34,7 +36,7 @@ pub(super) struct Demux(Mutex<BTreeMap<GroupId, HostedReplica>>);
 
 struct HostedReplica {
     replica: ReplicaId,
-    inbound: mpsc::UnboundedSender<InboundRequest>,
+    inbound: Arc<Mailbox<InboundRequest>>,
 }
 
 /// A message for a replica.
@@ -49,10 +51,10 @@ impl Demux {
         self.0.lock()
     }
 
-    pub(super) fn add(&self, group: GroupId, replica: ReplicaId) -> mpsc::UnboundedReceiver<InboundRequest> {
-        let (inbound, messages) = mpsc::unbounded_channel();
-        self.lock().insert(group, HostedReplica { replica, inbound });
-        messages
+    pub(super) fn add(&self, group: GroupId, replica: ReplicaId) -> Arc<Mailbox<InboundRequest>> {
+        let inbound = Arc::new(Mailbox::default());
+        self.lock().insert(group, HostedReplica { replica, inbound: inbound.clone() });
+        inbound
     }
 
     pub(super) fn remove(&self, group: GroupId) {
@@ -74,9 +76,7 @@ impl Service for Demux {
             Some(hosted) if hosted.replica == route.to => hosted.inbound.clone(),
             _ => return reply_sender.send(Reply::UnknownReplica.encode()),
         };
-        if let Err(mpsc::error::SendError(InboundRequest { reply_sender, .. })) =
-            inbound.send(InboundRequest { from, message, reply_sender })
-        {
+        if let Err(InboundRequest { reply_sender, .. }) = inbound.send(InboundRequest { from, message, reply_sender }) {
             reply_sender.send(Reply::Stopped.encode());
         }
     }
@@ -90,10 +90,29 @@ struct InboundStream {
     reply_senders: mpsc::UnboundedSender<ReplySender>,
 }
 
-/// Serves the messages for one replica until their channel closes.
-pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedReceiver<InboundRequest>) {
+/// Whether an unloaded replica has a message that needs its instance. Requests for an election are passed to the
+/// driver instead, which paces them: a node that gives up its leaderships sends thousands at once.
+pub(super) fn needs_instance(replica: &Replica) -> bool {
+    while let Some(inbound) = replica.messages.try_recv() {
+        let is_member = |id| replica.role.borrow().members.get(&id).is_some_and(|member| member.node == inbound.from);
+        match Request::decode(&inbound.message) {
+            Ok((route, Request::Elect { term })) if is_member(route.from) => {
+                let _ = replica.commands.send(Command::Elect { term });
+                inbound.reply_sender.send(Reply::Transfer(true).encode());
+            }
+            _ => {
+                replica.messages.put_back(inbound);
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Serves the messages for one replica until their mailbox closes.
+pub(super) async fn serve(replica: Arc<Instance>) {
     let mut incoming = None;
-    while let Some(InboundRequest { from, message, reply_sender }) = messages.recv().await {
+    while let Some(InboundRequest { from, message, reply_sender }) = replica.messages.recv().await {
         let (route, request) = match Request::decode(&message) {
             Ok(decoded) => decoded,
             Err(error) => {
@@ -166,7 +185,7 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
     }
 }
 
-fn accept_stream(replica: &Arc<Replica>, from: ReplicaId, id: u64) -> InboundStream {
+fn accept_stream(replica: &Arc<Instance>, from: ReplicaId, id: u64) -> InboundStream {
     let (requests, mut request_receiver) = mpsc::unbounded_channel();
     let (reply_senders, pending_replies) = mpsc::unbounded_channel();
     let acks = replica.raft.stream_append(futures_util::stream::poll_fn(move |cx| request_receiver.poll_recv(cx)));
@@ -189,7 +208,8 @@ async fn send_append_replies(
     }
 }
 
-async fn handle_unary(replica: Arc<Replica>, request: Request, reply_sender: ReplySender) {
+async fn handle_unary(replica: Arc<Instance>, request: Request, reply_sender: ReplySender) {
+    let _usage = UsageGuard::new(replica.shared.clone());
     let raft = &replica.raft;
     let reply = match request {
         Request::Heartbeat(append) => {

@@ -182,6 +182,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         // openraft treats an error as fatal for this replica, although only one follower is waiting: transient errors
         // are retried.
         let mut attempts = 0;
+        let end = if start < self.0.replicated_end.load(Relaxed) { end.min(start + 1) } else { end };
         let entries = loop {
             let read = self.0.log.read(start, end, self.0.options.append_bytes).await;
             let error = match read {
@@ -278,11 +279,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
 
         let store = self.clone();
+        shared.unflushed_appends.fetch_add(1, Relaxed);
         let mut done = shared.completions.wrap(move |result| {
             let succeeded = result.is_ok();
             // Notify Raft before the owner: a commit may be waiting for this flush.
             flushed.io_completed(result);
+            // After a failed flush the count stays above zero, so that the replica is never loaded over that log.
             if succeeded {
+                store.0.unflushed_appends.fetch_sub(1, Relaxed);
                 store.observe_flushed(last);
                 store.0.owner.event(Event::Flushed { index: last.index });
             }

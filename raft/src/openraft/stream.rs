@@ -3,7 +3,7 @@
 //! **Invariant:** a stream uses one lane (the data or the bulk connection) at a time, and one ordered channel in it. It
 //! ends at the first error and forgets the appends in flight; openraft then starts another from the last entry known to
 //! match.
-//! **Invariant:** only an append without entries (a commit notification) is held back, for `commit_hold`; the next
+//! **Invariant:** only an append without entries (a commit notification) is held back (`commit_hold.rs`); the next
 //! append, which carries the same commit index or a later one, replaces it. Otherwise each lone entry would cost two
 //! round trips.
 //! **Invariant:** entries that are no longer in memory go over the rate-limited bulk connection, so that they block no
@@ -15,6 +15,7 @@
 
 use super::{
     codec::{Reply, Request},
+    commit_hold::CommitHold,
     network::{ReplicaCallError, ReplicaClient},
     rate_limiter::MovePacer,
     types::{Entry, TypeConfig},
@@ -40,7 +41,7 @@ use std::{
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 /// Timeout of an append: far above the time after which the failure detector suspects a node, and above the time that
 /// a full send queue takes to drain over a slow network.
@@ -58,8 +59,10 @@ pub(super) struct AppendPipeline<'c, S> {
     in_flight_bytes: usize,
     term: u64,
     /// The newest append without entries, held back until the timer `hold_timer` fires or a later append replaces it.
-    held_commit: Option<AppendEntriesRequest<TypeConfig>>,
+    held_commit: Option<(AppendEntriesRequest<TypeConfig>, CommitHold)>,
     hold_timer: Pin<Box<Sleep>>,
+    /// The time that the follower took to acknowledge the last append.
+    round_trip: Duration,
     started: bool,
     lane: Lane,
     /// The next append, if it needs the other lane (data or bulk) or follows a probe: it is sent once all earlier
@@ -80,6 +83,7 @@ type ResponseFuture = Pin<Box<dyn Future<Output = Result<Payload, CallError>> + 
 struct InFlightAppend {
     response: ResponseFuture,
     bytes: usize,
+    sent_at: Instant,
 }
 
 impl<'c, S> AppendPipeline<'c, S> {
@@ -96,6 +100,7 @@ impl<'c, S> AppendPipeline<'c, S> {
             term: 0,
             held_commit: None,
             hold_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            round_trip: Duration::ZERO,
             started: false,
             lane: Lane::Data,
             awaiting_lane_switch: None,
@@ -148,7 +153,7 @@ impl<'c, S> AppendPipeline<'c, S> {
             let delay = self.client.shared.net.catch_up_limiter.reserve(bytes);
             self.send_delay = Some(Box::pin(tokio::time::sleep(delay)));
         }
-        self.in_flight.push_back(InFlightAppend { response, bytes });
+        self.in_flight.push_back(InFlightAppend { response, bytes, sent_at: clock::now() });
         self.in_flight_bytes += bytes;
     }
 
@@ -156,14 +161,16 @@ impl<'c, S> AppendPipeline<'c, S> {
     /// Either way, an append that was held back before is dropped.
     fn send_or_defer_append(&mut self, append: AppendEntriesRequest<TypeConfig>) {
         let previously_held = self.held_commit.take();
-        let hold = self.client.shared.options.commit_hold;
+        let shared = &self.client.shared;
 
         // A stream's first append is never held back: it is a probe, and openraft waits for its response.
-        if append.entries.is_empty() && self.started && !hold.is_zero() {
-            if previously_held.is_none() {
-                self.hold_timer.as_mut().reset(clock::now() + hold);
-            }
-            self.held_commit = Some(append);
+        if append.entries.is_empty() && self.started && !shared.options.commit_hold.is_zero() {
+            let hold = previously_held.map(|(_, hold)| hold).unwrap_or_else(|| {
+                let (hold, length) = shared.net.commit_holds.start(&shared.options, self.round_trip);
+                self.hold_timer.as_mut().reset(clock::now() + length);
+                hold
+            });
+            self.held_commit = Some((append, hold));
         } else {
             let is_first = !std::mem::replace(&mut self.started, true);
             let is_move = self.pacer.is_move() && !append.entries.is_empty();
@@ -235,6 +242,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
                 && let Poll::Ready(response) = first.response.as_mut().poll(cx)
             {
                 this.in_flight_bytes -= first.bytes;
+                this.round_trip = clock::now() - first.sent_at;
                 this.in_flight.pop_front();
                 let result = this.handle_response(response);
                 if std::mem::take(&mut this.is_probing) && matches!(result, Ok(Ok(_))) {
@@ -270,7 +278,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
                 return Poll::Pending;
             }
             let Some(input) = &mut this.input else {
-                if let Some(held) = this.held_commit.take() {
+                if let Some((held, _)) = this.held_commit.take() {
                     this.send(held);
                     continue;
                 }
@@ -295,7 +303,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
                 }
                 Poll::Ready(None) => this.input = None,
                 Poll::Pending => match this.held_commit.take() {
-                    Some(held) if this.hold_timer.as_mut().poll(cx).is_ready() => this.send(held),
+                    Some((held, _)) if this.hold_timer.as_mut().poll(cx).is_ready() => this.send(held),
                     held => {
                         this.held_commit = held;
                         return Poll::Pending;

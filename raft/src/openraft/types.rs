@@ -1,6 +1,6 @@
 //! The types with which openraft is instantiated, and conversions to and from this crate's types.
 
-use super::{apply::Applier, replica::SharedReplicaState, runtime::Runtime};
+use super::{apply::Applier, replica::UsageGuard, runtime::Runtime};
 use crate::{
     NodeId, Payload, ReplicaId,
     group::{Event, Refusal},
@@ -12,7 +12,7 @@ use ::openraft::{
     impls::{self, leader_id_std},
     raft::{ClientWriteResult, responder::Responder},
 };
-use std::{any::Any, fmt, sync::Arc};
+use std::{any::Any, fmt};
 
 /// openraft's type parameters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,13 +83,13 @@ impl fmt::Display for Proposal {
 /// The responder of one proposal: it sends `Event::Refused` to the owner of the state machine unless the proposal is
 /// applied.
 pub(crate) struct ProposalResponder {
-    shared: Arc<SharedReplicaState>,
+    shared: UsageGuard,
     proposal: u64,
     completed: bool,
 }
 
 impl ProposalResponder {
-    pub(super) fn new(shared: Arc<SharedReplicaState>, proposal: u64) -> Self {
+    pub(super) fn new(shared: UsageGuard, proposal: u64) -> Self {
         ProposalResponder { shared, proposal, completed: false }
     }
 

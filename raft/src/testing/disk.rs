@@ -19,7 +19,7 @@ pub use names::{NameChange, Names};
 pub use crate::released::disk::*;
 
 use crate::{
-    disk::{Disk, File},
+    disk::{BLOCK, Disk, File},
     env::Env,
 };
 use bytes::Bytes;
@@ -153,6 +153,18 @@ struct Inode {
     current: Vec<u8>,
     synced: Vec<u8>,
     pending: Vec<FileChange>,
+    /// Numbers of the blocks that were freed. A crash may bring their content back, but not their cost.
+    holes: BTreeSet<u64>,
+}
+
+impl Inode {
+    fn synced_with(content: Vec<u8>) -> Self {
+        Self { current: content.clone(), synced: content, ..Self::default() }
+    }
+
+    fn occupied_bytes(&self) -> u64 {
+        (self.current.len() as u64).saturating_sub(self.holes.len() as u64 * BLOCK)
+    }
 }
 
 enum FileChange {
@@ -162,7 +174,7 @@ enum FileChange {
 
 impl DiskState {
     fn used_bytes(&self) -> u64 {
-        self.names.files.values().filter_map(|i| self.inodes.get(i)).map(|i| i.current.len() as u64).sum()
+        self.names.files.values().filter_map(|i| self.inodes.get(i)).map(Inode::occupied_bytes).sum()
     }
 
     fn inode(&mut self, id: u64) -> &mut Inode {
@@ -212,8 +224,7 @@ impl SimDisk {
 
         let mut names = BTreeMap::new();
         for (inode, (path, content)) in (1..).zip(files) {
-            let synced = Inode { current: content.clone(), synced: content, pending: Vec::new() };
-            state.inodes.insert(inode, synced);
+            state.inodes.insert(inode, Inode::synced_with(content));
             names.insert(path, inode);
             state.last_inode = inode;
         }
@@ -301,10 +312,8 @@ impl SimDisk {
     pub fn restart_from(&self, snapshot: &DiskSnapshot, env: Env) -> Arc<SimDisk> {
         let next = self.restart(env, false);
         let mut state = next.state();
-        let inode = |(id, content): (&u64, &Vec<u8>)| {
-            (*id, Inode { current: content.clone(), synced: content.clone(), pending: Vec::new() })
-        };
-        state.inodes = snapshot.content.iter().map(inode).collect();
+        state.inodes =
+            snapshot.content.iter().map(|(id, content)| (*id, Inode::synced_with(content.clone()))).collect();
         (state.names, state.durable_names) = (snapshot.names.clone(), snapshot.names.clone());
         state.pending_names.clear();
         drop(state);
@@ -644,6 +653,26 @@ impl SimFile {
 }
 
 impl File for SimFile {
+    /// Behaves like an unsynced write of zeros. Writing into a hole again is not simulated.
+    fn punch_hole<'a>(&'a self, position: u64, len: u64) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let end = self.len().await?.min(position + len);
+            if position < end {
+                let zeros = vec![0; usize::try_from(end - position).expect("simulated files are small")];
+                self.write_at(position, &[zeros.into()]).await?;
+                self.disk.state().inode(self.inode).holes.extend(position / BLOCK..end / BLOCK);
+            }
+            Ok(())
+        })
+    }
+
+    fn occupied_bytes<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>> {
+        Box::pin(async move {
+            self.disk.simulate_latency(self.disk.limits.access_max).await;
+            Ok(self.disk.state().inode(self.inode).occupied_bytes())
+        })
+    }
+
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             self.disk.simulate_latency(self.disk.limits.access_max).await;

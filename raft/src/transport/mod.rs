@@ -70,7 +70,7 @@ pub struct Peer {
     pub control_address: String,
 }
 
-/// The receiver of messages and connection events. Called on the network's thread: implementations hand over at once
+/// The receiver of messages and connection events. Called on the network's threads: implementations hand over at once
 /// and never wait.
 pub trait Inbox: Send + Sync + 'static {
     /// Delivers a message from an identified peer; `boot` is the boot id from its HELLO.

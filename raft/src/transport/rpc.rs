@@ -57,14 +57,14 @@ pub const HEADER_BYTES: usize = 20;
 /// Maximum number of lost responses remembered per peer and lane, to notify their callers later.
 const LOST_RESPONSES_MAX: usize = 4096;
 
-/// The handler of one service's calls. Called on the network's thread: an implementation passes the work on and never
+/// The handler of one service's calls. Called on the network's threads: an implementation passes the work on and never
 /// waits.
 pub trait Service: Send + Sync + 'static {
     /// Handles a message from an identified node. For a one-way message `reply` is discarded.
     fn call(&self, from: NodeId, body: Payload, reply: ReplySender);
 }
 
-/// A listener for lanes going up and down. Called on the network's thread.
+/// A listener for lanes going up and down. Called on the network's threads.
 pub trait Observer: Send + Sync + 'static {
     /// Reports that a lane to a peer is connected in both directions; see [`Inbox::up`].
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane);

@@ -148,6 +148,8 @@ bugs! {
     AbortKeepsOffsets = "abort-keeps-offsets",
     /// A client writes a transaction's first batch for a partition again, under new sequence numbers.
     BatchWrittenTwice = "batch-written-twice",
+    /// Parts of a shared WAL file are freed although other replicas' segments still refer to them.
+    SharedFreedEarly = "shared-freed-early",
 }
 
 /// One bit per [`Bug`].

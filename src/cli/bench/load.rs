@@ -1,6 +1,6 @@
 //! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again.
 
-use super::{probe::DiskLatency, usage::ResourceUsage};
+use super::{costs::Costs, probe::DiskLatency, usage::ResourceUsage};
 use crate::clock;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,9 @@ pub(super) struct RunResult {
     /// Latency of an append and sync on the disk alone, measured just before the benchmark.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) disk: Option<DiskLatency>,
+    /// Costs per record and thread; only with `--costs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) costs: Option<Costs>,
 }
 
 /// The parameters of a run, reported with its results.
@@ -171,6 +174,7 @@ where
         binary_mb: None,
         batch_bytes: None,
         disk: None,
+        costs: None,
     }
 }
 

@@ -4,6 +4,7 @@
 mod acls;
 mod compaction;
 mod consume;
+mod costs;
 mod group;
 mod load;
 mod moves;
@@ -26,7 +27,7 @@ use bytes::Bytes;
 use load::{RunParams, RunResult};
 use probe::DiskLatency;
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     path::{Path, PathBuf},
     process::ExitCode,
     rc::Rc,
@@ -141,6 +142,10 @@ pub(super) struct ProduceArgs {
     /// Results of other brokers to show in the same table: JSON lines with the keys of `-o json`
     #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
+    /// Also print CPU time, context switches and page faults per record for each thread, and UDP sends per record;
+    /// needs a cluster of `highwater dev` on Linux
+    #[arg(long)]
+    costs: bool,
 }
 
 /// Upper limit of `--size` and `--batch-bytes`, in bytes: far more than any broker accepts.
@@ -290,6 +295,10 @@ struct Baseline {
 async fn run_produce(context: CommandContext, args: ProduceArgs) -> anyhow::Result<ExitCode> {
     let client = context.connect().await?;
     let peer_results = args.beside.as_deref().map(read_peer_results).transpose()?.unwrap_or_default();
+    anyhow::ensure!(
+        !args.costs || costs::Sample::read(&context.find_cluster()?).is_some(),
+        "--costs cannot read the nodes' counters in /proc; run it on Linux against a running `highwater dev`"
+    );
     let disk = args.bed.probe_disk(&context)?;
     let idle_rss_mb = ResourceUsage::sample(&context.find_cluster()?).map(|usage| usage.node_rss_mb);
     let baseline = Baseline { disk, idle_rss_mb, binary_mb: usage::executable_size_mb() };
@@ -362,7 +371,14 @@ async fn measure_run(
     };
 
     let cluster = context.find_cluster()?;
-    let sample_usage = move || ResourceUsage::sample(&cluster);
+    let cost_samples = Rc::new(RefCell::new(Vec::new()));
+    let samples = args.costs.then(|| cost_samples.clone());
+    let sample_usage = move || {
+        if let Some(samples) = &samples {
+            samples.borrow_mut().extend(costs::Sample::read(&cluster));
+        }
+        ResourceUsage::sample(&cluster)
+    };
     let warm_up = Duration::from_secs(args.warm);
     let duration = Duration::from_secs(args.seconds);
     let flush_producer = producer.clone();
@@ -379,6 +395,10 @@ async fn measure_run(
     result.node_idle_rss_mb = baseline.idle_rss_mb;
     result.binary_mb = baseline.binary_mb;
     result.disk = Some(baseline.disk.clone());
+    if let [before, after] = &cost_samples.take()[..] {
+        let records = result.acks_per_s * duration.as_secs_f64();
+        result.costs = (records > 0.0).then(|| after.costs_since(before, records));
+    }
 
     producer.close().await.map_err(super::error_with_advice)?;
     Ok(result)
@@ -397,6 +417,9 @@ fn print_results(
             output::print_line(args.bed.format_probe(&baseline.disk))?;
             if let Some((idle, binary)) = baseline.idle_rss_mb.zip(baseline.binary_mb) {
                 output::print_line(format!("highest idle node memory: {idle:.0} MB; executable size: {binary:.1} MB"))?;
+            }
+            for costs in results.iter().filter_map(|result| Some(result.costs.as_ref()?.format(result.inflight))) {
+                output::print_line(costs)?;
             }
         }
         // Highwater's own results were already printed after each run.

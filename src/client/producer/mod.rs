@@ -43,7 +43,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::{Notify, OnceCell, Semaphore};
+use tokio::sync::{OnceCell, Semaphore};
 use window::{BatchSettings, ProducerIdentity, RecordRef, SendWindow};
 
 /// Maximum number of batches that an idempotent producer has in flight per partition. A partition remembers as many
@@ -76,8 +76,9 @@ impl Builder {
         Self { client, settings, ack: AckLevel::default(), buffer_bytes: 32 << 20, trace_source: None }
     }
 
-    /// Sets how long the first record of a batch waits for more records. Default: zero; while earlier batches are in
-    /// flight, records accumulate anyway.
+    /// Sets how long the first record of a batch waits for more records. Default: zero, so a record for an idle
+    /// partition is sent at once. While the partition is busy with earlier batches, a small batch waits up to 5 ms in
+    /// any case.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.settings.linger = linger.min(TIMEOUT_MAX);
         self
@@ -425,10 +426,10 @@ impl ProducerState {
 
         let buffer = buffers.entry(key).or_insert_with(|| {
             let destination = Arc::new(Destination { topic: topic.clone(), partition });
-            let window =
-                Mutex::new(SendWindow::new(self.settings.clone(), destination.clone(), self.unreported.clone()));
-            let buffer =
-                Arc::new(PartitionBuffer { destination, window, wake: Notify::new(), closing: AtomicBool::new(false) });
+            let window = SendWindow::new(self.settings.clone(), destination.clone(), self.unreported.clone());
+            let wake = window.wake_signal();
+            let window = Mutex::new(window);
+            let buffer = Arc::new(PartitionBuffer { destination, window, wake, closing: AtomicBool::new(false) });
             let sender = PartitionSender::new(buffer.clone(), self.client.clone(), self.producer_ids.clone(), self.ack);
             self.client.host.spawn(Box::pin(sender.run()));
             buffer

@@ -13,12 +13,12 @@ use std::{
     future::Future,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll},
 };
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 /// Outcome of sending a batch: acknowledged, failed, or split because it was too large.
 #[derive(Clone)]
@@ -124,16 +124,38 @@ pub(super) struct Destination {
     pub(super) partition: u32,
 }
 
+/// Token that a batch shares with the receipts that are being awaited. Dropping the last reference wakes the
+/// partition's sender: the batch is complete, and all tasks that waited for it have resumed.
+pub(super) struct BatchWaiters(pub(super) Arc<Notify>);
+
+impl Drop for BatchWaiters {
+    fn drop(&mut self) {
+        self.0.notify_one();
+    }
+}
+
 /// Future that resolves when a record is acknowledged or has failed. Dropping the receipt does not cancel the record.
 #[derive(Clone)]
 #[must_use = "delivery errors are reported only by the receipt or by `Producer::flush`"]
 pub struct Receipt {
-    pub(super) outcome: OutcomeFuture,
-    pub(super) index: u32,
-    pub(super) destination: Arc<Destination>,
+    outcome: OutcomeFuture,
+    index: u32,
+    destination: Arc<Destination>,
+    batch_waiters: Weak<BatchWaiters>,
+    /// Set from the first poll that is pending until the poll that is ready.
+    waiting: Option<Arc<BatchWaiters>>,
 }
 
 impl Receipt {
+    pub(super) fn new(
+        outcome: OutcomeFuture,
+        index: u32,
+        destination: Arc<Destination>,
+        batch_waiters: &Arc<BatchWaiters>,
+    ) -> Self {
+        Self { outcome, index, destination, batch_waiters: Arc::downgrade(batch_waiters), waiting: None }
+    }
+
     /// Partition that the record goes to.
     pub fn partition(&self) -> u32 {
         self.destination.partition
@@ -145,7 +167,13 @@ impl Future for Receipt {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let produced = loop {
-            match std::task::ready!(Pin::new(&mut self.outcome).poll(cx)) {
+            let waiting = self.waiting.take();
+            let Poll::Ready(outcome) = Pin::new(&mut self.outcome).poll(cx) else {
+                self.waiting = waiting.or_else(|| self.batch_waiters.upgrade());
+                return Poll::Pending;
+            };
+
+            match outcome {
                 Ok(Outcome::Acked(produced)) => break produced,
                 Ok(Outcome::Failed(failure)) => return Poll::Ready(Err(failure.report())),
                 Ok(Outcome::Split(split_index, [first, second])) => {

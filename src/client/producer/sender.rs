@@ -52,7 +52,7 @@ pub(in crate::client) const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_s
 pub(super) struct PartitionBuffer {
     pub(super) destination: Arc<Destination>,
     pub(super) window: Mutex<SendWindow>,
-    pub(super) wake: Notify,
+    pub(super) wake: Arc<Notify>,
     pub(super) closing: AtomicBool,
 }
 

@@ -19,7 +19,7 @@
 //!   unless some of them were added together;
 //! - each record's outcome is reported exactly once; a closed window accepts no records.
 
-use super::receipt::{Destination, Outcome, OutcomeFuture, Receipt, UnreportedFailures};
+use super::receipt::{BatchWaiters, Destination, Outcome, OutcomeFuture, Receipt, UnreportedFailures};
 use crate::{
     api::{Code, Produced, Refused},
     batch::{Batch, BuildError, Builder, Compression, Producer, Record, RecordHeader},
@@ -29,15 +29,23 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::future::FutureExt as _;
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 use tokio::{
-    sync::{OwnedSemaphorePermit, oneshot},
+    sync::{Notify, OwnedSemaphorePermit, oneshot},
     time::Instant,
 };
 
 /// Number of consecutive `OutOfOrderSequence` rejections of the oldest batch after which sequence numbers restart under
 /// a new producer epoch.
 const OUT_OF_ORDER_ERRORS_MAX: u32 = 4;
+
+/// Longest time for which a batch waits for more records because the partition is busy with earlier batches. Each batch
+/// costs the cluster a log entry, which is far more than the cost of a record.
+const COALESCING_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// Largest sequence number; Kafka's numbers wrap from here to 0.
 const SEQUENCE_MAX: u32 = 0x7fff_ffff;
@@ -123,6 +131,7 @@ struct PendingBatch {
     permit: Option<OwnedSemaphorePermit>,
     outcome_sender: oneshot::Sender<Outcome>,
     outcome_future: OutcomeFuture,
+    waiters: Arc<BatchWaiters>,
 }
 
 enum BatchContent {
@@ -160,6 +169,10 @@ pub(super) struct SendWindow {
     out_of_order_errors: u32,
     /// Number of holds since the last acknowledgement; the delay before a retry grows with it.
     consecutive_holds: u32,
+    /// The signal that wakes the partition's sender.
+    wake: Arc<Notify>,
+    /// The tasks that the last acknowledgement has woken and that have not resumed yet.
+    resuming: Weak<BatchWaiters>,
 }
 
 impl SendWindow {
@@ -184,7 +197,14 @@ impl SendWindow {
             hold: None,
             out_of_order_errors: 0,
             consecutive_holds: 0,
+            wake: Arc::default(),
+            resuming: Weak::new(),
         }
+    }
+
+    /// Returns the signal that wakes the partition's sender.
+    pub(super) fn wake_signal(&self) -> Arc<Notify> {
+        self.wake.clone()
     }
 
     /// Applies the topic's current settings, if they changed.
@@ -253,8 +273,10 @@ impl SendWindow {
             entry.closed |= builder.bytes_len() >= self.settings.batch_bytes;
         }
 
-        let receipt = Receipt { outcome: entry.outcome_future.clone(), index, destination: self.destination.clone() };
-        Ok((receipt, index == 0 || entry.closed))
+        let receipt = Receipt::new(entry.outcome_future.clone(), index, self.destination.clone(), &entry.waiters);
+        let is_new_or_closed = index == 0 || entry.closed;
+        let added = index..entry.record_count();
+        Ok((receipt, is_new_or_closed || added.contains(&self.newest_in_flight_records())))
     }
 
     fn start_batch(&mut self, builder: Builder, now: Instant) {
@@ -276,6 +298,7 @@ impl SendWindow {
             permit: None,
             outcome_sender: outcome,
             outcome_future: receiver.shared(),
+            waiters: Arc::new(BatchWaiters(self.wake.clone())),
         });
         self.next_id += 1;
     }
@@ -357,11 +380,25 @@ impl SendWindow {
             // acknowledged.
             Some(entry) if entry.id - front >= span_max => NextSend::Never,
             Some(entry) if entry.closed || entry.attempts > 0 => NextSend::Now,
-            Some(entry) => match entry.created_at + self.settings.linger {
+            Some(entry) => match entry.created_at + self.linger_of(entry) {
                 at if at <= now => NextSend::Now,
                 at => NextSend::At(at),
             },
         }
+    }
+
+    /// Returns how long an open batch waits for more records. It waits beyond the configured time while it is no larger
+    /// than the batch before it in flight, and while tasks are about to resume that may send their next records.
+    /// Otherwise a busy partition would get a stream of small batches, and they would never merge again.
+    fn linger_of(&self, entry: &PendingBatch) -> Duration {
+        let is_coalescing = self.resuming.strong_count() > 0 || entry.record_count() <= self.newest_in_flight_records();
+        if is_coalescing { self.settings.linger.max(COALESCING_DELAY_MAX) } else { self.settings.linger }
+    }
+
+    /// Returns the number of records in the newest batch in flight; 0 if there is none.
+    fn newest_in_flight_records(&self) -> u32 {
+        let mut sendable = self.entries.iter().take(self.settings.in_flight_max);
+        sendable.rfind(|entry| entry.in_flight).map_or(0, PendingBatch::record_count)
     }
 
     /// Returns the next batch to send if one is due, sealed with its sequence number and marked as in flight.
@@ -425,6 +462,7 @@ impl SendWindow {
                 self.consecutive_holds = 0;
                 let duplicate = produced.duplicate;
                 if let Some(entry) = self.entries.remove(index) {
+                    self.resuming = Arc::downgrade(&entry.waiters);
                     let _ = entry.outcome_sender.send(Outcome::Acked(produced));
                 }
                 Some(ResponseSummary::Acked { duplicate })
@@ -600,6 +638,7 @@ impl SendWindow {
             permit,
             outcome_sender: second_sender,
             outcome_future: second_future.clone(),
+            waiters: entry.waiters.clone(),
             ..*entry
         };
 

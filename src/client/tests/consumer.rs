@@ -323,6 +323,29 @@ async fn consumer_can_be_read_as_an_async_stream_of_records() {
     assert_eq!(client.stats().records_delivered, 4);
 }
 
+/// A damaged record count makes the batch appear to end before the consumer's position.
+#[tokio::test(start_paused = true)]
+async fn consumer_returns_error_instead_of_skipping_batch_with_corrupt_header() {
+    const LAST_OFFSET_DELTA_END: usize = 27;
+
+    let cluster = FakeCluster::new(1);
+    let topic = cluster.create_topic("t", 1);
+    cluster.with_state(|state| state.append(&topic, 0, &["a", "b"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["c"]));
+    cluster.with_state(|state| {
+        let topic_partition = state.topic_partition(&topic, 0);
+        let (_, batch) = &mut state.partitions.get_mut(&topic_partition).unwrap().log[0];
+        let mut bytes = batch.bytes().to_vec();
+        bytes[LAST_OFFSET_DELTA_END - 1] = 0;
+        *batch = crate::batch::Batch::trusted(bytes.into()).unwrap();
+    });
+
+    let client = cluster.client().await;
+    let mut consumer = assigned_consumer(&client, &topic, 1, Position::Offset(1)).await;
+    let outcome = consumer.poll(LONG_WAIT).await;
+    assert!(matches!(outcome, Err(ConsumeError::Damaged { offset: 1, .. })), "{outcome:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn consumer_returns_error_instead_of_delivering_corrupt_batch() {
     let cluster = FakeCluster::new(1);

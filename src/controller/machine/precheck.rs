@@ -21,6 +21,8 @@ use std::{collections::BTreeSet, sync::Arc};
 const EXTENDED_QUEUE: &str = "queue.GROUP with timeout, priorities or filter";
 /// Describes the queues that need [`limits::QUEUE_UPGRADE_SINCE`] for their number.
 const ADDITIONAL_QUEUE: &str = "queue.GROUP for more than 32 queues per topic";
+/// Describes the topics that need [`limits::MANY_REPLICAS_SINCE`].
+const MANY_REPLICAS: &str = "partitions for more than 4,000 replicas per node";
 
 impl ControllerMachine {
     /// Returns the command that raises the feature level for `raw`, if any. If `raw` passes
@@ -34,6 +36,10 @@ impl ControllerMachine {
         }
 
         let command = Command::decode(raw)?.ok()?;
+        if self.feature_level < limits::MANY_REPLICAS_SINCE && self.needs_many_replicas(&command) {
+            return self.raise_to(limits::MANY_REPLICAS_SINCE);
+        }
+
         let settings = settings_of(&command);
         let (_, mut level) = required_feature_level(&settings)?;
         if settings.iter().any(|(name, value)| name.starts_with(QUEUE_SETTING) && value.is_some())
@@ -42,6 +48,24 @@ impl ControllerMachine {
             level = level.max(limits::QUEUE_UPGRADE_SINCE);
         }
         self.raise_to(level)
+    }
+
+    /// Whether a command would place more replicas on a node than earlier releases allow.
+    fn needs_many_replicas(&self, command: &Command) -> bool {
+        let mut after = match command {
+            Command::CreateTopic(create) => self.scratch_copy(&create.name),
+            Command::AlterTopic(alter) => self.scratch_copy(&alter.name),
+            _ => return false,
+        };
+        let is_near_limit =
+            self.replicas_on_fullest_node() + limits::PARTITIONS_PER_TOPIC_MAX > limits::LOADED_REPLICAS_MAX;
+        is_near_limit
+            && after.execute(command.clone()).is_ok()
+            && after.replicas_on_fullest_node() > limits::LOADED_REPLICAS_MAX
+    }
+
+    fn replicas_on_fullest_node(&self) -> u32 {
+        self.loads.values().map(|load| load.replicas).max().unwrap_or(0)
     }
 
     fn raise_to(&self, level: u32) -> Option<RawCommand> {
@@ -109,7 +133,10 @@ impl ControllerMachine {
         let mut after = self.scratch_copy(name);
         after.execute(command.clone()).ok()?;
 
-        self.check_feature_level(after.metadata.topics.get(name).and_then(feature_level_for_queue_count), level_of)
+        let many_replicas = (after.replicas_on_fullest_node() > limits::LOADED_REPLICAS_MAX)
+            .then_some((MANY_REPLICAS, limits::MANY_REPLICAS_SINCE));
+        let many_queues = after.metadata.topics.get(name).and_then(feature_level_for_queue_count);
+        self.check_feature_level(many_replicas.or(many_queues), level_of)
             .or_else(|| self.check_topic_change(&after, name, &command, capacity_of).err())
     }
 
@@ -244,6 +271,34 @@ mod tests {
             None,
             "node 2 gets only three new replicas"
         );
+    }
+
+    #[test]
+    fn controller_raises_the_feature_level_for_more_replicas_than_earlier_releases_allow() {
+        let create = |n: u8| {
+            Command::CreateTopic(CreateTopic {
+                name: format!("topic-{n}").parse().unwrap(),
+                id: TopicId([n; 16]),
+                partitions: 1_000,
+                replication_factor: 3,
+                settings: Vec::new(),
+                avoid: BTreeSet::new(),
+            })
+        };
+        let mut machine = machine();
+        for n in 1..=3 {
+            assert_eq!(machine.feature_level_command_for(&create(n).encode(), current_level), None);
+            machine.execute(create(n)).unwrap();
+        }
+
+        let rejection = machine.precheck(&create(4).encode(), |_| None, |_| 2);
+        assert_eq!(rejection, Some(Rejection::UnsupportedByNode { node: NodeId(1), setting: MANY_REPLICAS }));
+        assert!(matches!(machine.execute(create(4)), Err(Rejection::NodeReplicaLimit { .. })));
+
+        assert_eq!(machine.precheck(&create(4).encode(), |_| None, current_level), None);
+        let raise = machine.feature_level_command_for(&create(4).encode(), current_level).unwrap();
+        machine.execute(Command::decode(&raise).unwrap().unwrap()).unwrap();
+        machine.execute(create(4)).unwrap();
     }
 
     #[test]

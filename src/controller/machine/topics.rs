@@ -148,11 +148,15 @@ impl ControllerMachine {
         let too_few = Rejection::TooFewNodes { replication_factor, nodes: loads.len() };
         let placed = place(&loads, count, replication_factor).ok_or(too_few)?;
 
+        let replicas_max = match self.feature_level >= limits::MANY_REPLICAS_SINCE {
+            true => limits::REPLICAS_PER_NODE_MAX,
+            false => limits::LOADED_REPLICAS_MAX,
+        };
         let mut hosted: BTreeMap<NodeId, u32> = loads.iter().map(|(node, load)| (*node, load.replicas)).collect();
         for node in placed.iter().flatten() {
             let replicas = hosted.entry(*node).or_default();
             *replicas += 1;
-            if *replicas > limits::REPLICAS_PER_NODE_MAX {
+            if *replicas > replicas_max {
                 return Err(Rejection::NodeReplicaLimit { node: *node });
             }
         }

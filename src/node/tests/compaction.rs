@@ -126,11 +126,9 @@ impl Fixture {
         rows(&self.leader().await).await.unwrap().into_iter().map(item).collect::<Vec<_>>().join(" ")
     }
 
-    fn segments(&self, n: usize) -> Vec<(String, u64)> {
+    fn segment_bytes(&self, n: usize) -> u64 {
         let directory = format!("groups/{:016x}-", crate::limits::PARTITION_GROUP_MIN);
-        let mut files = self.world.servers[n].disk.files();
-        files.retain(|(path, _)| path.starts_with(&directory) && path.ends_with(".seg"));
-        files
+        segment_files::bytes(&self.world.servers[n].disk, &directory)
     }
 }
 
@@ -260,7 +258,7 @@ async fn deleted_key_stays_deleted_on_replicas_that_were_away_wiped_or_moved() {
             fixture.assert_converges(2).await;
         }
         // A leader keeps the entries that it is trying to send to a follower, here for a minute.
-        let bytes = |n| fixture.segments(n).iter().map(|(_, len)| len).sum::<u64>();
+        let bytes = |n| fixture.segment_bytes(n);
         let freed = async {
             while bytes(0).max(bytes(1)) > 768 << 10 {
                 tokio::time::sleep(secs(1)).await;
@@ -298,9 +296,7 @@ async fn damaged_chunk_is_repaired_from_a_peer() {
         tokio::time::sleep(secs(3)).await;
 
         fixture.world.crash(2);
-        let (path, len) = fixture.segments(2).into_iter().max_by_key(|(_, len)| *len).unwrap();
-        assert!(len > 300 << 10, "{len}");
-        fixture.world.servers[2].disk.flip_bit(&path, len - (100 << 10), 0);
+        segment_files::damage(&fixture.world.servers[2].disk, &"00000300".repeat(128));
         fixture.world.start(2).await;
         fixture.assert_converges(3).await;
     })

@@ -249,6 +249,9 @@ async fn missing_newest_wal_file_causes_all_local_replicas_to_be_replaced() {
     .await;
 }
 
+/// The start of a value of `fill_segments` that is in the middle of the first segment.
+const VALUE_IN_FIRST_SEGMENT: &str = "value 000007 ";
+
 /// Produces until every node has several segments and retired write-ahead log files, and returns the values.
 async fn fill_segments(world: &World, partition: TopicPartition) -> Vec<String> {
     let expected = produce_padded(world, partition, 0, 120, 64 << 10).await;
@@ -284,11 +287,10 @@ async fn damaged_segment_is_repaired_from_a_peer_without_replacing_the_replica()
         let (mut world, partition) = start_cluster_with_partition(25).await;
         let expected = fill_segments(&world, partition).await;
         let before = replicas_of(&world, 2);
-        let (path, len) = find_partition_file(&world, 2, partition, ".seg");
 
         // After the restart the node has none of the segment in memory.
         world.crash(2);
-        world.servers[2].disk.flip_bit(&path, len / 2, 0);
+        segment_files::damage(&world.servers[2].disk, VALUE_IN_FIRST_SEGMENT);
         world.start(2).await;
         within_secs(60, world.node(2).serving()).await;
 
@@ -343,14 +345,13 @@ async fn one_of_two_replicas_keeps_voting_when_its_peer_retains_only_part_of_a_d
         fill_segments(&world, partition).await;
         source.compact(5).await.unwrap();
 
-        let (path, len) = find_partition_file(&world, 1, partition, ".seg");
         let before = replicas_of(&world, 1);
         wait_until_sealed().await;
         let first_retained = source.log().purged().unwrap().index + 1;
 
         // After a restart neither node has the segment's entries in memory.
         (0..2).for_each(|n| world.crash(n));
-        world.servers[1].disk.flip_bit(&path, len / 2, 0);
+        segment_files::damage(&world.servers[1].disk, VALUE_IN_FIRST_SEGMENT);
         for n in 0..2 {
             world.start(n).await;
         }
@@ -382,9 +383,8 @@ async fn only_replica_keeps_serving_when_a_move_finds_a_damaged_segment() {
         wait_for_target(&world, &[1]).await;
 
         // After a restart the node has none of the segment in memory.
-        let (path, len) = find_partition_file(&world, 0, partition, ".seg");
         world.crash(0);
-        world.servers[0].disk.flip_bit(&path, len / 2, 0);
+        segment_files::damage(&world.servers[0].disk, VALUE_IN_FIRST_SEGMENT);
         world.start(0).await;
         produce_with_retry(&world, partition, "restarted").await;
 

@@ -13,11 +13,9 @@ fn use_small_files(config: &mut Config) {
     config.retention.check_ms = 1_000;
 }
 
-/// Returns the total size in bytes of the segment files of a partition's replica.
+/// Returns the total size in bytes of the segments of a partition's replica.
 fn segment_bytes(server: &Server, handle: &Handle) -> u64 {
-    let directory = format!("groups/{:016x}-", handle.group().0);
-    let files = server.disk.files();
-    files.iter().filter(|(path, _)| path.starts_with(&directory) && path.ends_with(".seg")).map(|(_, len)| len).sum()
+    segment_files::bytes(&server.disk, &format!("groups/{:016x}-", handle.group().0))
 }
 
 async fn wait_until(description: &str, mut done: impl FnMut() -> Result<(), String>) {

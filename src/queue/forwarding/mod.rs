@@ -51,6 +51,8 @@ use tokio::sync::Notify;
 /// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own
 /// leadership just after the node has learnt of it.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
+/// The least delay for each hosted partition, which keeps the listing at a few percent of a core.
+const PAUSE_PER_PARTITION: Duration = Duration::from_micros(100);
 /// The interval at which the hosted partitions are listed although no change was announced.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which a replica with pending records checks whether it has become a ready leader.
@@ -119,6 +121,7 @@ impl Forwarder {
                     signal.notify_one();
                 }
             }
+            let partition_count = u32::try_from(hosted.len()).unwrap_or(u32::MAX);
             drop(hosted);
 
             let changed = async {
@@ -128,7 +131,7 @@ impl Forwarder {
                     result = leaders.changed() => result,
                     () = tokio::time::sleep(RESCAN_INTERVAL) => Ok(()),
                 };
-                tokio::time::sleep(DEBOUNCE_DELAY).await;
+                tokio::time::sleep(DEBOUNCE_DELAY.max(PAUSE_PER_PARTITION * partition_count)).await;
                 result
             };
             let run_tasks = async {

@@ -169,6 +169,7 @@ async fn send_until_failure<P: Producer>(world: &World, partition: u32, mut prod
         }
         world.coverage.borrow_mut().count_point(coverage::PROTOCOL_SEND_ACKED, 1);
         pause(world).await;
+        world.wait_while_producers_pause().await;
     }
 }
 

@@ -169,7 +169,7 @@ fn raft_group_recovers_from_leadership_transfer_to_unreachable_target() {
         let target = if leader == 1 { 2 } else { 1 };
         world.hub.isolate(NodeId(target));
         let to = world.node(target).replica;
-        let result = world.node(leader).group().replica.transfer(to).await;
+        let result = world.node(leader).group().replica.load().await.unwrap().transfer(to).await;
         assert!(matches!(result, Err(TransferError::TimedOut { .. })), "{result:?}");
 
         world.hub.heal();
@@ -201,7 +201,7 @@ fn raft_group_elects_a_leader_after_failed_leadership_transfer_to_its_only_live_
         world.sleep_ms(100).await;
 
         let to = world.node(target).replica;
-        let result = world.node(leader).group().replica.transfer(to).await;
+        let result = world.node(leader).group().replica.load().await.unwrap().transfer(to).await;
         assert!(matches!(result, Err(TransferError::TimedOut { .. })), "{result:?}");
 
         // The target is suspected by now, so replication to it is in a long backoff.
@@ -236,7 +236,7 @@ fn raft_group_elects_new_leader_after_leadership_transfer_to_crashed_node_is_can
         let target = if leader == 1 { 2 } else { 1 };
         let to = world.node(target).replica;
         world.crash(target);
-        let transfer = world.node(leader).group().replica.transfer(to);
+        let transfer = async { world.node(leader).group().replica.load().await?.transfer(to).await };
         assert!(tokio::time::timeout(Duration::from_millis(100), transfer).await.is_err());
 
         world.sleep_ms(3_000).await;

@@ -2,6 +2,7 @@
 
 mod catch_up;
 mod changes;
+mod crowding;
 mod elections;
 mod failures;
 mod move_throttle;
@@ -9,6 +10,7 @@ mod request_counts;
 mod restored_disk;
 mod streams;
 mod unknown_peers;
+mod unloading;
 mod world;
 
 use crate::transport::rpc::{APPEND, ELECT, SNAPSHOT, VOTE};

@@ -52,6 +52,8 @@ pub(super) struct World {
     pub(super) host_options: HostOptions,
     /// Counts of the requests between nodes.
     pub(super) request_counts: RequestCounts,
+    /// Whether the nodes unload a replica as soon as it is idle. `HIGHWATER_UNLOAD=1` sets it for all tests.
+    unloads: bool,
 }
 
 pub(super) struct SimNode {
@@ -104,6 +106,7 @@ impl World {
             peers: (1..=node_count).collect(),
             host_options,
             request_counts: RequestCounts::default(),
+            unloads: std::env::var_os("HIGHWATER_UNLOAD").is_some(),
         };
 
         let initial_voters: BTreeMap<_, _> =
@@ -115,6 +118,27 @@ impl World {
 
         world.node(1).group().campaign_first();
         world
+    }
+
+    /// Makes all nodes, also after a restart, unload a replica as soon as it is idle.
+    pub(super) fn enable_unloading(&mut self) {
+        self.unloads = true;
+        self.live_nodes().for_each(|(_, node)| node.host.as_ref().unwrap().set_loaded_replicas_max(0));
+    }
+
+    /// Returns the number of loaded replicas on all live nodes.
+    pub(super) fn loaded_replicas(&self) -> usize {
+        self.live_nodes().map(|(_, node)| node.host.as_ref().unwrap().loaded_groups().len()).sum()
+    }
+
+    pub(super) async fn wait_until_unloaded(&self) {
+        for _ in 0..600 {
+            if self.loaded_replicas() == 0 {
+                return;
+            }
+            self.sleep_ms(50).await;
+        }
+        panic!("{} replicas are still loaded after 30 s", self.loaded_replicas());
     }
 
     /// Starts a node with an empty disk and the given replica id.
@@ -153,15 +177,20 @@ impl World {
         let group_owner = owner.clone();
         let storage = disk.clone() as Arc<dyn Disk>;
         let node_env = env.clone();
+        let unloads = self.unloads;
 
         let startup = tasks.tag(async move {
             let directory = log::Directory::open(storage, log_options, env.clone()).await.unwrap();
+            directory.allow_shared_files();
             for (_, _, health) in directory.groups() {
                 assert_eq!(health, log::Health::Good, "node {id}");
             }
 
             let host = RaftHost::start(host_options, directory.clone(), network, env).unwrap();
             host.set_peers(peers);
+            if unloads {
+                host.set_loaded_replicas_max(0);
+            }
             if !initial_voters.is_empty() {
                 assert!(host.bootstrap(GROUP, replica, &initial_voters).await.unwrap());
             }

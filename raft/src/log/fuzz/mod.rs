@@ -9,12 +9,13 @@ use super::{
     Applied, Checkpoint, Entry, LogId, Stamp, checkpoint as files,
     entry::{self, ENTRY_HEADER_LEN, EntryHeader, INDEX_UPPER_BOUND, ReplicaKey},
     frame::{self, CrcSeed, DESCRIPTOR_LEN, FRAME_ALIGN, FRAME_HEADER_LEN, FrameRecord, ParsedHeader},
+    identity,
     index::{self, SparseIndex},
-    open,
     record::{HardState, Record, SegmentProgress, StateTable, kind},
+    references::ReferenceList,
     replay::Replay,
     scan::{ParsedRecord, ScanElement, ScannedFrame, scan_frames},
-    segment::{self, Segment, SegmentCursor},
+    segment::{self, PayloadRef, Segment, SegmentCursor, StoredEntry},
     wal_files,
 };
 use crate::{
@@ -26,10 +27,13 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 pub(super) const DIRECTORY: DirectoryId = DirectoryId(0x1234);
 pub(super) const OWNER: ReplicaKey = ReplicaKey { group: GroupId(1024), replica: ReplicaId(65_536) };
+pub(super) const SAMPLE_LIST: ReferenceList = ReferenceList { owner: OWNER, first: 7, file: 3, bytes: 50_000 };
+pub(super) const SAMPLE_PAYLOADS: [Range<u64>; 2] = [4_204..24_204, 24_684..54_684];
+pub(super) const SAMPLE_REFERENCE: PayloadRef = PayloadRef { file: 3, position: 4_204, len: 20_000, crc: 0xabcd };
 
 /// Fuzzes a file of the write-ahead log. Checks that frames do not overlap, records lie within their frame and match
 /// its list of records, entries lie within their records, and the replay of a file is deterministic.
@@ -227,8 +231,8 @@ pub(crate) fn wal_record_seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Fuzzes a segment and its index. Checks that the entries read do not overlap and survive encoding and reading again,
-/// and that a decoded index encodes to the same bytes.
+/// Fuzzes a segment, its index and its reference lists. Checks that the entries read do not overlap and survive encoding
+/// and reading again, and that a decoded index or list encodes to the same bytes.
 pub(crate) fn segment(data: &[u8]) {
     let mut input = Input::new(data);
     let mode = input.u8();
@@ -240,7 +244,13 @@ pub(crate) fn segment(data: &[u8]) {
             assert_eq!(index.encode(7, 152), bytes);
             let _ = (index.position_of_index(9), index.position_of_offset(50), index.position_of_time(0));
         }
-        let _ = std::str::from_utf8(&bytes).map(Segment::parse);
+        let _ = std::str::from_utf8(&bytes).map(|name| (Segment::parse(name), ReferenceList::parse(OWNER, name)));
+
+        let body = &bytes[..bytes.len().saturating_sub(4)];
+        let list = Bytes::from([body, &SAMPLE_LIST.crc(body).to_le_bytes()].concat());
+        if let Some(payloads) = SAMPLE_LIST.decode(&list) {
+            assert_eq!(SAMPLE_LIST.encode(&payloads), list);
+        }
         return;
     }
 
@@ -252,22 +262,24 @@ pub(crate) fn segment(data: &[u8]) {
 
     let decoded = read_segment(&segment, bytes.clone());
     let mut end = index::SEGMENT_HEADER_LEN;
-    for (applied, position) in &decoded {
+    let mut parts = vec![segment::encode_header(OWNER, &segment)];
+    for StoredEntry { applied, reference, position } in &decoded {
         assert!(end <= *position, "entries must not overlap");
-        let mut parts = Vec::new();
-        end = position + segment::encode_entry(OWNER, applied, &mut parts);
+        end = position
+            + match reference {
+                Some(reference) => segment::encode_reference(OWNER, applied, *reference, &mut parts),
+                None => segment::encode_entry(OWNER, applied, &mut parts),
+            };
     }
     assert!(end <= bytes.len().max(64) as u64);
 
-    let mut parts = vec![segment::encode_header(OWNER, &segment)];
-    for (applied, _) in &decoded {
-        segment::encode_entry(OWNER, applied, &mut parts);
-    }
-    let entries = |decoded: Vec<(Applied, u64)>| decoded.into_iter().map(|(applied, _)| applied).collect::<Vec<_>>();
+    let entries = |decoded: Vec<StoredEntry>| -> Vec<_> {
+        decoded.into_iter().map(|stored| (stored.applied, stored.reference)).collect()
+    };
     assert_eq!(entries(read_segment(&segment, parts.concat())), entries(decoded));
 }
 
-fn read_segment(segment: &Segment, bytes: Vec<u8>) -> Vec<(Applied, u64)> {
+fn read_segment(segment: &Segment, bytes: Vec<u8>) -> Vec<StoredEntry> {
     run_on_sim_disk([(segment.path(OWNER), bytes)].into(), |disk, _| async move {
         let mut entries = Vec::new();
         let Ok(mut cursor) = SegmentCursor::open(&*disk, OWNER, segment, false, 0).await else { return entries };
@@ -296,7 +308,7 @@ pub(crate) fn segment_replacement(entries: &[Applied]) -> bool {
     }
 
     let read_back: Vec<Applied> =
-        read_segment(&segment, parts.concat()).into_iter().map(|(applied, _)| applied).collect();
+        read_segment(&segment, parts.concat()).into_iter().map(|stored| stored.applied).collect();
     assert_eq!(read_back, entries);
     assert!(read_back.iter().map(|applied| applied.entry.index).eq(segment.first..next.first));
     let end = read_back.iter().fold(segment.offset, |offset, applied| {
@@ -312,8 +324,8 @@ fn fix_segment_crcs(mut bytes: &mut [u8]) {
     while bytes.len() >= ENTRY_HEADER_LEN {
         let read_u32 =
             |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]) as usize;
-        let len = read_u32(0);
-        let note_len = read_u32(4);
+        // A reference has no payload, and the header's checksum covers it like a longer note.
+        let (len, note_len) = if bytes[9] == 0 { (read_u32(0), read_u32(4)) } else { (0, read_u32(4) + 16) };
         let Some(payload) = bytes.get(ENTRY_HEADER_LEN + note_len..(ENTRY_HEADER_LEN + note_len).saturating_add(len))
         else {
             return;
@@ -340,11 +352,13 @@ pub(crate) fn segment_seeds() -> Vec<Vec<u8>> {
             max_timestamp: 1_700_000,
             note,
         };
-        index.add(&stamp, 64 + (entry_index - 7) * 40_000);
+        index.add(&stamp, 64 + (entry_index - 7) * 40_000, None);
         segment::encode_entry(OWNER, &Applied { entry: sample_entry(entry_index, 2, 20), stamp }, &mut parts);
     }
 
     let entries = parts.concat();
+    let applied = Applied { entry: sample_entry(10, 2, 0), stamp: Stamp::default() };
+    segment::encode_reference(OWNER, &applied, SAMPLE_REFERENCE, &mut parts);
     let index = index.encode(7, 152);
     let name = b"0000000000000007-0000000000000028-0000000000000002.seg";
     let without_crc = &index[..index.len() - 4];
@@ -353,6 +367,8 @@ pub(crate) fn segment_seeds() -> Vec<Vec<u8>> {
         [&[0], &entries[..]].concat(),
         [&[7], without_crc].concat(),
         [&[3], &name[..]].concat(),
+        [&[1], &parts.concat()[..]].concat(),
+        [&[3], &SAMPLE_LIST.encode(&SAMPLE_PAYLOADS)[..]].concat(),
     ]
 }
 
@@ -370,8 +386,8 @@ pub(crate) fn checkpoint(data: &[u8]) {
             }
         }
         2 => {
-            if let Ok(id) = open::decode_identity(&bytes) {
-                assert_eq!(open::encode_identity(id), bytes);
+            if let Ok((id, version)) = identity::decode(&bytes) {
+                assert_eq!(identity::encode(id, version), bytes);
             }
         }
         _ => {
@@ -394,7 +410,7 @@ pub(crate) fn checkpoint_seeds() -> Vec<Vec<u8>> {
     let machine = Bytes::from_static(b"machine");
     let encoded = files::encode(OWNER, &Checkpoint { last: id, offset: 40, membership, machine });
     let strip_crc = |bytes: &Bytes| bytes[..bytes.len() - 4].to_vec();
-    let identity = open::encode_identity(DIRECTORY);
+    let identity = identity::encode(DIRECTORY, identity::VERSION_WITH_SHARED_FILES);
     let newest = wal_files::encode_newest_file_marker(DIRECTORY, 7);
     vec![
         [&[0], &encoded[..]].concat(),

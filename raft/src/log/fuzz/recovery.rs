@@ -8,7 +8,7 @@ use crate::{
         Checkpoint, Directory, Entry, Group, Health, LogId, Options, checkpoint as files,
         entry::{self, ReplicaKey},
         frame::{self, CrcSeed, FrameRecord},
-        open,
+        identity,
         record::{HardState, Record, SegmentProgress, StateTable, kind},
         wal::EncodedRecord,
         wal_files,
@@ -97,7 +97,7 @@ struct WrittenEntries {
 impl DirectoryBuilder {
     fn build(mut self, input: &mut Input<'_>) -> (BTreeMap<String, Vec<u8>>, WrittenEntries) {
         let flags = input.u8();
-        self.files.insert("directory".into(), open::encode_identity(DIRECTORY).to_vec());
+        self.files.insert("directory".into(), identity::encode(DIRECTORY, identity::FIRST_VERSION).to_vec());
         for sequence in 1..=1 + u64::from(flags & 3) {
             self.write_wal_file(sequence, input);
         }

@@ -4,10 +4,11 @@
 
 use super::super::{
     checkpoint, entry, frame,
-    fuzz::{OWNER, sample_records},
+    fuzz::{OWNER, SAMPLE_LIST, SAMPLE_PAYLOADS, SAMPLE_REFERENCE, sample_records},
+    identity,
     index::{self, SparseIndex},
-    open,
     record::{self, Record, kind},
+    references::{self, ReferenceList},
     replay::Replay,
     segment, wal_files,
 };
@@ -26,8 +27,27 @@ fn sample_checkpoint() -> Checkpoint {
 }
 
 #[test]
-fn encoding_of_data_directory_id_file_v1_matches_golden_file() {
-    assert_golden("identity-v1.hex", &open::encode_identity(DirectoryId(0x1234)));
+fn encodings_of_data_directory_id_file_match_golden_files() {
+    for version in [identity::FIRST_VERSION, identity::VERSION_WITH_SHARED_FILES] {
+        let encoded = identity::encode(DirectoryId(0x1234), version);
+        assert_golden(&format!("identity-v{version}.hex"), &encoded);
+        assert_eq!(identity::decode(&encoded).unwrap(), (DirectoryId(0x1234), version));
+    }
+}
+
+#[test]
+fn encodings_of_reference_and_reference_list_v1_match_golden_files() {
+    let stamp =
+        Stamp { index: 7, offset: 40, offset_end: 43, max_timestamp: 1_700_000, note: Bytes::from_static(b"note") };
+    let mut parts = Vec::new();
+    segment::encode_reference(OWNER, &Applied { entry: entry(7, 2, 0), stamp }, SAMPLE_REFERENCE, &mut parts);
+    assert_golden("segment-reference-v1.hex", &parts.concat());
+    assert_golden("reference-list-v1.hex", &SAMPLE_LIST.encode(&SAMPLE_PAYLOADS));
+
+    let name = "0000000000000007-0000000000000003-000000000000c350.refs";
+    assert_eq!(SAMPLE_LIST.path(), format!("groups/0000000000000400-0000000000010000/{name}"));
+    assert_eq!(ReferenceList::parse(OWNER, name), Some(SAMPLE_LIST));
+    assert_eq!((references::VERSION, wal_files::shared_path(3)), (1, "wal/0000000000000003.shared".into()));
 }
 
 #[test]
@@ -157,7 +177,7 @@ fn encodings_of_segment_v2_and_segment_index_v1_match_golden_files() {
     assert_golden("segment-v2.hex", &parts.concat());
 
     let mut index = SparseIndex::default();
-    index.add(&stamp, 64);
+    index.add(&stamp, 64, None);
     assert_golden("segment-index-v1.hex", &index.encode(7, 152));
 
     assert_eq!(segment::VERSION, 2);
@@ -181,6 +201,6 @@ async fn segment_file_in_format_v1_is_still_readable() {
         assert_eq!(cursor.next().await.unwrap(), None);
     }
 
-    assert_eq!((entries[0].0.entry.clone(), entries[0].1), (entry(7, 2, 20), index::SEGMENT_HEADER_LEN));
+    assert_eq!((entries[0].applied.entry.clone(), entries[0].position), (entry(7, 2, 20), index::SEGMENT_HEADER_LEN));
     assert_eq!(entries[0], entries[1]);
 }

@@ -12,6 +12,8 @@ mod model;
 mod recycling;
 mod restarts;
 mod segments;
+mod sharing;
+mod sharing_on_real_disk;
 mod spares;
 mod startup_reads;
 
@@ -85,8 +87,11 @@ impl TestNode {
 
     /// Returns the paths of the WAL files, oldest first.
     pub(super) fn wal_files(&self) -> Vec<String> {
-        let files = self.disk.files().into_iter().map(|(path, _)| path);
-        files.filter(|path| path.starts_with("wal/") && path.ends_with(".wal")).collect()
+        self.files_ending_with(".wal")
+    }
+
+    pub(super) fn files_ending_with(&self, suffix: &str) -> Vec<String> {
+        self.disk.files().into_iter().map(|(path, _)| path).filter(|path| path.ends_with(suffix)).collect()
     }
 
     /// Returns the byte position at which `needle` first occurs in a file.
@@ -122,6 +127,13 @@ pub(super) async fn truncate(group: &Group, index: u64) -> io::Result<()> {
 /// Sleeps long enough for an idle WAL to seal its last flush.
 pub(super) async fn wait_for_seal() {
     tokio::time::sleep(Duration::from_millis(200)).await;
+}
+
+/// Returns the bytes of the payloads that segments refer to in files that are still part of the WAL.
+pub(super) fn referenced_bytes_in_wal(group: &Group) -> u64 {
+    let context = &group.core.context;
+    let lists = context.files.end_positions().into_iter().flat_map(|(file, _)| context.references.lists_in_file(file));
+    lists.map(|list| list.bytes).sum()
 }
 
 pub(super) fn health(directory: &Directory, group: GroupId) -> Health {

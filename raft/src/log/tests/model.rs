@@ -130,21 +130,43 @@ impl Model {
     }
 }
 
+/// Whether segments copy all payloads, or refer to most of them in every other WAL file.
+#[derive(Clone, Copy, Debug)]
+enum Payloads {
+    Copied,
+    Shared,
+}
+
+impl Payloads {
+    async fn open(self, node: &TestNode) -> Directory {
+        let Self::Shared = self else { return node.open().await };
+        let directory = node.open_with(Options { wal_file_bytes: 32 << 10, ..small_options() }).await;
+        directory.allow_shared_files();
+        directory
+    }
+}
+
 struct Harness {
     node: TestNode,
     directory: Option<Directory>,
     group: Option<Group>,
     model: Model,
+    payloads: Payloads,
     /// Checkpoint that the test supplies when the log requests a restart checkpoint.
     latest_checkpoint: Arc<Mutex<Option<Checkpoint>>>,
 }
 
 impl Harness {
     async fn new(seed: u64) -> Self {
+        Self::with_payloads(seed, Payloads::Copied).await
+    }
+
+    async fn with_payloads(seed: u64, payloads: Payloads) -> Self {
         let node = TestNode::new(seed);
-        let directory = node.open().await;
+        let directory = payloads.open(&node).await;
         let group = create_group(&directory, GROUP_A).await;
         let mut harness = Self {
+            payloads,
             node,
             directory: Some(directory),
             group: Some(group),
@@ -325,7 +347,7 @@ impl Harness {
     async fn reopen(&mut self, crash: impl FnOnce(&mut TestNode)) {
         (self.group, self.directory) = (None, None);
         crash(&mut self.node);
-        let directory = self.node.open().await;
+        let directory = self.payloads.open(&self.node).await;
         assert_eq!(health(&directory, GROUP_A), Health::Good);
         self.group = directory.group(GROUP_A);
         self.directory = Some(directory);
@@ -398,20 +420,26 @@ proptest! {
         seed in 0u64..1000,
         ops in prop::collection::vec(arbitrary_op(), 1..120),
     ) {
-        run_ops(seed, ops);
+        run_ops(seed, Payloads::Copied, ops.clone());
+        run_ops(seed, Payloads::Shared, ops);
     }
 }
 
-fn run_ops(seed: u64, ops: Vec<Op>) {
+fn run_ops(seed: u64, payloads: Payloads, ops: Vec<Op>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run_local(async {
-        let mut harness = Harness::new(seed).await;
+        let mut harness = Harness::with_payloads(seed, payloads).await;
         for op in ops.into_iter().chain([Op::Close]) {
             let op_name = format!("{op:?}");
             // An operation that hangs fails the test like any other error, so it is shrunk too.
             let step = tokio::time::timeout(Duration::from_secs(600), harness.step(op)).await;
             assert!(step.is_ok(), "{op_name} timed out");
         }
+
+        // Nothing may keep a shared file once the group is gone.
+        harness.directory.as_ref().unwrap().remove(GROUP_A).await.unwrap();
+        wait_for_seal().await;
+        assert_eq!(harness.node.files_ending_with(".shared"), Vec::<String>::new());
     }));
 }
 

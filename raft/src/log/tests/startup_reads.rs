@@ -6,16 +6,16 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 /// A disk that counts the opens, reads and bytes read of files in the directory `groups`.
-struct CountingDisk {
-    disk: Arc<SimDisk>,
-    count: Arc<Mutex<ReadCounts>>,
+pub(super) struct CountingDisk {
+    pub(super) disk: Arc<SimDisk>,
+    pub(super) count: Arc<Mutex<ReadCounts>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct ReadCounts {
+pub(super) struct ReadCounts {
     opens: u64,
     reads: u64,
-    bytes: u64,
+    pub(super) bytes: u64,
 }
 
 struct CountingFile {
@@ -151,6 +151,25 @@ async fn bytes_read_at_startup_do_not_grow_with_the_number_of_closed_segments() 
         assert!(large_size > 15 * small_size);
         assert_eq!(two, fifty);
         assert!(fifty.bytes < 4_096 && fifty.opens <= 3, "{fifty:?}");
+    })
+    .await;
+}
+
+/// `CountingDisk` has only the required methods, like a file system that cannot punch holes.
+#[tokio::test(start_paused = true)]
+async fn payloads_are_copied_on_a_disk_that_cannot_punch_holes() {
+    run_local(async {
+        let node = TestNode::new(19);
+        let disk = Arc::new(CountingDisk { disk: node.disk.clone(), count: Arc::default() });
+        let directory = Directory::open(disk, small_options(), node.env.clone()).await.unwrap();
+        directory.allow_shared_files();
+        let group = create_group(&directory, GROUP_A).await;
+        for index in 0..30 {
+            append(&group, vec![entry(index, 1, 20_000)]).await.unwrap();
+            group.note_applied(vec![Stamp { index, offset: index, offset_end: index + 1, ..Stamp::default() }]);
+        }
+        wait_for_seal().await;
+        assert!(group.open_segment_bytes() > 200_000 && node.files_ending_with(".refs").is_empty());
     })
     .await;
 }

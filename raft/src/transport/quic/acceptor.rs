@@ -8,6 +8,7 @@ use super::{
     hello::{self, CloseReason, Hello, HelloResponse, VERSION, describe_error, lane_from_number},
     link::{LaneLink, PeerLink},
     outbox::Framer,
+    runtimes::Runtimes,
 };
 use crate::{
     NodeId,
@@ -32,7 +33,7 @@ const ADDRESS_VALIDATION_THRESHOLD: usize = 16;
 const HANDSHAKES_MAX: usize = 256;
 
 /// Accepts connections until the endpoint is closed.
-pub(super) async fn run(shared: Arc<NetworkState>, endpoint: Endpoint, is_control: bool) {
+pub(super) async fn run(shared: Arc<NetworkState>, endpoint: Endpoint, is_control: bool, runtimes: &Runtimes) {
     let handshakes = Arc::new(());
     while let Some(incoming) = endpoint.accept().await {
         let count = Arc::strong_count(&handshakes) - 1;
@@ -43,7 +44,8 @@ pub(super) async fn run(shared: Arc<NetworkState>, endpoint: Endpoint, is_contro
             // This fails only when `may_retry` is false.
             let _ = incoming.retry();
         } else {
-            shared.env.spawn(serve_connection(shared.clone(), incoming, is_control, handshakes.clone()));
+            let connection = serve_connection(shared.clone(), incoming, is_control, handshakes.clone());
+            runtimes.for_inbound(|| shared.env.spawn(connection));
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Each node dials a control, a data and (on first use) a bulk connection to each peer, and sends only on the
 //! connections that it dialled. These three are the lanes; a link holds the lanes to one peer. There are two UDP
 //! sockets: control has a thread of its own, so that a busy actor thread never silences the failure detector; data and
-//! bulk run on the caller's runtime.
+//! bulk run on the caller's runtime, or on those given to [`QuicNetwork::start_on`].
 //!
 //! ```text
 //!  send ─▶ outbox (bytes bounded) ─▶ writer per stream: 1 control │ 2 data │ 1 bulk ─▶ QUIC ─▶ reader ─▶ inbox
@@ -27,6 +27,7 @@ mod hello;
 mod lineage;
 mod link;
 mod outbox;
+mod runtimes;
 mod starts;
 
 pub use config::Mtu;
@@ -51,6 +52,7 @@ use hello::CloseReason;
 use link::PeerLink;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::{Endpoint, ServerConfig, VarInt};
+use runtimes::Runtimes;
 use std::{
     collections::BTreeMap,
     io,
@@ -60,6 +62,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
+    runtime::Handle,
     sync::{Notify, mpsc, oneshot, watch},
     time::timeout,
 };
@@ -223,6 +226,13 @@ impl QuicNetwork {
     /// Binds both sockets and starts accepting connections. Messages are dropped until `set_inbox`; listed peers are
     /// dialled after `set_peers`.
     pub async fn start(options: Options, env: Env) -> Result<Arc<QuicNetwork>, StartError> {
+        Self::start_on(options, env, Vec::new()).await
+    }
+
+    /// Like [`start`](Self::start), but spreads the data and bulk lanes over `runtimes`, which need I/O and time
+    /// drivers. The first receives from the socket, and the others run the connections, so the inbox is called from
+    /// several threads. This costs each incoming message a thread crossing, which pays only with cores to spare.
+    pub async fn start_on(options: Options, env: Env, runtimes: Vec<Handle>) -> Result<Arc<QuicNetwork>, StartError> {
         let credentials = options.identity.credentials(&env)?;
 
         let bind = |address| env.bind_udp(address, config::bind).map_err(|error| StartError::Bind { address, error });
@@ -263,19 +273,21 @@ impl QuicNetwork {
 
         let stop = watch::Sender::new(false);
         let (running_guard, endpoints_closed) = mpsc::channel(1);
-        let endpoint = |control| EndpointTask {
+        let endpoint = |control, runtimes| EndpointTask {
             shared: shared.clone(),
             profile: profile.clone(),
             is_control: control,
+            runtimes,
             stop: stop.subscribe(),
             _running_guard: running_guard.clone(),
         };
 
-        let quic = endpoint(false).listen(data_socket)?;
-        let data = endpoint(false);
-        env.spawn_critical(data.task_name(), data.run(quic, data_links));
+        let runtimes = Runtimes::new(runtimes);
+        let data = endpoint(false, runtimes.clone());
+        let quic = runtimes.for_socket(|| data.listen(data_socket))?;
+        runtimes.for_socket(|| env.spawn_critical(data.task_name(), data.run(quic, data_links)));
 
-        let control = endpoint(true);
+        let control = endpoint(true, Runtimes::default());
         let supervisor = env.clone();
         let (listening_sender, listening) = oneshot::channel();
         env.spawn_socket_thread("highwater-control", move || {
@@ -547,6 +559,7 @@ struct EndpointTask {
     shared: Arc<NetworkState>,
     profile: Arc<QuicProfile>,
     is_control: bool,
+    runtimes: Runtimes,
     stop: watch::Receiver<bool>,
     /// A guard that is dropped when the endpoint is closed.
     _running_guard: mpsc::Sender<()>,
@@ -574,7 +587,7 @@ impl EndpointTask {
         let env = &self.shared.env;
         let mut stop = self.stop.clone();
         let mut credentials = self.shared.credentials.subscribe();
-        let accepting = acceptor::run(self.shared.clone(), quic.clone(), self.is_control);
+        let accepting = acceptor::run(self.shared.clone(), quic.clone(), self.is_control, &self.runtimes);
         let mut accepting = pin!(accepting);
         let lanes: &[Lane] = if self.is_control { &[Lane::Control] } else { &[Lane::Data, Lane::Bulk] };
 
@@ -593,11 +606,13 @@ impl EndpointTask {
                 Some(link) = links.recv() => link,
                 () = &mut accepting => break Err("UDP socket error".to_owned()),
             };
-            for lane in lanes {
-                let (shared, profile) = (self.shared.clone(), self.profile.clone());
-                let dialler = dialler::run(shared, quic.clone(), profile, link.clone(), *lane);
-                env.spawn_critical("peer dialler", dialler.map(Ok));
-            }
+            self.runtimes.for_outbound(|| {
+                for lane in lanes {
+                    let (shared, profile) = (self.shared.clone(), self.profile.clone());
+                    let dialler = dialler::run(shared, quic.clone(), profile, link.clone(), *lane);
+                    env.spawn_critical("peer dialler", dialler.map(Ok));
+                }
+            });
         };
 
         self.shared.links.load().values().for_each(|link| link.stop());

@@ -4,6 +4,7 @@
 
 use super::{CreditBySubscription, CursorState, PartitionCursors, add_credit};
 use crate::{
+    batch::Batch,
     client::{ConsumeError, Delivery},
     types::TopicPartition,
 };
@@ -51,6 +52,10 @@ impl PartitionCursors {
         self.unprocessed.push(partition);
         while deliveries.len() < max {
             let batch = cursor.batches.front_mut()?;
+            if let Some(Err(error)) = batch.unverified.take().map(Batch::parse_stored) {
+                return self.fail_damaged(partition, &error);
+            }
+
             let record = if cursor.position >= batch.offset_end { None } else { batch.records.next() };
             match record {
                 Some(Ok(record)) if record.offset < cursor.position => {}
@@ -80,14 +85,7 @@ impl PartitionCursors {
                         redelivered,
                     });
                 }
-                Some(Err(error)) => {
-                    let failure = ConsumeError::damaged(&cursor.topic, partition.partition, cursor.position, &error);
-                    self.drop_buffer(partition);
-                    if let Some(cursor) = self.by_partition.get_mut(&partition) {
-                        cursor.state = CursorState::Failed;
-                    }
-                    return Some(failure);
-                }
+                Some(Err(error)) => return self.fail_damaged(partition, &error),
                 Some(Ok(_)) | None => {
                     // Batches may end with offsets that have no record (markers, compacted or filtered records): the
                     // position skips them.
@@ -100,6 +98,14 @@ impl PartitionCursors {
             }
         }
         None
+    }
+
+    /// Stops a partition at a batch that cannot be read, and returns the error for the application.
+    fn fail_damaged(&mut self, partition: TopicPartition, error: &impl std::fmt::Display) -> Option<ConsumeError> {
+        self.drop_buffer(partition);
+        let cursor = self.by_partition.get_mut(&partition)?;
+        cursor.state = CursorState::Failed;
+        Some(ConsumeError::damaged(&cursor.topic, partition.partition, cursor.position, error))
     }
 
     /// Returns and resets the credit that became free since the last call, by subscription.

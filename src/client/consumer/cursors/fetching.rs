@@ -8,13 +8,13 @@ use super::{
 };
 use crate::{
     api::FetchedPartition,
-    batch::split_stored,
+    batch::{Batch, split_trusted},
     client::ConsumeError,
     types::{Position, TopicName, TopicPartition},
 };
 use bytes::Bytes;
 use highwater_util::Bug;
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 use tokio::time::Instant;
 
 /// Time for which a leader may fail to read its log before the application gets an error. The leader may be repairing
@@ -263,7 +263,12 @@ impl PartitionCursors {
         let end_max = credited_records.map_or(u64::MAX, |records| target.offset.saturating_add(records.into()));
         let end_max = response.next_offset.unwrap_or(end_max);
         let mut credit = credit;
-        for batch in split_stored(body) {
+        for batch in split_trusted(body) {
+            // A batch that is skipped never reaches delivery, so the header that says to skip it is verified here.
+            let batch = batch.and_then(|batch| match offsets_of(&batch).end <= cursor.fetch_from {
+                true => Batch::parse_stored(batch.into_bytes()),
+                false => Ok(batch),
+            });
             let damaged_error = |reason: String| ConsumeError::Damaged {
                 topic: cursor.topic.clone(),
                 partition: target.partition.partition,
@@ -280,13 +285,13 @@ impl PartitionCursors {
             };
 
             let header = batch.header();
-            let base_offset = header.base_offset.max(0).unsigned_abs();
-            let offset_end = (base_offset + u64::from(header.last_offset_delta.max(0).unsigned_abs()) + 1).min(end_max);
+            let offsets = offsets_of(&batch);
+            let offset_end = offsets.end.min(end_max);
             if offset_end <= cursor.fetch_from {
                 continue;
             }
 
-            let record_count = u32::try_from(offset_end - cursor.fetch_from.max(base_offset)).unwrap_or(u32::MAX);
+            let record_count = u32::try_from(offset_end - cursor.fetch_from.max(offsets.start)).unwrap_or(u32::MAX);
             let batch_credit = (record_count.min(credit.0), batch.bytes_len().min(credit.1));
             credit = (credit.0 - batch_credit.0, credit.1 - batch_credit.1);
 
@@ -299,6 +304,7 @@ impl PartitionCursors {
                 bytes: batch.bytes().len(),
                 leader_epoch: u64::from(header.partition_leader_epoch.max(0).unsigned_abs()),
                 records: batch.records(),
+                unverified: Some(batch.bytes().clone()),
                 offset_end,
                 subscription_id,
                 credit: if credited_records.is_some() { batch_credit } else { (0, 0) },
@@ -318,4 +324,10 @@ impl PartitionCursors {
     pub(in crate::client::consumer) fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
+}
+
+fn offsets_of(batch: &Batch) -> Range<u64> {
+    let header = batch.header();
+    let base_offset = header.base_offset.max(0).unsigned_abs();
+    base_offset..base_offset + u64::from(header.last_offset_delta.max(0).unsigned_abs()) + 1
 }

@@ -39,6 +39,7 @@ use crate::{
     filter::Filter,
     types::{Generation, Position, TopicName, TopicPartition},
 };
+use bytes::Bytes;
 use changes::Announced;
 use claims::Unfinished;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -228,6 +229,9 @@ impl PartitionCursor {
 
 struct BufferedBatch {
     records: Records,
+    /// The batch's bytes, until they are verified. That happens just before the first record is delivered: the next
+    /// fetch is under way by then, and the checksum loads the records into the processor's cache.
+    unverified: Option<Bytes>,
     leader_epoch: u64,
     offset_end: u64,
     bytes: usize,

@@ -158,3 +158,44 @@ fn producer_increments_its_epoch_after_delivery_timeout_to_fence_the_expired_bat
     assert_eq!(send_and_expire(&mut window).map(|producer| producer.epoch), Some(EPOCH_MAX));
     assert!(window.needs_identity() && window.needs_new_producer_id());
 }
+
+fn push_record(window: &mut SendWindow, now: Instant) -> (Receipt, bool) {
+    let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+    window.push(&RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] }, permit, now).unwrap()
+}
+
+#[test]
+fn batch_that_is_no_larger_than_the_one_in_flight_waits_for_more_records_for_a_limited_time() {
+    let mut window = new_window(true);
+    window.settings.batch_bytes = 1_000;
+    let now = Instant::now();
+    drop(push_record(&mut window, now));
+    assert!(window.take_next_batch(now).is_some(), "a lone record is sent at once");
+
+    drop(push_record(&mut window, now));
+    assert_eq!(window.next_send(now), NextSend::At(now + COALESCING_DELAY_MAX));
+    assert_eq!(window.next_send(now + COALESCING_DELAY_MAX), NextSend::Now);
+
+    let (_receipt, wakes_sender) = push_record(&mut window, now);
+    assert!(wakes_sender);
+    assert_eq!(window.next_send(now), NextSend::Now);
+}
+
+#[test]
+fn next_batch_waits_until_the_tasks_that_awaited_the_last_acknowledgement_have_resumed() {
+    let mut window = new_window(true);
+    window.settings.batch_bytes = 1_000;
+    let now = Instant::now();
+    let [mut first, mut second, _never_awaited] = [(); 3].map(|()| push_record(&mut window, now).0);
+    assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+    let sent = window.take_next_batch(now).unwrap();
+    window.handle_result(sent.id, LEADER, ProduceResult::Acked(Produced::default()));
+
+    assert!((&mut first).now_or_never().is_some());
+    drop(push_record(&mut window, now));
+    assert_eq!(window.next_send(now), NextSend::At(now + COALESCING_DELAY_MAX));
+
+    assert!((&mut second).now_or_never().is_some());
+    assert_eq!(window.next_send(now), NextSend::Now);
+    assert!(window.wake_signal().notified().now_or_never().is_some());
+}

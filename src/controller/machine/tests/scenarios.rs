@@ -390,15 +390,17 @@ fn producer_ids_are_unique_and_prefixed_with_cluster_id() {
 fn controller_rejects_topic_that_would_exceed_the_limit_of_replicas_per_node() {
     let mut machine = ControllerMachine::default();
     machine.apply(AT, &bootstrap(&[1], 1).encode(), &mut Vec::new());
+    let raise = crate::controller::machine::RaiseFeatureLevel { level: crate::limits::MANY_REPLICAS_SINCE };
+    machine.execute(crate::controller::machine::Command::RaiseFeatureLevel(raise)).unwrap();
     let mut last = String::new();
-    for i in 1..=4 {
+    for i in 1..=51 {
         last = format_reply(machine.apply(
             AT,
             &parse_command(&format!("create t{i} id={i} p=1000")).encode(),
             &mut Vec::new(),
         ));
     }
-    insta::assert_snapshot!(last, @"rejected: node 1 would host more than 4000 replicas");
+    insta::assert_snapshot!(last, @"rejected: node 1 would host more than 51000 replicas");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     controller::machine::{AlterTopic, DeleteTopic},
-    node::tests::{reassignments, repair},
+    node::tests::{reassignments, repair, segment_files},
 };
 use futures_util::FutureExt as _;
 use highwater_raft::disk::Disk as _;
@@ -96,7 +96,7 @@ fn high_watermark(world: &World, n: usize, partition: TopicPartition) -> u64 {
 }
 
 fn segment_bytes(world: &World, n: usize) -> u64 {
-    world.servers[n].disk.files().iter().filter(|(path, _)| path.ends_with(".seg")).map(|(_, len)| len).sum()
+    segment_files::bytes(&world.servers[n].disk, "groups/")
 }
 
 #[tokio::test(start_paused = true)]

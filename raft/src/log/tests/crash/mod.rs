@@ -176,12 +176,15 @@ fn assert_workload_coverage(trace: &WorkloadTrace) {
     let deleted = count_name_changes(&|from, to| from.ends_with(".seg") && to.is_empty());
     let bases = count_name_changes(&|_, to| to.ends_with(".base"));
     let restarts = count_name_changes(&|_, to| to.ends_with("/restart"));
+    let shared = count_name_changes(&|_, to| to.ends_with(".shared"));
+    let freed = count_name_changes(&|from, to| from.ends_with(".shared") && to.is_empty());
 
-    let totals = [retired, reused, segments, deleted, bases, restarts];
+    let totals = [retired, reused, segments, deleted, bases, restarts, shared, freed];
     assert!(
         totals.iter().all(|count| *count > 0),
         "the workload must cover each of [WAL files retired, WAL files reused, segments created, \
-         segments deleted, base checkpoints, restart checkpoints]: {totals:?}"
+         segments deleted, base checkpoints, restart checkpoints, WAL files shared, shared files deleted]: \
+         {totals:?}"
     );
 }
 

@@ -115,6 +115,7 @@ pub(super) async fn run_workload() -> WorkloadTrace {
     let node = TestNode::new(3);
     node.disk.keep_journal();
     let directory = node.open_with(tiny_options()).await;
+    directory.allow_shared_files();
     let mut workload = Workload {
         node,
         directory,

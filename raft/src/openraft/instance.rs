@@ -1,0 +1,285 @@
+//! An instance: openraft running over a replica's log, and its helper tasks. A replica has one while it is loaded.
+
+use super::{
+    apply::Applier,
+    lifecycle::Loaded,
+    network::ClientFactory,
+    proposer,
+    replica::{Replica, State},
+    runtime, serve,
+    store::LogStore,
+    types::{Raft, TypeConfig},
+};
+use crate::{
+    NodeId, ReplicaId, clock,
+    group::{Event, HostOptions, Member, Role, Timing},
+};
+use ::openraft::{Config, ServerState, SnapshotPolicy, alias, errors::Fatal, metrics::RaftServerMetrics};
+use highwater_util::Bug;
+use openraft_rt::WatchReceiver;
+use parking_lot::Mutex;
+use std::{
+    future::Future,
+    io,
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
+    time::Duration,
+};
+use tokio::{sync::watch, time::Instant};
+
+/// A loaded replica. It dereferences to the [`Replica`], which holds all state that outlives the instance.
+pub(crate) struct Instance {
+    replica: Arc<Replica>,
+    pub(super) raft: Raft,
+    pub(super) loaded_at: Instant,
+    /// Time of the last proposal or membership change. The driver of an idle group waits for this value to change.
+    pub(super) last_activity: watch::Sender<Instant>,
+    /// The time until which this replica, a leader without a quorum, sends no heartbeats, so that its followers' leases
+    /// expire.
+    pub(super) heartbeats_paused_until: Mutex<Option<Instant>>,
+    /// Whether the driver has no heartbeat to send, and no election to start that could succeed.
+    pub(super) is_driver_idle: AtomicBool,
+    /// The index below which a purge was requested. openraft postpones it while replication needs the entries.
+    pub(super) purge_end: AtomicU64,
+    panic_report: runtime::PanicReport,
+    stop: watch::Sender<bool>,
+}
+
+impl Deref for Instance {
+    type Target = Replica;
+
+    fn deref(&self) -> &Replica {
+        &self.replica
+    }
+}
+
+impl Instance {
+    /// Starts openraft, which gets no requests until [`Instance::serve`]. With `resumes_leading`, the replica leads at
+    /// once if its saved vote says so; that is safe only if the applier has all that it ever applied in the term.
+    pub(super) async fn start(
+        replica: Arc<Replica>,
+        mut applier: Applier,
+        resumes_leading: bool,
+    ) -> io::Result<Loaded> {
+        let shared = &replica.shared;
+        let config = openraft_config(&shared.options, resumes_leading).validate().map_err(io::Error::other)?;
+        let returned = applier.return_on_drop();
+        let network = ClientFactory(shared.clone());
+        let raft = Raft::new(shared.replica, Arc::new(config), network, LogStore(shared.clone()), applier);
+        let panic_report = runtime::PanicReport::default();
+        let raft = runtime::with_panic_report(panic_report.clone(), raft).await.map_err(io::Error::other)?;
+
+        let now = clock::now();
+        // A leader that is loaded for something other than a proposal needs no heartbeats.
+        let last_activity = now.checked_sub(shared.options.timing.idle).filter(|_| resumes_leading).unwrap_or(now);
+        let instance = Arc::new(Instance {
+            replica,
+            raft,
+            loaded_at: now,
+            last_activity: watch::Sender::new(last_activity),
+            heartbeats_paused_until: Mutex::default(),
+            is_driver_idle: AtomicBool::new(false),
+            purge_end: 0.into(),
+            panic_report,
+            stop: watch::Sender::new(false),
+        });
+        Ok(Loaded { instance, applier: returned })
+    }
+
+    /// Starts the helper tasks, and makes this the replica's current instance.
+    pub(super) fn serve(self: &Arc<Self>) {
+        self.shared.net.residency.record_load(self.shared.group);
+        self.publish_role();
+        self.spawn_critical("Raft monitor", monitor_raft(self.clone(), self.panic_report.subscribe()));
+        self.spawn_critical("checkpoint task", serve_checkpoint_requests(self.clone()));
+        self.spawn_critical("proposer", proposer::run(self.clone()));
+        self.spawn_critical("Raft request server", serve::serve(self.clone()));
+        self.state.send_replace(State::Loaded(self.clone()));
+    }
+
+    fn spawn_critical(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(self.replica.supervise(name, task));
+    }
+
+    /// Runs a task on the current runtime, and drops the task when this instance is stopped.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut stop = self.stop.subscribe();
+        self.env.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = stop.wait_for(|stop| *stop) => {}
+                () = task => {}
+            }
+        });
+    }
+
+    /// Ends the helper tasks. The instance then no longer counts as loaded.
+    pub(super) fn stop_tasks(&self) {
+        if !self.stop.send_replace(true) {
+            self.shared.net.residency.record_unload(self.shared.group);
+        }
+    }
+
+    /// Whether this replica leads without a quorum and has paused its heartbeats, so that the others can elect a
+    /// leader.
+    pub(super) fn are_heartbeats_paused(&self) -> bool {
+        let until = self.heartbeats_paused_until.lock();
+        until.is_some_and(|until| clock::now() < until)
+    }
+
+    /// Ends the pause in heartbeats, once the term in which this replica led without a quorum is over.
+    pub(super) fn resume_heartbeats(&self) {
+        *self.heartbeats_paused_until.lock() = None;
+    }
+
+    /// Recomputes this replica's `Role` (term, leader, members), and notifies the owner if it changed.
+    fn publish_role(&self) {
+        let role = self.current_role();
+        let changed = self.role.send_if_modified(|current| {
+            let changed = *current != role;
+            current.clone_from(&role);
+            changed
+        });
+        if changed {
+            self.shared.owner.event(Event::Role(role));
+        }
+    }
+
+    pub(super) fn current_role(&self) -> Role {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let term = metrics.vote.leader_id.term;
+        let leading = metrics.state == ServerState::Leader;
+        let membership = metrics.membership_config.membership();
+        let voters: Vec<ReplicaId> = membership.voter_ids().collect();
+        let member = |(replica, node): (&ReplicaId, &NodeId)| {
+            (*replica, Member { node: *node, voter: voters.contains(replica) })
+        };
+
+        Role {
+            term,
+            leader: self.current_leader(&metrics, leading),
+            leading,
+            ready: leading && self.shared.applied.borrow().is_some_and(|applied| applied.term == term),
+            members: membership.nodes().map(member).collect(),
+            members_at: metrics.membership_config.log_id().as_ref().map_or(0, |id| id.index),
+        }
+    }
+
+    fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>, leading: bool) -> Option<(ReplicaId, NodeId)> {
+        let leader = metrics.current_leader?;
+        if leader == self.shared.replica {
+            // After a restart the saved vote may name this replica although it does not lead.
+            return leading.then_some((leader, self.shared.net.node));
+        }
+        let member_node = metrics.membership_config.membership().get_node(&leader).copied();
+        let contact_node =
+            self.shared.leader_contact().filter(|contact| contact.replica == leader).map(|contact| contact.node);
+        Some((leader, member_node.or(contact_node)?))
+    }
+}
+
+/// Capacity, in commands, of the queue from openraft's core to the state machine. While the queue is full the core
+/// waits, so a replica that applies nothing for minutes stops taking appends.
+const STATE_MACHINE_QUEUE_CAPACITY: u64 = 1 << 16;
+/// Capacity, in notifications, of the queue from the state machine and replication to openraft's core. If this queue
+/// and that of `STATE_MACHINE_QUEUE_CAPACITY` were both full, core and state machine would deadlock. So the capacity
+/// exceeds the number of responses that followers can send while the core waits: they get only entries that the core
+/// appended before. Unused capacity costs nothing.
+const NOTIFICATION_QUEUE_CAPACITY: u64 = 1 << 20;
+
+/// Returns the timeouts for responses to heartbeats and to vote requests, which openraft gets as its heartbeat interval
+/// and minimum election timeout. openraft drops later responses, so with shorter timeouts a leader whose followers are
+/// slow, but respond within its lease, would never reach a quorum.
+fn response_timeouts(timing: &Timing) -> (Duration, Duration) {
+    let vote_timeout = timing.election_min.max(timing.election_max * 7 / 8);
+    // openraft requires `heartbeat_min`, the period and one tick (a fifth of the period) to fit into the election
+    // timeout.
+    let heartbeat_timeout = vote_timeout.saturating_sub(timing.heartbeat_min) * 4 / 5;
+    (timing.heartbeat.max(heartbeat_timeout), vote_timeout)
+}
+
+/// Returns openraft's settings: ticks are off, since the driver starts elections, and openraft never builds snapshots
+/// on its own.
+fn openraft_config(options: &HostOptions, resumes_leading: bool) -> Config {
+    let timing = &options.timing;
+    let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let (heartbeat_timeout, vote_timeout) = response_timeouts(timing);
+
+    Config {
+        cluster_name: "highwater".into(),
+        heartbeat_interval: ms(heartbeat_timeout),
+        heartbeat_min_interval: Some(ms(timing.heartbeat_min)),
+        election_timeout_min: ms(vote_timeout),
+        election_timeout_max: ms(timing.election_max),
+        max_payload_entries: 1024,
+        max_append_entries: Some(4096),
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
+        api_channel_size: Some(1024),
+        api_batch_capacity: 256,
+        notification_channel_size: Some(NOTIFICATION_QUEUE_CAPACITY),
+        state_machine_channel_size: Some(STATE_MACHINE_QUEUE_CAPACITY),
+        log_stage_capacity: Some(16),
+        enable_tick: false,
+        enable_pre_vote: Some(true),
+        enable_leader_restore: Some(resumes_leading || Bug::LeaderRestore.is_injected()),
+        // openraft's probing after a quorum loss would also hold back the read-index that wakes an idle group; the
+        // driver itself pauses the heartbeats of a leader without a quorum.
+        quorum_loss_probe_interval: None,
+        ..Config::default()
+    }
+}
+
+/// Reports role changes, and the end of Raft, to the owner.
+async fn monitor_raft(replica: Arc<Instance>, mut panic_report: watch::Receiver<Option<String>>) {
+    let mut metrics: alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>> = replica.raft.server_metrics();
+
+    loop {
+        let changed = tokio::select! {
+            biased;
+            // openraft's core may outlive a task that panicked, and anything that waits for that task would hang.
+            Ok(_) = panic_report.wait_for(Option::is_some) => false,
+            changed = metrics.changed() => changed.is_ok(),
+            // The first entry of a term makes its leader ready.
+            () = replica.shared.term_applied.notified() => true,
+        };
+        if !changed {
+            break;
+        }
+
+        drop(metrics.borrow_and_update());
+        // Simulation only: on a real node, peers may learn of a new leader before this replica's owner does.
+        if let Some(delay) = replica.env.injected_delay() {
+            tokio::time::sleep(delay).await;
+        }
+        replica.publish_role();
+    }
+
+    let panic_report = panic_report.borrow().clone();
+    let reason = panic_report.unwrap_or_else(|| match &replica.raft.metrics().borrow_watched().running_state {
+        Ok(()) | Err(Fatal::Stopped) => "Raft has stopped".to_owned(),
+        Err(fatal) => fatal.to_string(),
+    });
+    replica.fail(reason).await;
+}
+
+/// Serves the log's requests for checkpoints. Each checkpoint is taken between two batches of applied entries.
+async fn serve_checkpoint_requests(replica: Arc<Instance>) {
+    while let Some(reply) = replica.checkpoint_requests.recv().await {
+        // Dropping `reply` tells the log that there is no checkpoint.
+        let submitted = replica.raft.external_state_machine_request(move |applier: &mut Applier| {
+            Box::pin(async move {
+                if let Some(checkpoint) = applier.take_checkpoint().await {
+                    let _ = reply.send(checkpoint);
+                }
+            })
+        });
+        if submitted.await.is_err() {
+            return;
+        }
+    }
+}

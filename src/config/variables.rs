@@ -8,7 +8,7 @@ use super::{Config, Listeners, load::ProblemReport};
 use std::{collections::BTreeMap, ffi::OsString, ops::Range, sync::LazyLock};
 use toml::{
     Spanned, Value,
-    de::{DeTable, DeValue},
+    de::{DeArray, DeTable, DeValue},
 };
 
 const PREFIX: &str = "HIGHWATER__";
@@ -137,6 +137,7 @@ fn parse_value<'a>(text: &'a str, example: &Value) -> Result<DeValue<'a>, String
         | (Value::Boolean(_), Ok(value @ DeValue::Boolean(_)))
         | (Value::Array(_), Ok(value @ DeValue::Array(_))) => return Ok(value),
         (Value::Boolean(_), _) => "true or false",
+        (Value::Array(items), _) if items.iter().all(Value::is_str) => "a TOML array of strings, as in [\"value\"]",
         (Value::Array(_), _) => "a TOML array of tables, as in [{ key = \"value\" }]",
         _ => "an integer",
     };
@@ -181,7 +182,9 @@ fn set<'a>(
             return Ok(());
         }
         (DeValue::Table(table), None) => {
-            let initial = || defaults.filter(|default| default.is_array()).cloned().unwrap_or_else(empty_table);
+            let is_list = as_index(&rest[0]).is_some();
+            let empty = || if is_list { DeValue::Array(DeArray::new()) } else { empty_table() };
+            let initial = || defaults.filter(|default| default.is_array()).cloned().unwrap_or_else(empty);
             let key: Spanned<toml::de::DeString<'a>> = Spanned::new(0..0, part.clone().into());
             table.entry(key).or_insert_with(|| with_span(initial(), &(0..0)))
         }
@@ -190,7 +193,13 @@ fn set<'a>(
             if index == count {
                 items.push(with_span(empty_table(), span));
             }
-            items.get_mut(index).ok_or_else(|| format!("the list has no entry {count}; number its entries from 0"))?
+            let missing = || format!("the list has no entry {count}; number its entries from 0");
+            let item = items.get_mut(index).ok_or_else(missing)?;
+            if rest.is_empty() {
+                *item = value.ok_or("an entry of a list cannot be empty; to remove it, set the whole list")?;
+                return Ok(());
+            }
+            item
         }
         // The file has a value of the wrong type here, which its deserialization reports.
         _ => return Ok(()),
@@ -240,6 +249,23 @@ mod tests {
             assert_ne!(config, Config::with_every_key_set(), "{name}");
             assert_eq!(config, expected.try_into::<Config>().unwrap(), "{name}");
         }
+    }
+
+    #[test]
+    fn variables_start_and_extend_a_list_of_strings() {
+        let file = "[[listener]]\nkind = \"http\"\nbind = \"127.0.0.1:8080\"";
+        let hosts = |variables: &[(&str, &str)]| {
+            let named =
+                variables.iter().map(|(end, value)| (format!("{PREFIX}LISTENER__0__CONSOLE_HOSTS{end}"), *value));
+            let config = ProblemReport::new(Some(file)).deserialize(&Variables::new(named))?;
+            Some(config.listeners.0[0].console_hosts.join(" "))
+        };
+
+        assert_eq!(hosts(&[("__0", "a"), ("__1", "b")]).as_deref(), Some("a b"));
+        assert_eq!(hosts(&[("", r#"["a", "b"]"#), ("__1", "c")]).as_deref(), Some("a c"));
+        let error = |name, value| parse(file, &[(name, value)]).unwrap_err();
+        assert!(error("LISTENER__0__CONSOLE_HOSTS", "a").contains("a TOML array of strings"));
+        assert!(error("LISTENER__0__CONSOLE_HOSTS__0", "").contains("cannot be empty"));
     }
 
     #[test]

@@ -163,6 +163,8 @@ pub struct Log {
     pub tail_bytes: u64,
     /// Minimum free space of the file system, in bytes. Below it, the node stores no new records.
     pub free_bytes_min: u64,
+    /// Whether large batches stay in the write-ahead log's files, instead of being copied to segments.
+    pub shared_files: bool,
 }
 
 /// `[pools]`: limits on the bytes of requests in flight and on connections. Above a byte limit requests are rejected as
@@ -328,6 +330,7 @@ impl Default for Log {
             cache_bytes: limits::CACHE_BYTES_DEFAULT,
             tail_bytes: limits::TAIL_BYTES_DEFAULT,
             free_bytes_min: limits::FREE_BYTES_MIN_DEFAULT,
+            shared_files: true,
         }
     }
 }

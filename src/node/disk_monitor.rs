@@ -32,6 +32,9 @@ pub(super) async fn run(node: Startup) {
 /// Lets the log write large batches only once, as soon as no node runs an older release. Until then the data directory
 /// keeps its format, so that an upgrade can be rolled back.
 async fn allow_shared_files(node: &Startup) {
+    if !node.config.log.shared_files {
+        return;
+    }
     let controller = &node.controller;
     let is_upgraded = || {
         let metadata = controller.metadata();

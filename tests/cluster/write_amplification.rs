@@ -19,12 +19,24 @@ fn written_bytes(pid: u32) -> u64 {
 
 #[test]
 fn large_batches_are_written_once() {
+    let percents = written_percents("");
+    assert!(percents.iter().all(|percent| *percent <= 125), "{percents:?}");
+}
+
+#[test]
+fn large_batches_are_copied_without_shared_files() {
+    let percents = written_percents("shared_files = false\n");
+    assert!(percents.iter().all(|percent| *percent > 150), "{percents:?}");
+}
+
+/// Returns the bytes written per 100 bytes of records, with 1 and with 12 partitions.
+fn written_percents(log_keys: &str) -> [u64; 2] {
     let _guard = support::run_exclusively();
-    let cluster = Cluster::start_one_node(CONFIG);
+    let cluster = Cluster::start_one_node(&format!("{CONFIG}{log_keys}"));
     let pid = cluster.node(1).pid();
     let value = Bytes::from(vec![b'v'; RECORD_BYTES as usize]);
 
-    for partitions in [1, 12] {
+    [1, 12].map(|partitions: u32| {
         let name = format!("orders{partitions}");
         cluster.run(&["topic", "create", &name, "--partitions", &partitions.to_string(), "--replication-factor", "1"]);
         let written = support::runtime().block_on(async {
@@ -52,6 +64,6 @@ fn large_batches_are_written_once() {
 
         let percent = written * 100 / u64::from(RECORDS * RECORD_BYTES);
         eprintln!("{partitions} partitions: {}.{:02} bytes written per payload byte", percent / 100, percent % 100);
-        assert!(percent <= 125, "{written} bytes were written");
-    }
+        percent
+    })
 }

@@ -261,6 +261,12 @@ impl RaftHost {
         self.node.net.warm_leaders.forget_permits(usize::MAX);
     }
 
+    /// Returns some of the permits that `take_warm_leader_permits` took, as groups that become idle would.
+    #[cfg(test)]
+    pub(super) fn return_warm_leader_permits(&self, count: usize) {
+        self.node.net.warm_leaders.add_permits(count);
+    }
+
     /// Subscribes to this node's view of which nodes are alive.
     pub fn liveness(&self) -> watch::Receiver<BTreeMap<NodeId, PeerLiveness>> {
         self.node.liveness()

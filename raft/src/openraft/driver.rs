@@ -22,6 +22,7 @@ use super::{
     codec::Request,
     codec::Route,
     election_backoff::ElectionBackoff,
+    heartbeat_history::{Heartbeat, HeartbeatHistory},
     instance::Instance,
     replica::{Replica, SharedReplicaState},
 };
@@ -40,7 +41,7 @@ use futures_util::future::OptionFuture;
 use highwater_util::{Backoff, Bug};
 use openraft_rt::{Instant as _, WatchReceiver};
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     convert::Infallible,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -111,8 +112,8 @@ pub(super) struct ElectionDriver {
     /// Number of the heartbeat interval, counted from the node's `NodeNetwork::heartbeat_epoch`, in which the last
     /// heartbeat was sent.
     last_heartbeat_period: Option<u32>,
-    /// Times of the latest heartbeats, as many as fit in a lease; those that a crowded node has left out count too.
-    heartbeat_times: VecDeque<Instant>,
+    /// The latest heartbeat periods, as many as fit in the longest quorum timeout.
+    heartbeats: HeartbeatHistory,
     previous_liveness: LivenessMap,
     /// Replicas that sent `FindLeader` since the previous step.
     restarted_replicas: Vec<ReplicaId>,
@@ -152,7 +153,7 @@ impl ElectionDriver {
             active_since: None,
             warm_permit: None,
             last_heartbeat_period: None,
-            heartbeat_times: VecDeque::new(),
+            heartbeats: HeartbeatHistory::default(),
             previous_liveness: LivenessMap::new(),
             restarted_replicas: Vec::new(),
             leader_requested_at: None,
@@ -196,7 +197,7 @@ impl ElectionDriver {
         self.election = None;
         self.fallback_timer_enabled = false;
         self.warm_permit = None;
-        self.heartbeat_times = VecDeque::new();
+        self.heartbeats = HeartbeatHistory::default();
     }
 
     /// Whether an unloaded leader has a follower that has restarted, or that has returned and `may_lag`.
@@ -298,7 +299,7 @@ impl ElectionDriver {
             // The first heartbeat waits for the next period, to leave with those of all other groups.
             self.active_since = Some(now);
             self.last_heartbeat_period = Some(self.heartbeat_period(now));
-            self.heartbeat_times.clear();
+            self.heartbeats.clear();
         } else if !active {
             self.active_since = None;
         }
@@ -311,11 +312,18 @@ impl ElectionDriver {
         let due = self.last_heartbeat_period != Some(self.heartbeat_period(now));
         let due = if Bug::LateLeaderGivesUp.is_injected() { next - now > self.timing().heartbeat * 7 / 8 } else { due };
         if any_returned || (active && due) {
+            let heartbeat = match any_returned || self.needs_heartbeat(instance, now, role, liveness) {
+                true => Heartbeat::Sent,
+                false => Heartbeat::Skipped,
+            };
             if due {
                 self.last_heartbeat_period = Some(self.heartbeat_period(now));
-                self.heartbeat_times.push_back(now);
+                let lease = self.timing().election_max;
+                let timeout_max = self.backoff.scale(lease).max(lease * CROWDED_QUORUM_TIMEOUT_LEASES);
+                let periods_max = self.heartbeat_periods_in(timeout_max);
+                self.heartbeats.record(now, heartbeat, periods_max);
             }
-            if any_returned || self.needs_heartbeat(instance, now, role, liveness) {
+            if heartbeat == Heartbeat::Sent {
                 let _ = instance.raft.trigger().heartbeat().await;
             }
         }
@@ -365,7 +373,7 @@ impl ElectionDriver {
         }
         if paused_until.take().is_some() {
             self.active_since = self.active_since.map(|_| now);
-            self.heartbeat_times.clear();
+            self.heartbeats.clear();
         }
 
         let active_since = self.active_since?;
@@ -380,14 +388,11 @@ impl ElectionDriver {
         }
 
         // A leader that was stalled itself has sent fewer heartbeats since, or has not read the responses yet.
-        let heartbeats_per_lease = quorum_timeout.as_nanos().div_ceil(self.timing().heartbeat.as_nanos().max(1));
-        let heartbeats_per_lease = usize::try_from(heartbeats_per_lease).unwrap_or(usize::MAX);
-        while self.heartbeat_times.len() > heartbeats_per_lease {
-            self.heartbeat_times.pop_front();
-        }
-        let is_unacknowledged = |first: &Instant| ack_age.is_none_or(|ack_age| now - *first < ack_age);
-        let all_unacknowledged = self.heartbeat_times.len() == heartbeats_per_lease
-            && self.heartbeat_times.front().is_some_and(is_unacknowledged);
+        // Skipped heartbeats count only while the node is crowded: no follower could have responded to them.
+        let is_crowded = self.replica.shared.net.is_crowded();
+        let is_counted = |heartbeat: Heartbeat| is_crowded || heartbeat == Heartbeat::Sent;
+        let first = self.heartbeats.start_of_latest(self.heartbeat_periods_in(quorum_timeout), is_counted);
+        let all_unacknowledged = first.is_some_and(|first| ack_age.is_none_or(|ack_age| now - first < ack_age));
         if !all_unacknowledged && !Bug::LateLeaderGivesUp.is_injected() {
             return None;
         }
@@ -452,6 +457,12 @@ impl ElectionDriver {
         let periods =
             (now - self.replica.shared.net.heartbeat_epoch).as_nanos() / self.timing().heartbeat.as_nanos().max(1);
         u32::try_from(periods).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the number of heartbeat periods in `duration`, rounded up.
+    fn heartbeat_periods_in(&self, duration: Duration) -> usize {
+        let periods = duration.as_nanos().div_ceil(self.timing().heartbeat.as_nanos().max(1));
+        usize::try_from(periods).unwrap_or(usize::MAX)
     }
 
     fn next_heartbeat_at(&self, now: Instant) -> Instant {

@@ -24,6 +24,7 @@ mod election_backoff;
 mod full_nodes;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+mod heartbeat_history;
 mod idleness;
 mod instance;
 mod lifecycle;

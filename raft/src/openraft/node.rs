@@ -64,9 +64,10 @@ impl NodeNetwork {
         self.next_stream_id.fetch_add(1, Relaxed)
     }
 
-    /// Whether this node has so many active leaders that some have no permit to stay warm.
+    /// Whether this node has so many active leaders, or so many loaded replicas, that some leaders get no permit to stay
+    /// warm.
     pub(super) fn is_crowded(&self) -> bool {
-        self.warm_leaders.available_permits() == 0
+        self.warm_leaders.available_permits() == 0 || self.residency.is_crowded()
     }
 
     pub(super) fn is_suspected(&self, node: NodeId) -> bool {

@@ -15,10 +15,12 @@ const LIMIT_DEFAULT: u32 = 50;
 const LIMIT_MAX: u32 = 1_000;
 /// The size of the records at which a response is full.
 pub(super) const RESPONSE_BYTES: usize = 2 << 20;
-/// The budget of one request: it ends after this many records, bytes or seconds, not counting a long poll's wait.
+/// The budget of one scan: it ends after this many records, bytes or seconds, not counting a long poll's wait.
 const SCAN_RECORDS_MAX: u64 = 50_000;
 const SCAN_BYTES_MAX: usize = 64 << 20;
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
+/// That time in a live update, whose handler must have time for two scans.
+const LIVE_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 /// What a read without filters fetches ahead. It needs only its first records, however busy the topic is.
 const UNFILTERED_PREFETCH_BYTES: usize = 256 << 10;
 /// The interval at which a read checks whether it has passed offsets without records.
@@ -37,18 +39,20 @@ impl Operations {
         let filter = Filter::parse(&query)?;
         let is_newest = query.cursor.is_none() && query.from.as_deref().is_none_or(|from| from == "newest");
         let truncate = query.truncate.map_or(usize::MAX, |bytes| bytes as usize);
+        let timeout = if self.freshness.is_live_update { LIVE_SCAN_TIMEOUT } else { SCAN_TIMEOUT };
 
+        let last_start = clock::now() + timeout * 2;
         let mut window = if filter.is_empty() { limit.into() } else { SCAN_RECORDS_MAX };
         loop {
             let (next, ends) = self.find_range(&name, &query, is_newest.then_some(window)).await?;
             let stops_at_ends = wait.is_zero();
-            let mut scan =
-                Scan { next, ends, limit: limit as usize, truncate, is_newest, stops_at_ends, ..Scan::default() };
+            let limit = limit as usize;
+            let mut scan = Scan { next, ends, limit, truncate, timeout, is_newest, stops_at_ends, ..Scan::default() };
             self.run_scan(&name, &mut scan, &filter, wait).await?;
 
             // Records are read forwards, so a window that exceeds the budget would leave out the newest ones.
-            let has_missed_newest = is_newest && scan.is_full() && !scan.is_at_end();
-            if !has_missed_newest || window == 1 {
+            let has_missed_newest = is_newest && (scan.is_full() || scan.is_slow) && !scan.is_at_end();
+            if !has_missed_newest || window == 1 || clock::now() >= last_start {
                 return Ok(scan.finish());
             }
             window = (window.min(scan.scanned / scan.ends.len() as u64) / 2).max(1);
@@ -71,7 +75,7 @@ impl Operations {
         while !scan.is_full() {
             let elapsed = clock::now() - started;
             let is_waiting = scan.found.is_empty() && elapsed < wait;
-            if !is_waiting && (scan.is_at_end() || elapsed >= SCAN_TIMEOUT) {
+            if !is_waiting && (scan.is_at_end() || elapsed >= scan.timeout) {
                 break;
             }
 
@@ -79,6 +83,7 @@ impl Operations {
                 Err(error) if error.is_transient() => continue,
                 records => records?,
             };
+            scan.is_slow |= !records.is_empty() && clock::now() - started >= scan.timeout / 2;
             if records.iter().all(|record| scan.examine(record, filter)) {
                 // Compaction and transactions leave offsets without records.
                 open.retain(|partition| {
@@ -151,6 +156,10 @@ struct Scan {
     ends: Offsets,
     limit: usize,
     truncate: usize,
+    timeout: Duration,
+    /// Whether records still arrived in the second half of `timeout`. A scan that times out otherwise has stalled, for
+    /// example at an open transaction, and a smaller window would not help it.
+    is_slow: bool,
     /// Whether newer records displace older ones, instead of ending the read at the limit.
     is_newest: bool,
     /// Whether records after `ends` are left for the next read.

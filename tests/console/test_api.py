@@ -164,6 +164,48 @@ class NodeApi(unittest.TestCase):
         self.produce("both", {"value": "next"})
         self.assertEqual([work(failing, "accept"), work(other, "accept")], ["replayed", "next"])
 
+    def test_dead_letter_search_continues_from_a_number_and_omits_removed_letters(self):
+        queue = self.create_queue("failing", "worker")
+        path, count = f"{queue}/dead-letters", 6
+        self.produce("failing", *({"value": str(n)} for n in range(count)))
+        search = lambda fields: self.api.call("GET", path, fields)
+        numbers = lambda fields: [it["number"] for it in search(fields)["items"]]
+        for n in range(count):
+            [job] = self.api.call("POST", f"{queue}/acquire", {"wait_ms": 30_000})["jobs"]
+            outcome = {"receipts": [job["receipt"]], "outcome": "reject", "reason": "odd" if n % 2 else "even"}
+            self.api.call("POST", f"{queue}/acknowledge", outcome)
+            wait_until("the letter is stored", lambda: n in numbers({}))
+
+        self.assertEqual(numbers({"from": 2, "reason": "odd"}), [3, 5])
+        self.assertEqual(numbers({"from": 1, "per_page": 2, "page": 2}), [3, 4])
+        beyond = search({"from": 2**64 - 1})
+        self.assertEqual((beyond["items"], beyond["is_partial"], beyond["next_from"]), ([], False, None))
+
+        purged = self.api.call("POST", f"{path}/purge", {"numbers": [2, 4, 99], "confirm": "worker"})
+        self.assertEqual(purged, {"records": 2, "skipped": ["dead letter 99: not found"]})
+        replayed = self.api.call("POST", f"{path}/replay", {"numbers": [2, 3]})
+        self.assertEqual(replayed, {"records": 1, "skipped": ["dead letter 2: not found"]})
+        self.assertEqual(numbers({"from": 1}), [1, 5])
+
+    def test_partial_list_of_dead_letters_is_continued_after_the_last_counted_letter(self):
+        queue = self.create_queue("doomed", "worker")
+        path, count = f"{queue}/dead-letters", 12_000
+        self.produce("doomed", {"value": "a"})
+        [job] = self.api.call("POST", f"{queue}/acquire", {"wait_ms": 30_000})["jobs"]
+        self.api.call("POST", f"{queue}/acknowledge", {"receipts": [job["receipt"]], "outcome": "reject"})
+        wait_until("a letter exists", lambda: self.api.call("GET", path)["items"])
+
+        # More letters than one poll returns. Producing them is faster than rejecting as many jobs.
+        letter = {"value": "a", "headers": {"dead-letter-topic": "doomed", "dead-letter-group": "worker"}}
+        for _ in range(count // 1_000):
+            self.produce("doomed.worker.dead", *[letter] * 1_000)
+        wait_until("all letters are listed", lambda: self.api.call("GET", path, {"from": count})["items"])
+
+        first = self.api.call("GET", path, {"per_page": 1})
+        self.assertEqual((first["is_partial"], first["next_from"]), (True, first["paging"]["total"]))
+        second = self.api.call("GET", path, {"per_page": 1, "from": first["next_from"]})
+        self.assertEqual([it["number"] for it in second["items"]], [first["next_from"]])
+
     def test_newest_records_are_found_after_more_bytes_than_one_read_scans(self):
         self.create_topic("large")
         for _ in range(38):

@@ -43,6 +43,8 @@ inputs! {
         queue: String,
         /// Lists only letters whose reasons contain this text.
         reason: Option<String>,
+        /// Lists only letters with this number or a higher one. Pages are counted from there.
+        from: Option<u64>,
         /// The number of the page, from 1.
         page: Option<u32>,
         /// Letters on a page: 50 by default, at most 500.
@@ -195,6 +197,8 @@ views! {
         paging: Paging,
         /// Whether more letters follow that were not examined.
         is_partial: bool,
+        /// If the list is partial, pass this as `from` to continue after its last page.
+        next_from: Option<u64>,
     }
 
     /// A record that a queue has given up on.

@@ -1,12 +1,13 @@
 //! The dead letters of a work queue.
 
-use super::{Operations, PER_PAGE_DEFAULT, PER_PAGE_MAX, Result, bounded, check_confirmed, read::size};
-use crate::{
-    client::{DeadLetter, DeadLetters},
-    clock,
-    gateway::console::model::*,
+use super::{
+    Operations, PER_PAGE_DEFAULT, PER_PAGE_MAX, Result, bounded, check_confirmed,
+    letter_scan::{LetterScan, Selection},
+    read::size,
 };
+use crate::{client::DeadLetter, clock, gateway::console::model::*};
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
@@ -28,49 +29,56 @@ impl Operations {
         let per_page = bounded("per_page", query.per_page.unwrap_or(PER_PAGE_DEFAULT), 1, PER_PAGE_MAX)?;
         let page = bounded("page", query.page.unwrap_or(1), 1, u32::MAX)?;
         let wanted = u64::from(page - 1) * u64::from(per_page)..u64::from(page) * u64::from(per_page);
-        let mut letters = self.select_letters(&query.topic, &query.queue, query.reason, Vec::new()).await?;
+        let selection = Selection {
+            topic: query.topic.parse()?,
+            queue: query.queue.parse()?,
+            reason: query.reason,
+            from: query.from.unwrap_or(0),
+            numbers: BTreeSet::new(),
+        };
+        let mut letters = self.scan_letters(selection).await?;
 
         let deadline = clock::now() + SCAN_TIMEOUT;
         let mut items = Vec::new();
         let mut bytes = 0;
         let mut total = 0;
-        let is_partial = loop {
-            let Ok(next) = tokio::time::timeout_at(deadline, letters.next()).await else { break true };
-            let Some(next) = next? else { break false };
-            if total >= wanted.end + COUNTED_AHEAD_MAX || bytes >= PAGE_BYTES_MAX {
-                break true;
-            }
-            for letter in &next {
+        while clock::now() < deadline && total < wanted.end + COUNTED_AHEAD_MAX && bytes < PAGE_BYTES_MAX {
+            let Some(batch) = letters.poll().await? else { break };
+            for record in batch {
                 if wanted.contains(&total) {
-                    bytes += size(&letter.record, LETTER_BYTES);
-                    items.push(view(letter));
+                    bytes += size(&record, LETTER_BYTES);
+                    items.push(view(&DeadLetter::from(record)));
                 }
                 total += 1;
             }
-        };
+        }
 
+        let next_from = letters.position();
+        let is_partial = next_from.is_some();
         let pages = u32::try_from(total.div_ceil(per_page.into())).unwrap_or(u32::MAX).max(page);
-        Ok(DeadLetterList { items, paging: Paging { page, pages, per_page, total }, is_partial })
+        Ok(DeadLetterList { items, paging: Paging { page, pages, per_page, total }, is_partial, next_from })
     }
 
     pub(crate) async fn replay_dead_letters(&self, input: DeadLetterSelection) -> Result<Affected> {
         if input.numbers.is_empty() {
             check_confirmed(input.confirm.as_deref(), &input.queue)?;
         }
-        let mut letters = self.select_letters(&input.topic, &input.queue, input.reason, input.numbers).await?;
+        let mut letters = self.select_letters(&input).await?;
         let replay = Arc::new(self.client.replay(input.topic.parse()?).only_queue(input.queue.parse()?));
 
         let deadline = clock::now() + REPLAY_TIMEOUT;
         let mut records = 0;
         let mut skipped = Vec::new();
-        while let Some(page) = letters.next().await? {
+        while let Some(page) = letters.poll().await? {
             if clock::now() >= deadline {
                 skipped.insert(0, "further dead letters: out of time; replay again to continue".into());
                 return Ok(Affected { records, skipped });
             }
+            if page.is_empty() {
+                continue;
+            }
 
             // A page that is cancelled halfway would be replayed twice.
-            let page: Vec<_> = page.into_iter().map(|letter| letter.record).collect();
             let (replay, count) = (replay.clone(), page.len());
             let sent = self.spawn(async move { replay.send(&page).await.map_err(crate::Error::from) });
             let left = sent.await??;
@@ -84,28 +92,30 @@ impl Operations {
 
     pub(crate) async fn purge_dead_letters(&self, input: DeadLetterSelection) -> Result<Affected> {
         check_confirmed(input.confirm.as_deref(), &input.queue)?;
-        let mut letters = self.select_letters(&input.topic, &input.queue, input.reason, input.numbers).await?;
-        let records = letters.purge().await?;
+        let mut letters = self.select_letters(&input).await?;
+
+        let mut records = 0;
+        while let Some(page) = letters.poll().await? {
+            self.client.purge_letters(page.iter()).await?;
+            records += page.len() as u64;
+        }
         Ok(affected(records, Vec::new(), &letters))
     }
 
-    async fn select_letters(
-        &self,
-        topic: &str,
-        queue: &str,
-        reason: Option<String>,
-        numbers: Vec<u64>,
-    ) -> Result<DeadLetters> {
-        let mut letters = self.admin.dead_letters(&topic.parse()?, &queue.parse()?).await?;
-        if let Some(reason) = reason {
-            letters = letters.reason(reason);
-        }
-        Ok(if numbers.is_empty() { letters } else { letters.numbers(numbers) })
+    async fn select_letters(&self, input: &DeadLetterSelection) -> Result<LetterScan> {
+        let selection = Selection {
+            topic: input.topic.parse()?,
+            queue: input.queue.parse()?,
+            reason: input.reason.clone(),
+            from: 0,
+            numbers: input.numbers.iter().copied().collect(),
+        };
+        self.scan_letters(selection).await
     }
 }
 
-fn affected(records: u64, skipped: Vec<String>, letters: &DeadLetters) -> Affected {
-    let missing = letters.not_found().map(|number| format!("dead letter {number}: not found"));
+fn affected(records: u64, skipped: Vec<String>, letters: &LetterScan) -> Affected {
+    let missing = letters.not_found.iter().map(|number| format!("dead letter {number}: not found"));
     Affected { records, skipped: skipped.into_iter().chain(missing).take(SKIPPED_MAX).collect() }
 }
 

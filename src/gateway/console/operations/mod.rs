@@ -6,6 +6,7 @@ mod cluster;
 mod dead_letters;
 mod groups;
 mod jobs;
+mod letter_scan;
 mod produce;
 mod queues;
 mod read;

@@ -26,7 +26,7 @@ pub(super) fn queues_of(settings: &[(String, String)]) -> Vec<(GroupName, QueueS
 }
 
 /// Finds a topic among those of [`Operations::all_topics`].
-fn find_topic<'a>(topics: &'a [TopicMetadata], name: &TopicName) -> Option<&'a TopicMetadata> {
+pub(super) fn find_topic<'a>(topics: &'a [TopicMetadata], name: &TopicName) -> Option<&'a TopicMetadata> {
     topics.binary_search_by(|topic| topic.name.cmp(name)).ok().map(|index| &topics[index])
 }
 

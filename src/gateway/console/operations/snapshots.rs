@@ -19,9 +19,16 @@ use tokio::time::Instant;
 
 /// The age up to which live updates use a snapshot. It grows with the cluster, so that the nodes' work per second does
 /// not.
+#[derive(Clone, Copy)]
+struct AgeLimit {
+    per_partition: Duration,
+    max: Duration,
+}
+
 const AGE_BASE: Duration = Duration::from_millis(500);
-const AGE_PER_PARTITION: Duration = Duration::from_millis(1);
-const AGE_MAX: Duration = Duration::from_secs(5);
+const STATE_AGE: AgeLimit = AgeLimit { per_partition: Duration::from_millis(1), max: Duration::from_secs(5) };
+/// The list of topics is the largest view and changes least. Partitions with problems are in the health report.
+const TOPICS_AGE: AgeLimit = AgeLimit { per_partition: Duration::from_millis(4), max: Duration::from_secs(15) };
 
 /// A result that may not have arrived yet.
 type Pending<T> = Shared<BoxFuture<'static, Result<Result<Arc<T>>>>>;
@@ -40,7 +47,7 @@ impl Operations {
     pub(super) async fn cluster_state(&self) -> Result<Arc<(ClusterStatusAnswer, HealthReport)>> {
         let admin = self.admin.clone();
         let load = async move { Ok(tokio::try_join!(admin.cluster_status(), admin.cluster_health_of_any_node())?) };
-        self.reuse_or_load(&self.snapshots.state, |(status, _)| status.partitions as usize, load).await
+        self.reuse_or_load(&self.snapshots.state, STATE_AGE, |(status, _)| status.partitions as usize, load).await
     }
 
     /// Returns the topics, sorted by name.
@@ -48,25 +55,26 @@ impl Operations {
         let admin = self.admin.clone();
         let load = async move { Ok(admin.topics().await?) };
         let count_partitions = |topics: &Vec<TopicMetadata>| topics.iter().map(|topic| topic.partitions.len()).sum();
-        self.reuse_or_load(&self.snapshots.topics, count_partitions, load).await
+        self.reuse_or_load(&self.snapshots.topics, TOPICS_AGE, count_partitions, load).await
     }
 
     pub(super) async fn running_moves(&self) -> Result<Arc<Vec<ReplicaMove>>> {
         let admin = self.admin.clone();
         let problem = || "no node has a current list of the moves".into();
         let load = async move { Ok(await_detail(admin.moves(), problem).await?.moves) };
-        self.reuse_or_load(&self.snapshots.moves, Vec::len, load).await
+        self.reuse_or_load(&self.snapshots.moves, STATE_AGE, Vec::len, load).await
     }
 
     async fn reuse_or_load<T: Send + Sync + 'static>(
         &self,
         snapshot: &Snapshot<T>,
+        limit: AgeLimit,
         count_partitions: fn(&T) -> usize,
         load: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<Arc<T>> {
         let is_usable = |(requested_at, pending): &(Instant, Pending<T>)| {
             let partitions = if let Some(Ok(Ok(view))) = pending.peek() { count_partitions(view) } else { 0 };
-            *requested_at + self.freshness.age_max(partitions) > self.freshness.arrived_at
+            *requested_at + self.freshness.age_max(limit, partitions) > self.freshness.arrived_at
         };
         // The request has a task of its own, because a browser may abandon it while other requests wait for it.
         let start = || (clock::now(), self.spawn(async move { load.await.map(Arc::new) }).shared());
@@ -88,10 +96,10 @@ pub(super) struct Freshness {
 }
 
 impl Freshness {
-    fn age_max(self, partitions: usize) -> Duration {
+    fn age_max(self, limit: AgeLimit, partitions: usize) -> Duration {
         if !self.is_live_update {
             return Duration::ZERO;
         }
-        AGE_MAX.min(AGE_BASE + AGE_PER_PARTITION * u32::try_from(partitions).unwrap_or(u32::MAX))
+        limit.max.min(AGE_BASE + limit.per_partition * u32::try_from(partitions).unwrap_or(u32::MAX))
     }
 }

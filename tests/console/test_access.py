@@ -103,6 +103,7 @@ class Access(unittest.TestCase):
         self.assertEqual([through_form("wrong").status, through_api("wrong").status], [401, 401])
 
         wait_until("the form is throttled", lambda: through_form("wrong").status == 429)
+        wait_until("a 429 says when to retry", lambda: through_form("wrong").getheader("Retry-After") == "1")
         # The limit admits another attempt every few seconds.
         wait_until("the API is throttled", lambda: through_api("wrong").json["code"] == "login_throttled")
         self.admin.call("GET", "/identity")

@@ -5,6 +5,7 @@ mod changes;
 mod crowding;
 mod elections;
 mod failures;
+mod load_queues;
 mod move_throttle;
 mod request_counts;
 mod restored_disk;

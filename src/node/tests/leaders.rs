@@ -61,6 +61,41 @@ async fn node_transfers_partition_leadership_during_graceful_shutdown() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn graceful_shutdown_transfers_loaded_partitions_before_unloaded_ones() {
+    run_local(async {
+        let world = World::with_config(3, 37, |config| config.topics.loaded_replicas_max = 1).await;
+        let topic = world.create_topic("alpha", 72, 3).await;
+        tokio::time::sleep(secs(60)).await;
+
+        let node = world.node(0).clone();
+        let mut led = Vec::new();
+        for partition in 0..72 {
+            let (n, handle) = world.wait_for_leader(TopicPartition { topic, partition }).await;
+            if n == 0 {
+                led.push(node.0.host.group(handle.group()).unwrap());
+            }
+        }
+        assert!(led.len() > 2 * crate::limits::TRANSFERS_AT_ONCE, "the node leads only {} partitions", led.len());
+
+        // In the order of ids, the busy partition would be the last.
+        led.sort_by_key(|group| group.id());
+        let (busy, idle) = led.split_last().unwrap();
+        busy.keep_loaded();
+        busy.barrier().await.unwrap();
+        let loaded = node.0.host.loaded_groups();
+        assert!(idle.iter().all(|group| !loaded.contains(&group.id())), "{loaded:?}");
+
+        let shutdown = tokio::task::spawn_local(async move { node.shutdown().await });
+        let mut role = busy.role();
+        within_secs(10, role.wait_for(|role| !role.leading)).await.unwrap();
+        let transferred = idle.iter().filter(|group| !group.role().borrow().leading).count();
+        assert!(transferred < crate::limits::TRANSFERS_AT_ONCE, "{transferred} idle partitions came first");
+        within_secs(60, shutdown).await.unwrap().unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_partition_elects_another_leader_when_its_preferred_leader_is_down() {
     run_local(async {
         let mut world = World::new(3, 31).await;

@@ -43,6 +43,11 @@ fn segment_bytes(data: &Path) -> u64 {
     files.filter_map(size).sum()
 }
 
+fn has_shared_file(data: &Path) -> bool {
+    let mut files = fs::read_dir(data.join("wal")).unwrap().filter_map(Result::ok);
+    files.any(|file| file.path().extension().is_some_and(|extension| extension == "shared"))
+}
+
 async fn produce_records(client: &Client, name: &TopicName) {
     let producer = client.producer().build();
     for n in 0..RECORDS {
@@ -81,7 +86,7 @@ fn retention_by_size_and_age_deletes_segments_on_every_node() {
     let data: Vec<_> = (1..=3).map(|id| cluster.data_dir(id)).collect();
     let bytes = || data.iter().map(|data| segment_bytes(data)).collect::<Vec<_>>();
 
-    // By size: the segments exceed the limit by at most two segments; the newest records are not in segments yet.
+    // By size: the segments exceed the limit by at most two segments. All retained records may still be in the WAL.
     cluster.run(&[
         "topic",
         "create",
@@ -94,7 +99,7 @@ fn retention_by_size_and_age_deletes_segments_on_every_node() {
     let client = runtime.block_on(cluster.client());
     let name = topic("many");
     runtime.block_on(produce_records(&client, &name));
-    let is_within_limit = || bytes().iter().all(|bytes| (1..=RETENTION_BYTES + 2 * SEGMENT_BYTES).contains(bytes));
+    let is_within_limit = || bytes().iter().all(|bytes| *bytes <= RETENTION_BYTES + 2 * SEGMENT_BYTES);
     let start = || async { log_start(&client, &name).await.filter(|start| *start > 0) };
     runtime.block_on(support::wait_until_async("the oldest records are deleted", start));
     support::wait_until("old segments are deleted on all nodes", || is_within_limit().then_some(()));
@@ -124,7 +129,11 @@ fn retention_by_size_and_age_deletes_segments_on_every_node() {
     runtime.block_on(support::wait_until_async("all records have expired", || async {
         (log_start(&client, &name).await == Some(RECORDS)).then_some(())
     }));
-    support::wait_until("their segments are deleted", || bytes().iter().all(|bytes| *bytes == 0).then_some(()));
+    // A new segment may hold the entries that removed the records.
+    let holds_no_record = || bytes().iter().all(|bytes| *bytes < RECORD_BYTES as u64);
+    support::wait_until("their segments are deleted", || holds_no_record().then_some(()));
+    let is_freed = || data.iter().all(|data| !has_shared_file(data));
+    support::wait_until("their shared files are deleted", || is_freed().then_some(()));
     eprintln!("bytes of segments: {before:?} before, {:?} after", bytes());
 
     // Offsets continue after the removed records.

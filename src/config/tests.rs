@@ -99,7 +99,7 @@ fn unknown_config_keys_are_rejected_with_suggestions() {
     x.toml:1: unknown key `nodes` at the top level; did you mean `node`?
     x.toml:3: unknown key `wal_fle_bytes` in [log]; did you mean `wal_file_bytes`?
     x.toml:4: unknown key `heartbeat_ms` in [log]; it belongs in [raft]
-    x.toml:5: unknown key `zebra` in [log]; expected one of cache_bytes, free_bytes_min, segment_bytes, tail_bytes, wal_file_bytes, wal_files_max
+    x.toml:5: unknown key `zebra` in [log]; expected one of cache_bytes, free_bytes_min, segment_bytes, shared_files, tail_bytes, wal_file_bytes, wal_files_max
     x.toml:6: unknown key `rafts` at the top level; did you mean `raft`?
     x.toml:10: unknown key `adress` in [cluster.seeds]; expected one of control, id, peer
     x.toml:15: unknown key `advertized` in [listener]; did you mean `advertised`?

@@ -19,24 +19,27 @@ fn written_bytes(pid: u32) -> u64 {
 
 #[test]
 fn large_batches_are_written_once() {
-    let percents = written_percents("");
+    let (percents, has_shared_files) = measure("");
+    assert!(has_shared_files);
     assert!(percents.iter().all(|percent| *percent <= 125), "{percents:?}");
 }
 
 #[test]
 fn large_batches_are_copied_without_shared_files() {
-    let percents = written_percents("shared_files = false\n");
+    let (percents, has_shared_files) = measure("shared_files = false\n");
+    assert!(!has_shared_files);
     assert!(percents.iter().all(|percent| *percent > 150), "{percents:?}");
 }
 
-/// Returns the bytes written per 100 bytes of records, with 1 and with 12 partitions.
-fn written_percents(log_keys: &str) -> [u64; 2] {
+/// Returns the bytes written per 100 bytes of records, with 1 and with 12 partitions, and whether the node's metrics
+/// then show shared files.
+fn measure(log_keys: &str) -> ([u64; 2], bool) {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node(&format!("{CONFIG}{log_keys}"));
     let pid = cluster.node(1).pid();
     let value = Bytes::from(vec![b'v'; RECORD_BYTES as usize]);
 
-    [1, 12].map(|partitions: u32| {
+    let percents = [1, 12].map(|partitions: u32| {
         let name = format!("orders{partitions}");
         cluster.run(&["topic", "create", &name, "--partitions", &partitions.to_string(), "--replication-factor", "1"]);
         let written = support::runtime().block_on(async {
@@ -65,5 +68,9 @@ fn written_percents(log_keys: &str) -> [u64; 2] {
         let percent = written * 100 / u64::from(RECORDS * RECORD_BYTES);
         eprintln!("{partitions} partitions: {}.{:02} bytes written per payload byte", percent / 100, percent % 100);
         percent
-    })
+    });
+
+    let (_, page) = support::wait_until("metrics", || support::http_get(cluster.node(1).http, "/metrics"));
+    let sample = page.lines().find(|line| line.starts_with("highwater_shared_file_bytes")).unwrap();
+    (percents, !sample.ends_with(" 0"))
 }

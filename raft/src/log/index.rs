@@ -6,7 +6,7 @@
 //!  | count × ( index u64 | offset u64 | max_timestamp i64 | position u64 ) | crc u32
 //! ```
 
-use super::{Stamp, segment::PayloadRef};
+use super::Stamp;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Size of a segment file's header in bytes, and so the position of its first entry.
@@ -38,11 +38,11 @@ pub(super) struct SparseIndex {
 }
 
 impl SparseIndex {
-    /// Adds the next entry, which starts at `position` of the segment and may hold a `reference` instead of its payload.
-    pub(super) fn add(&mut self, stamp: &Stamp, position: u64, reference: Option<PayloadRef>) {
+    /// Adds the next entry, which starts at `position` of the segment and may hold a reference instead of its payload.
+    pub(super) fn add(&mut self, stamp: &Stamp, position: u64, is_reference: bool) {
         let is_in_block = |point: &IndexPoint| {
             position - point.position < INDEX_INTERVAL_BYTES
-                && (reference.is_none() || stamp.index.saturating_sub(point.index) < INDEX_INTERVAL_REFERENCES)
+                && (!is_reference || stamp.index.saturating_sub(point.index) < INDEX_INTERVAL_REFERENCES)
         };
         match self.points.last_mut() {
             Some(last) if is_in_block(last) => last.max_timestamp = last.max_timestamp.max(stamp.max_timestamp),

@@ -450,7 +450,7 @@ pub(super) async fn load_index(
     let mut index = SparseIndex::default();
     let mut cursor = SegmentCursor::open(disk, owner, segment, is_open, SEGMENT_HEADER_LEN).await?;
     while let Some(entry) = cursor.next().await? {
-        index.add(&entry.applied.stamp, entry.position, entry.reference);
+        index.add(&entry.applied.stamp, entry.position, entry.reference.is_some());
     }
     Ok(Arc::new(index))
 }

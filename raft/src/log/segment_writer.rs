@@ -290,7 +290,7 @@ fn publish_write(shared: &SharedGroupState, segment_resets: u32, len: u64, added
     open.len = len;
     if let Some(index) = &mut open.index {
         let index: &mut SparseIndex = Arc::make_mut(index);
-        added.iter().for_each(|(stamp, position, reference)| index.add(stamp, *position, *reference));
+        added.iter().for_each(|(stamp, position, reference)| index.add(stamp, *position, reference.is_some()));
     }
 
     for (stamp, ..) in added {

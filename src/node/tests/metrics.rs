@@ -139,10 +139,11 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
         let declared: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.0.clone()).collect();
         let nonzero: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.1.clone()).collect();
 
-        // The age of the group's first record depends on when the samples are taken. Compaction and transactions have
-        // tests of their own.
+        // The age of the group's first record depends on when the samples are taken. Compaction, transactions and
+        // shared files have tests of their own.
         let is_checked = |name: &&str| {
-            !["group_lag_seconds", "transactions_open"].contains(name) && !name.starts_with("compaction_")
+            !["group_lag_seconds", "transactions_open", "shared_file_bytes"].contains(name)
+                && !name.starts_with("compaction_")
         };
         let zero: Vec<_> = declared.difference(&nonzero).map(|name| &name["highwater_".len()..]).collect();
         let zero: Vec<_> = zero.into_iter().filter(is_checked).collect();
@@ -166,7 +167,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "replicas_unwell",
         ];
         assert_eq!(zero, faults);
-        assert_eq!(declared.len(), 52, "{declared:?}");
+        assert_eq!(declared.len(), 55, "{declared:?}");
     })
     .await;
 }

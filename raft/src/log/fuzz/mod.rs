@@ -352,7 +352,7 @@ pub(crate) fn segment_seeds() -> Vec<Vec<u8>> {
             max_timestamp: 1_700_000,
             note,
         };
-        index.add(&stamp, 64 + (entry_index - 7) * 40_000, None);
+        index.add(&stamp, 64 + (entry_index - 7) * 40_000, false);
         segment::encode_entry(OWNER, &Applied { entry: sample_entry(entry_index, 2, 20), stamp }, &mut parts);
     }
 

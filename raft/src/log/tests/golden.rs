@@ -177,7 +177,7 @@ fn encodings_of_segment_v2_and_segment_index_v1_match_golden_files() {
     assert_golden("segment-v2.hex", &parts.concat());
 
     let mut index = SparseIndex::default();
-    index.add(&stamp, 64, None);
+    index.add(&stamp, 64, false);
     assert_golden("segment-index-v1.hex", &index.encode(7, 152));
 
     assert_eq!(segment::VERSION, 2);

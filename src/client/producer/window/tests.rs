@@ -6,6 +6,7 @@ use crate::{
     client::Topic,
     types::{NodeId, TopicId},
 };
+use std::sync::LazyLock;
 use tokio::sync::Semaphore;
 
 const LEADER: Route = Route { node: NodeId(1), epoch: 1 };
@@ -116,6 +117,7 @@ fn producer_ignores_ack_for_original_batch_after_splitting_and_resending_it() {
     receipts.extend([push(&mut window, later), push(&mut window, later)]);
     window.flush();
     receipts.push(push(&mut window, later));
+    window.flush();
 
     let sent: Vec<_> = std::iter::from_fn(|| window.take_next_batch(later)).map(|outgoing| outgoing.id).collect();
     assert_eq!(sent.len(), 3);
@@ -160,7 +162,8 @@ fn producer_increments_its_epoch_after_delivery_timeout_to_fence_the_expired_bat
 }
 
 fn push_record(window: &mut SendWindow, now: Instant) -> (Receipt, bool) {
-    let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+    static PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(100)));
+    let permit = PERMITS.clone().try_acquire_owned().unwrap();
     window.push(&RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] }, permit, now).unwrap()
 }
 

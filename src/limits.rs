@@ -87,7 +87,7 @@ pub const QUEUE_UPGRADE_SINCE: u32 = 3;
 pub const LARGE_BATCHES_SINCE: u32 = 3;
 /// Feature level that all nodes must support before a node keeps large batches in shared files, which releases of lower
 /// levels cannot read.
-pub(crate) const SHARED_FILES_SINCE: u32 = 3;
+pub const SHARED_FILES_SINCE: u32 = 3;
 /// Feature level from which Raft groups can move to other nodes, and nodes can be drained and removed.
 pub const REASSIGNMENTS_SINCE: u32 = 3;
 /// Feature level from which the cluster stores users, tokens, ACLs and quotas.

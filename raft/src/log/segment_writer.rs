@@ -77,14 +77,16 @@ impl BatchEntry {
     }
 }
 
-/// Moves all applied entries into segments. Durable on return, unless a checkpoint was installed or the group removed
-/// meanwhile.
+/// Moves the entries that are applied by now into segments. Durable on return, unless a checkpoint was installed or the
+/// group removed meanwhile.
 pub(super) async fn move_applied_to_segments(
     context: &DirectoryContext,
     core: &DirectoryCore,
     shared: &SharedGroupState,
 ) -> io::Result<()> {
-    move_applied_below(context, core, shared, u64::MAX).await
+    // Later entries may be in a newer WAL file, which this move does not know to be shareable, and would copy.
+    let end = shared.state().applied.map_or(0, |applied| applied.index + 1);
+    move_applied_below(context, core, shared, end).await
 }
 
 /// Moves the applied entries below the index `end` into segments. If space runs out, the entries that were moved until

@@ -106,8 +106,8 @@ pub const PARTITIONS_DEFAULT: u32 = 1;
 pub const PARTITIONS_PER_TOPIC_MAX: u32 = 1_000;
 /// Maximum number of replicas on one node, whatever `topics.replicas_max` says.
 pub const REPLICAS_PER_NODE_MAX: u32 = 51_000;
-/// Upper bound of the replica limit that a node derives from its memory: the number that has been tested, most of them
-/// idle.
+/// Upper bound of the replica limit that a node derives from its memory, since a node with more replicas takes minutes
+/// to restart.
 pub const REPLICAS_PER_NODE_DEFAULT: u32 = 10_100;
 /// Feature level from which a node may host more than `LOADED_REPLICAS_MAX` replicas.
 pub const MANY_REPLICAS_SINCE: u32 = 3;

@@ -38,7 +38,7 @@ class Targets(unittest.TestCase):
 
     def test_ratio_just_below_its_target_is_missed_and_not_rounded_up(self):
         (verdict,) = verdicts(run_with("1000x1000", highwater=[3999], baseline=[1000]))
-        self.assertEqual(report.verdict_row(verdict)[-3:], ["3.99×", "At least 4×", "MISSED"])
+        self.assertEqual(report.verdict_row(verdict)[3:6], ["3.99×", "At least 4×", "MISSED"])
 
     def test_reading_is_compared_with_kafka_and_the_baseline(self):
         found = verdicts(run_with("read", highwater=[900], listener=[600], kafka=[500], baseline=[500]))
@@ -50,6 +50,54 @@ class Targets(unittest.TestCase):
 
     def test_target_without_a_usable_reference_has_no_verdict(self):
         self.assertEqual(verdicts(run_with("1x1", highwater=[400], baseline=[0])), [])
+
+
+class MinimalReplication(unittest.TestCase):
+    def setUp(self):
+        self.results = run_with("1x1000", highwater=[300], baseline=[50], nats=[100], rabbitmq=[80], minimal=[900], **{"minimal-tls": [600]})
+
+    def column(self):
+        header, *rows = report.tables(self.results)["Targets"]
+        self.assertEqual(header[-1], "Minimal replication")
+        return [(row[1], row[2], row[-1]) for row in rows if row[-1] != report.ABSENT]
+
+    def test_column_has_the_ratio_with_tls_to_the_best_durable_peer_only(self):
+        self.assertEqual(self.column(), [("1 partition, 1,000 in flight", "Best durable peer: NATS (2 not measured)", "6.00×")])
+
+    def test_twelve_partitions_use_the_figure_for_one_against_their_own_peer(self):
+        self.results.samples += run_with("12x1000", nats=[40], rabbitmq=[50]).samples + run_with("12x64", nats=[10]).samples
+        self.assertEqual(self.column()[1:], [("12 partitions, 1,000 in flight", "Best durable peer: RabbitMQ (2 not measured)", "12.00×")])
+
+    def test_references_are_labelled_in_the_charts_and_absent_from_the_readme(self):
+        self.assertEqual(chart.terminal(self.results).count("(reference, not a broker)"), 2)
+        # The legend and two bars.
+        self.assertEqual(chart.svg(self.results).count(chart.REFERENCE), 3)
+        self.assertNotIn("Minimal", report.readme_summary(self.results))
+
+
+class ClientCpu(unittest.TestCase):
+    def test_table_has_the_medians_of_the_kafka_clients(self):
+        results = run_with("1x1")
+        results.samples = [
+            *(Sample("listener", "1x1000", 1, client_cpu=it) for it in (4, 5, 9)),
+            Sample("kafka", "read", 1, client_cpu=0.75),
+            Sample("nats", "1x1000", 1, client_cpu=3),
+        ]
+        self.assertEqual(report.tables(results)["CPU time of the client"], [
+            ["Subject", "1 × 1,000, µs per record", "12 × 1,000, µs per record", "Reading from memory, ms per MB"],
+            ["Highwater, Kafka listener", "5.00", "–", "–"],
+            ["Kafka, no fsync", "–", "–", "0.75"],
+        ])
+
+    def test_results_saved_without_cpu_time_or_references_are_reported(self):
+        document = json.loads(report.as_json(run_with("1x1000", highwater=[300], listener=[200], nats=[100])))
+        for sample in document["samples"]:
+            del sample["client_cpu"]
+        document["versions"] = {"highwater": "1.0", "nats": "1.0"}
+
+        page = report.as_markdown(Results.from_json(document))
+        self.assertIn("| 3.00× | At least 5× | **missed** | – |", page)
+        self.assertNotIn("CPU time of the client", page)
 
 
 class Report(unittest.TestCase):

@@ -1,15 +1,15 @@
 """Bar charts of the medians, for a terminal and as SVG. Each case has a panel with its own scale, which starts at zero."""
 from html import escape
 
-from plan import BASELINE, GRID, HIGHWATER, IDLE, LISTENER, MANY_PARTITIONS, READ, SUBJECTS, Case, Kind, Subject
+from plan import BASELINE, GRID, HIGHWATER, IDLE, LISTENER, MANY_PARTITIONS, MINIMAL, READ, SUBJECTS, Case, Kind, Subject
 from results import Results
 
 BAR_COLUMNS = 40
 # Sizes in the SVG, in pixels.
 PANEL_WIDTH, LABEL_WIDTH, BAR_WIDTH, ROW_HEIGHT, MARGIN = 350, 155, 130, 18, 16
 PANELS_PER_ROW = 3
-OWN, DURABLE, OTHER = "#0b6bcb", "#59636e", "#c3cad2"
-LEGEND = {OWN: "Highwater", DURABLE: "Replicated and synced", OTHER: "Not comparable: no fsync, or one node"}
+OWN, DURABLE, REFERENCE, OTHER = "#0b6bcb", "#59636e", "#d4a72c", "#c3cad2"
+LEGEND = {OWN: "Highwater", DURABLE: "Replicated and synced", REFERENCE: "Reference, not a broker", OTHER: "Not comparable: no fsync, or one node"}
 
 
 def panels(results: Results) -> list[tuple[Case, dict[Subject, float]]]:
@@ -27,6 +27,8 @@ def length(value: float, medians: dict[Subject, float], longest: int) -> int:
 def color(subject: Subject) -> str:
     if subject in (HIGHWATER, LISTENER, BASELINE):
         return OWN
+    if subject in MINIMAL:
+        return REFERENCE
     return DURABLE if subject.is_durable_peer else OTHER
 
 
@@ -36,8 +38,9 @@ def terminal(results: Results) -> str:
     for case, medians in panels(results):
         lines = [heading(case)]
         for subject, value in medians.items():
-            bar = {OWN: "█", DURABLE: "▒", OTHER: "░"}[color(subject)] * length(value, medians, BAR_COLUMNS)
-            lines.append(f"  {subject.title:<{width}} {value:>9,.0f} {bar}".rstrip())
+            bar = {OWN: "█", DURABLE: "▒", REFERENCE: "─", OTHER: "░"}[color(subject)] * length(value, medians, BAR_COLUMNS)
+            note = " (reference, not a broker)" * (subject in MINIMAL)
+            lines.append(f"  {subject.title:<{width}} {value:>9,.0f} {bar}{note}".rstrip())
         blocks.append("\n".join(lines))
     return "\n\n".join(blocks)
 

@@ -55,6 +55,9 @@ HIGHWATER = Subject("highwater", "highwater", "Highwater", MAJORITY, CASES)
 LISTENER = Subject("listener", "highwater", "Highwater, Kafka listener", MAJORITY, (*SATURATED, READ))
 BASELINE = Subject("baseline", "baseline", "Highwater, baseline", MAJORITY, (IDLE, produce(1, 1), produce(1, 1000), READ, MANY_PARTITIONS))
 KAFKA = Subject("kafka", "kafka", "Kafka, no fsync", "Not durable: in the page cache of three nodes", (*SATURATED, READ))
+MINIMAL_TLS = Subject("minimal-tls", "minimal-tls", "Minimal replication, TLS", MAJORITY, GRID[:3])
+# Not brokers: they only replicate and sync bytes, to show what the machine allows.
+MINIMAL = (Subject("minimal", "minimal", "Minimal replication, TCP", MAJORITY, GRID[:3]), MINIMAL_TLS)
 SUBJECTS = (
     HIGHWATER,
     LISTENER,
@@ -65,4 +68,5 @@ SUBJECTS = (
     Subject("rocketmq", "rocketmq", "RocketMQ", "Synced on the master, and received by one of two replicas", (IDLE, *GRID), is_durable_peer=True),
     KAFKA,
     Subject("artemis", "artemis", "Artemis, one node", "Not replicated: synced on its only node", (IDLE, *GRID[:3])),
+    *MINIMAL,
 )

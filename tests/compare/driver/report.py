@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import median
 
 import chart
-from plan import CASES, GRID, HIGHWATER, IDLE, MANY_PARTITIONS, READ, SUBJECTS, Case, Kind
+from plan import CASES, GRID, HIGHWATER, IDLE, KAFKA, LISTENER, MANY_PARTITIONS, MINIMAL, READ, SATURATED, SUBJECTS, Case, Kind
 from results import Results, Summary
 from targets import TARGETS, Verdict, evaluate
 
@@ -47,6 +47,18 @@ def figures(results: Results, cases: tuple[Case, ...], cell: Callable[[Summary],
     return table
 
 
+def client_cpu(results: Results) -> Table:
+    """Covers the Kafka client, which takes much of the CPU time that it shares with the nodes."""
+    cases = (*SATURATED, READ)
+    table = [["Subject", *(f"{column_title(case)}, µs per record" for case in SATURATED), f"{READ.title}, ms per MB"]]
+    for subject in (LISTENER, KAFKA):
+        summaries = [results.summary(subject, case) for case in cases]
+        cells = [f"{it.client_cpu:.2f}" if it and it.client_cpu is not None else ABSENT for it in summaries]
+        if set(cells) != {ABSENT}:
+            table.append([subject.title, *cells])
+    return table
+
+
 def verdict_row(verdict: Verdict) -> list[str]:
     target = verdict.target
     against = "Best durable peer" if len(target.against) > 1 else "".join(it.title for it in target.against)
@@ -61,7 +73,8 @@ def verdict_row(verdict: Verdict) -> list[str]:
     else:
         result = format_ratio(verdict.result) if target.against else f"{verdict.result:.1f} {target.case.kind.value}"
         outcome = [result, bound, "met" if verdict.is_met else "MISSED"]
-    return [target.subject.title, target.case.title, against or ABSENT, *outcome]
+    minimal = ABSENT if verdict.minimal_ratio is None else format_ratio(verdict.minimal_ratio)
+    return [target.subject.title, target.case.title, against or ABSENT, *outcome, minimal]
 
 
 def tables(results: Results) -> dict[str, Table]:
@@ -73,8 +86,12 @@ def tables(results: Results) -> dict[str, Table]:
         "Acknowledgements per second, by partitions × records in flight": figures(results, produce, lambda it: f"{it.value:,.0f}"),
         "Latency in ms, p50 / p99": figures(results, produce, format_latency),
         "Reading and memory": figures(results, (READ, IDLE), lambda it: f"{it.value:,.0f}"),
+        "CPU time of the client": client_cpu(results),
         "Slowest and fastest round": figures(results, (*produce, READ), format_range),
-        "Targets": [["Subject", "Case", "Against", "Result", "Target", "Verdict"], *(verdict_row(evaluate(it, results)) for it in TARGETS)],
+        "Targets": [
+            ["Subject", "Case", "Against", "Result", "Target", "Verdict", "Minimal replication"],
+            *(verdict_row(evaluate(it, results)) for it in TARGETS),
+        ],
     }
     return {caption: table for caption, table in captioned.items() if len(table) > 1}
 
@@ -133,6 +150,7 @@ def as_json(results: Results) -> str:
             "at_least" if it.target.against else "at_most": it.target.bound,
             "result": it.result,
             "is_met": it.is_met,
+            "minimal_replication": it.minimal_ratio,
         }
         for it in (evaluate(target, results) for target in TARGETS)
     ]
@@ -143,7 +161,7 @@ def readme_summary(results: Results) -> str:
     cases = GRID[:3]
     own = [results.summary(HIGHWATER, case) for case in cases]
     table = [["One partition", *(f"{case.inflight:,} in flight" for case in cases)]]
-    for subject in (HIGHWATER, *(it for it in SUBJECTS if it.broker not in ("highwater", "baseline"))):
+    for subject in (HIGHWATER, *(it for it in SUBJECTS if it.broker not in ("highwater", "baseline") and it not in MINIMAL)):
         cells = []
         for case, ours in zip(cases, own):
             theirs = results.summary(subject, case)

@@ -17,6 +17,8 @@ class Sample:
     p99_ms: float | None = None
     # The client's options, where several were tried.
     options: str = ""
+    # The CPU time of the Go load, in µs per record, or in ms per MB for reading.
+    client_cpu: float | None = None
 
 
 @dataclass(frozen=True)
@@ -26,6 +28,7 @@ class Summary:
     highest: float
     p50_ms: float | None
     p99_ms: float | None
+    client_cpu: float | None = None
 
 
 @dataclass
@@ -58,7 +61,8 @@ class Results:
         values = [it.value for it in samples]
         p50_ms = median_of_known([it.p50_ms for it in samples])
         p99_ms = median_of_known([it.p99_ms for it in samples])
-        return Summary(median(values), min(values), max(values), p50_ms, p99_ms)
+        client_cpu = median_of_known([it.client_cpu for it in samples])
+        return Summary(median(values), min(values), max(values), p50_ms, p99_ms, client_cpu)
 
     def medians(self, subjects: tuple[Subject, ...], case: Case) -> dict[Subject, float]:
         """Leaves out the subjects without a sample."""

@@ -1,7 +1,7 @@
 """Highwater's speed targets, and whether a run meets them."""
 from dataclasses import dataclass
 
-from plan import BASELINE, GRID, HIGHWATER, IDLE, KAFKA, LISTENER, MANY_PARTITIONS, READ, SATURATED, SUBJECTS, Case, Subject, produce
+from plan import BASELINE, GRID, HIGHWATER, IDLE, KAFKA, LISTENER, MANY_PARTITIONS, MINIMAL_TLS, READ, SATURATED, SUBJECTS, Case, Subject, produce
 from results import Results
 
 DURABLE_PEERS = tuple(it for it in SUBJECTS if it.is_durable_peer)
@@ -38,18 +38,25 @@ class Verdict:
     reference: Subject | None = None
     # References without a figure. One of them might have been the best.
     missing: tuple[Subject, ...] = ()
+    # The ratio of minimal replication with TLS to the same reference, if that is the best durable peer.
+    minimal_ratio: float | None = None
 
 
 def evaluate(target: Target, results: Results) -> Verdict:
     own = results.summary(target.subject, target.case)
-    if not own:
-        return Verdict(target)
     if not target.against:
-        return Verdict(target, own.value, own.value <= target.bound)
+        return Verdict(target, own.value, own.value <= target.bound) if own else Verdict(target)
 
     references = {subject: value for subject, value in results.medians(target.against, target.case).items() if value > 0}
     if not references:
         return Verdict(target)
     best = max(references, key=references.__getitem__)
+    missing = tuple(it for it in target.against if it not in references)
+
+    # Minimal replication has no partitions, so its one figure stands for any number of them.
+    minimal = results.summary(MINIMAL_TLS, produce(1, target.case.inflight))
+    minimal_ratio = minimal.value / references[best] if minimal and target.against == DURABLE_PEERS else None
+    if not own:
+        return Verdict(target, None, None, best, missing, minimal_ratio)
     ratio = own.value / references[best]
-    return Verdict(target, ratio, ratio >= target.bound, best, tuple(it for it in target.against if it not in references))
+    return Verdict(target, ratio, ratio >= target.bound, best, missing, minimal_ratio)

@@ -83,13 +83,14 @@ func (t *kafkaTopic) writeAndRead() (map[string]float64, error) {
 		return nil, err
 	}
 
-	first, firstErr := t.read(count)
-	second, secondErr := t.read(count)
-	return map[string]float64{"first_read_mb_per_s": first, "second_read_mb_per_s": second}, errors.Join(firstErr, secondErr)
+	first, _, firstErr := t.read(count)
+	second, cpu, secondErr := t.read(count)
+	result := map[string]float64{"first_read_mb_per_s": first, "second_read_mb_per_s": second, "client_cpu_ms_per_mb": cpu}
+	return result, errors.Join(firstErr, secondErr)
 }
 
-// read returns megabytes per second. It leaves out the first poll, which includes connecting.
-func (t *kafkaTopic) read(count int) (float64, error) {
+// read returns the rate and the CPU time of this process. It leaves out the first poll, which includes connecting.
+func (t *kafkaTopic) read(count int) (mbPerSecond, cpuMsPerMB float64, err error) {
 	consumer, err := kgo.NewClient(
 		kgo.SeedBrokers(t.servers...),
 		kgo.DisableClientMetrics(),
@@ -98,21 +99,26 @@ func (t *kafkaTopic) read(count int) (float64, error) {
 		kgo.FetchMaxWait(100*time.Millisecond),
 	)
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	defer consumer.Close()
 
 	var start time.Time
+	var cpuAtStart time.Duration
 	var measured int
 	for remaining := count; remaining > 0; {
 		fetches := consumer.PollFetches(ctx)
 		if err := fetches.Err(); err != nil {
-			return 0, err
+			return 0, 0, err
 		}
 		remaining -= fetches.NumRecords()
 		if start.IsZero() {
-			start, measured = time.Now(), remaining
+			start, cpuAtStart, measured = time.Now(), cpuTime(), remaining
 		}
 	}
-	return float64(measured*len(value)) / 1e6 / time.Since(start).Seconds(), nil
+	if measured == 0 {
+		return 0, 0, errors.New("the first poll returned all records; raise -read")
+	}
+	measuredMB := float64(measured*len(value)) / 1e6
+	return measuredMB / time.Since(start).Seconds(), (cpuTime() - cpuAtStart).Seconds() * 1000 / measuredMB, nil
 }

@@ -1,5 +1,6 @@
 // The load for other brokers and for Highwater's Kafka listener. It runs the loops of `highwater bench produce` and
 // `highwater bench consume` on a temporary topic, and prints one JSON object with the same keys. Any error fails the run.
+// With -node, it runs a node of the minimal replicator instead.
 package main
 
 import (
@@ -15,6 +16,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 )
 
@@ -22,7 +24,7 @@ import (
 const timeout = 60 * time.Second
 
 var (
-	protocol   = flag.String("protocol", "", "kafka, nats, rabbitmq, rocketmq or artemis")
+	protocol   = flag.String("protocol", "", "kafka, nats, rabbitmq, rocketmq, artemis or minimal")
 	serverList = flag.String("servers", "", "addresses of the nodes, separated by commas")
 	partitions = flag.Int("partitions", 1, "partitions, streams or queues")
 	inflight   = flag.Int("inflight", 1, "records in flight")
@@ -31,6 +33,10 @@ var (
 	megabytes  = flag.Int("read", 0, "Kafka: megabytes to write and then read, instead of the closed loop")
 	linger     = flag.Duration("linger", 0, "Kafka: how long a batch waits for more records")
 	fsync      = flag.Bool("fsync", false, "Kafka: set flush.messages=1")
+
+	node              = flag.Int("node", -1, "minimal: run this node of -servers instead of the load; 0 is the leader")
+	certificate       = flag.String("certificate", "", "minimal: use TLS with the certificate and key in this file")
+	createCertificate = flag.Bool("create-certificate", false, "minimal: write the file of -certificate, and exit")
 
 	name  = fmt.Sprintf("compare-%d", time.Now().UnixNano())
 	value = bytes.Repeat([]byte("x"), 1024)
@@ -48,6 +54,7 @@ type topic interface {
 var protocols = map[string]func(servers []string) (topic, error){
 	"artemis":  createArtemis,
 	"kafka":    createKafka,
+	"minimal":  createMinimal,
 	"nats":     createNATS,
 	"rabbitmq": createRabbitMQ,
 	"rocketmq": createRocketMQ,
@@ -58,9 +65,18 @@ func main() {
 	flag.Parse()
 	// The client shares its cores with the brokers.
 	debug.SetGCPercent(800)
-	time.AfterFunc(*warmUp+*duration+timeout, func() { log.Fatal("timed out waiting for the broker") })
 
-	if err := run(); err != nil {
+	var err error
+	switch {
+	case *createCertificate:
+		err = writeCertificate(*certificate)
+	case *node >= 0:
+		err = serveMinimal(strings.Split(*serverList, ","), *node)
+	default:
+		time.AfterFunc(*warmUp+*duration+timeout, func() { log.Fatal("timed out waiting for the broker") })
+		err = run()
+	}
+	if err != nil {
 		log.Fatal(err)
 	}
 }
@@ -96,6 +112,7 @@ func produce(topic topic) (map[string]float64, error) {
 
 	start := time.Now().Add(*warmUp)
 	end := start.Add(*duration)
+	cpuAtStart, cpuAtEnd := cpuTimeAt(start), cpuTimeAt(end)
 	bySender := make([][]time.Duration, *inflight)
 	err := concurrently(*inflight, func(sender int) error {
 		for sent := time.Now(); sent.Before(end); {
@@ -120,8 +137,24 @@ func produce(topic topic) (map[string]float64, error) {
 		slices.Sort(latencies)
 		result["p50_ms"] = latencies[len(latencies)/2].Seconds() * 1000
 		result["p99_ms"] = latencies[len(latencies)*99/100].Seconds() * 1000
+		result["client_cpu_us_per_record"] = (<-cpuAtEnd - <-cpuAtStart).Seconds() * 1e6 / float64(len(latencies))
 	}
 	return result, nil
+}
+
+// cpuTime returns the user and system time of this process so far.
+func cpuTime() time.Duration {
+	var usage syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
+		log.Fatal(err)
+	}
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
+}
+
+func cpuTimeAt(moment time.Time) <-chan time.Duration {
+	result := make(chan time.Duration, 1)
+	time.AfterFunc(time.Until(moment), func() { result <- cpuTime() })
+	return result
 }
 
 // concurrently calls task(0) to task(count-1), waits for all, and returns one of their errors.

@@ -62,7 +62,8 @@ def to_sample(subject: Subject, case: Case, output: str, options: str = "") -> S
     """Parses the output of `highwater bench` or of the Go load."""
     figures: dict[str, Any] = json.loads(output)
     value = figures["second_read_mb_per_s" if case.kind is Kind.READ else "acks_per_s"]
-    return Sample(subject.name, case.name, value, figures.get("p50_ms"), figures.get("p99_ms"), options)
+    client_cpu = figures.get("client_cpu_ms_per_mb" if case.kind is Kind.READ else "client_cpu_us_per_record")
+    return Sample(subject.name, case.name, value, figures.get("p50_ms"), figures.get("p99_ms"), options, client_cpu)
 
 
 class Broker(ABC):

@@ -33,7 +33,7 @@ class Targets(unittest.TestCase):
 
     def test_best_durable_peer_has_the_best_median_and_is_replicated_and_synced(self):
         (verdict,) = verdicts(run_with("1x64", highwater=[400], nats=[50, 60, 999], rabbitmq=[100], kafka=[500], artemis=[600]))
-        self.assertEqual((verdict.reference.name, verdict.result, verdict.is_met), ("rabbitmq", 4, True))
+        self.assertEqual((verdict.compared_with.name, verdict.result, verdict.is_met), ("rabbitmq", 4, True))
         self.assertIn("Best durable peer: RabbitMQ (2 not measured)", report.verdict_row(verdict))
 
     def test_ratio_just_below_its_target_is_missed_and_not_rounded_up(self):
@@ -42,13 +42,13 @@ class Targets(unittest.TestCase):
 
     def test_reading_is_compared_with_kafka_and_the_baseline(self):
         found = verdicts(run_with("read", highwater=[900], listener=[600], kafka=[500], baseline=[500]))
-        outcomes = [(it.target.subject.name, it.reference.name, it.is_met) for it in found]
+        outcomes = [(it.target.subject.name, it.compared_with.name, it.is_met) for it in found]
         self.assertEqual(outcomes, [("highwater", "kafka", True), ("listener", "kafka", False), ("highwater", "baseline", False)])
 
     def test_idle_memory_has_an_upper_bound(self):
         self.assertEqual([verdicts(run_with("idle", highwater=[it]))[0].is_met for it in (32, 33)], [True, False])
 
-    def test_target_without_a_usable_reference_has_no_verdict(self):
+    def test_target_without_a_usable_peer_has_no_verdict(self):
         self.assertEqual(verdicts(run_with("1x1", highwater=[400], baseline=[0])), [])
 
 
@@ -58,7 +58,7 @@ class MinimalReplication(unittest.TestCase):
 
     def column(self):
         header, *rows = report.tables(self.results)["Targets"]
-        self.assertEqual(header[-1], "Minimal replication")
+        self.assertEqual(header[-1], "Minimal replication with TLS ÷ peer")
         return [(row[1], row[2], row[-1]) for row in rows if row[-1] != report.ABSENT]
 
     def test_column_has_the_ratio_with_tls_to_the_best_durable_peer_only(self):
@@ -83,7 +83,7 @@ class ClientCpu(unittest.TestCase):
             Sample("kafka", "read", 1, client_cpu=0.75),
             Sample("nats", "1x1000", 1, client_cpu=3),
         ]
-        self.assertEqual(report.tables(results)["CPU time of the client"], [
+        self.assertEqual(report.tables(results)["CPU time of the Kafka client"], [
             ["Subject", "1 × 1,000, µs per record", "12 × 1,000, µs per record", "Reading from memory, ms per MB"],
             ["Highwater, Kafka listener", "5.00", "–", "–"],
             ["Kafka, no fsync", "–", "–", "0.75"],
@@ -97,7 +97,7 @@ class ClientCpu(unittest.TestCase):
 
         page = report.as_markdown(Results.from_json(document))
         self.assertIn("| 3.00× | At least 5× | **missed** | – |", page)
-        self.assertNotIn("CPU time of the client", page)
+        self.assertNotIn("CPU time of the Kafka client", page)
 
 
 class Report(unittest.TestCase):

@@ -56,7 +56,7 @@ LISTENER = Subject("listener", "highwater", "Highwater, Kafka listener", MAJORIT
 BASELINE = Subject("baseline", "baseline", "Highwater, baseline", MAJORITY, (IDLE, produce(1, 1), produce(1, 1000), READ, MANY_PARTITIONS))
 KAFKA = Subject("kafka", "kafka", "Kafka, no fsync", "Not durable: in the page cache of three nodes", (*SATURATED, READ))
 MINIMAL_TLS = Subject("minimal-tls", "minimal-tls", "Minimal replication, TLS", MAJORITY, GRID[:3])
-# Not brokers: they only replicate and sync bytes, to show what the machine allows.
+# Not brokers: they only replicate and sync bytes, to estimate the machine's highest durable rate.
 MINIMAL = (Subject("minimal", "minimal", "Minimal replication, TCP", MAJORITY, GRID[:3]), MINIMAL_TLS)
 SUBJECTS = (
     HIGHWATER,

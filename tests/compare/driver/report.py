@@ -48,7 +48,7 @@ def figures(results: Results, cases: tuple[Case, ...], cell: Callable[[Summary],
 
 
 def client_cpu(results: Results) -> Table:
-    """Covers the Kafka client, which takes much of the CPU time that it shares with the nodes."""
+    """The Kafka client competes with the nodes for CPU time."""
     cases = (*SATURATED, READ)
     table = [["Subject", *(f"{column_title(case)}, µs per record" for case in SATURATED), f"{READ.title}, ms per MB"]]
     for subject in (LISTENER, KAFKA):
@@ -62,8 +62,8 @@ def client_cpu(results: Results) -> Table:
 def verdict_row(verdict: Verdict) -> list[str]:
     target = verdict.target
     against = "Best durable peer" if len(target.against) > 1 else "".join(it.title for it in target.against)
-    if len(target.against) > 1 and verdict.reference:
-        against += f": {verdict.reference.title}"
+    if len(target.against) > 1 and verdict.compared_with:
+        against += f": {verdict.compared_with.title}"
     if verdict.missing:
         against += f" ({len(verdict.missing)} not measured)"
 
@@ -86,10 +86,10 @@ def tables(results: Results) -> dict[str, Table]:
         "Acknowledgements per second, by partitions × records in flight": figures(results, produce, lambda it: f"{it.value:,.0f}"),
         "Latency in ms, p50 / p99": figures(results, produce, format_latency),
         "Reading and memory": figures(results, (READ, IDLE), lambda it: f"{it.value:,.0f}"),
-        "CPU time of the client": client_cpu(results),
+        "CPU time of the Kafka client": client_cpu(results),
         "Slowest and fastest round": figures(results, (*produce, READ), format_range),
         "Targets": [
-            ["Subject", "Case", "Against", "Result", "Target", "Verdict", "Minimal replication"],
+            ["Subject", "Case", "Against", "Result", "Target", "Verdict", "Minimal replication with TLS ÷ peer"],
             *(verdict_row(evaluate(it, results)) for it in TARGETS),
         ],
     }
@@ -145,7 +145,7 @@ def as_json(results: Results) -> str:
         {
             "subject": it.target.subject.name,
             "case": it.target.case.name,
-            "against": it.reference and it.reference.name,
+            "against": it.compared_with and it.compared_with.name,
             "not_measured": [subject.name for subject in it.missing],
             "at_least" if it.target.against else "at_most": it.target.bound,
             "result": it.result,

@@ -11,7 +11,7 @@ DURABLE_PEERS = tuple(it for it in SUBJECTS if it.is_durable_peer)
 class Target:
     subject: Subject
     case: Case
-    # The best of these is the reference, and `bound` is the lowest ratio to it. Without any, `bound` is the highest value.
+    # `bound` is the lowest ratio to the best of these. Without any, `bound` is the highest value.
     against: tuple[Subject, ...]
     bound: float
 
@@ -35,10 +35,10 @@ class Verdict:
     # The value or the ratio. It and `is_met` are absent if a side was not measured.
     result: float | None = None
     is_met: bool | None = None
-    reference: Subject | None = None
-    # References without a figure. One of them might have been the best.
+    compared_with: Subject | None = None
+    # Subjects of `against` without a figure. One of them might have been the best.
     missing: tuple[Subject, ...] = ()
-    # The ratio of minimal replication with TLS to the same reference, if that is the best durable peer.
+    # The ratio of minimal replication with TLS to `compared_with`, if that is the best durable peer.
     minimal_ratio: float | None = None
 
 
@@ -47,16 +47,16 @@ def evaluate(target: Target, results: Results) -> Verdict:
     if not target.against:
         return Verdict(target, own.value, own.value <= target.bound) if own else Verdict(target)
 
-    references = {subject: value for subject, value in results.medians(target.against, target.case).items() if value > 0}
-    if not references:
+    candidates = {subject: value for subject, value in results.medians(target.against, target.case).items() if value > 0}
+    if not candidates:
         return Verdict(target)
-    best = max(references, key=references.__getitem__)
-    missing = tuple(it for it in target.against if it not in references)
+    best = max(candidates, key=candidates.__getitem__)
+    missing = tuple(it for it in target.against if it not in candidates)
 
     # Minimal replication has no partitions, so its one figure stands for any number of them.
     minimal = results.summary(MINIMAL_TLS, produce(1, target.case.inflight))
-    minimal_ratio = minimal.value / references[best] if minimal and target.against == DURABLE_PEERS else None
+    minimal_ratio = minimal.value / candidates[best] if minimal and target.against == DURABLE_PEERS else None
     if not own:
         return Verdict(target, None, None, best, missing, minimal_ratio)
-    ratio = own.value / references[best]
+    ratio = own.value / candidates[best]
     return Verdict(target, ratio, ratio >= target.bound, best, missing, minimal_ratio)

@@ -1,4 +1,4 @@
-"""The minimal replicator, which is part of the Go load. It is not a broker, but a reference for what the machine allows."""
+"""The minimal replicator, which is part of the Go load. It is a reference, not a broker."""
 from plan import MINIMAL_TLS
 
 from .base import NODES, Broker, execute, find

@@ -1,5 +1,5 @@
-// Package replicator is a reference for what a machine allows: it stores a stream of bytes on two of three nodes before
-// it acknowledges them, and does nothing else. It has a fixed leader, and no checksums, index, reads or recovery.
+// Package replicator estimates a machine's highest rate of durable replication: it stores a stream of bytes on two of
+// three nodes before it acknowledges them. It has a fixed leader, and no checksums, index, reads or recovery.
 //
 // Bytes flow from the client to the leader and on to the followers without framing. In the other direction, each
 // acknowledgement is the number of the connection's bytes that are durable.

@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -142,6 +143,39 @@ func TestAcknowledgementStallsWhileAnyTwoNodesAreStopped(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+func TestRecordWaitsUntilItsLastByteIsAcknowledged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		near, leader := connect(t, nil)
+		client := NewClient(near, 1)
+		go client.Run()
+
+		var isAcknowledged atomic.Bool
+		go func() { isAcknowledged.Store(client.Send(0, []byte("record")) == nil) }()
+		length := uint64(len(must(leader.receive(make([]byte, 16)))))
+		for _, count := range []uint64{length - 1, length} {
+			if err := leader.sendCount(count); err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+			if isAcknowledged.Load() != (count == length) {
+				t.Errorf("acknowledged: %t after %d of %d bytes", isAcknowledged.Load(), count, length)
+			}
+		}
+	})
+}
+
+func TestRingReportsFailedSync(t *testing.T) {
+	// This device accepts writes and rejects syncs.
+	file := must(os.OpenFile(os.DevNull, os.O_WRONLY, 0))
+	defer file.Close()
+	store, createErr := NewRing(file, os.Getpagesize())
+	for _, err := range []error{createErr, store([]byte("record"))} {
+		if !errors.Is(err, syscall.EINVAL) {
+			t.Errorf("expected the error of the sync, got %v", err)
+		}
 	}
 }
 

@@ -351,9 +351,14 @@ fn evict_page_cache(_: &fs::File) -> io::Result<()> {
 
 fn write_gathered(file: &fs::File, gather: &mut Vec<u8>, mut position: u64, parts: &[Bytes]) -> io::Result<()> {
     let block = usize::try_from(BLOCK).expect("block size fits in usize");
-    gather.resize(GATHER_BUFFER_BYTES + block, 0);
+    let total: usize = parts.iter().map(Bytes::len).sum();
+    // The buffer grows only as far as the thread's writes need it, which keeps an idle node small.
+    let len = total.clamp(block, GATHER_BUFFER_BYTES).next_power_of_two();
+    if gather.len() < len + block {
+        *gather = vec![0; len + block];
+    }
     let skip = gather.as_ptr().align_offset(block);
-    let aligned = &mut gather[skip..skip + GATHER_BUFFER_BYTES];
+    let aligned = &mut gather[skip..skip + len];
 
     let mut filled = 0;
     let mut parts = parts.iter().map(|part| &part[..]).filter(|part| !part.is_empty());
@@ -494,6 +499,21 @@ mod tests {
     fn directory_fsync_error_is_ignored_only_if_it_means_fsync_is_unsupported() {
         for (code, ignored) in [(22, true), (95, true), (5, false), (28, false)] {
             assert_eq!(is_sync_unsupported(&io::Error::from_raw_os_error(code)), ignored, "{code}");
+        }
+    }
+
+    #[test]
+    fn gather_buffer_grows_with_the_largest_write_up_to_its_limit() {
+        let file = tempfile::tempfile().unwrap();
+        let mut gather = Vec::new();
+        for (len, buffered) in [(4_096, 4_096), (12_288, 16_384), (8_192, 16_384), (3 << 20, GATHER_BUFFER_BYTES)] {
+            let data = Bytes::from_iter((0..=250).cycle().skip(len % 251).take(len));
+            write_gathered(&file, &mut gather, 0, &[data.slice(..100), data.slice(100..)]).unwrap();
+
+            let mut written = vec![0; len];
+            std::os::unix::fs::FileExt::read_exact_at(&file, &mut written, 0).unwrap();
+            assert!(written == data, "{len} bytes");
+            assert_eq!(gather.len(), buffered + 4_096, "{len} bytes");
         }
     }
 

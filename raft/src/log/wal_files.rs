@@ -31,7 +31,10 @@ pub(super) const SPARES_MAX: usize = 2;
 /// Exclusive upper bound of WAL file sequence numbers. No directory reaches it, so adding one to a valid number cannot
 /// overflow.
 const SEQUENCE_UPPER_BOUND: u64 = 1 << 62;
-const ZERO_FILL_CHUNK_BYTES: usize = 1 << 20;
+/// Blocks per write that fills a spare with zeros. The thread that writes keeps a buffer of that size.
+const ZERO_FILL_BLOCKS: usize = 64;
+#[allow(clippy::cast_possible_truncation, reason = "a block has 4 KiB")]
+static ZERO_BLOCK: [u8; BLOCK as usize] = [0; _];
 pub(super) const NEWEST_FILE_MARKER_PATH: &str = "wal/newest";
 const MAGIC: u32 = 0x4e57_5748;
 /// Format version of the file `wal/newest`.
@@ -221,16 +224,11 @@ pub(super) async fn create_spare(disk: &dyn Disk, spares: &SpareFiles, name: u64
 
 async fn write_zeros(disk: &dyn Disk, path: &str, bytes: u64) -> io::Result<()> {
     let file = disk.open(path, true).await?;
-    let bytes = bytes.next_multiple_of(BLOCK);
-    let chunk_len =
-        |remaining: u64| usize::try_from(remaining).unwrap_or(ZERO_FILL_CHUNK_BYTES).min(ZERO_FILL_CHUNK_BYTES);
-    let zeros = Bytes::from(vec![0; chunk_len(bytes)]);
-    let mut position = 0;
-    while position < bytes {
-        let part = zeros.slice(..chunk_len(bytes - position));
-        let len = part.len() as u64;
-        file.write_blocks(position, &[part]).await?;
-        position += len;
+    let zeros = vec![Bytes::from_static(&ZERO_BLOCK); ZERO_FILL_BLOCKS];
+    let blocks = bytes.div_ceil(BLOCK);
+    for first in (0..blocks).step_by(ZERO_FILL_BLOCKS) {
+        let count = usize::try_from(blocks - first).unwrap_or(usize::MAX).min(ZERO_FILL_BLOCKS);
+        file.write_blocks(first * BLOCK, &zeros[..count]).await?;
     }
     file.sync().await
 }

@@ -118,6 +118,10 @@ class Report(unittest.TestCase):
         *_, own, peer = ElementTree.fromstring(chart.svg(self.results)).findall("{*}rect")
         self.assertAlmostEqual(int(own.get("width")) / int(peer.get("width")), 4, delta=0.1)
 
+    def test_legend_names_only_the_kinds_of_subjects_that_have_bars(self):
+        named = [it for it in chart.LEGEND.values() if f">{it}<" in chart.svg(self.results)]
+        self.assertEqual(named, ["Highwater", "Replicated and synced"])
+
     def test_run_without_samples_reports_every_target_as_not_measured(self):
         self.assertEqual(report.as_text(run_with("1x1")).count("not measured"), len(TARGETS))
 

@@ -47,12 +47,13 @@ def terminal(results: Results) -> str:
 
 def svg(results: Results) -> str:
     shapes, top = [], MARGIN
-    for index, (fill, meaning) in enumerate(LEGEND.items()):
+    remaining = panels(results)
+    used = {color(subject) for _, medians in remaining for subject in medians}
+    for index, fill in enumerate(it for it in LEGEND if it in used):
         left = MARGIN + index * 180
-        shapes += [bar(left, top, 12, fill), text(left + 18, top, meaning)]
+        shapes += [bar(left, top, 12, fill), text(left + 18, top, LEGEND[fill])]
     top += 2 * ROW_HEIGHT
 
-    remaining = panels(results)
     while row := remaining[:PANELS_PER_ROW]:
         for column, (case, medians) in enumerate(row):
             shapes += panel(MARGIN + column * PANEL_WIDTH, top, case, medians)

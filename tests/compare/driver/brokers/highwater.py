@@ -1,12 +1,23 @@
-"""`highwater dev` with its defaults. The native client is `highwater bench` of the same binary."""
+"""`highwater dev` with the WAL files of production. The native client is `highwater bench` of the same binary."""
 import hashlib
+import re
+import shutil
+import signal
 from pathlib import Path
 
 from plan import LISTENER, MANY_PARTITIONS, READ_MEGABYTES, Case, Kind, Subject
 from results import Sample
 
-from .base import TIMEOUT_SECONDS, Broker, Setup, execute, to_sample
+from .base import TIMEOUT_SECONDS, Broker, Failure, Setup, execute, to_sample
 from .kafka import linger_options
+
+
+def without_wal_file_size(config: str) -> str:
+    """Removes the small size of WAL files that `dev` writes into a node's config, so that the default applies."""
+    changed, count = re.subn(r"(?m)^wal_file_bytes = .*\n", "", config)
+    if count != 1:
+        raise Failure("the config of `highwater dev` does not set wal_file_bytes")
+    return changed
 
 
 class Highwater(Broker):
@@ -23,6 +34,18 @@ class Highwater(Broker):
         return f"{execute([self.binary, '--version']).split()[1]}, binary {digest[:8]}"
 
     def launch(self) -> None:
+        # `dev` has no option for the nodes' configs, so a first start only writes them.
+        self.start_dev()
+        (process,) = self.processes.values()
+        process.send_signal(signal.SIGINT)
+        process.wait(TIMEOUT_SECONDS)
+
+        for config in (self.data / "dev").glob("node-*.toml"):
+            config.write_text(without_wal_file_size(config.read_text()))
+            shutil.rmtree(config.with_suffix(""))
+        self.start_dev()
+
+    def start_dev(self) -> None:
         ports = ["--kafka-port", str(self.port), "--port", str(self.port + 10)]
         # `dev` writes a profile for other commands, which must not reach the user's own directory.
         self.spawn("dev", [self.binary, "dev", "--data-dir", self.data / "dev", "--no-restart", *ports], {"XDG_CONFIG_HOME": str(self.data)})

@@ -19,9 +19,12 @@
 //!   unless some of them were added together;
 //! - each record's outcome is reported exactly once; a closed window accepts no records.
 
+mod retries;
+mod timeouts;
+
 use super::receipt::{BatchWaiters, Destination, Outcome, OutcomeFuture, Receipt, UnreportedFailures};
 use crate::{
-    api::{Code, Produced, Refused},
+    api::{Produced, Refused},
     batch::{Batch, BuildError, Builder, Compression, Producer, Record, RecordHeader},
     client::{ProduceError, SendError, Topic, cluster::Route},
     limits,
@@ -39,18 +42,12 @@ use tokio::{
     time::Instant,
 };
 
-/// Number of consecutive `OutOfOrderSequence` rejections of the oldest batch after which sequence numbers restart under
-/// a new producer epoch.
-const OUT_OF_ORDER_ERRORS_MAX: u32 = 4;
-
 /// Longest time for which a batch waits for more records because the partition is busy with earlier batches. Each batch
 /// costs the cluster a log entry, which is far more than the cost of a record.
 const COALESCING_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// Largest sequence number; Kafka's numbers wrap from here to 0.
 const SEQUENCE_MAX: u32 = 0x7fff_ffff;
-/// Largest producer epoch that fits into a batch's header.
-const EPOCH_MAX: u16 = 0x7fff;
 
 /// Settings of batches and of their delivery.
 #[derive(Clone, Debug)]
@@ -449,292 +446,6 @@ impl SendWindow {
         Ok(())
     }
 
-    /// Applies the result of a batch's produce request. Results for abandoned batches are ignored.
-    pub(super) fn handle_result(&mut self, id: u64, from: Route, result: ProduceResult) -> Option<ResponseSummary> {
-        let index = self.entries.iter().position(|entry| entry.id == id && entry.in_flight)?;
-        let is_oldest = index == 0;
-        let entry = &mut self.entries[index];
-        entry.in_flight = false;
-
-        match result {
-            ProduceResult::Acked(produced) => {
-                self.out_of_order_errors = 0;
-                self.consecutive_holds = 0;
-                let duplicate = produced.duplicate;
-                if let Some(entry) = self.entries.remove(index) {
-                    self.resuming = Arc::downgrade(&entry.waiters);
-                    let _ = entry.outcome_sender.send(Outcome::Acked(produced));
-                }
-                Some(ResponseSummary::Acked { duplicate })
-            }
-            ProduceResult::Lost(reason) => {
-                self.mark_outcome_unknown(index, reason);
-                self.pause_sending(SendPauseReason::Reconnect);
-                None
-            }
-            ProduceResult::Rejected(rejection) => {
-                entry.last_error.clone_from(&rejection.message);
-                match rejection.code {
-                    Code::NotLeader | Code::UnknownPartition | Code::OutcomeUnknown => {
-                        let is_repeat = entry.rejected_by.replace(from) == Some(from);
-                        if rejection.code == Code::OutcomeUnknown {
-                            self.mark_outcome_unknown(index, rejection.message);
-                        }
-                        self.pause_sending(SendPauseReason::Reroute);
-                        return Some(ResponseSummary::NotLeader { is_repeat });
-                    }
-                    // A lagging node may not know the topic yet. If it was deleted, the next metadata refresh shows
-                    // that.
-                    Code::NotReady | Code::Overloaded | Code::DiskFull | Code::UnknownTopic => {
-                        self.pause_sending(SendPauseReason::Backoff)
-                    }
-                    Code::NoQuorum | Code::TimedOut | Code::Internal => {
-                        self.mark_outcome_unknown(index, rejection.message);
-                        self.pause_sending(SendPauseReason::Backoff);
-                    }
-                    Code::ShuttingDown => {
-                        self.mark_outcome_unknown(index, rejection.message);
-                        self.pause_sending(SendPauseReason::Reroute);
-                        return Some(ResponseSummary::NotLeader { is_repeat: false });
-                    }
-                    Code::OutOfOrderSequence => {
-                        self.out_of_order_errors += u32::from(is_oldest);
-                        let is_persistent = self.out_of_order_errors >= OUT_OF_ORDER_ERRORS_MAX;
-                        self.pause_sending(if is_persistent {
-                            SendPauseReason::BumpEpoch
-                        } else {
-                            SendPauseReason::Backoff
-                        });
-                    }
-                    Code::Offline => self.fail_unavailable(&rejection),
-                    Code::BatchTooLarge if entry.record_count() > 1 && !entry.is_atomic && !entry.maybe_appended => {
-                        entry.too_large = true;
-                        self.pause_sending(SendPauseReason::Split);
-                    }
-                    // For a later batch this only means that earlier ones are not in the log yet; for the first, the
-                    // partition has lost the producer's state.
-                    Code::UnknownProducer => self.pause_sending(if is_oldest {
-                        SendPauseReason::BumpEpoch
-                    } else {
-                        SendPauseReason::Backoff
-                    }),
-                    _ => {
-                        let maybe_appended = entry.maybe_appended;
-                        let topic = self.destination.topic.name.clone();
-                        let partition = self.destination.partition;
-                        self.fail(
-                            index,
-                            ProduceError::Refused { topic, partition, refused: rejection, maybe_appended },
-                        );
-                        if self.settings.idempotent {
-                            self.pause_sending(SendPauseReason::BumpEpoch);
-                        }
-                    }
-                }
-                None
-            }
-        }
-    }
-
-    /// Records that the outcome of a batch is unknown. An idempotent producer keeps the batch to send it again;
-    /// otherwise the batch fails.
-    fn mark_outcome_unknown(&mut self, index: usize, reason: String) {
-        if self.settings.idempotent {
-            let entry = &mut self.entries[index];
-            entry.maybe_appended = true;
-            entry.last_error = reason;
-        } else {
-            let topic = self.destination.topic.name.clone();
-            let partition = self.destination.partition;
-            self.fail(index, ProduceError::OutcomeUnknown { topic, partition, last: reason });
-        }
-    }
-
-    /// Fails all batches that are not in flight: the partition is offline or deleted.
-    pub(super) fn fail_unavailable(&mut self, rejection: &Refused) {
-        let mut has_sequence_gap = false;
-        for index in (0..self.entries.len()).rev().filter(|index| !self.entries[*index].in_flight).collect::<Vec<_>>() {
-            let entry = &self.entries[index];
-            has_sequence_gap |= entry.sequence.is_some();
-            let topic = self.destination.topic.name.clone();
-            let partition = self.destination.partition;
-            let rejection = rejection.clone();
-            let maybe_appended = entry.maybe_appended;
-            let error = match rejection.code {
-                Code::Offline => ProduceError::Offline { topic, partition, refused: rejection, maybe_appended },
-                _ => ProduceError::Refused { topic, partition, refused: rejection, maybe_appended },
-            };
-            self.fail(index, error);
-        }
-
-        if has_sequence_gap {
-            self.pause_sending(SendPauseReason::BumpEpoch);
-        }
-    }
-
-    fn pause_sending(&mut self, hold: SendPauseReason) {
-        if self.hold.is_none() {
-            self.consecutive_holds += 1;
-        }
-        self.hold = self.hold.max(Some(hold));
-    }
-
-    /// Ends the current hold once nothing is in flight; returns its reason, and the number of holds since the last
-    /// acknowledgement.
-    pub(super) fn try_resume_sending(&mut self) -> Option<(SendPauseReason, u32)> {
-        if self.in_flight() > 0 {
-            return None;
-        }
-
-        let hold = self.hold.take()?;
-        if hold == SendPauseReason::BumpEpoch {
-            self.bump_epoch();
-        }
-
-        for index in (0..self.entries.len()).rev().filter(|index| self.entries[*index].too_large).collect::<Vec<_>>() {
-            self.split(index);
-        }
-        Some((hold, self.consecutive_holds))
-    }
-
-    /// Splits a batch into two halves, which keep the sequence numbers of their records. No batch may be in flight.
-    fn split(&mut self, index: usize) {
-        let entry = &mut self.entries[index];
-        entry.too_large = false;
-        let BatchContent::Sealed(batch) = &entry.content else { return };
-
-        let records: Vec<_> =
-            batch.records().map(|record| record.expect("a batch built by this window is valid")).collect();
-        let split_index = records.len() / 2;
-        let (first, second) = records.split_at(split_index);
-        let split_index = u32::try_from(split_index).expect("a batch's record count fits in u32");
-
-        let producer = |skipped: u32| {
-            let ProducerIdentity { id, epoch } = self.identity?;
-            let sequence = entry.sequence?;
-            Some(Producer { id, epoch, sequence: sequence.wrapping_add(skipped) & SEQUENCE_MAX })
-        };
-        let compression = self.settings.compression.unwrap_or_default();
-        let batches = build_batch(first, compression, producer(0))
-            .and_then(|first| Ok([first, build_batch(second, compression, producer(split_index))?]));
-        let [first, second] = match batches {
-            Ok(batches) => batches,
-            Err(error) => {
-                self.fail(index, error.into());
-                return self.bump_epoch();
-            }
-        };
-
-        let permit = entry.permit.as_mut().and_then(|permit| permit.split(permit.num_permits() / 2));
-        let [(sender, future), (second_sender, second_future)] = [(), ()].map(|()| {
-            let (sender, future) = oneshot::channel();
-            (sender, future.shared())
-        });
-        let second_entry = PendingBatch {
-            content: BatchContent::Sealed(second),
-            sequence: entry.sequence.map(|sequence| sequence.wrapping_add(split_index) & SEQUENCE_MAX),
-            rejected_by: None,
-            last_error: entry.last_error.clone(),
-            permit,
-            outcome_sender: second_sender,
-            outcome_future: second_future.clone(),
-            waiters: entry.waiters.clone(),
-            ..*entry
-        };
-
-        entry.content = BatchContent::Sealed(first);
-        entry.outcome_future = future.clone();
-        let original = std::mem::replace(&mut entry.outcome_sender, sender);
-        let _ = original.send(Outcome::Split(split_index, [future, second_future]));
-        self.entries.insert(index + 1, second_entry);
-
-        // All batches get new consecutive ids, so that late responses to abandoned batches match none of them.
-        for entry in &mut self.entries {
-            entry.id = self.next_id;
-            self.next_id += 1;
-        }
-    }
-
-    fn bump_epoch(&mut self) {
-        if let Some(ProducerIdentity { id, epoch }) = self.identity {
-            self.identity = (epoch < EPOCH_MAX).then(|| ProducerIdentity { id, epoch: epoch + 1 });
-            self.needs_new_id |= self.identity.is_none();
-        }
-
-        self.next_sequence = 0;
-        self.out_of_order_errors = 0;
-
-        for index in (0..self.entries.len()).rev() {
-            if self.entries[index].maybe_appended {
-                let topic = self.destination.topic.name.clone();
-                let partition = self.destination.partition;
-                let last = self.entries[index].last_error.clone();
-                self.fail(index, ProduceError::OutcomeUnknown { topic, partition, last });
-            } else {
-                self.entries[index].sequence = None;
-            }
-        }
-    }
-
-    /// Stops waiting for the responses to all batches in flight, whose outcome is then unknown. Starts no hold, so
-    /// unacknowledged batches may be sent again at once.
-    pub(super) fn abandon_in_flight(&mut self, reason: &str) {
-        for index in (0..self.entries.len()).rev() {
-            if std::mem::take(&mut self.entries[index].in_flight) {
-                self.mark_outcome_unknown(index, reason.to_owned());
-            }
-        }
-    }
-
-    /// Records why sending is not possible now, as the last failure of the oldest batch.
-    pub(super) fn set_last_error(&mut self, reason: &str) {
-        if let Some(entry) = self.entries.front_mut() {
-            reason.clone_into(&mut entry.last_error);
-        }
-    }
-
-    /// Returns the timeout error that the oldest batch would get if it expired now; `None` unless that batch has
-    /// waited for `threshold` beyond its linger time.
-    pub(super) fn stall_error(&self, threshold: Duration, now: Instant) -> Option<ProduceError> {
-        let min_age = self.settings.linger.saturating_add(threshold);
-        let entry = self.entries.front().filter(|entry| now.duration_since(entry.created_at) >= min_age)?;
-        Some(self.timeout_error(entry, now))
-    }
-
-    fn timeout_error(&self, entry: &PendingBatch, now: Instant) -> ProduceError {
-        ProduceError::TimedOut {
-            topic: self.destination.topic.name.clone(),
-            partition: self.destination.partition,
-            waited: now.duration_since(entry.created_at),
-            sends: entry.attempts,
-            last: entry.last_error.clone(),
-            maybe_appended: entry.maybe_appended || entry.in_flight,
-        }
-    }
-
-    /// Fails batches whose delivery timeout has expired. If such a batch has a sequence number, numbering restarts,
-    /// and all other batches of unknown outcome fail too: sent again under new numbers, they could be in the log twice.
-    pub(super) fn expire(&mut self, now: Instant) {
-        let is_expired = |entry: &PendingBatch| now >= entry.created_at + self.settings.delivery_timeout;
-        let expired = self.entries.iter().take_while(|entry| is_expired(entry)).count();
-        let has_sequence_gap = self.entries.iter().take(expired).any(|entry| entry.sequence.is_some());
-        if expired == 0 {
-            return;
-        }
-
-        for index in (0..self.entries.len()).rev() {
-            let entry = &self.entries[index];
-            if index < expired || has_sequence_gap && (entry.maybe_appended || entry.in_flight) {
-                self.fail(index, self.timeout_error(entry, now));
-            }
-        }
-
-        if has_sequence_gap {
-            self.hold = self.hold.filter(|hold| *hold != SendPauseReason::BumpEpoch);
-            self.bump_epoch();
-        }
-    }
-
     fn fail(&mut self, index: usize, error: ProduceError) {
         if let Some(entry) = self.entries.remove(index) {
             let _ = entry.outcome_sender.send(self.unreported.failed_outcome(error));
@@ -748,22 +459,6 @@ impl SendWindow {
     /// Whether sending is suspended by a hold.
     pub(super) fn is_sending_paused(&self) -> bool {
         self.hold.is_some()
-    }
-
-    /// Time at which the oldest request without a response was sent.
-    pub(super) fn oldest_sent_at(&self) -> Option<Instant> {
-        self.entries.iter().find(|entry| entry.in_flight).map(|entry| entry.sent_at)
-    }
-
-    /// Returns when to check for timeouts next: the oldest record's deadline, or in an empty window that of a record
-    /// added now.
-    pub(super) fn next_expiry_check(&self, now: Instant) -> Instant {
-        self.expires_at().unwrap_or(now + self.settings.delivery_timeout)
-    }
-
-    /// Returns when the delivery timeout of the oldest batch ends; `None` in an empty window.
-    pub(super) fn expires_at(&self) -> Option<Instant> {
-        self.entries.front().map(|entry| entry.created_at + self.settings.delivery_timeout)
     }
 }
 

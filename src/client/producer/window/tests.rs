@@ -1,8 +1,9 @@
 //! Tests of how a producer's window (its unacknowledged batches for one partition) handles rejections, timeouts and
 //! late responses.
 
-use super::*;
+use super::{retries::EPOCH_MAX, *};
 use crate::{
+    api::Code,
     client::Topic,
     types::{NodeId, TopicId},
 };

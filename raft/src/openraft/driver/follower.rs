@@ -1,0 +1,266 @@
+//! The election driver on a follower: whether its leader is alive, and when it campaigns.
+
+use super::{ElectionDriver, ElectionState, LivenessMap, find_leader, is_suspected};
+use crate::{
+    GroupId, NodeId, ReplicaId,
+    group::{Member, Role},
+    observe,
+    openraft::instance::Instance,
+    transport::detector::State,
+};
+use ::openraft::ServerState;
+use highwater_util::Backoff;
+use openraft_rt::WatchReceiver;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
+
+/// Number of election attempts after which the delays between attempts get random jitter.
+const ATTEMPTS_WITHOUT_JITTER: u32 = 4;
+
+impl ElectionDriver {
+    pub(super) async fn step_follower(
+        &mut self,
+        instance: &Instance,
+        now: Instant,
+        role: &Role,
+        liveness: &LivenessMap,
+    ) -> Option<Instant> {
+        if !self.may_campaign(instance, role) {
+            self.clear_election(instance);
+            return None;
+        }
+
+        let rank_delay = match self.leader_status(now, role, liveness) {
+            LeaderStatus::Alive => {
+                self.campaigns_first = false;
+                self.clear_election(instance);
+                return None;
+            }
+            LeaderStatus::Leaving { until } => {
+                self.clear_election(instance);
+                return Some(until);
+            }
+            LeaderStatus::Unknown { until } => {
+                let next =
+                    self.leader_requested_at.map_or(now, |requested_at| requested_at + self.timing().heartbeat_min);
+                if now >= next {
+                    self.leader_requested_at = Some(now);
+                    find_leader(&self.replica, role);
+                }
+                return Some(until.min(next.max(now) + self.timing().heartbeat_min));
+            }
+            LeaderStatus::Dead if self.campaigns_first => Duration::ZERO,
+            LeaderStatus::Dead => self.campaign_rank(role, liveness) * self.backoff.scale(self.timing().rank_step),
+        };
+
+        let lease = self.timing().election_max;
+        let yields_to_first = self.is_newly_bootstrapped() && !self.campaigns_first;
+        let default_lease_end = if yields_to_first { self.opened_at + lease } else { self.opened_at };
+        let lease_end =
+            self.replica.shared.leader_contact().map_or(default_lease_end, |contact| contact.received_at + lease);
+
+        let campaigning = instance.raft.server_metrics().borrow_watched().state == ServerState::Candidate;
+        // A new term without a leader means that another replica campaigns, most likely the target of a leadership
+        // transfer. It has passed a pre-vote, and campaigning against it now would end its term.
+        let has_rival = !campaigning && self.previous_term.is_some_and(|seen| seen < role.term);
+        let request_timeout = self.backoff.scale(self.timing().heartbeat);
+        let head_start = if has_rival { request_timeout } else { Duration::ZERO };
+        let base = now.max(lease_end) + head_start;
+
+        let fallback_delay = self.backoff.scale(self.timing().backstop);
+        let election = self.election.get_or_insert(ElectionState {
+            leaderless_since: base,
+            rank_delay_start: base,
+            term: role.term,
+            next_attempt: None,
+            term_before_attempt: None,
+            attempts: 0,
+        });
+        if election.term != role.term {
+            election.term = role.term;
+            election.rank_delay_start = now + head_start;
+        }
+
+        // A running campaign gets one request timeout before the next starts.
+        let mut due = election.rank_delay_start + if campaigning { request_timeout } else { rank_delay };
+        let fallback = election.leaderless_since + fallback_delay;
+        due = election.next_attempt.map_or(due, |next| due.max(next));
+        if now >= due {
+            // The term rises only after a majority has granted a pre-vote.
+            if campaigning && election.term_before_attempt.is_some_and(|term| term < role.term) {
+                observe::reached("split vote");
+            }
+            election.term_before_attempt = Some(role.term);
+
+            let timing = &self.replica.shared.options.timing;
+            let delay_max = self.backoff.scale(timing.election_min);
+            let delay = Backoff::new(timing.retry, delay_max).delay(election.attempts.min(8));
+            // Jitter keeps two candidates from splitting the vote repeatedly. The first attempts need none: they meet
+            // unexpired leases.
+            let jitter_max = if election.attempts < ATTEMPTS_WITHOUT_JITTER { Duration::ZERO } else { delay };
+            let jitter_max_us = u64::try_from(jitter_max.as_micros()).unwrap_or(u64::MAX);
+            due = now + delay + Duration::from_micros(self.replica.env.random_below(jitter_max_us));
+            election.next_attempt = Some(due);
+            election.attempts = election.attempts.saturating_add(1);
+
+            tracing::debug!(
+                group = %self.replica.shared.group,
+                term = role.term,
+                attempt = election.attempts,
+                "starting election"
+            );
+            let _ = instance.raft.trigger().elect(true).await;
+        }
+
+        if now >= fallback && !self.fallback_timer_enabled {
+            tracing::warn!(
+                raft_group = %self.replica.shared.log.name(),
+                term = role.term,
+                "Raft group has no leader; enabling the fallback election timer"
+            );
+            instance.raft.runtime_config().tick(true);
+            self.fallback_timer_enabled = true;
+        }
+
+        // Wake up in time to switch openraft's own timer on, even if this replica's next attempt is later.
+        Some(if self.fallback_timer_enabled { due } else { due.min(fallback) })
+    }
+
+    /// Whether this replica may campaign: it is a voter in the newest or in the last committed membership. The latter
+    /// matters for a leader that removed itself: it may be the only replica left with the entry that removes it, and no
+    /// candidate without that entry can win.
+    fn may_campaign(&self, instance: &Instance, role: &Role) -> bool {
+        let me = self.replica.shared.replica;
+        let metrics = instance.raft.server_metrics();
+        role.members.get(&me).is_some_and(|member| member.voter)
+            || metrics.borrow_watched().committed_membership_config.membership().voter_ids().any(|voter| voter == me)
+    }
+
+    pub(super) fn leader_status(&self, now: Instant, role: &Role, liveness: &LivenessMap) -> LeaderStatus {
+        if self.deposed_term.is_some_and(|deposed| role.term <= deposed) {
+            return LeaderStatus::Dead;
+        }
+
+        let grace_end = self.opened_at + self.timing().suspicion;
+        let contact_in_term = self.replica.shared.leader_contact().filter(|contact| contact.term == role.term);
+        match (role.leader, contact_in_term) {
+            // This replica has just started: a live leader will respond to `FindLeader` with a heartbeat.
+            (_, None)
+                if now < grace_end
+                    && role.members.values().filter(|member| member.voter).count() > 1
+                    && !self.is_newly_bootstrapped() =>
+            {
+                LeaderStatus::Unknown { until: grace_end }
+            }
+            (Some((_, node)), _) if is_suspected(liveness, node) => LeaderStatus::Dead,
+            (Some((leader, node)), Some(contact)) => {
+                let boot = liveness.get(&node).and_then(|peer| peer.boot);
+                let restarted = contact.boot.is_some() && boot.is_some() && contact.boot != boot;
+                let until = contact.received_at + self.timing().election_max;
+                match role.members.contains_key(&leader) {
+                    _ if restarted => LeaderStatus::Dead,
+                    true => LeaderStatus::Alive,
+                    false if now < until => LeaderStatus::Leaving { until },
+                    false => LeaderStatus::Dead,
+                }
+            }
+            _ => LeaderStatus::Dead,
+        }
+    }
+
+    /// Whether the group was only just created: its log holds no more than the initial membership.
+    fn is_newly_bootstrapped(&self) -> bool {
+        self.replica.shared.log.last().is_none_or(|last| last.index == 0)
+    }
+
+    pub(super) fn campaign_rank(&self, role: &Role, liveness: &LivenessMap) -> u32 {
+        let shared = &self.replica.shared;
+        let is_live = |node: NodeId| {
+            node == shared.net.node || liveness.get(&node).is_some_and(|peer| peer.state == State::Alive)
+        };
+        let is_full = |node: NodeId| shared.net.full_nodes.contains(node);
+
+        // Voters with a full disk come after all others.
+        let is_peer_of_same_kind = |node: NodeId| is_live(node) && is_full(node) == is_full(shared.net.node);
+        let rank = campaign_rank(shared.group, shared.replica, &role.members, is_peer_of_same_kind);
+        let with_space =
+            role.members.values().filter(|member| member.voter && is_live(member.node) && !is_full(member.node));
+        let preferred = if is_full(shared.net.node) { with_space.count() } else { 0 };
+        rank.saturating_add(u32::try_from(preferred).unwrap_or(u32::MAX))
+    }
+}
+
+/// Counts the live voters that campaign before `replica`. The order is that of replica ids, rotated by the group id.
+fn campaign_rank(
+    group: GroupId,
+    replica: ReplicaId,
+    members: &BTreeMap<ReplicaId, Member>,
+    is_live: impl Fn(NodeId) -> bool,
+) -> u32 {
+    let voters: Vec<_> = members.iter().filter(|(_, member)| member.voter).collect();
+    let first = usize::try_from(group.0 % u64::try_from(voters.len().max(1)).unwrap_or(1)).unwrap_or(0);
+    let order = voters.iter().cycle().skip(first).take(voters.len());
+    let preceding = order.take_while(|(other, _)| **other != replica).filter(|(_, member)| is_live(member.node));
+    u32::try_from(preceding.count()).unwrap_or(u32::MAX)
+}
+
+/// A follower's view of the leader.
+pub(super) enum LeaderStatus {
+    Alive,
+    /// The leader is no longer a member of the group: it is about to step down, and counts as dead from `until`, when
+    /// its lease ends.
+    Leaving {
+        until: Instant,
+    },
+    /// This replica has just started and has received no message from a leader yet.
+    Unknown {
+        until: Instant,
+    },
+    Dead,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns members 1..=n, each on the node of its own number; the last is a learner.
+    fn members(n: u32) -> BTreeMap<ReplicaId, Member> {
+        (1..=n).map(|id| (ReplicaId(id.into()), Member { node: NodeId(id), voter: id < n })).collect()
+    }
+
+    fn ranks(group: u64, n: u32, is_live: impl Fn(NodeId) -> bool) -> Vec<u32> {
+        let members = members(n);
+        let voters = (1..n).map(|id| campaign_rank(GroupId(group), ReplicaId(id.into()), &members, &is_live));
+        voters.collect()
+    }
+
+    #[test]
+    fn voters_start_elections_in_replica_id_order_rotated_by_raft_group_id() {
+        let all_live = |_| true;
+        assert_eq!(ranks(0, 4, all_live), [0, 1, 2]);
+        assert_eq!(ranks(1, 4, all_live), [2, 0, 1]);
+        assert_eq!(ranks(2, 4, all_live), [1, 2, 0]);
+        assert_eq!(ranks(3, 4, all_live), ranks(0, 4, all_live));
+        assert_eq!(ranks(7, 6, all_live), [3, 4, 0, 1, 2]);
+    }
+
+    #[test]
+    fn order_of_election_candidates_excludes_dead_voters() {
+        let all_except = |dead: u32| move |node: NodeId| node != NodeId(dead);
+        assert_eq!(
+            ranks(0, 4, all_except(1)),
+            [0, 0, 1],
+            "a replica has a rank even if its own node is considered dead"
+        );
+        assert_eq!(ranks(1, 4, all_except(3))[..2], [1, 0]);
+        assert_eq!(ranks(0, 6, |node| node.0 > 3)[3..], [0, 1]);
+    }
+
+    #[test]
+    fn order_of_election_candidates_excludes_learners() {
+        let voter = |id: u64| Member { node: NodeId(9), voter: id != 2 };
+        let members = (1..=3).map(|id| (ReplicaId(id), voter(id))).collect();
+        assert_eq!(campaign_rank(GroupId(0), ReplicaId(3), &members, |_| true), 1);
+        assert_eq!(campaign_rank(GroupId(0), ReplicaId(5), &BTreeMap::new(), |_| true), 0);
+    }
+}

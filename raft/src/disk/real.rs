@@ -349,8 +349,14 @@ fn evict_page_cache(_: &fs::File) -> io::Result<()> {
     Ok(())
 }
 
+/// Writes `parts` from memory that is aligned to [`BLOCK`], as direct I/O requires: through `gather`, unless they all are.
 fn write_gathered(file: &fs::File, gather: &mut Vec<u8>, mut position: u64, parts: &[Bytes]) -> io::Result<()> {
     let block = usize::try_from(BLOCK).expect("block size fits in usize");
+    if parts.iter().all(|part| part.as_ptr().addr() % block == 0 && part.len() % block == 0) {
+        let mut slices: Vec<_> = parts.iter().filter(|part| !part.is_empty()).map(|part| IoSlice::new(part)).collect();
+        return write_all(file, position, &mut slices);
+    }
+
     let total: usize = parts.iter().map(Bytes::len).sum();
     // The buffer grows only as far as the thread's writes need it, which keeps an idle node small.
     let len = total.clamp(block, GATHER_BUFFER_BYTES).next_power_of_two();
@@ -515,6 +521,23 @@ mod tests {
             assert!(written == data, "{len} bytes");
             assert_eq!(gather.len(), buffered + 4_096, "{len} bytes");
         }
+    }
+
+    #[test]
+    fn aligned_parts_are_written_without_the_gather_buffer() {
+        let memory = Bytes::from_iter((0..=250).cycle().take(3 * 4_096));
+        let skip = memory.as_ptr().align_offset(4_096);
+        let blocks = [0, 4_096].map(|start| memory.slice(skip + start..skip + start + 4_096));
+        let parts: Vec<Bytes> = blocks.into_iter().cycle().take(IOVECS_MAX + 1).collect();
+
+        let file = tempfile::tempfile().unwrap();
+        let mut gather = Vec::new();
+        write_gathered(&reopen_direct(&file).unwrap_or(file.try_clone().unwrap()), &mut gather, 4_096, &parts).unwrap();
+
+        let mut written = vec![0; parts.len() * 4_096];
+        std::os::unix::fs::FileExt::read_exact_at(&file, &mut written, 4_096).unwrap();
+        assert!(written == parts.concat());
+        assert_eq!(gather.capacity(), 0);
     }
 
     #[test]

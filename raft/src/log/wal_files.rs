@@ -31,10 +31,8 @@ pub(super) const SPARES_MAX: usize = 2;
 /// Exclusive upper bound of WAL file sequence numbers. No directory reaches it, so adding one to a valid number cannot
 /// overflow.
 const SEQUENCE_UPPER_BOUND: u64 = 1 << 62;
-/// Blocks per write that fills a spare with zeros. The thread that writes keeps a buffer of that size.
-const ZERO_FILL_BLOCKS: usize = 64;
-#[allow(clippy::cast_possible_truncation, reason = "a block has 4 KiB")]
-static ZERO_BLOCK: [u8; BLOCK as usize] = [0; _];
+/// Blocks per write that fills a spare with zeros.
+const ZERO_FILL_BLOCKS: usize = 256;
 pub(super) const NEWEST_FILE_MARKER_PATH: &str = "wal/newest";
 const MAGIC: u32 = 0x4e57_5748;
 /// Format version of the file `wal/newest`.
@@ -223,8 +221,14 @@ pub(super) async fn create_spare(disk: &dyn Disk, spares: &SpareFiles, name: u64
 }
 
 async fn write_zeros(disk: &dyn Disk, path: &str, bytes: u64) -> io::Result<()> {
+    /// Aligned, so that the disk needs no buffer to write it.
+    #[repr(align(4096))]
+    struct Block([u8; 4096]);
+    const { assert!(size_of::<Block>() as u64 == BLOCK) };
+    static ZEROS: Block = Block([0; _]);
+
     let file = disk.open(path, true).await?;
-    let zeros = vec![Bytes::from_static(&ZERO_BLOCK); ZERO_FILL_BLOCKS];
+    let zeros = vec![Bytes::from_static(&ZEROS.0); ZERO_FILL_BLOCKS];
     let blocks = bytes.div_ceil(BLOCK);
     for first in (0..blocks).step_by(ZERO_FILL_BLOCKS) {
         let count = usize::try_from(blocks - first).unwrap_or(usize::MAX).min(ZERO_FILL_BLOCKS);

@@ -15,7 +15,8 @@
 //! measured right before. `entries_per_s` and `flushes_per_s` (of the leader's disk) show how requests were batched.
 //!
 //! The first process is node 1. The others print `DATA CONTROL` (their addresses), read one line `NODE DATA CONTROL …`
-//! that lists all nodes, print `open`, and exit when their standard input closes.
+//! that lists all nodes, open a Raft group and print `open` for each further line with its number, and exit when their
+//! standard input closes.
 
 #![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
@@ -235,8 +236,15 @@ async fn run_follower(arguments: &Arguments, directory: &Path) -> Fallible {
     std::io::stdin().read_line(&mut line)?;
     node.set_peers(&line)?;
 
-    for number in 0..arguments.groups {
-        let (_, mut events) = node.open_group(arguments, arguments.node, number).await?;
+    let (sender, mut lines) = mpsc::unbounded_channel();
+    node.env.spawn_thread("stdin", move || {
+        Box::pin(async move {
+            let _ = std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.send(line));
+        })
+    })?;
+
+    while let Some(number) = lines.recv().await {
+        let (_, mut events) = node.open_group(arguments, arguments.node, number.parse()?).await?;
         node.env.spawn_local(async move {
             let mut counter = CommandCounter::default();
             while let Some(event) = events.recv().await {
@@ -250,18 +258,8 @@ async fn run_follower(arguments: &Arguments, directory: &Path) -> Fallible {
                 }
             }
         });
+        println!("open");
     }
-
-    println!("open");
-
-    let (sender, mut stdin_closed) = mpsc::unbounded_channel::<()>();
-    node.env.spawn_thread("stdin", move || {
-        Box::pin(async move {
-            let _ = std::io::stdin().read_line(&mut String::new());
-            drop(sender);
-        })
-    })?;
-    let _ = stdin_closed.recv().await;
 
     node.host.shutdown().await;
     Ok(())
@@ -279,13 +277,17 @@ impl Follower {
         let mut process = std::process::Command::new(std::env::current_exe()?)
             .arg("--follower")
             .arg(directory)
-            .args(["--node", &node.to_string(), "--groups", &arguments.groups.to_string()])
+            .args(["--node", &node.to_string(), "--nodes", &arguments.nodes.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
         let stdin = process.stdin.take();
         let stdout = BufReader::new(process.stdout.take().ok_or("follower stdout is not piped")?);
         Ok(Follower { process, stdin, stdout })
+    }
+
+    fn write_line(&mut self, line: &str) -> Fallible {
+        Ok(writeln!(self.stdin.as_mut().ok_or("follower stdin is not piped")?, "{line}")?)
     }
 
     fn read_line(&mut self) -> Fallible<String> {
@@ -343,12 +345,16 @@ async fn run_benchmark(arguments: &Arguments) -> Fallible {
     }
     node.set_peers(&node_list)?;
     for follower in &mut followers {
-        writeln!(follower.stdin.as_mut().ok_or("follower stdin is not piped")?, "{node_list}")?;
-        follower.read_line()?;
+        follower.write_line(&node_list)?;
     }
 
     let mut leaders = Vec::new();
     for number in 0..arguments.groups {
+        // One Raft group at a time: followers that wait longer than a lease for node 1 elect one of themselves.
+        for follower in &mut followers {
+            follower.write_line(&number.to_string())?;
+            follower.read_line()?;
+        }
         let (group, events) = node.open_group(arguments, 1, number).await?;
         group.campaign_first();
         let (workloads, workload_receiver) = mpsc::unbounded_channel();

@@ -8,7 +8,8 @@
 //! under `TMPDIR` that is removed at the end). The first process leads every Raft group and runs a closed loop: a total
 //! of `inflight` requests of `size` bytes, each sent again when it is acknowledged. Requests are batched into entries
 //! as in the broker: at most one proposal per Raft group is not yet handed to the log's writer, and all queued requests
-//! join the next. A request is acknowledged in `Committed`: on disk on a majority, and applied.
+//! join the next. A request is acknowledged in `Committed`: on disk on a majority, and applied. Each request keeps to
+//! one Raft group, so at most `inflight` of them are busy.
 //!
 //! Prints one JSON line per workload, with the same keys as the comparison with other brokers. `raw_p50_us` and
 //! `raw_p99_us` time one write and one `fdatasync` of a frame of that size over a zero-filled file on the same disk,
@@ -56,6 +57,7 @@ type Fallible<T = ()> = Result<T, Box<dyn Error>>;
 const CLUSTER_NAME: &str = "bare";
 /// Payload bytes of one entry, unless one request is larger.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// File size and number of writes of the disk probe.
 const PROBE_FILE_BYTES: u64 = 64 << 20;
 const PROBE_WRITES: usize = 1000;
@@ -361,7 +363,8 @@ async fn run_benchmark(arguments: &Arguments) -> Fallible {
         let mut role = group.role();
         let leader = Leader::new(group, node.env.clone());
         node.env.spawn_local(leader.run(events, workload_receiver));
-        role.wait_for(|role| role.ready).await?;
+        let elected = tokio::time::timeout(ELECTION_TIMEOUT, role.wait_for(|role| role.ready)).await;
+        elected.map_err(|_| format!("node 1 did not become the leader of Raft group {number}; run it again"))??;
         leaders.push(workloads);
     }
 

@@ -52,11 +52,10 @@ fn measure(cipher_suite: CipherSuite) -> Fallible {
 
     let socket = bind()?;
     let address = socket.local_addr()?;
-    std::thread::scope(|scope| {
-        let sender = scope.spawn(|| block_on(send(socket, server)));
-        block_on(receive(address, client, cipher_suite))?;
-        sender.join().map_err(|_| "the sender panicked")?
-    })
+    #[allow(clippy::disallowed_methods, reason = "the benchmark is not simulated")]
+    let sender = std::thread::spawn(|| block_on(send(socket, server)));
+    block_on(receive(address, client, cipher_suite))?;
+    sender.join().map_err(|_| "the sender panicked")?
 }
 
 fn block_on(task: impl Future<Output = Fallible>) -> Fallible {
@@ -109,7 +108,10 @@ async fn send(socket: UdpSocket, config: ServerConfig) -> Fallible {
 }
 
 async fn receive(address: SocketAddr, config: ClientConfig, cipher_suite: CipherSuite) -> Fallible {
-    let endpoint = endpoint(bind()?, None)?;
+    let socket = bind()?;
+    // The system may grant less than was requested, which lowers the rate.
+    let buffer_bytes = socket2::SockRef::from(&socket).recv_buffer_size()?;
+    let endpoint = endpoint(socket, None)?;
     let connection = endpoint.connect_with(config, address, "localhost")?.await?;
 
     for _ in 0..TRANSFERS {
@@ -122,7 +124,9 @@ async fn receive(address: SocketAddr, config: ClientConfig, cipher_suite: Cipher
             bytes += chunk.bytes.len();
         }
         let mb_per_s = bytes as f64 / 1e6 / started.elapsed().as_secs_f64();
-        println!(r#"{{"cipher_suite":"{cipher_suite:?}","mb_per_s":{mb_per_s:.0}}}"#);
+        println!(
+            r#"{{"cipher_suite":"{cipher_suite:?}","socket_buffer_bytes":{buffer_bytes},"mb_per_s":{mb_per_s:.0}}}"#
+        );
     }
 
     connection.close(0_u32.into(), b"done");

@@ -1,10 +1,11 @@
-"""How the driver configures brokers and reads their output, without starting one. `check` runs these tests."""
+"""How the driver configures brokers and reads their output, without a real one. `check` runs these tests."""
+import sys
 import tempfile
 import unittest
 from pathlib import Path
 
 from brokers.base import Failure, Setup, to_sample
-from brokers.highwater import without_wal_file_size
+from brokers.highwater import Highwater, without_wal_file_size
 from brokers.minimal import Minimal
 from plan import LISTENER, READ, produce
 
@@ -21,6 +22,27 @@ class Configuration(unittest.TestCase):
         with tempfile.TemporaryDirectory() as work:
             options = [Minimal(name, Setup(Path(work), 0)).tls_options for name in ("minimal", "minimal-tls")]
             self.assertEqual(options, [[], [f"-certificate={work}/minimal-tls/data/certificate.pem"]])
+
+
+class FirstStartOfDev(unittest.TestCase):
+    def broker_with(self, on_interrupt):
+        work = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        broker = Highwater("highwater", Setup(work, 0), work / "mock")
+        self.addCleanup(broker.stop)
+        ready = f"kafka {','.join(broker.servers)}"
+        handler = f"signal.signal(signal.SIGINT, {on_interrupt})"
+        broker.binary.write_text(f"#!{sys.executable}\nimport signal, sys, time\n{handler}\nprint({ready!r}, flush=True)\ntime.sleep(60)\n")
+        broker.binary.chmod(0o755)
+        broker.data.mkdir()
+        return broker
+
+    def test_dev_that_does_not_stop_fails_only_its_subject(self):
+        broker = self.broker_with("signal.SIG_IGN")
+        broker.start_dev()
+        self.assertRaises(Failure, broker.interrupt_dev, 0.1)
+
+    def test_dev_without_node_configs_is_not_measured(self):
+        self.assertRaises(FileNotFoundError, self.broker_with("lambda *_: sys.exit(0)").launch)
 
 
 class Output(unittest.TestCase):

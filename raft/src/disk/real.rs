@@ -349,7 +349,8 @@ fn evict_page_cache(_: &fs::File) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes `parts` from memory that is aligned to [`BLOCK`], as direct I/O requires: through `gather`, unless they all are.
+/// Writes `parts` from memory that is aligned to [`BLOCK`], as direct I/O requires. Copies them through `gather` unless
+/// every part is aligned.
 fn write_gathered(file: &fs::File, gather: &mut Vec<u8>, mut position: u64, parts: &[Bytes]) -> io::Result<()> {
     let block = usize::try_from(BLOCK).expect("block size fits in usize");
     if parts.iter().all(|part| part.as_ptr().addr() % block == 0 && part.len() % block == 0) {

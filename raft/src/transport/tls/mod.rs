@@ -35,7 +35,7 @@ pub const ALPN: &[u8] = b"highwater-peer/1";
 /// Maximum length of a cluster's name, in bytes.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 40;
 
-/// Returns ring's algorithms with AES-128-GCM as the preferred cipher suite, since it takes the least CPU time per byte.
+/// Returns ring's algorithms with AES-128-GCM as the preferred cipher suite, since it is faster than AES-256-GCM.
 fn crypto_provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);

@@ -3,12 +3,14 @@ import hashlib
 import re
 import shutil
 import signal
+import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 from plan import LISTENER, MANY_PARTITIONS, READ_MEGABYTES, Case, Kind, Subject
 from results import Sample
 
-from .base import TIMEOUT_SECONDS, Broker, Failure, Setup, execute, to_sample
+from .base import NODES, TIMEOUT_SECONDS, Broker, Failure, Setup, execute, to_sample
 from .kafka import linger_options
 
 
@@ -36,14 +38,20 @@ class Highwater(Broker):
     def launch(self) -> None:
         # `dev` has no option for the nodes' configs, so a first start only writes them.
         self.start_dev()
-        (process,) = self.processes.values()
-        process.send_signal(signal.SIGINT)
-        process.wait(TIMEOUT_SECONDS)
-
-        for config in (self.data / "dev").glob("node-*.toml"):
+        self.interrupt_dev(TIMEOUT_SECONDS)
+        for node in NODES:
+            config = self.data / f"dev/node-{node + 1}.toml"
             config.write_text(without_wal_file_size(config.read_text()))
             shutil.rmtree(config.with_suffix(""))
         self.start_dev()
+
+    def interrupt_dev(self, timeout: float) -> None:
+        (process,) = self.processes.values()
+        process.send_signal(signal.SIGINT)
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(timeout)
+        if process.returncode != 0:
+            raise Failure(f"`highwater dev` did not stop in order; see the logs in {self.home}")
 
     def start_dev(self) -> None:
         ports = ["--kafka-port", str(self.port), "--port", str(self.port + 10)]

@@ -207,6 +207,10 @@ async fn load_restart_checkpoint(
         Ok(stored) => stored,
         Err(reason) => return Ok(Err(reason)),
     };
+    // Release `70eead6` could save a checkpoint beyond the recorded segments while it shut down. It is ignored, because
+    // the entries in between get their stamps only by being applied again.
+    let skips_entries = |stored: &super::Checkpoint| state.moved < Some(stored.last) && Some(stored.last) <= state.last;
+    let stored = stored.filter(|stored| !skips_entries(stored) || Bug::CheckpointAhead.is_injected());
     state.restart_checkpoint =
         stored.into_iter().chain(state.installed.clone()).max_by_key(|checkpoint| checkpoint.last);
 

@@ -304,7 +304,7 @@ impl WalRecycler {
     }
 
     /// Moves applied entries to segments. Then saves the state machine's checkpoint as the restart checkpoint, if it is
-    /// newer than the saved one and all entries that it covers are in segments.
+    /// newer than the saved one and the WAL has recorded that all entries that it covers are in segments.
     async fn move_to_segments_and_checkpoint(&self, core: &DirectoryCore, shared: &SharedGroupState) -> io::Result<()> {
         let candidate = request_checkpoint(shared).await;
         inject_early_checkpoint_bug(&self.context, shared.owner, candidate.as_ref()).await?;
@@ -314,7 +314,7 @@ impl WalRecycler {
         let should_save = {
             let state = shared.state();
             let newer = state.restart_checkpoint.as_ref().is_none_or(|saved| saved.last < candidate.last);
-            newer && state.installed.is_none() && !state.removed && state.moved >= Some(candidate.last)
+            newer && state.installed.is_none() && !state.removed && state.recorded >= Some(candidate.last)
         };
 
         if should_save {

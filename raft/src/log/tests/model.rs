@@ -1,7 +1,10 @@
 //! Property test: any order of operations with crashes in between, compared to a model of a few numbers.
 //! Everything about an entry is a function of its index and term.
 
-use super::*;
+use super::{
+    super::{checkpoint as files, segment},
+    *,
+};
 use parking_lot::Mutex;
 use proptest::prelude::*;
 
@@ -440,6 +443,60 @@ fn run_ops(seed: u64, payloads: Payloads, ops: Vec<Op>) {
         harness.directory.as_ref().unwrap().remove(GROUP_A).await.unwrap();
         wait_for_seal().await;
         assert_eq!(harness.node.files_ending_with(".shared"), Vec::<String>::new());
+    }));
+}
+
+/// The WAL closes while the recycler moves entries to segments, so that the move is never recorded.
+#[test]
+fn closing_the_log_saves_no_restart_checkpoint_beyond_the_recorded_segments() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    runtime.block_on(run_local(async {
+        let mut interrupted_moves = 0;
+        for appends in 1..16 {
+            let mut harness = Harness::with_payloads(0, Payloads::Shared).await;
+            harness.node.disk.slow_down_syncs(".seg", 100);
+            for _ in 0..appends {
+                harness.step(Op::Append { count: 11, wait: true }).await;
+            }
+            harness.step(Op::Apply { count: 7 }).await;
+            harness.directory.as_ref().unwrap().close().await;
+
+            let state = harness.group().shared.state();
+            let saved = state.restart_checkpoint.as_ref().map(|checkpoint| checkpoint.last);
+            assert!(saved <= state.recorded, "{saved:?} after {appends} appends");
+            interrupted_moves += usize::from(state.moved > state.recorded);
+        }
+        assert!(interrupted_moves > 0);
+    }));
+}
+
+/// Release `70eead6` could save such a checkpoint while it shut down.
+#[test]
+fn restart_checkpoint_beyond_the_recorded_segments_is_ignored() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    runtime.block_on(run_local(async {
+        let trim = Op::Trim { fraction: 200 };
+        for (rounds, op) in [(0, Op::Idle), (0, Op::Install { ahead: 3 }), (40, Op::Idle), (40, trim)] {
+            let mut harness = Harness::new(4).await;
+            for _ in 0..rounds {
+                harness.step(Op::Append { count: 11, wait: true }).await;
+                harness.step(Op::Apply { count: 12 }).await;
+            }
+            for op in [Op::Idle, op, Op::Idle, Op::Append { count: 5, wait: true }, Op::Apply { count: 3 }] {
+                harness.step(op).await;
+            }
+
+            let owner = harness.group().shared.owner;
+            let ahead = checkpoint(harness.model.log_id(harness.model.applied - 1));
+            let disk: &dyn crate::disk::Disk = &*harness.node.disk;
+            assert!(harness.group().shared.state().recorded < Some(ahead.last));
+            disk.create_directory(&segment::replica_dir(owner)).await.unwrap();
+            files::write(disk, owner, &files::restart_checkpoint_path(owner), &ahead).await.unwrap();
+
+            for op in [Op::Kill, Op::Apply { count: 2 }, Op::Read { from: 0, bytes: 255 }, Op::Close] {
+                harness.step(op).await;
+            }
+        }
     }));
 }
 

@@ -9,6 +9,7 @@ use super::{
         fuzz::{DIRECTORY, wal_frame_seeds},
         replay::Replay,
         scan::scan_frames,
+        segment_writer::move_applied_to_segments,
     },
     *,
 };
@@ -106,6 +107,10 @@ async fn wal_recovery_keeps_the_newer_of_two_state_machine_checkpoints() {
         group.install(checkpoint(10), done);
         wait.await.unwrap().unwrap();
         append(&group, (11..20).map(|i| entry(i, 1, 100)).collect()).await.unwrap();
+        group.note_applied(
+            (11..16).map(|index| Stamp { index, offset: 40, offset_end: 40, ..Stamp::default() }).collect(),
+        );
+        move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
         wait_for_seal().await;
         node.kill();
 

@@ -4,8 +4,8 @@
 //! cargo run --release -p highwater-raft --example stream
 //! ```
 //! One thread sends 200 MB from memory over loopback, with the packet size and windows of the native protocol. Another
-//! thread receives the bytes and drops them. Prints one JSON line for each of five transfers with AES-128-GCM, which
-//! nodes and clients prefer, and of five with AES-256-GCM.
+//! thread receives the bytes and drops them. Prints one JSON line for each of five transfers with AES-128-GCM, and
+//! of five with AES-256-GCM, which nodes and clients use.
 
 #![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 

@@ -220,11 +220,8 @@ pub fn is_cluster_name(name: &str) -> bool {
         && !name.ends_with('-')
 }
 
-/// Returns ring's algorithms with AES-128-GCM as the preferred cipher suite, as between nodes.
 fn provider() -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
-    Arc::new(provider)
+    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {

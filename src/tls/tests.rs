@@ -18,14 +18,10 @@ fn authority(cluster: &str) -> Authority {
 
 /// Runs a handshake in memory. The error names the side that failed first, and its reason.
 fn handshake(server: ServerConfig, client: ClientConfig, dialled: &str) -> Result<(), String> {
-    connect(server, client, dialled).map(drop)
+    handshake_kind(server, client, dialled).map(|_| ())
 }
 
 fn handshake_kind(server: ServerConfig, client: ClientConfig, dialled: &str) -> Result<HandshakeKind, String> {
-    connect(server, client, dialled).map(|connection| connection.handshake_kind().unwrap())
-}
-
-fn connect(server: ServerConfig, client: ClientConfig, dialled: &str) -> Result<ClientConnection, String> {
     let name = ServerName::try_from(dialled.to_owned()).unwrap();
     let mut client = ClientConnection::new(Arc::new(client), name).unwrap();
     let mut server = ServerConnection::new(Arc::new(server)).unwrap();
@@ -48,7 +44,7 @@ fn connect(server: ServerConfig, client: ClientConfig, dialled: &str) -> Result<
 
     assert!(!client.is_handshaking() && !server.is_handshaking());
     assert_eq!(client.alpn_protocol(), Some(ALPN_NATIVE));
-    Ok(client)
+    Ok(client.handshake_kind().unwrap())
 }
 
 fn node_server_config(ca: &Authority, clients: ClientCertificates) -> ServerConfig {
@@ -63,23 +59,6 @@ fn node_certificate_is_valid_for_all_host_names_and_ip_addresses_of_the_node() {
         let client = client_config(&ca.roots().unwrap(), None).unwrap();
         assert_eq!(handshake(node_server_config(&ca, ClientCertificates::Ignored), client, name), Ok(()), "{name}");
     }
-}
-
-#[test]
-fn native_client_negotiates_aes_128_gcm_and_other_clients_get_the_suite_that_they_prefer() {
-    let ca = authority("orders");
-    let negotiate = |client| {
-        let connection = connect(node_server_config(&ca, ClientCertificates::Ignored), client, "localhost").unwrap();
-        connection.negotiated_cipher_suite().unwrap().suite()
-    };
-    let native = client_config(&ca.roots().unwrap(), None).unwrap();
-    assert_eq!(negotiate(native), rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
-
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().unwrap();
-    let mut other = builder.with_root_certificates(ca.roots().unwrap().0).with_no_client_auth();
-    other.alpn_protocols = vec![ALPN_NATIVE.to_vec()];
-    assert_eq!(negotiate(other), rustls::CipherSuite::TLS13_AES_256_GCM_SHA384);
 }
 
 #[test]

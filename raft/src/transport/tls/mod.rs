@@ -19,9 +19,8 @@ pub use crate::released::tls::*;
 
 use crate::{NodeId, env::Env};
 use rustls::{
-    CipherSuite, ClientConfig, RootCertStore, ServerConfig,
+    ClientConfig, RootCertStore, ServerConfig,
     client::{Resumption, WebPkiServerVerifier},
-    crypto::CryptoProvider,
     pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime, pem::PemObject},
     server::{NoServerSessionStorage, WebPkiClientVerifier},
     time_provider::TimeProvider,
@@ -34,13 +33,6 @@ pub const ALPN: &[u8] = b"highwater-peer/1";
 
 /// Maximum length of a cluster's name, in bytes.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 40;
-
-/// Returns ring's algorithms with AES-128-GCM as the preferred cipher suite, since it is faster than AES-256-GCM.
-fn crypto_provider() -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-    Arc::new(provider)
-}
 
 /// A node's certificate, key and trusted CAs, as PEM.
 #[derive(Clone)]
@@ -119,7 +111,7 @@ impl NodeIdentity {
             || PrivateKeyDer::from_pem_slice(&self.key_pem).map_err(|error| pem_error("private key", &error));
 
         let roots = Arc::new(roots);
-        let provider = crypto_provider();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls_error = |error: &dyn fmt::Display| IdentityError::Tls(error.to_string());
 
         let revoked = CertificateRevocationListDer::pem_slice_iter(&self.ca_pem).collect::<Result<Vec<_>, _>>();

@@ -175,10 +175,6 @@ fn tls_handshake_rejects_revoked_node_certificate_from_both_client_and_server() 
 
 /// Runs two in-memory handshakes between the same client and server, and returns whether each was full or resumed.
 fn handshake_twice(client: &ClientConfig, server: &ServerConfig) -> [HandshakeKind; 2] {
-    connect_twice(client, server).map(|connection| connection.handshake_kind().unwrap())
-}
-
-fn connect_twice(client: &ClientConfig, server: &ServerConfig) -> [ServerConnection; 2] {
     let name = ServerName::try_from(dns_name("prod", NodeId(2))).unwrap();
     let client = Arc::new(client.clone());
     let server = Arc::new(server.clone());
@@ -202,16 +198,8 @@ fn connect_twice(client: &ClientConfig, server: &ServerConfig) -> [ServerConnect
         }
 
         assert_eq!(client.handshake_kind(), server.handshake_kind());
-        server
+        server.handshake_kind().unwrap()
     })
-}
-
-#[test]
-fn nodes_negotiate_aes_128_gcm() {
-    let ca = TestCa::new();
-    let credentials = |node| ca.identity("prod", node).credentials(&Env::real()).unwrap();
-    let [connection, _] = connect_twice(&credentials(1).client, &credentials(2).server);
-    assert_eq!(connection.negotiated_cipher_suite().unwrap().suite(), CipherSuite::TLS13_AES_128_GCM_SHA256);
 }
 
 /// Client and server must each reject resumption on their own: the peer may be another implementation that allows it.

@@ -203,14 +203,19 @@ async fn load_restart_checkpoint(
     owner: ReplicaKey,
     state: &mut GroupState,
 ) -> io::Result<Result<(), String>> {
-    let stored = match read_checkpoint(context, owner, &checkpoint::restart_checkpoint_path(owner)).await? {
+    let mut stored = match read_checkpoint(context, owner, &checkpoint::restart_checkpoint_path(owner)).await? {
         Ok(stored) => stored,
         Err(reason) => return Ok(Err(reason)),
     };
-    // Release `70eead6` could save a checkpoint beyond the recorded segments while it shut down. It is ignored, because
-    // the entries in between get their stamps only by being applied again.
-    let skips_entries = |stored: &super::Checkpoint| state.moved < Some(stored.last) && Some(stored.last) <= state.last;
-    let stored = stored.filter(|stored| !skips_entries(stored) || Bug::CheckpointAhead.is_injected());
+    // The entries between the recorded segments and a later checkpoint get their stamps only by being applied again.
+    // Releases `b19f218` and `70eead6` could save such a checkpoint while they shut down.
+    let skips_entries = |stored: &mut super::Checkpoint| {
+        state.moved < Some(stored.last) && Some(stored.last) <= state.last && !Bug::CheckpointAhead.is_injected()
+    };
+    if let Some(ignored) = stored.take_if(skips_entries) {
+        let index = ignored.last.index;
+        tracing::warn!(raft_group = %owner.group, index, "checkpoint is ahead of the segments; replaying the retained log");
+    }
     state.restart_checkpoint =
         stored.into_iter().chain(state.installed.clone()).max_by_key(|checkpoint| checkpoint.last);
 

@@ -216,7 +216,8 @@ impl RecoveredWal {
         self.sync_seq = self.sync_seq.max(last.sync_seq);
         self.digest = last.digest;
 
-        let end = synced_end.unwrap_or(if last.descriptors.is_empty() { last.end } else { last.position });
+        // Even an empty last frame is left out: if a power loss took it later, the file would look truncated.
+        let end = synced_end.unwrap_or(last.position);
         if end == last.position {
             self.tail = tail_records(last);
             self.tail_file = scan.sequence;

@@ -439,6 +439,8 @@ fn run_ops(seed: u64, payloads: Payloads, ops: Vec<Op>) {
             assert!(step.is_ok(), "{op_name} timed out");
         }
 
+        // The recycler first retires the WAL files that the restarts have added.
+        tokio::time::sleep(Duration::from_secs(10)).await;
         // Nothing may keep a shared file once the group is gone.
         harness.directory.as_ref().unwrap().remove(GROUP_A).await.unwrap();
         wait_for_seal().await;

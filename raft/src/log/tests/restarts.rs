@@ -130,6 +130,31 @@ async fn wal_recovery_keeps_the_newer_of_two_state_machine_checkpoints() {
     .await;
 }
 
+/// The process is killed between the write and the sync of an empty frame that seals a flush.
+#[tokio::test(start_paused = true)]
+async fn power_loss_after_a_restart_may_lose_the_unsynced_seal_of_the_previous_process() {
+    run_local(async {
+        for seed in 0..8 {
+            let mut node = TestNode::new(seed);
+            let directory = node.open().await;
+            let group = create_group(&directory, GROUP_A).await;
+            append(&group, vec![entry(0, 1, 100)]).await.unwrap();
+            node.disk.slow_down_syncs(".wal", 100_000);
+            wait_for_seal().await;
+            assert!(node.disk.unsynced_bytes() > 0);
+            node.disk.slow_down_syncs("", 1);
+            node.kill();
+
+            let _restarted = node.open().await;
+            node.power_loss();
+            let directory = node.open().await;
+            assert_eq!(health(&directory, GROUP_A), Health::Good, "seed {seed}");
+            assert_eq!(directory.group(GROUP_A).unwrap().read(0, 1, 100).await.unwrap(), [entry(0, 1, 100)]);
+        }
+    })
+    .await;
+}
+
 /// The file with the directory's id is missing, as after an incomplete restore or a careless deletion. The id is
 /// recovered from `wal/newest`; without that file too, opening fails and changes nothing.
 #[tokio::test(start_paused = true)]

@@ -214,7 +214,7 @@ async fn load_restart_checkpoint(
     };
     if let Some(ignored) = stored.take_if(skips_entries) {
         let index = ignored.last.index;
-        tracing::warn!(raft_group = %owner.group, index, "checkpoint is ahead of the segments; replaying the retained log");
+        tracing::warn!(raft_group = %owner.group, index, "checkpoint is ahead of the segments; replaying the log");
     }
     state.restart_checkpoint =
         stored.into_iter().chain(state.installed.clone()).max_by_key(|checkpoint| checkpoint.last);

@@ -58,6 +58,9 @@ pub use transaction::{
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
+/// Version of this release, such as `0.1.3`.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// Name of the setting that marks a topic whose restore from a backup has not finished. Its value is the backup's id.
 pub const RESTORE_SETTING: &str = "restore.incomplete";
 

@@ -30,6 +30,11 @@ pub struct HealthReport {
     /// Ways in which one more failure would stop a Raft group. A report on one topic has none.
     #[serde(rename = "r", default, skip_serializing_if = "Vec::is_empty")]
     pub risks: Vec<Risk>,
+    /// The reporter and each node that it reaches and has heard from, with the version of its release; the version is
+    /// absent if it is older than 0.1.3. The list is empty in a report on one topic, and if the reporter is older than
+    /// 0.1.3.
+    #[serde(rename = "v", default, skip_serializing_if = "Vec::is_empty")]
+    pub versions: Vec<(NodeId, Option<String>)>,
 }
 
 /// Raft groups that commit now, but that the failure of one node or one rack would stop, for the same reason.

@@ -46,6 +46,9 @@ impl Broker {
         let health = self.health();
         let mut report = health.report(request.topic.as_ref());
         report.groups.retain(|group| self.may_list_partition_of(group.topic.as_ref()));
+        if request.topic.is_none() {
+            report.versions = health.versions();
+        }
         // Risks name topics.
         if request.topic.is_none() && self.may_list_partition_of(None) {
             report.risks = health.risks();

@@ -135,6 +135,7 @@ pub use consumer::{Consumer, GroupConsumer};
 pub use crate::api::{AccessKeyInfo, SecurityDescription, TokenInfo, UserInfo, UserList};
 pub use crate::api::{TransactionDescription, TransactionList, TransactionState};
 pub use admin::HoldingTransaction;
+pub use admin::NodeVersions;
 pub use admin::{CreatedAccessKey, CreatedToken};
 #[cfg(feature = "cli")]
 pub(crate) use credentials::read_secret;

@@ -1,7 +1,7 @@
 //! Replica health as reported by each node, this one included; lost replicas are in the metadata instead. Nodes also
 //! report whether they are shutting down or out of disk space, how many replicas they have memory for, their feature
-//! level (which commands and settings their release knows), their rack, and the addresses of their listeners.
-//! Leaders report their lagging followers. The module `health` draws the conclusions.
+//! level (which commands and settings their release knows), their version, their rack, and the addresses of their
+//! listeners. Leaders report their lagging followers. The module `health` draws the conclusions.
 
 use crate::{
     api::{NodeState, OutOfSyncReplica},
@@ -67,6 +67,7 @@ struct NodeReports {
     disk_full: BTreeSet<NodeId>,
     free_bytes: BTreeMap<NodeId, Option<u64>>,
     feature_levels: BTreeMap<NodeId, u32>,
+    versions: BTreeMap<NodeId, Option<String>>,
     kafka_addresses: BTreeMap<NodeId, Vec<String>>,
     kafka_listener_names: BTreeMap<NodeId, Vec<String>>,
     listeners: BTreeMap<NodeId, Vec<ListenerAddress>>,
@@ -124,6 +125,16 @@ impl ReplicaHealth {
     /// Returns a node's feature level, once it has reported one.
     pub fn feature_level_of(&self, node: NodeId) -> Option<u32> {
         self.lock().feature_levels.get(&node).copied()
+    }
+
+    /// Records the version of another node's release. Releases before 0.1.3 report none.
+    pub fn set_version(&self, node: NodeId, version: Option<String>) {
+        self.lock().versions.insert(node, version);
+    }
+
+    /// Returns the version of each other node that has reported.
+    pub fn versions(&self) -> BTreeMap<NodeId, Option<String>> {
+        self.lock().versions.clone()
     }
 
     /// Whether each of `nodes` other than `this_node` has reported.

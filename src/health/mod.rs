@@ -22,7 +22,7 @@ use crate::{
         machine::{GroupPurpose, Metadata, Placement, ReplicaState},
     },
     runtime::PeerClient,
-    types::{NodeId, TopicName, TopicPartition},
+    types::{NodeId, TopicName, TopicPartition, VERSION},
 };
 use highwater_raft::GroupId;
 use std::{collections::BTreeMap, sync::Arc};
@@ -118,7 +118,7 @@ impl ClusterHealth {
     }
 
     /// Reports the nodes, and the unhealthy Raft groups of one topic or of the whole cluster. The [risks](Self::risks)
-    /// are left out.
+    /// and the [versions](Self::versions) are left out.
     pub fn report(&self, topic: Option<&TopicName>) -> HealthReport {
         let is_unhealthy = |group: &RaftGroupHealth| group.state != RaftGroupState::Ok;
         let groups = match topic {
@@ -129,7 +129,16 @@ impl ClusterHealth {
             }
         };
         let nodes = self.nodes.iter().map(|(node, state)| (*node, *state)).collect();
-        HealthReport { reporter: self.controller.node(), nodes, groups, risks: Vec::new() }
+        HealthReport { reporter: self.controller.node(), nodes, groups, risks: Vec::new(), versions: Vec::new() }
+    }
+
+    /// Returns the version of this node and of each that has reported to it; `None` for a release before 0.1.3. An
+    /// unreachable node is left out, because it may be restarting with another release.
+    pub fn versions(&self) -> Vec<(NodeId, Option<String>)> {
+        let mut versions = self.controller.replica_health().versions();
+        versions.retain(|node, _| self.node_state(*node) != NodeState::Unreachable);
+        versions.insert(self.controller.node(), Some(VERSION.to_owned()));
+        versions.into_iter().collect()
     }
 
     /// Decides whether every Raft group in which `node` votes keeps a quorum of in-sync replicas without it. A group

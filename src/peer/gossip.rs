@@ -10,7 +10,7 @@ use crate::{
     limits,
     replica::Leader,
     runtime::{Env, PeerClient, Service},
-    types::{NodeId, decode, encode},
+    types::{NodeId, VERSION, decode, encode},
 };
 use bytes::Bytes;
 use highwater_raft::{GroupId, group::TERMS_PER_ERA};
@@ -65,6 +65,9 @@ pub(crate) struct GossipMessage {
     /// The sender's RocketMQ listeners; older releases send none.
     #[serde(rename = "t", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) listeners: Vec<ListenerAddress>,
+    /// The version of the sender's release; releases before 0.1.3 send none.
+    #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) version: Option<String>,
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
@@ -105,6 +108,7 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         starting,
         free_bytes: controller.replica_health().free_bytes_of(controller.node()).map(round_down),
         listeners: controller.replica_health().listeners_of(controller.node()),
+        version: Some(VERSION.to_owned()),
     })
 }
 
@@ -129,6 +133,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         starting,
         free_bytes,
         listeners,
+        version,
     }) = decode(message)
     else {
         return;
@@ -141,6 +146,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
     controller.replica_health().set_free_bytes(from, free_bytes);
     controller.replica_health().set_replica_capacity(from, replica_capacity);
     controller.replica_health().set_feature_level(from, feature_level);
+    controller.replica_health().set_version(from, version);
     controller.replica_health().set_kafka_addresses(from, kafka_addresses);
     controller.replica_health().set_rack(from, rack);
     controller.replica_health().set_kafka_listener_names(from, kafka_listener_names);
@@ -245,6 +251,18 @@ mod tests {
         assert_eq!(claim_leadership(2, u64::MAX), None);
         assert_eq!(claim_leadership(3, 7), Some(NodeId(3)));
         assert_eq!(controller.replica_health().replica_capacity_of(NodeId(3)), Some(300));
+    }
+
+    #[test]
+    fn gossip_carries_the_version_and_that_of_an_older_release_clears_it() {
+        let controller = Controller::new(NodeId(1), crate::replica::Leaders::default(), Arc::new(UnreachablePeers));
+        let version_after = |message: Bytes| {
+            apply_message(&controller, NodeId(2), &message);
+            controller.replica_health().versions().remove(&NodeId(2))
+        };
+
+        assert_eq!(version_after(encode_local_state(&controller)), Some(Some(VERSION.to_owned())));
+        assert_eq!(version_after(encode(&GossipMessage::default())), Some(None));
     }
 
     #[test]

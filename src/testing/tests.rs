@@ -15,6 +15,7 @@ mod round_trip;
 mod slow_clients;
 mod transactions;
 mod two_topics;
+mod versions;
 
 use super::{HOW_TO_REPLAY, REPLAYS, TestCluster};
 use crate::{

@@ -340,6 +340,7 @@ pub(crate) fn samples() -> Vec<Message> {
             nodes: vec![(NodeId(1), NodeState::Alive), (NodeId(2), NodeState::DiskStalled)],
             groups: vec![under_replicated_partition()],
             risks: Vec::new(),
+            versions: Vec::new(),
         }
         .into(),
         SafeToStop { node: NodeId(3) }.into(),

@@ -21,6 +21,14 @@ fn wait_for_partition_state(cluster: &Cluster, state: &str) {
     });
 }
 
+fn wait_for_versions(cluster: &Cluster, expected: [Option<&str>; 3]) {
+    support::wait_until(&format!("the status shows the versions {expected:?}"), || {
+        let (_, status) = run_json(cluster, "cluster status");
+        let versions = [0_usize, 1, 2].map(|index| status["nodes"][index]["version"].as_str());
+        (versions == expected).then_some(())
+    });
+}
+
 #[test]
 fn commands_and_health_routes_agree_while_nodes_freeze_one_after_the_other() {
     let _guard = support::run_exclusively();
@@ -28,6 +36,10 @@ fn commands_and_health_routes_agree_while_nodes_freeze_one_after_the_other() {
     cluster.run(&["topic", "create", "orders", "--partitions", "1"]);
     support::wait_until("node 2 is safe to stop", || run_json(&cluster, "cluster safe-to-stop 2").0.then_some(()));
     support::wait_until("node 2 agrees", || http_status(&cluster, 2, "/health/safe-to-stop").filter(|it| *it == 200));
+
+    let version = env!("CARGO_PKG_VERSION");
+    assert_eq!(cluster.run(&["--version"]), format!("highwater {version}\n"));
+    wait_for_versions(&cluster, [Some(version); 3]);
 
     cluster.node(3).signal(Signal::STOP);
     for node in [1, 2] {
@@ -38,6 +50,7 @@ fn commands_and_health_routes_agree_while_nodes_freeze_one_after_the_other() {
         assert_eq!(http_status(&cluster, node, "/health/safe-to-stop"), Some(503));
     }
     wait_for_partition_state(&cluster, "under-replicated");
+    wait_for_versions(&cluster, [Some(version), Some(version), None]);
     support::wait_until("the status counts the partition", || {
         let (is_healthy, status) = run_json(&cluster, "cluster status");
         (!is_healthy && status["under_replicated"] == 1).then_some(())

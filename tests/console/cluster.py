@@ -163,6 +163,10 @@ class Cluster:
         assert result.returncode == 0, f"{arguments}: {result.stderr}"
         return result.stdout
 
+    def version(self) -> str:
+        """Returns the version that the binary prints."""
+        return self.cli("--version").split()[1]
+
     def pid(self, node: int) -> int | None:
         """Returns the id of a node's process, or None while it is not running."""
         table = (self.directory / "dev.toml").read_text().split("[[")[node]

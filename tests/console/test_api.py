@@ -46,6 +46,12 @@ class NodeApi(unittest.TestCase):
     def test_description_is_valid_openapi(self):
         openapi_spec_validator.validate(self.api.description)
 
+    def test_each_node_reports_the_version_of_every_node(self):
+        expected = [(self.cluster.version(),) * 2] * 3
+        for api in (self.api, self.other_node):
+            versions = lambda: [(it["version"], it["version_label"]) for it in api.call("GET", "/cluster")["nodes"]]
+            wait_until("all versions are known", lambda: versions() == expected)
+
     def test_every_operation_works_as_described(self):
         self.use_topics()
         self.use_groups()

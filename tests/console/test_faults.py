@@ -66,6 +66,7 @@ class Faults(unittest.TestCase):
         self.freeze(cluster, 3)
         view = wait_until("leaders have moved", lambda: (it := api.call("GET", "/cluster"))["health"] == "degraded" and it)
         self.assertIn("node 3: unreachable", view["reasons"])
+        self.assertEqual((view["nodes"][2]["version"], view["nodes"][2]["version_label"]), (None, "-"))
         consoles = [(url, session | {"X-Live": "1"}), (cluster.url, {"X-Live": "1"})]
         for console, headers in consoles:
             for path in PAGES:

@@ -79,6 +79,10 @@ class Pages(BrowserTest):
         expect(self.page.locator(selector, has_text=MARKUP)).to_have_count(count)
         self.assertEqual(self.page.locator(".injected, body script").count(), 0)
 
+    def test_each_node_shows_its_version(self):
+        page = self.visit("/topology")
+        expect(page.locator("#nodes dt:text-is('Version') + dd")).to_have_text([self.cluster.version()] * 3)
+
     def test_markup_in_records_and_reasons_stays_text(self):
         self.create_topic("markup")
         self.api.call("PUT", "/queues/markup/markup-jobs", {})

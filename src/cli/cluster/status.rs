@@ -11,8 +11,8 @@ use crate::{
         output::{self, Row},
     },
     client::{
-        Admin, ClusterStatus, HealthReport, Membership, MoveList, NodeState, NodeStatus, RaftGroupState, ReplicaState,
-        ReplicaStatus, raft_group_name,
+        Admin, ClusterStatus, HealthReport, Membership, MoveList, NodeState, NodeStatus, NodeVersions, RaftGroupState,
+        ReplicaState, ReplicaStatus, raft_group_name,
     },
 };
 use serde::Serialize;
@@ -35,13 +35,18 @@ struct NodeRow {
     full: bool,
     membership: &'static str,
     rack: Option<String>,
+    /// Absent if it is unknown, or older than 0.1.3.
+    version: Option<String>,
+    #[serde(skip)]
+    version_label: String,
 }
 
 impl NodeRow {
     /// Formats the table of nodes. It has a column for racks only if a node has one.
     fn table(rows: &[Self]) -> String {
         let has_racks = rows.iter().any(|row| row.rack.is_some());
-        let columns = ["NODE", "ADDRESS", "RACK", "STATE", "LEADERS", "REPLICAS", ""];
+        // Scripts read the columns by position, so a new one goes after the named ones.
+        let columns = ["NODE", "ADDRESS", "RACK", "STATE", "LEADERS", "REPLICAS", "VERSION", ""];
         let columns: Vec<_> = columns.into_iter().filter(|name| has_racks || *name != "RACK").collect();
 
         let cells = |row: &Self| {
@@ -49,7 +54,8 @@ impl NodeRow {
             let notes: Vec<_> = row.controller.then_some("controller").into_iter().chain(membership).collect();
             let mut cells = vec![row.node.to_string(), row.address.clone()];
             cells.extend(has_racks.then(|| output::or_dash(row.rack.as_ref())));
-            cells.extend([row.state.into(), row.leaders.to_string(), row.replicas.to_string(), notes.join(", ")]);
+            cells.extend([row.state.into(), row.leaders.to_string(), row.replicas.to_string()]);
+            cells.extend([row.version_label.clone(), notes.join(", ")]);
             cells
         };
         output::format_table(&columns, rows.iter().map(cells))
@@ -131,23 +137,26 @@ struct ClusterSummary {
     warnings: Vec<WarningRow>,
 }
 
-/// Fetches status, health and moves from one node, preferably one that follows the cluster.
-async fn fetch_status(admin: Admin) -> anyhow::Result<(ClusterStatus, Option<HealthReport>, MoveList)> {
+/// Fetches status, health, moves and versions from one node, preferably one that follows the cluster.
+async fn fetch_status(admin: Admin) -> anyhow::Result<(ClusterStatus, Option<HealthReport>, MoveList, NodeVersions)> {
     let mut rechecks = 0;
     loop {
         let Some(report) = health::if_supported(admin.cluster_health().await)? else {
-            return Ok((admin.cluster_status().await.map_err(error_with_advice)?, None, MoveList::default()));
+            let status = admin.cluster_status().await.map_err(error_with_advice)?;
+            let versions = admin.node_versions(&status, None).await;
+            return Ok((status, None, MoveList::default(), versions));
         };
 
         let are_nodes_alive = report.nodes.iter().all(|(_, state)| *state == NodeState::Alive);
         if report.is_healthy() || !are_nodes_alive || rechecks == RECHECKS_MAX {
             let status = admin.cluster_status_at(report.reporter).await.map_err(error_with_advice)?;
             let moves = admin.moves_at(report.reporter, None).await.unwrap_or_default();
+            let versions = admin.node_versions(&status, Some(&report)).await;
             // During an outage, this request could wait for a node that is down.
             if are_nodes_alive {
                 crate::cli::security::warn_if_anonymous(&admin).await;
             }
-            return Ok((status, Some(report), moves));
+            return Ok((status, Some(report), moves, versions));
         }
         rechecks += 1;
         tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -155,7 +164,8 @@ async fn fetch_status(admin: Admin) -> anyhow::Result<(ClusterStatus, Option<Hea
 }
 
 pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
-    let (response, report, moves) = context.with_client(async |client| fetch_status(client.admin()).await).await?;
+    let (response, report, moves, versions) =
+        context.with_client(async |client| fetch_status(client.admin()).await).await?;
     anyhow::ensure!(
         !response.nodes.is_empty(),
         "the responding node has not joined its cluster yet (start the other nodes; if they are running, read this \
@@ -181,6 +191,8 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         leaders: node.leaders,
         replicas: node.replicas,
         full: node.full,
+        version: versions.get(node.node).map(str::to_owned),
+        version_label: versions.label(node.node).to_owned(),
     });
     let nodes: Vec<_> = nodes.collect();
     let is_alive = |replica: &ReplicaStatus| nodes.iter().any(|row| row.node == replica.node.0 && row.alive);
@@ -281,6 +293,41 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn node_row(node: u32, version_label: &str) -> NodeRow {
+        NodeRow {
+            node,
+            address: format!("host-{node}:7420"),
+            state: "alive",
+            alive: true,
+            controller: node == 1,
+            leaders: 2,
+            replicas: 6,
+            full: false,
+            membership: Membership::Active.name(),
+            rack: None,
+            version: None,
+            version_label: version_label.to_owned(),
+        }
+    }
+
+    #[test]
+    fn table_of_nodes_has_the_version_between_the_replicas_and_the_notes() {
+        let table = NodeRow::table(&[node_row(1, "0.1.3"), node_row(2, "<0.1.3")]);
+        let lines: Vec<_> = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        let expected = [
+            "NODE ADDRESS STATE LEADERS REPLICAS VERSION",
+            "1 host-1:7420 alive 2 6 0.1.3 controller",
+            "2 host-2:7420 alive 2 6 <0.1.3",
+        ];
+        assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn json_of_a_node_of_an_older_release_has_a_null_version() {
+        let json = serde_json::to_string(&node_row(2, "<0.1.3")).unwrap();
+        assert!(json.ends_with(r#""version":null}"#), "{json}");
+    }
 
     #[test]
     fn table_of_replicas_under_repair_is_short_and_claims_no_progress_on_dead_nodes() {

@@ -15,6 +15,7 @@ mod statistics;
 mod topics;
 mod transactions;
 mod users;
+mod versions;
 
 pub use clients::ClientListing;
 pub use dead_letters::{DeadLetter, DeadLetters};
@@ -28,6 +29,7 @@ pub(super) use topics::NewPartitions;
 pub use topics::{Ensured, NewTopic};
 pub use transactions::HoldingTransaction;
 pub use users::{CreatedAccessKey, CreatedToken};
+pub use versions::NodeVersions;
 
 use super::{
     ClientState, LookupError, RequestError,

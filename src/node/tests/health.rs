@@ -37,6 +37,25 @@ fn reasons(health: &RaftGroupHealth) -> Vec<(NodeId, OutOfSyncReason)> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn each_node_reports_the_version_that_each_other_node_has_sent() {
+    run_local(async {
+        let (world, ..) = healthy_world(3, 201).await;
+        let current = |n: u32| (NodeId(n), Some(crate::types::VERSION.to_owned()));
+        for node in world.running_nodes() {
+            assert_eq!(node.0.health.cluster_health().versions(), [1, 2, 3].map(current));
+        }
+
+        // As during a rolling upgrade.
+        let reporter = world.node(0);
+        reporter.controller().replica_health().set_version(NodeId(2), None);
+        reporter.controller().replica_health().set_version(NodeId(3), Some("9.0.0".to_owned()));
+        let expected = [current(1), (NodeId(2), None), (NodeId(3), Some("9.0.0".to_owned()))];
+        assert_eq!(reporter.0.health.cluster_health().versions(), expected);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_that_reaches_all_others_reports_follower_that_its_leader_does_not_reach() {
     run_local(async {
         let (world, partition, leader) = healthy_world(3, 201).await;

@@ -65,6 +65,10 @@ views! {
         leaders: u32,
         /// The number of its replicas.
         replicas: u32,
+        /// The version of its release; null if the node is unreachable, or older than 0.1.3.
+        version: Option<String>,
+        /// Its version as `highwater cluster status` shows it: `<0.1.3` for an older release, and `-` if unknown.
+        version_label: String,
     }
 
     /// A page of partitions.

@@ -19,7 +19,7 @@ impl Operations {
 
     pub(crate) async fn cluster(&self, _: Nothing) -> Result<ClusterView> {
         let state = self.cluster_state().await?;
-        let (status, health) = &*state;
+        let (status, health, versions) = &*state;
         let nodes = status.nodes.iter().map(|node| NodeView {
             id: node.node.0,
             address: node.address.clone(),
@@ -28,6 +28,8 @@ impl Operations {
             is_controller: status.controller == Some(node.node),
             leaders: node.leaders,
             replicas: node.replicas,
+            version: versions.get(node.node).map(str::to_owned),
+            version_label: versions.label(node.node).to_owned(),
         });
 
         let is_available = !health.may_be_stale() && health.groups.iter().all(|group| group.state.can_commit());

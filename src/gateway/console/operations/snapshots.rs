@@ -7,6 +7,7 @@
 use super::{Operations, Result, await_detail};
 use crate::{
     api::{ClusterStatusAnswer, HealthReport, ReplicaMove, TopicMetadata},
+    client::NodeVersions,
     clock,
 };
 use futures_util::{
@@ -38,16 +39,20 @@ type Snapshot<T> = Mutex<Option<(Instant, Pending<T>)>>;
 
 #[derive(Default)]
 pub(super) struct Snapshots {
-    state: Snapshot<(ClusterStatusAnswer, HealthReport)>,
+    state: Snapshot<(ClusterStatusAnswer, HealthReport, NodeVersions)>,
     topics: Snapshot<Vec<TopicMetadata>>,
     moves: Snapshot<Vec<ReplicaMove>>,
 }
 
 impl Operations {
-    pub(super) async fn cluster_state(&self) -> Result<Arc<(ClusterStatusAnswer, HealthReport)>> {
+    pub(super) async fn cluster_state(&self) -> Result<Arc<(ClusterStatusAnswer, HealthReport, NodeVersions)>> {
         let admin = self.admin.clone();
-        let load = async move { Ok(tokio::try_join!(admin.cluster_status(), admin.cluster_health_of_any_node())?) };
-        self.reuse_or_load(&self.snapshots.state, STATE_AGE, |(status, _)| status.partitions as usize, load).await
+        let load = async move {
+            let (status, health) = tokio::try_join!(admin.cluster_status(), admin.cluster_health_of_any_node())?;
+            let versions = admin.node_versions(&status, Some(&health)).await;
+            Ok((status, health, versions))
+        };
+        self.reuse_or_load(&self.snapshots.state, STATE_AGE, |(status, ..)| status.partitions as usize, load).await
     }
 
     /// Returns the topics, sorted by name.

@@ -1,0 +1,76 @@
+//! Administration: the release that each node runs.
+
+use super::Admin;
+use crate::{
+    api::{ClusterStatusAnswer, Code, DescribeHealth, HealthReport, Message},
+    types::NodeId,
+};
+use futures_util::future::join_all;
+use std::{collections::BTreeMap, time::Duration};
+
+/// Longest wait for a node's version, including the time to connect to it.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The releases that the nodes of a cluster run; see [`Admin::node_versions`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeVersions(BTreeMap<NodeId, Option<String>>);
+
+impl NodeVersions {
+    /// Returns a node's version, such as `0.1.3`; `None` if it is unknown, or older than 0.1.3.
+    pub fn get(&self, node: NodeId) -> Option<&str> {
+        self.0.get(&node)?.as_deref()
+    }
+
+    /// Returns a node's version for display: `<0.1.3` for a release that reports none, and `-` if it is unknown.
+    pub fn label(&self, node: NodeId) -> &str {
+        match self.0.get(&node) {
+            Some(Some(version)) => version.as_str(),
+            Some(None) => "<0.1.3",
+            None => "-",
+        }
+    }
+}
+
+impl Admin {
+    /// Returns the release that each node of `status` runs. The version of an unreachable node is unknown, because the
+    /// node may be restarting with another release.
+    ///
+    /// The versions come from `report`, a result of [`cluster_health`](Self::cluster_health). If there is none, or if
+    /// its reporter is older than 0.1.3, this asks all live nodes, and gives each a second to respond.
+    pub async fn node_versions(&self, status: &ClusterStatusAnswer, report: Option<&HealthReport>) -> NodeVersions {
+        let mut reported = report.map(|report| report.versions.clone()).unwrap_or_default();
+        if reported.is_empty() {
+            // A new client knows only the node that it has connected to.
+            let cluster = &self.client().cluster;
+            if cluster.nodes().is_empty() {
+                let _ = tokio::time::timeout(VERSION_TIMEOUT, cluster.refresh()).await;
+            }
+
+            let mut requests = Vec::new();
+            for node in &status.nodes {
+                if node.alive {
+                    requests.push(self.versions_known_to(node.node));
+                }
+            }
+            reported = join_all(requests).await.concat();
+        }
+
+        let mut versions = BTreeMap::new();
+        versions.extend(reported);
+        NodeVersions(versions)
+    }
+
+    /// Asks a node for the versions that it knows; empty if it does not respond in time.
+    async fn versions_known_to(&self, node: NodeId) -> Vec<(NodeId, Option<String>)> {
+        let request = self.client().cluster.call(node, DescribeHealth { topic: None }, VERSION_TIMEOUT);
+        let Ok(response) = tokio::time::timeout(VERSION_TIMEOUT, request).await else { return Vec::new() };
+
+        match response.map(|frame| frame.message) {
+            // Release 0.1.2 reports no versions, and earlier ones do not know the request.
+            Ok(Message::HealthReport(report)) if report.versions.is_empty() => vec![(node, None)],
+            Err(error) if error.code() == Some(Code::Unsupported) => vec![(node, None)],
+            Ok(Message::HealthReport(report)) => report.versions,
+            Ok(_) | Err(_) => Vec::new(),
+        }
+    }
+}

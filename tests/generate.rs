@@ -5,10 +5,17 @@
 
 use std::{fs, process::Command};
 
-fn generate(args: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_highwater")).arg("generate").args(args).output().unwrap();
+const VISIBLE_BENCHMARKS: [&str; 4] = ["produce", "consume", "latency", "work"];
+const HIDDEN_BENCHMARKS: [&str; 7] = ["group", "queues", "moves", "compaction", "quotas", "routing", "acls"];
+
+fn run(args: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_highwater")).args(args).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
+}
+
+fn generate(args: &[&str]) -> String {
+    run(&[&["generate"], args].concat())
 }
 
 #[test]
@@ -38,4 +45,34 @@ fn cli_prints_its_main_man_page_or_writes_one_man_page_per_command() {
     generate(&["man", "--out", directory.to_str().unwrap()]);
     let page = fs::read_to_string(directory.join("highwater-topic-create.1")).unwrap();
     assert!(page.contains(r#".TH highwater-topic-create 1 " " "highwater "#) && page.contains("partitions"), "{page}");
+}
+
+#[test]
+fn help_man_pages_and_completions_list_only_the_benchmarks_for_users() {
+    let help = run(&["bench", "--help"]);
+    let completions = generate(&["completions", "elvish"]);
+    let pages = tempfile::tempdir().unwrap();
+    generate(&["man", "--out", pages.path().to_str().unwrap()]);
+
+    let listings = |name: &str| {
+        [
+            help.contains(&format!("\n  {name} ")),
+            completions.contains(&format!("'highwater;bench;{name}'")),
+            pages.path().join(format!("highwater-bench-{name}.1")).exists(),
+        ]
+    };
+    for name in VISIBLE_BENCHMARKS {
+        assert_eq!(listings(name), [true; 3], "{name}");
+    }
+    for name in HIDDEN_BENCHMARKS {
+        assert_eq!(listings(name), [false; 3], "{name}");
+    }
+}
+
+#[test]
+fn hidden_benchmarks_are_still_commands() {
+    for name in HIDDEN_BENCHMARKS {
+        let help = run(&["bench", name, "--help"]);
+        assert!(help.contains(&format!("Usage: highwater bench {name} ")), "{help}");
+    }
 }

@@ -29,7 +29,9 @@ pub(super) fn run(command: Command) -> anyhow::Result<ExitCode> {
     // Buffered, because clap_complete panics if its output is a closed pipe.
     let mut text = Vec::new();
     match command {
-        Command::Completions { shell } => clap_complete::generate(shell, &mut super::command(), "highwater", &mut text),
+        Command::Completions { shell } => {
+            clap_complete::generate(shell, &mut completion_command(), "highwater", &mut text);
+        }
         Command::Man { out: None } => man_page(man_command()).render(&mut text)?,
         Command::Man { out: Some(directory) } => {
             let written = fs::create_dir_all(&directory).and_then(|()| write_man_pages(man_command(), &directory));
@@ -40,6 +42,15 @@ pub(super) fn run(command: Command) -> anyhow::Result<ExitCode> {
 
     std::io::stdout().write_all(&text)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the command line without the hidden benchmarks, which clap_complete would offer like any other command.
+fn completion_command() -> clap::Command {
+    super::command().mut_subcommand("bench", |bench| {
+        // clap cannot remove a subcommand, so `bench` is built again. It has no options of its own.
+        let visible = bench.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).cloned();
+        clap::Command::new("bench").about(bench.get_about().cloned().unwrap_or_default()).subcommands(visible)
+    })
 }
 
 fn man_command() -> clap::Command {

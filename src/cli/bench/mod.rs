@@ -35,7 +35,7 @@ use std::{
 };
 use usage::ResourceUsage;
 
-/// Subcommands of `highwater bench`.
+/// Subcommands of `highwater bench`. The hidden ones check development targets.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// Measure produce throughput and latency at several numbers of records in flight
@@ -43,22 +43,29 @@ pub(super) enum Command {
     /// Measure read throughput in MB/s, of freshly written records or of an existing topic (--topic)
     Consume(consume::ConsumeArgs),
     /// Measure a consumer group member's records per second, with `GroupConsumer` and with `Consumer`
+    #[command(hide = true)]
     Group(group::GroupArgs),
     /// Measure end-to-end latency from producer to consumer, one record at a time
     Latency(consume::LatencyArgs),
     /// Measure work queue throughput: records produced, delivered to a worker and completed per second
     Work(work::WorkArgs),
     /// Measure work queues under difficult loads, each against a baseline from the same run
+    #[command(hide = true)]
     Queues(queues::QueuesArgs),
     /// Measure moves of replicas: their rate without a throttle, and producers' latency at the default throttle
+    #[command(hide = true)]
     Moves(moves::MovesArgs),
     /// Measure the time and memory that compacting a partition takes, and the rate that producers keep meanwhile
+    #[command(hide = true)]
     Compaction(compaction::CompactionArgs),
     /// Measure how closely a quota holds a producer that offers ten times as much, and another producer's latency
+    #[command(hide = true)]
     Quotas(quotas::QuotasArgs),
     /// Measure producing through another node against producing directly, on three nodes that it starts itself
+    #[command(hide = true)]
     Routing(routing::RoutingArgs),
     /// Measure producing with 10,000 enforced ACLs against producing with none, on a node that it starts itself
+    #[command(hide = true)]
     Acls(acls::AclsArgs),
 }
 

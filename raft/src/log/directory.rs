@@ -196,7 +196,7 @@ impl Directory {
     }
 
     /// Lets segments refer to large payloads in WAL files instead of copying them, so that they are written only once.
-    /// The first such reference raises the directory's format version, after which release `70eead6` cannot open it.
+    /// The first such reference raises the directory's format version, after which release 0.1.1 cannot open it.
     /// Lasts until the directory is closed; has no effect on a file system other than ext4, XFS, tmpfs and overlayfs.
     pub fn allow_shared_files(&self) {
         self.inner.core.context.sharing.is_allowed.store(true, Relaxed);

@@ -208,7 +208,7 @@ async fn load_restart_checkpoint(
         Err(reason) => return Ok(Err(reason)),
     };
     // The entries between the recorded segments and a later checkpoint get their stamps only by being applied again.
-    // Releases `b19f218` and `70eead6` could save such a checkpoint while they shut down.
+    // Releases 0.1.0 and 0.1.1 could save such a checkpoint while they shut down.
     let skips_entries = |stored: &mut super::Checkpoint| {
         state.moved < Some(stored.last) && Some(stored.last) <= state.last && !Bug::CheckpointAhead.is_injected()
     };

@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 pub const CHECKPOINT_VERSION: u8 = 1;
 /// Checkpoint version of a partition with work queues. The first release rejects this version.
 pub const CHECKPOINT_VERSION_QUEUES: u8 = 2;
-/// Checkpoint version of a partition whose work queues are upgraded. Release 70eead6 rejects this version.
+/// Checkpoint version of a partition whose work queues are upgraded. Release 0.1.1 rejects this version.
 pub const CHECKPOINT_VERSION_UPGRADED_QUEUES: u8 = 3;
 /// Checkpoint version of a partition with other state that needs feature level 3, such as transactions.
 pub const CHECKPOINT_VERSION_LEVEL_3: u8 = 4;

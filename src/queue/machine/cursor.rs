@@ -485,7 +485,7 @@ impl QueueCursor {
         }
     }
 
-    /// Returns a copy for a checkpoint. Until the upgrade, it has the layout that release 70eead6 reads.
+    /// Returns a copy for a checkpoint. Until the upgrade, it has the layout that release 0.1.1 reads.
     pub(super) fn to_stored(&self) -> Self {
         let mut stored = self.clone();
         if !self.is_upgraded {

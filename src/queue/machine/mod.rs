@@ -1,7 +1,7 @@
 //! The replicated state of a partition's work queues. It is part of the partition's state machine, and like it a pure
 //! function of the log.
 //!
-//! **Invariant:** until [`Queues::is_upgraded`], the state and its checkpoint are those of release 70eead6, whose nodes
+//! **Invariant:** until [`Queues::is_upgraded`], the state and its checkpoint are those of release 0.1.1, whose nodes
 //! may be replicas of the same partition.
 
 mod command;

@@ -4,7 +4,7 @@ use super::{assert_prints, drain_queue, read_file, run, run_expecting_code, run_
 use crate::support::{self, Cluster};
 use serde_json::json;
 
-/// Returns a line for `produce --json` with a letter that lacks its value, as release 70eead6 wrote them.
+/// Returns a line for `produce --json` with a letter that lacks its value, as release 0.1.1 wrote them.
 fn incomplete_letter(offset: u64) -> String {
     let offset = offset.to_string();
     let headers = [

@@ -27,7 +27,7 @@ fn closing_the_log_saves_no_restart_checkpoint_beyond_the_recorded_segments() {
     }));
 }
 
-/// Release `70eead6` could save such a checkpoint while it shut down.
+/// Release 0.1.1 could save such a checkpoint while it shut down.
 #[test]
 fn restart_checkpoint_beyond_the_recorded_segments_is_ignored() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();

@@ -2,12 +2,13 @@
 //! valid.
 
 mod address;
-#[cfg(feature = "node-core")]
+#[cfg_attr(not(feature = "node-core"), allow(dead_code, reason = "clients read only the policy"))]
 pub(crate) mod cleanup;
 mod dead_letter;
 #[cfg(any(feature = "cli", feature = "console"))]
 pub(crate) mod display;
 #[cfg(feature = "node-core")]
+#[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "only the Kafka gateway translates configs"))]
 pub(crate) mod kafka_config;
 #[cfg(feature = "node-core")]
 #[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "only the Kafka gateway escapes ids"))]
@@ -16,9 +17,13 @@ mod msgpack;
 mod name;
 mod queue;
 mod queue_config;
+#[doc(hidden)]
+pub mod queue_options;
 #[cfg(feature = "client")]
 mod schedule;
 pub mod security;
+#[doc(hidden)]
+pub mod settings;
 #[cfg(any(feature = "node-core", feature = "topic-files"))]
 pub(crate) mod text;
 mod time;
@@ -32,8 +37,8 @@ pub(crate) use dead_letter::{DEAD_LETTER_HEADER_PREFIX, is_routing_header};
 pub(crate) use msgpack::decode;
 pub use name::{GroupName, MemberId, NAME_BYTES_MAX, NameError, TopicName};
 pub use queue::{
-    EXPIRY_HEADER, QUEUE_ATTEMPTS_MAX, QUEUE_BACKOFF_MS_MAX, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QUEUE_SETTING,
-    QueueMode, QueueSpec, SCHEDULE_HEADER,
+    EXPIRY_HEADER, QUEUE_ATTEMPTS_MAX, QUEUE_BACKOFF_MS_MAX, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QueueMode,
+    QueueSpec, SCHEDULE_HEADER,
 };
 #[cfg(feature = "node-core")]
 pub(crate) use queue_config::new_queue_id;
@@ -45,6 +50,8 @@ pub use queue_config::{
 pub(crate) use schedule::SCHEDULE_CHECK_PREFIX;
 #[cfg(feature = "client")]
 pub(crate) use schedule::{SCHEDULE_COPY_HEADER, parse_schedule_copy};
+#[doc(inline)]
+pub use settings::{QUEUE_SETTING, RESTORE_SETTING};
 #[cfg(any(feature = "topic-files", feature = "console"))]
 pub(crate) use time::normalize_setting;
 #[cfg(feature = "cli")]
@@ -60,9 +67,6 @@ use std::{fmt, str::FromStr};
 
 /// Version of this release, such as `0.1.3`.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-/// Name of the setting that marks a topic whose restore from a backup has not finished. Its value is the backup's id.
-pub const RESTORE_SETTING: &str = "restore.incomplete";
 
 /// Encodes a value as MessagePack with the names of its fields, so that a reader can skip those that it does not know.
 #[cfg(feature = "node-core")]

@@ -1,6 +1,6 @@
 //! Requests that restore a topic from a backup, and the check that keeps all other requests away from it meanwhile.
 //!
-//! **Invariant:** a topic that was created with [`RESTORE_SETTING`] serves only these requests until the setting is
+//! **Invariant:** a topic that was created with `restore.incomplete` serves only these requests until the setting is
 //! removed, and none of them afterwards. Only a cluster at feature level 3 accepts the setting.
 
 use super::{Broker, COMMAND_TIMEOUT};
@@ -10,7 +10,7 @@ use crate::{
     batch::Batch,
     partition::{Handle, RestoreStep, Role, Unavailable},
     runtime::BytePermit,
-    types::{RESTORE_SETTING, TopicId, TopicPartition, security::Operation},
+    types::{TopicId, TopicPartition, security::Operation},
 };
 use std::collections::BTreeSet;
 
@@ -32,7 +32,7 @@ impl Broker {
         let metadata = self.controller.metadata();
         let id = handle.partition().topic;
         let Some((name, topic)) = metadata.name_of(id).zip(metadata.topic(id)) else { return Ok(()) };
-        if topic.settings.get(RESTORE_SETTING).is_some() {
+        if topic.settings.is_restoring() {
             let message = format!(
                 "topic {name} is being restored from a backup; wait for `highwater topic restore` to finish, \
                  or run it again if it was interrupted"
@@ -51,7 +51,7 @@ impl Broker {
 
         let metadata = self.controller.metadata();
         match metadata.name_of(id).zip(metadata.topic(id)) {
-            Some((_, topic)) if topic.settings.get(RESTORE_SETTING).is_some() => Ok(()),
+            Some((_, topic)) if topic.settings.is_restoring() => Ok(()),
             Some((name, _)) => {
                 let message = format!("topic {name} is not being restored; restore the backup as a new topic");
                 Err(Refused::new(Code::BadRequest, message))

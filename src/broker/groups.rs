@@ -11,7 +11,7 @@ use crate::{
     clock,
     consumer_group::{GroupListing, classic},
     limits,
-    types::{GroupName, NodeId, QUEUE_SETTING, TopicId, TopicName, TopicPartition, security::Operation},
+    types::{GroupName, NodeId, TopicId, TopicName, TopicPartition, security::Operation, settings::unset_queue},
 };
 use std::time::Duration;
 
@@ -135,7 +135,7 @@ impl Broker {
 
     /// Removes a group's queue from a topic, without checking the caller's rights.
     pub(super) async fn remove_queue(&self, group: &GroupName, topic: TopicName) -> Result<(), Refused> {
-        let settings = vec![(format!("{QUEUE_SETTING}{group}"), None)];
+        let settings = vec![unset_queue(group)];
         self.alter_topic(api::AlterTopic { name: topic, settings, partitions: 0 }).await.map(drop)
     }
 

@@ -117,10 +117,10 @@ impl Broker {
         self.controller.replica_health().rack_of(node)
     }
 
-    /// Returns the value of a topic's setting; `None` if the topic does not set it.
-    pub fn topic_setting(&self, topic: TopicId, name: &str) -> Option<String> {
+    /// Returns how old the records of a topic's Kafka producers may be, in milliseconds; `None` is unlimited.
+    pub fn kafka_timestamp_before_max_ms(&self, topic: TopicId) -> Option<u64> {
         let metadata = self.controller.metadata();
-        metadata.topic(topic).filter(|_| self.may_look_up(topic.into()))?.settings.get(name).map(str::to_owned)
+        metadata.topic(topic).filter(|_| self.may_look_up(topic.into()))?.settings.kafka_timestamp_before_max_ms()
     }
 
     /// Finds the newest leader epoch at or below `epoch` that wrote to a partition, and the offset at which that epoch

@@ -7,7 +7,7 @@ use super::Broker;
 use crate::{
     api::{PartitionMetadata, TopicMetadata},
     consumer_group::{OFFSETS_TOPIC, OFFSETS_TOPIC_ID},
-    types::{TopicName, cleanup::CLEANUP_POLICY},
+    types::{TopicName, settings::Setting},
 };
 
 impl Broker {
@@ -35,7 +35,7 @@ impl Broker {
             name,
             id: OFFSETS_TOPIC_ID,
             replication_factor,
-            settings: vec![(CLEANUP_POLICY.into(), "compact".into())],
+            settings: vec![Setting::Compacted.entry()],
             partitions,
         })
     }

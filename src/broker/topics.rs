@@ -12,9 +12,8 @@ use crate::{
     },
     replica::Leaders,
     types::{
-        NodeId, TopicId, TopicName, TopicPartition,
-        kafka_config::{KAFKA_PREFIX, find_config},
-        security::Operation,
+        NodeId, TopicId, TopicName, TopicPartition, kafka_config::find_config, security::Operation,
+        settings::stored_kafka_config,
     },
 };
 use std::{
@@ -307,7 +306,7 @@ fn check_kafka_setting(
     value: &str,
     replication_factor: impl Fn() -> Result<u32, Refused>,
 ) -> Result<(), Refused> {
-    let Some(name) = name.strip_prefix(KAFKA_PREFIX) else { return Ok(()) };
+    let Some(name) = stored_kafka_config(name) else { return Ok(()) };
     // A name that Kafka does not know promises nothing.
     let Ok(config) = find_config(name) else { return Ok(()) };
     config.check_stored_value(value, replication_factor()?).map_err(|message| Refused::new(Code::BadSetting, message))

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     client::{Client, DeadLetter, DeadLetters},
-    types::{DEAD_LETTER_QUEUE, GroupName, QUEUE_SETTING, TopicName, time_to_ms},
+    types::{DEAD_LETTER_QUEUE, GroupName, TopicName, settings::TopicSettings as _, time_to_ms},
 };
 use jiff::Timestamp;
 use serde::Serialize;
@@ -179,7 +179,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
 
 async fn queues_of_topic(client: &Client, topic: &TopicName) -> anyhow::Result<Vec<String>> {
     let described = client.admin().describe_topic(topic).await.map_err(error_with_advice)?;
-    Ok(described.settings.iter().filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING)).map(str::to_owned).collect())
+    Ok(described.settings.queue_groups().map(str::to_owned).collect())
 }
 
 /// Returns the topic's only work queue, or else its only consumer group that has had dead letters.

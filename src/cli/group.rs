@@ -15,7 +15,10 @@ use super::{
 };
 use crate::{
     client::{Admin, AdminError, Code, GroupKind, GroupListing, TopicMetadata},
-    types::{GroupName, Position, QUEUE_SETTING, QueueMode, TopicName},
+    types::{
+        GroupName, Position, QueueMode, TopicName,
+        settings::{TopicSettings as _, queue_setting},
+    },
 };
 use serde::Serialize;
 use std::{
@@ -130,11 +133,11 @@ async fn add_queue_advice<T>(
     let mut topics = timeout(lookup_timeout, admin.topics()).await.ok().and_then(Result::ok).unwrap_or_default();
     let is_listed = work_queue_names(&topics).contains(group.as_str());
     topics.retain(|topic| is_listed && (topic_filter.is_empty() || topic_filter.contains(&topic.name)));
-    let queue = topics.iter().find_map(|topic| Some((&topic.name, queue::find_queue(topic, group)?)));
+    let queue = topics.iter().find_map(|topic| Some((&topic.name, topic.settings.queue(group)?)));
     let Some((topic, mut queue)) = queue else { return result.map_err(super::error_with_advice) };
 
     let alter = format!("highwater topic alter {topic}");
-    let setting = format!("{QUEUE_SETTING}{group}");
+    let setting = queue_setting(group);
     let restart_advice = match to {
         None => String::new(),
         Some(Position::Time(_)) => "; a new queue can start at earliest, latest or an offset, not at a time".into(),
@@ -225,7 +228,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
         Command::Describe { group } => {
             let topics = admin.topics().await.map_err(super::error_with_advice)?;
             let mut queues = BTreeMap::new();
-            queues.extend(topics.iter().filter_map(|it| Some((it.name.clone(), queue::find_queue(it, &group)?))));
+            queues.extend(topics.iter().filter_map(|it| Some((it.name.clone(), it.settings.queue(&group)?))));
             if !queues.is_empty() {
                 queue::describe(context, &admin, &group, queues).await?;
                 if topics_of_group_named_like_queue(&admin, &group).await.is_none() {

@@ -18,7 +18,7 @@ use crate::{
     batch::{Compression, RecordHeader},
     client::{Acked, ProduceError, Producer, Record, SendError, producer::Receipt},
     clock,
-    types::{AckLevel, PRIORITY_MAX, Position, QUEUE_SETTING, QueueConfig, SCHEDULE_HEADER, TopicName},
+    types::{AckLevel, PRIORITY_MAX, Position, SCHEDULE_HEADER, TopicName, settings::TopicSettings as _},
 };
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -154,7 +154,7 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     let lookup =
         with_wait_notice(|| Some(format!("waiting for metadata of topic {}", args.topic)), client.topic(&args.topic));
     let topic = lookup.await.map_err(super::error_with_advice)?;
-    if args.priority.is_some() && !has_queue_with_priorities(&topic.settings) {
+    if args.priority.is_some() && !topic.settings.queues().any(|(_, queue)| queue.has_priorities) {
         output::eprint_line(format!(
             "--priority has no effect yet: no queue of {0} has priorities on; \
              turn them on with `highwater topic alter {0} --set queue.GROUP=priorities=on`",
@@ -285,11 +285,6 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
         (None, 0) => ExitCode::SUCCESS,
         (None, _) => ExitCode::FAILURE,
     })
-}
-
-fn has_queue_with_priorities(settings: &[(String, String)]) -> bool {
-    let mut queues = settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
-    queues.any(|(_, text)| text.parse::<QueueConfig>().is_ok_and(|queue| queue.has_priorities))
 }
 
 /// Describes why a batch is not acknowledged.

@@ -19,10 +19,14 @@ use crate::{
         Admin, AdminError, ClusterChange, Code, HealthReport, NewTopic, OutOfSyncReason, OutOfSyncReplica,
         PartitionMetadata, RaftGroupHealth, RaftGroupState, Refused, TopicMetadata,
     },
-    types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
+    types::{
+        GroupName, Position, QueueMode, QueueSpec, TopicName,
+        queue_options::merge_queue_options,
+        settings::{Setting, TopicSettings as _, is_duration_setting, is_queue_setting, queue_group, queue_setting},
+    },
 };
 use futures_util::StreamExt as _;
-use queue_options::{QueueOptions, merge_queue_options, print_filter_warnings};
+use queue_options::{QueueOptions, print_filter_warnings};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -108,7 +112,7 @@ fn parse_setting(text: &str) -> Result<(String, String), String> {
 
 /// Prints millisecond settings as durations, to expose wrong units: a week given in seconds is ten minutes.
 fn print_duration_hints(context: &CommandContext, settings: &[(String, String)]) {
-    for (name, value) in settings.iter().filter(|(name, _)| name.ends_with(".ms")) {
+    for (name, value) in settings.iter().filter(|(name, _)| is_duration_setting(name)) {
         if let Ok(ms) = value.parse() {
             context.print_hint(|| format!("{name} is {}", time::format_duration(ms)));
         }
@@ -143,9 +147,9 @@ impl Row for TopicRow {
 
 /// Formats a topic's settings for one cell of a table.
 fn format_settings(settings: &[(String, String)]) -> String {
-    let queues = settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING)).count();
+    let queues = settings.queue_groups().count();
     let summary = (queues > LISTED_QUEUES_MAX).then(|| format!("({})", output::pluralize(queues as u64, "queue")));
-    let shown = settings.iter().filter(|(name, _)| summary.is_none() || !name.starts_with(QUEUE_SETTING));
+    let shown = settings.iter().filter(|(name, _)| summary.is_none() || !is_queue_setting(name));
     shown.map(|(name, value)| format!("{name}={value}")).chain(summary.clone()).collect::<Vec<_>>().join(" ")
 }
 
@@ -230,7 +234,7 @@ async fn partition_rows(admin: &Admin, topic: &TopicMetadata, report: Option<&He
         })
     };
     // A topic that is being restored answers no lookups.
-    let is_restoring = topic.settings.iter().any(|(name, _)| name == crate::types::RESTORE_SETTING);
+    let is_restoring = topic.settings.restoring_backup().is_some();
     let is_queried = |partition: &u32| !is_restoring && !lacks_quorum(partition);
     let queried: Vec<u32> = (0..).take(topic.partitions.len()).filter(is_queried).collect();
     let (start_offsets, end_offsets) = tokio::join!(
@@ -292,8 +296,8 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
 async fn execute(context: &CommandContext, admin: Admin, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Create { topic, partitions, replication_factor, mut settings, queues, options } => {
-            let queue = options.into_config()?.to_string();
-            settings.extend(queues.iter().map(|group| (format!("{QUEUE_SETTING}{group}"), queue.clone())));
+            let queue = options.into_config()?;
+            settings.extend(queues.iter().map(|group| Setting::Queue(group, &queue).entry()));
 
             let new_topic = NewTopic::new(topic.clone()).partitions(partitions).replication_factor(replication_factor);
             let new_topic =
@@ -361,9 +365,9 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
         }
         Command::Alter { topic, settings, unset, partitions, .. } => {
             let mut queues = BTreeMap::new();
-            if settings.iter().any(|(name, _)| name.starts_with(QUEUE_SETTING)) {
+            if settings.iter().any(|(name, _)| is_queue_setting(name)) {
                 let known = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?.settings;
-                queues.extend(known.into_iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING)));
+                queues.extend(known.into_iter().filter(|(name, _)| is_queue_setting(name)));
             }
 
             let set = settings.iter().cloned().map(|(name, value)| {
@@ -385,7 +389,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             warn_about_earlier_dead_letters(&admin, abandoned).await;
 
             let added = settings.iter().filter(|(name, _)| !queues.contains_key(name));
-            let added = added.filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING)?.parse().ok());
+            let added = added.filter_map(|(name, _)| queue_group(name)?.parse().ok());
             warn_about_consumer_groups(&admin, &topic, added.collect()).await;
         }
         Command::Move(_) | Command::Backup(_) | Command::Restore(_) => {
@@ -416,7 +420,7 @@ fn abandoned_dead_letter_topics(
     after: &TopicMetadata,
 ) -> Vec<(GroupName, TopicName)> {
     let abandoned = |(group, queue): (GroupName, QueueSpec)| {
-        let old_queue: QueueSpec = before.get(&format!("{QUEUE_SETTING}{group}"))?.parse().ok()?;
+        let old_queue = before.queue(&group)?.spec;
         let old_topic = old_queue.dead_letter_of(&after.name, &group).ok()?;
         let is_kept = queue.dead_letter_of(&after.name, &group).is_ok_and(|new_topic| new_topic == old_topic);
         (!is_kept && old_queue.mode != QueueMode::Schedule).then_some((group, old_topic))
@@ -447,7 +451,8 @@ async fn warn_about_consumer_groups(admin: &Admin, topic: &TopicName, queues: Ve
         if topics.is_some_and(|topics| topics.contains(topic.as_str())) {
             output::eprint_line(format!(
                 "consumer group {group} already reads {topic}: its consumers can no longer join, and the new queue \
-                 ignores its offsets; undo with `highwater topic alter {topic} --unset {QUEUE_SETTING}{group}`"
+                 ignores its offsets; undo with `highwater topic alter {topic} --unset {}`",
+                queue_setting(&group)
             ));
         }
     }
@@ -455,9 +460,7 @@ async fn warn_about_consumer_groups(admin: &Admin, topic: &TopicName, queues: Ve
 
 /// Returns the work queues that a topic's `queue.GROUP` settings define.
 pub(super) fn queues_of_topic(topic: &TopicMetadata) -> impl Iterator<Item = (GroupName, QueueSpec)> {
-    topic.settings.iter().filter_map(|(name, queue)| {
-        Some((name.strip_prefix(QUEUE_SETTING)?.parse::<GroupName>().ok()?, queue.parse::<QueueSpec>().ok()?))
-    })
+    topic.settings.queues().map(|(group, queue)| (group, queue.spec))
 }
 
 /// Returns notices for the user after a topic is deleted: its dead-letter topics stay, and the topic that held its
@@ -477,9 +480,7 @@ fn deletion_notices(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> 
                 "dead-letter topic {name} was kept; if you recreate {topic} with the same queue, the old dead letters \
                  will be listed for it"
             ));
-        } else if Some(name) == schedule.as_ref()
-            && queues_of_topic(other).any(|(_, queue)| queue.mode == QueueMode::Schedule)
-        {
+        } else if Some(name) == schedule.as_ref() && other.settings.has_schedule() {
             notices.push(format!("schedule topic {name} was also deleted, with its scheduled records"));
         }
     }

@@ -8,7 +8,10 @@ use crate::{
     api::{Code, DescribeQueue, Message, PurgeQueue, QueueDetails, QueuePartition, Refused},
     clock,
     filter::Filter,
-    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, QueueMode, QueueSpec, TopicName, TopicPartition},
+    types::{
+        GroupName, Position, QueueConfig, QueueMode, QueueSpec, TopicName, TopicPartition,
+        settings::{Setting, TopicSettings as _},
+    },
 };
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -99,7 +102,7 @@ impl NewQueue {
     /// Returns the name and value of the topic setting that creates this queue, for
     /// [`NewTopic::setting`](super::NewTopic::setting).
     pub fn setting(&self) -> (String, String) {
-        (format!("{QUEUE_SETTING}{}", self.group), self.config.to_string())
+        Setting::Queue(&self.group, &self.config).entry()
     }
 }
 
@@ -184,11 +187,10 @@ impl Admin {
     /// The same as for [`describe_topic`](Self::describe_topic) and [`alter_topic`](Self::alter_topic). Queues that
     /// were created before the error remain.
     pub async fn ensure_queue(&self, queue: NewQueue) -> Result<(), AdminError> {
-        let (name, spec) = queue.setting();
         for topic in &queue.topics {
             let metadata = self.describe_topic(topic).await?;
-            if !metadata.settings.iter().any(|(key, _)| *key == name) {
-                self.alter_topic(topic, vec![(name.clone(), Some(spec.clone()))], 0).await?;
+            if !metadata.settings.has_queue(&queue.group) {
+                self.alter_topic(topic, vec![Setting::Queue(&queue.group, &queue.config).change()], 0).await?;
             }
         }
         Ok(())
@@ -199,9 +201,8 @@ impl Admin {
     /// # Errors
     /// The same as for [`topics`](Self::topics).
     pub async fn queues_of(&self, group: &GroupName) -> Result<BTreeMap<TopicName, QueueSpec>, AdminError> {
-        let name = format!("{QUEUE_SETTING}{group}");
         let queue_of = |topic: super::TopicMetadata| {
-            let spec = topic.settings.iter().find(|(key, _)| *key == name)?.1.parse().ok()?;
+            let spec = topic.settings.queue(group)?.spec;
             Some((topic.name, spec))
         };
         Ok(self.topics().await?.into_iter().filter_map(queue_of).collect())

@@ -12,8 +12,8 @@ use crate::{
     batch::{self, RecordHeader},
     limits,
     types::{
-        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, Position, QUEUE_SETTING, TARGET_QUEUE_HEADER,
-        TopicName, is_routing_header,
+        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, Position, TARGET_QUEUE_HEADER, TopicName,
+        is_routing_header, settings::TopicSettings as _,
     },
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -233,8 +233,7 @@ impl Replay {
 
     async fn produce<'a>(&self, letters: &'a [Delivery], progress: &mut Progress<'a>) -> Result<(), ReplayError> {
         let topic = self.destination(letters).await?;
-        let batch_bytes_max = setting(&topic, "max.batch.bytes").and_then(|bytes| bytes.parse().ok());
-        let batch_bytes_max = batch_bytes_max.unwrap_or(limits::BATCH_BYTES_MAX as usize);
+        let batch_bytes_max = super::producer::batch_bytes_max(&topic) as usize;
 
         // Records keep their order because each run for one producer is acknowledged before the next begins.
         let mut run = Vec::new();
@@ -262,7 +261,7 @@ impl Replay {
     /// Returns the topic to which the letters' records are produced.
     async fn destination(&self, letters: &[Delivery]) -> Result<Arc<Topic>, ReplayError> {
         let topic = self.client.topic(&self.topic).await?;
-        let lacks_queue = |group: &&GroupName| setting(&topic, &format!("{QUEUE_SETTING}{group}")).is_none();
+        let lacks_queue = |group: &&GroupName| !topic.settings.has_queue(group);
         let Some(group) = self.only_queue.as_ref().filter(lacks_queue) else { return Ok(topic) };
 
         let is_own = |letter: &Delivery| {
@@ -347,10 +346,6 @@ impl Replay {
 pub(super) fn rocketmq_group_of(topic: &TopicName) -> Option<GroupName> {
     let group: GroupName = topic.as_str().rsplit_once('.')?.0.parse().ok()?;
     (group.dead_letter_topic().ok()? == *topic).then_some(group)
-}
-
-fn setting<'a>(topic: &'a Topic, name: &str) -> Option<&'a str> {
-    topic.settings.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
 /// Whether a batch was certainly not appended, because of its content.

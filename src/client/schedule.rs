@@ -7,13 +7,14 @@ use crate::{
     batch::RecordHeader,
     client::Record,
     limits,
-    types::{GroupName, NameError, QUEUE_SETTING, QueueConfig, QueueMode, SCHEDULE_HEADER, TopicName},
+    types::{
+        GroupName, NameError, QueueConfig, QueueMode, SCHEDULE_HEADER, TopicName,
+        settings::{Setting, TopicSettings as _},
+    },
 };
 
 /// Name of the group whose work queue holds the records that still wait.
 const SCHEDULE_GROUP: &str = "schedule";
-/// Name of the topic setting that limits the size of records.
-const MAX_BATCH_BYTES: &str = "max.batch.bytes";
 
 impl Record {
     /// Schedules the record for the time `at_ms`, in milliseconds since 1970; until then it has no offset in its
@@ -72,18 +73,15 @@ impl Admin {
             .partitions(partitions)
             .replication_factor(destination.replication_factor)
             // The queue keeps waiting records from retention; delivered or cancelled ones are removed after an hour.
-            .setting("retention.ms", "3600000")
-            .setting("retention.hold.bytes", "unlimited")
-            .setting(format!("{QUEUE_SETTING}{SCHEDULE_GROUP}"), config.to_string());
+            .with(Setting::RetentionMs(Some(3_600_000)))
+            .with(Setting::RetentionHoldBytes(None))
+            .with(Setting::Queue(&Self::schedule_group(), &config));
 
-        let size_limit = |settings: &[(String, String)]| {
-            let value =
-                settings.iter().find(|(name, _)| name == MAX_BATCH_BYTES).map(|(_, value)| value.parse::<u32>());
-            value.and_then(Result::ok).unwrap_or(0).max(limits::BATCH_BYTES_MAX)
-        };
+        let size_limit =
+            |settings: &[(String, String)]| settings.max_batch_bytes().unwrap_or(0).max(limits::BATCH_BYTES_MAX);
         let bytes_max = size_limit(&destination.settings);
         if bytes_max > limits::BATCH_BYTES_MAX {
-            new_topic = new_topic.setting(MAX_BATCH_BYTES, bytes_max.to_string());
+            new_topic = new_topic.with(Setting::MaxBatchBytes(bytes_max));
         }
 
         // The lookup of a topic that does not exist takes long, and a known one may have been deleted since.
@@ -99,10 +97,8 @@ impl Admin {
             },
         };
 
-        let queues = existing.settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
-        let mut queues = queues.filter_map(|(_, queue)| queue.parse::<QueueConfig>().ok());
         let role = |it: &QueueConfig| (it.spec.mode, it.spec.dead_letter.clone(), it.waits_for_commit());
-        if !queues.any(|queue| role(&queue) == role(&config)) {
+        if !existing.settings.queues().any(|(_, queue)| role(&queue) == role(&config)) {
             let message = format!(
                 "cannot create the schedule topic for {topic}: an unrelated topic named {schedule} already exists"
             );
@@ -114,7 +110,7 @@ impl Admin {
             self.alter_topic(&schedule, Vec::new(), partitions).await?;
         }
         if size_limit(&existing.settings) < bytes_max {
-            self.alter_topic(&schedule, vec![(MAX_BATCH_BYTES.into(), Some(bytes_max.to_string()))], 0).await?;
+            self.alter_topic(&schedule, vec![Setting::MaxBatchBytes(bytes_max).change()], 0).await?;
         }
 
         Ok(schedule)

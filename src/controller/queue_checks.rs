@@ -7,7 +7,7 @@ use super::machine::{Metadata, Rejection, Settings, Topic};
 use crate::{
     filter::Filter,
     limits,
-    types::{GroupName, QUEUE_SETTING, QueueConfig, QueueMode, TopicName},
+    types::{GroupName, QueueConfig, QueueMode, TopicName, settings::queue_group},
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map::Entry};
 
@@ -49,7 +49,7 @@ impl<'a> TopicChange<'a> {
 
     fn changed_queues(&self) -> Vec<ChangedQueue<'a>> {
         let changed_queue = |setting: &&str| {
-            let group: GroupName = setting.strip_prefix(QUEUE_SETTING)?.parse().ok()?;
+            let group: GroupName = queue_group(setting)?.parse().ok()?;
             let before = self.before.topics.get(self.name).and_then(|topic| topic.settings.find_queue(&group));
             Some(ChangedQueue { before, after: self.after.settings.find_queue(&group)?, group })
         };

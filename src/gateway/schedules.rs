@@ -5,7 +5,7 @@ use crate::{
     broker::Broker,
     client::{Client, Producer, Topic},
     limits::{CLOCK_SKEW_MS_MAX, SCHEDULE_AHEAD_MS_MAX},
-    types::{QUEUE_SETTING, security::Operation},
+    types::{security::Operation, settings::TopicSettings as _},
 };
 use std::sync::Arc;
 
@@ -19,12 +19,6 @@ pub(super) fn check_delivery_time(at_ms: u64, now_ms: u64) -> Result<()> {
     Err(error.with_advice("use milliseconds since 1970"))
 }
 
-/// Whether a topic with these settings holds the delayed or half messages of another.
-pub(super) fn is_schedule(settings: &[(String, String)]) -> bool {
-    let has_mode = |queue: &str| queue.split([' ', ',']).any(|option| option == "mode=schedule");
-    settings.iter().any(|(name, value)| name.starts_with(QUEUE_SETTING) && has_mode(value))
-}
-
 /// Returns the schedule of a topic, after creating or extending it if necessary. `broker` and `producer` are the
 /// caller's. The right to write to the topic implies its schedule, which `node_client` creates.
 pub(super) async fn find(
@@ -36,7 +30,7 @@ pub(super) async fn find(
     let name = topic.name.scheduled_records_topic()?;
     let is_usable = |schedule: &Arc<Topic>| {
         broker.topic_id(name.as_str()) == Some(schedule.id)
-            && is_schedule(&schedule.settings)
+            && schedule.settings.has_schedule()
             && schedule.partitions >= topic.partitions
             && schedule.partitions > partition.unwrap_or(0)
             && schedule.batch_bytes_max() >= topic.batch_bytes_max()

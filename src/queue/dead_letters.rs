@@ -17,8 +17,8 @@ use crate::{
     partition::{Handle, Partitions, Role, machine::Trim},
     runtime::Env,
     types::{
-        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, KAFKA_DEAD_LETTER_HEADER_PREFIX, QUEUE_SETTING,
-        QueueMode, TopicId, TopicName, is_routing_header,
+        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, KAFKA_DEAD_LETTER_HEADER_PREFIX, QueueMode, TopicId,
+        TopicName, is_routing_header, settings::Setting,
     },
 };
 use parking_lot::Mutex;
@@ -160,13 +160,14 @@ impl TopicCreations {
 /// Returns the settings of a new dead-letter topic.
 pub(crate) fn topic_settings() -> [(String, String); 4] {
     [
-        ("retention.ms".into(), limits::DEAD_LETTER_RETENTION_MS_DEFAULT.to_string()),
+        Setting::RetentionMs(Some(limits::DEAD_LETTER_RETENTION_MS_DEFAULT)),
         // Otherwise the node's default would delete letters that are still listed.
-        ("retention.bytes".into(), "unlimited".into()),
+        Setting::RetentionBytes(None),
         // Otherwise the topic's queue would keep every listed letter past its retention.
-        ("retention.hold".into(), "none".into()),
-        (format!("{QUEUE_SETTING}{DEAD_LETTER_QUEUE}"), String::new()),
+        Setting::NoRetentionHold,
+        Setting::DefaultQueue(&GroupName::from_static(DEAD_LETTER_QUEUE)),
     ]
+    .map(Setting::entry)
 }
 
 /// Creates a dead-letter topic. This node's metadata may show it only a moment later.

@@ -51,8 +51,7 @@ pub(crate) struct CompactionSettings {
 impl CompactionSettings {
     /// Reads a topic's settings. Each may also be stored as a Kafka config, from before the topic was compacted.
     pub(crate) fn read<'a>(setting: impl Fn(&str) -> Option<&'a str>) -> Self {
-        let value =
-            |name: &str| setting(name).or_else(|| setting(&format!("{}{name}", super::kafka_config::KAFKA_PREFIX)));
+        let value = |name: &str| setting(name).or_else(|| setting(&super::settings::kafka_setting(name)));
         let number = |name: &str, default: u64| value(name).and_then(|text| text.parse().ok()).unwrap_or(default);
         Self {
             delete_retention_ms: number(DELETE_RETENTION_MS, 86_400_000),

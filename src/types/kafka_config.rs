@@ -1,12 +1,30 @@
-//! Kafka's topic configs, and the rule for which of their values a topic may store as `kafka.NAME`.
+//! Kafka's topic configs: how they map to topic settings, and which of their values a topic may store as `kafka.NAME`.
 //!
 //! **Invariant:** a value is rejected, through every protocol, if it asks for something that the broker does not do and
 //! the difference can harm. The rule applies to requests only: topics keep what an earlier release has stored.
 
-use super::cleanup::{self, CLEANUP_POLICY};
+use super::{
+    cleanup::{self, CLEANUP_POLICY, CLEANUP_SETTINGS},
+    settings::{
+        COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE,
+        TopicSettings as _, UNLIMITED, kafka_setting,
+    },
+};
+use std::collections::BTreeMap;
 
-/// Prefix of the topic settings that store Kafka configs.
-pub(crate) const KAFKA_PREFIX: &str = "kafka.";
+/// The only [`ConfigMapping::StoredOnly`] config that has an effect: Kafka's Produce rejects records that are older
+/// than it allows.
+pub(crate) const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
+/// The setting that stores [`TIMESTAMP_BEFORE_MAX_MS`]. It is a constant because every Kafka batch looks it up.
+pub(crate) const TIMESTAMP_BEFORE_MAX_MS_SETTING: &str = "kafka.message.timestamp.before.max.ms";
+/// The config for the number of replicas that a write needs.
+pub(crate) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+
+/// Length in bytes up to which the name and value of a stored config fit into a topic setting.
+pub(crate) const STORED_BYTES_MAX: usize = 256;
+
+/// Changes of a topic's settings, keyed by this broker's setting names; `None` restores the default.
+pub(crate) type SettingChanges = BTreeMap<String, Option<String>>;
 
 /// How a Kafka topic config maps to Highwater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +86,7 @@ pub(crate) const TOPIC_CONFIGS: &[ConfigDef] = &[
     define_config("cleanup.policy", ConfigType::List, "delete", ConfigMapping::Cleanup),
     define_config("compression.gzip.level", ConfigType::Int, "-1", ConfigMapping::StoredOnly),
     define_config("compression.lz4.level", ConfigType::Int, "9", ConfigMapping::StoredOnly),
-    define_config("compression.type", ConfigType::String, "producer", ConfigMapping::Native("compression")),
+    define_config("compression.type", ConfigType::String, "producer", ConfigMapping::Native(COMPRESSION)),
     define_config("compression.zstd.level", ConfigType::Int, "3", ConfigMapping::StoredOnly),
     define_config("delete.retention.ms", ConfigType::Long, "86400000", ConfigMapping::Cleanup),
     define_config("file.delete.delay.ms", ConfigType::Long, "60000", ConfigMapping::StoredOnly),
@@ -80,29 +98,24 @@ pub(crate) const TOPIC_CONFIGS: &[ConfigDef] = &[
     define_config("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
     define_config("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
     define_config("max.compaction.lag.ms", ConfigType::Long, LONG_MAX, ConfigMapping::Cleanup),
-    define_config("max.message.bytes", ConfigType::Int, "1048576", ConfigMapping::Native("max.batch.bytes")),
+    define_config("max.message.bytes", ConfigType::Int, "1048576", ConfigMapping::Native(MAX_BATCH_BYTES)),
     define_config(
         "message.timestamp.after.max.ms",
         ConfigType::Long,
         "3600000",
-        ConfigMapping::Native("message.timestamp.after.max.ms"),
+        ConfigMapping::Native(TIMESTAMP_AFTER_MAX_MS),
     ),
-    define_config("message.timestamp.before.max.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
-    define_config(
-        "message.timestamp.type",
-        ConfigType::String,
-        "CreateTime",
-        ConfigMapping::Native("message.timestamp.type"),
-    ),
+    define_config(TIMESTAMP_BEFORE_MAX_MS, ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define_config("message.timestamp.type", ConfigType::String, "CreateTime", ConfigMapping::Native(TIMESTAMP_TYPE)),
     define_config("min.cleanable.dirty.ratio", ConfigType::Double, "0.5", ConfigMapping::Cleanup),
     define_config("min.compaction.lag.ms", ConfigType::Long, "0", ConfigMapping::Cleanup),
-    define_config("min.insync.replicas", ConfigType::Int, "2", ConfigMapping::Majority),
+    define_config(MIN_INSYNC_REPLICAS, ConfigType::Int, "2", ConfigMapping::Majority),
     define_config("preallocate", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
     define_config("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
     define_config("remote.log.delete.on.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
     define_config("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
-    define_config("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native("retention.bytes")),
-    define_config("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native("retention.ms")),
+    define_config("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native(RETENTION_BYTES)),
+    define_config("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native(RETENTION_MS)),
     define_config("segment.bytes", ConfigType::Int, "134217728", ConfigMapping::StoredOnly),
     define_config("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
     define_config("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
@@ -126,7 +139,67 @@ pub(crate) fn find_config(name: &str) -> Result<&'static ConfigDef, String> {
         .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
 }
 
+/// Turns the changes of cleanup configs into native settings, if the topic has such settings or gets another policy
+/// than `delete`. Other topics do without, so they can be created and altered while some nodes run an older release.
+pub(crate) fn promote_cleanup_configs(current: &[(String, String)], changes: &mut SettingChanges) {
+    let policy = changes.get(&kafka_setting(CLEANUP_POLICY)).and_then(Option::as_deref);
+    let has_native_settings = current.iter().any(|(name, _)| CLEANUP_SETTINGS.contains(&name.as_str()));
+    if !has_native_settings && policy.is_none_or(|policy| policy == "delete") {
+        return;
+    }
+
+    for name in CLEANUP_SETTINGS {
+        if let Some(value) = changes.get_mut(&kafka_setting(name)).map(Option::take) {
+            changes.insert(name.into(), value);
+        }
+    }
+}
+
 impl ConfigDef {
+    fn stored_name(&self) -> String {
+        kafka_setting(self.name)
+    }
+
+    /// Adds to `changes` the topic settings that store a value of this config; `None` restores the default.
+    pub(crate) fn add_setting_changes(&self, value: Option<&str>, changes: &mut SettingChanges) {
+        let value = value.map(str::trim);
+        let fits = |value: &str| self.stored_name().len() + value.len() <= STORED_BYTES_MAX;
+        let (native, stored) = match (self.mapping, self.name, value) {
+            (_, _, Some(value)) if self.means_native_default(value) => (None, Some(value)),
+            // Such a list grows with the partitions of a move. It has no effect, since all replicas are throttled.
+            (_, name, Some(list)) if name.ends_with(".throttled.replicas") && !fits(list) => (None, Some("*")),
+            (_, "compression.type", Some("uncompressed")) => (Some("none"), None),
+            (_, "retention.bytes", Some(value)) if value.parse::<i64>().is_ok_and(|bytes| bytes < 0) => {
+                (Some(UNLIMITED), None)
+            }
+            (ConfigMapping::Native(_), ..) => (value, None),
+            _ => (None, value),
+        };
+
+        if let ConfigMapping::Native(name) = self.mapping {
+            changes.insert(name.into(), native.map(str::to_owned));
+        }
+        changes.insert(self.stored_name(), stored.map(str::to_owned));
+    }
+
+    /// Returns this config's value among a topic's `settings`, in Kafka's notation; `None` if the topic does not set
+    /// it.
+    pub(crate) fn value_from_settings<'a>(&self, settings: &'a [(String, String)]) -> Option<&'a str> {
+        let find = |name: &str| settings.value_of(name);
+        let native = match self.mapping {
+            ConfigMapping::Native(name) => find(name),
+            ConfigMapping::Cleanup => find(self.name),
+            _ => None,
+        };
+        match native {
+            // An earlier release may have stored another policy, which has no effect.
+            None if self.name == CLEANUP_POLICY => find(&self.stored_name()).map(|_| self.default),
+            Some(UNLIMITED) => Some("-1"),
+            Some("none") => Some("uncompressed"),
+            _ => native.or_else(|| find(&self.stored_name())),
+        }
+    }
+
     /// Whether `value` only asks for the default of the native setting that this config maps to.
     pub(crate) fn means_native_default(&self, value: &str) -> bool {
         matches!(
@@ -141,17 +214,17 @@ impl ConfigDef {
         let problem = match self.mapping {
             _ if !self.config_type.accepts(value) => Some(format!("not of type {:?}", self.config_type)),
             ConfigMapping::Native(setting) if !self.means_native_default(value) => {
-                Some(format!("it has no effect as {KAFKA_PREFIX}{}; set {setting} instead", self.name))
+                Some(format!("it has no effect as {}; set {setting} instead", self.stored_name()))
             }
             ConfigMapping::Cleanup if self.name == CLEANUP_POLICY && !self.is_default(value) => {
-                Some(format!("it has no effect as {KAFKA_PREFIX}{0}; set {0} instead", self.name))
+                Some(format!("it has no effect as {}; set {} instead", self.stored_name(), self.name))
             }
             ConfigMapping::Cleanup => cleanup::check_value(self.name, value).err().map(|valid| format!("use {valid}")),
             ConfigMapping::DefaultOnly if !self.is_default(value) => {
                 Some(format!("only {} is supported", self.default))
             }
             ConfigMapping::Majority => min_insync_problem(value.parse().unwrap_or(0), replicas),
-            _ if self.name == "message.timestamp.before.max.ms" && value.starts_with('-') => {
+            _ if self.name == TIMESTAMP_BEFORE_MAX_MS && value.starts_with('-') => {
                 Some("it must not be negative".into())
             }
             _ => None,
@@ -208,6 +281,11 @@ mod tests {
             (-1..=8).filter(|minimum| is_accepted("min.insync.replicas", &minimum.to_string(), replicas)).collect()
         };
         assert_eq!([1, 2, 3, 4, 5].map(accepted), [vec![1], vec![2], vec![1, 2], vec![1, 2, 3], vec![1, 2, 3]]);
+    }
+
+    #[test]
+    fn timestamp_bound_is_looked_up_under_its_stored_name() {
+        assert_eq!(kafka_setting(TIMESTAMP_BEFORE_MAX_MS), TIMESTAMP_BEFORE_MAX_MS_SETTING);
     }
 
     #[test]

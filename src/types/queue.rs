@@ -5,8 +5,6 @@ use super::{GroupName, NameError, Position, QueueConfig, TopicName};
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
-/// Prefix of the topic settings that define queues: `queue.GROUP`.
-pub const QUEUE_SETTING: &str = "queue.";
 /// Header with the time at which a scheduled record is to be delivered, in milliseconds since 1970.
 pub const SCHEDULE_HEADER: &str = "deliver-at-ms";
 /// Name of the record header that holds an expiry time, in milliseconds since 1970: from then on, queues deliver the

@@ -3,6 +3,7 @@
 use super::{
     QueueSpec,
     queue::{format_duration, parse_duration_ms},
+    queue_options::is_option_separator,
 };
 use std::{fmt, str::FromStr};
 
@@ -60,16 +61,21 @@ pub struct QueueConfig {
 }
 
 impl QueueConfig {
+    /// Whether the queue is in mode `schedule`: it moves its records to another topic when they are due.
+    pub fn is_schedule(&self) -> bool {
+        self.spec.mode == super::QueueMode::Schedule
+    }
+
     /// Whether the queue is a schedule whose records wait for a commit.
     #[cfg(feature = "client")]
     pub(crate) fn waits_for_commit(&self) -> bool {
-        self.spec.mode == super::QueueMode::Schedule && self.is_due_on_commit
+        self.is_schedule() && self.is_due_on_commit
     }
 
     /// Splits the text of a queue into its `NAME=VALUE` options and the expression after `filter=`, if there is one.
     pub(crate) fn split_filter(text: &str) -> (&str, Option<&str>) {
         const FILTER: &str = "filter=";
-        let starts_option = |at: &usize| text[..*at].chars().next_back().is_none_or(is_separator);
+        let starts_option = |at: &usize| text[..*at].chars().next_back().is_none_or(is_option_separator);
         match text.match_indices(FILTER).map(|(at, _)| at).find(starts_option) {
             Some(at) => (&text[..at], Some(text[at + FILTER.len()..].trim())),
             None => (text, None),
@@ -86,12 +92,8 @@ impl QueueConfig {
                 Some(("timeout" | "priorities" | "due" | "isolation" | "share" | "starts" | "restarts", _))
             )
         };
-        filter.is_some() || options.split(is_separator).any(is_extended)
+        filter.is_some() || options.split(is_option_separator).any(is_extended)
     }
-}
-
-fn is_separator(c: char) -> bool {
-    c.is_whitespace() || c == ','
 }
 
 impl From<QueueSpec> for QueueConfig {
@@ -108,7 +110,7 @@ impl FromStr for QueueConfig {
         let (options, filter) = Self::split_filter(text);
         let filter = filter.filter(|filter| !filter.is_empty()).map(str::to_owned);
         let mut config = Self { filter, ..Self::default() };
-        for option in options.split(is_separator).filter(|option| !option.is_empty()) {
+        for option in options.split(is_option_separator).filter(|option| !option.is_empty()) {
             match option.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {option:?}"))? {
                 ("timeout", "none") => config.timeout_ms = None,
                 ("timeout", value) => {

@@ -50,7 +50,7 @@ pub(crate) fn parse_duration_ms(text: &str) -> Option<i64> {
 /// milliseconds.
 #[cfg(any(feature = "topic-files", feature = "console"))]
 pub(crate) fn normalize_setting(name: &str, value: &str) -> Result<String, String> {
-    let is_duration = name.ends_with(".ms") && value.starts_with(|c: char| c.is_ascii_digit());
+    let is_duration = super::settings::is_duration_setting(name) && value.starts_with(|c: char| c.is_ascii_digit());
     if !is_duration || value.parse::<u64>().is_ok() {
         return Ok(value.into());
     }

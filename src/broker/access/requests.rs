@@ -8,8 +8,9 @@ use crate::{
     auth::{Resource, Rights},
     broker::{Broker, COMMAND_TIMEOUT, unexpected_message_error},
     types::{
-        GroupName, QUEUE_SETTING, QueueConfig, QueueMode, TopicName,
+        GroupName, QueueConfig, QueueMode, TopicName,
         security::{Operation, ResourceType, SecurityChange},
+        settings::{is_queue_setting, parse_queue_setting},
     },
 };
 use std::time::Duration;
@@ -250,8 +251,8 @@ impl Drop for PendingAudit<'_> {
 /// Returns the name, the dead-letter or destination topic and the mode of the queue that a setting configures. `None`
 /// also for an invalid queue, which the controller rejects or which moves no records.
 fn parse_queue(topic: &TopicName, setting: &str, value: &str) -> Option<(GroupName, TopicName, QueueMode)> {
-    let group = setting.strip_prefix(QUEUE_SETTING)?.parse().ok()?;
-    let spec = value.parse::<QueueConfig>().ok()?.spec;
+    let (group, config) = parse_queue_setting(setting, value)?;
+    let spec = config.spec;
     let target = spec.dead_letter_of(topic, &group).ok()?;
     Some((group, target, spec.mode))
 }
@@ -262,7 +263,7 @@ pub(in crate::broker) fn check_reserved_names(request: &Message) -> Result<(), R
         if topic.is_reserved() { Err(Refused::reserved("topic", topic.as_str())) } else { Ok(()) }
     };
     let check_queue = |setting: &str, value: Option<&str>| {
-        let config = setting.strip_prefix(QUEUE_SETTING).and(value).and_then(|it| it.parse::<QueueConfig>().ok());
+        let config = value.filter(|_| is_queue_setting(setting)).and_then(|it| it.parse::<QueueConfig>().ok());
         config.and_then(|config| config.spec.dead_letter).map_or(Ok(()), |target| check(&target))
     };
     match request {

@@ -18,10 +18,7 @@ use crate::{
     consumer_group::Executed,
     partition::Handle,
     transaction::machine::{Command, End, Enlist, Init, Reply, Ticket},
-    types::{
-        NodeId, ProducerId, RESTORE_SETTING, TopicPartition, TransactionalId, TransactionalProducer,
-        security::Operation,
-    },
+    types::{NodeId, ProducerId, TopicPartition, TransactionalId, TransactionalProducer, security::Operation},
 };
 use futures_util::future::join_all;
 use highwater_raft::observe::reached;
@@ -95,7 +92,7 @@ impl Broker {
     fn check_accepts_markers(&self, partition: TopicPartition) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         match metadata.group_of(partition).and(metadata.topic(partition.topic)) {
-            Some(topic) if topic.settings.get(RESTORE_SETTING).is_none() => Ok(()),
+            Some(topic) if !topic.settings.is_restoring() => Ok(()),
             Some(_) => Err(Refused::new(Code::NotReady, "the topic is being restored from a backup; try again later")),
             None => Err(self.not_served_error(partition)),
         }

@@ -20,7 +20,7 @@ use crate::chaos::history::EventKind;
 use crate::{
     batch::RecordHeader,
     client::{Client, NewQueue, NewTopic},
-    types::{GroupName, QueueMode, TopicName},
+    types::{GroupName, QueueMode, TopicName, settings::Setting},
 };
 use highwater_raft::{env::Env, observe::digest};
 use std::time::Duration;
@@ -125,7 +125,7 @@ pub async fn create_queue(harness: &impl QueueHarness, client: &Client, mode: Qu
     }
 
     if let Some(retention_ms) = workload.schedule_retention_ms {
-        let settings = vec![("retention.ms".to_owned(), Some(retention_ms.to_string()))];
+        let settings = vec![Setting::RetentionMs(Some(retention_ms)).change()];
         while let Err(error) = client.admin().alter_topic(&schedule_topic(), settings.clone(), 0).await {
             harness.set_wait_reason(format!("the schedule's retention to be set (last error: {error})"));
             tokio::time::sleep(RETRY_DELAY).await;

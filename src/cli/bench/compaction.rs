@@ -12,7 +12,7 @@ use crate::{
     cli::{CommandContext, error_with_advice},
     client::{Client, Record},
     clock,
-    types::{Position, TopicName},
+    types::{Position, TopicName, settings::Setting},
 };
 use bytes::Bytes;
 use std::{process::ExitCode, rc::Rc, time::Duration};
@@ -123,8 +123,7 @@ impl Benchmark<'_> {
     }
 
     async fn start_compaction(&self, topic: &TopicName) -> anyhow::Result<()> {
-        let settings = [("cleanup.policy", "compact"), ("max.compaction.lag.ms", "1")];
-        let settings = settings.map(|(name, value)| (name.to_owned(), Some(value.to_owned()))).into();
+        let settings = vec![Setting::Compacted.change(), Setting::MaxCompactionLagMs(1).change()];
         self.client.admin().alter_topic(topic, settings, 0).await.map_err(error_with_advice)
     }
 

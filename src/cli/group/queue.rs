@@ -6,8 +6,8 @@ use crate::{
         output::{self, OutputFormat, Row, or_dash},
         time,
     },
-    client::{Admin, QueueDetails, QueueQuery, QueueState, TopicMetadata, WorkerLeases},
-    types::{GroupName, QUEUE_SETTING, QueueConfig, QueueMode, TopicName},
+    client::{Admin, QueueDetails, QueueQuery, QueueState, WorkerLeases},
+    types::{GroupName, QueueConfig, QueueMode, TopicName},
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -172,12 +172,6 @@ impl QueueRow {
 /// Returns the age of a record with this timestamp, in milliseconds; 0 if its producer's clock is ahead.
 fn age_ms(timestamp: i64) -> u64 {
     time::now_ms().saturating_sub(timestamp).max(0).unsigned_abs()
-}
-
-/// Returns the definition of a topic's queue of this name.
-pub(super) fn find_queue(topic: &TopicMetadata, group: &GroupName) -> Option<QueueConfig> {
-    let is_queue = |name: &str| name.strip_prefix(QUEUE_SETTING) == Some(group.as_str());
-    topic.settings.iter().find(|(name, _)| is_queue(name))?.1.parse().ok()
 }
 
 /// Prints the state of the queue `group` in each partition of the topics of `queues`.

@@ -1,9 +1,13 @@
-//! Options of work queues on the command line: the flags of `topic create`, and the changes of `topic alter`.
+//! Options of work queues on the command line: the flags of `topic create`, and warnings about filters.
 
 use crate::{
     cli::filter::{FilterParser, print_warning},
     filter::Filter,
-    types::{QUEUE_SETTING, QueueConfig, QueueMode},
+    types::{
+        QueueConfig, QueueMode,
+        queue_options::{parse_queue_options, queue_filter},
+        settings::is_queue_setting,
+    },
 };
 use std::collections::BTreeSet;
 
@@ -48,53 +52,19 @@ impl QueueOptions {
             ("lease", lease),
             ("timeout", timeout),
         ];
-        let text: String =
-            options.into_iter().filter_map(|(name, value)| Some(format!("{name}={} ", value?))).collect();
-        let config = text.parse::<QueueConfig>();
-        let config = config.map_err(|expected| anyhow::anyhow!("invalid queue options: expected {expected}"))?;
+        let options: Vec<_> = options.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?))).collect();
+        let config = parse_queue_options(&options);
+        let mut config = config.map_err(|expected| anyhow::anyhow!("invalid queue options: expected {expected}"))?;
 
-        let filter = filter.map(|filter| filter.to_string());
-        Ok(QueueConfig { has_priorities: priorities, filter, ..config })
+        config.has_priorities = priorities;
+        config.filter = filter.map(|filter| filter.to_string());
+        Ok(config)
     }
 }
 
 /// Warns of the filters in these topic settings that are valid but probably mistakes.
 pub(super) fn print_filter_warnings(settings: &[(String, String)]) {
-    let queues = settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
-    let filters: BTreeSet<_> = queues.filter_map(|(_, text)| QueueConfig::split_filter(text).1).collect();
+    let queues = settings.iter().filter(|(name, _)| is_queue_setting(name));
+    let filters: BTreeSet<_> = queues.filter_map(|(_, text)| queue_filter(text)).collect();
     filters.into_iter().for_each(|text| print_warning(text.parse().ok().as_ref()));
-}
-
-/// Merges the `NAME=VALUE` options of `changes` into a queue's `old` ones; `NAME=` restores a default.
-pub(super) fn merge_queue_options(old: &str, changes: &str) -> String {
-    let (old, old_filter) = QueueConfig::split_filter(old);
-    let (changes, new_filter) = QueueConfig::split_filter(changes);
-    let filter = new_filter.or(old_filter).filter(|filter| !filter.is_empty()).map(|filter| format!("filter={filter}"));
-
-    let changes: Vec<&str> = changes.split(|c: char| c.is_whitespace() || c == ',').collect();
-    let kept = old.split(' ').filter(|word| changes.iter().all(|new| new.split('=').next() != word.split('=').next()));
-    let options = kept.chain(changes.iter().copied().filter(|new| !new.ends_with('=')));
-    options.filter(|option| !option.is_empty()).chain(filter.as_deref()).collect::<Vec<_>>().join(" ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn altering_a_work_queue_keeps_the_options_that_are_not_specified() {
-        assert_eq!(merge_queue_options("mode=keyed attempts=3 ttl=1h", "attempts=7,ttl="), "mode=keyed attempts=7");
-    }
-
-    #[test]
-    fn altering_a_work_queue_treats_its_filter_as_one_value_that_comes_last() {
-        let old = "ttl=1h timeout=1m filter=ttl=1 OR a IN ('x,  y')";
-        for (changes, expected) in [
-            ("ttl= priorities=on", "timeout=1m priorities=on filter=ttl=1 OR a IN ('x,  y')"),
-            ("timeout= filter=ttl= 2", "ttl=1h filter=ttl= 2"),
-            ("filter=", "ttl=1h timeout=1m"),
-        ] {
-            assert_eq!(merge_queue_options(old, changes), expected);
-        }
-    }
 }

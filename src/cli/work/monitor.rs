@@ -6,7 +6,7 @@ use crate::{
     cli::error_with_advice,
     client::{Admin, AdminError, Client, QueueDetails, QueueQuery, QueueState},
     clock,
-    types::{QUEUE_SETTING, QueueSpec},
+    types::{QueueSpec, settings::TopicSettings as _},
 };
 use std::{cell::RefCell, time::Duration};
 
@@ -46,10 +46,8 @@ impl<'a> QueueMonitor<'a> {
 
     async fn read_settings(&self) -> Result<(), AdminError> {
         let topic = self.admin.describe_topic(&self.args.topic).await?;
-        let name = format!("{QUEUE_SETTING}{}", self.args.group);
-        let setting = topic.settings.iter().find(|(key, _)| *key == name);
-        if let Some(queue) = setting.and_then(|(_, text)| text.parse::<QueueSpec>().ok()) {
-            self.spec.replace(queue);
+        if let Some(queue) = topic.settings.queue(&self.args.group) {
+            self.spec.replace(queue.spec);
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use crate::{
     api::{AlterTopic, Code, CreateTopic, DeleteTopic, ErrorCode, Message, Metadata, TopicMetadata},
     client::{LookupError, RequestError, Topic},
     clock,
-    types::{TopicId, TopicName},
+    types::{TopicId, TopicName, settings::Setting},
 };
 use parking_lot::Mutex;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -67,12 +67,20 @@ impl NewTopic {
 
     /// Sets how long records are kept: the setting `retention.ms`.
     pub fn retention(self, time: Duration) -> Self {
-        self.setting("retention.ms", i64::try_from(time.as_millis()).unwrap_or(i64::MAX).to_string())
+        let ms = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
+        self.with(Setting::RetentionMs(Some(ms.unsigned_abs())))
     }
 
     /// Adds a setting, e.g. `retention.ms`.
     pub fn setting(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.settings.push((name.into(), value.into()));
+        self
+    }
+
+    /// Adds a typed setting.
+    #[doc(hidden)]
+    pub fn with(mut self, setting: Setting<'_>) -> Self {
+        self.settings.push(setting.entry());
         self
     }
 }

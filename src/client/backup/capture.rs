@@ -11,7 +11,10 @@ use crate::{
     api::{Code, GroupDescription, Refused, TopicMetadata},
     client::{Admin, AdminError, QueueQuery, RequestError},
     clock,
-    types::{GroupName, Position, QUEUE_SETTING, QueueMode, RESTORE_SETTING, TopicId, TopicName},
+    types::{
+        GroupName, Position, TopicId, TopicName,
+        settings::{Setting, TopicSettings as _},
+    },
 };
 use futures_util::FutureExt as _;
 use std::collections::BTreeSet;
@@ -97,7 +100,7 @@ impl Admin {
     async fn capture_topic(&self, name: &TopicName) -> Result<CapturedTopic, BackupError> {
         let metadata = self.describe_topic(name).await?;
         let mut topic = CapturedTopic { id: metadata.id, saved: settings_of(&metadata), schedule: None };
-        if let Some(backup) = topic.saved.settings.remove(RESTORE_SETTING) {
+        if let Some(backup) = topic.saved.settings.restoring_backup().map(str::to_owned) {
             return Err(BackupError::Restoring { topic: name.clone(), backup });
         }
         if !self.client().cluster.has_topic(metadata.id) {
@@ -125,7 +128,7 @@ impl Admin {
         let described = run_all(lookups, REQUESTS_AT_ONCE).await?;
 
         for ((group, mut config), states) in queues.into_iter().zip(described) {
-            if config.spec.mode == QueueMode::Schedule && topic.schedule.is_none() {
+            if config.is_schedule() && topic.schedule.is_none() {
                 topic.saved.partitions.iter_mut().zip(&states).for_each(|(it, (queue, _))| it.end = queue.state.end);
                 let cancelled = states.iter().map(|(_, details)| details.cancelled.clone()).collect();
                 topic.schedule = Some(CapturedSchedule { queue: topic.saved.queues.len(), cancelled });
@@ -133,7 +136,7 @@ impl Admin {
 
             // The target cluster assigns its own id.
             config.spec.id = 0;
-            topic.saved.settings.insert(format!("{QUEUE_SETTING}{group}"), config.to_string());
+            topic.saved.settings.extend([Setting::Queue(&group, &config).entry()]);
 
             let mut settled = Vec::new();
             for (queue, _) in states {

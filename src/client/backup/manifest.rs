@@ -4,7 +4,7 @@
 use super::{BackupSummary, TopicSummary};
 use crate::{
     limits,
-    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, QueueMode, TopicName},
+    types::{GroupName, Position, QueueConfig, TopicName, settings::TopicSettings as _},
 };
 use ring::digest::{Digest, SHA256};
 use serde::{Deserialize, Serialize};
@@ -91,12 +91,10 @@ impl Manifest {
             };
             let is_valid_group =
                 |it: &SavedGroup| it.start.parse::<Position>().is_ok() && it.offsets.iter().all(is_valid_offset);
-            let is_valid_queue = |it: &SavedQueue| {
-                it.settled.len() == count && topic.settings.contains_key(&format!("{QUEUE_SETTING}{}", it.name))
-            };
+            let is_valid_queue = |it: &SavedQueue| it.settled.len() == count && topic.settings.has_queue(&it.name);
 
             // A restore would leave out a queue whose definition it cannot read.
-            let queue_settings = topic.settings.keys().filter(|name| name.starts_with(QUEUE_SETTING)).count();
+            let queue_settings = topic.settings.queue_groups().count();
 
             let checks = [
                 ("name", topic.name.as_str().starts_with(main.name.as_str()) && names.insert(&topic.name)),
@@ -146,15 +144,12 @@ impl SavedTopic {
 
     /// Returns the definitions of the topic's work queues.
     pub(super) fn queue_configs(&self) -> Vec<(GroupName, QueueConfig)> {
-        let parse = |(name, value): (&String, &String)| {
-            Some((name.strip_prefix(QUEUE_SETTING)?.parse().ok()?, value.parse().ok()?))
-        };
-        self.settings.iter().filter_map(parse).collect()
+        self.settings.queues().collect()
     }
 
     /// Returns the topic to which this topic delivers, if it is a schedule.
     pub(super) fn schedule_destination(&self) -> Option<TopicName> {
-        let schedule = self.queue_configs().into_iter().find(|(_, config)| config.spec.mode == QueueMode::Schedule);
+        let schedule = self.settings.queues().find(|(_, config)| config.is_schedule());
         schedule?.1.spec.dead_letter
     }
 }

@@ -11,16 +11,19 @@ use super::{
     REQUESTS_AT_ONCE, TopicSummary, leader::Leader, manifest::SavedTopic, reader::Backup, run_all, upload::upload,
 };
 use crate::{
-    api::{CommitOffset, CreateTopic, RestoreOffsets, RestoreQueue, TopicMetadata, ValidateTopic},
+    api::{CommitOffset, CreateTopic, RestoreOffsets, RestoreQueue, ValidateTopic},
     client::{Admin, AdminError, NewTopic, RequestError, consumer::coordinator::Coordinator},
     limits,
-    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, RESTORE_SETTING, TopicId, TopicName, TopicPartition},
+    types::{
+        GroupName, Position, QueueConfig, RESTORE_SETTING, TopicId, TopicName, TopicPartition,
+        settings::{RETENTION_BYTES, RETENTION_MS, Setting, TopicSettings as _, is_queue_setting, unset},
+    },
 };
 use futures_util::FutureExt as _;
 use std::path::Path;
 
 /// The settings that are `unlimited` during a restore, so that no record is deleted before the queues hold it.
-const RETENTION_SETTINGS: [&str; 2] = ["retention.ms", "retention.bytes"];
+const RETENTION_SETTINGS: [&str; 2] = [RETENTION_MS, RETENTION_BYTES];
 /// The offsets in one request: with the longest metadata, they stay below the size limit of a message.
 const OFFSETS_PER_REQUEST: usize = 128;
 
@@ -83,7 +86,7 @@ impl Target<'_> {
     }
 
     fn settings_without_queues(&self) -> Vec<(String, String)> {
-        let settings = self.saved.settings.iter().filter(|(name, _)| !name.starts_with(QUEUE_SETTING));
+        let settings = self.saved.settings.iter().filter(|(name, _)| !is_queue_setting(name));
         settings.map(|(name, value)| (name.clone(), value.clone())).collect()
     }
 
@@ -91,7 +94,7 @@ impl Target<'_> {
     fn queue_settings(&self, start: Option<Position>) -> Vec<(String, String)> {
         let setting = |(group, mut config): (GroupName, QueueConfig)| {
             config.spec.start = start.unwrap_or(config.spec.start);
-            (format!("{QUEUE_SETTING}{group}"), config.to_string())
+            Setting::Queue(&group, &config).entry()
         };
         self.queues.iter().cloned().map(setting).collect()
     }
@@ -177,7 +180,11 @@ impl Admin {
             let mut target = Target { index, saved, name, replication_factor, queues, existing: None };
 
             let is_repeated = targets.first().is_some_and(|main| main.existing.is_some());
-            match existing.iter().find(|topic| topic.name == target.name).map(|topic| (topic, restored_backup(topic))) {
+            match existing
+                .iter()
+                .find(|topic| topic.name == target.name)
+                .map(|topic| (topic, topic.settings.restoring_backup()))
+            {
                 None => self.validate_target(&target).await?,
                 Some((topic, Some(id))) if id == backup.summary.id => target.existing = Some(topic.id),
                 Some((_, Some(id))) => return Err(BackupError::Restoring { topic: target.name, backup: id.into() }),
@@ -242,13 +249,12 @@ impl Admin {
                 let mut topic = NewTopic::new(target.name.clone())
                     .partitions(target.partitions())
                     .replication_factor(target.replication_factor)
-                    .setting(RESTORE_SETTING, backup_id);
-                let unlimited = RETENTION_SETTINGS.map(|name| (name.to_owned(), "unlimited".to_owned()));
-                // A later value of a setting replaces an earlier one.
-                for (name, value) in target.settings_without_queues().into_iter().chain(unlimited) {
+                    .with(Setting::Restoring(backup_id));
+                for (name, value) in target.settings_without_queues() {
                     topic = topic.setting(name, value);
                 }
-                self.create_topic(topic).await?;
+                // A later value of a setting replaces an earlier one.
+                self.create_topic(topic.with(Setting::RetentionMs(None)).with(Setting::RetentionBytes(None))).await?;
                 self.describe_topic(&target.name).await?.id
             }
         };
@@ -335,14 +341,9 @@ impl Admin {
 
     /// Gives the topic its own settings, and opens it to clients, in one change.
     async fn finish_target(&self, target: &Target<'_>) -> Result<(), AdminError> {
-        let mut settings = vec![(RESTORE_SETTING.to_owned(), None)];
+        let mut settings = vec![unset(RESTORE_SETTING)];
         settings.extend(RETENTION_SETTINGS.map(|name| (name.to_owned(), target.saved.settings.get(name).cloned())));
         settings.extend(target.queue_settings(None).into_iter().map(|(name, value)| (name, Some(value))));
         self.alter_topic(&target.name, settings, 0).await
     }
-}
-
-/// Returns the id of the backup from which the topic is being restored.
-fn restored_backup(topic: &TopicMetadata) -> Option<&str> {
-    topic.settings.iter().find(|(name, _)| name == RESTORE_SETTING).map(|(_, id)| id.as_str())
 }

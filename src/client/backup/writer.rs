@@ -14,7 +14,9 @@ use crate::{
     batch::{self, Batch, Builder, Compression},
     client::{Admin, AdminError, pool::unexpected_response},
     limits,
-    types::{Position, SCHEDULE_COPY_HEADER, TopicName, TopicPartition, parse_schedule_copy},
+    types::{
+        Position, SCHEDULE_COPY_HEADER, TopicName, TopicPartition, parse_schedule_copy, settings::TopicSettings as _,
+    },
 };
 use futures_util::FutureExt as _;
 use ring::digest::{Context, SHA256};
@@ -149,7 +151,7 @@ impl Admin {
         let mut cancelled = Vec::new();
 
         // Compaction may remove a record in favour of one beyond the end, so the end follows the log for a while.
-        let is_compacted = topic.saved.settings.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
+        let is_compacted = topic.saved.settings.is_compacted();
         let mut extensions_left = if is_compacted { END_EXTENSIONS_MAX } else { 0 };
         let mut needed_end = saved.end;
 

@@ -28,7 +28,7 @@ use crate::{
     batch::{Batch, BuildError, Builder, Compression, Producer, Record, RecordHeader},
     client::{ProduceError, SendError, Topic, cluster::Route},
     limits,
-    types::ProducerId,
+    types::{ProducerId, settings::TopicSettings as _},
 };
 use bytes::Bytes;
 use futures_util::future::FutureExt as _;
@@ -489,16 +489,12 @@ fn effective_settings(configured: &BatchSettings, topic: &Topic) -> BatchSetting
 
 /// Returns the topic's `max.batch.bytes`.
 pub(in crate::client) fn batch_bytes_max(topic: &Topic) -> u32 {
-    topic_setting(topic, "max.batch.bytes").and_then(|bytes| bytes.parse().ok()).unwrap_or(limits::BATCH_BYTES_MAX)
+    topic.settings.max_batch_bytes().unwrap_or(limits::BATCH_BYTES_MAX)
 }
 
 /// Returns the topic's `compression`.
 pub(in crate::client) fn topic_compression(topic: &Topic) -> Option<Compression> {
-    topic_setting(topic, "compression")?.parse().ok()
-}
-
-fn topic_setting<'a>(topic: &'a Topic, name: &str) -> Option<&'a str> {
-    topic.settings.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+    topic.settings.compression()
 }
 
 fn build_batch(records: &[Record], compression: Compression, producer: Option<Producer>) -> Result<Batch, BuildError> {

@@ -4,7 +4,9 @@ use super::groups::ConsumerGroup;
 use crate::{
     api::{Code, MetadataAnswer, NodeAddress, PartitionMetadata, Produced, Refused, TopicMetadata},
     batch::{Batch, Compression, patch_offset_and_epoch},
-    types::{GroupName, NodeId, Position, ProducerId, TopicId, TopicName, TopicPartition},
+    types::{
+        GroupName, NodeId, Position, ProducerId, TopicId, TopicName, TopicPartition, settings::TopicSettings as _,
+    },
 };
 use bytes::Bytes;
 use std::{
@@ -238,8 +240,7 @@ impl ClusterState {
 
     fn batch_bytes_max(&self, topic: TopicId) -> Option<usize> {
         let (name, _) = self.topics.iter().find(|(_, (id, _))| *id == topic)?;
-        let (_, value) = self.settings.get(name)?.iter().find(|(name, _)| name == "max.batch.bytes")?;
-        value.parse().ok()
+        self.settings.get(name)?.max_batch_bytes().map(|bytes| bytes as usize)
     }
 
     pub(super) fn produce(

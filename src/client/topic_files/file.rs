@@ -6,7 +6,9 @@ use crate::{
     advice::Advice as _,
     filter::Filter,
     types::{
-        GroupName, QUEUE_SETTING, QueueConfig, RESTORE_SETTING, TopicName, normalize_setting,
+        GroupName, RESTORE_SETTING, TopicName, normalize_setting,
+        queue_options::{QUEUE_OPTIONS, is_option_separator, parse_queue_options},
+        settings::{is_queue_setting, stored_value},
         text::{decode_text, describe_lookalike},
     },
 };
@@ -17,21 +19,6 @@ use toml::{
 };
 
 const TOPIC_KEYS: [&str; 4] = ["partitions", "replication_factor", "settings", "queues"];
-const QUEUE_OPTIONS: [&str; 13] = [
-    "mode",
-    "attempts",
-    "backoff",
-    "lease",
-    "ttl",
-    "start",
-    "dead",
-    "timeout",
-    "priorities",
-    "isolation",
-    "starts",
-    "restarts",
-    "filter",
-];
 
 /// The place of a key in the file.
 #[derive(Clone, Debug, Default)]
@@ -286,21 +273,14 @@ fn to_count(value: &DeValue<'_>) -> Result<u32, String> {
 }
 
 fn to_setting(name: &str, value: &DeValue<'_>) -> Result<String, String> {
-    if name.starts_with(QUEUE_SETTING) {
+    if is_queue_setting(name) {
         return Err("define a work queue in the table topics.TOPIC.queues.GROUP".into());
     }
     if name == RESTORE_SETTING {
         return Err("only `highwater topic restore` uses this setting; remove it".into());
     }
 
-    let text = normalize_setting(name, &to_text(value)?)?;
-    Ok(match text.parse::<u64>() {
-        // These are stored as they are written.
-        _ if name.starts_with("kafka.") => text,
-        Ok(number) => number.to_string(),
-        Err(_) if text == "-1" => "unlimited".into(),
-        Err(_) => text,
-    })
+    Ok(stored_value(name, normalize_setting(name, &to_text(value)?)?))
 }
 
 fn to_option(name: &str, value: &DeValue<'_>) -> Result<String, String> {
@@ -313,10 +293,10 @@ fn to_option(name: &str, value: &DeValue<'_>) -> Result<String, String> {
         // The default.
     } else if name == "filter" {
         text.parse::<Filter>().map_err(|error| format!("{error}; {}", error.advice()))?;
-    } else if text.contains(|c: char| c.is_whitespace() || c == ',') {
+    } else if text.contains(is_option_separator) {
         return Err(format!("expected a value without spaces or commas, found {text:?}"));
     } else {
-        format!("{name}={text}").parse::<QueueConfig>().map_err(|expected| format!("expected {expected}"))?;
+        parse_queue_options(&[(name, text.as_str())]).map_err(|expected| format!("expected {expected}"))?;
     }
     Ok(text)
 }

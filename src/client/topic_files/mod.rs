@@ -23,7 +23,12 @@ pub use file::TopicsFile;
 pub use plan::{Action, Difference, Plan};
 
 use super::{Admin, TopicMetadata};
-use crate::types::{QUEUE_SETTING, QueueConfig, RESTORE_SETTING, TopicName, text::needs_escape};
+use crate::types::{
+    QueueConfig, TopicName,
+    queue_options::split_queue,
+    settings::{TopicSettings as _, queue_group},
+    text::needs_escape,
+};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -39,7 +44,7 @@ impl Admin {
         let mut export = Export { topics: BTreeMap::new(), being_restored: Vec::new() };
         for topic in self.topics().await? {
             let definition = Definition::from(&topic);
-            match definition.settings.contains_key(RESTORE_SETTING) {
+            match definition.settings.restoring_backup().is_some() {
                 true => export.being_restored.push(topic.name),
                 false => drop(export.topics.insert(topic.name.to_string(), definition)),
             }
@@ -104,7 +109,7 @@ impl From<&TopicMetadata> for Definition {
         let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
         let mut definition = Self { partitions, replication_factor: topic.replication_factor, ..Self::default() };
         for (name, value) in &topic.settings {
-            match name.strip_prefix(QUEUE_SETTING) {
+            match queue_group(name) {
                 // A Kafka share group creates and configures its queues itself.
                 Some(_) if value.parse::<QueueConfig>().is_ok_and(|queue| queue.is_share_group) => {}
                 Some(group) => drop(definition.queues.insert(group.to_owned(), split_queue(value))),
@@ -113,24 +118,6 @@ impl From<&TopicMetadata> for Definition {
         }
         definition
     }
-}
-
-/// Splits the text of a queue into its options. The id is left out: each cluster assigns its own.
-fn split_queue(text: &str) -> Values {
-    let (options, filter) = QueueConfig::split_filter(text);
-    let options = options.split_whitespace().filter_map(|option| option.split_once('='));
-    let options = options.filter(|(name, _)| *name != "id").chain(filter.map(|filter| ("filter", filter)));
-
-    let mut values = Values::new();
-    values.extend(options.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    values
-}
-
-/// Joins options into the text of a queue.
-fn join_queue(options: &Values) -> String {
-    let others = options.iter().filter(|(name, _)| *name != "filter");
-    let all = others.chain(options.get_key_value("filter")).map(|(name, value)| format!("{name}={value}"));
-    all.collect::<Vec<_>>().join(" ")
 }
 
 /// Formats topics as TOML, sorted by name at every level. The text has no final line break.

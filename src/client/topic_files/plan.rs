@@ -3,14 +3,17 @@
 use super::{
     Definition, Values,
     file::{Entry, FileTopic, Place, Problems, TopicsFile},
-    join_queue,
     order::{DeadLetterGraph, target_of},
-    split_queue, toml_key,
+    toml_key,
 };
 use crate::{
     Error,
     client::{Admin, AdminError, ClusterChange, NewTopic},
-    types::{QUEUE_SETTING, QueueConfig, RESTORE_SETTING, TopicName},
+    types::{
+        QueueConfig, TopicName,
+        queue_options::{join_queue, split_queue},
+        settings::{TopicSettings as _, queue_setting},
+    },
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -148,7 +151,7 @@ impl Step {
             settings: Vec::new(),
             differences: Vec::new(),
         };
-        if merged.settings.contains_key(RESTORE_SETTING) {
+        if merged.settings.restoring_backup().is_some() {
             step.record(None, Some("exists"), Some("as in the file"));
             step.refuse(None, "the topic is being restored from a backup".into());
             return step;
@@ -242,7 +245,7 @@ impl Step {
         }
 
         if current.as_ref() != Some(&options) {
-            let name = format!("{QUEUE_SETTING}{}", queue.name);
+            let name = queue_setting(&queue.name);
             self.settings.push(Entry { name, value: text, place: queue.place.clone() });
         }
     }

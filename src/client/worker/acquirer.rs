@@ -7,7 +7,6 @@ use super::{
     abandon::{Abandoner, undecided_partitions},
     credit::CreditAmount,
     grant::{Grant, GrantedJobs, partition_of},
-    is_queue_setting_for,
     isolation::{self, IsolatedJob},
     rotation::{Rotation, RoutedPartition, ShardId, Turn},
     settler::Settlement,
@@ -16,7 +15,7 @@ use crate::{
     api::{Acquire, AcquireOptions, Code, Message},
     client::{LookupError, RequestError, cluster::Route, login::login_rejection, pool::unexpected_response},
     clock,
-    types::{NodeId, TopicPartition},
+    types::{NodeId, TopicPartition, settings::TopicSettings as _},
     wire::Frame,
 };
 use futures_util::{
@@ -306,8 +305,7 @@ impl Acquirer {
                 // Either the node does not know the new queue yet, or this client does not know that it was removed.
                 Code::UnknownGroup => {
                     let known = cluster.cached_topic(&topic.name);
-                    let is_group_queue = |(name, _): &(String, String)| is_queue_setting_for(name, &self.shared.group);
-                    if known.is_some_and(|known| !known.settings.iter().any(is_group_queue)) {
+                    if known.is_some_and(|known| !known.settings.has_queue(&self.shared.group)) {
                         return Err(WorkError::NoQueue {
                             group: self.shared.group.clone(),
                             topic: Some(topic.name.clone()),

@@ -54,7 +54,7 @@ use super::{ClientState, Delivery, RequestError, Topic, shutdown::Phase};
 use crate::{
     api::{AcquireOptions, Code, Refused},
     filter::Filter,
-    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QUEUE_SETTING, TopicName},
+    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicName, settings::TopicSettings as _},
 };
 use acquirer::Acquirer;
 use credit::{CreditAmount, WorkerCredit};
@@ -328,29 +328,24 @@ async fn resolve_queue_topics(
     group: &GroupName,
     mut names: Vec<TopicName>,
 ) -> Result<Vec<Arc<Topic>>, WorkError> {
-    let has_queue = |settings: &[(String, String)]| settings.iter().any(|(name, _)| is_queue_setting_for(name, group));
     if names.is_empty() {
         let all = super::Admin::new(inner.clone()).topics().await.map_err(WorkError::from_admin_error)?;
-        names = all.into_iter().filter(|topic| has_queue(&topic.settings)).map(|topic| topic.name).collect();
+        names = all.into_iter().filter(|topic| topic.settings.has_queue(group)).map(|topic| topic.name).collect();
     }
 
     let mut topics = Vec::new();
     for name in names {
         let mut topic = inner.cluster.topic(&name).await?;
-        if !has_queue(&topic.settings) {
+        if !topic.settings.has_queue(group) {
             // The queue may be newer than the cached metadata.
             inner.cluster.refresh().await?;
             topic = inner.cluster.topic(&name).await?;
         }
-        if !has_queue(&topic.settings) {
+        if !topic.settings.has_queue(group) {
             return Err(WorkError::NoQueue { group: group.clone(), topic: Some(name) });
         }
         topics.push(topic);
     }
 
     if topics.is_empty() { Err(WorkError::NoQueue { group: group.clone(), topic: None }) } else { Ok(topics) }
-}
-
-fn is_queue_setting_for(setting: &str, group: &GroupName) -> bool {
-    setting.strip_prefix(QUEUE_SETTING) == Some(group.as_str())
 }

@@ -4,7 +4,6 @@
 use super::{
     Job, WorkError, WorkerState,
     grant::{Grant, GrantedJobs},
-    is_queue_setting_for,
     job::hand_out,
     leasing::{LeaseQuery, Leasing, RESPONSE_TIMEOUT_MARGIN, RETRY_DELAY},
     renewer::Renewer,
@@ -15,7 +14,7 @@ use crate::{
     api::{AcquireOptions, Verdict},
     client::{LookupError, Worker},
     clock,
-    types::NodeId,
+    types::{NodeId, settings::TopicSettings as _},
 };
 use futures_util::future::join_all;
 use std::{num::NonZeroU64, sync::Arc, time::Duration};
@@ -160,7 +159,7 @@ impl PushConsumer {
             let known = known.ok_or_else(|| LookupError::UnknownTopic { topic: topic.name.clone() })?;
             *topic = known;
 
-            if self.has_failed && !topic.settings.iter().any(|(name, _)| is_queue_setting_for(name, &shared.group)) {
+            if self.has_failed && !topic.settings.has_queue(&shared.group) {
                 return Err(WorkError::NoQueue { group: shared.group.clone(), topic: Some(topic.name.clone()) });
             }
         }

@@ -1,12 +1,12 @@
 //! Settler: the task of a worker that sends the verdicts of its jobs to partition leaders, in batches and with at most
 //! one request in flight per node. A verdict keeps its job's credit until the leader has confirmed it.
 
-use super::{WorkError, WorkerState, credit::CreditPermit, is_queue_setting_for};
+use super::{WorkError, WorkerState, credit::CreditPermit};
 use crate::{
     api::{Code, Lease, Message, Refused, Settle, SettlePartition, SettleResult, SettledPartition, Verdict},
     client::{RequestError, cluster::Route, pool::unexpected_response},
     clock,
-    types::{NodeId, TopicPartition},
+    types::{NodeId, TopicPartition, settings::TopicSettings as _},
 };
 use futures_util::{
     future::BoxFuture,
@@ -193,7 +193,7 @@ impl Settler {
 
         let WorkerState { inner, group, .. } = &*self.shared;
         let known = self.shared.topic(partition.topic).and_then(|topic| inner.cluster.cached_topic(&topic.name));
-        known.is_some_and(|known| !known.settings.iter().any(|(name, _)| is_queue_setting_for(name, group)))
+        known.is_some_and(|known| !known.settings.has_queue(group))
     }
 
     /// Reports the leader's result for a verdict, or its rejection, to the job.

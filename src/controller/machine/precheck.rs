@@ -12,7 +12,7 @@ use super::{
 use crate::{
     controller::{placement::node_loads, queue_checks::TopicChange},
     limits,
-    types::{NodeId, QUEUE_SETTING, QueueConfig, TopicName},
+    types::{NodeId, QueueConfig, TopicName, settings::is_queue_setting},
 };
 use highwater_raft::machine::Command as RawCommand;
 use std::{collections::BTreeSet, sync::Arc};
@@ -42,7 +42,7 @@ impl ControllerMachine {
 
         let settings = settings_of(&command);
         let (_, mut level) = required_feature_level(&settings)?;
-        if settings.iter().any(|(name, value)| name.starts_with(QUEUE_SETTING) && value.is_some())
+        if settings.iter().any(|(name, value)| is_queue_setting(name) && value.is_some())
             && self.node_below(limits::QUEUE_UPGRADE_SINCE, level_of).is_none()
         {
             level = level.max(limits::QUEUE_UPGRADE_SINCE);
@@ -203,7 +203,7 @@ fn settings_of(command: &Command) -> Vec<(&str, Option<&str>)> {
 /// settings.
 fn required_feature_level(settings: &[(&str, Option<&str>)]) -> Option<(&'static str, u32)> {
     let gates = settings.iter().filter_map(|(name, value)| {
-        let is_extended = name.starts_with(QUEUE_SETTING) && value.is_some_and(QueueConfig::names_extended_option);
+        let is_extended = is_queue_setting(name) && value.is_some_and(QueueConfig::names_extended_option);
         let extended = is_extended.then_some((EXTENDED_QUEUE, limits::QUEUE_UPGRADE_SINCE));
         extended.or_else(|| value_feature_gate(name, *value)).or_else(|| feature_gate(name))
     });

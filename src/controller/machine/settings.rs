@@ -1,4 +1,4 @@
-//! Topic settings: names, values and defaults, all derived from one table.
+//! Topic settings as the controller stores them: their valid values, defaults and feature levels.
 //!
 //! A *queue* is a work queue that a group of workers has on the topic; a record is *settled* once the queue is done
 //! with it. The *feature level* is a number that says which settings the cluster may use; each release knows them up to
@@ -10,45 +10,28 @@ use crate::{
     batch::Compression,
     limits,
     types::{
-        GroupName, QUEUE_SETTING, QueueConfig, QueueSpec, RESTORE_SETTING,
+        GroupName, QueueConfig, QueueSpec, RESTORE_SETTING,
         cleanup::{self, CleanupPolicy, CompactionSettings},
-        kafka_config::KAFKA_PREFIX,
+        kafka_config::{MIN_INSYNC_REPLICAS, STORED_BYTES_MAX, TIMESTAMP_BEFORE_MAX_MS_SETTING},
+        settings::{
+            RETENTION_HOLD_BYTES_SETTING, RETENTION_HOLD_SETTING, ROCKETMQ_MESSAGE_TYPE_SETTING, Setting,
+            TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE, UNLIMITED, is_kafka_setting, is_queue_setting, kafka_setting,
+            parse_queue_setting, queue_group,
+        },
     },
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{collections::BTreeMap, sync::Arc};
 use thiserror::Error;
 
-/// Name of the setting for how long records are kept: milliseconds, or `unlimited` (also `-1`).
-pub const RETENTION_MS: &str = "retention.ms";
-/// Name of the setting for how much of a partition is kept: bytes, or `unlimited` (also `-1`).
-pub const RETENTION_BYTES: &str = "retention.bytes";
-/// The maximum size of a batch, in bytes.
-pub const MAX_BATCH_BYTES: &str = "max.batch.bytes";
-/// Name of the setting for the codec of producers that choose none themselves: `none`, `lz4` or `zstd`. The broker
-/// recompresses nothing.
-pub const COMPRESSION: &str = "compression";
-/// Name of the setting for how far a record's timestamp may be ahead of the broker's clock: milliseconds, or
-/// `unlimited` (also `-1`).
-const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
-/// Name of the setting for the source of timestamps: the producer (`CreateTime`) or the leader's clock
-/// (`LogAppendTime`).
-const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+pub use crate::types::settings::{COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS};
+
 const LOG_APPEND_TIME: &str = "LogAppendTime";
 /// The name pattern of the settings that store Kafka configs. The broker checks them before it proposes them.
 const KAFKA_NAME_PATTERN: &str = "kafka.NAME";
 /// Maximum number of `kafka.` settings per topic.
 const KAFKA_SETTINGS_MAX: usize = 32;
-/// Maximum length in bytes of the name and value of a `kafka.` setting together.
-const KAFKA_SETTING_BYTES_MAX: usize = 256;
-/// Name of the setting that keeps records past their retention: `groups` keeps those that a queue has not settled,
-/// `none` keeps none.
-const RETENTION_HOLD_SETTING: &str = "retention.hold";
-/// Name of the setting for the partition size up to which unsettled records outlast their retention: bytes, or
-/// `unlimited` (also `-1`).
-const RETENTION_HOLD_BYTES_SETTING: &str = "retention.hold.bytes";
-/// Name of the setting for the type of messages that RocketMQ's gRPC producers may send, and its values.
-const ROCKETMQ_MESSAGE_TYPE_SETTING: &str = "rocketmq.message.type";
+/// The types of messages to which a topic can restrict RocketMQ's gRPC producers.
 const ROCKETMQ_MESSAGE_TYPES: [&str; 5] = ["NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"];
 /// Names of all settings except `queue.GROUP` and those of one protocol, such as `kafka.NAME`.
 pub const SETTING_NAMES: &[&str] = &[
@@ -84,14 +67,12 @@ const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] = &[
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
 const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
 
-const UNLIMITED: &str = "unlimited";
-
 /// Returns a setting's name and required feature level if older releases reject it.
 pub(super) fn feature_gate(name: &str) -> Option<(&'static str, u32)> {
-    if name.starts_with(QUEUE_SETTING) {
+    if is_queue_setting(name) {
         return Some((QUEUE_NAME_PATTERN, 2));
     }
-    if name.starts_with(KAFKA_PREFIX) {
+    if is_kafka_setting(name) {
         return Some((KAFKA_NAME_PATTERN, 2));
     }
     SETTING_MIN_FEATURE_LEVELS.iter().find(|(gated, _)| *gated == name).copied()
@@ -170,9 +151,7 @@ impl<'de> Deserialize<'de> for Settings {
         let mut settings = Self::default();
         for (name, value) in BTreeMap::<String, String>::deserialize(deserializer)? {
             settings.insert(&name, &value);
-            if let Some(group) = name.strip_prefix(QUEUE_SETTING)
-                && let (Ok(group), Ok(config)) = (group.parse(), value.parse())
-            {
+            if let Some((group, config)) = parse_queue_setting(&name, &value) {
                 Arc::make_mut(&mut settings.queues).insert(group, config);
             }
         }
@@ -210,7 +189,7 @@ impl Settings {
 
     /// Returns the settings of compaction, if the topic is to be compacted now.
     pub(crate) fn compaction(&self) -> Option<CompactionSettings> {
-        let is_compacted = self.cleanup_policy().compacts && self.get(RESTORE_SETTING).is_none();
+        let is_compacted = self.cleanup_policy().compacts && !self.is_restoring();
         is_compacted.then(|| CompactionSettings::read(|name| self.get(name)))
     }
 
@@ -232,6 +211,21 @@ impl Settings {
             value: min_ms.to_string(),
             expected: format!("at most {} ({max_ms}), or raise that", cleanup::MAX_COMPACTION_LAG_MS),
         })
+    }
+
+    /// Whether the topic is being restored from a backup.
+    pub fn is_restoring(&self) -> bool {
+        self.get(RESTORE_SETTING).is_some()
+    }
+
+    /// Returns the `min.insync.replicas` that a Kafka client has stored.
+    pub fn kafka_min_insync_replicas(&self) -> Option<u16> {
+        self.get(&kafka_setting(MIN_INSYNC_REPLICAS))?.trim().parse().ok()
+    }
+
+    /// Returns how old the records of Kafka producers may be, in milliseconds; `None` is unlimited.
+    pub fn kafka_timestamp_before_max_ms(&self) -> Option<u64> {
+        self.get(TIMESTAMP_BEFORE_MAX_MS_SETTING)?.parse().ok()
     }
 
     /// Whether records that a queue has not settled are kept past their retention.
@@ -313,13 +307,14 @@ impl Settings {
     }
 
     fn store_queue(&mut self, group: GroupName, config: QueueConfig) {
-        self.insert(&format!("{QUEUE_SETTING}{group}"), &config.to_string());
+        let (name, value) = Setting::Queue(&group, &config).entry();
+        self.insert(&name, &value);
         Arc::make_mut(&mut self.queues).insert(group, config);
     }
 
     /// Sets or removes a queue as the cluster's feature `level` allows.
     fn set_queue(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
-        let group_text = name.strip_prefix(QUEUE_SETTING).unwrap_or_default();
+        let group_text = queue_group(name).unwrap_or_default();
         let group = group_text.parse::<GroupName>().ok();
         let Some(value) = value else {
             self.remove(name);
@@ -357,10 +352,10 @@ impl Settings {
             return Ok(());
         };
 
-        let others = self.iter().filter(|(other, _)| other.starts_with(KAFKA_PREFIX) && *other != name).count();
-        if others >= KAFKA_SETTINGS_MAX || name.len() + value.len() > KAFKA_SETTING_BYTES_MAX {
+        let others = self.iter().filter(|(other, _)| is_kafka_setting(other) && *other != name).count();
+        if others >= KAFKA_SETTINGS_MAX || name.len() + value.len() > STORED_BYTES_MAX {
             let expected = format!(
-                "at most {KAFKA_SETTING_BYTES_MAX} bytes for name and value together, \
+                "at most {STORED_BYTES_MAX} bytes for name and value together, \
                  and at most {KAFKA_SETTINGS_MAX} Kafka settings per topic"
             );
             return Err(SettingError::InvalidValue { name: KAFKA_NAME_PATTERN, value: value.into(), expected });
@@ -371,10 +366,10 @@ impl Settings {
 
     /// Sets a setting, or resets it to its default if `value` is `None`.
     pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
-        if name.starts_with(QUEUE_SETTING) {
+        if is_queue_setting(name) {
             return self.set_queue(name, value, limits::FEATURE_LEVEL);
         }
-        if name.starts_with(KAFKA_PREFIX) {
+        if is_kafka_setting(name) {
             return self.set_kafka_setting(name, value);
         }
 
@@ -397,7 +392,7 @@ impl Settings {
     ) -> Result<(), SettingError> {
         match feature_gate(name) {
             Some((_, required_level)) if required_level > level => Err(unknown_setting(name)),
-            _ if name.starts_with(QUEUE_SETTING) => self.set_queue(name, value, level),
+            _ if is_queue_setting(name) => self.set_queue(name, value, level),
             _ if value_feature_gate(name, value).is_some_and(|(_, required_level)| required_level > level) => {
                 Err(SettingError::InvalidValue {
                     name: known_name(name)?,
@@ -412,14 +407,14 @@ impl Settings {
     fn insert(&mut self, name: &str, value: &str) {
         self.remove(name);
         Arc::make_mut(&mut self.values).insert(name.into(), value.into());
-        if name.starts_with(QUEUE_SETTING) {
+        if is_queue_setting(name) {
             self.queue_bytes += name.len() + value.len();
         }
     }
 
     fn remove(&mut self, name: &str) {
         if let Some(value) = Arc::make_mut(&mut self.values).remove(name)
-            && name.starts_with(QUEUE_SETTING)
+            && is_queue_setting(name)
         {
             self.queue_bytes -= name.len() + value.len();
         }

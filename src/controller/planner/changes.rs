@@ -4,7 +4,7 @@
 use super::{Obstacle, Partition, Plan, Planner, Refusal, TopicLoads, replaced, without};
 use crate::{
     limits,
-    types::{NodeId, TopicName, kafka_config::KAFKA_PREFIX},
+    types::{NodeId, TopicName},
 };
 use highwater_raft::GroupId;
 
@@ -136,8 +136,7 @@ impl Planner<'_> {
 
         let TopicLoads { name, topic, .. } = self.topics[partition.topic];
         if replicas < partition.nodes.len()
-            && let Some(minimum) = topic.settings.get(&format!("{KAFKA_PREFIX}min.insync.replicas"))
-            && let Ok(minimum) = minimum.trim().parse::<u16>().map(usize::from)
+            && let Some(minimum) = topic.settings.kafka_min_insync_replicas().map(usize::from)
             && minimum > replicas / 2 + 1
         {
             return Err(Refusal::BelowMinInSync { topic: name.clone(), minimum, replicas });

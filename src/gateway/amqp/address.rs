@@ -5,14 +5,17 @@
 
 use super::{
     Context,
-    consumers::QUEUE_OPTIONS,
+    consumers::queue_config,
     protocol::{Error, condition},
 };
 use crate::{
     client::{NewTopic, Topic},
-    gateway::schedules::is_schedule,
     limits::{AMQP_MESSAGE_BYTES_MAX, KIB},
-    types::{GroupName, NAME_BYTES_MAX, QUEUE_SETTING, TopicName, security::Operation},
+    types::{
+        GroupName, NAME_BYTES_MAX, TopicName,
+        security::Operation,
+        settings::{Setting, TopicSettings as _},
+    },
 };
 use ring::digest::{SHA256, digest};
 use std::{fmt::Write as _, sync::Arc};
@@ -89,7 +92,7 @@ async fn prepare(context: &Context, name: &TopicName, exists: bool, lacks_queue:
     let broker = context.broker();
     if !exists && broker.auto_creates_topics() {
         // One partition keeps the order of all messages.
-        let topic = NewTopic::new(name.clone()).partitions(1).setting("max.batch.bytes", TOPIC_BATCH_BYTES.to_string());
+        let topic = NewTopic::new(name.clone()).partitions(1).with(Setting::MaxBatchBytes(TOPIC_BATCH_BYTES));
         context.client().admin().ensure_topic(topic).await?;
     }
 
@@ -101,14 +104,14 @@ async fn prepare(context: &Context, name: &TopicName, exists: bool, lacks_queue:
         }
 
         let admin = context.node_client().admin();
-        let setting = format!("{QUEUE_SETTING}{QUEUE_GROUP}");
         let settings = admin.describe_topic(name).await?.settings;
-        if is_schedule(&settings) {
+        if settings.has_schedule() {
             let description = format!("topic {name} holds the delayed messages of another; use that topic instead");
             return Err(Error::new(condition::NOT_ALLOWED, description));
         }
-        if !settings.iter().any(|(name, _)| *name == setting) {
-            admin.alter_topic(name, vec![(setting, Some(QUEUE_OPTIONS.to_owned()))], 0).await?;
+        if !settings.has_queue(&QUEUE_GROUP) {
+            let change = Setting::Queue(&QUEUE_GROUP, &queue_config()).change();
+            admin.alter_topic(name, vec![change], 0).await?;
         }
     }
     Ok(context.producer().current_topic(name).await?)

@@ -89,7 +89,7 @@ fn documentation(name: &str) -> &'static str {
     match configs::find_config(name).map(|setting| setting.mapping) {
         Ok(ConfigMapping::DefaultOnly) => "Only the default value is supported.",
         Ok(ConfigMapping::Majority) => "Always a majority of the replicas; a higher value is rejected.",
-        Ok(ConfigMapping::StoredOnly) if configs::TIMESTAMP_BEFORE_MAX_MS.ends_with(name) => {
+        Ok(ConfigMapping::StoredOnly) if name == configs::TIMESTAMP_BEFORE_MAX_MS => {
             "Enforced for Kafka producers only."
         }
         Ok(ConfigMapping::StoredOnly) => "Stored for compatibility; has no effect.",

@@ -2,7 +2,6 @@
 
 use super::{
     client::{Client, to_kafka_offset},
-    configs::TIMESTAMP_BEFORE_MAX_MS,
     error::{ApiError, ErrorCode, ErrorScope},
     handler::{CloseReason, PendingResponse, RawRequest, RequestHandler, close_connection_with, encode_response},
     metering, records,
@@ -179,7 +178,7 @@ async fn produce_partition(
 /// Checks a producer's timestamps against the topic's bounds (KIP-937).
 fn check_timestamps(client: &Client, topic: TopicId, batch: &Batch) -> Result<(), String> {
     client.broker.check_timestamp(topic, batch.header().max_timestamp).map_err(|error| error.message)?;
-    let age_max = client.broker.topic_setting(topic, TIMESTAMP_BEFORE_MAX_MS).and_then(|ms| ms.parse().ok());
+    let age_max = client.broker.kafka_timestamp_before_max_ms(topic);
     let Some(oldest) = age_max.and_then(|ms| client.env.now_ms().checked_sub(ms)) else { return Ok(()) };
     match batch
         .records()

@@ -13,7 +13,10 @@ use crate::{
     gateway::schedules,
     limits::{KIB, MIB},
     quota::Backlog,
-    types::TopicName,
+    types::{
+        TopicName,
+        settings::{MAX_BATCH_BYTES, Setting},
+    },
 };
 use std::sync::Arc;
 
@@ -21,11 +24,6 @@ use std::sync::Arc;
 pub(super) const BODY_BYTES_MAX: u32 = 4 * MIB;
 /// The `max.batch.bytes` of the topics that the gateway creates: the largest body with its key and properties.
 pub(super) const TOPIC_BATCH_BYTES: u32 = BODY_BYTES_MAX + 256 * KIB;
-
-/// Name of the topic setting that holds RocketMQ's attribute `message.type`.
-pub(super) const MESSAGE_TYPE_SETTING: &str = "rocketmq.message.type";
-/// Name of the topic setting that limits the size of batches.
-pub(super) const MAX_BATCH_BYTES: &str = "max.batch.bytes";
 
 /// The delays of RocketMQ's levels 1 to 18, in seconds.
 const LEVEL_DELAYS_S: [u64; 18] =
@@ -146,7 +144,7 @@ pub(super) async fn find_topic(
 
 /// Describes a topic that accepts every message of RocketMQ's clients.
 pub(super) fn new_topic(name: TopicName, partitions: u32) -> NewTopic {
-    NewTopic::new(name).partitions(partitions).setting(MAX_BATCH_BYTES, TOPIC_BATCH_BYTES.to_string())
+    NewTopic::new(name).partitions(partitions).with(Setting::MaxBatchBytes(TOPIC_BATCH_BYTES))
 }
 
 /// Returns the size of the largest body that a producer may send to a topic, before compression.
@@ -180,11 +178,6 @@ pub(super) fn body_too_large(bytes_max: usize) -> Error {
 /// Returns the delay of a level. Level 0 has none, and those above the highest count as the highest.
 pub(super) fn level_delay_ms(level: u32) -> u64 {
     LEVEL_DELAYS_S.iter().take(level as usize).next_back().map_or(0, |seconds| seconds * 1_000)
-}
-
-/// Returns the type of messages that a topic with these settings was created for, such as `FIFO`.
-pub(super) fn message_type(settings: &[(String, String)]) -> Option<&str> {
-    settings.iter().find(|(name, _)| name == MESSAGE_TYPE_SETTING).map(|(_, value)| value.as_str())
 }
 
 /// Cancels the delayed message that was published at this position. Returns `false` if it no longer waits.

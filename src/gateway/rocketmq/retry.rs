@@ -8,12 +8,15 @@ use super::{
     Context, Error, access, groups,
     message::{Message, property},
     names::{self, Target},
-    publish::{self, MAX_BATCH_BYTES, Published, TOPIC_BATCH_BYTES},
+    publish::{self, Published, TOPIC_BATCH_BYTES},
 };
 use crate::{
     broker::dead_letter_topic_settings,
     client::{NewTopic, Topic},
-    types::{DEAD_LETTER_HEADER_PREFIX, GroupName, TopicName},
+    types::{
+        DEAD_LETTER_HEADER_PREFIX, GroupName, TopicName,
+        settings::{Setting, TopicSettings as _},
+    },
 };
 use std::sync::Arc;
 
@@ -105,12 +108,12 @@ pub(super) async fn ensure_topic(context: &Context, target: &Target) -> Result<A
     }
 
     let topic = publish::find_topic(context, &name, None).await?;
-    if topic.settings.iter().any(|(name, _)| name == MAX_BATCH_BYTES) {
+    if topic.settings.max_batch_bytes().is_some() {
         return Ok(topic);
     }
 
     // A work queue creates its dead-letter topic with the default limit.
-    let limit = vec![(MAX_BATCH_BYTES.to_owned(), Some(TOPIC_BATCH_BYTES.to_string()))];
+    let limit = vec![Setting::MaxBatchBytes(TOPIC_BATCH_BYTES).change()];
     Box::pin(async {
         access::node_client_for_group(context, group, None)?.admin().alter_topic(&name, limit, 0).await?;
         Ok(context.producer().current_topic(&name).await?)

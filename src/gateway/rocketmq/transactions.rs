@@ -22,8 +22,8 @@ use crate::{
     },
     limits::MIB,
     types::{
-        QUEUE_SETTING, QueueConfig, QueueSpec, SCHEDULE_CHECK_PREFIX, TARGET_QUEUE_HEADER, TopicId, TopicName,
-        TopicPartition, security::Operation,
+        QueueConfig, QueueSpec, SCHEDULE_CHECK_PREFIX, TARGET_QUEUE_HEADER, TopicId, TopicName, TopicPartition,
+        security::Operation, settings::TopicSettings as _,
     },
 };
 use parking_lot::Mutex;
@@ -310,9 +310,10 @@ async fn find_half_topic(context: &Context, topic: &Topic, partition: u32) -> Re
 
 /// Whether `found` is a schedule whose records go to `destination` when they are committed.
 fn holds_half_messages(found: &Topic, destination: &TopicName) -> bool {
-    let queues = found.settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
-    let mut queues = queues.filter_map(|(_, queue)| queue.parse::<QueueConfig>().ok());
-    queues.any(|queue| queue.waits_for_commit() && queue.spec.dead_letter.as_ref() == Some(destination))
+    found
+        .settings
+        .queues()
+        .any(|(_, queue)| queue.waits_for_commit() && queue.spec.dead_letter.as_ref() == Some(destination))
 }
 
 fn half_topic_name(topic: &TopicName) -> Result<TopicName, Error> {

@@ -16,7 +16,7 @@ use crate::{
         machine::{DeadLetterProducer, QueueCursor, Queues, SetDeadLetterProducer, UpdateRecords},
     },
     runtime::{BytePermit, BytePool},
-    types::{QueueMode, RESTORE_SETTING, TopicName, TopicPartition},
+    types::{QueueMode, TopicName, TopicPartition},
 };
 use futures_util::future::{BoxFuture, FutureExt as _};
 use highwater_util::Bug;
@@ -188,7 +188,7 @@ impl<'a> Source<'a> {
             }));
         };
 
-        if target.settings.get(RESTORE_SETTING).is_some() {
+        if target.settings.is_restoring() {
             return Err(PassError::Blocked(format!("target topic {target_name} is being restored from a backup")));
         }
 

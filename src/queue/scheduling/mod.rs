@@ -32,7 +32,7 @@ use crate::{
     limits,
     partition::{Partitions, Role},
     runtime::Env,
-    types::{QueueMode, RESTORE_SETTING, SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicPartition},
+    types::{QueueMode, SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicPartition},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use scheduler::Scheduler;
@@ -56,7 +56,7 @@ pub(crate) async fn run(partitions: Partitions, controller: Controller, env: Env
         let schedules = metadata.topics.values().filter(|topic| topic.settings.has_schedule());
         let mut has_schedules = false;
         // A restored schedule learns only at the end which of its records were delivered already.
-        for topic in schedules.filter(|topic| topic.settings.get(RESTORE_SETTING).is_none()) {
+        for topic in schedules.filter(|topic| !topic.settings.is_restoring()) {
             has_schedules = true;
             let first = TopicPartition { topic: topic.id, partition: 0 };
             for (&partition, handle) in partitions.all().range(first..=TopicPartition { partition: u32::MAX, ..first })

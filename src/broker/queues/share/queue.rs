@@ -13,7 +13,7 @@ use crate::{
         },
     },
     limits,
-    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, TopicId, TopicName, security::Operation},
+    types::{GroupName, Position, QueueConfig, TopicId, TopicName, security::Operation, settings::Setting},
 };
 use std::collections::BTreeMap;
 
@@ -159,7 +159,7 @@ impl Broker {
             wanted.starts = (0_u32..).take(partitions).map(|partition| starts.get(&partition).copied()).collect();
         }
 
-        let settings = vec![(format!("{QUEUE_SETTING}{group}"), Some(wanted.to_string()))];
+        let settings = vec![Setting::Queue(group, &wanted).change()];
         self.alter_topic(api::AlterTopic { name: topic, settings, partitions: 0 }).await.map(drop)
     }
 }

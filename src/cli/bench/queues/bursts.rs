@@ -49,7 +49,7 @@ pub(super) async fn measure_failing(fixture: &Fixture<'_>) -> anyhow::Result<Vec
     let records = fixture.records;
     let produce_time = measure_produce(fixture).await?;
 
-    let topic = fixture.create_topic("fail", 1, Some(&format!("mode={}", fixture.mode()))).await?;
+    let topic = fixture.create_topic("fail", 1, Some(&fixture.queue_config())).await?;
     let reject = |job: Job| job.fail(Failure::dead("rejected by the benchmark"));
     // The first record creates the dead-letter topic.
     load(fixture, &topic, 1).await?;

@@ -6,7 +6,7 @@ use crate::{
     cli::{CommandContext, bench::delete_temp_topic, error_with_advice},
     client::{Client, Job, Jobs, NewTopic, Producer, Record, WorkError, Worker},
     clock, limits,
-    types::{GroupName, Position, QUEUE_SETTING, QueueMode, TopicName},
+    types::{GroupName, Position, QueueConfig, QueueMode, QueueSpec, TopicName, settings::Setting},
 };
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -63,23 +63,28 @@ impl<'a> Fixture<'a> {
         self.args.mode.unwrap_or_default()
     }
 
+    /// Returns the definition of a queue in the chosen mode.
+    pub(super) fn queue_config(&self) -> QueueConfig {
+        QueueSpec { mode: self.mode(), ..QueueSpec::default() }.into()
+    }
+
     pub(super) fn report_progress(&self, step: impl Display) {
         self.context.print_hint(|| format!("{}: {step}", self.case.name()));
     }
 
-    /// Creates a temporary topic, and with `queue` the queue [`QUEUE`] with that setting. Returns when it has leaders.
+    /// Creates a temporary topic, and with `queue` the queue [`QUEUE`] so defined. Returns when it has leaders.
     pub(super) async fn create_topic(
         &self,
         role: &str,
         partitions: u32,
-        queue: Option<&str>,
+        queue: Option<&QueueConfig>,
     ) -> anyhow::Result<TopicName> {
         let name: TopicName = format!("{}-{role}", self.topic_prefix).parse()?;
         self.topics.borrow_mut().insert(name.clone());
 
         let mut topic = NewTopic::new(name.clone()).partitions(partitions);
-        if let Some(setting) = queue {
-            topic = topic.setting(format!("{QUEUE_SETTING}{QUEUE}"), setting);
+        if let Some(config) = queue {
+            topic = topic.with(Setting::Queue(&GroupName::from_static(QUEUE), config));
         }
         self.client.admin().create_topic(topic).await.map_err(error_with_advice)?;
         self.record_count(&name).await?;

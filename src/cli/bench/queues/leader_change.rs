@@ -8,7 +8,10 @@ use crate::{
     cli::{bench::usage::NodeUsage, error_with_advice, output},
     client::{Code, Failure, Job, Producer},
     clock,
-    types::{GroupName, QUEUE_SETTING, QueueMode, TopicName},
+    types::{
+        GroupName, QueueConfig, QueueMode, QueueSpec, TopicName,
+        settings::{Setting, unset_queue},
+    },
 };
 use anyhow::Context as _;
 use std::{slice, time::Duration};
@@ -177,8 +180,8 @@ async fn time_first_job(
 ) -> anyhow::Result<f64> {
     let admin = fixture.client.admin();
     let group: GroupName = format!("bench-{queue}").parse()?;
-    let setting = format!("{QUEUE_SETTING}{group}");
-    let created = vec![(setting.clone(), Some(format!("mode={mode} backoff=1h")))];
+    let config = QueueConfig::from(QueueSpec { mode, backoff_ms: 3_600_000, ..QueueSpec::default() });
+    let created = vec![Setting::Queue(&group, &config).change()];
     admin.alter_topic(topic, created, 0).await.map_err(error_with_advice)?;
 
     // The partition's leader learns of the queue a moment later.
@@ -193,7 +196,8 @@ async fn time_first_job(
     .await?;
     admin.purge_queue(&group, topic, 0, vec![(old_records, end)]).await.map_err(error_with_advice)?;
 
-    let mut jobs = fixture.client.worker(group).topics([topic.clone()]).jobs().await.map_err(error_with_advice)?;
+    let mut jobs =
+        fixture.client.worker(group.clone()).topics([topic.clone()]).jobs().await.map_err(error_with_advice)?;
     for _ in 0..old_records {
         for job in next_jobs(&mut jobs, 1).await? {
             job.fail(Failure::again("failed by the benchmark")).await.map_err(error_with_advice)?;
@@ -210,7 +214,7 @@ async fn time_first_job(
     Job::done_all(first).await.map_err(error_with_advice)?;
     jobs.close().await;
     producer.close().await.map_err(error_with_advice)?;
-    admin.alter_topic(topic, vec![(setting, None)], 0).await.map_err(error_with_advice)?;
+    admin.alter_topic(topic, vec![unset_queue(&group)], 0).await.map_err(error_with_advice)?;
     Ok(to_millis(time))
 }
 

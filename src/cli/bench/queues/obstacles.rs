@@ -35,12 +35,11 @@ struct Round {
 }
 
 pub(super) async fn measure(fixture: &Fixture<'_>, obstacle: Obstacle) -> anyhow::Result<Vec<Comparison>> {
-    let mut setting = format!("mode={} backoff=1h", fixture.mode());
-    if obstacle == Obstacle::QueueFilter {
-        setting = format!("{setting} filter={HEALTHY_FILTER}");
-    }
-    let alone = fixture.create_topic("alone", 1, Some(&setting)).await?;
-    let beside = fixture.create_topic("beside", 1, Some(&setting)).await?;
+    let mut config = fixture.queue_config();
+    config.spec.backoff_ms = 3_600_000;
+    config.filter = (obstacle == Obstacle::QueueFilter).then(|| HEALTHY_FILTER.to_owned());
+    let alone = fixture.create_topic("alone", 1, Some(&config)).await?;
+    let beside = fixture.create_topic("beside", 1, Some(&config)).await?;
 
     let mut rates = Samples::default();
     let mut first_jobs = Samples::default();

@@ -49,7 +49,7 @@ pub(super) async fn measure(fixture: &Fixture<'_>) -> anyhow::Result<Vec<Compari
 
 async fn load(fixture: &Fixture<'_>, role: &str, partitions: u32) -> anyhow::Result<Backlog> {
     fixture.report_progress(format!("filling {}", output::pluralize(partitions.into(), "partition")));
-    let topic = fixture.create_topic(role, partitions, Some(&format!("mode={}", fixture.mode()))).await?;
+    let topic = fixture.create_topic(role, partitions, Some(&fixture.queue_config())).await?;
 
     // One partition at a time, because the producer's buffer cannot hold a full batch for each.
     for partition in 0..partitions {

@@ -8,7 +8,7 @@ use super::{Admin, GroupListing, HoldingTransaction};
 use crate::{
     Error, ErrorKind, Result,
     client::{Browse, Client, Code, Delivery, GroupKind, QueueQuery, TopicMetadata, WorkerLeases},
-    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, TopicName, TopicPartition},
+    types::{GroupName, Position, TopicName, TopicPartition, settings::TopicSettings as _},
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use queue::QueuedRecord;
@@ -172,7 +172,7 @@ impl Admin {
         is_stored: bool,
     ) -> Result<Vec<RecordHistory>> {
         let client = &Client::from_state(self.client.clone());
-        let queues = queue_configs(topic);
+        let queues: Vec<_> = topic.settings.queues().collect();
         let is_needed = is_stored && !queues.is_empty();
         let read = if is_needed { read_record(client, location).await } else { Err(NoRecord::NotRead) };
         let is_gap = matches!(read, Err(NoRecord::Gap));
@@ -212,12 +212,6 @@ impl Admin {
         };
         Some(RecordHistory::new(group, GroupKind::Offset, progress, details))
     }
-}
-
-fn queue_configs(topic: &TopicMetadata) -> Vec<(GroupName, QueueConfig)> {
-    let parse =
-        |(name, text): &(String, String)| Some((name.strip_prefix(QUEUE_SETTING)?.parse().ok()?, text.parse().ok()?));
-    topic.settings.iter().filter_map(parse).collect()
 }
 
 /// Reads to the end, and returns the last record that matches.

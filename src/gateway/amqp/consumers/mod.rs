@@ -33,7 +33,7 @@ use super::{
     Context, Link,
     protocol::{Attach, LinkEnd, Outcome},
 };
-use crate::{api::Verdict, client::Client, runtime::Phase};
+use crate::{api::Verdict, client::Client, runtime::Phase, types::QueueConfig};
 use futures_util::future::LocalBoxFuture;
 use receipt::{Receipt, Verdicts};
 use std::{
@@ -43,13 +43,19 @@ use std::{
 };
 use tokio::sync::{Notify, Semaphore};
 
-/// The options of the work queues that the gateway creates. JMS redelivers at once, and in the original order.
-pub(super) const QUEUE_OPTIONS: &str = "mode=any attempts=10 backoff=0 start=earliest priorities=on";
-
 /// Number of links that share a client. An idle link occupies one of the 256 streams of each of its connections.
 const LINKS_PER_CLIENT_MAX: usize = 128;
 /// Number of a connection's links that take messages at a time, which bounds their memory outside the pools.
 const TAKES_MAX: usize = 16;
+
+/// Returns the definition of the queues that the gateway creates. JMS redelivers at once, and in the original order.
+pub(super) fn queue_config() -> QueueConfig {
+    let mut config = QueueConfig::default();
+    config.spec.attempts_max = 10;
+    config.spec.backoff_ms = 0;
+    config.has_priorities = true;
+    config
+}
 
 /// The state that the receiving links of one connection share.
 pub(super) struct ConnectionState {

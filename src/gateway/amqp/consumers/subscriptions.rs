@@ -7,7 +7,7 @@
 //! - A subscription is replaced or removed only while it has no consumer.
 //! - The names of the queues never change, or applications would lose their subscriptions.
 
-use super::QUEUE_OPTIONS;
+use super::queue_config;
 use crate::{
     broker::{Broker, ClaimError, NameClaim, Sharing},
     client::Client,
@@ -17,7 +17,11 @@ use crate::{
         Context, address,
         protocol::{Error, LinkEnd, condition},
     },
-    types::{GroupName, Position, QUEUE_SETTING, TopicName, security::Operation},
+    types::{
+        GroupName, Position, QueueConfig, TopicName,
+        security::Operation,
+        settings::{Setting, unset_queue},
+    },
 };
 use ring::digest::{SHA256, digest};
 use std::time::Duration;
@@ -160,10 +164,10 @@ impl Subscription {
 
         // `start=latest` would take effect only when each leader learns of the queue, which is after the response.
         let ends = context.node_client().admin().list_offsets(topic, Position::Latest).await?;
-        let starts: Vec<_> = ends.values().map(u64::to_string).collect();
-        let filter = filter.map(|filter| format!(" filter={filter}")).unwrap_or_default();
-        let options = format!("{QUEUE_OPTIONS} starts={}{filter}", starts.join("/"));
-        set_queue(context.node_client(), topic, &subscription.queue, Some(options)).await?;
+        let mut config = queue_config();
+        config.starts = ends.values().copied().map(Some).collect();
+        config.filter = filter.map(|filter| filter.to_string());
+        set_queue(context.node_client(), topic, &subscription.queue, Some(&config)).await?;
         Ok(subscription)
     }
 
@@ -256,9 +260,10 @@ async fn set_queue(
     client: &Client,
     topic: &TopicName,
     queue: &GroupName,
-    options: Option<String>,
+    config: Option<&QueueConfig>,
 ) -> Result<(), Error> {
-    Ok(client.admin().alter_topic(topic, vec![(format!("{QUEUE_SETTING}{queue}"), options)], 0).await?)
+    let change = config.map_or_else(|| unset_queue(queue), |config| Setting::Queue(queue, config).change());
+    Ok(client.admin().alter_topic(topic, vec![change], 0).await?)
 }
 
 /// Removes a subscription unless it has a consumer. Returns whether it is gone.

@@ -6,7 +6,7 @@ use crate::{
     client::{Client, NewQueue, NewTopic, Record},
     clock,
     gateway::console::model::{Acknowledge, Acquire, ReadRecords},
-    types::{GroupName, Position, TopicName},
+    types::{GroupName, Position, TopicName, settings::Setting},
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use std::{
@@ -24,7 +24,7 @@ const BILLING: &str = "demo.billing";
 const PARTITIONS: u32 = 6;
 const TICK: Duration = Duration::from_millis(100);
 /// Retention by size only, so that no record expires while the traffic is paused.
-const RETENTION_BYTES: &str = "67108864";
+const RETENTION: Setting<'static> = Setting::RetentionBytes(Some(64 << 20));
 /// Every so many emails have an address that fails.
 const FAILING_EMAIL_INTERVAL: u64 = 120;
 const UNACKNOWLEDGED_MAX: usize = 2_000;
@@ -36,8 +36,7 @@ pub(super) async fn run(demo: Arc<Demo>, client: Client, operations: Operations)
     loop {
         traffic.wait_until_running().await;
         let result: Result<Infallible> = async {
-            let orders =
-                NewTopic::new(topic(ORDERS)).partitions(PARTITIONS).setting("retention.bytes", RETENTION_BYTES);
+            let orders = NewTopic::new(topic(ORDERS)).partitions(PARTITIONS).with(RETENTION);
             let id = traffic.client.admin().ensure_topic(orders).await?.topic.id;
             if topic_id.replace(id) != Some(id) {
                 traffic.demo.ledger.lock().forget_records();
@@ -180,7 +179,7 @@ impl Traffic {
 
     async fn send_emails(&self) -> Result<Infallible> {
         let admin = self.client.admin();
-        admin.ensure_topic(NewTopic::new(topic(EMAILS)).setting("retention.bytes", RETENTION_BYTES)).await?;
+        admin.ensure_topic(NewTopic::new(topic(EMAILS)).with(RETENTION)).await?;
         let queue = NewQueue::new(GroupName::from_static(MAILER), [topic(EMAILS)]);
         admin.ensure_queue(queue.attempts(3).backoff(2 * TICK).start(Position::Earliest)).await?;
 

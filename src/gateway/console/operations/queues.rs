@@ -5,7 +5,7 @@ use crate::{
     api::{QueueDetails, TopicMetadata},
     client::{self, Admin, NewQueue, QueueState},
     gateway::console::model::*,
-    types::{DEAD_LETTER_QUEUE, GroupName, QUEUE_SETTING, QueueConfig, QueueMode, QueueSpec, TopicName},
+    types::{DEAD_LETTER_QUEUE, GroupName, QueueSpec, TopicName, settings::TopicSettings as _},
 };
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::timeout;
@@ -18,11 +18,8 @@ type Partitions = Vec<(QueueState, QueueDetails)>;
 
 /// Returns the queues in a topic's settings, except those that track dead letters and scheduled records.
 pub(super) fn queues_of(settings: &[(String, String)]) -> Vec<(GroupName, QueueSpec)> {
-    let queues = settings.iter().filter_map(|(key, value)| {
-        let name = key.strip_prefix(QUEUE_SETTING).filter(|name| *name != DEAD_LETTER_QUEUE)?;
-        Some((name.parse().ok()?, value.parse::<QueueConfig>().ok()?.spec))
-    });
-    queues.filter(|(_, spec)| spec.mode != QueueMode::Schedule).collect()
+    let queues = settings.queues().filter(|(name, queue)| name.as_str() != DEAD_LETTER_QUEUE && !queue.is_schedule());
+    queues.map(|(name, queue)| (name, queue.spec)).collect()
 }
 
 /// Finds a topic among those of [`Operations::all_topics`].
@@ -135,7 +132,7 @@ impl Operations {
         let mut names = Vec::new();
         let mut requests = Vec::new();
         for topic in topics.iter() {
-            if topic.settings.iter().any(|(key, _)| key.strip_prefix(QUEUE_SETTING) == Some(queue.as_str())) {
+            if topic.settings.has_queue(queue) {
                 names.push(topic.name.to_string());
                 requests.push(self.count_unsettled(Some(topic), queue.clone()));
             }

@@ -7,7 +7,7 @@ use crate::{
     api::TopicMetadata,
     client::NewTopic,
     gateway::console::model::*,
-    types::{Position, QUEUE_SETTING, TopicName},
+    types::{Position, TopicName, settings::is_queue_setting},
 };
 use std::collections::BTreeMap;
 
@@ -72,7 +72,7 @@ impl Operations {
 
     pub(crate) async fn alter_topic(&self, input: AlterTopic) -> Result<Done> {
         let partitions = input.partitions.map(|count| bounded("partitions", count, 1, u32::MAX)).transpose()?;
-        if input.settings.iter().any(|(name, value)| name.starts_with(QUEUE_SETTING) && value.is_none()) {
+        if input.settings.iter().any(|(name, value)| is_queue_setting(name) && value.is_none()) {
             check_confirmed(input.confirm.as_deref(), &input.topic)?;
         }
         let settings = input.settings.into_iter().collect();

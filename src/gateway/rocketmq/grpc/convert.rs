@@ -11,7 +11,7 @@ use crate::{
         names::{self, Target},
         publish,
     },
-    types::{GroupName, TopicName},
+    types::{GroupName, TopicName, settings::TopicSettings as _},
 };
 use bytes::Bytes;
 use flate2::bufread::{GzDecoder, ZlibDecoder};
@@ -54,7 +54,7 @@ pub(super) fn group(group: Option<&Resource>) -> Result<GroupName, Failure> {
 
 /// Returns the types of messages that a topic with these settings accepts.
 pub(super) fn accepted_types(settings: &[(String, String)]) -> Vec<i32> {
-    let only = publish::message_type(settings).and_then(|only| MESSAGE_TYPES.iter().find(|(_, name)| *name == only));
+    let only = settings.rocketmq_message_type().and_then(|only| MESSAGE_TYPES.iter().find(|(_, name)| *name == only));
     only.map_or_else(|| MESSAGE_TYPES.map(|(number, _)| number).to_vec(), |(number, _)| vec![*number])
 }
 

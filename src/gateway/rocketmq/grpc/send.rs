@@ -19,6 +19,7 @@ use crate::{
         publish::{self, Published},
         transactions::{self, Decision, TransactionId},
     },
+    types::settings::TopicSettings as _,
 };
 use std::{sync::Arc, time::Duration};
 
@@ -117,7 +118,7 @@ fn read_messages(call: &mut Call, topic: &Topic, sent: Vec<proto::Message>) -> R
 
 fn wrong_type(topic: &Topic, kind: &Kind) -> Failure {
     let sent = MESSAGE_TYPES.iter().find(|(number, _)| *number == kind.message_type()).map_or("", |(_, name)| *name);
-    let accepted = publish::message_type(&topic.settings).unwrap_or_default();
+    let accepted = topic.settings.rocketmq_message_type().unwrap_or_default();
     let name = names::topic_name(&topic.name);
     let message =
         format!("topic {name} accepts only {accepted} messages; send {sent} messages to a topic of that type");

@@ -7,7 +7,9 @@ use crate::{
         groups::{self, GroupSettings},
     },
     types::{
-        GroupName, Position, QUEUE_ATTEMPTS_MAX, QUEUE_SETTING, QueueConfig, QueueMode, TopicName, security::Operation,
+        GroupName, Position, QUEUE_ATTEMPTS_MAX, QueueConfig, QueueMode, TopicName,
+        security::Operation,
+        settings::{Setting, TopicSettings as _, unset_queue},
     },
 };
 use std::sync::Arc;
@@ -24,14 +26,13 @@ pub(super) async fn find(context: &Context, group: &GroupName, name: &TopicName)
 
     Box::pin(async {
         let admin = access::node_client_for_group(context, group, Some(name))?.admin();
-        let setting = setting_name(group);
-        if !admin.describe_topic(name).await?.settings.iter().any(|(name, _)| *name == setting) {
+        if !admin.describe_topic(name).await?.settings.has_queue(group) {
             let mut config = QueueConfig::default();
             configure(&mut config, &groups::settings(context, group).await?);
             config.spec.start = start_position(context, &admin, name).await?;
             // A group that consumes its own dead letters gets the default topic for further ones.
             config.spec.dead_letter = group.dead_letter_topic().ok().filter(|dead_letters| dead_letters != name);
-            admin.alter_topic(name, vec![(setting, Some(config.to_string()))], 0).await?;
+            admin.alter_topic(name, vec![Setting::Queue(group, &config).change()], 0).await?;
         }
         Ok(context.client().topic(name).await?)
     })
@@ -49,7 +50,7 @@ pub(in crate::gateway::rocketmq) async fn apply_settings(
         configure(&mut config, settings);
         if config != before {
             let admin = access::node_client_for_group(context, group, None)?.admin();
-            admin.alter_topic(&topic, vec![(setting_name(group), Some(config.to_string()))], 0).await?;
+            admin.alter_topic(&topic, vec![Setting::Queue(group, &config).change()], 0).await?;
         }
     }
     Ok(())
@@ -59,7 +60,7 @@ pub(in crate::gateway::rocketmq) async fn apply_settings(
 pub(in crate::gateway::rocketmq) async fn remove_queues(context: &Context, group: &GroupName) -> Result<(), Error> {
     context.broker().check(Operation::Delete, group.into())?;
     for (topic, _) in queues_of(context, group) {
-        context.node_client().admin().alter_topic(&topic, vec![(setting_name(group), None)], 0).await?;
+        context.node_client().admin().alter_topic(&topic, vec![unset_queue(group)], 0).await?;
     }
     Ok(())
 }
@@ -67,9 +68,8 @@ pub(in crate::gateway::rocketmq) async fn remove_queues(context: &Context, group
 /// Lists the group's queues that have RocketMQ's dead-letter topic or are on it, in the topics that the caller may see.
 fn queues_of(context: &Context, group: &GroupName) -> Vec<(TopicName, QueueConfig)> {
     let Ok(dead_letters) = group.dead_letter_topic() else { return Vec::new() };
-    let setting = setting_name(group);
     let queues = context.broker().describe_topics(None).into_iter().filter_map(|topic| {
-        let config: QueueConfig = topic.settings.iter().find(|(name, _)| *name == setting)?.1.parse().ok()?;
+        let config = topic.settings.queue(group)?;
         (*config.spec.dead_letter.as_ref().unwrap_or(&topic.name) == dead_letters).then_some((topic.name, config))
     });
     queues.collect()
@@ -85,8 +85,4 @@ async fn start_position(context: &Context, admin: &Admin, topic: &TopicName) -> 
     let since_ms = context.env().now_ms().saturating_sub(NEW_TOPIC_AGE_MS_MAX);
     let first_recent = admin.list_offsets(topic, Position::Time(since_ms.cast_signed())).await?;
     Ok(if first_recent.values().all(|offset| *offset == 0) { Position::Earliest } else { Position::Latest })
-}
-
-fn setting_name(group: &GroupName) -> String {
-    format!("{QUEUE_SETTING}{group}")
 }

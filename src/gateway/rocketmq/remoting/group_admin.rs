@@ -11,7 +11,7 @@ use crate::{
         groups::{self, GroupConfig, GroupSettings},
         leases, names,
     },
-    types::{GroupName, Position, QUEUE_SETTING, TopicName, TopicPartition},
+    types::{GroupName, Position, TopicName, TopicPartition, settings::TopicSettings as _},
 };
 use futures_util::future::join_all;
 use serde::Deserialize;
@@ -144,7 +144,7 @@ pub(super) async fn progress(connection: Rc<Connection>, request: Command) -> Re
     let named = named.split(';').filter(|name| !name.is_empty()).map(|name| names::topic(name)?.stored_topic());
     let named = named.collect::<Result<Vec<_>, Error>>()?;
     let is_reported = |topic: &&TopicMetadata| match named.is_empty() {
-        true => has_queue(topic, &group) || partitions.iter().any(|partition| partition.topic == topic.id),
+        true => topic.settings.has_queue(&group) || partitions.iter().any(|partition| partition.topic == topic.id),
         false => named.contains(&topic.name),
     };
 
@@ -156,7 +156,7 @@ pub(super) async fn progress(connection: Rc<Connection>, request: Command) -> Re
             positions.push((&topic.name, partition, offset));
             ends.push(end);
         };
-        if has_queue(topic, &group) {
+        if topic.settings.has_queue(&group) {
             for queue in admin.describe_queue(&group, std::slice::from_ref(&topic.name), None).await? {
                 add_row(queue.partition, queue.state.end, queue.state.end.saturating_sub(queue.state.unsettled));
             }
@@ -181,7 +181,7 @@ pub(super) async fn progress(connection: Rc<Connection>, request: Command) -> Re
 pub(super) async fn groups_of_topic(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
     let admin = connection.context().client().admin();
     let topic = admin.describe_topic(&request.topic("topic")?.stored_topic()?).await?;
-    let queues = topic.settings.iter().filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING)?.parse().ok());
+    let queues = topic.settings.queue_groups().filter_map(|name| name.parse().ok());
     let mut groups: Vec<GroupName> = queues.filter(|queue: &GroupName| !queue.is_reserved()).collect();
 
     for summaries in all_groups(&admin).await?.chunks(CONCURRENT_READS) {
@@ -202,7 +202,7 @@ pub(super) async fn topics_of_group(connection: Rc<Connection>, request: Command
     let description = describe(&admin, &group).await?;
 
     let mut topics = admin.topics().await?;
-    topics.retain(|topic| has_queue(topic, &group) || description.as_ref().is_some_and(|it| reads(it, topic)));
+    topics.retain(|topic| topic.settings.has_queue(&group) || description.as_ref().is_some_and(|it| reads(it, topic)));
     let topics = Value::from_iter(topics.iter().map(|topic| names::topic_name(&topic.name)));
     Ok(Response::ok().json(&json!({ "topicList": topics })))
 }
@@ -212,7 +212,7 @@ pub(super) async fn reset_offsets(connection: Rc<Connection>, request: Command) 
     let admin = connection.context().client().admin();
     let group = request.group("group")?;
     let topic = admin.describe_topic(&request.topic("topic")?.stored_topic()?).await?;
-    if has_queue(&topic, &group) {
+    if topic.settings.has_queue(&group) {
         return Err(Error::unsupported(format!(
             "{group} is a work queue of topic {}, which cannot be reset; `highwater group reset {group} --to earliest` \
              shows how to recreate it",
@@ -291,8 +291,4 @@ async fn describe(admin: &Admin, group: &GroupName) -> Result<Option<GroupDescri
         Err(error) if error.code() == Some(Code::UnknownGroup) => Ok(None),
         description => Ok(Some(description?)),
     }
-}
-
-fn has_queue(topic: &TopicMetadata, group: &GroupName) -> bool {
-    topic.settings.iter().any(|(name, _)| name.strip_prefix(QUEUE_SETTING) == Some(group.as_str()))
 }

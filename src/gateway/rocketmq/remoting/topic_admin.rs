@@ -15,8 +15,11 @@ use crate::{
         names::{self, Target},
         publish, retry,
     },
-    gateway::schedules,
-    types::{Position, TopicName, security::Operation},
+    types::{
+        Position, TopicName,
+        security::Operation,
+        settings::{ROCKETMQ_MESSAGE_TYPE_SETTING, Setting, TopicSettings as _, unset},
+    },
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -50,7 +53,7 @@ struct TopicConfig {
 impl TopicConfig {
     fn new(topic_name: String, queues: u32, settings: &[(String, String)]) -> Self {
         let mut attributes = BTreeMap::new();
-        attributes.extend(publish::message_type(settings).map(|value| (MESSAGE_TYPE.into(), value.into())));
+        attributes.extend(settings.rocketmq_message_type().map(|value| (MESSAGE_TYPE.into(), value.into())));
         Self { topic_name, read_queue_nums: queues, write_queue_nums: queues, perm: READ_WRITE, attributes }
     }
 
@@ -125,7 +128,7 @@ async fn apply(context: &Context, config: &TopicConfig) -> Result<(), Error> {
     let admin = context.client().admin();
     let mut new_topic = publish::new_topic(name.clone(), queues);
     if let Some(Some(message_type)) = type_change {
-        new_topic = new_topic.setting(publish::MESSAGE_TYPE_SETTING, message_type);
+        new_topic = new_topic.with(Setting::RocketMqMessageType(message_type));
     }
     if admin.ensure_topic(new_topic).await?.created {
         return Ok(());
@@ -140,8 +143,11 @@ async fn apply(context: &Context, config: &TopicConfig) -> Result<(), Error> {
         )));
     }
 
-    let type_change = type_change.filter(|requested| *requested != publish::message_type(&topic.settings));
-    let setting = type_change.map(|value| (publish::MESSAGE_TYPE_SETTING.to_owned(), value.map(str::to_owned)));
+    let type_change = type_change.filter(|requested| *requested != topic.settings.rocketmq_message_type());
+    let setting = type_change.map(|value| match value {
+        Some(message_type) => Setting::RocketMqMessageType(message_type).change(),
+        None => unset(ROCKETMQ_MESSAGE_TYPE_SETTING),
+    });
     if setting.is_some() || queues > current {
         admin.alter_topic(&name, setting.into_iter().collect(), if queues > current { queues } else { 0 }).await?;
     }
@@ -164,7 +170,7 @@ pub(super) async fn delete(connection: Rc<Connection>, request: Command) -> Resu
     let derived = [name.scheduled_records_topic(), name.half_messages_topic()];
     let admin = context.node_client().admin();
     for topic in admin.topics().await? {
-        if derived.iter().flatten().any(|name| *name == topic.name) && schedules::is_schedule(&topic.settings) {
+        if derived.iter().flatten().any(|name| *name == topic.name) && topic.settings.has_schedule() {
             is_deleted(admin.delete_topic(&topic.name).await)?;
         }
     }
@@ -279,7 +285,7 @@ async fn offset_ranges(context: &Context, topic: &TopicName) -> Result<Vec<(u32,
 /// Returns the topics that the caller may see, except those in which delayed and half messages wait.
 async fn listed_topics(context: &Context) -> Result<Vec<TopicMetadata>, Error> {
     let mut topics = context.client().admin().topics().await?;
-    topics.retain(|topic| !schedules::is_schedule(&topic.settings));
+    topics.retain(|topic| !topic.settings.has_schedule());
     Ok(topics)
 }
 

@@ -2,6 +2,7 @@
 //! valid.
 
 mod address;
+mod cause;
 #[cfg_attr(not(feature = "node-core"), allow(dead_code, reason = "clients read only the policy"))]
 pub(crate) mod cleanup;
 mod dead_letter;
@@ -30,6 +31,8 @@ mod time;
 mod transaction;
 
 pub use address::Address;
+#[doc(hidden)]
+pub use cause::CauseTag;
 pub use dead_letter::DEAD_LETTER_QUEUE;
 #[cfg(feature = "node-core")]
 pub(crate) use dead_letter::KAFKA_DEAD_LETTER_HEADER_PREFIX;

@@ -7,11 +7,9 @@ use super::{
 use crate::{
     api::{ErrorCode, Refused},
     error::{Class, Error, ErrorKind},
-    wire::{StreamClosed, quic::CERTIFICATE_REQUIRED_MESSAGE},
+    types::CauseTag,
+    wire::StreamClosed,
 };
-
-/// How the TLS library's message for a rejected server certificate begins.
-const UNTRUSTED_MESSAGE: &str = "invalid peer certificate";
 
 /// An error that [`Error`] can describe.
 pub(crate) trait Classify {
@@ -49,19 +47,15 @@ fn maybe_done(class: impl Into<Class>, maybe_done: bool) -> Class {
 
 impl Classify for ConnectError {
     fn class(&self) -> Class {
-        let attempts = match self {
-            Self::Unreachable { attempts } => attempts,
-            Self::Setup { why } if super::error::is_login_failure(why) => return ErrorKind::Denied.into(),
-            Self::Setup { .. } | Self::NoBootstrap => return ErrorKind::Invalid.into(),
+        let kind = match (self, self.cause_tag()) {
+            (_, Some(CauseTag::LoginFailed | CauseTag::LoginRequired | CauseTag::CertificateRequired)) => {
+                ErrorKind::Denied
+            }
+            (_, Some(CauseTag::UntrustedCertificate)) => ErrorKind::Untrusted,
+            (Self::Unreachable { .. }, _) => ErrorKind::Unreachable,
+            (Self::Setup { .. } | Self::NoBootstrap, _) => ErrorKind::Invalid,
         };
-        let any_reason_has = |text| attempts.iter().any(|(_, reason)| reason.contains(text));
-        if any_reason_has(CERTIFICATE_REQUIRED_MESSAGE) {
-            ErrorKind::Denied.into()
-        } else if any_reason_has(UNTRUSTED_MESSAGE) {
-            ErrorKind::Untrusted.into()
-        } else {
-            ErrorKind::Unreachable.into()
-        }
+        kind.into()
     }
 }
 
@@ -88,7 +82,7 @@ impl Classify for LookupError {
     fn class(&self) -> Class {
         match self {
             Self::UnknownTopic { .. } => ErrorCode::UNKNOWN_TOPIC.into(),
-            Self::Unreachable { why, .. } if *why == RequestError::Closed.to_string() => ErrorKind::Closed.into(),
+            Self::Unreachable { why, .. } if CauseTag::ClientClosed.is_in(why) => ErrorKind::Closed.into(),
             Self::Unreachable { .. } => ErrorKind::Unreachable.into(),
         }
     }

@@ -4,8 +4,7 @@ use crate::{
     advice::{Advice, Reaction},
     api::{Code, ErrorCode, Refused},
     batch::BuildError,
-    types::{GroupName, TopicName},
-    wire::quic::CERTIFICATE_REQUIRED_MESSAGE,
+    types::{CauseTag, GroupName, TopicName},
 };
 use std::time::Duration;
 
@@ -28,16 +27,36 @@ pub enum ConnectError {
         attempts: Vec<(String, String)>,
     },
     /// The client's own TLS settings or socket cannot be used, or its login was rejected.
-    #[error("{}{why}", if is_login_failure(why) { "" } else { "failed to initialize the client: " })]
+    #[error("{}{why}", if login_cause(why).is_some() { "" } else { "failed to initialize the client: " })]
     Setup {
         /// Description of what is wrong.
         why: String,
     },
 }
 
-/// Whether the reason in a [`ConnectError::Setup`] is a rejected or missing login.
-pub(super) fn is_login_failure(reason: &str) -> bool {
-    reason.starts_with("login ")
+impl ConnectError {
+    /// Converts a node's rejection of a login. Its error code decides the cause.
+    pub(super) fn login_rejected(rejection: &Refused) -> Self {
+        let is_missing = rejection.error_code() == ErrorCode::LOGIN_REQUIRED;
+        let cause = if is_missing { CauseTag::LoginRequired } else { CauseTag::LoginFailed };
+        Self::Setup { why: cause.attach(rejection.message.clone()) }
+    }
+
+    /// Returns the cause, if it is more specific than the variant.
+    pub(super) fn cause_tag(&self) -> Option<CauseTag> {
+        match self {
+            Self::NoBootstrap => None,
+            Self::Setup { why } => login_cause(why),
+            Self::Unreachable { attempts } => [CauseTag::CertificateRequired, CauseTag::UntrustedCertificate]
+                .into_iter()
+                .find(|cause| attempts.iter().any(|(_, reason)| cause.is_in(reason))),
+        }
+    }
+}
+
+/// Returns the cause of a [`ConnectError::Setup`] if that is a rejected or missing login.
+fn login_cause(why: &str) -> Option<CauseTag> {
+    [CauseTag::LoginRequired, CauseTag::LoginFailed].into_iter().find(|cause| cause.is_in(why))
 }
 
 impl Advice for ConnectError {
@@ -49,24 +68,22 @@ impl Advice for ConnectError {
     }
 
     fn advice(&self) -> String {
-        match self {
-            Self::NoBootstrap => "specify at least one node address as host:port".into(),
-            Self::Unreachable { attempts }
-                if attempts.iter().any(|(_, reason)| reason.contains(CERTIFICATE_REQUIRED_MESSAGE)) =>
-            {
+        match (self, self.cause_tag()) {
+            (Self::NoBootstrap, _) => "specify at least one node address as host:port".into(),
+            (_, Some(CauseTag::CertificateRequired)) => {
                 "present a client certificate signed by the cluster CA (command line: --certificate FILE --key FILE; \
                  create one with `highwater cert client`)"
                     .into()
             }
-            Self::Unreachable { .. } => {
+            (Self::Unreachable { .. }, _) => {
                 "check that a node is running and that the address and certificates are correct".into()
             }
-            Self::Setup { why } if why.starts_with("login required") => {
+            (_, Some(CauseTag::LoginRequired)) => {
                 "log in: on the command line with --user or --token-file, in a program with `Builder::credentials`"
                     .into()
             }
-            Self::Setup { why } if is_login_failure(why) => "check the user and its password or token".into(),
-            Self::Setup { .. } => "check the client's TLS certificates".into(),
+            (_, Some(CauseTag::LoginFailed)) => "check the user and its password or token".into(),
+            (Self::Setup { .. }, _) => "check the client's TLS certificates".into(),
         }
     }
 }
@@ -109,7 +126,7 @@ pub enum RequestError {
         found: String,
     },
     /// The client was closed.
-    #[error("the client is closed")]
+    #[error("{}", CauseTag::ClientClosed.text())]
     Closed,
 }
 
@@ -582,6 +599,35 @@ pub(super) fn advice_for_code(code: ErrorCode) -> &'static str {
 mod tests {
     use super::*;
     use crate::client::{AdminError, WorkError};
+
+    #[test]
+    fn rejected_login_is_denied_whatever_the_wording_of_the_node() {
+        for (code, advice) in [(ErrorCode::LOGIN_FAILED, "check the user"), (ErrorCode::LOGIN_REQUIRED, "log in:")] {
+            for message in ["access refused", "login required", "login failed"] {
+                let error = crate::Error::from(ConnectError::login_rejected(&Refused::with_error_code(code, message)));
+                assert_eq!(error.kind(), crate::ErrorKind::Denied, "{error}");
+                assert!(error.advice().starts_with(advice), "{error:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn failed_connection_has_the_kind_of_its_cause_whatever_its_description() {
+        let kind = |reason: String| {
+            let attempts = vec![("a:7420".to_owned(), format!("a:7420 is unreachable: {reason}"))];
+            crate::Error::from(ConnectError::Unreachable { attempts }).kind()
+        };
+        assert_eq!(kind(CauseTag::UntrustedCertificate.attach("reworded".into())), crate::ErrorKind::Untrusted);
+        assert_eq!(kind(CauseTag::CertificateRequired.attach("reworded".into())), crate::ErrorKind::Denied);
+        assert_eq!(kind("reworded".into()), crate::ErrorKind::Unreachable);
+    }
+
+    #[test]
+    fn lookup_with_a_closed_client_has_the_kind_closed() {
+        let topic = TopicName::from_static("orders");
+        let error = LookupError::Unreachable { topic, why: RequestError::Closed.to_string() };
+        assert_eq!(crate::Error::from(error).kind(), crate::ErrorKind::Closed);
+    }
 
     #[test]
     fn client_preserves_unknown_error_code_and_handles_it_like_known_code_of_same_category() {

@@ -6,11 +6,11 @@ use super::{
     pool::{NodeConnection, unexpected_response},
 };
 use crate::{
-    api::{Code, ErrorCode, Kind, LogIn, LoggedIn, Message, RefreshToken, Refused, SecretText},
+    api::{Code, ErrorCode, LogIn, LoggedIn, Message, RefreshToken, Refused, SecretText},
     clock,
     sasl::{Failure, Mechanism, messages, scram},
-    types::security::ScramMechanism,
-    wire::{Frame, FrameError, FrameStream, StreamClosed},
+    types::{CauseTag, security::ScramMechanism},
+    wire::{Frame, FrameStream, StreamClosed},
 };
 use parking_lot::Mutex;
 use std::{sync::Weak, time::Duration};
@@ -52,11 +52,10 @@ impl LoginStream<'_> {
             Err(closed) => Err(closed),
         };
 
-        let unknown_kind = FrameError::UnknownKind { found: Kind::LogIn as u8 };
         match response.map(|frame| frame.message) {
             Ok(Message::Refused(refused)) => Err(RequestError::Refused { refused }),
             Ok(message) => Ok(message),
-            Err(StreamClosed(reason)) if reason.contains(&unknown_kind.to_string()) => {
+            Err(StreamClosed(reason)) if CauseTag::UnknownLoginFrame.is_in(&reason) => {
                 let why = format!("{} runs an older release, which has no logins; upgrade all nodes", self.label);
                 Err(RequestError::Refused { refused: Refused::new(Code::Unsupported, why) })
             }

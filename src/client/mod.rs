@@ -403,7 +403,7 @@ async fn connect_to_any(pool: &ConnectionPool, bootstrap: &[String]) -> Result<(
         Ok(_) => Ok(Ok(())),
         Err(error) => match login::login_rejection(&error) {
             // The other nodes would reject the login too.
-            Some(rejection) => Ok(Err(ConnectError::Setup { why: rejection.message.clone() })),
+            Some(rejection) => Ok(Err(ConnectError::login_rejected(rejection))),
             None => Err((address.clone(), error.to_string())),
         },
     };

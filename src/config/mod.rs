@@ -446,10 +446,15 @@ impl Config {
         (self.cluster.digest() & !RAFT_DIGEST_MASK) | (self.raft.digest() & RAFT_DIGEST_MASK)
     }
 
+    /// Whether two nodes differ in `[raft]`, by their [digests](Self::digest).
+    #[doc(hidden)]
+    pub fn raft_section_differs(left: u64, right: u64) -> bool {
+        (left ^ right) & RAFT_DIGEST_MASK != 0
+    }
+
     /// Names the sections in which two nodes differ, by their [digests](Self::digest); `None` when they agree.
     pub fn sections_that_differ(left: u64, right: u64) -> Option<&'static str> {
-        let differing = left ^ right;
-        match (differing & !RAFT_DIGEST_MASK != 0, differing & RAFT_DIGEST_MASK != 0) {
+        match ((left ^ right) & !RAFT_DIGEST_MASK != 0, Self::raft_section_differs(left, right)) {
             (false, false) => None,
             (true, false) => Some("[cluster]"),
             (false, true) => Some("[raft]"),

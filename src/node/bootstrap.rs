@@ -295,7 +295,7 @@ impl ClusterDiscovery {
 
     /// Whether another node's `[raft]` section differs from this node's.
     pub(super) fn has_other_raft_timing(&self, status: &SeedStatus) -> bool {
-        config::Config::sections_that_differ(self.config_digest, status.digest).is_some_and(|it| it.contains("[raft]"))
+        config::Config::raft_section_differs(self.config_digest, status.digest)
     }
 
     async fn register(&self, registration: machine::RegisterNode) -> Result<ReplicaId, NodeError> {

@@ -2,7 +2,7 @@
 
 use crate::{
     advice::{Advice, Reaction},
-    types::NodeId,
+    types::{CauseTag, NodeId},
 };
 use highwater_raft::{group, log, transport::quic};
 use std::io;
@@ -63,12 +63,9 @@ pub enum NodeError {
     Threads(String),
 }
 
-/// The start of the text of [`NodeError::Threads`] for a client that failed to shut down.
-const CLIENT_SHUTDOWN_FAILED: &str = "shutdown of a client";
-
 impl NodeError {
     pub(crate) fn client_shutdown(error: &crate::Error) -> Self {
-        Self::Threads(format!("{CLIENT_SHUTDOWN_FAILED}: {error}"))
+        Self::Threads(CauseTag::ClientShutdown.attach(error.to_string()))
     }
 
     /// Returns an error with the same text and advice, which `Clone` cannot do because of `io::Error`.
@@ -135,7 +132,7 @@ impl Advice for NodeError {
                 "use the data directory of this cluster, or an empty one to join it as a new node".into()
             }
             Self::Refused { .. } => "fix the reported problem, then restart the node".into(),
-            Self::Threads(why) if why.starts_with(CLIENT_SHUTDOWN_FAILED) => {
+            Self::Threads(why) if CauseTag::ClientShutdown.is_in(why) => {
                 "check that a majority of the nodes was running; unacknowledged records may not be stored, and \
                  uncommitted ones are delivered again"
                     .into()

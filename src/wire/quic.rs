@@ -17,7 +17,7 @@ use super::{
     Header, Kind, StreamClosed,
     stream::{WRITE_STALL_TIMEOUT, write_timeout_error},
 };
-use crate::{clock, limits, tls::ALPN_NATIVE};
+use crate::{clock, limits, tls::ALPN_NATIVE, types::CauseTag};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use quinn::{
@@ -294,11 +294,20 @@ impl Connection for QuicConnection {
 }
 
 /// The error message for a client that presented no certificate to a listener with `client_certificates`.
-pub const CERTIFICATE_REQUIRED_MESSAGE: &str = "client certificate required (signed by the cluster CA)";
+pub const CERTIFICATE_REQUIRED_MESSAGE: &str = CauseTag::CertificateRequired.text();
 /// Number of the TLS alert `certificate_required` (RFC 8446), which QUIC carries as in RFC 9001, section 4.8.
 const CERTIFICATE_REQUIRED_ALERT: u8 = 116;
+/// Numbers of the TLS alerts that reject a certificate: `bad_certificate`, `unsupported_certificate`,
+/// `certificate_revoked`, `certificate_expired`, `certificate_unknown`, `unknown_ca`, and `decrypt_error`, which
+/// reports a bad signature.
+const UNTRUSTED_CERTIFICATE_ALERTS: [u8; 7] = [42, 43, 44, 45, 46, 48, 51];
 
 fn map_connection_error(error: ConnectionError) -> StreamClosed {
+    let describe = |code: quinn::TransportErrorCode, error: ConnectionError| {
+        let is_untrusted = UNTRUSTED_CERTIFICATE_ALERTS.map(quinn::TransportErrorCode::crypto).contains(&code);
+        if is_untrusted { CauseTag::UntrustedCertificate.attach(error.to_string()) } else { error.to_string() }
+    };
+
     StreamClosed(match error {
         ConnectionError::ConnectionClosed(close)
             if close.error_code == quinn::TransportErrorCode::crypto(CERTIFICATE_REQUIRED_ALERT) =>
@@ -310,9 +319,10 @@ fn map_connection_error(error: ConnectionError) -> StreamClosed {
             // The message of our own verifier is embedded in the TLS library's error text.
             match reason.split_once("Other(OtherError(") {
                 Some((_, message)) => message.strip_suffix("))").unwrap_or(message).to_owned(),
-                None => ConnectionError::ConnectionClosed(close).to_string(),
+                None => describe(close.error_code, ConnectionError::ConnectionClosed(close)),
             }
         }
+        ConnectionError::TransportError(error) => describe(error.code, ConnectionError::TransportError(error)),
         ConnectionError::ApplicationClosed(close) => String::from_utf8_lossy(&close.reason).into_owned(),
         ConnectionError::LocallyClosed => "closed locally".into(),
         ConnectionError::TimedOut => {

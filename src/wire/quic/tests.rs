@@ -293,3 +293,17 @@ async fn unread_stream_holds_up_no_other_once_the_receive_window_is_widened() {
     assert_eq!(pair.server.accept().await.unwrap().receiver.receive().await.unwrap().correlation_id, 2);
     assert!(held[0].1.receiver.receive().await.unwrap() == large, "a peeked frame should arrive intact");
 }
+
+#[test]
+fn tls_alert_decides_the_cause_of_a_closed_connection_whatever_its_reason() {
+    let describe = |alert: u8| {
+        let error_code = quinn::TransportErrorCode::crypto(alert);
+        let close = quinn::ConnectionClose { error_code, frame_type: None, reason: Bytes::from_static(b"reworded") };
+        map_connection_error(ConnectionError::ConnectionClosed(close)).0
+    };
+    let (handshake_failure, unknown_ca) = (40, 48);
+
+    assert!(CauseTag::UntrustedCertificate.is_in(&describe(unknown_ca)));
+    assert!(CauseTag::CertificateRequired.is_in(&describe(CERTIFICATE_REQUIRED_ALERT)));
+    assert!(!CauseTag::UntrustedCertificate.is_in(&describe(handshake_failure)));
+}

@@ -3,6 +3,7 @@ import json
 import shutil
 import tempfile
 import unittest
+from contextlib import contextmanager
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -19,6 +20,16 @@ def run_with(case, **values_by_subject):
     results = Results("2030-01-02", "2 cores", 3, 2, 40, versions={it.broker: "1.0" for it in SUBJECTS})
     results.samples = [Sample(subject, case, value, 1, 2) for subject, values in values_by_subject.items() for value in values]
     return results
+
+
+@contextmanager
+def copy_of_pages():
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory)
+        (copy / report.PAGE).parent.mkdir(parents=True)
+        for page in (report.PAGE, "README.md"):
+            shutil.copy(REPOSITORY / page, copy / page)
+        yield copy
 
 
 def verdicts(results):
@@ -125,16 +136,33 @@ class Report(unittest.TestCase):
     def test_run_without_samples_reports_every_target_as_not_measured(self):
         self.assertEqual(report.as_text(run_with("1x1")).count("not measured"), len(TARGETS))
 
+    def test_throughput_table_ends_with_the_ratio_to_the_best_durable_peer(self):
+        results = run_with("1x64", highwater=[90], nats=[50], rabbitmq=[100], kafka=[500])
+        results.samples += run_with("1000x1000", highwater=[10]).samples
+        self.assertEqual(report.tables(results)[report.THROUGHPUT][-1], ["Highwater ÷ best durable peer", "0.90×", "–"])
+
+    def test_spread_has_the_extreme_rounds_of_all_subjects(self):
+        results = run_with("1x64", highwater=[50, 100, 110], nats=[9, 10, 15], rabbitmq=[0])
+        self.assertEqual(report.spread(results), "Single rounds ranged from 50% to 150% of their median.")
+
+    def test_update_writes_no_targets_baseline_or_hashes(self):
+        results = run_with("1x1", highwater=[400], baseline=[300], nats=[200])
+        results.versions["highwater"] = "0.1.3, binary 54e723b2"
+        with copy_of_pages() as copy:
+            report.update_docs(results, copy)
+            written = "".join((copy / page).read_text() for page in (report.PAGE, report.CHART, "README.md"))
+
+        self.assertIn("| Highwater | 0.1.3 |", written)
+        for text in ("Targets", "At least", "Highwater, baseline", "54e723b2"):
+            self.assertIn(text, report.as_text(results))
+            self.assertNotIn(text, written)
+
     def test_update_replaces_only_the_earlier_results_in_the_real_pages(self):
-        with tempfile.TemporaryDirectory() as directory:
-            copy = Path(directory)
-            (copy / report.PAGE).parent.mkdir(parents=True)
-            for page in (report.PAGE, "README.md"):
-                shutil.copy(REPOSITORY / page, copy / page)
+        with copy_of_pages() as copy:
             report.update_docs(run_with("1x64", highwater=[7_654_321]), copy)
             report.update_docs(self.results, copy)
 
-            for page, row in ((report.PAGE, "| NATS | 1,000 |"), ("README.md", "| NATS (1.0) | – | 1,000 (4.00×) | – |")):
+            for page, row in ((report.PAGE, "| NATS | 1,000 |"), ("README.md", "| ÷ NATS (1.0) | – | 4.00× | – |")):
                 old, new = (REPOSITORY / page).read_text(), (copy / page).read_text()
                 self.assertIn(row, new)
                 self.assertNotIn("7,654,321", new)

@@ -51,7 +51,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--seconds", type=at_least(1), default=2, metavar="N", help="length of each measurement; default: %(default)s")
     parser.add_argument("--warm-up", type=at_least(0), default=40, metavar="SECONDS", help="for each cluster of JVMs; default: %(default)s")
     parser.add_argument("-o", "--output", choices=FORMATS, default="table", help="default: %(default)s")
-    parser.add_argument("--update-docs", action="store_true", help="replace the results in README.md and on the benchmark page")
+    parser.add_argument("--update-docs", action="store_true", help="replace the results in README.md and on the benchmark page, without targets and the baseline")
     return parser.parse_args(arguments)
 
 

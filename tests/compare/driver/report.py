@@ -1,22 +1,30 @@
-"""Presents results as text, Markdown and JSON, and puts them into the docs."""
+"""Presents results as text, Markdown and JSON, and puts them into the docs.
+
+The docs describe the product, so they get no targets, no baseline and no hashes of binaries.
+"""
 import json
 import math
+import re
 import textwrap
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
 
 import chart
-from plan import CASES, GRID, HIGHWATER, IDLE, KAFKA, LISTENER, MANY_PARTITIONS, MINIMAL, READ, SATURATED, SUBJECTS, Case, Kind
+from plan import BASELINE, CASES, GRID, HIGHWATER, IDLE, KAFKA, LISTENER, MANY_PARTITIONS, MINIMAL, READ, SATURATED, SUBJECTS, Case, Kind
 from results import Results, Summary
-from targets import TARGETS, Verdict, evaluate
+from targets import DURABLE_PEERS, TARGETS, Verdict, evaluate
 
 # The first row is the header.
 Table = list[list[str]]
 BEGIN, END = "<!-- begin: tests/compare/run --update-docs -->\n", "<!-- end: tests/compare/run --update-docs -->\n"
 PAGE, CHART = Path("docs/internals/benchmarks.md"), Path("docs/internals/comparison.svg")
 ABSENT = "–"
+PRODUCE = (*GRID, MANY_PARTITIONS)
+THROUGHPUT = "Acknowledgements per second, by partitions × records in flight"
+# Follows Highwater's version in the results, to tell builds apart.
+BINARY_HASH = re.compile(r", binary [0-9a-f]+$")
 
 
 def format_ratio(ratio: float) -> str:
@@ -77,23 +85,46 @@ def verdict_row(verdict: Verdict) -> list[str]:
     return [target.subject.title, target.case.title, against or ABSENT, *outcome, minimal]
 
 
-def tables(results: Results) -> dict[str, Table]:
-    """Returns the tables that have rows, by caption."""
-    produce = (*GRID, MANY_PARTITIONS)
+def peer_ratios(results: Results) -> list[str]:
+    """Builds the row of the throughput table that divides Highwater's rate by that of the best durable peer."""
+    row = ["Highwater ÷ best durable peer"]
+    for case in (it for it in PRODUCE if results.medians(SUBJECTS, it)):
+        own = results.summary(HIGHWATER, case)
+        best = max(results.medians(DURABLE_PEERS, case).values(), default=0)
+        row.append(format_ratio(own.value / best) if own and best else ABSENT)
+    return row
+
+
+def with_rows(captioned: dict[str, Table]) -> dict[str, Table]:
+    return {caption: table for caption, table in captioned.items() if len(table) > 1}
+
+
+def main_tables(results: Results) -> dict[str, Table]:
+    """Returns the tables that the docs show too, by caption."""
     measured = [it for it in SUBJECTS if any(sample.subject == it.name for sample in results.samples)]
-    captioned = {
+    throughput = figures(results, PRODUCE, lambda it: f"{it.value:,.0f}")
+    ratios = peer_ratios(results)
+    if any(cell != ABSENT for cell in ratios[1:]):
+        throughput.append(ratios)
+
+    return with_rows({
         "Subjects": [["Subject", "Version", "An acknowledged record is"], *([it.title, results.versions[it.broker], it.durability] for it in measured)],
-        "Acknowledgements per second, by partitions × records in flight": figures(results, produce, lambda it: f"{it.value:,.0f}"),
-        "Latency in ms, p50 / p99": figures(results, produce, format_latency),
+        THROUGHPUT: throughput,
+        "Latency in ms, p50 / p99": figures(results, PRODUCE, format_latency),
         "Reading and memory": figures(results, (READ, IDLE), lambda it: f"{it.value:,.0f}"),
+    })
+
+
+def tables(results: Results) -> dict[str, Table]:
+    """Returns all tables that have rows, by caption."""
+    return main_tables(results) | with_rows({
         "CPU time of the Kafka client": client_cpu(results),
-        "Slowest and fastest round": figures(results, (*produce, READ), format_range),
+        "Slowest and fastest round": figures(results, (*PRODUCE, READ), format_range),
         "Targets": [
             ["Subject", "Case", "Against", "Result", "Target", "Verdict", "Minimal replication with TLS ÷ peer"],
             *(verdict_row(evaluate(it, results)) for it in TARGETS),
         ],
-    }
-    return {caption: table for caption, table in captioned.items() if len(table) > 1}
+    })
 
 
 def conditions(results: Results) -> str:
@@ -105,6 +136,16 @@ def conditions(results: Results) -> str:
     if results.busy_shares:
         sentences.append(f"Before a turn, {median(results.busy_shares):.0%} of its CPU time was in use (median).")
     return textwrap.fill(" ".join(sentences), 120)
+
+
+def spread(results: Results) -> str:
+    """Summarizes the table of slowest and fastest rounds, which the docs leave out."""
+    summaries = [it for subject in SUBJECTS for case in (*PRODUCE, READ) if (it := results.summary(subject, case)) and it.value]
+    if results.rounds == 1 or not summaries:
+        return ""
+    lowest = min(it.lowest / it.value for it in summaries)
+    highest = max(it.highest / it.value for it in summaries)
+    return f"Single rounds ranged from {lowest:.0%} to {highest:.0%} of their median."
 
 
 def problems(results: Results) -> str:
@@ -132,10 +173,12 @@ def as_text(results: Results) -> str:
     return paragraphs(conditions(results), chart.terminal(results), *captioned, problems(results))
 
 
+def markdown_sections(captioned: dict[str, Table]) -> list[str]:
+    return [f"### {caption}\n\n{markdown_table(table)}" for caption, table in captioned.items()]
+
+
 def as_markdown(results: Results) -> str:
-    captioned = (f"### {caption}\n\n{markdown_table(table)}" for caption, table in tables(results).items())
-    image = f"![Bar charts of the medians in the tables below]({CHART.name})"
-    return paragraphs("## Results of the comparison", conditions(results), problems(results), image, *captioned)
+    return paragraphs("## Results of the comparison", conditions(results), problems(results), *markdown_sections(tables(results)))
 
 
 def as_json(results: Results) -> str:
@@ -157,25 +200,37 @@ def as_json(results: Results) -> str:
     return json.dumps(asdict(results) | {"medians": medians, "targets": targets}, indent=2) + "\n"
 
 
+def for_docs(results: Results) -> Results:
+    samples = [it for it in results.samples if it.subject != BASELINE.name]
+    versions = {broker: BINARY_HASH.sub("", version) for broker, version in results.versions.items()}
+    return replace(results, samples=samples, versions=versions)
+
+
+def benchmark_section(results: Results) -> str:
+    image = f"![Bar charts of the medians in the tables below]({CHART.name})"
+    sections = markdown_sections(main_tables(results))
+    return paragraphs("## Results of the comparison", conditions(results), spread(results), problems(results), image, *sections)
+
+
 def readme_summary(results: Results) -> str:
     cases = GRID[:3]
     own = [results.summary(HIGHWATER, case) for case in cases]
-    table = [["One partition", *(f"{case.inflight:,} in flight" for case in cases)]]
-    for subject in (HIGHWATER, *(it for it in SUBJECTS if it.broker not in ("highwater", "baseline") and it not in MINIMAL)):
-        cells = []
-        for case, ours in zip(cases, own):
-            theirs = results.summary(subject, case)
-            ratio = f" ({format_ratio(ours.value / theirs.value)})" if ours and theirs and theirs.value and subject != HIGHWATER else ""
-            cells.append(f"{theirs.value:,.0f}{ratio}" if theirs else ABSENT)
+    table = [
+        ["One partition", *(f"{case.inflight:,} in flight" for case in cases)],
+        ["Highwater, records/s", *(f"{it.value:,.0f}" if it else ABSENT for it in own)],
+    ]
+    for subject in (it for it in SUBJECTS if it.broker not in ("highwater", "baseline") and it not in MINIMAL):
+        pairs = zip(own, (results.summary(subject, case) for case in cases))
+        cells = [format_ratio(ours.value / theirs.value) if ours and theirs and theirs.value else ABSENT for ours, theirs in pairs]
         if set(cells) != {ABSENT}:
-            version = f" ({results.versions[subject.broker]})" if subject != HIGHWATER else ""
-            table.append([subject.title + version, *cells])
+            table.append([f"÷ {subject.title} ({results.versions[subject.broker]})", *cells])
 
     return paragraphs(
-        "Acknowledged records of 1 KiB per second, with Highwater's rate as a multiple in parentheses. Unless noted, each broker has "
+        "Acknowledged records of 1 KiB per second, and that rate divided by each other broker's. Unless noted, each broker has "
         f"three nodes and syncs to disk before it acknowledges. The client and all nodes share one machine: {results.machine}.",
         markdown_table(table),
-        f"Absolute figures vary widely between machines. [Benchmarks]({PAGE}) has the method and all figures, and `tests/compare/run` repeats the run.",
+        f"Absolute figures vary widely between machines, and the ratios with the load. [Benchmarks]({PAGE}) has the method and "
+        "all figures, and `tests/compare/run` repeats the run.",
     )
 
 
@@ -188,7 +243,8 @@ def replace_marked(page: str, content: str) -> str:
 
 
 def update_docs(results: Results, repository: Path) -> None:
-    contents = {repository / PAGE: as_markdown(results), repository / "README.md": readme_summary(results)}
+    results = for_docs(results)
+    contents = {repository / PAGE: benchmark_section(results), repository / "README.md": readme_summary(results)}
     pages = {path: replace_marked(path.read_text(), content) for path, content in contents.items()}
     for path, content in (pages | {repository / CHART: chart.svg(results)}).items():
         path.write_text(content)

@@ -2,6 +2,9 @@
 //!
 //! The assertions at the end check limits that depend on each other: a build with a contradiction does not compile.
 //!
+//! The manual's page of limits lists those that a user can reach. `tests/reference/limits.rs` says for each constant
+//! whether it is listed, and fails for a new one until it is named there.
+//!
 //! Terms: a *pool* is a node's budget of bytes for requests in flight. A *checkpoint* is the saved state of a
 //! replicated state machine. A *coordinator* is a Raft group that keeps consumer groups. A *queue* is a work queue,
 //! which leases a topic's records to workers; a record is *settled* once it has left the queue, and *dead* once the
@@ -40,10 +43,10 @@ pub const RECORD_BYTES_MIN: u32 = 7;
 /// Base-2 logarithm of the largest window, in bytes, that a zstd frame may request: the window may be as large as
 /// `RECORDS_BYTES_MAX`.
 pub const ZSTD_WINDOW_LOG_MAX: u32 = 24;
-/// Maximum number of headers on a record that this crate builds. A decoded header takes 56 bytes of memory for as few
-/// as 2 encoded bytes.
+/// Maximum number of headers on a record that the Rust client builds. A decoded header takes 56 bytes of memory for as
+/// few as 2 encoded bytes.
 pub const RECORD_HEADERS_MAX: u32 = 1_024;
-/// Maximum number of headers on a record that is read: some of Kafka clients write thousands.
+/// Maximum number of headers on a record that is read: some Kafka clients write thousands.
 pub const RECORD_HEADERS_READ_MAX: u32 = 64 * KIB;
 /// Maximum number of headers on a stored record. The margin is for headers that a broker adds to a copy.
 pub const STORED_RECORD_HEADERS_MAX: u32 = RECORD_HEADERS_READ_MAX + 16;
@@ -106,8 +109,8 @@ pub const PARTITIONS_DEFAULT: u32 = 1;
 pub const PARTITIONS_PER_TOPIC_MAX: u32 = 1_000;
 /// Maximum number of replicas on one node, whatever `topics.replicas_max` says.
 pub const REPLICAS_PER_NODE_MAX: u32 = 51_000;
-/// Upper bound of the replica limit that a node derives from its memory, since a node with more replicas takes minutes
-/// to restart.
+/// Highest default of `topics.replicas_max`, which a node derives from its memory. A node with more replicas takes
+/// minutes to restart.
 pub const REPLICAS_PER_NODE_DEFAULT: u32 = 10_100;
 /// Feature level from which a node may host more than `LOADED_REPLICAS_MAX` replicas.
 pub const MANY_REPLICAS_SINCE: u32 = 3;
@@ -181,7 +184,7 @@ pub const TOPICS_PER_MEMBER_MAX: u32 = 1_000;
 /// Maximum number of topics that a member of Kafka's consumer protocol or of a share group subscribes to, by name or by
 /// regular expression: they must fit in one log entry.
 pub const TOPICS_PER_KAFKA_MEMBER_MAX: usize = 4_000;
-/// Maximum number of partitions that such a member reports in a heartbeat, for the same reason.
+/// Maximum number of partitions that such a member reports in a heartbeat: they must fit in one log entry.
 pub const PARTITIONS_PER_KAFKA_MEMBER_MAX: usize = 30_000;
 /// Maximum number of consumer groups that have Kafka's group configs: every node keeps them in its metadata.
 pub const GROUPS_WITH_SETTINGS_MAX: usize = 10_000;

@@ -8,6 +8,8 @@
 
 #[path = "reference/command_line.rs"]
 mod command_line;
+#[path = "reference/limits.rs"]
+mod limits;
 #[path = "reference/links.rs"]
 mod links;
 // Some of the process metrics exist only on Linux.
@@ -18,6 +20,8 @@ mod monitoring;
 mod page;
 #[path = "reference/protocol.rs"]
 mod protocol;
+#[path = "reference/releases.rs"]
+mod releases;
 
 use highwater::{
     NodeId,
@@ -29,7 +33,6 @@ use highwater::{
     types::{QueueMode, QueueSpec},
 };
 use page::{assert_generated, assert_rows, between, declarations, doc_of, files, read, row, table};
-use std::collections::BTreeMap;
 
 #[test]
 fn configuration_reference_page_matches_the_config_file_template() {
@@ -173,75 +176,6 @@ fn error_reference_page_lists_every_error_code() {
     }
 
     assert_generated("errors", &[text]);
-}
-
-#[test]
-fn reference_page_for_limits_matches_the_constants_in_the_source_code() {
-    let header = table("Name|Value|Meaning and reason");
-    let mut values = BTreeMap::from([("i32::MAX".to_owned(), i32::MAX as u64)]);
-
-    let mut text = String::new();
-    for (file, title) in [("limits", ""), ("types/name", "Names"), ("types/queue", "Work queue options")] {
-        if !title.is_empty() {
-            text += &format!("\n## {title}\n\n{header}");
-        }
-
-        for declaration in declarations(&format!("src/{file}.rs")) {
-            if let Some(title) = declaration.line.strip_prefix("// ---- ") {
-                text += &format!("\n## {}\n\n{header}", capitalize(title.split([':', ';']).next().unwrap()));
-            }
-            let Some(constant) = declaration.line.strip_prefix("pub const ") else { continue };
-            let (name, expression) = (between(constant, "", ":"), between(constant, " = ", ";"));
-            if declaration.attributes.contains("doc(hidden)") {
-                continue;
-            }
-
-            let shown = if expression.starts_with('"') {
-                format!("`{}`", expression.trim_matches('"'))
-            } else {
-                let value = evaluate(expression, &values);
-                values.insert(name.into(), value);
-                format_value(name, value)
-            };
-            // The constants before the first section are units.
-            if !text.is_empty() {
-                text += &row(&[&format!("`{name}`"), &shown, &declaration.doc]);
-            }
-        }
-    }
-
-    assert_generated("limits", &[text]);
-}
-
-/// Evaluates sums, products and shifts of numbers and known constants.
-fn evaluate(expression: &str, known: &BTreeMap<String, u64>) -> u64 {
-    if let Some((value, bits)) = expression.split_once(" << ") {
-        return evaluate(value, known) << evaluate(bits, known);
-    }
-
-    let factor = |factor: &str| {
-        let factor = factor.split(" as ").next().unwrap();
-        let value = known.get(factor).copied().or_else(|| factor.replace('_', "").parse().ok());
-        value.unwrap_or_else(|| panic!("cannot evaluate `{expression}`"))
-    };
-    expression.split(" + ").map(|term| term.split(" * ").map(factor).product::<u64>()).sum()
-}
-
-/// Formats a value in the largest unit that keeps it exact. The constant's name says what it measures.
-fn format_value(name: &str, value: u64) -> String {
-    let has = |word| name.split('_').any(|part| part == word);
-    let units: &[_] = match () {
-        () if has("PORT") => return value.to_string(),
-        () if has("BYTES") => &[(" GiB", 1 << 30), (" MiB", 1 << 20), (" KiB", 1 << 10), (" B", 1)],
-        () if has("MS") => &[(" d", 86_400_000), (" h", 3_600_000), (" min", 60_000), (" s", 1_000), (" ms", 1)],
-        () if has("US") => &[(" µs", 1)],
-        () => &[("", 1)],
-    };
-    let (unit, size) = units.iter().find(|(_, size)| value.is_multiple_of(*size)).unwrap();
-
-    let digits = (value / size).to_string();
-    let thousands: Vec<_> = digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy).collect();
-    format!("{}{unit}", thousands.join(","))
 }
 
 fn capitalize(text: &str) -> String {

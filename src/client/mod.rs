@@ -21,24 +21,35 @@
 //! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
 //! # Consume in a consumer group
-//! Members share the partitions. A new group starts at the end unless it has a `start`.
+//! Members share the partitions. With [`join`](consumer::Builder::join), a new group starts at the first record, and
+//! only the records that are marked as done are committed. A batch that is dropped is delivered again.
 //! ```
-//! # use {highwater::*, std::time::Duration};
+//! # use highwater::*;
 //! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
 //! # let client = cluster.client().await;
 //! # const ORDERS: TopicName = TopicName::from_static("orders");
 //! # client.admin().create_topic(NewTopic::new(ORDERS)).await?;
 //! # client.producer().build().send(Record::new(ORDERS, "2 apples")).await?.await?;
 //! const BILLING: GroupName = GroupName::from_static("billing");
-//! let consumer = client.consumer().start(Position::Earliest).auto_commit(None);
-//! let mut consumer = consumer.subscribe(BILLING, [ORDERS]).await?;
-//! let orders = consumer.poll(Duration::from_secs(10)).await?;
-//! assert_eq!(orders[0].value, Some("2 apples".into()));
-//! consumer.commit().await?;
+//! let mut orders = client.consumer().join(BILLING, [ORDERS]).await?;
+//! let batch = orders.batch().await?;
+//! for order in &batch {
+//!     assert_eq!(order.value, Some("2 apples".into()));
+//! }
+//! batch.commit().await?;
 //! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
 //! # Push delivery
-//! The credit bounds the records that are sent and not handled yet.
+//! With `handle`, brokers push records to a member. The credit bounds the records that are sent and not handled yet.
+//! ```no_run
+//! # use highwater::{client::GroupConsumer, *};
+//! # async fn bill(_: &Delivery) -> Result<()> { Ok(()) }
+//! # async fn run(mut orders: GroupConsumer) -> Result<()> {
+//! orders.handle(Credit::records(10), async |order| Ok(bill(&order).await?)).await
+//! # }
+//! ```
+//! # Read without a consumer group
+//! `follow` reads all partitions, and commits nothing.
 //! ```
 //! # use {highwater::*, std::time::Duration};
 //! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {

@@ -2,6 +2,10 @@
 
 use crate::page::{assert_generated, assert_rows, between, files, read, row, table};
 use clap::{Arg, Command};
+use std::collections::BTreeMap;
+
+/// The descriptions of the options that sibling commands may share, each with the first command that has it.
+type Described = BTreeMap<String, String>;
 
 #[test]
 fn cli_reference_page_matches_the_commands_and_options_defined_in_code() {
@@ -13,10 +17,10 @@ fn cli_reference_page_matches_the_commands_and_options_defined_in_code() {
     for command in subcommands(&program) {
         let name = command.get_name();
         index += &row(&[&format!("[`{name}`](#highwater-{name})"), &command.get_about().unwrap().to_string()]);
-        commands += &describe_command(command, "##");
+        commands += &describe_command(command, "##", &mut Described::new());
     }
 
-    let global_options = describe_arguments(program.get_arguments());
+    let global_options: String = program.get_arguments().filter(|it| is_listed(it)).map(describe_argument).collect();
     assert_generated("command-line", &[index, global_options, commands]);
 }
 
@@ -37,33 +41,57 @@ fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
 }
 
-fn describe_command(command: &Command, heading: &str) -> String {
+fn describe_command(command: &Command, heading: &str, described: &mut Described) -> String {
+    let name = command.get_bin_name().unwrap();
     let about = command.get_long_about().or(command.get_about()).unwrap().to_string();
-    let mut text = format!("{heading} {}\n\n{}\n\n", command.get_bin_name().unwrap(), sentence(&about));
+    let mut text = format!("{heading} {name}\n\n{}\n\n", sentence(&about));
 
     if !command.is_subcommand_required_set() {
         let usage = command.clone().render_usage().to_string();
-        text += &format!("```text\n{}\n```\n\n", usage.trim_start_matches("Usage: "));
+        let usage = usage.trim_start_matches("Usage: ");
+        if usage != format!("{name} [OPTIONS]") {
+            text += &format!("```text\n{usage}\n```\n\n");
+        }
     }
-    text += &describe_arguments(command.get_arguments().filter(|argument| !argument.is_global_set()));
+    text += &describe_arguments(command, described);
     if let Some(notes) = command.get_after_long_help().or(command.get_after_help()).map(ToString::to_string) {
         let is_preformatted = notes.contains("\n ");
         text += &if is_preformatted { format!("```text\n{notes}\n```\n\n") } else { format!("{notes}\n\n") };
     }
 
-    text.extend(subcommands(command).map(|inner| describe_command(inner, &format!("{heading}#"))));
+    for inner in subcommands(command) {
+        text += &describe_command(inner, &format!("{heading}#"), described);
+    }
     text
 }
 
-fn describe_arguments<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
-    let is_listed =
-        |argument: &&Arg| !argument.is_hide_set() && !["help", "version"].contains(&argument.get_id().as_str());
-    let rows: String = arguments.filter(is_listed).map(describe_argument).collect();
-    if rows.is_empty() { rows } else { format!("{}{rows}\n", table("Argument|Description|Default")) }
+fn is_listed(argument: &Arg) -> bool {
+    !argument.is_hide_set() && !["help", "version"].contains(&argument.get_id().as_str())
+}
+
+/// Lists a command's own arguments. Options that an earlier sibling also has are only named, with a link to it.
+fn describe_arguments(command: &Command, described: &mut Described) -> String {
+    let name = command.get_bin_name().unwrap();
+    let mut text = String::new();
+    let mut shared: BTreeMap<String, Vec<String>> = BTreeMap::new();
+
+    for argument in command.get_arguments().filter(|it| is_listed(it) && !it.is_global_set()) {
+        let description = describe_argument(argument);
+        let first = described.entry(description.clone()).or_insert_with(|| name.to_owned()).clone();
+        if first == name || argument.is_positional() {
+            text += &description;
+        } else {
+            shared.entry(first).or_default().push(argument_name(argument));
+        }
+    }
+
+    for (first, options) in shared {
+        text += &format!("- {}: As for [`{first}`](#{}).\n", options.join(", "), first.replace(' ', "-"));
+    }
+    if text.is_empty() { text } else { text + "\n" }
 }
 
 fn describe_argument(argument: &Arg) -> String {
-    let short = argument.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
     let help = argument.get_long_help().or(argument.get_help());
     let help = help.unwrap_or_else(|| panic!("{argument} has no help text")).to_string();
 
@@ -75,12 +103,20 @@ fn describe_argument(argument: &Arg) -> String {
         default = values.join(", ");
     }
 
-    let mut description = sentence(help);
+    let mut text = format!("- {}: {}", argument_name(argument), sentence(help).replace("\n\n", " ").replace('\n', " "));
+    if !default.is_empty() {
+        text += &format!(" Default: {default}.");
+    }
     for value in argument.get_possible_values().iter().filter(|value| !value.is_hide_set()) {
         let help = value.get_help().map(|help| format!(": {help}")).unwrap_or_default();
-        description += &format!("<br>`{}`{help}", value.get_name());
+        text += &format!("\n  - `{}`{help}", value.get_name());
     }
-    row(&[&format!("`{short}{argument}`"), &description, &default])
+    text + "\n"
+}
+
+fn argument_name(argument: &Arg) -> String {
+    let short = argument.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
+    format!("`{short}{argument}`")
 }
 
 /// Ends each paragraph of a help text with the period that clap leaves out.

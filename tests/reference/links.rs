@@ -27,7 +27,7 @@ fn documentation_has_no_broken_links_or_nonexistent_file_paths() {
 
             for link in prose.flat_map(|text| text.split("](").skip(1)) {
                 let target = link.split([')', ' ']).next().unwrap();
-                if !target.contains(':') && !link_resolves(page, target) {
+                if !target.contains("://") && !link_resolves(page, target) {
                     problems.push(format!("{page}: broken link to {target}"));
                 }
                 if page == INDEX {
@@ -47,7 +47,7 @@ fn documentation_has_no_broken_links_or_nonexistent_file_paths() {
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 
-fn without_code_blocks(markdown: &str) -> String {
+pub(crate) fn without_code_blocks(markdown: &str) -> String {
     let mut is_code = false;
     let is_prose = |line: &&str| {
         let is_fence = line.trim().starts_with("```");

@@ -110,10 +110,22 @@ pub(crate) fn doc_of<'a>(declarations: &'a [Declaration], prefix: &str) -> &'a s
     &found.unwrap_or_else(|| panic!("found no doc comment for `{prefix}`")).doc
 }
 
-/// Replaces each link to a Rust item by its text.
+/// Replaces each link to a Rust item by its text. Links to web pages stay.
 fn without_rustdoc_links(doc: &str) -> String {
-    let link = doc.split_once("[`").and_then(|(before, rest)| Some((before, rest.split_once("`]")?)));
-    let Some((before, (name, after))) = link else { return doc.into() };
-    let after = after.strip_prefix('(').and_then(|target| target.split_once(')')).map_or(after, |(_, after)| after);
-    format!("{before}`{name}`{}", without_rustdoc_links(after))
+    let Some((before, rest)) = doc.split_once('[') else { return doc.into() };
+    let Some((text, after)) = rest.split_once(']') else { return doc.into() };
+
+    match after.strip_prefix('(').and_then(|target| target.split_once(')')) {
+        Some((target, after)) if !target.contains("://") => format!("{before}{text}{}", without_rustdoc_links(after)),
+        None if text.starts_with('`') && text.ends_with('`') => {
+            format!("{before}{text}{}", without_rustdoc_links(after))
+        }
+        _ => format!("{before}[{}", without_rustdoc_links(rest)),
+    }
+}
+
+#[test]
+fn links_to_rust_items_become_their_text_and_other_brackets_stay() {
+    let doc = "[timed](Options::is_timed), [`Lease`], [`at`](Self::at), `[[listener]]`, [RFC](https://example.org)";
+    assert_eq!(without_rustdoc_links(doc), "timed, `Lease`, `at`, `[[listener]]`, [RFC](https://example.org)");
 }

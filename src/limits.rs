@@ -40,7 +40,7 @@ pub const STORED_RECORDS_BYTES_MAX: u32 = LARGE_BATCH_BYTES_MAX + 64 * KIB;
 /// Minimum size of an uncompressed record: one byte each for length, attributes, two deltas, null key, null value and
 /// header count.
 pub const RECORD_BYTES_MIN: u32 = 7;
-/// Base-2 logarithm of the largest window, in bytes, that a zstd frame may request: the window may be as large as
+/// Base-2 logarithm of the largest window that a zstd frame may request, in bytes: the window may be as large as
 /// `RECORDS_BYTES_MAX`.
 pub const ZSTD_WINDOW_LOG_MAX: u32 = 24;
 /// Maximum number of headers on a record that the Rust client builds. A decoded header takes 56 bytes of memory for as

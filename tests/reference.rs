@@ -160,7 +160,7 @@ fn scrape_every_metric() -> String {
 fn error_reference_page_lists_every_error_code() {
     let source = declarations("src/api/error.rs");
 
-    let mut text = table("Number|Name|Class|Meaning|Retriable|What to do");
+    let mut text = table("Number|Name|Meaning|Retriable|What to do");
     for &code in ErrorCode::ALL {
         let number = u16::from(code).to_string();
         let declared = source.iter().find(|it| between(&it.line, " = ", ",").replace('_', "") == number).unwrap();
@@ -168,7 +168,6 @@ fn error_reference_page_lists_every_error_code() {
         text += &row(&[
             &number,
             &format!("`{code}`"),
-            &format!("`{:?}`", code.class()),
             &declared.doc,
             if code.is_retriable() { "yes" } else { "no" },
             &format!("{}.", capitalize(&advice)),

@@ -50,7 +50,7 @@ fn describe_command(command: &Command, heading: &str, described: &mut Described)
         let usage = command.clone().render_usage().to_string();
         let usage = usage.trim_start_matches("Usage: ");
         if usage != format!("{name} [OPTIONS]") {
-            text += &format!("```text\n{usage}\n```\n\n");
+            text += &format!("`{usage}`\n\n");
         }
     }
     text += &describe_arguments(command, described);

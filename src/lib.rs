@@ -3,7 +3,7 @@
 //! Every function below fails with [`Error`]. Names without a `use` line are at the root of this crate.
 //!
 //! # Connect
-//! [`connect`] takes what the command line's `--cluster` takes: addresses, a URL or a file. This finds a running
+//! [`connect()`] takes what the command line's `--cluster` takes: addresses, a URL or a file. This finds a running
 //! `highwater dev` and verifies its certificate.
 //! ```no_run
 //! # async fn run() -> highwater::Result<()> {
@@ -135,129 +135,38 @@
 //! | `client` | The client alone |
 //! | `node-core` | An embeddable node and its actors, with the native protocol only |
 //! | `kafka`, `rocketmq`, `amqp`, `http` | `node-core` and one gateway: Kafka, RocketMQ, AMQP 1.0, or health and metrics |
+//! | `console` | `http`, and the web console with its JSON API |
 //! | `node` | `node-core`, `kafka` and `http` |
 //! | `topic-files` | `client`, and export and apply of topics and queues as a TOML file |
 //! | `cli` | The `highwater` program |
 //! | `testing` | Simulated clusters for tests |
+//!
+//! This crate re-exports the crates that Highwater is built from, such as `highwater-client`. Depend only on this one:
+//! the others have no stable API.
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests fail by panicking"))]
-// The only exceptions are system calls that inject faults in `chaos::real`, which is part of the command line.
-#![cfg_attr(feature = "cli", deny(unsafe_code))]
-#![cfg_attr(not(feature = "cli"), forbid(unsafe_code))]
+#![forbid(unsafe_code)]
 
-pub use batch::{Compression, RecordHeader};
+// This crate has no logic. `exports` has the documented modules, and `released` the paths of earlier releases.
+mod exports;
+mod released;
+
 pub use bytes::Bytes;
+pub use exports::*;
 #[cfg(feature = "client")]
 #[doc(inline)]
-pub use client::locator::connect;
+pub use highwater_client::locator::connect;
 #[cfg(feature = "client")]
-pub use client::{
+pub use highwater_client::{
     Acked, Admin, Client, Consumer, Delivery, Failure, GroupConsumer, Job, NewQueue, NewTopic, Producer, Record, Reply,
     TraceContext, Transaction, Worker,
     consumer::{Batch, Credit, Event, Leaving, OutOfRange, Received},
     producer::Receipt,
 };
-pub use error::{Error, ErrorKind, Result};
-pub use filter::Filter;
-pub use types::{AckLevel, GroupName, NodeId, Position, TopicName};
-
-// Hidden modules are the broker's internals: they are public for the `chaos` crate and for tests.
-// In layer order, lowest first: a module uses those above it (`tests/tidy.rs` has the list).
-pub mod advice;
-#[cfg(feature = "client")]
-mod clock;
-pub mod limits;
-pub mod types;
-
-pub mod batch;
-#[cfg(feature = "node-core")]
-pub mod config;
-pub mod filter;
-#[cfg(feature = "node-core")]
+pub use highwater_protocol::{
+    Error, ErrorKind, Result,
+    batch::{Compression, RecordHeader},
+    filter::Filter,
+    types::{AckLevel, GroupName, NodeId, Position, TopicName},
+};
 #[doc(hidden)]
-pub mod metrics;
-#[cfg(feature = "client")]
-pub mod tls;
-
-#[doc(hidden)]
-pub mod api;
-mod error;
-#[cfg(feature = "client")]
-#[doc(hidden)]
-pub mod sasl;
-#[doc(hidden)]
-pub mod wire;
-
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod runtime;
-
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod replica;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod transaction;
-
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod consumer_group;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod controller;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod health;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod partition;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod queue;
-
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod peer;
-
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod auth;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod broker;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod quota;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod session;
-
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod gateway;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub mod routing;
-
-#[cfg(feature = "node-core")]
-pub mod node;
-
-#[cfg(feature = "client")]
-pub mod client;
-
-#[cfg(feature = "node-core")]
-pub mod embed;
-
-mod released;
-#[cfg(feature = "node-core")]
-#[doc(hidden)]
-pub use {highwater_raft::sabotage, released::node::group};
-
-#[cfg(any(test, feature = "testing"))]
-pub mod testing;
-
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod chaos;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod cli;
+pub use released::internals::*;

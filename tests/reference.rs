@@ -37,7 +37,7 @@ use page::{assert_generated, assert_rows, between, declarations, doc_of, files, 
 #[test]
 fn configuration_reference_page_matches_the_config_file_template() {
     let template = read("config/highwater.toml");
-    let fields: Vec<_> = files("src/config", ".rs").iter().flat_map(|path| declarations(path)).collect();
+    let fields: Vec<_> = files("src/broker/config", ".rs").iter().flat_map(|path| declarations(path)).collect();
     let defaults = Config::parse("", "empty.toml").unwrap();
     assert_eq!(Config::parse(&template, "highwater.toml").unwrap(), defaults);
 
@@ -84,7 +84,7 @@ fn configuration_reference_page_matches_the_config_file_template() {
 
 #[test]
 fn reference_page_for_topic_settings_lists_every_setting() {
-    let source = read("src/types/queue.rs");
+    let source = read("src/protocol/types/queue.rs");
     let queue_options = source.lines().filter_map(|line| Some(line.trim().strip_prefix('"')?.split_once("\" =>")?.0));
     let modes = QueueMode::ALL.map(QueueMode::name);
 
@@ -99,7 +99,9 @@ fn reference_page_for_topic_settings_lists_every_setting() {
 #[cfg_attr(not(target_os = "linux"), ignore = "some of the process metrics exist only on Linux")]
 fn metrics_reference_page_lists_every_exported_metric() {
     let scrape = scrape_every_metric();
-    for (path, families) in [("src/metrics.rs", "MetricFamilies"), ("src/metrics/health.rs", "HealthMetrics")] {
+    for (path, families) in
+        [("src/broker/metrics/mod.rs", "MetricFamilies"), ("src/broker/metrics/health.rs", "HealthMetrics")]
+    {
         for field in between(&read(path), &format!("pub struct {families} {{"), "\n}").lines() {
             let name = field.trim().strip_prefix("pub ").and_then(|field| Some(field.split_once(':')?.0));
             if let Some(name) = name.filter(|name| *name != "health") {
@@ -158,7 +160,7 @@ fn scrape_every_metric() -> String {
 
 #[test]
 fn error_reference_page_lists_every_error_code() {
-    let source = declarations("src/api/error.rs");
+    let source = declarations("src/protocol/api/error.rs");
 
     let mut text = table("Number|Name|Meaning|Retriable|What to do");
     for &code in ErrorCode::ALL {

@@ -1,5 +1,6 @@
 //! Deterministic simulation of Highwater clusters: the product's own code runs in virtual time under a seeded fault
-//! schedule. The workloads, the history and its checker are those of `highwater chaos`, in [`highwater::chaos`].
+//! schedule. The workloads, the history and its checker are those of `highwater chaos`, in [`highwater_harness`]
+//! and [`highwater_checker`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by panicking"))]
 #![forbid(unsafe_code)]
@@ -11,5 +12,6 @@ pub mod observe;
 pub mod sim;
 pub mod soak;
 
-pub use highwater::chaos::{checker, history, jobs::QueueWorkload, real};
-use highwater::chaos::{jobs, workload};
+pub use highwater_checker::{self as checker, history};
+use highwater_harness::{jobs, workload};
+pub use highwater_harness::{jobs::QueueWorkload, real};

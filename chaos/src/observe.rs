@@ -1,7 +1,7 @@
 //! Collection of nodes' internal events ([`NodeEvent`]) into the history of this thread's simulation.
 
 use crate::history::NodeEvent;
-use highwater::chaos::recorder::is_node_event;
+use highwater_harness::recorder::is_node_event;
 use highwater_raft::env::TaskSet;
 use serde_json::{Map, Value};
 use std::{cell::RefCell, fmt, rc::Rc};

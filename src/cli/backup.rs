@@ -5,10 +5,8 @@ use super::{
     output::{self, format_count, pluralize},
     time,
 };
-use crate::{
-    client::{BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup},
-    types::{Position, TopicName},
-};
+use highwater_client::{BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup};
+use highwater_protocol::types::{Position, TopicName};
 use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 use std::{path::PathBuf, process::ExitCode};
@@ -92,7 +90,7 @@ pub(super) async fn restore(context: &CommandContext, args: RestoreArgs) -> anyh
 fn print_summary(context: &CommandContext, summary: &BackupSummary, outcome: &str) -> anyhow::Result<()> {
     context.output.print_value(summary, || {
         let row = |topic: &TopicSummary| {
-            let TopicSummary { topic, partitions, records, bytes, groups, queues } = topic;
+            let TopicSummary { topic, partitions, records, bytes, groups, queues, .. } = topic;
             let sizes = [partitions.to_string(), format_count(*records), HumanBytes(*bytes).to_string()];
             [topic.to_string()].into_iter().chain(sizes).chain([groups.to_string(), queues.to_string()]).collect()
         };
@@ -133,6 +131,7 @@ impl ProgressDisplay {
                 BackupStage::Saving => "saving",
                 BackupStage::Verifying => "verifying",
                 BackupStage::Restoring => "restoring",
+                _ => "working",
             });
         }
         self.bar.set_message(HumanBytes(progress.bytes).to_string());

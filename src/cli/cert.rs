@@ -1,7 +1,7 @@
 //! `highwater cert`: creates the cluster's certificate authority (CA), and certificates for its nodes and clients.
 
 use super::output::{self, OutputFormat};
-use crate::{
+use highwater_protocol::{
     limits,
     tls::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, TlsError},
     types::NodeId,
@@ -164,21 +164,8 @@ pub fn create_certificates(
     nodes: u16,
     host: impl Fn(u32) -> Option<String>,
 ) -> anyhow::Result<()> {
-    let now_ms = Env::real().now_ms();
-    let authority = if directory.join("ca.pem").exists() {
-        Authority::read(directory, cluster, now_ms).map_err(super::error_with_advice)?
-    } else {
-        let created = Authority::create(cluster, FOR_DAYS_DEFAULT, now_ms).map_err(super::error_with_advice)?;
-        created.write(directory).map_err(super::error_with_advice)?;
-        created
-    };
-
-    for node in 1..=u32::from(nodes) {
-        let hosts: Vec<String> = host(node).into_iter().collect();
-        let issued = authority.issue_node(NodeId(node), &hosts, FOR_DAYS_DEFAULT).map_err(super::error_with_advice)?;
-        issued.write(directory, &format!("node-{node}")).map_err(super::error_with_advice)?;
-    }
-    Ok(())
+    Authority::write_local_cluster(directory, cluster, nodes, Env::real().now_ms(), host)
+        .map_err(super::error_with_advice)
 }
 
 /// Paths of a written certificate and its key, or of a revocation list.

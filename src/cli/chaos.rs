@@ -1,7 +1,7 @@
 //! `highwater chaos`: injects faults into real nodes under load, and prints the checker's verdict.
 
 use super::{CommandContext, OutputFormat, output};
-use crate::chaos::real::{self, Report};
+use highwater_harness::real::{self, Report};
 use std::process::ExitCode;
 
 pub(super) fn run(context: CommandContext, mut args: real::Args) -> anyhow::Result<ExitCode> {

@@ -7,7 +7,8 @@ use super::{
     output::{self, Row, format_count, pluralize},
     time::format_duration,
 };
-use crate::{client::ClientUsage, types::NodeId};
+use highwater_client::ClientUsage;
+use highwater_protocol::types::NodeId;
 use serde::Serialize;
 use std::{cmp::Reverse, process::ExitCode};
 

@@ -6,10 +6,8 @@ use super::{
     output::{self, OutputFormat, Row},
     record::JsonOutputRecord,
 };
-use crate::{
-    client::{Client, DeadLetter, DeadLetters},
-    types::{DEAD_LETTER_QUEUE, GroupName, TopicName, settings::TopicSettings as _, time_to_ms},
-};
+use highwater_client::{Client, DeadLetter, DeadLetters};
+use highwater_protocol::types::{DEAD_LETTER_QUEUE, GroupName, TopicName, settings::TopicSettings as _, time_to_ms};
 use jiff::Timestamp;
 use serde::Serialize;
 use std::{

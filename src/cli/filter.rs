@@ -1,12 +1,12 @@
 //! The `--filter` argument of commands.
 
 use super::output;
-use crate::{advice::Advice, filter::Filter};
 use clap::{
     Arg, Command,
     builder::{StringValueParser, TypedValueParser},
     error::ErrorKind,
 };
+use highwater_protocol::{advice::Advice, filter::Filter};
 use std::ffi::OsStr;
 
 /// Number of characters that an error shows on each side of its position.

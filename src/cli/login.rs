@@ -3,8 +3,8 @@
 //! **Invariant:** no argument is a secret. Secrets come from files, the environment, stdin or a prompt without echo.
 
 use super::{GLOBAL_OPTIONS, UsageError};
-use crate::client::{Credentials, read_secret, read_secret_file};
 use anyhow::{Context as _, ensure};
+use highwater_client::{Credentials, read_secret, read_secret_file};
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 use std::{
     ffi::OsString,
@@ -160,7 +160,7 @@ mod tests {
     use clap::Parser as _;
 
     fn parse(arguments: &str) -> LoginOptions {
-        crate::cli::Args::parse_from(format!("highwater topic list {arguments}").split_whitespace()).login
+        crate::Args::parse_from(format!("highwater topic list {arguments}").split_whitespace()).login
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! stalled (`less`), or a disk may be full.
 
 use super::{audit_file::AuditFile, output::OutputFormat};
-use crate::auth::AUDIT_TARGET;
+use highwater_broker::security::auth::AUDIT_TARGET;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
     io::{self, IsTerminal as _, Write},
@@ -39,7 +39,7 @@ pub(super) fn init(default_filter: &str, format: OutputFormat) {
 
 /// Like [`init`]. If there is an `audit` file, the audit events go only there, as JSON and whatever `RUST_LOG` says.
 pub(super) fn init_with_audit_file(default_filter: &str, format: OutputFormat, audit: Option<AuditFile>) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| without_routine_errors(default_filter));
+    let filter = super::log_filter::from_environment().unwrap_or_else(|| without_routine_errors(default_filter));
     let colour = should_use_colour(io::stderr().is_terminal(), std::env::var_os("NO_COLOR"));
     let writer = move || NonBlockingWriter { out: io::stderr().lock(), dropped: &DROPPED_LINES, format };
     let stderr = formatter(format, colour, writer);
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn default_filter_hides_only_the_routine_errors_of_openraft() {
-        let filter = without_routine_errors(crate::cli::LOG_FILTER_DEFAULT);
+        let filter = without_routine_errors(crate::LOG_FILTER_DEFAULT);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
             assert!(!tracing::enabled!(target: "openraft::core::heartbeat::worker", tracing::Level::ERROR));
             assert!(!tracing::enabled!(target: "openraft::raft::api::management", tracing::Level::ERROR));

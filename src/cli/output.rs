@@ -4,8 +4,8 @@
 //!
 //! Everything that is printed here is escaped, so that users' text cannot control a terminal.
 
-pub(crate) use crate::types::display::{escape, escape_for_terminal, format_count};
-use crate::types::{display::LAYOUT_CHARACTERS, text::needs_escape};
+pub(crate) use highwater_protocol::types::display::{escape, escape_for_terminal, format_count};
+use highwater_protocol::types::{display::LAYOUT_CHARACTERS, text::needs_escape};
 use serde::Serialize;
 use std::{
     fmt::Display,
@@ -137,7 +137,10 @@ fn fit_to_width(width: usize, table_text: String, columns: &[&str], rows: &[Vec<
 fn align_columns(columns: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = comfy_table::Table::new();
     table.load_style(comfy_table::presets::NOTHING).set_header(columns);
-    let is_number = |cell: &String| cell.is_empty() || cell.chars().all(|c| c.is_ascii_digit() || "., %-".contains(c));
+    // Versions and IP addresses have several dots.
+    let is_number = |cell: &String| {
+        cell.chars().all(|c| c.is_ascii_digit() || "., %-".contains(c)) && cell.matches('.').count() < 2
+    };
     for (i, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
         if rows.iter().filter_map(|row| row.get(i)).all(is_number) {
@@ -160,6 +163,11 @@ mod tests {
         orders     12
         x       1,000
         ");
+    }
+
+    #[test]
+    fn table_aligns_versions_left() {
+        assert_eq!(format_table(&["VERSION"], [vec!["0.1.3".into()]]), "VERSION\n0.1.3");
     }
 
     #[test]

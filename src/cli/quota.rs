@@ -6,7 +6,7 @@ use super::{
     error_with_advice,
     output::{Row, format_count, or_dash},
 };
-use crate::types::security::{EntityName, Quota, QuotaEntity, QuotaKind, SecurityChange};
+use highwater_protocol::types::security::{EntityName, Quota, QuotaEntity, QuotaKind, SecurityChange};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -127,6 +127,7 @@ impl QuotaRow {
                 QuotaKind::FetchBytes => &mut row.fetch_bytes_per_s,
                 QuotaKind::Requests => &mut row.requests_per_s,
                 QuotaKind::Connections => &mut row.connections,
+                _ => continue,
             };
             *field = Some(quota.limit);
         }

@@ -1,13 +1,10 @@
 //! Text forms of a record: a line with the key, a separator and the value; or a line of JSON, which `consume -o json`
 //! prints and `produce --json` reads.
 
-use crate::{
-    batch::RecordHeader,
-    client::{Delivery, Record},
-    types::TopicName,
-};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use highwater_client::{Delivery, Record};
+use highwater_protocol::{batch::RecordHeader, types::TopicName};
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 

@@ -4,10 +4,8 @@ use super::{
     CommandContext, error_with_advice,
     output::{self, Row},
 };
-use crate::{
-    client::{Admin, GroupRepair, RepairOutcome, RepairPlan, WithoutSurvivor},
-    types::NodeId,
-};
+use highwater_client::{Admin, GroupRepair, RepairOutcome, RepairPlan, WithoutSurvivor};
+use highwater_protocol::types::NodeId;
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -94,7 +92,7 @@ impl GroupRow {
             (Some(_), true, _) => "all records".into(),
             (Some(_), false, Some(end)) => format!("records from offset {end}"),
             (Some(_), false, None) => "the latest records".into(),
-            (None, ..) if group.group == crate::limits::CONTROLLER_GROUP => {
+            (None, ..) if group.group == highwater_protocol::limits::CONTROLLER_GROUP => {
                 "the latest changes to topics and nodes".into()
             }
             (None, true, _) => "all its consumer groups".into(),
@@ -259,18 +257,20 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::Survivor;
+    use highwater_protocol::{api::Survivor, construct};
 
     #[test]
     fn confirmed_repair_does_not_give_up_a_node_that_hosts_only_skipped_groups() {
-        let survivor = Survivor { node: NodeId(1), voter: true, term: 1, last_index: 1, end_offset: None };
-        let group = |nodes: &[u32], survivors| GroupRepair {
-            nodes: nodes.iter().copied().map(NodeId).collect(),
-            survivors,
-            ..GroupRepair::default()
+        let survivor = construct!(Survivor { node: NodeId(1), voter: true, term: 1, last_index: 1, end_offset: None });
+        let group = |nodes: &[u32], survivors| {
+            construct!(GroupRepair {
+                nodes: nodes.iter().copied().map(NodeId).collect(),
+                survivors,
+                ..GroupRepair::default()
+            })
         };
         let groups = vec![group(&[1, 2, 3], vec![survivor]), group(&[3, 4], Vec::new())];
-        let plan = RepairPlan { groups, lost_nodes: [2, 3, 4].map(NodeId).into(), ..RepairPlan::default() };
+        let plan = construct!(RepairPlan { groups, lost_nodes: [2, 3, 4].map(NodeId).into(), ..RepairPlan::default() });
 
         let outcome = RepairOutcome::default();
         assert_eq!(Report::new(&plan, None, false).lost_nodes, [2, 3, 4]);

@@ -4,10 +4,8 @@ use super::{
     CommandContext,
     output::{self, OutputFormat, Row},
 };
-use crate::{
-    client::{Admin, Client, Delivery},
-    types::{Position, SCHEDULE_HEADER, TopicName},
-};
+use highwater_client::{Admin, Client, Delivery};
+use highwater_protocol::types::{Position, SCHEDULE_HEADER, TopicName};
 use jiff::Timestamp;
 use serde::Serialize;
 use std::process::ExitCode;

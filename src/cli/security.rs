@@ -1,10 +1,8 @@
 //! `highwater security`: shows and sets whether the cluster applies its ACLs.
 
 use super::{CommandContext, error_with_advice, output};
-use crate::{
-    client::Admin,
-    types::security::{Principal, SecurityMode},
-};
+use highwater_client::Admin;
+use highwater_protocol::types::security::{Principal, SecurityMode};
 use serde_json::json;
 use std::process::ExitCode;
 

@@ -7,11 +7,9 @@ use super::{
     logs,
     output::{self, OutputFormat},
 };
-use crate::{
-    config::{Config, Variables},
-    node::{Node, NodeError},
-};
 use anyhow::Context as _;
+use highwater_broker::config::{Config, Variables};
+use highwater_node::{Node, NodeError};
 use std::{
     os::{fd::AsFd as _, unix::fs::PermissionsExt as _},
     path::{Path, PathBuf},
@@ -87,7 +85,7 @@ pub(super) fn run(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode>
 fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let config = super::config::load_with_environment(args.config.as_deref())?;
     match &args.facts {
-        Some(path) => crate::chaos::recorder::install(path, LOG_FILTER_DEFAULT)?,
+        Some(path) => highwater_harness::recorder::install(path, LOG_FILTER_DEFAULT)?,
         None => {
             let audit = args.audit_log.as_deref().map(AuditFile::open).transpose()?;
             logs::init_with_audit_file(LOG_FILTER_DEFAULT, format, audit);

@@ -91,9 +91,8 @@ mod tests {
     use clap::Parser as _;
 
     fn usage_error(command_line: &str) -> String {
-        let error = crate::cli::Args::try_parse_from(command_line.split(' '))
-            .err()
-            .expect("the command line should be invalid");
+        let error =
+            crate::Args::try_parse_from(command_line.split(' ')).err().expect("the command line should be invalid");
         let text = add_suggestion(error).to_string();
         text.lines().filter(|line| line.contains("error") || line.contains("tip")).collect::<Vec<_>>().join("\n")
     }

@@ -3,7 +3,7 @@
 //! **Invariant:** an option outranks the environment, so `--cluster` never reaches the nodes of `$HIGHWATER_SERVER`.
 
 use super::{CommandContext, GLOBAL_OPTIONS, error_with_advice, waiting};
-use crate::client::{
+use highwater_client::{
     Builder, Client, TokioHost,
     locator::{
         self, CA_VARIABLE, CLUSTER_VARIABLE, ClusterFile, Environment, SERVER_VARIABLE, Selection, parse_server_address,
@@ -24,14 +24,6 @@ pub(super) fn is_selected_by_environment() -> bool {
 /// Returns the value of `--cluster` for a child process, which may change its working directory.
 pub(super) fn for_child(cluster: &Path) -> PathBuf {
     locator::with_absolute_paths(cluster.as_os_str()).into()
-}
-
-/// Finds the file that describes a cluster's nodes: the given one, else `$HIGHWATER_CLUSTER`, else that of `dev`.
-pub fn find_cluster_file(cluster: Option<&Path>) -> anyhow::Result<ClusterFile> {
-    let target = ServerOptions::default().selection(cluster).read_locator(&Environment::of_process());
-    let file = target.map_err(error_with_advice)?.cluster;
-    anyhow::ensure!(!file.nodes.is_empty(), "this command needs a dev.toml or a node's config file, not addresses");
-    Ok(file)
 }
 
 /// The options that name nodes directly.
@@ -113,7 +105,7 @@ mod tests {
 
     fn parse(arguments: &str) -> Result<ServerOptions, clap::Error> {
         let line = format!("highwater cluster status {arguments}");
-        crate::cli::Args::try_parse_from(line.split_whitespace()).map(|args| args.target)
+        crate::Args::try_parse_from(line.split_whitespace()).map(|args| args.target)
     }
 
     #[test]

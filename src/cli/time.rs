@@ -1,9 +1,9 @@
 //! Parsing and formatting of times: dates, ages, and Unix times whose unit is inferred from their magnitude. A
 //! *position* is a place in a partition: earliest, latest, an offset or a time.
 
-pub(super) use crate::types::{format_duration, normalize_setting};
+pub(super) use highwater_protocol::types::{format_duration, normalize_setting};
 
-use crate::types::{Position, parse_duration_ms};
+use highwater_protocol::types::{Position, parse_duration_ms};
 use highwater_raft::env::Env;
 use jiff::{Timestamp, civil, tz::TimeZone};
 

@@ -5,10 +5,8 @@ use super::{
     output::{self, Row, or_dash},
     time,
 };
-use crate::{
-    client::{HoldingTransaction, TopicMetadata, TransactionDescription, TransactionState},
-    types::{TopicPartition, TransactionalId, format_duration},
-};
+use highwater_client::{HoldingTransaction, TopicMetadata, TransactionDescription, TransactionState};
+use highwater_protocol::types::{TopicPartition, TransactionalId, format_duration};
 use serde::Serialize;
 use std::process::ExitCode;
 

@@ -6,10 +6,8 @@ use super::{
     output::{self, Row},
     transaction::format_holding_transaction,
 };
-use crate::{
-    client::{GroupKind, RecordHistory, RecordProgress},
-    types::TopicName,
-};
+use highwater_client::{GroupKind, RecordHistory, RecordProgress};
+use highwater_protocol::types::TopicName;
 use serde::Serialize;
 use std::{process::ExitCode, str::FromStr};
 
@@ -71,7 +69,7 @@ impl From<RecordHistory> for HistoryRow {
             RecordProgress::Settled => "settled",
             RecordProgress::Committed => "read",
             RecordProgress::Uncommitted => "to be read",
-            RecordProgress::Unknown => "unknown",
+            _ => "unknown",
         };
         Self {
             group: history.group.to_string(),

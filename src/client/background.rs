@@ -3,11 +3,11 @@
 //! **Invariant:** the thread ends when the client and everything created from it are dropped.
 
 use super::{ConnectError, Dialer, Host, QuicDialer, TokioHost};
-use crate::{
+use futures_util::future::BoxFuture;
+use highwater_protocol::{
     types::NodeId,
     wire::{Connection, StreamClosed},
 };
-use futures_util::future::BoxFuture;
 use std::{io, sync::Arc, time::Duration};
 use tokio::{runtime::Handle, sync::oneshot};
 

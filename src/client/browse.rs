@@ -3,7 +3,7 @@
 //! expired or purged.
 
 use super::{Admin, Client, ConsumeError, Consumer, Delivery, WorkError, consumer::Builder};
-use crate::types::{GroupName, Position, SCHEDULE_COPY_HEADER, TopicName, parse_schedule_copy};
+use highwater_protocol::types::{GroupName, Position, SCHEDULE_COPY_HEADER, TopicName, parse_schedule_copy};
 use std::{collections::BTreeMap, time::Duration};
 
 /// Longest time that one poll waits for records.
@@ -43,7 +43,8 @@ impl Client {
     }
 
     /// Like [`browse`](Self::browse), with these settings for reading.
-    pub(crate) async fn browse_with(
+    #[doc(hidden)]
+    pub async fn browse_with(
         &self,
         reader: Builder,
         group: &GroupName,
@@ -92,8 +93,8 @@ impl Client {
 }
 
 impl Browse {
-    #[cfg(feature = "amqp")]
-    pub(crate) fn consumer(&self) -> &Consumer {
+    #[doc(hidden)]
+    pub fn consumer(&self) -> &Consumer {
         &self.consumer
     }
 

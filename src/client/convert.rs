@@ -1,20 +1,15 @@
 //! Conversions of the client's errors into [`Error`]. A failure has the same kind whichever operation reports it.
 
 use super::{
-    AdminError, BackupError, ConnectError, ConsumeError, Failure, LookupError, ProduceError, ReplayError, RequestError,
-    SendError, WorkError, producer::FlushError,
+    AdminError, BackupError, ConnectError, ConsumeError, Failure, LookupError, ProduceError, ReplayError, SendError,
+    WorkError, producer::FlushError,
 };
-use crate::{
-    api::{ErrorCode, Refused},
-    error::{Class, Error, ErrorKind},
+use highwater_protocol::{
+    Error, ErrorKind,
+    api::ErrorCode,
+    error::{Class, Classify, maybe_done},
     types::CauseTag,
-    wire::StreamClosed,
 };
-
-/// An error that [`Error`] can describe.
-pub(crate) trait Classify {
-    fn class(&self) -> Class;
-}
 
 macro_rules! into_error {
     ($($error:ty),*) => {$(
@@ -26,23 +21,13 @@ macro_rules! into_error {
     )*};
 }
 
-into_error!(ConnectError, RequestError, LookupError, SendError, ProduceError, FlushError, ConsumeError);
-into_error!(AdminError, WorkError, BackupError, ReplayError, StreamClosed);
-
-impl From<Refused> for Error {
-    fn from(refused: Refused) -> Self {
-        RequestError::Refused { refused }.into()
-    }
-}
+into_error!(ConnectError, LookupError, SendError, ProduceError, FlushError, ConsumeError);
+into_error!(AdminError, WorkError, BackupError, ReplayError);
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
         Self::new(ErrorKind::Handler, failure.to_string())
     }
-}
-
-fn maybe_done(class: impl Into<Class>, maybe_done: bool) -> Class {
-    Class { maybe_done, ..class.into() }
 }
 
 impl Classify for ConnectError {
@@ -56,25 +41,6 @@ impl Classify for ConnectError {
             (Self::Setup { .. } | Self::NoBootstrap, _) => ErrorKind::Invalid,
         };
         kind.into()
-    }
-}
-
-impl Classify for StreamClosed {
-    fn class(&self) -> Class {
-        maybe_done(ErrorKind::Unreachable, true)
-    }
-}
-
-impl Classify for RequestError {
-    fn class(&self) -> Class {
-        match self {
-            Self::Refused { refused } => refused.error_code().into(),
-            // The connection may have ended after the request was sent.
-            Self::Unreachable { .. } => maybe_done(ErrorKind::Unreachable, true),
-            Self::TimedOut { .. } => maybe_done(ErrorKind::TimedOut, true),
-            Self::Unexpected { .. } => maybe_done(ErrorKind::Internal, true),
-            Self::Closed => maybe_done(ErrorKind::Closed, true),
-        }
     }
 }
 

@@ -18,6 +18,7 @@ const SECRET_BYTES_MAX: usize = 32 << 10;
 /// A user's password or token. The client logs in with it on each connection.
 ///
 /// ```no_run
+/// # mod highwater { pub use {highwater_client::{self as client, *}, highwater_protocol::Result}; }
 /// # async fn run() -> highwater::Result<()> {
 /// use highwater::client::{Client, Credentials, read_secret_file};
 ///
@@ -28,7 +29,7 @@ const SECRET_BYTES_MAX: usize = 32 << 10;
 #[derive(Clone)]
 pub struct Credentials(pub(super) Source);
 
-pub(super) type TokenProvider = Arc<dyn Fn() -> BoxFuture<'static, crate::Result<String>> + Send + Sync>;
+pub(super) type TokenProvider = Arc<dyn Fn() -> BoxFuture<'static, highwater_protocol::Result<String>> + Send + Sync>;
 
 #[derive(Clone)]
 pub(super) enum Source {
@@ -51,7 +52,7 @@ impl Credentials {
     /// Logs in with the token in a file, which is read again as [`token_provider`](Self::token_provider) describes.
     pub fn token_file(file: impl Into<PathBuf>) -> Self {
         let file: PathBuf = file.into();
-        let read = move || -> crate::Result<String> { Ok(read_secret_file(&file)?.trim().to_owned()) };
+        let read = move || -> highwater_protocol::Result<String> { Ok(read_secret_file(&file)?.trim().to_owned()) };
         Self::token_provider(move || std::future::ready(read()))
     }
 
@@ -60,7 +61,7 @@ impl Credentials {
     /// that token.
     pub fn token_provider<F>(provider: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
-        F: Future<Output = crate::Result<String>> + Send + 'static,
+        F: Future<Output = highwater_protocol::Result<String>> + Send + 'static,
     {
         Self(Source::Provider(Arc::new(move || provider().boxed())))
     }
@@ -140,7 +141,8 @@ fn read_error(source: &str, error: &io::Error) -> io::Error {
 }
 
 /// Like [`read_secret_file`], for any reader; errors call it `source`.
-pub(crate) fn read_secret(reader: impl Read, source: &str) -> io::Result<String> {
+#[doc(hidden)]
+pub fn read_secret(reader: impl Read, source: &str) -> io::Result<String> {
     let mut bytes = Vec::new();
     reader.take(SECRET_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(|error| read_error(source, &error))?;
 

@@ -1,8 +1,9 @@
 //! Requests for the cache of known nodes and for `highwater doctor`. They leave the client's view of the cluster
 //! unchanged.
 
-use super::{Client, RequestError, pool::unexpected_response};
-use crate::api::{Message, Metadata};
+use super::{Client, RequestError};
+use crate::connection::pool::unexpected_response;
+use highwater_protocol::api::{Message, Metadata};
 
 impl Client {
     /// Returns the id of the cluster; `None` while only nodes that do not know it yet have responded.
@@ -22,9 +23,9 @@ impl Client {
     }
 
     /// Returns the nodes' wall clocks, as one node reads them.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn read_clocks(&self) -> Result<crate::api::Clocks, RequestError> {
-        match self.inner.cluster.call_any_node(crate::api::ReadClocks {}).await?.1.message {
+    #[doc(hidden)]
+    pub async fn read_clocks(&self) -> Result<highwater_protocol::api::Clocks, RequestError> {
+        match self.inner.cluster.call_any_node(highwater_protocol::api::ReadClocks {}).await?.1.message {
             Message::Clocks(clocks) => Ok(clocks),
             other => Err(unexpected_response("the node", "ReadClocks", &other)),
         }

@@ -1,7 +1,7 @@
 //! Clients that run inside a node, which creates them, shuts them down, and tells them of its failure.
 
-use super::{Builder, Client, ClientState, Dialer, Host, background::BackgroundHost};
-use crate::{
+use super::{Builder, Client, ClientState, ConnectError, Dialer, Host, background::BackgroundHost};
+use highwater_protocol::{
     api::{ErrorCode, Refused},
     types::NodeId,
 };
@@ -11,7 +11,8 @@ use std::sync::{Arc, Weak};
 impl Builder {
     /// Creates a client that knows only `node`, and connects when it first needs to. `dialer` must reach that node for
     /// a bootstrap address.
-    pub(crate) fn build_in_node(self, node: NodeId, dialer: Arc<dyn Dialer>, host: Arc<dyn Host>) -> Client {
+    #[doc(hidden)]
+    pub fn build_in_node(self, node: NodeId, dialer: Arc<dyn Dialer>, host: Arc<dyn Host>) -> Client {
         let builder = self.bootstrap(format!("node {node}"));
         let counters = Arc::default();
         let pool = builder.create_pool(dialer, &host, &counters);
@@ -23,25 +24,49 @@ impl Builder {
     }
 }
 
+/// A node of this process. The trait exists because this crate cannot name `Node`, the only type that implements it.
+#[doc(hidden)]
+pub trait LocalNode {
+    /// Returns a builder whose client reaches these nodes without a network port.
+    fn client_builder<'a>(nodes: impl Iterator<Item = &'a Self>) -> Builder
+    where
+        Self: 'a;
+}
+
 impl Client {
+    /// Connects a client to nodes of this process, without a network port. It reaches the cluster's other nodes
+    /// through these.
+    ///
+    /// Superseded by `Node::client`, whose client is shut down with its node.
+    pub async fn in_process<'a, Node: LocalNode + 'a>(
+        nodes: impl IntoIterator<Item = &'a Node>,
+    ) -> Result<Self, ConnectError> {
+        Node::client_builder(nodes.into_iter()).connect().await
+    }
+
     /// Closes the client because its node has failed; its operations then report `reason`.
-    pub(crate) fn close_with_node_failure(&self, reason: &str) {
+    #[doc(hidden)]
+    pub fn close_with_node_failure(&self, reason: &str) {
         let _ = self.inner.cluster.node_failure.set(Refused::with_error_code(ErrorCode::NODE_FAILED, reason));
         self.close();
     }
 }
 
 /// Starts a thread for the background tasks of clients. It ends when the result is dropped.
-pub(crate) async fn start_client_thread() -> std::io::Result<Arc<dyn Host>> {
+#[doc(hidden)]
+pub async fn start_client_thread() -> std::io::Result<Arc<dyn Host>> {
     Ok(Arc::new(BackgroundHost::start().await?))
 }
 
 /// A set of clients that keeps none of them alive. A client stays in it while it has a producer, consumer or worker.
 #[derive(Default)]
-pub(crate) struct ClientSet(Mutex<Vec<Weak<ClientState>>>);
+#[expect(missing_debug_implementations, reason = "public only for the other crates")]
+#[doc(hidden)]
+pub struct ClientSet(Mutex<Vec<Weak<ClientState>>>);
 
 impl ClientSet {
-    pub(crate) fn insert(&self, client: &Client) {
+    /// Adds a client.
+    pub fn insert(&self, client: &Client) {
         let mut clients = self.0.lock();
         if clients.len() == clients.capacity() {
             clients.retain(|client| client.strong_count() > 0);
@@ -53,13 +78,13 @@ impl ClientSet {
     }
 
     /// Returns the clients that are not closed.
-    pub(crate) fn open_clients(&self) -> Vec<Client> {
+    pub fn open_clients(&self) -> Vec<Client> {
         let clients: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         clients.into_iter().filter(|inner| !inner.cluster.pool.is_closed()).map(Client::from_state).collect()
     }
 
     /// Shuts all open clients down concurrently, and returns the first failure.
-    pub(crate) async fn shutdown(&self) -> crate::Result<()> {
+    pub async fn shutdown(&self) -> highwater_protocol::Result<()> {
         let clients = self.open_clients();
         futures_util::future::join_all(clients.iter().map(Client::shutdown)).await.into_iter().collect()
     }

@@ -2,6 +2,8 @@
 //! [`Host`], so that the same seed gives the same run.
 
 use futures_util::future::BoxFuture;
+#[cfg(feature = "node")]
+use highwater_raft::env::Env;
 use parking_lot::Mutex;
 use std::hash::{BuildHasher, Hasher};
 
@@ -69,4 +71,20 @@ pub(super) fn splitmix64(state: &mut u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
+}
+
+/// A client of simulated nodes takes time, randomness and tasks from the nodes' `Env`.
+#[cfg(feature = "node")]
+impl Host for Env {
+    fn now_ms(&self) -> i64 {
+        i64::try_from(Env::now_ms(self)).unwrap_or(i64::MAX)
+    }
+
+    fn random_u64(&self) -> u64 {
+        Env::random_u64(self)
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        Env::spawn(self, task);
+    }
 }

@@ -1,11 +1,11 @@
 //! Typed access to records: values through serde, text, headers and times.
 
 use super::{Delivery, Record};
-use crate::{
+use bytes::Bytes;
+use highwater_protocol::{
     Error, ErrorKind, Result,
     types::{TopicName, time_from_ms, time_to_ms},
 };
-use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use std::time::SystemTime;
 
@@ -22,6 +22,7 @@ impl Record {
     /// Creates a record whose value is JSON, with the header `content-type: application/json`.
     ///
     /// ```
+    /// # mod highwater { pub use {highwater_client::*, highwater_protocol::{types::*, *}}; }
     /// use highwater::{Delivery, Record, TopicName};
     ///
     /// const ORDERS: TopicName = TopicName::from_static("orders");

@@ -3,10 +3,11 @@
 //! A work queue leases each record of a topic to one worker of a group, and again after each failed attempt. A record
 //! is settled once it has left the queue: accepted by a worker, dead-lettered, expired or purged.
 
-use super::{Admin, AdminError, cluster::Route, pool::unexpected_response};
-use crate::{
+use super::{Admin, AdminError};
+use crate::connection::{cluster::Route, pool::unexpected_response};
+use highwater_protocol::{
     api::{Code, DescribeQueue, Message, PurgeQueue, QueueDetails, QueuePartition, Refused},
-    clock,
+    clock, construct,
     filter::Filter,
     types::{
         GroupName, Position, QueueConfig, QueueMode, QueueSpec, TopicName, TopicPartition,
@@ -151,7 +152,8 @@ impl QueueQuery {
     }
 
     /// Also asks for the settled records after the oldest unsettled one.
-    pub(crate) fn with_settled(mut self) -> Self {
+    #[doc(hidden)]
+    pub fn with_settled(mut self) -> Self {
         self.with_settled = true;
         self
     }
@@ -161,12 +163,12 @@ impl QueueQuery {
 fn estimate_details(state: &QueuePartition) -> QueueDetails {
     let not_ready = state.leased.saturating_add(state.failed).saturating_add(state.dying);
     let pause = (!state.stuck.is_empty()).then(|| state.stuck.clone());
-    QueueDetails {
+    construct!(QueueDetails {
         ready: state.unsettled.saturating_sub(not_ready),
         delayed: state.failed,
         pauses: pause.into_iter().collect(),
         ..QueueDetails::default()
-    }
+    })
 }
 
 fn partition_not_found(topic: &TopicName, partition: u32, partitions: u32) -> AdminError {
@@ -293,7 +295,8 @@ impl Admin {
     }
 
     /// Like [`inspect_queue`](Self::inspect_queue), for topics whose metadata the caller has already fetched.
-    pub(crate) async fn inspect_queue_in(
+    #[doc(hidden)]
+    pub async fn inspect_queue_in(
         &self,
         group: &GroupName,
         topics: &[super::TopicMetadata],

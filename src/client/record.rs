@@ -1,11 +1,11 @@
 //! Records as applications send and receive them, and their acknowledgements.
 
-use crate::{
+use bytes::Bytes;
+use highwater_protocol::{
     api::EXPIRY_HEADER,
     batch::RecordHeader,
     types::{AckLevel, PRIORITY_HEADER, PRIORITY_MAX, TopicName},
 };
-use bytes::Bytes;
 
 /// Record to be produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +78,8 @@ impl Record {
     }
 
     /// Returns roughly how many bytes the record takes in a batch before compression.
-    pub(crate) fn estimated_size(&self) -> usize {
+    #[doc(hidden)]
+    pub fn estimated_size(&self) -> usize {
         const FRAMING_BYTES: usize = 8;
         let headers = self.headers.iter().map(|h| h.name.len() + h.value.as_ref().map_or(0, Bytes::len) + 16);
         FRAMING_BYTES

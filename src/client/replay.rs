@@ -6,7 +6,7 @@ use super::{
     AdminError, Client, ConsumeError, Delivery, LookupError, ProduceError, Producer, Record, SendError, Topic,
     consumer::OutOfRange,
 };
-use crate::{
+use highwater_protocol::{
     advice::{Advice, Reaction},
     api::{Code, EXPIRY_HEADER},
     batch::{self, RecordHeader},
@@ -30,7 +30,7 @@ const ROCKETMQ_RETRY_HEADERS: [&str; 2] = ["RETRY_TOPIC", "ORIGIN_MESSAGE_ID"];
 /// Sender of dead letters back to a topic. [`Admin::dead_letters`](super::Admin::dead_letters) finds and selects them.
 ///
 /// ```
-/// # use highwater::{Client, types::DEAD_LETTER_QUEUE};
+/// # use {highwater_client::Client, highwater_protocol::types::DEAD_LETTER_QUEUE};
 /// # async fn run(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let replay = client.replay("jobs".parse()?).only_queue("workers".parse()?);
 /// let mut letters = client.browse(&DEAD_LETTER_QUEUE.parse()?, &"jobs.workers.dead".parse()?).await?;
@@ -125,7 +125,8 @@ impl Client {
     }
 
     /// Removes dead letters from their dead-letter queue.
-    pub(crate) async fn purge_letters(&self, letters: impl Iterator<Item = &Delivery>) -> Result<(), AdminError> {
+    #[doc(hidden)]
+    pub async fn purge_letters(&self, letters: impl Iterator<Item = &Delivery>) -> Result<(), AdminError> {
         let mut by_partition: BTreeMap<_, Vec<(u64, u64)>> = BTreeMap::new();
         for letter in letters {
             let ranges = by_partition.entry((&letter.topic, letter.partition)).or_default();
@@ -185,7 +186,8 @@ impl Delivery {
     }
 
     /// Returns the value of the header `dead-letter-NAME`, if it is text.
-    pub(crate) fn dead_letter_header(&self, name: &str) -> Option<&str> {
+    #[doc(hidden)]
+    pub fn dead_letter_header(&self, name: &str) -> Option<&str> {
         let has_name = |header: &&RecordHeader| header.name.strip_prefix(DEAD_LETTER_HEADER_PREFIX) == Some(name);
         str::from_utf8(self.headers.iter().rfind(has_name)?.value.as_deref()?).ok()
     }

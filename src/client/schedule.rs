@@ -2,10 +2,10 @@
 //! destination topic when they are due. A work queue on the schedule tracks which records still wait.
 
 use super::{Admin, AdminError, NewTopic, RequestError, Stage};
-use crate::{
+use crate::Record;
+use highwater_protocol::{
     api::Code,
     batch::RecordHeader,
-    client::Record,
     limits,
     types::{
         GroupName, NameError, QueueConfig, QueueMode, SCHEDULE_HEADER, TopicName,
@@ -50,7 +50,8 @@ impl Admin {
     }
 
     /// Like [`ensure_schedule`](Self::ensure_schedule), for a schedule with this name and these further options.
-    pub(crate) async fn ensure_side_topic(
+    #[doc(hidden)]
+    pub async fn ensure_side_topic(
         &self,
         topic: &TopicName,
         name: Result<TopicName, NameError>,
@@ -60,7 +61,7 @@ impl Admin {
 
         let name_too_long = |error: NameError| {
             let message = format!("topic name {topic} is too long to derive the name of its schedule topic: {error}");
-            let rejection = crate::api::Refused::new(Code::BadName, message);
+            let rejection = highwater_protocol::api::Refused::new(Code::BadName, message);
             AdminError::Request(RequestError::Refused { refused: rejection })
         };
         let schedule = name.map_err(name_too_long)?;
@@ -102,7 +103,7 @@ impl Admin {
             let message = format!(
                 "cannot create the schedule topic for {topic}: an unrelated topic named {schedule} already exists"
             );
-            let rejection = crate::api::Refused::new(Code::TopicExists, message);
+            let rejection = highwater_protocol::api::Refused::new(Code::TopicExists, message);
             return Err(AdminError::Request(RequestError::Refused { refused: rejection }));
         }
 
@@ -138,7 +139,10 @@ impl Admin {
             Some(Stage::Unborn) => Err(AdminError::Partition {
                 topic: schedule.to_string(),
                 partition,
-                refused: crate::api::Refused::new(Code::OffsetOutOfRange, format!("no record at offset {offset}")),
+                refused: highwater_protocol::api::Refused::new(
+                    Code::OffsetOutOfRange,
+                    format!("no record at offset {offset}"),
+                ),
             }),
             _ => Ok(false),
         }

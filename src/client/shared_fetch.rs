@@ -7,23 +7,23 @@
 //! - A fetch names a partition once. Reads of the same offset share its response.
 //! - Nothing is buffered here: a response goes to its reads at once.
 
-use super::{
-    Admin, AdminError, Client, ClientState, RequestError, Topic,
+use super::{Admin, AdminError, Client, ClientState, RequestError, Topic};
+use crate::connection::{
     cluster::{RETRY_BACKOFF, Route},
     pool::unexpected_response,
 };
-use crate::{
+use bytes::Bytes;
+use futures_util::{
+    future::{AbortHandle, Abortable, BoxFuture, FutureExt as _},
+    stream::{FuturesUnordered, StreamExt as _},
+};
+use highwater_protocol::{
     api::{Code, Fetch, FetchPartition, FetchedPartition, IsolationLevel, Message, Refused},
     clock,
     filter::Filter,
     limits,
     types::{NodeId, Position, TopicPartition},
     wire::Frame,
-};
-use bytes::Bytes;
-use futures_util::{
-    future::{AbortHandle, Abortable, BoxFuture, FutureExt as _},
-    stream::{FuturesUnordered, StreamExt as _},
 };
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use tokio::{
@@ -46,16 +46,20 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A long poll of one partition.
 #[derive(Clone, Debug)]
-pub(crate) struct PartitionRead {
-    pub(crate) topic: Arc<Topic>,
-    pub(crate) partition: u32,
-    pub(crate) offset: u64,
+#[doc(hidden)]
+pub struct PartitionRead {
+    /// The topic to read.
+    pub topic: Arc<Topic>,
+    /// The partition's number.
+    pub partition: u32,
+    /// The offset at which the read starts.
+    pub offset: u64,
     /// The leader may leave out the records that do not match. The reader must apply the filter too.
-    pub(crate) filter: Option<Filter>,
+    pub filter: Option<Filter>,
     /// Size limit of the batches, in bytes. The first is returned in full.
-    pub(crate) bytes_max: u32,
+    pub bytes_max: u32,
     /// The time until which the read waits at the end of the partition.
-    pub(crate) wait_until: Instant,
+    pub wait_until: Instant,
 }
 
 impl PartitionRead {
@@ -70,7 +74,8 @@ impl PartitionRead {
 
 /// The result of a [`PartitionRead`].
 #[derive(Debug)]
-pub(crate) enum ReadOutcome {
+#[doc(hidden)]
+pub enum ReadOutcome {
     /// The leader's response and its batches, of which the first may begin below the offset. With a filter there may be
     /// no batches, but only a `next_offset`.
     Batches(FetchedPartition, Bytes),
@@ -92,7 +97,8 @@ struct Waiter {
 
 /// The handle through which reads are made.
 #[derive(Debug)]
-pub(crate) struct SharedFetcher {
+#[doc(hidden)]
+pub struct SharedFetcher {
     admin: Admin,
     /// Unbounded, but each read in progress has at most one entry.
     waiters: mpsc::UnboundedSender<Waiter>,
@@ -100,7 +106,8 @@ pub(crate) struct SharedFetcher {
 
 impl Client {
     /// Creates a fetcher, and the task that sends its requests. The task ends when the fetcher is dropped.
-    pub(crate) fn shared_fetcher(&self) -> (SharedFetcher, impl Future<Output = ()> + use<>) {
+    #[doc(hidden)]
+    pub fn shared_fetcher(&self) -> (SharedFetcher, impl Future<Output = ()> + use<>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let dispatcher = Dispatcher {
             client: self.inner.clone(),
@@ -114,7 +121,7 @@ impl Client {
 
 impl SharedFetcher {
     /// Reads from the partition's leader, and follows it through elections. Cancel safe.
-    pub(crate) async fn read(&self, read: &PartitionRead) -> Result<ReadOutcome, AdminError> {
+    pub async fn read(&self, read: &PartitionRead) -> Result<ReadOutcome, AdminError> {
         let mut problem = None;
         let deadline = read.wait_until.max(clock::now()) + LEADER_TIMEOUT;
         let outcome = timeout_at(deadline, self.read_with_retries(read, &mut problem)).await;

@@ -3,8 +3,8 @@
 //! **Invariant:** the registry keeps nothing alive, and its size is proportional to the number of live components.
 
 use super::Client;
-use crate::{Error, ErrorKind, Result};
 use futures_util::future::{BoxFuture, join_all};
+use highwater_protocol::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 

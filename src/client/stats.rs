@@ -1,7 +1,7 @@
 //! Counters of a client. Tests use them to check that requests go to the right nodes.
 
 use super::Client;
-use crate::api::Message;
+use highwater_protocol::api::Message;
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,

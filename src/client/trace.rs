@@ -19,6 +19,7 @@ tokio::task_local! {
 /// 3. the [`scope`](Self::scope) or [`Delivery::traced`] in which it is sent.
 ///
 /// ```
+/// # mod highwater { pub use {highwater_client::*, highwater_protocol::{types::*, *}}; }
 /// use highwater::{Delivery, Producer, Record, TopicName};
 ///
 /// const INVOICES: TopicName = TopicName::from_static("invoices");

@@ -3,7 +3,7 @@
 //! **Invariant:** at most [`LINES_PER_INTERVAL_MAX`] lines are logged per [`INTERVAL`], and one for each kind of
 //! request of a client. A client that keeps reconnecting thus neither fills a disk nor hides other clients.
 
-use crate::clock;
+use highwater_protocol::clock;
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ pub(super) struct BadInput<'a> {
 
 /// The rate-limited log of closed connections.
 #[derive(Default)]
-pub(super) struct BadInputLog(Mutex<Interval>);
+pub struct BadInputLog(Mutex<Interval>);
 
 #[derive(Default)]
 struct Interval {
@@ -82,8 +82,8 @@ impl BadInputLog {
     }
 
     /// Returns the subjects of the current interval's lines.
-    #[cfg(test)]
-    pub(super) fn logged(&self) -> Vec<Subject> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn logged(&self) -> Vec<Subject> {
         self.0.lock().logged.iter().cloned().collect()
     }
 }

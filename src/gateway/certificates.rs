@@ -11,12 +11,12 @@
 use super::Gateway;
 #[cfg(any(feature = "http", feature = "kafka", feature = "rocketmq", feature = "amqp"))]
 use super::tcp::Tls;
-use crate::{
+use highwater_broker::{
     config::{self, Listener, Protocol, TlsMode},
     metrics::ListenerLabel,
     runtime::Phase,
-    tls::{self, Clients, FileWatcher, Identity, Pem, Revoked, Roots, TlsError},
 };
+use highwater_protocol::tls::{self, Clients, FileWatcher, Identity, Pem, Revoked, Roots, TlsError};
 use rustls::ServerConfig;
 use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
@@ -118,7 +118,7 @@ impl Gateway {
         let tls = match listener.tls_mode() {
             TlsMode::Off => return Ok(Tls::off()),
             TlsMode::Optional => Tls::off(),
-            TlsMode::Required => Tls::required(),
+            _ => Tls::required(),
         };
 
         match certificates.identity_of(listener).and_then(|it| Ok((certificates.server_config(&it, listener)?, it))) {
@@ -130,7 +130,7 @@ impl Gateway {
 
                 let env = &self.0.env;
                 let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), install);
-                env.spawn(crate::runtime::run_critical(env.clone(), "the certificate reload task", reload));
+                env.spawn(highwater_broker::runtime::run_critical(env.clone(), "the certificate reload task", reload));
             }
             Err(error) if listener.client_certificates || listener.tls.is_some() || listener.certificate.is_some() => {
                 return Err(error);
@@ -223,7 +223,7 @@ impl Gateway {
     }
 
     /// Logs a warning if the node's certificate expires soon or has expired. Returns whether it did.
-    pub(super) fn warn_if_certificate_expiring(&self) -> bool {
+    pub fn warn_if_certificate_expiring(&self) -> bool {
         let expires_at_s = self.0.certificate_expires_at_s.load(Ordering::Relaxed);
         let remaining_s = expires_at_s.saturating_sub(self.now_s());
         if expires_at_s == 0 || remaining_s > EXPIRY_WARN_THRESHOLD_S {

@@ -12,10 +12,10 @@ use super::{
     Gateway,
     bad_input::{BadInput, BadInputLog},
 };
-use crate::{
+use highwater_broker::metrics::{Metrics, ReasonLabel};
+use highwater_protocol::{
     api::{Code, Refused},
     clock, limits,
-    metrics::{Metrics, ReasonLabel},
 };
 use parking_lot::{Mutex, MutexGuard};
 use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
@@ -28,7 +28,7 @@ const NAME_CHARS_MAX: usize = 100;
 
 /// Registry of all client connections of a node. Clones share the same registry.
 #[derive(Clone)]
-pub(super) struct ConnectionRegistry(Arc<RegistryState>);
+pub struct ConnectionRegistry(Arc<RegistryState>);
 
 struct RegistryState {
     connections_max: u32,
@@ -71,7 +71,7 @@ impl ConnectionCounts {
 }
 
 /// A connection's slot under the limit; freed on drop.
-pub(super) struct ConnectionSlot {
+pub struct ConnectionSlot {
     registry: ConnectionRegistry,
     key: ClientKey,
 }
@@ -94,7 +94,7 @@ impl ConnectionRegistry {
     }
 
     /// Reserves a slot for a connection from `ip` (`None` for this process); fails if none is free.
-    pub(super) fn admit(&self, ip: Option<IpAddr>) -> Result<ConnectionSlot, &'static str> {
+    pub fn admit(&self, ip: Option<IpAddr>) -> Result<ConnectionSlot, &'static str> {
         let reserved = if ip.is_none_or(|ip| ip.to_canonical().is_loopback()) {
             0
         } else {
@@ -138,8 +138,9 @@ impl ConnectionRegistry {
         self.0.bad_input.record(input);
     }
 
-    #[cfg(test)]
-    pub(super) fn bad_input(&self) -> &BadInputLog {
+    /// Returns the log of closed connections.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn bad_input(&self) -> &BadInputLog {
         &self.0.bad_input
     }
 
@@ -162,7 +163,7 @@ impl ConnectionRegistry {
 
 impl Gateway {
     /// Applies changes of quotas to the open connections, and samples their usage. Never returns.
-    pub(crate) fn monitor_clients(&self) -> impl Future<Output = ()> + use<> {
+    pub fn monitor_clients(&self) -> impl Future<Output = ()> + use<> {
         self.0.broker.clone().monitor_clients()
     }
 }
@@ -222,7 +223,7 @@ impl Drop for ConnectionSlot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::NodeId;
+    use highwater_protocol::types::NodeId;
 
     /// Admits connections until one is rejected; returns their slots and the reason for the rejection.
     fn connect_until_rejected(

@@ -14,6 +14,6 @@ pub trait Health: Send + Sync + 'static {
     fn safe_to_stop(&self) -> Result<(), String> {
         self.readiness()
     }
-    /// Returns the metrics in the format of [`CONTENT_TYPE`](crate::metrics::CONTENT_TYPE).
+    /// Returns the metrics in the format of [`CONTENT_TYPE`](highwater_broker::metrics::CONTENT_TYPE).
     fn metrics(&self) -> String;
 }

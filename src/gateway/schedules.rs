@@ -1,9 +1,9 @@
 //! The schedules in which delayed messages wait, for the gateways that create them on demand.
 
-use crate::{
+use highwater_broker::Broker;
+use highwater_client::{Client, Producer, Topic};
+use highwater_protocol::{
     Error, ErrorKind, Result,
-    broker::Broker,
-    client::{Client, Producer, Topic},
     limits::{CLOCK_SKEW_MS_MAX, SCHEDULE_AHEAD_MS_MAX},
     types::{security::Operation, settings::TopicSettings as _},
 };

@@ -1,30 +1,31 @@
 //! The node builder. Parts that are not supplied default to the real implementation.
 
 use super::{
-    FirstFailure, Node, NodeError, NodeState, bootstrap::ClusterDiscovery, lag, no_network::NoNetwork,
-    replicas::ReplicaManager, rollback_detection, segment_repair, startup::Startup, status::NodeHealth,
+    FirstFailure, Node, NodeError, NodeState, no_network::NoNetwork, replicas::ReplicaManager, startup::Startup,
 };
 use crate::{
-    advice::Advice as _,
-    broker::Broker,
-    client::ClientSet,
+    cluster::bootstrap::ClusterDiscovery,
+    monitoring::{lag, status::NodeHealth},
+    recovery::{rollback_detection, segment_repair},
+};
+use highwater_broker::{
+    Broker,
     config::{Config, Protocol},
     consumer_group::Groups,
     controller::{
         Controller, ListenerAddress,
         machine::{Addresses, Rejection},
     },
-    gateway::{self, Gateway, ListenError},
-    limits,
     metrics::Metrics,
     partition::{PartitionContext, Partitions, TailBudget},
     peer::{self, Peers},
-    quota::{self, Pools},
     replica::Leaders,
-    routing::Router,
     runtime::{Arbiters, Env, PeerClient, Phase, PhaseTracker},
-    tls,
+    security::quota::{self, Pools},
 };
+use highwater_client::ClientSet;
+use highwater_gateway::{self as gateway, Gateway, ListenError, routing::Router};
+use highwater_protocol::{advice::Advice as _, limits, tls};
 use highwater_raft::{
     BootId,
     disk::{Disk, RealDisk},
@@ -275,8 +276,8 @@ impl Builder {
             partitions: partitions.clone(),
             seed: Arc::new(move |request| responder.handle_seed_request(request)),
             entries: segment_repair::entries_handler(manager.clone()),
-            usage: super::moves::usage_handler(manager.clone(), controller.clone()),
-            append: crate::queue::forwarding::append_handler(partitions.clone(), controller.clone()),
+            usage: crate::cluster::moves::usage_handler(manager.clone(), controller.clone()),
+            append: highwater_broker::queue::forwarding::append_handler(partitions.clone(), controller.clone()),
             env: env.clone(),
         }));
 
@@ -360,12 +361,19 @@ impl Builder {
         }
         let queue_monitor = {
             let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
-            move || super::queue_metrics::run(partitions.clone(), controller.clone(), metrics.clone(), env.clone())
+            move || {
+                crate::monitoring::queue_metrics::run(
+                    partitions.clone(),
+                    controller.clone(),
+                    metrics.clone(),
+                    env.clone(),
+                )
+            }
         };
         startup.spawn_independent("queue monitor", queue_monitor);
         let storage_monitor = {
             let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
-            move || super::storage_metrics::run(partitions.clone(), controller.clone(), metrics.clone())
+            move || crate::monitoring::storage_metrics::run(partitions.clone(), controller.clone(), metrics.clone())
         };
         startup.spawn_independent("storage monitor", storage_monitor);
         startup.spawn_independent("consumer lag monitor", move || {
@@ -409,7 +417,7 @@ fn raft_timing(config: &Config) -> Timing {
 /// The node's certificates: PEM texts, or the files that the config names, which are read when needed.
 #[derive(Clone)]
 struct CertificateSource {
-    config: crate::config::Tls,
+    config: highwater_broker::config::Tls,
     supplied: Option<tls::Pem>,
 }
 
@@ -539,26 +547,19 @@ async fn open_listeners(
             }
             #[cfg(feature = "amqp")]
             Protocol::Amqp => gateway.listen_amqp(listener, &certificates).await.map_err(convert_error)?,
-            #[cfg(not(feature = "amqp"))]
-            Protocol::Amqp => return Err(listen_error(missing_gateway("amqp"))),
-            #[cfg(not(feature = "http"))]
-            Protocol::Http => return Err(listen_error(missing_gateway("http"))),
-            #[cfg(not(feature = "kafka"))]
-            Protocol::Kafka => return Err(listen_error(missing_gateway("kafka"))),
-            #[cfg(not(feature = "rocketmq"))]
-            Protocol::Rocketmq | Protocol::RocketmqGrpc => return Err(listen_error(missing_gateway("rocketmq"))),
+            _ => return Err(listen_error(missing_gateway(protocol))),
         };
         opened.push(address);
 
         let advertised = listener.advertised.as_ref().map_or_else(|| address.to_string(), ToString::to_string);
         match protocol {
-            Protocol::Native | Protocol::Http | Protocol::Amqp => {}
             Protocol::Kafka => kafka_addresses.push(advertised),
             Protocol::Rocketmq | Protocol::RocketmqGrpc => {
                 announced.push(ListenerAddress::new(protocol, &name, advertised));
                 // The listener already serves routes, which need its address.
                 health.controller.replica_health().set_listeners(config.node.id, announced.clone());
             }
+            _ => {}
         }
     }
 
@@ -566,8 +567,8 @@ async fn open_listeners(
     Ok(opened)
 }
 
-#[cfg(not(all(feature = "http", feature = "kafka", feature = "rocketmq", feature = "amqp")))]
-fn missing_gateway(feature: &str) -> String {
+fn missing_gateway(protocol: Protocol) -> String {
+    let feature = if protocol == Protocol::RocketmqGrpc { Protocol::Rocketmq } else { protocol }.kind_name();
     format!(
         "this build has no {feature} gateway; enable the Cargo feature `{feature}` of highwater, or remove the listener"
     )

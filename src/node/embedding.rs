@@ -1,66 +1,19 @@
 //! What a program that embeds a node uses: opening it, its clients, and waiting for its failure.
 
-use super::{Builder, Node};
-use crate::{
+use super::{Builder, Node, Source};
+use futures_util::{FutureExt as _, future::BoxFuture};
+use highwater_broker::{runtime::Phase, security::auth::Caller};
+use highwater_client::{Client, Dialer, Host, TokioHost, start_client_thread};
+use highwater_protocol::{
     Error, ErrorKind, Result,
-    auth::Caller,
-    client::{Client, Dialer, Host, TokioHost, start_client_thread},
-    config::Config,
-    limits,
-    runtime::Phase,
     types::NodeId,
     wire::{Connection, StreamClosed},
 };
-use futures_util::{FutureExt as _, future::BoxFuture};
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Interval between the log lines of a node that is not ready yet.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
-
-/// What [`Node::open`] opens. It is created from a [`Config`] or a path.
-#[derive(Debug)]
-pub struct Source(SourceKind);
-
-#[derive(Debug)]
-enum SourceKind {
-    Config(Box<Config>),
-    Path(PathBuf),
-}
-
-impl From<Config> for Source {
-    fn from(config: Config) -> Self {
-        Self(SourceKind::Config(Box::new(config)))
-    }
-}
-
-impl<P: AsRef<Path>> From<P> for Source {
-    fn from(path: P) -> Self {
-        Self(SourceKind::Path(path.as_ref().to_owned()))
-    }
-}
-
-impl Source {
-    fn into_config(self) -> Result<Config> {
-        match self.0 {
-            SourceKind::Config(config) => Ok(*config),
-            // A config file whose name is mistyped must not become a new, empty cluster.
-            SourceKind::Path(path) if path.is_file() || path.extension().is_some_and(|it| it == "toml") => {
-                Ok(Config::load(&path)?)
-            }
-            SourceKind::Path(path) => {
-                let mut config = Config::default();
-                config.node.data_dir = path;
-                config.log.wal_file_bytes = limits::WAL_FILE_BYTES_DEV;
-                Ok(config)
-            }
-        }
-    }
-}
 
 impl Builder {
     /// Starts the node and waits until it is ready, as [`Node::open`] does.
@@ -88,10 +41,12 @@ impl Node {
     ///
     /// - A data directory, which is created if needed. The node is a cluster by itself, opens no port and needs no
     ///   certificate.
-    /// - A config file (an existing file, or a name that ends in `.toml`), or a [`Config`]. The node is one of the
-    ///   cluster that the config describes, and opens the config's listeners.
+    /// - A config file (an existing file, or a name that ends in `.toml`), or a
+    ///   [`Config`](highwater_broker::config::Config). The node is one of the cluster that the config describes, and
+    ///   opens the config's listeners.
     ///
     /// ```no_run
+    /// # mod highwater { pub use {highwater_node::{self as node, embed}, highwater_protocol::Result}; }
     /// # async fn run() -> highwater::Result<()> {
     /// let node = highwater::node::Node::open("data").await?;
     /// let client = node.client();
@@ -153,6 +108,7 @@ impl Node {
     /// A failure also closes the node's [clients](Self::client), whose operations then report it.
     ///
     /// ```no_run
+    /// # mod highwater { pub use {highwater_node::{self as node, embed}, highwater_protocol::Result}; }
     /// # async fn run(node: highwater::node::Node) -> highwater::Result<()> {
     /// tokio::select! {
     ///     error = node.failed() => return Err(error),

@@ -1,6 +1,7 @@
 //! Errors that keep a node from starting, or stop it.
 
-use crate::{
+use highwater_protocol::{Error, ErrorKind};
+use highwater_protocol::{
     advice::{Advice, Reaction},
     types::{CauseTag, NodeId},
 };
@@ -64,7 +65,7 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    pub(crate) fn client_shutdown(error: &crate::Error) -> Self {
+    pub(crate) fn client_shutdown(error: &Error) -> Self {
         Self::Threads(CauseTag::ClientShutdown.attach(error.to_string()))
     }
 
@@ -141,5 +142,23 @@ impl Advice for NodeError {
                 "check this user's process and memory limits; after a panic, restart the node and report the bug".into()
             }
         }
+    }
+}
+
+impl From<NodeError> for Error {
+    fn from(error: NodeError) -> Self {
+        let kind = match error {
+            NodeError::Directory(_)
+            | NodeError::Log(_)
+            | NodeError::Replica(_)
+            | NodeError::Storage(_)
+            | NodeError::Network(_)
+            | NodeError::Listen { .. } => ErrorKind::Io,
+            NodeError::Identity(_) => ErrorKind::Invalid,
+            NodeError::OtherConfig { .. } | NodeError::OtherCluster { .. } => ErrorKind::Conflict,
+            NodeError::Refused { .. } => ErrorKind::Denied,
+            NodeError::Threads(_) => ErrorKind::Internal,
+        };
+        Self::wrap(kind.into(), error)
     }
 }

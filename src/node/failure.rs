@@ -1,7 +1,8 @@
 //! The failure that stops a node, and how it reaches everybody who waits for the node or uses its clients.
 
 use super::NodeError;
-use crate::{client::ClientSet, types::NodeId};
+use highwater_client::ClientSet;
+use highwater_protocol::types::NodeId;
 use std::sync::Arc;
 use tokio::sync::watch;
 

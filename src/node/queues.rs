@@ -6,7 +6,8 @@
 //! leader.
 
 use super::replicas::ReplicaManager;
-use crate::{controller::Controller, limits, partition::Role};
+use highwater_broker::{controller::Controller, partition::Role};
+use highwater_protocol::limits;
 use std::time::Duration;
 
 /// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own

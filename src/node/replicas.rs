@@ -11,9 +11,9 @@
 //! publish older state than the new one.
 
 use super::{error::NodeError, restart_backoff::RestartTracker, sweep::Sweep};
-use crate::{
-    api::raft_group_name,
-    clock,
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use highwater_broker::{
     consumer_group::Groups,
     controller::{
         self, Controller,
@@ -22,13 +22,11 @@ use crate::{
     },
     partition::{Handle, PartitionContext, Partitions, machine as partition_machine},
     queue::machine::REWRITE_SCHEDULED,
-    quota::ReplicaMemory,
     replica::{ReplicaHandle, ReplicaIdentity},
     runtime::{Arbiters, Env},
-    types::NodeId,
+    security::quota::ReplicaMemory,
 };
-use bytes::Bytes;
-use futures_util::stream::{self, StreamExt as _};
+use highwater_protocol::{api::raft_group_name, clock, types::NodeId};
 use highwater_raft::{
     GroupId, Payload, ReplicaId,
     group::{Group, RaftHost},
@@ -173,7 +171,7 @@ impl ReplicaManager {
     }
 
     /// Returns the node's metrics.
-    pub(super) fn metrics(&self) -> &crate::metrics::Metrics {
+    pub(super) fn metrics(&self) -> &highwater_broker::metrics::Metrics {
         &self.0.context.metrics
     }
 

@@ -11,7 +11,7 @@
 //! replica is reopened in the same *boot* (run of the node's process), it serves nothing until it has reached those
 //! watermarks again.
 
-use crate::partition::{Handle, Watermarks};
+use highwater_broker::partition::{Handle, Watermarks};
 use highwater_raft::{GroupId, ReplicaId};
 use highwater_util::Backoff;
 use std::{

@@ -2,15 +2,20 @@
 //! failures.
 
 use super::{
-    FirstFailure, NodeError,
-    address_book::{self, AddressBook},
-    bootstrap::{ClusterDiscovery, FoundingRecord},
-    health_monitor::HealthMonitor,
-    membership, queues,
+    FirstFailure, NodeError, queues,
     replicas::{FailedReplica, ReplicaManager},
-    retention, rollback_detection, segment_repair,
+    retention,
 };
 use crate::{
+    cluster::{
+        address_book::{self, AddressBook},
+        bootstrap::{ClusterDiscovery, FoundingRecord},
+        membership,
+    },
+    monitoring::health_monitor::HealthMonitor,
+    recovery::{rollback_detection, segment_repair},
+};
+use highwater_broker::{
     config::{Config, Protocol},
     controller::{
         self, CommandOutput, Controller, ExecuteError,
@@ -37,7 +42,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Startup {
     pub(super) config: Config,
     pub(super) env: Env,
-    pub(super) arbiters: crate::runtime::Arbiters,
+    pub(super) arbiters: highwater_broker::runtime::Arbiters,
     pub(super) directory: Directory,
     pub(super) host: RaftHost,
     pub(super) quic: Option<Arc<QuicNetwork>>,
@@ -77,7 +82,7 @@ impl Startup {
             directory: self.directory.clone(),
             peer_client: self.peer_client.clone(),
             phases: self.phases.clone(),
-            flush_age_max: super::disk_monitor::hung_after(&self.config),
+            flush_age_max: crate::monitoring::disk_monitor::hung_after(&self.config),
         };
         self.spawn_restarting("health monitor", move || monitor.clone().run());
 
@@ -261,7 +266,7 @@ impl Startup {
         let startup = self.clone();
         let handles = parts.clone();
         self.spawn_independent("forwarding", move || {
-            let pool_bytes = crate::quota::forwarding_bytes(&startup.config);
+            let pool_bytes = highwater_broker::security::quota::forwarding_bytes(&startup.config);
             forwarding::run(handles().1, handles().2, startup.partitions.clone(), pool_bytes, startup.env.clone())
         });
         let startup = self.clone();
@@ -276,21 +281,27 @@ impl Startup {
         });
         let startup = self.clone();
         self.spawn_independent("compaction", move || {
-            let compactor = crate::partition::Compactor::new(
+            let compactor = highwater_broker::compaction::Compactor::new(
                 startup.env.clone(),
                 startup.manager.metrics().clone(),
                 startup.config.retention.compaction_bytes,
             );
             let (partitions, controller) = (startup.partitions.clone(), startup.controller.clone());
-            super::compaction::run(partitions, controller, clock.clone(), compactor, startup.config.retention.clone())
+            super::compaction_timer::run(
+                partitions,
+                controller,
+                clock.clone(),
+                compactor,
+                startup.config.retention.clone(),
+            )
         });
         let startup = self.clone();
         self.spawn_restarting("cluster upkeep", move || {
             let voters = startup.config.cluster.voters as usize;
-            super::cluster_upkeep::run(startup.controller.clone(), startup.peer_client.clone(), voters)
+            crate::cluster::cluster_upkeep::run(startup.controller.clone(), startup.peer_client.clone(), voters)
         });
         let startup = self.clone();
-        self.spawn_restarting("disk monitor", move || super::disk_monitor::run(startup.clone()));
+        self.spawn_restarting("disk monitor", move || crate::monitoring::disk_monitor::run(startup.clone()));
 
         std::future::pending().await
     }
@@ -326,7 +337,7 @@ impl Startup {
     }
 
     async fn bootstrap(&self, founding: &FoundingRecord) -> Result<(), NodeError> {
-        let seed = |seed: &crate::config::Seed| Seed {
+        let seed = |seed: &highwater_broker::config::Seed| Seed {
             node: seed.id,
             directory: founding.founders.get(&seed.id).copied(),
             addresses: Addresses {

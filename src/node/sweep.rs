@@ -3,7 +3,7 @@
 //! A round covers all loaded replicas, since only those change by themselves, and the next [`REPLICAS_PER_ROUND`] of all
 //! replicas. So a node with no more than that checks all in each round.
 
-use crate::controller::machine::{Metadata, Placement};
+use highwater_broker::controller::machine::{Metadata, Placement};
 use highwater_raft::GroupId;
 use std::{
     collections::{BTreeMap, BTreeSet},

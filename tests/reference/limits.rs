@@ -1,5 +1,5 @@
-//! The page of limits: values and reasons from the constants' source. Every constant of `src/limits.rs` must be named
-//! in either [`LISTED`] or [`UNLISTED`].
+//! The page of limits: values and reasons from the constants' source. Every constant of `src/protocol/limits.rs` must
+//! be named in either [`LISTED`] or [`UNLISTED`].
 
 use crate::page::{Declaration, assert_generated, between, declarations, row, table};
 use std::collections::BTreeMap;
@@ -95,7 +95,7 @@ fn every_limit_is_classified_once_as_listed_or_unlisted() {
     let lists = LISTED.iter().map(|(_, names)| *names).chain(UNLISTED.iter().copied());
     let classified: Vec<&str> = lists.flat_map(str::split_whitespace).collect();
 
-    for name in constants_in("src/limits.rs").keys() {
+    for name in constants_in("src/protocol/limits.rs").keys() {
         let count = classified.iter().filter(|it| **it == name.as_str()).count();
         assert_eq!(count, 1, "name {name} once in LISTED or UNLISTED in {}", file!());
     }
@@ -130,7 +130,10 @@ fn reference_page_for_limits_matches_the_constants_in_the_source_code() {
 }
 
 fn all_constants() -> Constants {
-    ["src/limits.rs", "src/types/name.rs", "src/types/queue.rs"].into_iter().flat_map(constants_in).collect()
+    ["src/protocol/limits.rs", "src/protocol/types/name.rs", "src/protocol/types/queue.rs"]
+        .into_iter()
+        .flat_map(constants_in)
+        .collect()
 }
 
 fn constants_in(path: &str) -> Constants {

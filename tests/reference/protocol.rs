@@ -1,4 +1,4 @@
-//! The native protocol's page: message kinds, and the keys of their fields, from the source of `src/api`.
+//! The native protocol's page: message kinds, and the keys of their fields, from the source of `src/protocol/api`.
 
 use crate::page::{Declaration, assert_generated, assert_rows, between, declarations, files};
 use highwater::{api::Kind, auth::Permission};
@@ -22,8 +22,10 @@ const SELF_EVIDENT: [&str; 11] = [
 
 #[test]
 fn wire_protocol_reference_page_matches_the_message_types_defined_in_code() {
-    let sources = files("src/api", ".rs").into_iter().chain(["src/types.rs".into(), "src/types/transaction.rs".into()]);
-    let sources = sources.chain(files("src/types/security", ".rs"));
+    let sources = files("src/protocol/api", ".rs")
+        .into_iter()
+        .chain(["src/protocol/types/mod.rs".into(), "src/protocol/types/transaction.rs".into()]);
+    let sources = sources.chain(files("src/protocol/types/security", ".rs"));
     let mut source: Vec<_> = sources.flat_map(|path| declarations(&path)).collect();
     for declaration in source.iter_mut().filter(|it| STRING_TYPES.contains(&it.line.as_str())) {
         declaration.line = "}".into();
@@ -56,7 +58,8 @@ fn find_type<'a>(name: &str, source: &'a [Declaration]) -> Option<(&'a Declarati
 
 /// Describes a struct or enum by its doc comment and a list of its fields or variants.
 fn describe_type(name: &str, source: &[Declaration], types: &mut Vec<String>) -> String {
-    let (declaration, members) = find_type(name, source).unwrap_or_else(|| panic!("{name} not found in src/api"));
+    let (declaration, members) =
+        find_type(name, source).unwrap_or_else(|| panic!("{name} not found in src/protocol/api"));
     if members.is_empty() {
         return format!("{} No fields.\n", declaration.doc);
     }

@@ -2,10 +2,8 @@
 
 use super::{clients, coverage, world::World};
 use crate::history::{EventKind, HealthSample, Outages};
-use highwater::{
-    chaos::health::{SAMPLE_INTERVAL, SAMPLE_TIMEOUT, sample},
-    wire::Connection as _,
-};
+use highwater::wire::Connection as _;
+use highwater_harness::health::{SAMPLE_INTERVAL, SAMPLE_TIMEOUT, sample};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{sleep, timeout};
 

@@ -1,8 +1,8 @@
-//! Runs the transaction workload of `highwater::chaos::transactions` in a simulation.
+//! Runs the transaction workload of `highwater_harness::transactions` in a simulation.
 
 use super::{protocols::amqp, world::World};
 use crate::history::NodeEvent;
-use highwater::chaos::transactions;
+use highwater_harness::transactions;
 use std::rc::Rc;
 
 pub(super) use transactions::{create_topics, is_transaction_topic};

@@ -1,8 +1,8 @@
 //! The options of `acl add` and `acl remove`, and the ACLs that they stand for.
 
-use crate::{
-    cli::UsageError,
-    types::security::{Acl, CLUSTER_NAME, Effect, Host, Operation, PatternType, Principal, ResourceType},
+use crate::UsageError;
+use highwater_protocol::types::security::{
+    Acl, CLUSTER_NAME, Effect, Host, Operation, PatternType, Principal, ResourceType,
 };
 
 /// A common set of operations.
@@ -31,7 +31,7 @@ impl Role {
 }
 
 #[derive(clap::Args)]
-pub(in crate::cli) struct RuleArgs {
+pub(crate) struct RuleArgs {
     /// User name; ANONYMOUS for clients without a login, '*' for all clients
     #[arg(value_name = "USER")]
     pub(super) principal: Principal,

@@ -6,10 +6,10 @@ use super::{
     report::{self, Samples, Target},
     routing::{self, RoutingArgs, TOPIC},
 };
-use crate::{
-    cli::{CommandContext, error_with_advice},
-    client::{Admin, Client, NewTopic},
-    embed::LocalCluster,
+use crate::{CommandContext, error_with_advice};
+use highwater_client::{Admin, Client, NewTopic};
+use highwater_node::embed::LocalCluster;
+use highwater_protocol::{
     limits, tls,
     types::security::{Acl, Effect, Operation, PatternType, Principal, ResourceType, SecurityChange, SecurityMode},
 };
@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 /// Arguments of `bench acls`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct AclsArgs {
+pub(crate) struct AclsArgs {
     /// Number of ACLs, all of which belong to the producer's principal
     #[arg(long, default_value_t = 10_000, value_parser = positive_integer_parser(limits::ACLS_MAX as u64))]
     acls: usize,
@@ -82,7 +82,7 @@ fn generate_acls(count: usize) -> Vec<Acl> {
 }
 
 /// Creates and enforces the ACLs, or deletes them.
-async fn set_enforced(admin: &Admin, acls: &[Acl], is_enforced: bool) -> crate::Result<()> {
+async fn set_enforced(admin: &Admin, acls: &[Acl], is_enforced: bool) -> highwater_protocol::Result<()> {
     let mode = if is_enforced { SecurityMode::Enforce } else { SecurityMode::Off };
     admin.alter_security(vec![SecurityChange::SetMode(mode)]).await?;
     let change = if is_enforced { SecurityChange::CreateAcl } else { SecurityChange::DeleteAcl };

@@ -8,13 +8,13 @@ use super::{
     usage::NodeUsage,
     with_temp_topics,
 };
-use crate::{
-    cli::{CommandContext, error_with_advice},
-    client::{Client, Record},
+use crate::{CommandContext, error_with_advice};
+use bytes::Bytes;
+use highwater_client::{Client, Record};
+use highwater_protocol::{
     clock,
     types::{Position, TopicName, settings::Setting},
 };
-use bytes::Bytes;
 use std::{process::ExitCode, rc::Rc, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,7 +27,7 @@ const PRODUCER_PARTITIONS: u32 = 3;
 
 /// Arguments of `bench compaction`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct CompactionArgs {
+pub(crate) struct CompactionArgs {
     /// Number of records in the partition; a tenth as many are compacted for comparison
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u64).range(100..=10_000_000_000))]
     records: u64,

@@ -1,14 +1,14 @@
 //! Benchmarks of reading: megabytes per second from memory or from disk, and the time from a send to its delivery.
 
 use super::{SetupArgs, page_cache, probe::DiskLatency, with_temp_topic};
-use crate::{
-    cli::{CommandContext, error_with_advice, output, waiting::with_wait_notice},
-    client::{Client, Record},
+use crate::{CommandContext, error_with_advice, output, waiting::with_wait_notice};
+use bytes::Bytes;
+use hdrhistogram::Histogram;
+use highwater_client::{Client, Record};
+use highwater_protocol::{
     clock,
     types::{Position, TopicName},
 };
-use bytes::Bytes;
-use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,7 +18,7 @@ use std::{
 
 /// Arguments of `bench consume`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct ConsumeArgs {
+pub(crate) struct ConsumeArgs {
     #[command(flatten)]
     bed: SetupArgs,
     /// Amount of data to write and read, in megabytes
@@ -36,7 +36,7 @@ pub(in crate::cli) struct ConsumeArgs {
 
 /// Arguments of `bench latency`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct LatencyArgs {
+pub(crate) struct LatencyArgs {
     #[command(flatten)]
     bed: SetupArgs,
     /// Number of records to send, one at a time
@@ -115,7 +115,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of sent records whose acknowledgement has not been awaited; the producer's buffer bounds their bytes.
 const PENDING_RECEIPTS_MAX: usize = 100_000;
 
-pub(in crate::cli) async fn run(context: CommandContext, args: ConsumeArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(context: CommandContext, args: ConsumeArgs) -> anyhow::Result<ExitCode> {
     let client = context.connect().await?;
     let disk = args.bed.probe_disk(&context)?;
 
@@ -257,7 +257,7 @@ async fn read_topic(client: &Client, topic: &TopicName) -> anyhow::Result<ReadSa
     Ok(ReadSample { megabytes, elapsed: start.elapsed() })
 }
 
-pub(in crate::cli) async fn run_latency(context: CommandContext, args: LatencyArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run_latency(context: CommandContext, args: LatencyArgs) -> anyhow::Result<ExitCode> {
     // Producer and consumer have separate connections, so that deliveries never queue behind the producer's packets.
     let client = context.connect().await?;
     let consumer_client = context.connect().await?;

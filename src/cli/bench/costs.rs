@@ -1,7 +1,7 @@
 //! What a record costs in each thread of a local cluster and of this process, for `bench produce --costs`. Only on
 //! Linux, and only if the cluster file has the process ids (`dev.toml` does).
 
-use crate::cli::{ClusterFile, output};
+use crate::{ClusterFile, output};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fs, path::Path};
 

@@ -1,14 +1,14 @@
 //! Benchmark of consumer group members: each way of reading a `GroupConsumer` against its counterpart of `Consumer`.
 
 use super::{SetupArgs, consume::fill_topic, with_temp_topic};
-use crate::{
-    cli::{CommandContext, error_with_advice, output, waiting::with_wait_notice},
-    client::{Client, Delivery, consumer::Credit},
+use crate::{CommandContext, error_with_advice, output, waiting::with_wait_notice};
+use anyhow::Context as _;
+use futures_util::StreamExt as _;
+use highwater_client::{Client, Delivery, consumer::Credit};
+use highwater_protocol::{
     clock,
     types::{GroupName, Position, TopicName},
 };
-use anyhow::Context as _;
-use futures_util::StreamExt as _;
 use serde::Serialize;
 use std::{
     process::ExitCode,
@@ -22,7 +22,7 @@ use tokio::{sync::Notify, time::Instant};
 
 /// Arguments of `bench group`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct GroupArgs {
+pub(crate) struct GroupArgs {
     #[command(flatten)]
     bed: SetupArgs,
     /// Amount of data to write, and to read in each round, in megabytes
@@ -92,7 +92,7 @@ impl Progress {
     }
 }
 
-pub(in crate::cli) async fn run(context: CommandContext, args: GroupArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(context: CommandContext, args: GroupArgs) -> anyhow::Result<ExitCode> {
     let client = context.connect().await?;
     let result = with_temp_topic(&client, &args.bed, async |topic: TopicName, _: u32| {
         let notice = || Some(format!("writing {} MB, then reading it {} times", args.megabytes, 6 * args.rounds));
@@ -185,7 +185,7 @@ async fn read_with_consumer(
     topic: &TopicName,
     method: Method,
     progress: &Arc<Progress>,
-) -> crate::Result<()> {
+) -> highwater_protocol::Result<()> {
     let mut consumer = client.consumer().start(Position::Earliest).subscribe(group.clone(), [topic.clone()]).await?;
     match method {
         Method::Batches => {
@@ -223,7 +223,7 @@ async fn read_with_group_consumer(
     topic: &TopicName,
     method: Method,
     progress: &Progress,
-) -> crate::Result<()> {
+) -> highwater_protocol::Result<()> {
     let mut consumer = client.consumer().join(group.clone(), [topic.clone()]).await?;
     match method {
         Method::Batches => {

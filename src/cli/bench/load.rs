@@ -1,8 +1,8 @@
 //! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again.
 
 use super::{costs::Costs, probe::DiskLatency, usage::ResourceUsage};
-use crate::clock;
 use hdrhistogram::Histogram;
+use highwater_protocol::clock;
 use serde::{Deserialize, Serialize};
 use std::{cell::RefCell, future::Future, rc::Rc, time::Duration};
 use tokio::time::Instant;

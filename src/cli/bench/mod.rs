@@ -18,12 +18,10 @@ mod usage;
 mod work;
 
 use super::{ClusterNode, CommandContext, config, output, signals::ShutdownSignals};
-use crate::{
-    client::{Admin, Client, Code, NewTopic, Record},
-    types::TopicName,
-};
 use anyhow::Context as _;
 use bytes::Bytes;
+use highwater_client::{Admin, Client, Code, NewTopic, Record};
+use highwater_protocol::types::TopicName;
 use load::{RunParams, RunResult};
 use probe::DiskLatency;
 use std::{

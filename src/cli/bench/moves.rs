@@ -7,13 +7,13 @@ use super::{
     report::{self, Comparison, Samples, Target},
     with_temp_topics,
 };
-use crate::{
-    cli::{CommandContext, error_with_advice},
-    client::{Admin, ChangeOutcome, ChangePlan, Client, ClusterChange, Membership, PartitionTarget, Record},
+use crate::{CommandContext, error_with_advice};
+use bytes::Bytes;
+use highwater_client::{Admin, ChangeOutcome, ChangePlan, Client, ClusterChange, Membership, PartitionTarget, Record};
+use highwater_protocol::{
     clock,
     types::{NodeId, TopicName},
 };
-use bytes::Bytes;
 use std::{path::PathBuf, process::ExitCode, rc::Rc, time::Duration};
 
 /// Size of each record's value, in bytes.
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Arguments of `bench moves`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct MovesArgs {
+pub(crate) struct MovesArgs {
     /// Megabytes of records to move
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     megabytes: u64,

@@ -1,7 +1,7 @@
 //! Cold reads: evicts the nodes' files from the page cache, so that reads come from the disk. Only for clusters of
 //! `highwater dev`, whose data directories are known and local.
 
-use crate::cli::ClusterFile;
+use crate::ClusterFile;
 use anyhow::Context as _;
 use std::{
     fs::{self, File},

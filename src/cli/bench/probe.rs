@@ -1,8 +1,8 @@
 //! Disk probes: measure the latency of a sync and the write rate without a broker, as the baselines that benchmark
 //! results are compared with.
 
-use crate::clock;
 use anyhow::Context as _;
+use highwater_protocol::clock;
 use serde::{Deserialize, Serialize};
 use std::{
     io::Write,
@@ -11,14 +11,14 @@ use std::{
 
 /// The raw disk's append latency.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::cli) struct DiskLatency {
+pub(crate) struct DiskLatency {
     /// Directory in which the probe ran; absent in the results of other brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(in crate::cli) directory: Option<PathBuf>,
+    pub(crate) directory: Option<PathBuf>,
     /// Median latency of one append and its `fdatasync`, in milliseconds.
-    pub(in crate::cli) p50_ms: f64,
+    pub(crate) p50_ms: f64,
     /// The 99th percentile of that latency, in milliseconds.
-    pub(in crate::cli) p99_ms: f64,
+    pub(crate) p99_ms: f64,
 }
 
 /// Appends per probe.
@@ -28,7 +28,7 @@ const ROUNDS: usize = 300;
 const FILE_BYTES: usize = 4 << 20;
 
 /// Measures the latency of writing and syncing `size` bytes, `ROUNDS` times, in a temporary file in `directory`.
-pub(in crate::cli) fn run(directory: &Path, size: usize) -> anyhow::Result<DiskLatency> {
+pub(crate) fn run(directory: &Path, size: usize) -> anyhow::Result<DiskLatency> {
     let path = directory.join(".highwater-probe");
     let result = measure_sync_latency(&path, size).with_context(|| format!("failed to write {}", path.display()));
     let (p50_ms, p99_ms) = result?;

@@ -7,16 +7,16 @@ use super::{
     report::{self, Samples, Target},
     with_temp_topic,
 };
-use crate::{
-    cli::{CommandContext, error_with_advice},
-    client::{Client, Record},
+use crate::{CommandContext, error_with_advice};
+use bytes::Bytes;
+use highwater_client::{Client, Record};
+use highwater_protocol::{
     clock,
     types::{
         TopicName,
         security::{EntityName, QuotaEntity, QuotaKind},
     },
 };
-use bytes::Bytes;
 use std::{cell::Cell, process::ExitCode, rc::Rc, time::Duration};
 
 /// Size of each record's value, in bytes.
@@ -28,7 +28,7 @@ const WARM_UP: Duration = Duration::from_secs(2);
 
 /// Arguments of `bench quotas`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct QuotasArgs {
+pub(crate) struct QuotasArgs {
     /// Quota of the noisy producer, in megabytes per second; it offers ten times as much
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     megabytes: u32,

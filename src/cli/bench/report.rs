@@ -1,6 +1,6 @@
 //! The results of `bench queues`, `moves` and `quotas`: measurements, their baselines and their targets.
 
-use crate::cli::output::{self, OutputFormat};
+use crate::output::{self, OutputFormat};
 
 /// The bound that a measurement should keep.
 #[derive(Clone, Copy, serde::Serialize)]

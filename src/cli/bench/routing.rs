@@ -7,15 +7,12 @@ use super::{
     positive_integer_parser,
     report::{self, Samples, Target},
 };
-use crate::{
-    cli::{CommandContext, error_with_advice, output, signals::ShutdownSignals},
-    client::{Client, NewTopic, Record},
-    embed::LocalCluster,
-    tls,
-    types::TopicName,
-};
+use crate::{CommandContext, error_with_advice, output, signals::ShutdownSignals};
 use anyhow::Context as _;
 use bytes::Bytes;
+use highwater_client::{Client, NewTopic, Record};
+use highwater_node::embed::LocalCluster;
+use highwater_protocol::{tls, types::TopicName};
 use std::{path::PathBuf, process::ExitCode, rc::Rc, time::Duration};
 
 pub(super) const TOPIC: TopicName = TopicName::from_static("bench");
@@ -24,7 +21,7 @@ const WARM_UP: Duration = Duration::from_millis(500);
 
 /// Arguments of `bench routing`, which `bench acls` shares.
 #[derive(clap::Args)]
-pub(in crate::cli) struct RoutingArgs {
+pub(crate) struct RoutingArgs {
     /// Numbers of records in flight; one comparison for each
     #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = positive_integer_parser(INFLIGHT_MAX))]
     pub(super) inflight: Vec<usize>,

@@ -1,7 +1,7 @@
 //! CPU and memory usage of a local cluster's processes. Only on Linux, and only if the cluster file has
 //! the process ids (`dev.toml` does).
 
-use crate::cli::ClusterFile;
+use crate::ClusterFile;
 use std::{
     fs,
     path::{Path, PathBuf},

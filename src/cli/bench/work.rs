@@ -5,18 +5,18 @@ use super::{
     INFLIGHT_MAX, ResourceUsage, SECONDS_MAX, SetupArgs, load, load::RunParams, positive_integer_parser,
     with_temp_topic,
 };
-use crate::{
-    cli::{CommandContext, error_with_advice, output},
-    client::{Client, Failure, Job, NewQueue, Record},
-    clock,
-    types::{Position, QUEUE_ATTEMPTS_MAX, QueueMode, TopicName},
-};
+use crate::{CommandContext, error_with_advice, output};
 use bytes::Bytes;
 use futures_util::{
     future::{join_all, try_join_all},
     stream::{FuturesUnordered, StreamExt, select_all},
 };
 use hdrhistogram::Histogram;
+use highwater_client::{Client, Failure, Job, NewQueue, Record};
+use highwater_protocol::{
+    clock,
+    types::{Position, QUEUE_ATTEMPTS_MAX, QueueMode, TopicName},
+};
 use std::{cell::RefCell, collections::BTreeMap, process::ExitCode, rc::Rc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
@@ -27,7 +27,7 @@ const ALWAYS_FAILING_KEY: &str = "blocked";
 
 /// Arguments of `bench work`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct WorkArgs {
+pub(crate) struct WorkArgs {
     #[command(flatten)]
     bed: SetupArgs,
     /// Numbers of records in flight (produced, not yet completed); one run for each
@@ -73,7 +73,7 @@ struct WorkResult {
     accept_ms: [f64; 2],
 }
 
-pub(in crate::cli) async fn run(context: CommandContext, args: WorkArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(context: CommandContext, args: WorkArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(args.blocked.is_none() || args.mode == QueueMode::Keyed, "--blocked requires --mode keyed");
     let client = context.connect().await?;
     let extra_clients = try_join_all((0..args.workers + args.readers.unwrap_or(0)).map(|_| context.connect())).await?;

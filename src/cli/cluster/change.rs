@@ -6,20 +6,18 @@ use super::{
     progress::ProgressDisplay,
 };
 use crate::{
-    cli::{
-        CommandContext, await_response, error_with_advice,
-        output::{self, OutputFormat, pluralize},
-        signals::ShutdownSignals,
-    },
-    client::{Admin, ChangeOutcome, ChangePlan, ClusterChange, ReplicaMove},
-    types::NodeId,
+    CommandContext, await_response, error_with_advice,
+    output::{self, OutputFormat, pluralize},
+    signals::ShutdownSignals,
 };
+use highwater_client::{Admin, ChangeOutcome, ChangePlan, ClusterChange, ReplicaMove};
+use highwater_protocol::types::NodeId;
 use serde::Serialize;
 use std::{collections::BTreeMap, process::ExitCode};
 
 /// Options of the commands that change the cluster's shape.
 #[derive(clap::Args, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::cli) struct ChangeOptions {
+pub(crate) struct ChangeOptions {
     /// Show the plan, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -55,7 +53,7 @@ struct ChangeReport {
 }
 
 /// Connects, and carries out the change that `choose` returns.
-pub(in crate::cli) async fn run(
+pub(crate) async fn run(
     context: &CommandContext,
     options: ChangeOptions,
     choose: impl AsyncFnOnce(&Admin) -> anyhow::Result<ClusterChange>,
@@ -110,6 +108,7 @@ async fn execute(
                         report.pinned_leaderships = RaftGroupRow::sorted(&groups);
                         State::Incomplete
                     }
+                    _ => State::Incomplete,
                 };
                 exit_code = ExitCode::from(u8::from(report.state != State::Done));
             }
@@ -221,24 +220,24 @@ pub(super) const WATCH_OR_CANCEL: &str =
 #[cfg(test)]
 mod tests {
     use super::*;
+    use highwater_protocol::construct;
 
     #[test]
     fn long_plan_is_summarized_by_node() {
-        let replica_move = |group| ReplicaMove {
-            group,
-            from: vec![NodeId(1)],
-            to: vec![NodeId(2), NodeId(3)],
-            bytes: 2_000_000,
-            ..ReplicaMove::default()
+        let replica_move = |group| {
+            construct!(ReplicaMove {
+                group,
+                from: vec![NodeId(1)],
+                to: vec![NodeId(2), NodeId(3)],
+                bytes: 2_000_000,
+                ..ReplicaMove::default()
+            })
         };
-        let plan = ChangePlan {
-            change: ClusterChange::Remove(NodeId(1)),
+        let plan = construct!(ChangePlan {
             moves: (1_024..11_024).map(replica_move).collect(),
-            running: Vec::new(),
             leaderships: 7,
-            warnings: Vec::new(),
-            refused: Vec::new(),
-        };
+            ..ChangePlan::new(ClusterChange::Remove(NodeId(1)))
+        });
         insta::assert_snapshot!(describe_plan(&plan), @r"
         plan: remove node 1: 7 leaderships to transfer, 10,000 moves, 20.0 GB to copy
 

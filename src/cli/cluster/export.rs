@@ -2,13 +2,11 @@
 //! file.
 
 use crate::{
-    cli::{
-        CommandContext, error_with_advice,
-        output::{self, Row, or_dash},
-    },
-    client::topic_files::{Action, Difference, TopicsFile},
+    CommandContext, error_with_advice,
+    output::{self, Row, or_dash},
 };
 use anyhow::Context as _;
+use highwater_client::topic_files::{Action, Difference, TopicsFile};
 use std::{
     io::Read as _,
     path::{Path, PathBuf},
@@ -17,7 +15,7 @@ use std::{
 
 // A doc comment would replace the command's description.
 #[derive(clap::Args)]
-pub(in crate::cli) struct ApplyArgs {
+pub(crate) struct ApplyArgs {
     /// TOML file, as `cluster export` prints it; - reads stdin
     #[arg(value_hint = clap::ValueHint::FilePath)]
     file: PathBuf,
@@ -44,7 +42,7 @@ pub(super) async fn export(context: &CommandContext) -> anyhow::Result<ExitCode>
     let export = context.with_client(async |client| {
         let export = client.admin().export_topics().await.map_err(error_with_advice)?;
         // A scheduled export must not succeed with an empty file from the day that security is turned on.
-        let is_restricted = crate::cli::security::warn_if_anonymous(&client.admin()).await;
+        let is_restricted = crate::security::warn_if_anonymous(&client.admin()).await;
         anyhow::ensure!(!is_restricted || !export.topics.is_empty(), "no topic is visible; log in to export them");
         Ok(export)
     });
@@ -77,11 +75,11 @@ pub(super) async fn apply(context: &CommandContext, args: ApplyArgs) -> anyhow::
 
 async fn apply_file(
     context: &CommandContext,
-    admin: &crate::client::Admin,
+    admin: &highwater_client::Admin,
     file: &TopicsFile,
     dry_run: bool,
 ) -> anyhow::Result<ExitCode> {
-    let plan = crate::cli::await_response(admin.plan_topics(file)).await.map_err(error_with_advice)?;
+    let plan = crate::await_response(admin.plan_topics(file)).await.map_err(error_with_advice)?;
     context.output.print_rows(&plan.differences, "no differences")?;
     if plan.other_topics > 0 {
         context.print_hint(|| {

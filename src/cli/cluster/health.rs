@@ -2,14 +2,11 @@
 
 use super::TABLE_ROWS_MAX;
 use crate::{
-    cli::{
-        CommandContext, error_with_advice,
-        output::{self, Row, or_dash},
-    },
-    client::{AdminError, Code, HealthReport, RaftGroupHealth},
-    limits,
-    types::NodeId,
+    CommandContext, error_with_advice,
+    output::{self, Row, or_dash},
 };
+use highwater_client::{AdminError, Code, HealthReport, RaftGroupHealth};
+use highwater_protocol::{limits, types::NodeId};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -31,7 +28,7 @@ pub(super) struct RaftGroupRow {
 
 /// A replica that is out of sync.
 #[derive(Serialize)]
-pub(in crate::cli) struct OutOfSyncRow {
+pub(crate) struct OutOfSyncRow {
     node: u32,
     reason: &'static str,
     lag_ms: u64,
@@ -41,7 +38,7 @@ pub(in crate::cli) struct OutOfSyncRow {
 }
 
 impl OutOfSyncRow {
-    pub(in crate::cli) fn all_of(group: &RaftGroupHealth) -> Vec<Self> {
+    pub(crate) fn all_of(group: &RaftGroupHealth) -> Vec<Self> {
         let rows = group.out_of_sync.iter().map(|replica| Self {
             node: replica.node.0,
             reason: replica.reason.name(),
@@ -52,7 +49,7 @@ impl OutOfSyncRow {
         rows.collect()
     }
 
-    pub(in crate::cli) fn cell(rows: &[Self]) -> String {
+    pub(crate) fn cell(rows: &[Self]) -> String {
         rows.iter().map(|row| row.text.as_str()).collect::<Vec<_>>().join("; ")
     }
 }
@@ -103,7 +100,7 @@ impl RaftGroupRow {
 }
 
 /// Returns the report, or `None` if the cluster runs a release that gives none.
-pub(in crate::cli) fn if_supported(report: Result<HealthReport, AdminError>) -> anyhow::Result<Option<HealthReport>> {
+pub(crate) fn if_supported(report: Result<HealthReport, AdminError>) -> anyhow::Result<Option<HealthReport>> {
     match report {
         Ok(report) => Ok(Some(report)),
         Err(error) if error.code() == Some(Code::Unsupported) => Ok(None),
@@ -112,7 +109,7 @@ pub(in crate::cli) fn if_supported(report: Result<HealthReport, AdminError>) -> 
 }
 
 /// Warns if the output is the view of a node that cannot follow the cluster.
-pub(in crate::cli) fn warn_if_stale(report: Option<&HealthReport>) {
+pub(crate) fn warn_if_stale(report: Option<&HealthReport>) {
     if let Some(report) = report.filter(|report| report.may_be_stale()) {
         let node = report.reporter;
         let state = report.node_state(node).name();

@@ -1,22 +1,20 @@
 //! `highwater cluster moves`: lists, watches, throttles and cancels running moves. Also moves in other commands' output.
 
 use super::{TABLE_ROWS_MAX, change::WATCH_OR_CANCEL, progress::ProgressDisplay};
-pub(in crate::cli) use crate::types::display::format_bytes;
 use crate::{
-    cli::{
-        CommandContext, await_response, error_with_advice,
-        output::{self, Row, pluralize},
-        signals::ShutdownSignals,
-    },
-    client::{Admin, ReplicaMove},
-    types::{NodeId, TopicName},
+    CommandContext, await_response, error_with_advice,
+    output::{self, Row, pluralize},
+    signals::ShutdownSignals,
 };
+use highwater_client::{Admin, ReplicaMove};
+pub(crate) use highwater_protocol::types::display::format_bytes;
+use highwater_protocol::types::{NodeId, TopicName};
 use serde::Serialize;
 use std::process::ExitCode;
 
 /// Arguments of `highwater cluster moves`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Only the moves of this topic
     #[arg(long, conflicts_with = "wait")]
     topic: Option<TopicName>,
@@ -34,7 +32,7 @@ pub(in crate::cli) struct Args {
 
 /// Row for a planned or running move.
 #[derive(Serialize)]
-pub(in crate::cli) struct MoveRow {
+pub(crate) struct MoveRow {
     #[serde(rename = "of")]
     name: String,
     group: u64,
@@ -74,7 +72,7 @@ impl MoveRow {
         Self { name: it.name(), group: it.group, from, to, bytes: it.bytes, progress: None }
     }
 
-    pub(in crate::cli) fn running(it: &ReplicaMove) -> Self {
+    pub(crate) fn running(it: &ReplicaMove) -> Self {
         let throttle = Some(it.throttle).filter(|rate| *rate > 0);
         let progress = MoveProgress { bytes_copied: it.bytes_copied, throttle, waiting_for: it.waiting_for.clone() };
         Self { progress: Some(progress), ..Self::planned(it) }
@@ -86,7 +84,7 @@ impl MoveRow {
     }
 
     /// Formats the first rows of running moves as a table that follows other output; empty if there are none.
-    pub(in crate::cli) fn table(rows: &[Self]) -> String {
+    pub(crate) fn table(rows: &[Self]) -> String {
         let table = output::format_table(Self::COLUMNS, rows.iter().take(TABLE_ROWS_MAX).map(Row::cells));
         match rows.len().saturating_sub(TABLE_ROWS_MAX) {
             _ if rows.is_empty() => String::new(),
@@ -151,7 +149,7 @@ async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow:
 }
 
 /// Parses a rate such as `50MB`, `1.5GiB/s` or `unlimited` to bytes per second; 0 is no limit.
-pub(in crate::cli) fn parse_throttle(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_throttle(text: &str) -> Result<u64, String> {
     const UNITS: [(&[&str], u32); 7] = [
         (&["", "b"], 1),
         (&["k", "kb"], 1_000),

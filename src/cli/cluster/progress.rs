@@ -2,13 +2,11 @@
 
 use super::moves::format_bytes;
 use crate::{
-    cli::{
-        output::{self, pluralize},
-        time::format_duration,
-    },
-    client::{ChangeProgress, Membership},
-    clock,
+    output::{self, pluralize},
+    time::format_duration,
 };
+use highwater_client::{ChangeProgress, Membership};
+use highwater_protocol::clock;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -118,13 +116,19 @@ fn describe(progress: &ChangeProgress, rate: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::ReplicaMove;
+    use highwater_client::ReplicaMove;
+    use highwater_protocol::construct;
 
     #[test]
     fn progress_gives_the_time_left_or_names_what_a_move_waits_for() {
         let running = vec![ReplicaMove::default(); 2];
-        let mut progress =
-            ChangeProgress { running, moves: 3, bytes_copied: 500_000_000, bytes: 2_000_000_000, ..Default::default() };
+        let mut progress = construct!(ChangeProgress {
+            running,
+            moves: 3,
+            bytes_copied: 500_000_000,
+            bytes: 2_000_000_000,
+            ..Default::default()
+        });
         assert_eq!(describe(&progress, 0), "1 of 3 moves done, 500.0 MB of 2.0 GB");
         assert_eq!(
             describe(&progress, 20_000_000),

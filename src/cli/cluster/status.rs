@@ -6,14 +6,12 @@ use super::{
     moves::MoveRow,
 };
 use crate::{
-    cli::{
-        CommandContext, error_with_advice,
-        output::{self, Row},
-    },
-    client::{
-        Admin, ClusterStatus, HealthReport, Membership, MoveList, NodeState, NodeStatus, NodeVersions, RaftGroupState,
-        ReplicaState, ReplicaStatus, raft_group_name,
-    },
+    CommandContext, error_with_advice,
+    output::{self, Row},
+};
+use highwater_client::{
+    Admin, ClusterStatus, HealthReport, Membership, MoveList, NodeState, NodeStatus, NodeVersions, RaftGroupState,
+    ReplicaState, ReplicaStatus, raft_group_name,
 };
 use serde::Serialize;
 use std::{process::ExitCode, time::Duration};
@@ -154,7 +152,7 @@ async fn fetch_status(admin: Admin) -> anyhow::Result<(ClusterStatus, Option<Hea
             let versions = admin.node_versions(&status, Some(&report)).await;
             // During an outage, this request could wait for a node that is down.
             if are_nodes_alive {
-                crate::cli::security::warn_if_anonymous(&admin).await;
+                crate::security::warn_if_anonymous(&admin).await;
             }
             return Ok((status, Some(report), moves, versions));
         }

@@ -1,11 +1,8 @@
 //! `highwater config node`: derives the config of a node from that of another node of its cluster.
 
-use crate::{
-    config::{Address, Config},
-    limits,
-    types::NodeId,
-};
 use anyhow::{Context as _, anyhow, bail};
+use highwater_broker::config::{Address, Config};
+use highwater_protocol::{limits, types::NodeId};
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::PathBuf,
@@ -13,7 +10,7 @@ use std::{
 
 /// Arguments of `config node`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// Config file of another node of the cluster
     #[arg(long, value_name = "FILE")]
     pub(super) from: PathBuf,

@@ -2,10 +2,10 @@
 //! before the first record.
 
 use super::{Args, PROCESSING_TIME_MAX, Source, check_offset_range};
-use crate::{
+use crate::{error_with_advice, group, output, time};
+use highwater_client::{Admin, Client, Code, GroupDetails, Topic};
+use highwater_protocol::{
     ErrorKind,
-    cli::{error_with_advice, group, output, time},
-    client::{Admin, Client, Code, GroupDetails, Topic},
     types::{GroupName, Position},
 };
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,13 +3,11 @@
 
 use super::source::Records;
 use crate::{
-    cli::{
-        output::{self, OutputFormat},
-        record::{JsonOutputRecord, Separator},
-    },
-    client::Delivery,
+    output::{self, OutputFormat},
+    record::{JsonOutputRecord, Separator},
 };
 use anyhow::Context as _;
+use highwater_client::Delivery;
 use highwater_raft::env::Env;
 use std::{
     io::{self, IsTerminal as _, Write},

@@ -1,11 +1,11 @@
 //! The consumer that `highwater consume` reads from: a standalone one, or a member of a consumer group.
 
-use crate::{
+use highwater_client::{
+    Consumer, Delivery, GroupConsumer,
+    consumer::{Batch, Event, Notice},
+};
+use highwater_protocol::{
     Error, Result,
-    client::{
-        Consumer, Delivery, GroupConsumer,
-        consumer::{Batch, Event, Notice},
-    },
     types::{Position, TopicName},
 };
 use std::{ops::Deref, time::Duration};

@@ -1,6 +1,6 @@
 //! Tracking of records that were printed into a pipe, and that the pipe's reader may not have seen when it exits.
 
-use crate::clock;
+use highwater_protocol::clock;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     fs::{FileType, fstat},

@@ -1,9 +1,9 @@
 //! The web console of a `dev` cluster. The supervisor serves it, so that it outlives every node. It needs no login, and
 //! therefore listens only on loopback, whatever `--bind` says.
 
-#[cfg(feature = "console")]
-use crate::gateway::console::serve_dev;
 use anyhow::Context as _;
+#[cfg(feature = "console")]
+use highwater_gateway::console::serve_dev;
 use std::{
     net::{Ipv4Addr, TcpListener},
     path::Path,

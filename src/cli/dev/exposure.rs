@@ -1,11 +1,9 @@
 //! The options that make a `dev` cluster reachable from other machines or from outside its container. They change only
 //! the listeners for clients: the nodes always reach each other on loopback.
 
-use crate::{
-    cli::{config::join_host_and_port, output},
-    config::{Address, Config, Listener, Protocol},
-};
+use crate::{config::join_host_and_port, output};
 use anyhow::{anyhow, bail};
+use highwater_broker::config::{Address, Config, Listener, Protocol};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// The addresses of the nodes' listeners. An existing cluster keeps its own unless an option is given.

@@ -1,11 +1,9 @@
 //! The listeners of a `dev` cluster for Kafka, RocketMQ and AMQP clients: their ports, and their lines in the banner.
 
-use crate::{
-    cli::{ClusterNode, config::join_host_and_port, output},
-    config::{Config, Listener, Protocol},
-    limits,
-};
+use crate::{ClusterNode, config::join_host_and_port, output};
 use anyhow::Context as _;
+use highwater_broker::config::{Config, Listener, Protocol};
+use highwater_protocol::limits;
 use std::net::{SocketAddr, TcpListener};
 
 /// Arguments of `dev` that choose the ports of these listeners.

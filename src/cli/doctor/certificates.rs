@@ -1,12 +1,10 @@
 //! Checks of the node's and its listeners' certificates.
 
 use super::{Check, Finding, Status};
-use crate::{
-    cli::time::format_duration,
-    config::{Config, Listener, TlsMode},
-    tls::{Certificate, Identity},
-};
+use crate::time::format_duration;
 use anyhow::Context as _;
+use highwater_broker::config::{Config, Listener, TlsMode};
+use highwater_protocol::tls::{Certificate, Identity};
 use highwater_raft::{
     env::Env,
     transport::tls::{Credentials, NodeIdentity},
@@ -84,7 +82,7 @@ fn listener_certificate(name: &str, listener: &Listener, config: &Config) -> Opt
     let status = match listener.tls_mode() {
         TlsMode::Off => return None,
         TlsMode::Optional => Status::Warning,
-        TlsMode::Required => Status::Failed,
+        _ => Status::Failed,
     };
     let check = Check::new(name, format!("valid for {}", listener.advertised().host()));
     let certificate = match listener.certificate.as_ref().zip(listener.key.as_ref()) {
@@ -103,10 +101,10 @@ fn listener_certificate(name: &str, listener: &Listener, config: &Config) -> Opt
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::cli::create_certificates;
+    use crate::create_certificates;
 
     /// Returns the config of one of three nodes, whose certificates are created in `directory` unless they exist.
-    pub(in crate::cli::doctor) fn certified_config(directory: &Path, id: u16) -> Config {
+    pub(in crate::doctor) fn certified_config(directory: &Path, id: u16) -> Config {
         if !directory.join("ca.pem").exists() {
             create_certificates(directory, "highwater", 3, |_| None).unwrap();
         }
@@ -135,9 +133,9 @@ pub(super) mod tests {
         let foreign = certified_config(&dir.path().join("other"), 1).tls;
         let own = || config.tls.clone();
         for tls in [
-            crate::config::Tls { certificate: "missing.pem".into(), ..own() },
-            crate::config::Tls { key: second.key.clone(), ..own() },
-            crate::config::Tls { ca: foreign.ca, ..own() },
+            highwater_broker::config::Tls { certificate: "missing.pem".into(), ..own() },
+            highwater_broker::config::Tls { key: second.key.clone(), ..own() },
+            highwater_broker::config::Tls { ca: foreign.ca, ..own() },
             second,
         ] {
             assert_eq!(problems(&Config { tls, ..config.clone() }, 0), ["node certificate: Failed"]);

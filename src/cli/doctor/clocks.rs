@@ -1,15 +1,15 @@
 //! Comparison of this machine's clock with those of all nodes, through one running node.
 
 use super::{Check, Finding, Status};
-use crate::{
-    cli::{CommandContext, error_with_advice, time::format_duration},
-    client::Client,
-    config::{Config, Protocol},
+use crate::{CommandContext, error_with_advice, time::format_duration};
+use anyhow::Context as _;
+use highwater_broker::config::{Config, Protocol};
+use highwater_client::Client;
+use highwater_protocol::{
     limits,
     tls::{self, Identity, Roots},
     types::NodeId,
 };
-use anyhow::Context as _;
 use highwater_raft::env::Env;
 use std::time::Duration;
 

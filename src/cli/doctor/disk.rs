@@ -1,10 +1,8 @@
 //! Checks of the disk that holds, or will hold, the data directory.
 
 use super::{Check, Finding, Status};
-use crate::{
-    cli::bench::probe::{self, DiskLatency},
-    config::Config,
-};
+use crate::bench::probe::{self, DiskLatency};
+use highwater_broker::config::Config;
 use indicatif::HumanBytes;
 use std::path::{Path, PathBuf};
 

@@ -2,7 +2,9 @@
 //! in the same way.
 
 use super::{Check, Finding, Status};
-use crate::{cli::output::format_count, config::Config, quota, wire::quic};
+use crate::output::format_count;
+use highwater_broker::{config::Config, security::quota};
+use highwater_protocol::wire::quic;
 use indicatif::HumanBytes;
 use std::net::Ipv4Addr;
 

@@ -4,13 +4,10 @@
 //! takes it for the node.
 
 use super::{Check, Finding, Status};
-use crate::{
-    cli::config::listen_addresses,
-    config::{Address, Config},
-    types::NodeId,
-    wire::quic,
-};
+use crate::config::listen_addresses;
 use futures_util::future::{join_all, select_ok};
+use highwater_broker::config::{Address, Config};
+use highwater_protocol::{types::NodeId, wire::quic};
 use highwater_raft::transport::tls::{Credentials, dns_name};
 use quinn::{ConnectionError, Endpoint, EndpointConfig, TokioRuntime, crypto::rustls::QuicClientConfig};
 use std::{
@@ -137,7 +134,7 @@ async fn handshake(credentials: &Credentials, name: &str, remote: SocketAddr) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::certificates::{load_credentials, tests::certified_config};
+    use crate::doctor::certificates::{load_credentials, tests::certified_config};
     use highwater_raft::env::Env;
     use quinn::crypto::rustls::QuicServerConfig;
 
@@ -163,7 +160,7 @@ mod tests {
         let mut config = certified_config(directory, 1);
         config.listeners.0.clear();
         (config.node.peer_bind, config.node.control_bind) = (ANY_PORT, ANY_PORT);
-        config.cluster.seeds = vec![crate::config::Seed { id: NodeId(2), peer, control }];
+        config.cluster.seeds = vec![highwater_broker::config::Seed { id: NodeId(2), peer, control }];
         config
     }
 

@@ -2,14 +2,12 @@
 
 use super::kind_name;
 use crate::{
-    cli::{
-        CommandContext, error_with_advice,
-        output::{self, OutputFormat, or_dash},
-        time,
-    },
-    client::{Admin, GroupClient, GroupDetails, GroupLag},
-    types::{GroupName, MemberId, Position, TopicName},
+    CommandContext, error_with_advice,
+    output::{self, OutputFormat, or_dash},
+    time,
 };
+use highwater_client::{Admin, GroupClient, GroupDetails, GroupLag};
+use highwater_protocol::types::{GroupName, MemberId, Position, TopicName};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -187,7 +185,7 @@ fn print_table(description: &Description, has_kafka_members: bool) -> anyhow::Re
 
 /// Subtracts from a group's lag the records that retention removed unread, and returns their number by topic and
 /// partition.
-pub(in crate::cli) async fn subtract_removed_records_from_lag(
+pub(crate) async fn subtract_removed_records_from_lag(
     admin: &Admin,
     details: &mut GroupDetails,
 ) -> BTreeMap<(String, u32), u64> {
@@ -213,7 +211,7 @@ pub(in crate::cli) async fn subtract_removed_records_from_lag(
 }
 
 /// Formats the notice about records that retention removed before the group read them.
-pub(in crate::cli) fn format_retention_notice(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
+pub(crate) fn format_retention_notice(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
     let count = removed.values().sum();
     let were = if count == 1 { "was" } else { "were" };
     let records = output::pluralize(count, "record");

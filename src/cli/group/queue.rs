@@ -1,14 +1,12 @@
 //! `highwater group describe` for a work queue: its records by state, its workers, and the reasons for pauses.
 
 use crate::{
-    cli::{
-        CommandContext, error_with_advice,
-        output::{self, OutputFormat, Row, or_dash},
-        time,
-    },
-    client::{Admin, QueueDetails, QueueQuery, QueueState, WorkerLeases},
-    types::{GroupName, QueueConfig, QueueMode, TopicName},
+    CommandContext, error_with_advice,
+    output::{self, OutputFormat, Row, or_dash},
+    time,
 };
+use highwater_client::{Admin, QueueDetails, QueueQuery, QueueState, WorkerLeases};
+use highwater_protocol::types::{GroupName, QueueConfig, QueueMode, TopicName};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -58,7 +56,7 @@ struct QueueRow {
 
 /// The records of one partition that a worker holds.
 #[derive(Serialize)]
-pub(in crate::cli) struct WorkerSummary {
+pub(crate) struct WorkerSummary {
     /// Empty for a worker of an older release.
     name: String,
     records: u64,
@@ -235,19 +233,20 @@ fn format_tables(rows: &[QueueRow]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::{Blocked, QueuePartition};
+    use highwater_client::{Blocked, QueuePartition};
+    use highwater_protocol::construct;
 
     #[test]
     fn queue_description_names_workers_and_pauses_and_escapes_their_text() {
         let blocked = Some(Blocked { keys: 1, records: 2, worst: 4 });
         let state = QueuePartition { start: 4, unsettled: 6, leased: 2, failed: 1, blocked, ..Default::default() };
-        let details = QueueDetails {
+        let details = construct!(QueueDetails {
             ready: 3,
             delayed: 1,
-            workers: vec![WorkerLeases { name: "web\n\x1b[2J".into(), records: 2, held_ms: 65_000 }],
+            workers: vec![construct!(WorkerLeases { name: "web\n\x1b[2J".into(), records: 2, held_ms: 65_000 })],
             pauses: vec!["topic \x07 is full".into()],
             ..Default::default()
-        };
+        });
         let state = QueueState { topic: "jobs".parse().unwrap(), partition: 0, state };
 
         insta::assert_snapshot!(format_tables(&[QueueRow::new(state, details, QueueConfig::default())]), @r"

@@ -8,7 +8,7 @@ mod rows;
 mod tests;
 
 use super::lines::{self, ITEMS_PER_CHUNK_MAX, InputItem};
-use crate::cli::record::Separator;
+use crate::record::Separator;
 use bytes::Bytes;
 use rows::{Row, RowReader};
 use std::{
@@ -170,7 +170,7 @@ impl CsvReader {
         let is_unnamed = |index: usize| self.columns.get(index).is_none_or(String::is_empty);
         let stray = row.fields.iter().enumerate().position(|(index, field)| is_unnamed(index) && !is_blank(field));
         let mismatch = |advice: &str| {
-            let found = crate::cli::output::pluralize(row.fields.len() as u64, "field");
+            let found = crate::output::pluralize(row.fields.len() as u64, "field");
             format!("the row has {found}, but the header row (line {header_line}) has {expected}; {advice}")
         };
 

@@ -15,7 +15,9 @@ const READ_BUFFER_BYTES: usize = 1 << 20;
 /// Longest line that is read, in bytes: far longer than any record may be, and a bound on the memory for input without
 /// line breaks.
 pub(super) const LINE_BYTES_MAX: usize = 64 << 20;
-const _: () = assert!(LINE_BYTES_MAX > crate::limits::BATCH_BYTES_MAX as usize && LINE_BYTES_MAX > READ_BUFFER_BYTES);
+const _: () = assert!(
+    LINE_BYTES_MAX > highwater_protocol::limits::BATCH_BYTES_MAX as usize && LINE_BYTES_MAX > READ_BUFFER_BYTES
+);
 /// Number of bytes after a UTF-16 byte order mark that are inspected to decide whether the input is really text.
 const SAMPLE_BYTES: usize = 4_096;
 

@@ -1,11 +1,9 @@
 //! Output of `produce --delay` and `--at`. Such records wait in a separate *schedule topic* until they are due. This
 //! module collects their ids for `schedule cancel`, and explains messages that name the schedule topic.
 
-use crate::{
-    cli::output::OutputFormat,
-    client::{Acked, SendError},
-    types::TopicName,
-};
+use crate::output::OutputFormat;
+use highwater_client::{Acked, SendError};
+use highwater_protocol::types::TopicName;
 use serde::Serialize;
 
 /// Maximum number of ids shown to a person; JSON output has all.

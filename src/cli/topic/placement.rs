@@ -1,19 +1,17 @@
 //! `highwater topic move`: chooses the nodes of a topic's partitions.
 
 use crate::{
-    cli::{
-        CommandContext,
-        cluster::change::{self, ChangeOptions},
-        error_with_advice,
-    },
-    client::{Admin, ClusterChange, PartitionTarget},
-    types::{NodeId, TopicName},
+    CommandContext,
+    cluster::change::{self, ChangeOptions},
+    error_with_advice,
 };
+use highwater_client::{Admin, ClusterChange, PartitionTarget};
+use highwater_protocol::types::{NodeId, TopicName};
 use std::{collections::BTreeSet, process::ExitCode};
 
 /// Arguments of `highwater topic move`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct MoveArgs {
+pub(crate) struct MoveArgs {
     /// Topic name
     topic: TopicName,
     /// Partitions to move, separated by commas [default: all]
@@ -50,7 +48,7 @@ async fn choose_targets(admin: &Admin, args: &MoveArgs) -> anyhow::Result<Cluste
         "topic {} has replication factor {replicas}, which does not fit the {} in --to; to change the factor, use \
          `highwater topic alter {} --replication-factor N`",
         topic.name,
-        crate::cli::output::pluralize(args.to.len() as u64, "node"),
+        crate::output::pluralize(args.to.len() as u64, "node"),
         topic.name
     );
 

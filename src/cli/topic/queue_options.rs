@@ -1,7 +1,7 @@
 //! Options of work queues on the command line: the flags of `topic create`, and warnings about filters.
 
-use crate::{
-    cli::filter::{FilterParser, print_warning},
+use crate::filter::{FilterParser, print_warning};
+use highwater_protocol::{
     filter::Filter,
     types::{
         QueueConfig, QueueMode,
@@ -15,7 +15,7 @@ const HEADING: &str = "Queue options";
 
 // The options of the queues that `topic create --queue` adds. A doc comment would replace the command's description.
 #[derive(clap::Args)]
-pub(in crate::cli) struct QueueOptions {
+pub(crate) struct QueueOptions {
     /// Which records can be processed concurrently: any, one per key (keyed), one per partition (exclusive), or one per
     /// partition and always by the same worker while others stand by (failover)
     #[arg(long, value_name = "MODE", value_hint = clap::ValueHint::Other, requires = "queues", help_heading = HEADING)]

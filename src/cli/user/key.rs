@@ -1,19 +1,17 @@
 //! `highwater user key`: manages the access keys of RocketMQ's clients.
 
 use super::{list_users, with_admin};
-use crate::{
-    cli::{CommandContext, error_with_advice, login::read_file_or_stdin, output::Row},
-    client::AccessKeyInfo,
-    types::security::{AccessKeyId, UserName},
-};
+use crate::{CommandContext, error_with_advice, login::read_file_or_stdin, output::Row};
 use anyhow::{Context as _, ensure};
+use highwater_client::AccessKeyInfo;
+use highwater_protocol::types::security::{AccessKeyId, UserName};
 use serde::Serialize;
 use serde_json::json;
 use std::path::PathBuf;
 
 /// Subcommands of `highwater user key`.
 #[derive(clap::Subcommand)]
-pub(in crate::cli) enum Command {
+pub(crate) enum Command {
     /// Create an access key with a user's rights, and print its id and secret; the secret cannot be shown again
     Create(KeyArgs),
     /// Add an access key that applications have already
@@ -42,7 +40,7 @@ pub(in crate::cli) enum Command {
 }
 
 #[derive(clap::Args)]
-pub(in crate::cli) struct KeyArgs {
+pub(crate) struct KeyArgs {
     /// Name of the user, which needs no password
     name: UserName,
     /// A note on the key's purpose

@@ -3,7 +3,8 @@
 //!
 //! Errors on stderr are ignored. After an error on stdout, nothing more is written there.
 
-use crate::{cli::output, clock};
+use crate::output;
+use highwater_protocol::clock;
 use highwater_raft::env::Env;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;

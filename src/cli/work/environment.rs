@@ -1,12 +1,10 @@
 //! What a command receives of its record: the value on stdin, and the rest in environment variables.
 
 use super::console::Console;
-use crate::{
-    cli::{CommandContext, JOB_CLIENT_KEY_ENV, target},
-    client::{Delivery, Job},
-    types::GroupName,
-};
+use crate::{CommandContext, JOB_CLIENT_KEY_ENV, target};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use highwater_client::{Delivery, Job};
+use highwater_protocol::types::GroupName;
 use std::{
     cell::Cell,
     collections::HashMap,

@@ -10,12 +10,10 @@ use super::{
     stop::Shutdown,
     supervisor::{JobProcess, KILL_GRACE_PERIOD, ProcessEvent, Supervisor},
 };
-use crate::{
-    cli::{output, time},
-    client::{Failure, Job, WorkError},
-};
+use crate::{output, time};
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
+use highwater_client::{Failure, Job, WorkError};
 use std::{convert::Infallible, ffi::OsString, io, path::Path, process::ExitStatus, time::Duration};
 use tokio::sync::watch;
 

@@ -6,7 +6,7 @@ use super::{
     launcher,
     supervisor::JobProcess,
 };
-use crate::limits;
+use highwater_protocol::limits;
 use std::{io, os::fd::OwnedFd, time::Duration};
 use tokio::{net::unix::pipe, sync::watch};
 

@@ -1,10 +1,10 @@
 //! Watches a worker's queue: ends `--drain`, reports stalls that no worker can resolve, and follows its settings.
 
 use super::{Args, console::Console};
-use crate::{
+use crate::error_with_advice;
+use highwater_client::{Admin, AdminError, Client, QueueDetails, QueueQuery, QueueState};
+use highwater_protocol::{
     advice::{Advice as _, Reaction},
-    cli::error_with_advice,
-    client::{Admin, AdminError, Client, QueueDetails, QueueQuery, QueueState},
     clock,
     types::{QueueSpec, settings::TopicSettings as _},
 };

@@ -5,10 +5,8 @@ use super::{
     job::{FinishedJob, Outcome},
     monitor::QueueMonitor,
 };
-use crate::{
-    cli::{error_with_advice, output::format_count},
-    client::{Delivery, WorkError},
-};
+use crate::{error_with_advice, output::format_count};
+use highwater_client::{Delivery, WorkError};
 use std::fmt;
 
 /// Counts of the records' outcomes so far.

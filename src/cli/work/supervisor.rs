@@ -10,7 +10,7 @@ use super::{
     stop::STOP_SIGNALS,
     watchdog::Watchdog,
 };
-use crate::clock;
+use highwater_protocol::clock;
 use highwater_raft::env::Env;
 use rustix::{
     io::Errno,

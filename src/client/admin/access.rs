@@ -1,7 +1,7 @@
 //! Administration: ACLs and quotas.
 
 use super::{Admin, expect_done, unexpected_response_error};
-use crate::{
+use highwater_protocol::{
     Result,
     api::{AccessExplanation, AlterSecurity, ExplainAccess, ListAcls, ListQuotas, Message},
     types::security::{

@@ -1,14 +1,14 @@
 //! Administration: the clients that are connected to the nodes.
 
 use super::{Admin, unexpected_response_error};
-use crate::{
+use crate::connection::cluster::RETRY_BACKOFF;
+use futures_util::future::join_all;
+use highwater_protocol::{
     Error, Result,
     api::{ClientUsage, Code, ListClients, Message},
-    client::cluster::RETRY_BACKOFF,
     clock,
     types::NodeId,
 };
-use futures_util::future::join_all;
 
 /// The result of [`Admin::clients`].
 #[derive(Clone, Debug, Default)]

@@ -1,9 +1,9 @@
 //! Administration: the state of the cluster, and requests to the leaders of partitions.
 
 use super::{Admin, AdminError, RETRY_DELAY, expect_done};
-use crate::{
+use crate::{RequestError, connection::pool::unexpected_response};
+use highwater_protocol::{
     api::{ClusterStatus, ClusterStatusAnswer, Code, Message, TransferLeader},
-    client::{RequestError, pool::unexpected_response},
     clock,
     types::{NodeId, TopicName, TopicPartition},
     wire::Frame,
@@ -38,7 +38,7 @@ impl Admin {
     }
 
     /// Sends a request to a partition's leader, and retries with the new leader after a leader change.
-    pub(in crate::client) async fn call_leader(
+    pub(crate) async fn call_leader(
         &self,
         name: &TopicName,
         at: TopicPartition,

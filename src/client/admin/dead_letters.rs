@@ -1,12 +1,12 @@
 //! Administration of dead letters: records that a work queue gave up on, and copied to its dead-letter topic.
 
 use super::Admin;
-use crate::{
+use crate::{Browse, Client, Delivery, Replay, SkippedLetter};
+use bytes::Bytes;
+use highwater_protocol::{
     Error, ErrorKind, Result,
-    client::{Browse, Client, Delivery, Replay, SkippedLetter},
     types::{DEAD_LETTER_QUEUE, GroupName, TopicName, time_from_ms},
 };
-use bytes::Bytes;
 use std::{collections::BTreeSet, time::SystemTime};
 
 /// The number of dead letters that are returned, replayed or purged together.
@@ -67,7 +67,7 @@ impl DeadLetter {
 
 impl Delivery {
     /// Whether this is a dead letter of that queue: several queues may share a dead-letter topic.
-    pub(in crate::client) fn is_dead_letter_of(&self, topic: &TopicName, group: &GroupName) -> bool {
+    pub(crate) fn is_dead_letter_of(&self, topic: &TopicName, group: &GroupName) -> bool {
         self.dead_letter_header("topic") == Some(topic.as_str())
             && self.dead_letter_header("group") == Some(group.as_str())
     }
@@ -84,6 +84,7 @@ impl Admin {
     /// `group` may also be a consumer group of RocketMQ's consumers.
     ///
     /// ```
+    /// # mod highwater { pub use {highwater_client::*, highwater_protocol::{types::*, *}}; }
     /// use highwater::{Admin, GroupName, TopicName};
     ///
     /// async fn retry_timeouts(admin: &Admin, jobs: &TopicName, workers: &GroupName) -> highwater::Result<u64> {
@@ -138,11 +139,11 @@ impl Admin {
     }
 
     /// Returns the consumer groups of a topic whose RocketMQ consumers have had dead letters, from any topic.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn consumer_groups_with_dead_letters(&self, topic: &TopicName) -> Result<Vec<GroupName>> {
+    #[doc(hidden)]
+    pub async fn consumer_groups_with_dead_letters(&self, topic: &TopicName) -> Result<Vec<GroupName>> {
         let mut groups = Vec::new();
         for dead in self.topics().await? {
-            if let Some(group) = crate::client::replay::rocketmq_group_of(&dead.name)
+            if let Some(group) = crate::replay::rocketmq_group_of(&dead.name)
                 && self.has_committed(&group, topic).await
             {
                 groups.push(group);

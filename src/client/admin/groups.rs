@@ -4,16 +4,16 @@
 //! of coordinators, which its consumer groups share.
 
 use super::{Admin, AdminError, expect_done, unexpected_response_error};
-use crate::{
+use crate::{RequestError, connection::pool::unexpected_response, consumer::coordinator::Coordinator};
+use futures_util::future::join_all;
+use highwater_protocol::{
     api::{
         Code, CommitOffset, DeleteGroup, DescribeGroup, GroupDescription, GroupKind, GroupPartition, GroupSummary,
         ListGroups, Message, Refused, ResetGroup,
     },
-    client::{RequestError, consumer::coordinator::Coordinator, pool::unexpected_response},
     types::{Generation, GroupName, MemberId, NodeId, Position, TopicId, TopicName, TopicPartition},
     wire::Frame,
 };
-use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Consumer groups of a cluster, from the coordinators that responded.
@@ -76,25 +76,26 @@ pub struct GroupLag {
 }
 
 /// Sends any request to one consumer group's coordinator, for a gateway.
-#[cfg(feature = "rocketmq")]
-pub(crate) struct GroupCoordinator {
+#[expect(missing_debug_implementations, reason = "public only for the other crates")]
+#[doc(hidden)]
+pub struct GroupCoordinator {
     admin: Admin,
     coordinator: Coordinator,
 }
 
-#[cfg(feature = "rocketmq")]
 impl GroupCoordinator {
-    pub(crate) fn new(admin: Admin, group: GroupName) -> Self {
+    /// Creates a handle for the coordinator of `group`.
+    pub fn new(admin: Admin, group: GroupName) -> Self {
         Self { admin, coordinator: Coordinator::new(group) }
     }
 
     /// Sends an idempotent request, and retries transient failures until the request timeout.
-    pub(crate) async fn request(&self, request: Message) -> Result<Message, RequestError> {
+    pub async fn request(&self, request: Message) -> Result<Message, RequestError> {
         Ok(self.coordinator.request(&self.admin.client, request).await?.0.message)
     }
 
     /// Sends a request once. The coordinator may hold it for `max_wait`, and must respond within `margin` after that.
-    pub(crate) async fn poll(
+    pub async fn poll(
         &self,
         request: Message,
         max_wait: std::time::Duration,
@@ -161,7 +162,8 @@ impl Admin {
     }
 
     /// Adds the high watermarks and the lag to a group's description.
-    pub(crate) async fn group_details(&self, group: &GroupName, mut description: GroupDescription) -> GroupDetails {
+    #[doc(hidden)]
+    pub async fn group_details(&self, group: &GroupName, mut description: GroupDescription) -> GroupDetails {
         self.add_uncommitted_partitions(&mut description).await;
         let uncommitted_start = description.uncommitted_start.unwrap_or(description.start);
 
@@ -225,7 +227,8 @@ impl Admin {
         description.partitions.sort_by(|a, b| (&a.name, a.partition).cmp(&(&b.name, b.partition)));
     }
 
-    pub(crate) async fn group_description(&self, group: &GroupName) -> Result<GroupDescription, AdminError> {
+    #[doc(hidden)]
+    pub async fn group_description(&self, group: &GroupName) -> Result<GroupDescription, AdminError> {
         let frame = self.call_coordinator(group, DescribeGroup { group: group.clone() }).await?;
         match frame.message {
             Message::GroupDescription(description) => Ok(description),

@@ -2,16 +2,18 @@
 
 use super::{Admin, AdminError};
 use crate::{
-    api::{Code, DescribeHealth, HealthReport, Message, SafeToStop, StopVerdict},
-    client::{
-        RequestError, TIMEOUT_MAX,
+    RequestError, TIMEOUT_MAX,
+    connection::{
         cluster::RETRY_BACKOFF,
         pool::{unexpected_response, unreachable_error},
     },
+};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use highwater_protocol::{
+    api::{Code, DescribeHealth, HealthReport, Message, SafeToStop, StopVerdict},
     clock,
     types::{NodeId, TopicName},
 };
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::time::Duration;
 
 /// Longest wait for a better response, once a node that cannot follow the cluster has responded.
@@ -38,8 +40,8 @@ impl Admin {
 
     /// Like [`cluster_health`](Self::cluster_health), for callers that poll: asks all nodes only if the first response
     /// may be stale.
-    #[cfg(feature = "console")]
-    pub(crate) async fn cluster_health_of_any_node(&self) -> Result<HealthReport, AdminError> {
+    #[doc(hidden)]
+    pub async fn cluster_health_of_any_node(&self) -> Result<HealthReport, AdminError> {
         let request = self.client().cluster.call_any_node(DescribeHealth { topic: None });
         match tokio::time::timeout(SECOND_OPINION_TIMEOUT, request).await.map(|it| it.map(|(_, frame)| frame.message)) {
             Ok(Ok(Message::HealthReport(report))) if !report.may_be_stale() => Ok(report),
@@ -68,10 +70,15 @@ impl Admin {
     }
 
     /// Returns the state of the cluster as `node` sees it.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn cluster_status_at(&self, node: NodeId) -> Result<crate::client::ClusterStatus, AdminError> {
+    #[doc(hidden)]
+    pub async fn cluster_status_at(&self, node: NodeId) -> Result<crate::ClusterStatus, AdminError> {
         let client = self.client();
-        match client.cluster.call(node, crate::api::ClusterStatus {}, client.request_timeout).await?.message {
+        match client
+            .cluster
+            .call(node, highwater_protocol::api::ClusterStatus {}, client.request_timeout)
+            .await?
+            .message
+        {
             Message::ClusterStatusAnswer(response) => Ok(response),
             other => Err(unexpected_response("the node", "ClusterStatus", &other).into()),
         }

@@ -10,7 +10,6 @@ mod health;
 mod moves;
 mod offsets;
 mod repair;
-#[cfg(feature = "console")]
 mod statistics;
 mod topics;
 mod transactions;
@@ -20,9 +19,7 @@ mod versions;
 pub use clients::ClientListing;
 pub use dead_letters::{DeadLetter, DeadLetters};
 pub use explain::{RecordExplanation, RecordHistory, RecordProgress};
-#[cfg(feature = "rocketmq")]
-pub(crate) use groups::GroupCoordinator;
-pub use groups::{GroupDetails, GroupLag, GroupListing};
+pub use groups::{GroupCoordinator, GroupDetails, GroupLag, GroupListing};
 pub use moves::{ChangeOutcome, ChangeProgress};
 pub use repair::{OffsetBeyondEnd, RepairOutcome, WithoutSurvivor};
 pub(super) use topics::NewPartitions;
@@ -31,14 +28,12 @@ pub use transactions::HoldingTransaction;
 pub use users::{CreatedAccessKey, CreatedToken};
 pub use versions::NodeVersions;
 
-use super::{
-    ClientState, LookupError, RequestError,
-    error::{advice_for_code, reaction_for_code},
-    pool::unexpected_response,
-};
-use crate::{
+use super::{ClientState, LookupError, RequestError};
+use crate::connection::pool::unexpected_response;
+use highwater_protocol::{
     advice::{Advice, Reaction},
     api::{Code, ErrorCode, Message, Refused},
+    error::{advice_for_code, reaction_for_code},
     wire::Frame,
 };
 use std::{

@@ -4,7 +4,7 @@
 //! node responds: dropping a future never cancels a move.
 
 use super::{Admin, AdminError, unexpected_response_error};
-use crate::{
+use highwater_protocol::{
     advice::{Advice as _, Reaction},
     api::{
         AlterMoves, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember, ListMoves, Membership, Message,
@@ -52,14 +52,13 @@ impl Admin {
     /// Plans a change, carries it out at the default throttle, and waits for its end.
     ///
     /// ```
-    /// # use highwater::{*, client::{ChangeOutcome, ClusterChange}};
-    /// # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(3).run(async |cluster| {
-    /// # let admin = cluster.client().await.admin();
+    /// # use {highwater_client::*, highwater_protocol::types::*};
+    /// # async fn run(admin: Admin) -> Result<(), Box<dyn std::error::Error>> {
     /// let topic = TopicName::from_static("orders");
     /// admin.create_topic(NewTopic::new(topic.clone()).replication_factor(1)).await?;
     /// let outcome = admin.change_cluster(ClusterChange::ReplicationFactor { topic, replicas: 3 }).await?;
     /// assert_eq!(outcome, ChangeOutcome::Done);
-    /// # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+    /// # Ok(()) }
     /// ```
     ///
     /// # Errors
@@ -74,8 +73,8 @@ impl Admin {
     ///
     /// # Errors
     /// Returns [`AdminError::Request`] if no node responds or the request is rejected: with
-    /// [`CHANGE_REFUSED`](crate::client::ErrorCode::CHANGE_REFUSED) if the change is unsafe, and with
-    /// [`UNSUPPORTED`](crate::client::ErrorCode::UNSUPPORTED) if a node runs an older release.
+    /// [`CHANGE_REFUSED`](crate::ErrorCode::CHANGE_REFUSED) if the change is unsafe, and with
+    /// [`UNSUPPORTED`](crate::ErrorCode::UNSUPPORTED) if a node runs an older release.
     pub async fn plan_change(&self, change: ClusterChange) -> Result<ChangePlan, AdminError> {
         let request = PlanChange { change, allow_partial: false };
         // Planning changes nothing, but is too costly to be sent to a second node after a short delay.
@@ -91,7 +90,7 @@ impl Admin {
     ///
     /// # Errors
     /// The same as for [`plan_change`](Self::plan_change); also
-    /// [`PLAN_OUTDATED`](crate::client::ErrorCode::PLAN_OUTDATED) if replicas have moved since the plan was made.
+    /// [`PLAN_OUTDATED`](crate::ErrorCode::PLAN_OUTDATED) if replicas have moved since the plan was made.
     pub async fn apply_plan(&self, plan: &ChangePlan, throttle: Option<u64>) -> Result<ChangeAccepted, AdminError> {
         self.submit("ApplyChange", plan.to_request(throttle).into()).await
     }
@@ -151,8 +150,8 @@ impl Admin {
     }
 
     /// Returns the moves that `node` knows, however stale its view; `None` if it does not tell.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn moves_at(&self, node: NodeId, topic: Option<TopicName>) -> Option<MoveList> {
+    #[doc(hidden)]
+    pub async fn moves_at(&self, node: NodeId, topic: Option<TopicName>) -> Option<MoveList> {
         let request = ListMoves { topic, version_min: 0 };
         match self.client.cluster.call(node, request, self.client.request_timeout).await.ok()?.message {
             Message::MoveList(list) => Some(list),

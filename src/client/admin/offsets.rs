@@ -1,10 +1,9 @@
 //! Administration: looks up offsets at the leaders of partitions.
 
 use super::{Admin, AdminError, RETRY_DELAY, unexpected_response_error};
-use crate::api::TopicMetadata;
-use crate::{
-    api::{Code, ListOffsets, Message, OffsetQuery},
-    client::{LIST_OFFSETS_TIMEOUT, cluster::Route},
+use crate::{LIST_OFFSETS_TIMEOUT, connection::cluster::Route};
+use highwater_protocol::{
+    api::{Code, ListOffsets, Message, OffsetQuery, TopicMetadata},
     clock,
     types::{Position, TopicName, TopicPartition},
     wire::Frame,
@@ -52,13 +51,8 @@ impl Admin {
     }
 
     /// Returns the offset at a position in one partition of a topic that this client has looked up.
-    #[cfg(feature = "rocketmq")]
-    pub(crate) async fn offset_at(
-        &self,
-        topic: &crate::client::Topic,
-        partition: u32,
-        position: Position,
-    ) -> Result<u64, AdminError> {
+    #[doc(hidden)]
+    pub async fn offset_at(&self, topic: &crate::Topic, partition: u32, position: Position) -> Result<u64, AdminError> {
         let at = TopicPartition { topic: topic.id, partition };
         match self.query_offsets(vec![(at, topic.name.to_string(), position)]).await {
             (_, Some(error)) => Err(error),
@@ -67,13 +61,8 @@ impl Admin {
     }
 
     /// Returns the offsets at a position in those of `partitions` whose leaders respond.
-    #[cfg(any(feature = "cli", feature = "console"))]
-    pub(crate) async fn known_offsets(
-        &self,
-        topic: &TopicMetadata,
-        partitions: &[u32],
-        at: Position,
-    ) -> BTreeMap<u32, u64> {
+    #[doc(hidden)]
+    pub async fn known_offsets(&self, topic: &TopicMetadata, partitions: &[u32], at: Position) -> BTreeMap<u32, u64> {
         let query =
             |partition: &u32| (TopicPartition { topic: topic.id, partition: *partition }, topic.name.to_string(), at);
         let (found, _) = self.query_offsets(partitions.iter().map(query).collect()).await;
@@ -81,8 +70,8 @@ impl Admin {
     }
 
     /// Returns the offsets at a position in all of `partitions`. The topic's other partitions need no leader.
-    #[cfg(feature = "console")]
-    pub(crate) async fn partition_offsets(
+    #[doc(hidden)]
+    pub async fn partition_offsets(
         &self,
         topic: &TopicMetadata,
         partitions: &[u32],

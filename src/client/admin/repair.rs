@@ -1,13 +1,13 @@
 //! Administration: recovery of Raft groups that have lost a majority of their replicas.
 
 use super::{Admin, AdminError, expect_done, unexpected_response_error};
-use crate::{
+use crate::RequestError;
+use futures_util::future::join_all;
+use highwater_protocol::{
     api::{ErrorCode, GroupKind, GroupRepair, Message, Metadata, PlanRepair, Refused, Repair, RepairPlan},
-    client::RequestError,
     clock,
     types::{GroupName, NodeId, Position, TopicName},
 };
-use futures_util::future::join_all;
 use std::time::Duration;
 
 /// Interval at which restarted coordinators are checked for a leader.
@@ -108,7 +108,8 @@ impl Admin {
         Ok(self.move_offsets_back(plan.groups.iter().filter(is_restarted).collect()).await)
     }
 
-    pub(crate) async fn confirm_repair(&self, plan: u32, allow_empty: bool) -> Result<(), AdminError> {
+    #[doc(hidden)]
+    pub async fn confirm_repair(&self, plan: u32, allow_empty: bool) -> Result<(), AdminError> {
         expect_done("Repair", &self.client.cluster.call_mutating(Repair { plan, allow_empty }).await?)
     }
 

@@ -1,16 +1,17 @@
 //! Administration: the counters of the nodes.
 
 use super::{Admin, AdminError};
-use crate::{
+use futures_util::future::join_all;
+use highwater_protocol::{
     api::{Message, ReadStatistics, Statistics},
     types::NodeId,
 };
-use futures_util::future::join_all;
 use std::{collections::BTreeMap, time::Duration};
 
 impl Admin {
     /// Returns the counters of the nodes that respond within `timeout`.
-    pub(crate) async fn statistics(&self, timeout: Duration) -> BTreeMap<NodeId, Statistics> {
+    #[doc(hidden)]
+    pub async fn statistics(&self, timeout: Duration) -> BTreeMap<NodeId, Statistics> {
         let cluster = &self.client().cluster;
         if cluster.nodes().is_empty() {
             let _ = tokio::time::timeout(timeout, cluster.refresh()).await;
@@ -27,7 +28,8 @@ impl Admin {
     }
 
     /// Fails unless the client may read the counters.
-    pub(crate) async fn check_statistics_access(&self) -> Result<(), AdminError> {
+    #[doc(hidden)]
+    pub async fn check_statistics_access(&self) -> Result<(), AdminError> {
         self.client().cluster.call_any_node(ReadStatistics {}).await?;
         Ok(())
     }

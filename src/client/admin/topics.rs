@@ -1,9 +1,9 @@
 //! Administration: creates, changes, describes and deletes topics.
 
 use super::{Admin, AdminError, RETRY_DELAY, expect_done, unexpected_response_error};
-use crate::{
+use crate::{LookupError, RequestError, Topic};
+use highwater_protocol::{
     api::{AlterTopic, Code, CreateTopic, DeleteTopic, ErrorCode, Message, Metadata, TopicMetadata},
-    client::{LookupError, RequestError, Topic},
     clock,
     types::{TopicId, TopicName, settings::Setting},
 };
@@ -17,7 +17,7 @@ const NEW_LEADERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Topics that this client has just created or grown, oldest first. Leaders are not part of the versioned metadata, so
 /// a node can know such a topic without its leaders, although the node that made the change has waited for them.
 #[derive(Default)]
-pub(in crate::client) struct NewPartitions(Mutex<VecDeque<(Instant, TopicName)>>);
+pub(crate) struct NewPartitions(Mutex<VecDeque<(Instant, TopicName)>>);
 
 impl NewPartitions {
     fn record(&self, topic: &TopicName) {
@@ -102,7 +102,7 @@ impl Admin {
     ///
     /// # Errors
     /// Those of [`create_topic`](Self::create_topic), except that the topic exists.
-    pub async fn ensure_topic(&self, topic: NewTopic) -> crate::Result<Ensured> {
+    pub async fn ensure_topic(&self, topic: NewTopic) -> highwater_protocol::Result<Ensured> {
         // The lookup of a missing topic waits for lagging nodes, so creating is tried first.
         let name = topic.name.clone();
         let existing = match self.create_topic(topic).await {
@@ -225,7 +225,8 @@ impl Admin {
 
     /// Fails if the ACLs hide topics of this name from the client. Call it before concluding that a topic does not
     /// exist because [`topics`](Self::topics) lacks it.
-    pub(crate) async fn ensure_not_hidden(&self, name: &TopicName) -> Result<(), AdminError> {
+    #[doc(hidden)]
+    pub async fn ensure_not_hidden(&self, name: &TopicName) -> Result<(), AdminError> {
         // Unlike metadata, a health report is denied openly, whether or not the topic exists.
         match self.topic_health(name).await {
             Err(error) if error.error_code() == Some(ErrorCode::TOPIC_DENIED) => Err(error),
@@ -258,10 +259,10 @@ impl Admin {
     }
 
     /// Like [`describe_topic`](Self::describe_topic), but with the leaders that `node` knows, if it knows the topic.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn describe_topic_at(
+    #[doc(hidden)]
+    pub async fn describe_topic_at(
         &self,
-        node: crate::types::NodeId,
+        node: highwater_protocol::types::NodeId,
         name: &TopicName,
     ) -> Result<TopicMetadata, AdminError> {
         self.client.cluster.topic(name).await?;

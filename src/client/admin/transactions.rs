@@ -1,7 +1,7 @@
 //! Administration: the state of transactions.
 
 use super::{Admin, unexpected_response_error};
-use crate::{
+use highwater_protocol::{
     Error, ErrorKind, Result,
     api::{FindBlockingTransaction, ListTransactions, Message, TransactionDescription, TransactionList},
     types::{TopicPartition, TransactionalId},

@@ -2,7 +2,7 @@
 //! client: it sends only what verifies them.
 
 use super::{Admin, unexpected_response_error};
-use crate::{
+use highwater_protocol::{
     Error, ErrorKind, Result,
     api::{DescribeSecurity, ListUsers, Message, SecurityDescription, UserList},
     sasl::{scram, signature, token},

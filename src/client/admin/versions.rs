@@ -1,11 +1,11 @@
 //! Administration: the release that each node runs.
 
 use super::Admin;
-use crate::{
+use futures_util::future::join_all;
+use highwater_protocol::{
     api::{ClusterStatusAnswer, Code, DescribeHealth, HealthReport, Message},
     types::NodeId,
 };
-use futures_util::future::join_all;
 use std::{collections::BTreeMap, time::Duration};
 
 /// Longest wait for a node's version, including the time to connect to it.

@@ -7,16 +7,16 @@ use super::{
     manifest::{SavedGroup, SavedOffset, SavedPartition, SavedQueue, SavedTopic},
     run_all,
 };
-use crate::{
+use crate::{Admin, AdminError, QueueQuery, RequestError};
+use futures_util::FutureExt as _;
+use highwater_protocol::{
     api::{Code, GroupDescription, Refused, TopicMetadata},
-    client::{Admin, AdminError, QueueQuery, RequestError},
     clock,
     types::{
         GroupName, Position, TopicId, TopicName,
         settings::{Setting, TopicSettings as _},
     },
 };
-use futures_util::FutureExt as _;
 use std::collections::BTreeSet;
 
 /// A topic whose records are still to be copied. The partitions of `saved` have the offsets to copy.

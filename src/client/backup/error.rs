@@ -1,8 +1,8 @@
 //! The error of backups and restores.
 
-use crate::{
+use crate::{AdminError, RequestError};
+use highwater_protocol::{
     advice::{Advice, Reaction},
-    client::{AdminError, RequestError},
     types::{NameError, TopicName},
 };
 use std::{

@@ -2,8 +2,11 @@
 //! after any transient failure, and for longer than a single administrative request would be.
 
 use crate::{
+    Admin, AdminError, RequestError,
+    connection::{cluster::Route, pool::NodeConnection},
+};
+use highwater_protocol::{
     api::{Code, Message, Refused},
-    client::{Admin, AdminError, RequestError, cluster::Route, pool::NodeConnection},
     clock, limits,
     types::{TopicName, TopicPartition},
     wire::Frame,
@@ -17,25 +20,25 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The leader of a partition, whichever node that is at the time.
-pub(in crate::client) struct Leader<'a> {
+pub(crate) struct Leader<'a> {
     admin: &'a Admin,
     topic: &'a TopicName,
-    pub(in crate::client) at: TopicPartition,
+    pub(crate) at: TopicPartition,
     failing_since: Option<Instant>,
     backoff: Backoff,
 }
 
 impl<'a> Leader<'a> {
-    pub(in crate::client) fn new(admin: &'a Admin, topic: &'a TopicName, at: TopicPartition) -> Self {
+    pub(crate) fn new(admin: &'a Admin, topic: &'a TopicName, at: TopicPartition) -> Self {
         Self { admin, topic, at, failing_since: None, backoff: RETRY_BACKOFF }
     }
 
-    pub(in crate::client) fn request_timeout(&self) -> Duration {
+    pub(crate) fn request_timeout(&self) -> Duration {
         self.admin.client().request_timeout
     }
 
     /// Waits for a connection to the current leader.
-    pub(in crate::client) async fn connect(&mut self) -> Result<(Route, Arc<NodeConnection>), AdminError> {
+    pub(crate) async fn connect(&mut self) -> Result<(Route, Arc<NodeConnection>), AdminError> {
         let cluster = &self.admin.client().cluster;
         loop {
             match cluster.route(self.at) {
@@ -73,17 +76,13 @@ impl<'a> Leader<'a> {
         }
     }
 
-    pub(in crate::client) fn record_progress(&mut self) {
+    pub(crate) fn record_progress(&mut self) {
         self.failing_since = None;
         self.backoff = RETRY_BACKOFF;
     }
 
     /// Waits before the next attempt, or returns the error if there should be none.
-    pub(in crate::client) async fn prepare_retry(
-        &mut self,
-        route: Route,
-        error: RequestError,
-    ) -> Result<(), AdminError> {
+    pub(crate) async fn prepare_retry(&mut self, route: Route, error: RequestError) -> Result<(), AdminError> {
         match &error {
             // A node may not know a new topic yet. `connect` notices one that was deleted.
             RequestError::Refused { refused } if matches!(refused.code, Code::NotLeader | Code::UnknownTopic) => {

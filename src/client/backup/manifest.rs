@@ -2,7 +2,7 @@
 //! change that they must not ignore raises [`FORMAT_VERSION`].
 
 use super::{BackupSummary, TopicSummary};
-use crate::{
+use highwater_protocol::{
     limits,
     types::{GroupName, Position, QueueConfig, TopicName, settings::TopicSettings as _},
 };
@@ -46,7 +46,7 @@ pub(super) struct SavedPartition {
     /// Number of records below the log start that the partition still had when the backup began.
     pub(super) deleted_records: u64,
     /// Number of offsets without a record, because of compaction or transactions.
-    #[serde(default, skip_serializing_if = "crate::types::is_zero")]
+    #[serde(default, skip_serializing_if = "highwater_protocol::types::is_zero")]
     pub(super) gap_offsets: u64,
 }
 

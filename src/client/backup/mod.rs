@@ -23,7 +23,7 @@ pub(super) use leader::Leader;
 pub use reader::verify_backup;
 pub use restore::RestoreOptions;
 
-use crate::types::TopicName;
+use highwater_protocol::types::TopicName;
 use parking_lot::Mutex;
 use serde::Serialize;
 

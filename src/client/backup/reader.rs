@@ -4,11 +4,11 @@ use super::{
     BackupError, BackupProgress, BackupStage, BackupSummary, OnProgress, ProgressCounter,
     manifest::{CHECKSUMS_FILE, FORMAT_VERSION, MANIFEST_FILE, Manifest, checksum_of, partition_file, to_hex},
 };
-use crate::{
+use bytes::{Bytes, BytesMut};
+use highwater_protocol::{
     batch::{self, Batch, BatchError, Header},
     limits,
 };
-use bytes::{Bytes, BytesMut};
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use std::{

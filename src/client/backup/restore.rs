@@ -10,16 +10,16 @@ use super::{
     BackupError, BackupProgress, BackupStage, BackupSummary, OnProgress, PARTITIONS_AT_ONCE, ProgressCounter,
     REQUESTS_AT_ONCE, TopicSummary, leader::Leader, manifest::SavedTopic, reader::Backup, run_all, upload::upload,
 };
-use crate::{
+use crate::{Admin, AdminError, NewTopic, RequestError, consumer::coordinator::Coordinator};
+use futures_util::FutureExt as _;
+use highwater_protocol::{
     api::{CommitOffset, CreateTopic, RestoreOffsets, RestoreQueue, ValidateTopic},
-    client::{Admin, AdminError, NewTopic, RequestError, consumer::coordinator::Coordinator},
     limits,
     types::{
         GroupName, Position, QueueConfig, RESTORE_SETTING, TopicId, TopicName, TopicPartition,
         settings::{RETENTION_BYTES, RETENTION_MS, Setting, TopicSettings as _, is_queue_setting, unset},
     },
 };
-use futures_util::FutureExt as _;
 use std::path::Path;
 
 /// The settings that are `unlimited` during a restore, so that no record is deleted before the queues hold it.
@@ -237,7 +237,7 @@ impl Admin {
         partitions: u32,
     ) -> Result<(), AdminError> {
         let settings = settings.into_iter().map(|(name, value)| (name, Some(value))).collect();
-        let alter = crate::api::AlterTopic { name: name.clone(), settings, partitions };
+        let alter = highwater_protocol::api::AlterTopic { name: name.clone(), settings, partitions };
         self.client().cluster.call_any_node(ValidateTopic { create: None, alter: Some(alter) }).await?;
         Ok(())
     }

@@ -10,12 +10,14 @@ use super::{
     reader::{CHUNK_BYTES, Chunk, PartitionReader},
 };
 use crate::{
-    api::{Code, Message, Refused, RestoreRecords},
-    client::{
-        AdminError, RequestError,
+    AdminError, RequestError,
+    connection::{
         pipeline::ResponseLost,
         pool::{unexpected_response, unreachable_error},
     },
+};
+use highwater_protocol::{
+    api::{Code, Message, Refused, RestoreRecords},
     wire::Frame,
 };
 use std::collections::VecDeque;

@@ -9,16 +9,16 @@ use super::{
     },
     run_all,
 };
-use crate::{
+use crate::{Admin, AdminError, connection::pool::unexpected_response};
+use futures_util::FutureExt as _;
+use highwater_protocol::{
     api::{Code, Fetch, FetchPartition, FetchedPartition, IsolationLevel, ListOffsets, Message, OffsetQuery, Refused},
     batch::{self, Batch, Builder, Compression},
-    client::{Admin, AdminError, pool::unexpected_response},
     limits,
     types::{
         Position, SCHEDULE_COPY_HEADER, TopicName, TopicPartition, parse_schedule_copy, settings::TopicSettings as _,
     },
 };
-use futures_util::FutureExt as _;
 use ring::digest::{Context, SHA256};
 use std::{
     io,
@@ -378,7 +378,7 @@ async fn sync_directory(directory: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::RecordHeader;
+    use highwater_protocol::batch::RecordHeader;
 
     #[test]
     fn copies_in_a_schedule_lose_their_header_and_cancelled_ones_are_listed_by_offset() {

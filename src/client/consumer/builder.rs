@@ -7,14 +7,14 @@ use super::{
     fetcher::{FETCH_CAPACITY_MIN, Fetcher},
     member::Membership,
 };
-use crate::{
+use crate::{ClientState, ConsumeError, connection::pool::lock, shutdown::Phase};
+use futures_util::FutureExt as _;
+use highwater_protocol::{
     Error, ErrorKind,
-    client::{ClientState, ConsumeError, pool::lock, shutdown::Phase},
     filter::Filter,
     limits,
     types::{GroupName, Position, TopicName, TopicPartition},
 };
-use futures_util::FutureExt as _;
 use std::{
     fmt::{Debug, Formatter},
     sync::Arc,
@@ -45,7 +45,7 @@ impl Debug for Builder {
 }
 
 impl Builder {
-    pub(in crate::client) fn new(inner: Arc<ClientState>) -> Self {
+    pub(crate) fn new(inner: Arc<ClientState>) -> Self {
         Self {
             inner,
             options: Options {
@@ -140,7 +140,7 @@ impl Builder {
     /// before**.
     ///
     /// A committed offset takes precedence over this setting ([`Notice::StartIgnored`](super::Notice));
-    /// [`Admin::reset_group`](crate::client::Admin::reset_group) moves committed offsets.
+    /// [`Admin::reset_group`](crate::Admin::reset_group) moves committed offsets.
     pub fn start(mut self, start: Position) -> Self {
         self.start = Some(start);
         self
@@ -220,7 +220,7 @@ impl Builder {
         self,
         group: GroupName,
         topics: impl IntoIterator<Item = TopicName>,
-    ) -> crate::Result<GroupConsumer> {
+    ) -> highwater_protocol::Result<GroupConsumer> {
         // The coordinator accepts any name, and the member would wait for a misspelled topic forever.
         let topics: Vec<_> = topics.into_iter().collect();
         futures_util::future::try_join_all(topics.iter().map(|topic| self.inner.cluster.topic(topic))).await?;

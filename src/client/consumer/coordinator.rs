@@ -5,11 +5,11 @@
 //! with heartbeats.
 
 use crate::{
+    ClientState, RequestError,
+    connection::pool::{lock, unexpected_response},
+};
+use highwater_protocol::{
     api::{Code, FindGroup, Message},
-    client::{
-        ClientState, RequestError,
-        pool::{lock, unexpected_response},
-    },
     clock,
     types::{GroupName, NodeId},
     wire::Frame,
@@ -29,19 +29,19 @@ const COORDINATOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Handle for requests to a group's coordinator; it caches the node that the coordinator was last found on.
-pub(in crate::client) struct Coordinator {
+pub(crate) struct Coordinator {
     group: GroupName,
     node: Mutex<Option<NodeId>>,
 }
 
 impl Coordinator {
-    pub(in crate::client) fn new(group: GroupName) -> Self {
+    pub(crate) fn new(group: GroupName) -> Self {
         Self { group, node: Mutex::default() }
     }
 
     /// Sends an idempotent request to the coordinator, and retries transient failures until the request timeout.
     /// Returns the response, and the time at which the successful attempt was sent.
-    pub(in crate::client) async fn request(
+    pub(crate) async fn request(
         &self,
         inner: &ClientState,
         message: impl Into<Message>,
@@ -66,7 +66,7 @@ impl Coordinator {
 
     /// Sends a request to the coordinator once. The coordinator may hold the request for `max_wait`; the timeout is
     /// `max_wait` plus `margin`. Fails early when another node turns out to be the coordinator.
-    pub(in crate::client) async fn request_once(
+    pub(crate) async fn request_once(
         &self,
         inner: &ClientState,
         message: impl Into<Message>,
@@ -134,7 +134,7 @@ impl Coordinator {
 }
 
 /// Whether the error is transient, so that a retry may succeed.
-pub(in crate::client) fn is_transient(error: &RequestError) -> bool {
+pub(crate) fn is_transient(error: &RequestError) -> bool {
     match error {
         RequestError::Refused { refused } => refused.code.is_retriable() || matches!(refused.code, Code::Internal),
         RequestError::Unreachable { .. } | RequestError::TimedOut { .. } => true,

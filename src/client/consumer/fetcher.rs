@@ -19,22 +19,24 @@ use super::{
     rejections::RejectionOffsets,
 };
 use crate::{
-    api::{
-        Code, Fetch, FetchPartition, Fetched, IsolationLevel, ListOffsets, Message, OffsetQuery, OffsetResult, Refused,
-    },
-    client::{
-        LIST_OFFSETS_TIMEOUT, RequestError,
+    LIST_OFFSETS_TIMEOUT, RequestError,
+    connection::{
         cluster::Route,
         pool::{lock, unexpected_response},
-        stats::Counters,
     },
-    clock,
-    types::{NodeId, Position, TopicPartition},
-    wire::Frame,
+    stats::Counters,
 };
 use futures_util::{
     future::{AbortHandle, Abortable, BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},
+};
+use highwater_protocol::{
+    api::{
+        Code, Fetch, FetchPartition, Fetched, IsolationLevel, ListOffsets, Message, OffsetQuery, OffsetResult, Refused,
+    },
+    clock,
+    types::{NodeId, Position, TopicPartition},
+    wire::Frame,
 };
 use highwater_util::Bug;
 use std::{

@@ -2,7 +2,7 @@
 //! and not yet handled). They arrive on subscriptions: streams on which one node each pushes records.
 
 use super::{Consumer, QUEUED_ERRORS_MAX, cursors::CommitScope};
-use crate::client::{ConsumeError, Delivery, pool::lock, stats::Counters};
+use crate::{ConsumeError, Delivery, connection::pool::lock, stats::Counters};
 use futures_util::future::{BoxFuture, FutureExt, Shared};
 use std::{
     collections::BTreeMap,
@@ -73,7 +73,8 @@ pub struct Credit {
     /// Maximum number of records that are sent to the listener and not handled yet.
     pub records: u32,
     /// Maximum number of bytes that are sent to the listener and not handled yet. Each subscription gets at least
-    /// [`crate::limits::DELIVERY_CREDIT_BYTES_MAX`], and a larger batch counts as that much.
+    /// [`DELIVERY_CREDIT_BYTES_MAX`](highwater_protocol::limits::DELIVERY_CREDIT_BYTES_MAX), and a larger batch counts
+    /// as that much.
     pub bytes: u32,
 }
 
@@ -131,7 +132,7 @@ impl Listening {
     }
 
     /// Lists the partitions that are consumed now, as topic name and partition number.
-    pub fn assignment(&self) -> Vec<(crate::types::TopicName, u32)> {
+    pub fn assignment(&self) -> Vec<(highwater_protocol::types::TopicName, u32)> {
         lock(&self.shared.cursors).assignment()
     }
 }

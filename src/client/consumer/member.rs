@@ -26,20 +26,20 @@ use super::{
     cursors::{CommitScope, StartPosition},
 };
 use crate::{
+    ConsumeError, RequestError,
+    connection::pool::{lock, unexpected_response},
+    stats::Counters,
+};
+use futures_util::future::FutureExt as _;
+use highwater_protocol::{
     api::{
         Code, Commit, CommitOffset, GroupKind, Heartbeat, HeartbeatAnswer, Join, Joined, Leave, Message, Start,
         StartOffset, Started,
-    },
-    client::{
-        ConsumeError, RequestError,
-        pool::{lock, unexpected_response},
-        stats::Counters,
     },
     clock, limits,
     types::{Generation, GroupName, MemberId, Position, TopicName, TopicPartition},
     wire::Frame,
 };
-use futures_util::future::FutureExt as _;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,

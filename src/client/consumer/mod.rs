@@ -30,18 +30,19 @@ pub use group::{Batch, Event, GroupConsumer, Leaving, Received};
 pub use listener::{Credit, Listener, Listening, fallible};
 pub use notice::Notice;
 
-use super::{ClientState, ConsumeError, Delivery, Topic, cluster::Route, pool::lock, shutdown::Component};
-use crate::{
-    filter::Filter,
-    limits,
-    types::{Generation, MemberId, Position, TopicName, TopicPartition},
-};
+use super::{ClientState, ConsumeError, Delivery, Topic, shutdown::Component};
+use crate::connection::{cluster::Route, pool::lock};
 use credit::CreditLedger;
 use cursors::{CommitScope, PartitionCursors};
 use futures_util::{
     Stream,
     future::{BoxFuture, Shared},
     task::AtomicWaker,
+};
+use highwater_protocol::{
+    filter::Filter,
+    limits,
+    types::{Generation, MemberId, Position, TopicName, TopicPartition},
 };
 use member::Membership;
 use parking_lot::Mutex;
@@ -312,7 +313,7 @@ impl ConsumerState {
 }
 
 impl Component for ConsumerState {
-    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, crate::Result<()>> {
+    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         Box::pin(async move {
             let is_reported = self.leave_result.get().is_some_and(|result| result.peek().is_some());
             if !is_reported {

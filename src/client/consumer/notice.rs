@@ -2,10 +2,8 @@
 //! them.
 
 use super::ConsumerState;
-use crate::{
-    client::{Consumer, pool::lock, stats::Counters},
-    types::TopicName,
-};
+use crate::{Consumer, connection::pool::lock, stats::Counters};
+use highwater_protocol::types::TopicName;
 use std::{
     collections::VecDeque,
     fmt::{Display, Formatter, Result},

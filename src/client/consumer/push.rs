@@ -3,12 +3,14 @@
 
 use super::{ConsumerState, cursors::FetchTarget, fetcher::to_fetch_partition, rejections::RejectionOffsets};
 use crate::{
-    api::{Delivery, Grant, Message, Subscribe, Unsubscribe},
-    client::{
-        RequestError,
+    RequestError,
+    connection::{
         cluster::Route,
         pool::{lock, unexpected_response, unreachable_error},
     },
+};
+use highwater_protocol::{
+    api::{Delivery, Grant, Message, Subscribe, Unsubscribe},
     limits,
     types::{NodeId, TopicPartition},
     wire::{Frame, FrameStream, StreamClosed},

@@ -3,8 +3,12 @@
 
 use super::{ConsumerState, cursors::FetchTarget, fetcher::RETRY_DELAY};
 use crate::{
+    ConsumeError, LookupError,
+    connection::{cluster::Route, pool::lock},
+    stats::Counters,
+};
+use highwater_protocol::{
     api::{Code, FetchedPartition, Refused},
-    client::{ConsumeError, LookupError, cluster::Route, pool::lock, stats::Counters},
     clock,
     types::{TopicName, TopicPartition},
 };
@@ -162,13 +166,8 @@ impl ConsumerState {
 
     /// Reports to the application, once, that a partition's leader rejects the client's login, if `error` says so. The
     /// partition is retried, because a token provider may supply a valid token again.
-    pub(super) fn report_rejected_login(
-        &self,
-        partition: TopicPartition,
-        version: u64,
-        error: &crate::client::RequestError,
-    ) {
-        let Some(rejection) = crate::client::login::login_rejection(error) else { return };
+    pub(super) fn report_rejected_login(&self, partition: TopicPartition, version: u64, error: &crate::RequestError) {
+        let Some(rejection) = crate::connection::login::login_rejection(error) else { return };
         let topic = lock(&self.cursors).mark_offline(partition, version, clock::now() + OFFLINE_RETRY_DELAY);
         if let Some(topic) = topic {
             self.report_error(ConsumeError::Refused {

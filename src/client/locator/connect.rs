@@ -1,11 +1,8 @@
 //! Connects to a located cluster.
 
 use super::{Environment, Selection, Target, known_nodes};
-use crate::{
-    Error, ErrorKind, Result,
-    client::{Builder, Client, Credentials, background::BackgroundHost, read_secret_file},
-    tls::Identity,
-};
+use crate::{Builder, Client, Credentials, background::BackgroundHost, read_secret_file};
+use highwater_protocol::{Error, ErrorKind, Result, tls::Identity};
 use std::{ffi::OsStr, sync::Arc};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -24,6 +21,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 /// `highwater dev` at these addresses, or of `$HIGHWATER_CLUSTER`, in this order.
 ///
 /// ```no_run
+/// # mod highwater { pub use {highwater_client::locator::connect, highwater_protocol::Result}; }
 /// #[tokio::main]
 /// async fn main() -> highwater::Result<()> {
 ///     let client = highwater::connect("localhost").await?;
@@ -84,7 +82,7 @@ impl Builder {
 
 impl Target {
     /// Completes the builder's settings from the locator and then from the environment, and connects.
-    pub(crate) async fn connect(&self, mut builder: Builder, environment: &Environment) -> Result<Client> {
+    pub async fn connect(&self, mut builder: Builder, environment: &Environment) -> Result<Client> {
         if builder.dialer.is_none() && builder.tls.is_none() {
             if builder.roots.is_none() {
                 builder.roots = Some(self.roots(environment)?);

@@ -9,7 +9,8 @@ use std::{
 
 /// Everything outside a locator that influences its meaning.
 #[derive(Clone, Default)]
-pub(crate) struct Environment {
+#[expect(missing_debug_implementations, reason = "public only for the other crates")]
+pub struct Environment {
     pub(super) variables: BTreeMap<String, OsString>,
     /// Empty for the working directory of the process, so that paths appear in messages as they were given.
     pub(super) working_directory: PathBuf,
@@ -18,7 +19,7 @@ pub(crate) struct Environment {
 }
 
 impl Environment {
-    pub(crate) fn of_process() -> Self {
+    pub fn of_process() -> Self {
         let mut environment = Self::default();
         let named = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
         environment.variables.extend(named);
@@ -33,7 +34,7 @@ impl Environment {
         self.variables.get(name).map(OsString::as_os_str)
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&OsStr> {
+    pub fn get(&self, name: &str) -> Option<&OsStr> {
         self.get_even_if_empty(name).filter(|value| !value.is_empty())
     }
 
@@ -54,7 +55,7 @@ impl Environment {
 
     /// Returns the name of the variable with the path of the client's private key. In a command that `highwater work`
     /// runs, `HIGHWATER_KEY` holds the record's key.
-    pub(crate) fn key_variable(&self) -> &'static str {
+    pub fn key_variable(&self) -> &'static str {
         if self.get("HIGHWATER_ATTEMPT").is_some() { "HIGHWATER_CLIENT_KEY" } else { "HIGHWATER_KEY" }
     }
 

@@ -1,6 +1,6 @@
 //! The *cluster file* that `highwater dev` writes. Every other locator is converted to the same description.
 
-use crate::{Error, ErrorKind, Result};
+use highwater_protocol::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use std::{
     io,

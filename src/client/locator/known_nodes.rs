@@ -5,7 +5,7 @@
 //! clusters may share one.
 
 use super::{ClusterFile, Environment};
-use crate::client::{Builder, Client, ConnectError};
+use crate::{Builder, Client, ConnectError};
 use ring::digest::{SHA256, digest};
 use std::{
     fs,
@@ -112,10 +112,10 @@ impl KnownNodes {
     }
 }
 
-#[cfg(all(test, feature = "node-core"))]
+#[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::locator::tests::describe_local_config;
+    use crate::locator::tests::describe_local_config;
 
     #[test]
     fn config_file_leads_to_nodes_that_joined_later_but_not_to_those_of_another_cluster() {

@@ -6,57 +6,59 @@
 //! - A locator names files of secrets, never secrets, and no error quotes a part that could be one.
 //! - Explicit settings outrank the locator, and the locator outranks the environment.
 
-mod connect;
+pub mod connect;
 mod environment;
 mod file;
 mod known_nodes;
 mod node_config;
 mod profiles;
-#[cfg(all(test, feature = "node-core"))]
+mod readiness;
+#[cfg(test)]
 mod tests;
 mod url;
 
 pub use connect::connect;
-pub(crate) use environment::Environment;
+pub use environment::Environment;
 pub use file::{ClusterFile, ClusterNode, DEV_CLUSTER_FILE};
-#[cfg(feature = "cli")]
-pub(crate) use {profiles::DevProfile, url::parse_server_address};
+pub use profiles::DevProfile;
+pub use readiness::is_ready;
+pub use url::parse_server_address;
 
-use crate::{Error, ErrorKind, Result, tls::Roots};
+use highwater_protocol::{Error, ErrorKind, Result, tls::Roots};
 use std::{
     ffi::{OsStr, OsString},
     path::{Path, PathBuf},
 };
 
-pub(crate) const CLUSTER_VARIABLE: &str = "HIGHWATER_CLUSTER";
-pub(crate) const SERVER_VARIABLE: &str = "HIGHWATER_SERVER";
-pub(crate) const CA_VARIABLE: &str = "HIGHWATER_CA";
+pub const CLUSTER_VARIABLE: &str = "HIGHWATER_CLUSTER";
+pub const SERVER_VARIABLE: &str = "HIGHWATER_SERVER";
+pub const CA_VARIABLE: &str = "HIGHWATER_CA";
 
 /// Number of files that may lead from one locator to the next. It ends a cycle.
 const INDIRECTIONS_MAX: usize = 4;
 
 /// What a program or command says about its cluster. The environment supplies the rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Selection {
-    pub(crate) locator: Option<OsString>,
+pub struct Selection {
+    pub locator: Option<OsString>,
     /// Addresses that replace those of the locator.
-    pub(crate) servers: Vec<String>,
+    pub servers: Vec<String>,
     /// The CA that replaces that of the locator.
-    pub(crate) ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
 }
 
 /// A cluster that has been located, with the client's means of identifying itself to it.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub struct Target {
     /// The addresses, and whatever else is known of the nodes. Its `ca` is empty if nothing has named one.
-    pub(crate) cluster: ClusterFile,
-    pub(crate) access: Access,
+    pub cluster: ClusterFile,
+    pub access: Access,
 }
 
 /// The parameters of a URL besides the CA.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Access {
-    pub(crate) certificate: Option<PathBuf>,
+pub struct Access {
+    pub certificate: Option<PathBuf>,
     key: Option<PathBuf>,
     user: Option<String>,
     secret_file: Option<PathBuf>,
@@ -94,8 +96,7 @@ impl<'a> Form<'a> {
 }
 
 /// Returns a locator that means the same in every working directory.
-#[cfg(feature = "cli")]
-pub(crate) fn with_absolute_paths(locator: &OsStr) -> OsString {
+pub fn with_absolute_paths(locator: &OsStr) -> OsString {
     let directory = std::env::current_dir().unwrap_or_default();
     match Form::of(locator, &directory) {
         Form::File(path) => std::path::absolute(path).map_or_else(|_| locator.to_owned(), OsString::from),
@@ -106,7 +107,7 @@ pub(crate) fn with_absolute_paths(locator: &OsStr) -> OsString {
 
 impl Selection {
     /// Completes the addresses and the CA from their variables, unless there is a locator, which outranks them.
-    pub(crate) fn or_variables(&self, environment: &Environment) -> Result<Self> {
+    pub fn or_variables(&self, environment: &Environment) -> Result<Self> {
         let mut completed = self.clone();
         if self.locator.is_some() {
             return Ok(completed);
@@ -121,7 +122,7 @@ impl Selection {
     }
 
     /// Finds the cluster.
-    pub(crate) fn locate(&self, environment: &Environment) -> Result<Target> {
+    pub fn locate(&self, environment: &Environment) -> Result<Target> {
         let selection = self.or_variables(environment)?;
         if selection.servers.is_empty() {
             return selection.read_locator(environment);
@@ -144,7 +145,7 @@ impl Selection {
     }
 
     /// Follows the locator, else `$HIGHWATER_CLUSTER`, else the file of `highwater dev` in the working directory.
-    pub(crate) fn read_locator(&self, environment: &Environment) -> Result<Target> {
+    pub fn read_locator(&self, environment: &Environment) -> Result<Target> {
         let resolver = Resolver { environment, ca: self.ca.as_deref() };
         let directory = environment.working_directory();
 
@@ -223,7 +224,7 @@ impl Target {
         Self { cluster, access: Access::default() }
     }
 
-    pub(crate) fn ca(&self) -> Option<&Path> {
+    pub fn ca(&self) -> Option<&Path> {
         Some(self.cluster.ca.as_path()).filter(|ca| !ca.as_os_str().is_empty())
     }
 

@@ -4,7 +4,7 @@
 //! compare the defaults and the treatment of variables with those of `config`.
 
 use super::{ClusterFile, ClusterNode, Environment, file};
-use crate::{Error, ErrorKind, Result, limits, types::Address};
+use highwater_protocol::{Error, ErrorKind, Result, limits, types::Address};
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};

@@ -5,7 +5,7 @@
 //! to it, and only for addresses of its own cluster.
 
 use super::{ClusterFile, DEV_CLUSTER_FILE, Environment, file, invalid};
-use crate::{Error, ErrorKind, Result, tls::Roots, types::Address};
+use highwater_protocol::{Error, ErrorKind, Result, tls::Roots, types::Address};
 use std::{
     fs::{self, File},
     io,
@@ -148,17 +148,15 @@ fn is_same_listener(advertised: &str, dialled: &str) -> bool {
 }
 
 /// The profile of a running `highwater dev`. Dropping it removes the file.
-#[cfg(feature = "cli")]
 #[derive(Debug)]
-pub(crate) struct DevProfile {
+pub struct DevProfile {
     path: PathBuf,
     text: String,
 }
 
-#[cfg(feature = "cli")]
 impl DevProfile {
     /// Registers the cluster whose first port is `port`, and removes the profiles of clusters that were deleted.
-    pub(crate) fn register(cluster_file: &Path, port: u16, environment: &Environment) -> io::Result<Self> {
+    pub fn register(cluster_file: &Path, port: u16, environment: &Environment) -> io::Result<Self> {
         use std::{io::Write as _, os::unix::fs::DirBuilderExt as _, os::unix::fs::OpenOptionsExt as _};
 
         for profile in dev_profiles(environment) {
@@ -187,7 +185,6 @@ impl DevProfile {
     }
 }
 
-#[cfg(feature = "cli")]
 impl Drop for DevProfile {
     fn drop(&mut self) {
         // Another cluster may have taken over the port.

@@ -1,10 +1,8 @@
 //! Tests of locators. Each has its own home and working directory, and none reads the environment of the process.
 
 use super::*;
-use crate::{
-    config::{Config, Variables},
-    tls::Authority,
-};
+use highwater_broker::config::{Config, Variables};
+use highwater_protocol::tls::Authority;
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
 struct Machine {
@@ -133,7 +131,6 @@ fn address_without_a_known_ca_is_an_error_that_names_the_ways_to_give_one() {
     assert_eq!(machine.locate("@shop").unwrap_err().kind(), ErrorKind::NotFound);
 }
 
-#[cfg(feature = "cli")]
 #[test]
 fn address_leads_to_the_ca_of_the_running_dev_cluster_that_has_it_and_to_no_other() {
     let machine = Machine::new();
@@ -160,7 +157,6 @@ fn address_leads_to_the_ca_of_the_running_dev_cluster_that_has_it_and_to_no_othe
     assert_eq!(machine.dev_authorities("localhost"), "");
 }
 
-#[cfg(feature = "cli")]
 #[test]
 fn stale_profile_hides_no_cluster_and_is_removed_once_its_cluster_is_deleted() {
     let machine = Machine::new();
@@ -175,7 +171,6 @@ fn stale_profile_hides_no_cluster_and_is_removed_once_its_cluster_is_deleted() {
     assert!(!machine.path("home/.config/highwater/clusters/dev-7420.toml").exists());
 }
 
-#[cfg(feature = "cli")]
 #[test]
 fn dev_profile_fails_without_a_usable_home_directory() {
     let mut machine = Machine::new();
@@ -311,7 +306,8 @@ fn client_reads_defaults_and_variables_of_a_node_config_as_the_node_does() {
         let variables = variables.iter().map(|(name, value)| (format!("HIGHWATER__{name}"), OsString::from(value)));
         let environment = Environment { variables: variables.clone().collect(), ..Environment::default() };
         let node = Config::parse_with_variables(text, "node.toml", &Variables::new(variables)).unwrap();
-        let native = node.listeners.0.iter().find(|it| it.protocol() == crate::config::Protocol::Native).unwrap();
+        let native =
+            node.listeners.0.iter().find(|it| it.protocol() == highwater_broker::config::Protocol::Native).unwrap();
 
         let client = describe(text, &environment);
         assert_eq!(client.addresses(), [native.advertised().to_string()], "{text}");
@@ -319,7 +315,6 @@ fn client_reads_defaults_and_variables_of_a_node_config_as_the_node_does() {
     }
 }
 
-#[cfg(feature = "cli")]
 #[test]
 fn url_for_a_child_process_has_absolute_paths() {
     assert_eq!(

@@ -1,7 +1,7 @@
 //! Locators that are text: `a,b:7420` and `highwater://a,b:7420?ca=ca.pem`.
 
 use super::{Access, Target, invalid};
-use crate::{Result, limits, types::Address};
+use highwater_protocol::{Result, limits, types::Address};
 use std::{
     net::{Ipv6Addr, SocketAddr},
     path::Path,
@@ -12,7 +12,7 @@ const PARAMETERS_ADVICE: &str = "use the parameters ca, certificate, key, user, 
                                  server_name; keep secrets in files";
 
 /// Parses a node's address for clients, `HOST` or `HOST:PORT`, into `host:port`.
-pub(crate) fn parse_server_address(text: &str) -> Result<String, String> {
+pub fn parse_server_address(text: &str) -> Result<String, String> {
     let text = text.trim();
     let address: Address = match text.parse::<Ipv6Addr>() {
         Ok(ip) => SocketAddr::from((ip, limits::PORT_NATIVE)).into(),
@@ -96,7 +96,6 @@ fn check_pairs(access: &Access) -> Result<(), &'static str> {
 }
 
 /// Prefixes the relative paths among a URL's parameters with `directory`.
-#[cfg(feature = "cli")]
 pub(super) fn with_absolute_paths(url: &str, directory: &Path) -> String {
     let Some((hosts, query)) = url.split_once('?') else { return url.to_owned() };
     let directory = directory.to_string_lossy().replace('%', "%25").replace('&', "%26");

@@ -4,14 +4,14 @@
 
 use super::Producer;
 use crate::{
-    api::{Code, Refused},
-    client::{
-        LookupError, ProduceError, SendError,
-        shutdown::{Component, Phase},
-    },
-    types::TopicName,
+    LookupError, ProduceError, SendError,
+    shutdown::{Component, Phase},
 };
 use futures_util::future::BoxFuture;
+use highwater_protocol::{
+    api::{Code, Refused},
+    types::TopicName,
+};
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -31,7 +31,7 @@ impl Feeder {
 }
 
 impl Component for CloseSignal {
-    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, crate::Result<()>> {
+    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         Box::pin(async move {
             self.0.send_replace(true);
             self.0.closed().await;

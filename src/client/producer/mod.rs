@@ -4,15 +4,14 @@
 //! (the task that sends them). Records wait in a buffer that is bounded in bytes; [`Producer::send`] waits for space in
 //! it and for nothing else.
 
-#[cfg(feature = "node-core")]
+#[cfg(feature = "node")]
 mod feeder;
 mod receipt;
 mod sender;
-#[cfg(any(feature = "rocketmq", feature = "amqp"))]
 mod together;
 mod window;
 
-#[cfg(feature = "node-core")]
+#[cfg(feature = "node")]
 pub(crate) use feeder::Feeder;
 pub use receipt::Receipt;
 pub(super) use receipt::UnreportedFailures;
@@ -21,16 +20,16 @@ pub(super) use window::{batch_bytes_max, topic_compression};
 
 use super::{
     ClientState, LookupError, ProduceError, Record, RequestError, SendError, TIMEOUT_MAX, Topic, TraceContext,
-    pool::{lock, unexpected_response},
     shutdown::{Component, Phase},
 };
-use crate::{
+use crate::connection::pool::{lock, unexpected_response};
+use futures_util::future::BoxFuture;
+use highwater_protocol::{
     api::{InitProducer, Message},
     batch::{Compression, HEADER_LEN, partition_of_key},
     clock, limits,
     types::{AckLevel, TopicId, TopicPartition},
 };
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use receipt::Destination;
 use sender::{PartitionBuffer, PartitionSender};
@@ -229,9 +228,10 @@ impl Producer {
     /// If the future is dropped, the record may still be stored; the next [`flush`](Self::flush) reports its failure.
     ///
     /// # Errors
-    /// Those of [`send`](Self::send) and of the [`Receipt`]. [`Error::maybe_done`](crate::Error::maybe_done) tells
-    /// whether the record may be stored nevertheless.
-    pub async fn publish(&self, record: Record) -> crate::Result<super::Acked> {
+    /// Those of [`send`](Self::send) and of the [`Receipt`].
+    /// [`Error::maybe_done`](highwater_protocol::Error::maybe_done) tells whether the record may be stored
+    /// nevertheless.
+    pub async fn publish(&self, record: Record) -> highwater_protocol::Result<super::Acked> {
         Ok(self.send(record).await?.await?)
     }
 
@@ -344,7 +344,7 @@ impl Producer {
     }
 
     /// Returns the client's `Host`, its source of clock and randomness, which also runs the producer's tasks.
-    #[cfg(feature = "node-core")]
+    #[cfg(feature = "node")]
     pub(crate) fn host(&self) -> Arc<dyn super::Host> {
         self.state.client.host.clone()
     }
@@ -469,13 +469,13 @@ impl Drop for ProducerState {
 }
 
 impl Component for ProducerState {
-    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, crate::Result<()>> {
+    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         Box::pin(async move { Ok(Producer { state: self }.close().await?) })
     }
 }
 
 impl Component for PartitionBuffer {
-    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, crate::Result<()>> {
+    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         let (pending, unreported) = {
             let mut window = lock(&self.window);
             (window.flush().into_iter().collect(), window.unreported_failures())
@@ -540,8 +540,8 @@ pub struct FlushError {
     pub first: ProduceError,
 }
 
-impl crate::advice::Advice for FlushError {
-    fn reaction(&self) -> crate::advice::Reaction {
+impl highwater_protocol::advice::Advice for FlushError {
+    fn reaction(&self) -> highwater_protocol::advice::Reaction {
         self.first.reaction()
     }
 
@@ -553,7 +553,7 @@ impl crate::advice::Advice for FlushError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::testing::FakeCluster;
+    use crate::testing::FakeCluster;
 
     /// A record that reaches its window after `close` is rejected. This happens when another thread closes the producer
     /// in the middle of `send`.

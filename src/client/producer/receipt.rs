@@ -1,11 +1,9 @@
 //! Receipts for records in a producer's buffer, and the outcomes of their batches.
 
 use super::FlushError;
-use crate::{
-    api::Produced,
-    client::{Acked, ProduceError, Topic, pool::lock},
-};
+use crate::{Acked, ProduceError, Topic, connection::pool::lock};
 use futures_util::future::Shared;
+use highwater_protocol::api::Produced;
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
@@ -57,7 +55,7 @@ impl Drop for BatchFailure {
 
 /// Batch failures of a producer that no receipt reported, kept for the next flush.
 #[derive(Default)]
-pub(in crate::client) struct UnreportedFailures {
+pub(crate) struct UnreportedFailures {
     failures: Mutex<Option<FlushError>>,
     /// Takes over the failures that are left when the producer is gone.
     heir: Option<Arc<Self>>,
@@ -78,7 +76,7 @@ impl UnreportedFailures {
     }
 
     /// Reports the failures, once.
-    pub(in crate::client) fn take(&self) -> Result<(), FlushError> {
+    pub(crate) fn take(&self) -> Result<(), FlushError> {
         lock(&self.failures).take().map_or(Ok(()), Err)
     }
 

@@ -8,21 +8,23 @@ use super::{
     window::{NextSend, ProduceResult, ResponseSummary, SendPauseReason, SendWindow},
 };
 use crate::{
-    api::{Code, Message, Produce, Produced},
-    client::{
-        ClientState,
+    ClientState,
+    connection::{
         cluster::Route,
         pipeline::ResponseLost,
         pool::{NodeConnection, lock},
-        stats::Counters,
     },
-    clock,
-    types::{AckLevel, TopicPartition},
-    wire::Frame,
+    stats::Counters,
 };
 use futures_util::{
     future::{BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},
+};
+use highwater_protocol::{
+    api::{Code, Message, Produce, Produced},
+    clock,
+    types::{AckLevel, TopicPartition},
+    wire::Frame,
 };
 use highwater_util::{Backoff, Bug};
 use parking_lot::Mutex;
@@ -45,7 +47,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 /// Backoff before batches are resent after a transient error.
 const RESEND_BACKOFF: Backoff = Backoff::new(RETRY_DELAY_MIN, Duration::from_millis(500));
 /// Time that the response to a produce request may take beyond the timeout that the request gives the broker.
-pub(in crate::client) const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+pub(crate) const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// State of one partition that the producer's handle and the sender share: the window, and signals to wake and stop the
 /// sender.
@@ -205,8 +207,8 @@ impl PartitionSender {
         if needs_identity {
             match self.producer_ids.identity(&self.client, needs_new_id).await {
                 Ok(identity) => lock(&self.buffer.window).set_identity(identity),
-                Err(crate::client::RequestError::Refused { refused })
-                    if refused.error_code() == crate::api::ErrorCode::CLUSTER_DENIED =>
+                Err(crate::RequestError::Refused { refused })
+                    if refused.error_code() == highwater_protocol::api::ErrorCode::CLUSTER_DENIED =>
                 {
                     return lock(&self.buffer.window).fail_all(&refused);
                 }
@@ -281,8 +283,8 @@ impl PartitionSender {
         self.last_connection = Some((route, connection.clone()));
     }
 
-    fn back_off(&mut self, error: &crate::client::RequestError) {
-        match crate::client::login::login_rejection(error) {
+    fn back_off(&mut self, error: &crate::RequestError) {
+        match crate::connection::login::login_rejection(error) {
             Some(rejection) => lock(&self.buffer.window).fail_unavailable(rejection),
             None => lock(&self.buffer.window).set_last_error(&error.to_string()),
         }

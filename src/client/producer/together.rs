@@ -1,9 +1,9 @@
 //! What a gateway needs of a producer: records that are stored together, and control over the cached metadata.
 
 use super::{Producer, Receipt, window};
-use crate::{
+use crate::{LookupError, Record, SendError, Topic, connection::pool::lock};
+use highwater_protocol::{
     batch::{BuildError, Compression, HEADER_LEN},
-    client::{LookupError, Record, SendError, Topic, pool::lock},
     clock,
     types::TopicName,
 };
@@ -12,19 +12,22 @@ use std::sync::Arc;
 
 impl Topic {
     /// Returns the topic's `max.batch.bytes`.
-    pub(crate) fn batch_bytes_max(&self) -> u32 {
+    #[doc(hidden)]
+    pub fn batch_bytes_max(&self) -> u32 {
         window::batch_bytes_max(self)
     }
 }
 
 impl Producer {
     /// Returns a topic from the cached metadata, which may be out of date.
-    pub(crate) fn known_topic(&self, name: &TopicName) -> Option<Arc<Topic>> {
+    #[doc(hidden)]
+    pub fn known_topic(&self, name: &TopicName) -> Option<Arc<Topic>> {
         self.state.client.cluster.cached_topic(name)
     }
 
     /// Looks up a topic, and refreshes its metadata if that was cached.
-    pub(crate) async fn current_topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
+    #[doc(hidden)]
+    pub async fn current_topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
         let cluster = &self.state.client.cluster;
         if cluster.cached_topic(name).is_some() {
             // If the refresh fails, the cached topic is used.
@@ -37,7 +40,8 @@ impl Producer {
     /// offsets. Returns the receipt of the first. Records that exceed the topic's limit are compressed to fit it.
     ///
     /// If the future is dropped while it waits, no record was added.
-    pub(crate) async fn send_together(&self, mut topic: Arc<Topic>, records: &[Record]) -> Result<Receipt, SendError> {
+    #[doc(hidden)]
+    pub async fn send_together(&self, mut topic: Arc<Topic>, records: &[Record]) -> Result<Receipt, SendError> {
         let state = &self.state;
         let first = records.first().ok_or(BuildError::Empty)?;
         self.required_buffer_bytes(first)?;

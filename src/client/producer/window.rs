@@ -23,15 +23,15 @@ mod retries;
 mod timeouts;
 
 use super::receipt::{BatchWaiters, Destination, Outcome, OutcomeFuture, Receipt, UnreportedFailures};
-use crate::{
+use crate::{ProduceError, SendError, Topic, connection::cluster::Route};
+use bytes::Bytes;
+use futures_util::future::FutureExt as _;
+use highwater_protocol::{
     api::{Produced, Refused},
     batch::{Batch, BuildError, Builder, Compression, Producer, Record, RecordHeader},
-    client::{ProduceError, SendError, Topic, cluster::Route},
     limits,
     types::{ProducerId, settings::TopicSettings as _},
 };
-use bytes::Bytes;
-use futures_util::future::FutureExt as _;
 use std::{
     collections::VecDeque,
     sync::{Arc, Weak},
@@ -488,12 +488,12 @@ fn effective_settings(configured: &BatchSettings, topic: &Topic) -> BatchSetting
 }
 
 /// Returns the topic's `max.batch.bytes`.
-pub(in crate::client) fn batch_bytes_max(topic: &Topic) -> u32 {
+pub(crate) fn batch_bytes_max(topic: &Topic) -> u32 {
     topic.settings.max_batch_bytes().unwrap_or(limits::BATCH_BYTES_MAX)
 }
 
 /// Returns the topic's `compression`.
-pub(in crate::client) fn topic_compression(topic: &Topic) -> Option<Compression> {
+pub(crate) fn topic_compression(topic: &Topic) -> Option<Compression> {
     topic.settings.compression()
 }
 

@@ -1,17 +1,19 @@
 //! The requester's side: its reply destination, and the requests that wait for replies there.
 
 use crate::{
-    Error, ErrorKind, Result,
-    api::{Message, OpenReplyDestination, REPLY_ID_HEADER, ReceiveReplies, ReplyAddress},
-    batch,
-    client::{
-        ClientState, RequestError,
+    ClientState, RequestError,
+    connection::{
         cluster::{Cluster, RETRY_DELAY_MAX},
         pool::{NodeConnection, unexpected_response},
     },
-    types::NodeId,
 };
 use futures_util::future::{FutureExt, Shared};
+use highwater_protocol::{
+    Error, ErrorKind, Result,
+    api::{Message, OpenReplyDestination, REPLY_ID_HEADER, ReceiveReplies, ReplyAddress},
+    batch,
+    types::NodeId,
+};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use std::{
@@ -30,10 +32,10 @@ type Opening = Shared<oneshot::Receiver<Result<Arc<Inbox>>>>;
 
 /// A client's inbox, which is opened by its first request and replaced when its connection ends.
 #[derive(Default)]
-pub(in crate::client) struct CurrentInbox {
+pub(crate) struct CurrentInbox {
     opening: Mutex<Option<Opening>>,
     /// The node that the client is embedded in. A destination there lasts as long as the client's process.
-    pub(in crate::client) home: OnceLock<NodeId>,
+    pub(crate) home: OnceLock<NodeId>,
 }
 
 impl CurrentInbox {
@@ -72,7 +74,7 @@ impl CurrentInbox {
         current.insert(opening.shared()).clone()
     }
 
-    #[cfg(test)]
+    #[cfg(feature = "testing")]
     pub(super) fn waiting(&self) -> usize {
         let Some(Ok(Ok(inbox))) = self.opening.lock().clone().and_then(FutureExt::now_or_never) else { return 0 };
         inbox.state.lock().waiting.len()

@@ -4,17 +4,19 @@
 //! hold up their handler for a timeout.
 
 use crate::{
-    api::{Code, Kind, Message, Refused, ReplyAddress, SendReply},
-    client::{
-        ClientState, RequestError,
+    ClientState, RequestError,
+    connection::{
         cluster::RETRY_BACKOFF,
         pipeline::{Pipeline, ResponseLost},
         pool::{unexpected_response, unreachable_error},
     },
+};
+use bytes::Bytes;
+use highwater_protocol::{
+    api::{Code, Kind, Message, Refused, ReplyAddress, SendReply},
     clock,
     types::NodeId,
 };
-use bytes::Bytes;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -26,7 +28,7 @@ const AVOID_DURATION: Duration = Duration::from_secs(30);
 
 /// The state of a client's replies to each node.
 #[derive(Default)]
-pub(in crate::client) struct ReplyLinks(Mutex<BTreeMap<NodeId, Link>>);
+pub(crate) struct ReplyLinks(Mutex<BTreeMap<NodeId, Link>>);
 
 enum Link {
     /// Replies have a pipeline of their own, so that they never wait for a produce request.

@@ -16,11 +16,11 @@ pub use reply::Reply;
 pub(super) use {inbox::CurrentInbox, links::ReplyLinks};
 
 use super::{Client, Delivery, Record, TIMEOUT_MAX};
-use crate::{
+use futures_util::future::BoxFuture;
+use highwater_protocol::{
     Error, ErrorKind, Result,
     api::{REPLY_ERROR_HEADER, REPLY_ID_HEADER, REPLY_TO_HEADER},
 };
-use futures_util::future::BoxFuture;
 use std::time::Duration;
 
 /// A request that is sent when it is awaited; see [`Client::request`].
@@ -41,18 +41,15 @@ impl Client {
     /// connection to the node that holds it ends. A timeout, or dropping the future, does not withdraw the request.
     ///
     /// ```
-    /// # use {highwater::*, std::time::Duration};
-    /// # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
-    /// # let client = cluster.client().await;
+    /// # use {highwater_client::*, highwater_protocol::{Result, types::*}, std::time::Duration};
+    /// # async fn run(client: Client) -> Result<()> {
     /// # const WORDS: TopicName = TopicName::from_static("words");
     /// # const SHOUT: GroupName = GroupName::from_static("shout");
-    /// # client.admin().ensure_topic(NewTopic::new(WORDS)).await?;
-    /// # client.admin().ensure_queue(NewQueue::new(SHOUT, [WORDS])).await?;
     /// tokio::spawn(client.worker(SHOUT).serve(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
     ///
     /// let reply = client.request(Record::new(WORDS, "hello")).timeout(Duration::from_secs(5)).await?;
     /// assert_eq!(reply.text()?, "HELLO");
-    /// # Ok::<_, Error>(()) }).unwrap();
+    /// # Ok(()) }
     /// ```
     ///
     /// # Errors
@@ -124,10 +121,11 @@ impl IntoFuture for Request {
     }
 }
 
-#[cfg(test)]
+#[cfg(feature = "testing")]
 impl Client {
     /// Returns the number of requests that wait for their replies.
-    pub(crate) fn waiting_requests(&self) -> usize {
+    #[doc(hidden)]
+    pub fn waiting_requests(&self) -> usize {
         self.inner.inbox.waiting()
     }
 }

@@ -1,13 +1,13 @@
 //! A reply, and the requester that it goes to.
 
-use crate::{
+use crate::{Client, ClientState, Delivery, Record};
+use bytes::Bytes;
+use highwater_protocol::{
     Error, ErrorKind, Result,
     api::{REPLY_ERROR_HEADER, REPLY_ID_HEADER, REPLY_TO_HEADER, ReplyAddress},
     batch::{self, RecordHeader},
-    client::{Client, ClientState, Delivery, Record},
     types::TopicName,
 };
-use bytes::Bytes;
 use serde::Serialize;
 use std::fmt::Display;
 

@@ -2,13 +2,11 @@
 
 use super::{Reply, reply::Requester};
 use crate::{
-    ErrorKind, Result,
-    client::{
-        ClientState, Delivery, Failure, Worker,
-        consumer::{Credit, GroupConsumer},
-    },
+    ClientState, Delivery, Failure, Worker,
+    consumer::{Credit, GroupConsumer},
 };
 use futures_util::FutureExt;
+use highwater_protocol::{ErrorKind, Result};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::Arc,

@@ -1,6 +1,6 @@
 //! Consumer groups of the fake cluster in the client's tests. The test decides their assignments.
 
-use crate::{
+use highwater_protocol::{
     api::{
         AssignedPartition, Code, Commit, Committed, Heartbeat, HeartbeatAnswer, Join, Joined, OwnedPartition, Refused,
         Start, StartOffset, Started,
@@ -10,31 +10,31 @@ use crate::{
 use std::collections::BTreeMap;
 
 /// The partitions assigned to each member.
-pub(in crate::client) type Assignments = BTreeMap<MemberId, Vec<(TopicName, TopicPartition)>>;
+pub(crate) type Assignments = BTreeMap<MemberId, Vec<(TopicName, TopicPartition)>>;
 
 /// State of a consumer group.
 #[derive(Default)]
-pub(in crate::client) struct ConsumerGroup {
-    pub(in crate::client) generation: u64,
-    pub(in crate::client) members: Vec<MemberId>,
-    pub(in crate::client) target_assignments: Assignments,
-    pub(in crate::client) owners: BTreeMap<TopicPartition, MemberId>,
+pub(crate) struct ConsumerGroup {
+    pub(crate) generation: u64,
+    pub(crate) members: Vec<MemberId>,
+    pub(crate) target_assignments: Assignments,
+    pub(crate) owners: BTreeMap<TopicPartition, MemberId>,
     granted_generations: BTreeMap<TopicPartition, Generation>,
     last_commit_numbers: BTreeMap<MemberId, u64>,
     /// Whether the coordinator ignores the start offsets that members propose in `Start` requests, and so confirms
     /// none.
-    pub(in crate::client) ignores_start_offsets: bool,
-    pub(in crate::client) committed: BTreeMap<TopicPartition, u64>,
-    pub(in crate::client) delivered: BTreeMap<TopicPartition, u64>,
-    pub(in crate::client) start_position: Option<Position>,
+    pub(crate) ignores_start_offsets: bool,
+    pub(crate) committed: BTreeMap<TopicPartition, u64>,
+    pub(crate) delivered: BTreeMap<TopicPartition, u64>,
+    pub(crate) start_position: Option<Position>,
     /// Default session timeout of the coordinator in milliseconds, for members that set none; absent: 10 s.
-    pub(in crate::client) session_ms: Option<u32>,
+    pub(crate) session_ms: Option<u32>,
     /// Text log of the consumer group's events, which tests assert on.
-    pub(in crate::client) events: Vec<String>,
+    pub(crate) events: Vec<String>,
 }
 
 impl ConsumerGroup {
-    pub(in crate::client) fn assign(&mut self, assignments: Assignments) {
+    pub(crate) fn assign(&mut self, assignments: Assignments) {
         self.generation += 1;
         self.target_assignments = assignments;
     }
@@ -176,7 +176,7 @@ impl ConsumerGroup {
         self.generation += 1;
     }
 
-    pub(in crate::client) fn expire(&mut self, member: &MemberId) {
+    pub(crate) fn expire(&mut self, member: &MemberId) {
         let owned = self
             .owners
             .iter()

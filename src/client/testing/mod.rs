@@ -13,15 +13,14 @@ pub(super) use state::{ClusterState, Fault};
 
 use super::{
     Client,
-    dial::Dialer,
     host::{Host, splitmix64},
-    pool::lock,
 };
-use crate::{
+use crate::connection::{dial::Dialer, pool::lock};
+use futures_util::future::BoxFuture;
+use highwater_protocol::{
     types::{NodeId, TopicName},
     wire::{Connection, MemoryConnection, StreamClosed, memory_connection},
 };
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
 use throttle::{Throttle, ThrottledConnection};

@@ -1,16 +1,16 @@
 //! Server side of the fake cluster in the client's tests: handles the requests on a node's connections.
 
 use super::{FakeCluster, Fault, state::ClusterState};
-use crate::{
+use crate::connection::pool::lock;
+use bytes::Bytes;
+use highwater_protocol::{
     api::{
         Code, Committed, Delivery, Done, Fetch, FetchPartition, Fetched, FetchedPartition, GroupFound, ListedOffsets,
         Message, OffsetResult, Produce, ProducerReady, Refused, Subscribe, Welcome,
     },
-    client::pool::lock,
     types::{NodeId, ProducerId, TopicPartition},
     wire::{Connection, Frame, FrameStream, MemoryConnection},
 };
-use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -77,7 +77,7 @@ fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Mess
             ProducerReady { producer: ProducerId(state.last_producer_id), epoch: 0 }.into()
         }
         Message::ListOffsets(list) => {
-            let resolve = |query: &crate::api::OffsetQuery| {
+            let resolve = |query: &highwater_protocol::api::OffsetQuery| {
                 let topic_partition = TopicPartition { topic: query.topic, partition: query.partition };
                 state.offset_queries.push(query.position);
                 if let Some(rejection) = state.rejection_for(topic_partition, node) {
@@ -115,7 +115,11 @@ fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Mess
     })
 }
 
-async fn handle_heartbeat(cluster: &FakeCluster, node: NodeId, heartbeat: &crate::api::Heartbeat) -> Message {
+async fn handle_heartbeat(
+    cluster: &FakeCluster,
+    node: NodeId,
+    heartbeat: &highwater_protocol::api::Heartbeat,
+) -> Message {
     let deadline = Instant::now() + Duration::from_millis(heartbeat.wait_ms.into());
     let mut changes = cluster.changes.subscribe();
     let mut is_new_request = true;
@@ -162,7 +166,8 @@ async fn handle_produce(
     body: Bytes,
 ) -> Option<(Message, Vec<Bytes>)> {
     let topic_partition = TopicPartition { topic: produce.topic, partition: produce.partition };
-    let sequence = crate::batch::Header::read(&body).map_or(0, |header| header.base_sequence.unsigned_abs());
+    let sequence =
+        highwater_protocol::batch::Header::read(&body).map_or(0, |header| header.base_sequence.unsigned_abs());
     let fault = cluster.with_state(|state| {
         state.produce_requests.push((topic_partition, node, sequence));
         state.faults.pop_front().unwrap_or(Fault::None)
@@ -323,7 +328,7 @@ async fn serve_subscription(cluster: FakeCluster, node: NodeId, mut stream: Fram
                 continue;
             }
 
-            let batch = crate::batch::Batch::parse(batches[0].clone()).unwrap();
+            let batch = highwater_protocol::batch::Batch::parse(batches[0].clone()).unwrap();
             let remaining = batch.header().base_offset.unsigned_abs() + u64::from(batch.count()) - request.offset;
             let count = remaining.min(records);
             if count == 0 || bytes < u64::from(response.bytes) {

@@ -1,14 +1,14 @@
 //! State of the fake cluster: topics, logs and scripted faults.
 
 use super::groups::ConsumerGroup;
-use crate::{
+use bytes::Bytes;
+use highwater_protocol::{
     api::{Code, MetadataAnswer, NodeAddress, PartitionMetadata, Produced, Refused, TopicMetadata},
     batch::{Batch, Compression, patch_offset_and_epoch},
     types::{
         GroupName, NodeId, Position, ProducerId, TopicId, TopicName, TopicPartition, settings::TopicSettings as _,
     },
 };
-use bytes::Bytes;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
@@ -16,7 +16,7 @@ use std::{
 
 /// A fault that affects the next produce request, once.
 #[derive(Clone, Debug)]
-pub(in crate::client) enum Fault {
+pub(crate) enum Fault {
     /// The request is handled normally; this lets a script place a fault on a later request.
     None,
     /// The batch is rejected with this code, and not appended.
@@ -36,64 +36,64 @@ pub(in crate::client) enum Fault {
 }
 
 #[derive(Default)]
-pub(in crate::client) struct ClusterState {
-    pub(in crate::client) nodes: u32,
+pub(crate) struct ClusterState {
+    pub(crate) nodes: u32,
     /// Nodes that the metadata does not list.
-    pub(in crate::client) unlisted: BTreeSet<NodeId>,
-    pub(in crate::client) silent: BTreeSet<NodeId>,
+    pub(crate) unlisted: BTreeSet<NodeId>,
+    pub(crate) silent: BTreeSet<NodeId>,
     /// Whether metadata requests get a response immediately, without waiting for a change.
-    pub(in crate::client) skips_metadata_wait: bool,
-    pub(in crate::client) down: BTreeSet<NodeId>,
+    pub(crate) skips_metadata_wait: bool,
+    pub(crate) down: BTreeSet<NodeId>,
     /// Nodes that have just started, and reject all requests but `Hello`.
-    pub(in crate::client) unready: BTreeSet<NodeId>,
+    pub(crate) unready: BTreeSet<NodeId>,
     /// Nodes that return no node when asked for a consumer group's coordinator.
-    pub(in crate::client) without_coordinator: BTreeSet<NodeId>,
+    pub(crate) without_coordinator: BTreeSet<NodeId>,
     /// Nodes that report another cluster id in their handshake.
-    pub(in crate::client) wrong_cluster_id: BTreeSet<NodeId>,
+    pub(crate) wrong_cluster_id: BTreeSet<NodeId>,
     /// How long it takes to dial a node.
-    pub(in crate::client) dial_delay: Duration,
+    pub(crate) dial_delay: Duration,
     /// Bandwidth of new connections in each direction, in bytes per second; absent: unlimited.
-    pub(in crate::client) bandwidth: Option<u32>,
-    pub(in crate::client) offline: BTreeSet<TopicPartition>,
-    pub(in crate::client) topics: BTreeMap<TopicName, (TopicId, u32)>,
-    pub(in crate::client) settings: BTreeMap<TopicName, Vec<(String, String)>>,
-    pub(in crate::client) partitions: BTreeMap<TopicPartition, Partition>,
-    pub(in crate::client) faults: VecDeque<Fault>,
+    pub(crate) bandwidth: Option<u32>,
+    pub(crate) offline: BTreeSet<TopicPartition>,
+    pub(crate) topics: BTreeMap<TopicName, (TopicId, u32)>,
+    pub(crate) settings: BTreeMap<TopicName, Vec<(String, String)>>,
+    pub(crate) partitions: BTreeMap<TopicPartition, Partition>,
+    pub(crate) faults: VecDeque<Fault>,
     /// Partition, receiving node and base sequence number of each produce request, in the order of arrival.
-    pub(in crate::client) produce_requests: Vec<(TopicPartition, NodeId, u32)>,
+    pub(crate) produce_requests: Vec<(TopicPartition, NodeId, u32)>,
     /// Number of batches that were rejected as too large.
-    pub(in crate::client) oversized_batches: u32,
-    pub(in crate::client) fetches: Vec<(NodeId, Vec<(u32, u64)>)>,
-    pub(in crate::client) fetch_bytes_max: u32,
+    pub(crate) oversized_batches: u32,
+    pub(crate) fetches: Vec<(NodeId, Vec<(u32, u64)>)>,
+    pub(crate) fetch_bytes_max: u32,
     /// Positions that `ListOffsets` requests asked for, in the order of arrival.
-    pub(in crate::client) offset_queries: Vec<Position>,
-    pub(in crate::client) metadata_version: u64,
-    pub(in crate::client) last_producer_id: i64,
-    pub(in crate::client) groups: BTreeMap<GroupName, ConsumerGroup>,
-    pub(in crate::client) coordinator: NodeId,
-    pub(in crate::client) unused_credit_max: u64,
-    pub(in crate::client) subscriptions_total: u32,
+    pub(crate) offset_queries: Vec<Position>,
+    pub(crate) metadata_version: u64,
+    pub(crate) last_producer_id: i64,
+    pub(crate) groups: BTreeMap<GroupName, ConsumerGroup>,
+    pub(crate) coordinator: NodeId,
+    pub(crate) unused_credit_max: u64,
+    pub(crate) subscriptions_total: u32,
     /// Number of push subscriptions that are open now.
-    pub(in crate::client) open_subscriptions: u32,
+    pub(crate) open_subscriptions: u32,
     /// Number of records that push subscriptions have delivered.
-    pub(in crate::client) pushed_records: u64,
+    pub(crate) pushed_records: u64,
     /// Partitions whose leader rejects all requests, each with the error code that it returns.
-    pub(in crate::client) failing_partitions: BTreeMap<TopicPartition, Code>,
+    pub(crate) failing_partitions: BTreeMap<TopicPartition, Code>,
 }
 
 /// Sequence, number of records and base offset of a batch.
 type AppendedBatch = (u32, u32, u64);
 
-pub(in crate::client) struct Partition {
-    pub(in crate::client) leader: NodeId,
-    pub(in crate::client) epoch: u64,
-    pub(in crate::client) log: Vec<(u64, Batch)>,
-    pub(in crate::client) start_offset: u64,
-    pub(in crate::client) end_offset: u64,
+pub(crate) struct Partition {
+    pub(crate) leader: NodeId,
+    pub(crate) epoch: u64,
+    pub(crate) log: Vec<(u64, Batch)>,
+    pub(crate) start_offset: u64,
+    pub(crate) end_offset: u64,
     /// Stale high watermark that a new leader reports in fetch responses, until an offset lookup makes it learn the
     /// real end.
-    pub(in crate::client) stale_high_watermark: Option<u64>,
-    pub(in crate::client) producers: BTreeMap<(ProducerId, u16), VecDeque<AppendedBatch>>,
+    pub(crate) stale_high_watermark: Option<u64>,
+    pub(crate) producers: BTreeMap<(ProducerId, u16), VecDeque<AppendedBatch>>,
 }
 
 impl ClusterState {
@@ -116,7 +116,7 @@ impl ClusterState {
     }
 
     /// Grows a topic to the given number of partitions.
-    pub(in crate::client) fn add_partitions(&mut self, name: &TopicName, partitions: u32) {
+    pub(crate) fn add_partitions(&mut self, name: &TopicName, partitions: u32) {
         let (topic, old_count) = self.topics[name];
         for partition in old_count..partitions {
             let leader = NodeId(partition % self.nodes + 1);
@@ -135,11 +135,11 @@ impl ClusterState {
         self.metadata_version += 1;
     }
 
-    pub(in crate::client) fn topic_partition(&self, topic: &TopicName, partition: u32) -> TopicPartition {
+    pub(crate) fn topic_partition(&self, topic: &TopicName, partition: u32) -> TopicPartition {
         TopicPartition { topic: self.topics[topic].0, partition }
     }
 
-    pub(in crate::client) fn set_leader(&mut self, topic: &TopicName, partition: u32, node: u32) {
+    pub(crate) fn set_leader(&mut self, topic: &TopicName, partition: u32, node: u32) {
         let topic_partition = self.topic_partition(topic, partition);
         self.move_leader(topic_partition, node);
     }
@@ -150,21 +150,21 @@ impl ClusterState {
         partition.epoch += 1;
     }
 
-    pub(in crate::client) fn set_settings(&mut self, topic: &TopicName, settings: &[(&str, &str)]) {
+    pub(crate) fn set_settings(&mut self, topic: &TopicName, settings: &[(&str, &str)]) {
         let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         self.settings.insert(topic.clone(), settings.collect());
         self.metadata_version += 1;
     }
 
     /// Returns the size in bytes and the compression of each batch in a partition's log.
-    pub(in crate::client) fn batches(&self, topic: &TopicName, partition: u32) -> Vec<(usize, Compression)> {
+    pub(crate) fn batches(&self, topic: &TopicName, partition: u32) -> Vec<(usize, Compression)> {
         let log = self.partitions[&self.topic_partition(topic, partition)].log.iter();
         log.map(|(_, batch)| (batch.bytes().len(), batch.header().compression().unwrap())).collect()
     }
 
     /// Appends a batch with these values directly to a partition's log, without a produce request.
-    pub(in crate::client) fn append(&mut self, topic: &TopicName, partition: u32, values: &[&str]) {
-        let mut builder = crate::batch::Builder::default();
+    pub(crate) fn append(&mut self, topic: &TopicName, partition: u32, values: &[&str]) {
+        let mut builder = highwater_protocol::batch::Builder::default();
         for value in values {
             builder.push(1, None, Some(value.as_bytes()), &[]).unwrap();
         }
@@ -173,7 +173,7 @@ impl ClusterState {
     }
 
     /// Returns the values of all records in a partition's log, in order.
-    pub(in crate::client) fn values(&self, topic: &TopicName, partition: u32) -> Vec<String> {
+    pub(crate) fn values(&self, topic: &TopicName, partition: u32) -> Vec<String> {
         let records =
             self.partitions[&self.topic_partition(topic, partition)].log.iter().flat_map(|(_, batch)| batch.records());
         records.map(|r| String::from_utf8(r.unwrap().value.unwrap().to_vec()).unwrap()).collect()

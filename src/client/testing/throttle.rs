@@ -1,11 +1,11 @@
 //! A simulated network path of limited bandwidth, which carries one record batch at a time in each direction. Frames
 //! without records do not wait, since the streams of a real connection are interleaved.
 
-use crate::{
-    client::pool::lock,
-    wire::{AdmissionCheck, Connection, Frame, FrameReceiver, FrameSender, FrameStream, StreamClosed},
-};
+use crate::connection::pool::lock;
 use futures_util::future::BoxFuture;
+use highwater_protocol::wire::{
+    AdmissionCheck, Connection, Frame, FrameReceiver, FrameSender, FrameStream, StreamClosed,
+};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until};

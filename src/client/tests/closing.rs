@@ -1,15 +1,13 @@
 //! Tests of a client that is closed while requests are in flight, or whose background tasks are aborted.
 
 use crate::{
-    client::{
-        Client, ConsumeError, Delivery, Host, LookupError, Record, RequestError, SendError,
-        consumer::Credit,
-        pool::lock,
-        testing::{FakeCluster, TestHost},
-    },
-    types::{NodeId, Position},
+    Client, ConsumeError, Delivery, Host, LookupError, Record, RequestError, SendError,
+    connection::pool::lock,
+    consumer::Credit,
+    testing::{FakeCluster, TestHost},
 };
 use futures_util::{StreamExt as _, future::BoxFuture};
+use highwater_protocol::types::{NodeId, Position};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::{task::AbortHandle, time::timeout};

@@ -1,16 +1,16 @@
 //! Tests of consumers outside of a consumer group, which are assigned their partitions or topics directly.
 
 use crate::{
-    batch::{Compression, RecordHeader},
-    client::{
-        Client, Code, ConsumeError, Consumer, Delivery, Record,
-        consumer::{Notice, OutOfRange},
-        testing::FakeCluster,
-    },
-    types::{Position, TopicName},
+    Client, Code, ConsumeError, Consumer, Delivery, Record,
+    consumer::{Notice, OutOfRange},
+    testing::FakeCluster,
 };
 use bytes::Bytes;
 use futures_util::StreamExt;
+use highwater_protocol::{
+    batch::{Compression, RecordHeader},
+    types::{Position, TopicName},
+};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -152,7 +152,7 @@ async fn consumer_applies_its_out_of_range_policy_when_offset_is_below_log_start
         cluster.with_state(|state| state.append(&topic, 0, &[&n.to_string()]));
     }
 
-    let apply_retention = |state: &mut crate::client::testing::ClusterState| {
+    let apply_retention = |state: &mut crate::testing::ClusterState| {
         let topic_partition = state.topic_partition(&topic, 0);
         let partition = state.partitions.get_mut(&topic_partition).unwrap();
         partition.start_offset = 4;
@@ -337,7 +337,7 @@ async fn consumer_returns_error_instead_of_skipping_batch_with_corrupt_header() 
         let (_, batch) = &mut state.partitions.get_mut(&topic_partition).unwrap().log[0];
         let mut bytes = batch.bytes().to_vec();
         bytes[LAST_OFFSET_DELTA_END - 1] = 0;
-        *batch = crate::batch::Batch::trusted(bytes.into()).unwrap();
+        *batch = highwater_protocol::batch::Batch::trusted(bytes.into()).unwrap();
     });
 
     let client = cluster.client().await;
@@ -358,7 +358,7 @@ async fn consumer_returns_error_instead_of_delivering_corrupt_batch() {
         let (_, batch) = &mut state.partitions.get_mut(&topic_partition).unwrap().log[1];
         let mut bytes = batch.bytes().to_vec();
         *bytes.last_mut().unwrap() ^= 1;
-        *batch = crate::batch::Batch::trusted(bytes.into()).unwrap();
+        *batch = highwater_protocol::batch::Batch::trusted(bytes.into()).unwrap();
     });
 
     let client = cluster.client().await;

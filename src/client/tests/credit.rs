@@ -1,11 +1,9 @@
 //! Tests of a listener's credit (the records and bytes that may be pushed to it and not yet handled): with large
 //! batches, after earlier polls, and across broken connections.
 
-use crate::{
-    client::{Delivery, consumer::Credit, testing::FakeCluster},
-    types::Position,
-};
+use crate::{Delivery, consumer::Credit, testing::FakeCluster};
 use futures_util::future::BoxFuture;
+use highwater_protocol::types::Position;
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 

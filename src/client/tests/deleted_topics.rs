@@ -1,9 +1,7 @@
 //! Tests of consumers and producers whose topic is deleted.
 
-use crate::{
-    client::{Client, ConsumeError, Consumer, Delivery, LookupError, Record, consumer::Credit, testing::FakeCluster},
-    types::{GroupName, Position, TopicName},
-};
+use crate::{Client, ConsumeError, Consumer, Delivery, LookupError, Record, consumer::Credit, testing::FakeCluster};
+use highwater_protocol::types::{GroupName, Position, TopicName};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -1,9 +1,7 @@
 //! Tests of consumers with a filter against nodes that ignore it, as those of older releases do.
 
-use crate::{
-    client::{Client, Delivery, Record, consumer::Credit, testing::FakeCluster},
-    types::{Position, TopicName},
-};
+use crate::{Client, Delivery, Record, consumer::Credit, testing::FakeCluster};
+use highwater_protocol::types::{Position, TopicName};
 use std::time::Duration;
 use tokio::sync::mpsc;
 

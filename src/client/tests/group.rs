@@ -3,13 +3,11 @@
 mod done;
 
 use crate::{
-    client::{
-        Consumer,
-        consumer::Notice,
-        testing::{Assignments, FakeCluster},
-    },
-    types::{GroupName, Position, TopicName},
+    Consumer,
+    consumer::Notice,
+    testing::{Assignments, FakeCluster},
 };
+use highwater_protocol::types::{GroupName, Position, TopicName};
 use std::time::Duration;
 
 const SHORT_WAIT: Duration = Duration::from_millis(500);
@@ -187,7 +185,7 @@ async fn group_consumer_keeps_its_membership_and_offsets_when_coordinator_change
     assign(&cluster, &topic, "member-1: 0");
     poll_exactly(&mut consumer, 1).await;
 
-    cluster.with_state(|state| state.coordinator = crate::types::NodeId(2));
+    cluster.with_state(|state| state.coordinator = highwater_protocol::types::NodeId(2));
     cluster.disconnect(1);
     append_to_partitions(&cluster, &topic, 1, &["b"]);
     assert_eq!(poll_exactly(&mut consumer, 1).await, [(0, 1, false)]);
@@ -317,7 +315,7 @@ async fn records_are_flagged_as_redelivered_when_partition_changes_owner_in_coor
     cluster.silence(1);
     assert_eq!(first.poll(Duration::from_secs(20)).await.unwrap(), []);
     assign(&cluster, &topic, "member-1: 0, member-2: 1");
-    cluster.with_state(|state| state.coordinator = crate::types::NodeId(2));
+    cluster.with_state(|state| state.coordinator = highwater_protocol::types::NodeId(2));
 
     let (first, second) = tokio::join!(first.poll(Duration::from_secs(5)), poll_exactly(&mut second, 3));
     assert_eq!(first.unwrap(), []);
@@ -343,7 +341,7 @@ async fn group_consumer_delivers_each_record_once_despite_frequent_coordinator_c
         // in the next round.
         cluster.with_state(|state| {
             (0..3).for_each(|p| state.set_leader(&topic, p, new));
-            state.coordinator = crate::types::NodeId(new);
+            state.coordinator = highwater_protocol::types::NodeId(new);
         });
         if round % 2 == 0 {
             cluster.silence(old);
@@ -613,7 +611,7 @@ async fn pending_poll_of_group_consumer_fails_when_client_is_closed() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         client.close();
     });
-    assert_eq!(result, Err(crate::client::ConsumeError::Closed));
+    assert_eq!(result, Err(crate::ConsumeError::Closed));
     assert!(consumer.close().await.is_err(), "close should fail: the coordinator was not notified");
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
 }

@@ -2,16 +2,16 @@
 //! client and the fake cluster.
 
 use crate::{
+    Client, Consumer, NewTopic,
+    connection::dial::Dialer,
+    testing::{FakeCluster, TestHost},
+};
+use futures_util::future::BoxFuture;
+use highwater_protocol::{
     api::{Code, Kind, Message, Refused, TopicCreated},
-    client::{
-        Client, Consumer, NewTopic,
-        dial::Dialer,
-        testing::{FakeCluster, TestHost},
-    },
     types::{GroupName, NodeId, Position, TopicId, TopicName},
     wire::{AdmissionCheck, Connection, Frame, FrameReceiver, FrameSender, FrameStream, StreamClosed},
 };
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
@@ -61,7 +61,7 @@ impl Interceptor {
 
     fn hide_leaders(&self, mut frame: Frame) -> Frame {
         if let Message::MetadataAnswer(metadata) = &mut frame.message
-            && self.leaders_unknown_until.lock().is_some_and(|until| crate::clock::now() < until)
+            && self.leaders_unknown_until.lock().is_some_and(|until| highwater_protocol::clock::now() < until)
         {
             metadata.topics.iter_mut().flat_map(|topic| &mut topic.partitions).for_each(|it| it.leader = None);
         }
@@ -255,7 +255,8 @@ async fn description_of_a_new_topic_waits_for_nodes_that_do_not_know_its_leaders
     let interceptor = Interceptor::default();
     let client = interceptor.client(&cluster).await;
     let hide_leaders_for = |seconds| {
-        *interceptor.leaders_unknown_until.lock() = Some(crate::clock::now() + Duration::from_secs(seconds));
+        *interceptor.leaders_unknown_until.lock() =
+            Some(highwater_protocol::clock::now() + Duration::from_secs(seconds));
     };
     let (old, new) = (cluster.create_topic("old", 1), cluster.create_topic("new", 1));
     let has_leader = async |name| client.admin().describe_topic(name).await.unwrap().partitions[0].leader.is_some();

@@ -2,13 +2,11 @@
 //! records and bytes that are sent and not handled yet.
 
 use crate::{
-    client::{
-        Code, ConsumeError, Delivery,
-        consumer::{Credit, Listening, OutOfRange, fallible},
-        testing::FakeCluster,
-    },
-    types::Position,
+    Code, ConsumeError, Delivery,
+    consumer::{Credit, Listening, OutOfRange, fallible},
+    testing::FakeCluster,
 };
+use highwater_protocol::types::Position;
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 
@@ -153,7 +151,7 @@ async fn assert_listener_commits_and_leaves(stop: impl AsyncFnOnce(Listening)) {
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.append(&topic, 0, &["a", "b", "c"]));
     let client = cluster.client().await;
-    let group: crate::types::GroupName = "g".parse().unwrap();
+    let group: highwater_protocol::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
 
@@ -210,7 +208,12 @@ async fn stopping_a_failed_push_listener_returns_the_error_that_made_it_fail() {
     assert_eq!(listening.stop().await, Err(error));
 }
 
-fn set_partition_error(cluster: &FakeCluster, topic: &crate::types::TopicName, partition: u32, code: Option<Code>) {
+fn set_partition_error(
+    cluster: &FakeCluster,
+    topic: &highwater_protocol::types::TopicName,
+    partition: u32,
+    code: Option<Code>,
+) {
     cluster.with_state(|state| {
         let topic_partition = state.topic_partition(topic, partition);
         match code {
@@ -264,7 +267,7 @@ async fn push_listener_commits_offsets_and_leaves_group_after_fatal_error() {
     let topic = cluster.create_topic("t", 2);
     cluster.with_state(|state| (0..2).for_each(|p| state.append(&topic, p, &["a"])));
     let client = cluster.client().await;
-    let group: crate::types::GroupName = "g".parse().unwrap();
+    let group: highwater_protocol::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest).auto_commit(Some(Duration::from_secs(3_600)));
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
 
@@ -304,15 +307,12 @@ async fn consumer_leaves_group_without_committing_the_record_on_which_its_callba
     assert_listener_stops_before_second_record(handle, Duration::from_millis(100)).await;
 }
 
-async fn assert_listener_stops_before_second_record(
-    listener: impl crate::client::consumer::Listener,
-    leave_delay: Duration,
-) {
+async fn assert_listener_stops_before_second_record(listener: impl crate::consumer::Listener, leave_delay: Duration) {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.append(&topic, 0, &["a", "b", "c"]));
     let client = cluster.client().await;
-    let group: crate::types::GroupName = "g".parse().unwrap();
+    let group: highwater_protocol::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
 

@@ -1,9 +1,7 @@
 //! Tests of clients while nodes join and leave the cluster.
 
-use crate::{
-    client::{Record, testing::FakeCluster},
-    types::NodeId,
-};
+use crate::{Record, testing::FakeCluster};
+use highwater_protocol::types::NodeId;
 
 fn remove_node(cluster: &FakeCluster, node: u32) {
     cluster.with_state(|state| {

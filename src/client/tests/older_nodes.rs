@@ -1,9 +1,7 @@
 //! Tests of requests that the nodes of an older release do not know.
 
-use crate::{
-    client::{ClusterChange, ClusterStatus, Code, NodeStatus, testing::FakeCluster},
-    types::NodeId,
-};
+use crate::{ClusterChange, ClusterStatus, Code, NodeStatus, testing::FakeCluster};
+use highwater_protocol::types::NodeId;
 
 #[tokio::test(start_paused = true)]
 async fn change_is_not_sent_to_a_node_of_an_older_release() {

@@ -1,15 +1,15 @@
 //! Tests that each produced record is acknowledged or fails in time, and that no failure goes unreported.
 
 use crate::{
-    api::Code,
-    batch::Compression,
-    client::{
-        Client, ProduceError, Record, SendError,
-        testing::{FakeCluster, Fault},
-    },
-    types::{Position, TopicName},
+    Client, ProduceError, Record, SendError,
+    testing::{FakeCluster, Fault},
 };
 use bytes::Bytes;
+use highwater_protocol::{
+    api::Code,
+    batch::Compression,
+    types::{Position, TopicName},
+};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, timeout};
 
@@ -258,7 +258,7 @@ async fn null_and_empty_record_fields_stay_distinct_from_producer_to_consumer() 
     for key in &fields {
         for value in &fields {
             let mut record = Record::new(topic.clone(), "").header("empty", "");
-            record.headers.push(crate::batch::RecordHeader { name: "null".into(), value: None });
+            record.headers.push(highwater_protocol::batch::RecordHeader { name: "null".into(), value: None });
             (record.key, record.value) = (key.clone(), value.clone());
             producer.send(record.clone()).await.unwrap().await.unwrap();
             sent.push((record.key, record.value, record.headers));
@@ -301,10 +301,9 @@ async fn consumer_reads_partition_whose_batches_use_different_compression_codecs
     assert_eq!(received, values);
 }
 
-#[cfg(feature = "node-core")]
 mod publisher {
     use super::*;
-    use crate::embed::{Publish, Publisher};
+    use crate::actors::{Publish, Publisher};
     use actix::Actor as _;
     use tokio::task::LocalSet;
 

@@ -1,8 +1,8 @@
 //! Tests of typed values, times and trace context in records.
 
-use crate::{
+use crate::{CONTENT_TYPE_HEADER, Delivery, Record, TraceContext, testing::FakeCluster};
+use highwater_protocol::{
     ErrorKind,
-    client::{CONTENT_TYPE_HEADER, Delivery, Record, TraceContext, testing::FakeCluster},
     types::{Position, TopicName},
 };
 use serde::{Deserialize, Serialize, de::IgnoredAny};

@@ -1,16 +1,11 @@
 //! Tests of a producer's ordering, retries and limits.
 
 use crate::{
-    advice::Advice as _,
-    api::Code,
-    batch::Compression,
-    client::{
-        Client, ProduceError, Record, SendError,
-        producer::{Producer, Receipt},
-        testing::{FakeCluster, Fault},
-    },
-    types::TopicName,
+    Client, ProduceError, Record, SendError,
+    producer::{Producer, Receipt},
+    testing::{FakeCluster, Fault},
 };
+use highwater_protocol::{advice::Advice as _, api::Code, batch::Compression, types::TopicName};
 use highwater_raft::clock::advance_on_read;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -173,7 +168,7 @@ async fn producer_writes_records_once_and_in_order_when_retrying_after_disconnec
 async fn producer_writes_records_once_and_in_order_under_random_faults() {
     for seed in 0..60u64 {
         let mut random = seed;
-        let mut next = |n: u64| crate::client::host::splitmix64(&mut random) % n;
+        let mut next = |n: u64| crate::host::splitmix64(&mut random) % n;
         let faults: Vec<_> = (0..30)
             .map(|_| match next(12) {
                 0 => Fault::Disconnect,
@@ -416,7 +411,7 @@ async fn producer_continues_with_new_epoch_after_broker_forgets_its_producer_id(
     let producer_epochs = cluster.with_state(|state| {
         state.partitions.values().flat_map(|partition| partition.producers.keys().copied()).collect::<Vec<_>>()
     });
-    assert_eq!(producer_epochs, [(crate::types::ProducerId(101), 1)]);
+    assert_eq!(producer_epochs, [(highwater_protocol::types::ProducerId(101), 1)]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,12 +1,12 @@
 //! Tests of a client's choice of nodes, its timeouts, and the responses it accepts.
 
 use crate::{
+    Client, LookupError, Record, RequestError,
+    connection::cluster::{RequestTarget, Route},
+    testing::{FakeCluster, Fault, TestHost},
+};
+use highwater_protocol::{
     api::{Code, FindGroup, InitProducer, Message, Refused},
-    client::{
-        Client, LookupError, Record, RequestError,
-        cluster::{RequestTarget, Route},
-        testing::{FakeCluster, Fault, TestHost},
-    },
     types::{NodeId, Position, TopicName, TopicPartition},
 };
 use std::{sync::Arc, time::Duration};

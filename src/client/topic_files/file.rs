@@ -1,7 +1,7 @@
 //! Reads a topics file, and reports every problem that needs no cluster with its line and key.
 
 use super::toml_key;
-use crate::{
+use highwater_protocol::{
     Error, ErrorKind,
     advice::Advice as _,
     filter::Filter,
@@ -66,7 +66,7 @@ impl Problems {
     }
 
     /// Fails with all problems, in the order of their lines, if there are any.
-    pub(super) fn check(mut self, file: &str) -> crate::Result<()> {
+    pub(super) fn check(mut self, file: &str) -> highwater_protocol::Result<()> {
         self.0.sort_by_key(|(place, _)| place.line);
         let describe = |(Place { line, key }, message): &(Place, String)| match key.is_empty() {
             true => format!("\n{file}:{line}: {message}"),
@@ -89,7 +89,7 @@ impl TopicsFile {
     ///
     /// # Errors
     /// [`ErrorKind::Io`], or those of [`parse`](Self::parse).
-    pub fn read(path: impl AsRef<Path>) -> crate::Result<Self> {
+    pub fn read(path: impl AsRef<Path>) -> highwater_protocol::Result<Self> {
         let name = path.as_ref().display().to_string();
         let unreadable = |error| Error::new(ErrorKind::Io, format!("failed to read {name}")).with_source(error);
         Self::parse(&std::fs::read(&path).map_err(unreadable)?, &name)
@@ -99,7 +99,7 @@ impl TopicsFile {
     ///
     /// # Errors
     /// [`ErrorKind::Invalid`], with the line and key of every problem.
-    pub fn parse(bytes: &[u8], name: &str) -> crate::Result<Self> {
+    pub fn parse(bytes: &[u8], name: &str) -> highwater_protocol::Result<Self> {
         let text = decode_text(bytes).map_err(|(line, message)| match line {
             Some(line) => invalid(format!("{name}:{line}: {message}")),
             None => invalid(format!("{name}: {message}")),

@@ -2,6 +2,7 @@
 //! `highwater cluster apply`. Needs the Cargo feature `topic-files`, which the default features include.
 //!
 //! ```
+//! # mod highwater { pub use {highwater_client::{self as client, *}, highwater_protocol::Result}; }
 //! use highwater::{Admin, client::topic_files::TopicsFile};
 //!
 //! async fn deploy(admin: &Admin) -> highwater::Result<()> {
@@ -16,14 +17,12 @@
 mod file;
 mod order;
 mod plan;
-#[cfg(test)]
-mod tests;
 
 pub use file::TopicsFile;
 pub use plan::{Action, Difference, Plan};
 
 use super::{Admin, TopicMetadata};
-use crate::types::{
+use highwater_protocol::types::{
     QueueConfig, TopicName,
     queue_options::split_queue,
     settings::{TopicSettings as _, queue_group},
@@ -40,7 +39,7 @@ impl Admin {
     ///
     /// # Errors
     /// Fails if no node responds.
-    pub async fn export_topics(&self) -> crate::Result<Export> {
+    pub async fn export_topics(&self) -> highwater_protocol::Result<Export> {
         let mut export = Export { topics: BTreeMap::new(), being_restored: Vec::new() };
         for topic in self.topics().await? {
             let definition = Definition::from(&topic);
@@ -55,10 +54,10 @@ impl Admin {
     /// Compares a file with the cluster, and has the cluster check each change without making it.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid), with lines and keys, if the cluster would reject anything but
-    /// a new number of partitions or replicas for an existing topic. Those appear as [`Action::Refuse`], and do not
-    /// stop the other changes.
-    pub async fn plan_topics(&self, file: &TopicsFile) -> crate::Result<Plan> {
+    /// [`ErrorKind::Invalid`](highwater_protocol::ErrorKind::Invalid), with lines and keys, if the cluster would reject
+    /// anything but a new number of partitions or replicas for an existing topic. Those appear as [`Action::Refuse`],
+    /// and do not stop the other changes.
+    pub async fn plan_topics(&self, file: &TopicsFile) -> highwater_protocol::Result<Plan> {
         Plan::new(self, file).await
     }
 
@@ -67,7 +66,7 @@ impl Admin {
     /// # Errors
     /// Fails at the first change that the cluster rejects or does not confirm. Earlier changes remain, as they do when
     /// the future is dropped: plan again to make the rest.
-    pub async fn apply_topics(&self, plan: &Plan) -> crate::Result<()> {
+    pub async fn apply_topics(&self, plan: &Plan) -> highwater_protocol::Result<()> {
         plan.apply(self).await
     }
 }

@@ -6,9 +6,9 @@ use super::{
     order::{DeadLetterGraph, target_of},
     toml_key,
 };
-use crate::{
+use crate::{Admin, AdminError, ClusterChange, NewTopic};
+use highwater_protocol::{
     Error,
-    client::{Admin, AdminError, ClusterChange, NewTopic},
     types::{
         QueueConfig, TopicName,
         queue_options::{join_queue, split_queue},
@@ -82,7 +82,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub(super) async fn new(admin: &Admin, file: &TopicsFile) -> crate::Result<Self> {
+    pub(super) async fn new(admin: &Admin, file: &TopicsFile) -> highwater_protocol::Result<Self> {
         let mut current = BTreeMap::new();
         let topics = admin.topics().await?;
         current.extend(topics.iter().map(|topic| (topic.name.to_string(), Definition::from(topic))));
@@ -114,7 +114,7 @@ impl Plan {
         self.steps.iter().any(|step| !step.is_new && step.replication_factor > 0)
     }
 
-    pub(super) async fn apply(&self, admin: &Admin) -> crate::Result<()> {
+    pub(super) async fn apply(&self, admin: &Admin) -> highwater_protocol::Result<()> {
         for step in &self.steps {
             step.apply(admin).await.map_err(Error::from).map_err(|error| {
                 let message = format!("stopped at topic {}, and earlier changes remain", step.name);
@@ -251,7 +251,12 @@ impl Step {
     }
 
     /// Has the cluster check the step. Fails only if the cluster gives no verdict.
-    async fn validate(&mut self, admin: &Admin, topic: &FileTopic, problems: &mut Problems) -> crate::Result<()> {
+    async fn validate(
+        &mut self,
+        admin: &Admin,
+        topic: &FileTopic,
+        problems: &mut Problems,
+    ) -> highwater_protocol::Result<()> {
         if self.is_new || !self.settings.is_empty() {
             let rejection = self.check_settings(admin, &self.settings).await?;
             for (place, message) in self.locate(admin, topic, rejection).await? {
@@ -278,7 +283,11 @@ impl Step {
     }
 
     /// Returns why the cluster would reject the topic with these settings.
-    async fn check_settings(&self, admin: &Admin, settings: &[Entry<String>]) -> crate::Result<Option<String>> {
+    async fn check_settings(
+        &self,
+        admin: &Admin,
+        settings: &[Entry<String>],
+    ) -> highwater_protocol::Result<Option<String>> {
         let settings = name_value_pairs(settings);
         verdict(match self.is_new {
             true => admin.validate_creation(&self.name, self.partitions, self.replication_factor, settings).await,
@@ -292,7 +301,7 @@ impl Step {
         admin: &Admin,
         topic: &FileTopic,
         rejection: Option<String>,
-    ) -> crate::Result<Vec<(Place, String)>> {
+    ) -> highwater_protocol::Result<Vec<(Place, String)>> {
         let Some(rejection) = rejection else { return Ok(Vec::new()) };
         if let Some(rejection) = self.check_settings(admin, &[]).await? {
             // Either the topic as such, its replication factor, or else its number of partitions.
@@ -351,8 +360,8 @@ fn is_default(option: &str, value: Option<&str>) -> bool {
 }
 
 /// Separates the cluster's rejection of a change from a failure to get its verdict.
-fn verdict(result: Result<(), AdminError>) -> crate::Result<Option<String>> {
-    use crate::client::Code;
+fn verdict(result: Result<(), AdminError>) -> highwater_protocol::Result<Option<String>> {
+    use crate::Code;
     let is_verdict = |code: Code| !code.is_retriable() && !matches!(code, Code::Denied | Code::Unsupported);
     match result {
         Ok(()) => Ok(None),

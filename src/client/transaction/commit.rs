@@ -9,19 +9,19 @@
 
 use super::{Transaction, session::timed_out_error};
 use crate::{
-    Error, ErrorKind, Result,
-    api::{ErrorCode, Message, Settle, SettleInTransaction, SettlePartition, SettleResult, Verdict},
-    client::{
-        Admin, ClientState, Failure, Job, RequestError, WorkError,
-        backup::Leader,
-        consumer::StagedOffsets,
-        pool::unexpected_response,
-        shutdown::{Component, Phase},
-        worker::VERDICTS_PER_REQUEST_MAX,
-    },
-    types::{TransactionOutcome, TransactionalProducer},
+    Admin, ClientState, Failure, Job, RequestError, WorkError,
+    backup::Leader,
+    connection::pool::unexpected_response,
+    consumer::StagedOffsets,
+    shutdown::{Component, Phase},
+    worker::VERDICTS_PER_REQUEST_MAX,
 };
 use futures_util::future::{BoxFuture, join_all};
+use highwater_protocol::{
+    Error, ErrorKind, Result,
+    api::{ErrorCode, Message, Settle, SettleInTransaction, SettlePartition, SettleResult, Verdict},
+    types::{TransactionOutcome, TransactionalProducer},
+};
 use highwater_util::Bug;
 use std::{pin::pin, sync::Arc};
 use tokio::{
@@ -32,7 +32,7 @@ use tokio::{
 /// Maximum number of partitions that a transaction writes records to at a time.
 pub(super) const REQUESTS_AT_ONCE: usize = 32;
 
-/// A commit that [`Client::shutdown`](crate::client::Client::shutdown) waits for. The channel closes with its result.
+/// A commit that [`Client::shutdown`](crate::Client::shutdown) waits for. The channel closes with its result.
 struct RunningCommit(watch::Sender<()>);
 
 impl Component for RunningCommit {

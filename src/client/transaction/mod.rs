@@ -22,12 +22,12 @@ use super::{
     Client, ClientState, Failure, Job, Record, TraceContext,
     consumer::{Batch, StagedOffsets},
 };
-use crate::{
+use futures_util::future::try_join3;
+use highwater_protocol::{
     Result,
     api::{ErrorCode, Verdict},
     limits,
 };
-use futures_util::future::try_join3;
 use highwater_util::Bug;
 use output::Output;
 use session::Session;
@@ -55,7 +55,7 @@ impl Client {
 /// Records to send, jobs to settle and consumed records to commit, all or none. Created by [`Client::transaction`].
 ///
 /// ```no_run
-/// # use highwater::*;
+/// # use {highwater_client::*, highwater_protocol::{Result, types::*}};
 /// # async fn run(client: Client, job: Job, invoices: TopicName) -> Result<()> {
 /// let mut transaction = client.transaction();
 /// transaction.send(Record::new(invoices, "2 apples, 1.20")).await?;
@@ -103,7 +103,8 @@ impl Transaction {
     }
 
     /// Appends the records so far to their partitions, which opens the transaction there.
-    pub(crate) async fn write_records(&mut self) -> Result<()> {
+    #[doc(hidden)]
+    pub async fn write_records(&mut self) -> Result<()> {
         if self.output.is_empty() {
             return Ok(());
         }
@@ -148,8 +149,8 @@ impl Transaction {
     }
 
     /// Like [`done`](Self::done), with any verdict.
-    #[cfg(feature = "amqp")]
-    pub(crate) fn settle(&mut self, job: Job, verdict: Verdict) {
+    #[doc(hidden)]
+    pub fn settle(&mut self, job: Job, verdict: Verdict) {
         self.jobs.push((job, verdict.truncate_reason()));
     }
 
@@ -167,10 +168,10 @@ impl Transaction {
     /// Once polled, the future may be dropped: the commit continues in the background.
     ///
     /// # Errors
-    /// Unless [`Error::maybe_done`](crate::Error::maybe_done), the transaction has no effect. Its consumed records and
-    /// its jobs are delivered again; the jobs use up an attempt only if the cluster has rejected a record.
-    /// - [`ErrorKind::Lost`](crate::ErrorKind::Lost) if a job's lease or a consumed partition was lost.
-    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if an earlier consumed record is not done.
+    /// Unless [`Error::maybe_done`](highwater_protocol::Error::maybe_done), the transaction has no effect. Its consumed
+    /// records and its jobs are delivered again; the jobs use up an attempt only if the cluster has rejected a record.
+    /// - [`ErrorKind::Lost`](highwater_protocol::ErrorKind::Lost) if a job's lease or a consumed partition was lost.
+    /// - [`ErrorKind::Conflict`](highwater_protocol::ErrorKind::Conflict) if an earlier consumed record is not done.
     /// - `maybe_done` if the outcome is still unknown after the [timeout](Self::timeout). The effects remain atomic,
     ///   and jobs and consumed records are delivered again only if the transaction was aborted.
     pub async fn commit(self) -> Result<()> {

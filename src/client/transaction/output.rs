@@ -5,21 +5,23 @@
 
 use super::commit::REQUESTS_AT_ONCE;
 use crate::{
-    Result,
-    api::{Code, EnlistPartitions, ErrorCode, Message, Produce, Refused},
-    batch::{Batch, Builder, Producer, partition_of_key},
-    client::{
-        Admin, ClientState, Record, RequestError, SendError, Topic,
-        backup::Leader,
+    Admin, ClientState, Record, RequestError, SendError, Topic,
+    backup::Leader,
+    connection::{
         pipeline::ResponseLost,
         pool::{NodeConnection, unexpected_response, unreachable_error},
-        producer::{RESPONSE_TIMEOUT_MARGIN, batch_bytes_max, topic_compression},
     },
-    limits,
-    types::{AckLevel, TopicPartition, TransactionalProducer},
+    producer::{RESPONSE_TIMEOUT_MARGIN, batch_bytes_max, topic_compression},
 };
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use highwater_protocol::{
+    Result,
+    api::{Code, EnlistPartitions, ErrorCode, Message, Produce, Refused},
+    batch::{Batch, Builder, Producer, partition_of_key},
+    limits,
+    types::{AckLevel, TopicPartition, TransactionalProducer},
+};
 use highwater_util::Bug;
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,10 +1,10 @@
 //! Sessions: transactional ids that the client has generated. A session runs one transaction at a time, and then waits
 //! for the next, so a client has about as many as it has concurrent commits.
 
-use crate::{
+use crate::{ClientState, RequestError, connection::pool::unexpected_response, consumer::is_transient};
+use highwater_protocol::{
     Error, ErrorKind, Result,
     api::{EndTransaction, InitTransactions, Message, TransactionEnded},
-    client::{ClientState, RequestError, consumer::is_transient, pool::unexpected_response},
     clock,
     types::{TransactionOutcome, TransactionalId, TransactionalProducer},
 };
@@ -21,7 +21,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 
 /// A client's sessions without a transaction, the longest idle first.
 #[derive(Default)]
-pub(in crate::client) struct IdleSessions(Mutex<VecDeque<IdleSession>>);
+pub(crate) struct IdleSessions(Mutex<VecDeque<IdleSession>>);
 
 struct IdleSession {
     producer: TransactionalProducer,
@@ -129,12 +129,14 @@ impl Drop for Session {
     }
 }
 
-#[cfg(test)]
-impl crate::client::Client {
+#[cfg(feature = "testing")]
+impl crate::Client {
     /// Gives the idle sessions an id that no coordinator knows.
-    pub(crate) fn invalidate_idle_sessions(&self) {
+    #[doc(hidden)]
+    pub fn invalidate_idle_sessions(&self) {
         let id = format!("{}forgotten", TransactionalId::GENERATED_PREFIX);
-        self.inner.idle_sessions.0.lock().iter_mut().for_each(|idle| idle.producer.id = id.parse().unwrap());
+        let id: TransactionalId = id.parse().expect("the id is valid");
+        self.inner.idle_sessions.0.lock().iter_mut().for_each(|idle| idle.producer.id = id.clone());
     }
 }
 

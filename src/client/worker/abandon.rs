@@ -5,14 +5,14 @@
 //! which needs no credit, and which names only the partitions from which that request produced no jobs.
 
 use super::{WorkerState, grant::partition_of, settler::is_transient};
-use crate::{
+use crate::{RequestError, connection::cluster::Route};
+use futures_util::future::join_all;
+use highwater_protocol::{
     api::{Acquire, AcquireOptions, Code, Message},
-    client::{RequestError, cluster::Route},
     clock,
     types::{NodeId, TopicPartition},
     wire::Frame,
 };
-use futures_util::future::join_all;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::Semaphore;
 

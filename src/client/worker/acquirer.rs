@@ -12,15 +12,18 @@ use super::{
     settler::Settlement,
 };
 use crate::{
-    api::{Acquire, AcquireOptions, Code, Message},
-    client::{LookupError, RequestError, cluster::Route, login::login_rejection, pool::unexpected_response},
-    clock,
-    types::{NodeId, TopicPartition, settings::TopicSettings as _},
-    wire::Frame,
+    LookupError, RequestError,
+    connection::{cluster::Route, login::login_rejection, pool::unexpected_response},
 };
 use futures_util::{
     future::{BoxFuture, FutureExt as _},
     stream::{FuturesUnordered, StreamExt},
+};
+use highwater_protocol::{
+    api::{Acquire, AcquireOptions, Code, Message},
+    clock,
+    types::{NodeId, TopicPartition, settings::TopicSettings as _},
+    wire::Frame,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{

@@ -1,7 +1,7 @@
 //! Stops a worker when its client shuts down.
 
 use super::{Job, WorkError};
-use crate::client::shutdown::Component;
+use crate::shutdown::Component;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
@@ -17,7 +17,7 @@ pub(super) struct Closer {
 }
 
 impl Component for Closer {
-    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, crate::Result<()>> {
+    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         if let Some(waiting) = self.waiting.upgrade() {
             let mut waiting = waiting.lock();
             waiting.close();

@@ -4,9 +4,9 @@ use super::{
     Failure, Job, WorkError,
     settler::{Settlement, Settler},
 };
-use crate::{
+use crate::{Client, LookupError};
+use highwater_protocol::{
     api::{Lease, Verdict},
-    client::{Client, LookupError},
     types::{GroupName, TopicId, TopicName, TopicPartition},
 };
 use serde::{Deserialize, Serialize};

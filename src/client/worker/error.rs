@@ -3,13 +3,11 @@
 //! A worker leases records from a work queue, and each leased record is a job. The job's verdict (done, failed or
 //! returned) is sent to the partition's leader.
 
-use crate::{
+use crate::{AdminError, ConsumeError, LookupError, RequestError};
+use highwater_protocol::{
     advice::{Advice, Reaction},
     api::{Code, ErrorCode, Refused, Verdict},
-    client::{
-        AdminError, ConsumeError, LookupError, RequestError,
-        error::{advice_for_code, reaction_for_code},
-    },
+    error::{advice_for_code, reaction_for_code},
     types::{GroupName, TopicName},
 };
 use std::{any::Any, error::Error, fmt, time::Duration};
@@ -69,7 +67,7 @@ pub enum WorkError {
 
 impl WorkError {
     /// Converts the error of an administrative request.
-    pub(in crate::client) fn from_admin_error(error: AdminError) -> Self {
+    pub(crate) fn from_admin_error(error: AdminError) -> Self {
         match error {
             AdminError::Lookup(error) => Self::Lookup(error),
             AdminError::Request(error) => Self::Request(error),
@@ -182,7 +180,7 @@ impl Failure {
     }
 
     /// Converts the failure to a verdict that the record's leader understands.
-    pub(in crate::client) fn into_verdict(self, supports_interrupt: bool) -> Verdict {
+    pub(crate) fn into_verdict(self, supports_interrupt: bool) -> Verdict {
         let Self { reason, kind, delay } = self;
         let delay_ms = delay.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
         match kind {

@@ -7,15 +7,15 @@ use super::{
     renewer::renew_interval,
     settler::{SETTLE_TIMEOUT_MIN, Settlement},
 };
-use crate::{
+use crate::{Delivery, connection::cluster::Route};
+use bytes::Bytes;
+use highwater_protocol::{
     api::{AcquiredPartition, Code, Lease, Message, Refused, Verdict},
     batch::{self, Record},
-    client::{Delivery, cluster::Route},
     clock,
     types::{TopicName, TopicPartition},
     wire::Frame,
 };
-use bytes::Bytes;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 
@@ -237,10 +237,10 @@ pub(super) fn to_delivery(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
+    use crate::{Worker, testing::FakeCluster};
+    use highwater_protocol::{
         api::{Acquired, Suspect},
         batch::Compression,
-        client::{Worker, testing::FakeCluster},
         types::NodeId,
     };
 

@@ -1,9 +1,9 @@
 //! The leases of a worker's jobs that have no verdict yet. Removing a lease from the table tells its job that the lease
 //! is lost.
 
-use crate::{
+use crate::connection::cluster::Route;
+use highwater_protocol::{
     api::{Lease, RenewPartition},
-    client::cluster::Route,
     limits,
     types::TopicPartition,
 };
@@ -191,7 +191,7 @@ impl HeldLeases {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{NodeId, TopicId};
+    use highwater_protocol::types::{NodeId, TopicId};
 
     #[test]
     fn renewals_of_one_partition_are_split_at_the_limit_of_a_request() {

@@ -8,7 +8,7 @@
 //! delivery, so that a poisonous record runs alone in the end even among long jobs.
 
 use super::{Job, WorkError, WorkerState};
-use crate::{api::Lease, types::TopicPartition};
+use highwater_protocol::{api::Lease, types::TopicPartition};
 use std::time::Duration;
 use tokio::{sync::mpsc, time::timeout};
 

@@ -4,13 +4,13 @@
 //! to send that verdict. The worker's credit is the number of records and bytes that it may hold at a time.
 
 use super::{Failure, WorkError, WorkerState, credit::CreditPermit, settler::Settlement};
-use crate::{
+use crate::Delivery;
+use futures_util::Stream;
+use highwater_protocol::{
     api::{Lease, Verdict},
-    client::Delivery,
     clock,
     types::{GroupName, TopicPartition},
 };
-use futures_util::Stream;
 use std::{
     fmt,
     pin::Pin,
@@ -96,16 +96,16 @@ impl Job {
     }
 
     /// Returns the job's queue and partition.
-    pub(in crate::client) fn queue(&self) -> (&GroupName, TopicPartition) {
+    pub(crate) fn queue(&self) -> (&GroupName, TopicPartition) {
         (&self.lease.shared.group, self.lease.partition)
     }
 
-    pub(in crate::client) fn lease(&self) -> Lease {
+    pub(crate) fn lease(&self) -> Lease {
         self.lease.lease
     }
 
     /// Ends the job without a verdict, and stops renewing its lease.
-    pub(in crate::client) fn forget(mut self) {
+    pub(crate) fn forget(mut self) {
         self.lease.shared.leases.remove(self.lease.partition, &self.lease.lease);
         self.lease.credit = None;
     }
@@ -116,7 +116,7 @@ impl Job {
 }
 
 /// A job's lease on its record.
-pub(super) struct JobLease {
+pub(crate) struct JobLease {
     pub(super) shared: Arc<WorkerState>,
     pub(super) partition: TopicPartition,
     pub(super) lease: Lease,

@@ -10,13 +10,16 @@ use super::{
     settler::is_transient,
 };
 use crate::{
+    RequestError, Topic,
+    connection::{cluster::Route, pool::unexpected_response},
+};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use highwater_protocol::{
     api::{Acquire, AcquireOptions, Code, Message},
-    client::{RequestError, Topic, cluster::Route, pool::unexpected_response},
     clock,
     types::{GroupName, NodeId, TopicPartition},
     wire::Frame,
 };
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
@@ -26,17 +29,23 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// A request for records.
-pub(crate) struct LeaseQuery {
-    pub(crate) group: GroupName,
-    pub(crate) topics: Vec<Arc<Topic>>,
+#[expect(missing_debug_implementations, reason = "public only for the other crates")]
+#[doc(hidden)]
+pub struct LeaseQuery {
+    /// The group whose queues are read.
+    pub group: GroupName,
+    /// The topics to lease from.
+    pub topics: Vec<Arc<Topic>>,
     /// The only partition of each topic to lease from; absent: all.
-    pub(crate) partition: Option<u32>,
-    pub(crate) records_max: u32,
-    pub(crate) bytes_max: u32,
+    pub partition: Option<u32>,
+    /// The most records to lease.
+    pub records_max: u32,
+    /// Size limit of the records, in bytes.
+    pub bytes_max: u32,
     /// Longest wait for the first record.
-    pub(crate) wait: Duration,
+    pub wait: Duration,
     /// The worker's name, its filter and the length of the leases.
-    pub(crate) options: AcquireOptions,
+    pub options: AcquireOptions,
 }
 
 /// The partitions that one node leads.
@@ -67,7 +76,8 @@ impl Leasing {
                 is_complete = false;
                 continue;
             };
-            let has_room = |routes: &[_]| routes.len() < crate::limits::PARTITIONS_PER_SESSION_MAX as usize;
+            let has_room =
+                |routes: &[_]| routes.len() < highwater_protocol::limits::PARTITIONS_PER_SESSION_MAX as usize;
             match shards.iter_mut().find(|(node, routes)| *node == route.node && has_room(routes)) {
                 Some((_, routes)) => routes.push((partition, route)),
                 None => shards.push((route.node, vec![(partition, route)])),

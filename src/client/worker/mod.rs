@@ -28,38 +28,35 @@ mod grant;
 mod held;
 mod isolation;
 mod job;
-#[cfg(any(feature = "rocketmq", feature = "amqp", feature = "console"))]
 mod leasing;
-#[cfg(feature = "amqp")]
 mod push;
 mod renewer;
 mod rotation;
 mod settler;
 mod state;
-#[cfg(any(feature = "rocketmq", feature = "console"))]
 mod timed;
 
 pub use detached::DetachedJob;
 pub use error::{Failure, WorkError};
 pub use job::{Job, Jobs};
-#[cfg(any(feature = "rocketmq", feature = "console"))]
-pub(crate) use leasing::LeaseQuery;
-#[cfg(feature = "amqp")]
-pub(crate) use push::PushConsumer;
+#[doc(hidden)]
+pub use leasing::LeaseQuery;
+#[doc(hidden)]
+pub use push::PushConsumer;
 pub(super) use settler::VERDICTS_PER_REQUEST_MAX;
-#[cfg(any(feature = "rocketmq", feature = "console"))]
-pub(crate) use timed::TimedLease;
+#[doc(hidden)]
+pub use timed::TimedLease;
 
 use super::{ClientState, Delivery, RequestError, Topic, shutdown::Phase};
-use crate::{
-    api::{AcquireOptions, Code, Refused},
-    filter::Filter,
-    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicName, settings::TopicSettings as _},
-};
 use acquirer::Acquirer;
 use credit::{CreditAmount, WorkerCredit};
 use futures_util::future::FutureExt;
 use held::HeldLeases;
+use highwater_protocol::{
+    api::{AcquireOptions, Code, Refused},
+    filter::Filter,
+    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicName, settings::TopicSettings as _},
+};
 use job::JobLease;
 use renewer::Renewer;
 use settler::Settler;
@@ -125,7 +122,7 @@ impl Worker {
 
     /// Sets how many records the worker holds at a time. Default: 1.
     pub fn concurrency(mut self, records: usize) -> Self {
-        self.concurrency = records.clamp(1, crate::limits::QUEUE_SETTLED_MAX);
+        self.concurrency = records.clamp(1, highwater_protocol::limits::QUEUE_SETTLED_MAX);
         self
     }
 

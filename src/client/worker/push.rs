@@ -10,13 +10,13 @@ use super::{
     resolve_queue_topics,
     settler::{Settlement, Settler},
 };
-use crate::{
+use crate::{LookupError, Worker};
+use futures_util::future::join_all;
+use highwater_protocol::{
     api::{AcquireOptions, Verdict},
-    client::{LookupError, Worker},
     clock,
     types::{NodeId, settings::TopicSettings as _},
 };
-use futures_util::future::join_all;
 use std::{num::NonZeroU64, sync::Arc, time::Duration};
 use tokio::{
     sync::{Notify, mpsc},
@@ -29,7 +29,9 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(25);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A worker that leases records only when it is asked to. See [`AcquireOptions::consumer`].
-pub(crate) struct PushConsumer {
+#[expect(missing_debug_implementations, reason = "public only for the other crates")]
+#[doc(hidden)]
+pub struct PushConsumer {
     leasing: Leasing,
     settlements: mpsc::UnboundedSender<Settlement>,
     has_leases: Arc<Notify>,
@@ -41,7 +43,8 @@ pub(crate) struct PushConsumer {
 
 impl Worker {
     /// Starts the worker as a push consumer, to which its concurrency and its limit of bytes do not apply.
-    pub(crate) async fn push_consumer(mut self) -> Result<PushConsumer, WorkError> {
+    #[doc(hidden)]
+    pub async fn push_consumer(mut self) -> Result<PushConsumer, WorkError> {
         let topics = resolve_queue_topics(&self.inner, &self.group, std::mem::take(&mut self.topics)).await?;
         let shared = self.into_state(topics.clone());
         let consumer = NonZeroU64::new(shared.inner.host.random_u64()).or(Some(NonZeroU64::MIN));
@@ -93,7 +96,7 @@ async fn renew_while_needed(shared: Arc<WorkerState>, has_leases: Arc<Notify>) {
 impl PushConsumer {
     /// Leases records from the first leader that has any, without waiting for more. Returns no jobs if no leader has
     /// any, and `None` if some leader could not be asked. Cancel safe.
-    pub(crate) async fn take(&mut self, records_max: u32, bytes_max: u32) -> Result<Option<Vec<Job>>, WorkError> {
+    pub async fn take(&mut self, records_max: u32, bytes_max: u32) -> Result<Option<Vec<Job>>, WorkError> {
         self.update_topics()?;
         self.leasing.query.records_max = records_max;
         self.leasing.query.bytes_max = bytes_max;
@@ -128,7 +131,7 @@ impl PushConsumer {
     }
 
     /// Waits until [`take`](Self::take) may return records or an error. Cancel safe.
-    pub(crate) async fn wait(&mut self) {
+    pub async fn wait(&mut self) {
         let (shards, is_complete) = self.leasing.shards();
         if is_complete && !self.has_failed {
             self.notified_by = self.leasing.watch(&shards, clock::now() + self.leasing.query.wait).await;
@@ -140,7 +143,7 @@ impl PushConsumer {
 
     /// Tells the leaders that the consumer's keys may go to others. A leader that is not reached learns it from the
     /// end of its connection.
-    pub(crate) async fn leave(mut self) {
+    pub async fn leave(mut self) {
         self.leasing.query.options.is_leaving = true;
         let (shards, _) = self.leasing.shards();
         let mut calls = Vec::new();
@@ -169,7 +172,8 @@ impl PushConsumer {
 
 impl Job {
     /// Submits a verdict at once. `guard` is dropped when the leader has stored the verdict, or the lease is lost.
-    pub(crate) fn submit(mut self, verdict: Verdict, guard: Box<dyn Send + Sync>) {
+    #[doc(hidden)]
+    pub fn submit(mut self, verdict: Verdict, guard: Box<dyn Send + Sync>) {
         if let Some(settlement) = self.lease.end_with(verdict) {
             let _ = self.lease.settlements.send(Settlement { _guard: Some(guard), ..settlement });
         }

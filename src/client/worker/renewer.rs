@@ -5,14 +5,17 @@
 
 use super::WorkerState;
 use crate::{
-    api::{Message, Renew, RenewPartition, SettleResult, SettledPartition},
-    client::{RequestError, cluster::Route, pool::unexpected_response},
-    clock, limits,
-    types::{NodeId, TopicPartition},
+    RequestError,
+    connection::{cluster::Route, pool::unexpected_response},
 };
 use futures_util::{
     future::BoxFuture,
     stream::{FuturesUnordered, StreamExt},
+};
+use highwater_protocol::{
+    api::{Message, Renew, RenewPartition, SettleResult, SettledPartition},
+    clock, limits,
+    types::{NodeId, TopicPartition},
 };
 use std::{
     collections::BTreeMap,

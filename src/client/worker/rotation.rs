@@ -4,10 +4,8 @@
 //! into *shards*. A shard is either *ready*, and takes part in the rotation, or watched by a long poll until it has
 //! records again. The cost of a request so depends on the partitions that have records, not on the number of all.
 
-use crate::{
-    client::cluster::Route,
-    types::{NodeId, TopicPartition},
-};
+use crate::connection::cluster::Route;
+use highwater_protocol::types::{NodeId, TopicPartition};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of records that one request acquires.
@@ -197,7 +195,7 @@ impl Rotation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::TopicId;
+    use highwater_protocol::types::TopicId;
 
     fn rotation(partitions: u32, nodes: u32, records_per_turn: usize) -> Rotation {
         let routed = |partition| {

@@ -3,14 +3,17 @@
 
 use super::{WorkError, WorkerState, credit::CreditPermit};
 use crate::{
-    api::{Code, Lease, Message, Refused, Settle, SettlePartition, SettleResult, SettledPartition, Verdict},
-    client::{RequestError, cluster::Route, pool::unexpected_response},
-    clock,
-    types::{NodeId, TopicPartition, settings::TopicSettings as _},
+    RequestError,
+    connection::{cluster::Route, pool::unexpected_response},
 };
 use futures_util::{
     future::BoxFuture,
     stream::{FuturesUnordered, StreamExt},
+};
+use highwater_protocol::{
+    api::{Code, Lease, Message, Refused, Settle, SettlePartition, SettleResult, SettledPartition, Verdict},
+    clock,
+    types::{NodeId, TopicPartition, settings::TopicSettings as _},
 };
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,7 +27,7 @@ use tokio::{
 
 /// Maximum number of verdicts per request: even with the longest failure reasons they fit into the size limit of a
 /// request.
-pub(in crate::client) const VERDICTS_PER_REQUEST_MAX: usize = 1_000;
+pub(crate) const VERDICTS_PER_REQUEST_MAX: usize = 1_000;
 /// Delay before a verdict is sent again.
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Minimum time for which sending a verdict is retried; if the record's lease is longer, its length applies.

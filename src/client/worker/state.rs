@@ -1,9 +1,9 @@
 //! State that a worker's tasks share: its settings, its credit, and the leases that its jobs hold.
 
 use super::{credit::WorkerCredit, held::HeldLeases};
-use crate::{
+use crate::{ClientState, Topic};
+use highwater_protocol::{
     api::AcquireOptions,
-    client::{ClientState, Topic},
     types::{GroupName, TopicId},
 };
 use std::{sync::Arc, time::Duration};

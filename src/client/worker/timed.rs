@@ -7,9 +7,9 @@ use super::{
     grant::{count_at, decode_records, partition_of, to_delivery},
     leasing::{LeaseQuery, Leasing, RETRY_DELAY, Shard, may_pass},
 };
-use crate::{
+use crate::{Client, Delivery, LookupError, RequestError, Topic, connection::pool::unexpected_response};
+use highwater_protocol::{
     api::{Lease, Message, Renew, RenewPartition, Settle, SettlePartition, SettleResult, Verdict},
-    client::{Client, Delivery, LookupError, RequestError, Topic, pool::unexpected_response},
     clock,
     types::{GroupName, TopicId, TopicName, TopicPartition},
     wire::Frame,
@@ -21,10 +21,14 @@ const CONTENTION_DELAY: Duration = Duration::from_millis(5);
 
 /// The timed lease of one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct TimedLease {
-    pub(crate) partition: TopicPartition,
-    pub(crate) offset: u64,
-    pub(crate) id: u64,
+#[doc(hidden)]
+pub struct TimedLease {
+    /// The record's partition.
+    pub partition: TopicPartition,
+    /// The record's offset.
+    pub offset: u64,
+    /// The lease's id, which its leader assigned.
+    pub id: u64,
 }
 
 impl TimedLease {
@@ -36,7 +40,8 @@ impl TimedLease {
 
 impl Client {
     /// Looks up a topic, and refreshes the metadata once if the cached topic has another id or lacks `partition`.
-    pub(crate) async fn topic_with_id(
+    #[doc(hidden)]
+    pub async fn topic_with_id(
         &self,
         name: &TopicName,
         TopicPartition { topic: id, partition }: TopicPartition,
@@ -51,10 +56,8 @@ impl Client {
 
     /// Leases records, or returns none once the query's wait is over. A delivery's `attempt` counts the record's
     /// failures, plus one. Partitions without a leader are skipped. Cancel safe.
-    pub(crate) async fn lease_records(
-        &self,
-        mut query: LeaseQuery,
-    ) -> Result<Vec<(TimedLease, Delivery)>, RequestError> {
+    #[doc(hidden)]
+    pub async fn lease_records(&self, mut query: LeaseQuery) -> Result<Vec<(TimedLease, Delivery)>, RequestError> {
         query.options.is_timed = true;
         let deadline = clock::now() + query.wait;
         let leasing = Leasing { shared: self.worker_state(&query.group, query.topics.clone()), query };
@@ -85,7 +88,8 @@ impl Client {
     }
 
     /// Submits verdicts on leases of one partition, whose topic this client has looked up.
-    pub(crate) async fn settle_leases(
+    #[doc(hidden)]
+    pub async fn settle_leases(
         &self,
         group: &GroupName,
         verdicts: Vec<(TimedLease, Verdict)>,
@@ -97,7 +101,8 @@ impl Client {
     }
 
     /// Renews leases of one partition, whose topic this client has looked up. See [`RenewPartition::lease_ms`].
-    pub(crate) async fn renew_leases(
+    #[doc(hidden)]
+    pub async fn renew_leases(
         &self,
         group: &GroupName,
         leases: &[TimedLease],
@@ -111,8 +116,8 @@ impl Client {
     }
 
     /// Commits or cancels records of a schedule, whose topic this client has looked up.
-    #[cfg(feature = "rocketmq")]
-    pub(crate) async fn purge_records(&self, purge: crate::api::PurgeQueue) -> Result<(), RequestError> {
+    #[doc(hidden)]
+    pub async fn purge_records(&self, purge: highwater_protocol::api::PurgeQueue) -> Result<(), RequestError> {
         let at = TopicPartition { topic: purge.topic, partition: purge.partition };
         self.call_queue(&purge.group.clone(), at, purge.into()).await.map(drop)
     }

@@ -8,8 +8,8 @@ use super::{
     consumers::queue_config,
     protocol::{Error, condition},
 };
-use crate::{
-    client::{NewTopic, Topic},
+use highwater_client::{NewTopic, Topic};
+use highwater_protocol::{
     limits::{AMQP_MESSAGE_BYTES_MAX, KIB},
     types::{
         GroupName, NAME_BYTES_MAX, TopicName,

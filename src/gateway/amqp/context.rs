@@ -2,15 +2,20 @@
 //! destinations, and the progress of its sends.
 
 use super::{Temporary, consumers::ConnectionState};
-use crate::{
-    api::{Refused, ReplyAddress},
-    auth::{Caller, GatewayProtocol},
-    broker::{Broker, ReplyOwner},
-    client::{Client, Producer},
-    gateway::Gateway,
-    limits,
-    quota::{ClientRegistration, Pools},
+use crate::Gateway;
+use highwater_broker::{
+    Broker,
+    operations::ReplyOwner,
     runtime::{BytePermit, BytePool, Env, PhaseTracker},
+    security::{
+        auth::{Caller, GatewayProtocol},
+        quota::{ClientRegistration, Pools},
+    },
+};
+use highwater_client::{Client, Producer};
+use highwater_protocol::{
+    api::{Refused, ReplyAddress},
+    limits,
     types::NAME_BYTES_MAX,
 };
 use std::{

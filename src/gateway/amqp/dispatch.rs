@@ -12,9 +12,10 @@ use super::{
     publish::Publisher,
     temporary::OwnedTemporary,
 };
-use crate::{api::Kind, broker::NameClaim, quota::overloaded_error, runtime::BytePermit};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
+use highwater_broker::{operations::NameClaim, runtime::BytePermit, security::quota::overloaded_error};
+use highwater_protocol::api::Kind;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,

@@ -4,20 +4,21 @@
 //! retry only by failing over, and they take any other error to mean that their request had no effect.
 
 use super::protocol::{Error, condition};
-use crate::{
+use highwater_broker::operations::ClaimError;
+use highwater_protocol::{
     ErrorKind,
     api::{Code, ErrorCode},
-    broker::ClaimError,
 };
 
-impl<E: Into<crate::Error>> From<E> for Error {
+impl<E: Into<highwater_protocol::Error>> From<E> for Error {
     fn from(error: E) -> Self {
         convert(&error.into())
     }
 }
 
-impl From<ClaimError> for Error {
-    fn from(error: ClaimError) -> Self {
+impl Error {
+    /// Converts the failure to claim a name. An implementation of `From` would overlap with the one above.
+    pub(super) fn from_claim(error: ClaimError) -> Self {
         match error {
             ClaimError::Held => Self::new(condition::RESOURCE_LOCKED, error.to_string()),
             ClaimError::Unconfirmed => Self::new(condition::CONNECTION_FORCED, error.to_string()),
@@ -25,7 +26,7 @@ impl From<ClaimError> for Error {
     }
 }
 
-fn convert(error: &crate::Error) -> Error {
+fn convert(error: &highwater_protocol::Error) -> Error {
     let description = match error.code() {
         // The broker's messages include their next step.
         Some(_) => error.to_string(),
@@ -34,7 +35,7 @@ fn convert(error: &crate::Error) -> Error {
     Error::new(condition_of(error), description)
 }
 
-fn condition_of(error: &crate::Error) -> &'static str {
+fn condition_of(error: &highwater_protocol::Error) -> &'static str {
     use ErrorKind as Kind;
 
     match error.code() {
@@ -53,9 +54,7 @@ fn condition_of(error: &crate::Error) -> &'static str {
         Kind::Invalid | Kind::Decode => condition::INVALID_FIELD,
         Kind::AlreadyExists | Kind::Conflict | Kind::Lost | Kind::OutOfRange => condition::PRECONDITION_FAILED,
         Kind::Unsupported => condition::NOT_IMPLEMENTED,
-        Kind::Offline | Kind::Untrusted | Kind::Damaged | Kind::Handler | Kind::Io | Kind::Internal => {
-            condition::INTERNAL_ERROR
-        }
+        _ => condition::INTERNAL_ERROR,
     }
 }
 

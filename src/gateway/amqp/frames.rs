@@ -6,13 +6,13 @@
 //! - A connection with incomplete messages is one transfer to the pool, which evicts it if it is slow.
 
 use super::{Wire, dispatch::Dispatcher};
-use crate::{
-    clock,
-    gateway::tcp::{FrameSource, StreamEnded},
-    limits::{AMQP_FRAME_BYTES_MAX, AMQP_MESSAGE_BYTES_MAX},
-    runtime::{BytePermit, BytePool, Claim, is_slow_transfer},
-};
+use crate::tcp::{FrameSource, StreamEnded};
 use bytes::{Bytes, BytesMut};
+use highwater_broker::runtime::{BytePermit, BytePool, Claim, is_slow_transfer};
+use highwater_protocol::{
+    clock,
+    limits::{AMQP_FRAME_BYTES_MAX, AMQP_MESSAGE_BYTES_MAX},
+};
 use std::{cell::Cell, time::Duration};
 use tokio::{
     io::AsyncRead,

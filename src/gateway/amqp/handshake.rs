@@ -8,15 +8,13 @@ use super::{
     frames,
     protocol::{AMQP_HEADER, SASL_HEADER, SaslCode, SaslFrame},
 };
-use crate::{
-    api::Refused,
-    auth::{Channel, LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
-    broker::Broker,
-    gateway::tcp::{FrameSource, Sasl, StreamEnded, WriteBatch},
-    sasl::Mechanism,
-    types::security::SecurityMode,
-};
+use crate::tcp::{FrameSource, Sasl, StreamEnded, WriteBatch};
 use bytes::{Bytes, BytesMut};
+use highwater_broker::{
+    Broker,
+    security::auth::{Channel, LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
+};
+use highwater_protocol::{api::Refused, sasl::Mechanism, types::security::SecurityMode};
 use std::net::SocketAddr;
 use tokio::{
     io::{AsyncRead, AsyncWrite},

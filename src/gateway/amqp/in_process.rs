@@ -5,14 +5,14 @@ use super::{
     protocol::{Outcome, Selector, Source, condition},
     test_client::{Handle, Received, TestClient},
 };
-use crate::{
-    auth::{Caller, Channel},
-    gateway::{Gateway, tcp::Sasl},
-    runtime::Phase,
-    types::TopicName,
-};
+use crate::{Gateway, tcp::Sasl};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use highwater_broker::{
+    runtime::Phase,
+    security::auth::{Caller, Channel},
+};
+use highwater_protocol::types::TopicName;
 use std::{io, iter, time::Duration};
 use tokio::{io::DuplexStream, time::timeout};
 
@@ -26,7 +26,7 @@ impl Gateway {
     }
 
     /// Like [`Self::connect_amqp`], for a client of any listener.
-    pub(crate) fn connect_amqp_as(&self, caller: Caller, channel: Channel, requires_login: bool) -> DuplexStream {
+    pub fn connect_amqp_as(&self, caller: Caller, channel: Channel, requires_login: bool) -> DuplexStream {
         let (client, server) = tokio::io::duplex(BUFFER_BYTES);
         if self.0.phases.current() < Phase::Draining
             && let Ok(slot) = self.0.clients.admit(None)
@@ -43,6 +43,7 @@ impl Gateway {
 }
 
 /// A message for [`AmqpSession`] to send.
+#[doc(hidden)]
 pub struct AmqpMessage {
     /// The destination.
     pub to: TopicName,
@@ -53,6 +54,7 @@ pub struct AmqpMessage {
 }
 
 /// A message that an [`AmqpSession`] has received.
+#[doc(hidden)]
 pub struct AmqpDelivery(Received);
 
 impl AmqpDelivery {
@@ -86,6 +88,7 @@ impl AmqpDelivery {
 
 /// A consumer's decision on a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum AmqpOutcome {
     /// The message was processed.
     Accepted,
@@ -99,6 +102,7 @@ pub enum AmqpOutcome {
 /// connection.
 ///
 /// No call is cancel safe: drop the session after a timeout. Each panics if the node sends a malformed frame.
+#[doc(hidden)]
 pub struct AmqpSession {
     client: TestClient,
     sender: Handle,

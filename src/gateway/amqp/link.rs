@@ -4,8 +4,8 @@ use super::{
     Wire,
     protocol::{Command, Credit, DeliveryId, DrainId, Error, LinkId, Outcome, Payload, Source, Target, condition},
 };
-use crate::runtime::BytePermit;
 use bytes::Bytes;
+use highwater_broker::runtime::BytePermit;
 use std::{cell::Cell, rc::Rc};
 use tokio::sync::Notify;
 

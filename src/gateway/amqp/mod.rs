@@ -20,21 +20,22 @@ mod error;
 mod frames;
 mod handshake;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod in_process;
+pub mod in_process;
 mod link;
 mod listener;
-pub(crate) mod message;
+#[doc(hidden)]
+pub mod message;
 mod producers;
-pub(crate) mod protocol;
+#[doc(hidden)]
+pub mod protocol;
 mod publish;
 mod serve;
 mod shared;
 mod temporary;
 #[cfg(any(test, feature = "testing"))]
 #[cfg_attr(not(test), allow(dead_code, reason = "the simulation uses only a part"))]
-mod test_client;
-#[cfg(test)]
-mod tests;
+#[doc(hidden)]
+pub mod test_client;
 mod transactions;
 mod wire;
 

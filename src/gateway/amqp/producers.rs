@@ -7,7 +7,7 @@ use super::{
     protocol::{Attach, Error, Target, condition},
     temporary::{self, OwnedTemporary},
 };
-use crate::{
+use highwater_protocol::{
     api::ReplyAddress,
     types::{TopicName, security::Operation},
 };

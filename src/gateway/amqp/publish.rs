@@ -18,18 +18,16 @@ use super::{
     temporary::{Replies, Reply},
     transactions::Transactions,
 };
-use crate::{
-    batch::RecordHeader,
-    client::{ProduceError, Record, SendError, Topic},
-    clock,
-    gateway::schedules,
-    metrics::{RequestClass, RequestProtocol},
-    quota::Backlog,
-    runtime::BytePermit,
-    types::security::Operation,
-};
+use crate::schedules;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, stream};
+use highwater_broker::{
+    metrics::{RequestClass, RequestProtocol},
+    runtime::BytePermit,
+    security::quota::Backlog,
+};
+use highwater_client::{ProduceError, Record, SendError, Topic};
+use highwater_protocol::{batch::RecordHeader, clock, types::security::Operation};
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
@@ -314,7 +312,7 @@ impl Publisher {
     }
 }
 
-fn produce_error(error: crate::Error) -> Error {
+fn produce_error(error: highwater_protocol::Error) -> Error {
     let may_be_stored = error.maybe_done();
     let error = Error::from(error);
     if may_be_stored { Error::new(condition::CONNECTION_FORCED, error.description) } else { error }

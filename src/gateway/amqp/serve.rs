@@ -10,23 +10,25 @@ use super::{
     protocol::{Command, Error, Event, Fields, Limits, Open, Value, condition},
 };
 use crate::{
-    api::NodeState,
-    auth::{LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
-    broker::{Broker, ClaimError, NameClaim, Sharing},
-    gateway::{
-        Gateway,
-        bad_input::BadInput,
-        clients::ConnectionSlot,
-        tcp::{FrameSource, Sasl, StreamEnded},
-    },
-    limits,
-    quota::Pools,
-    runtime::Phase,
+    Gateway,
+    bad_input::BadInput,
+    clients::ConnectionSlot,
+    tcp::{FrameSource, Sasl, StreamEnded},
 };
 use futures_util::{
     FutureExt as _,
     future::{FusedFuture as _, join},
 };
+use highwater_broker::{
+    Broker,
+    operations::{ClaimError, NameClaim, Sharing},
+    runtime::Phase,
+    security::{
+        auth::{LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
+        quota::Pools,
+    },
+};
+use highwater_protocol::{api::NodeState, limits};
 use std::{cell::Cell, pin::pin, rc::Rc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -187,7 +189,7 @@ impl Gateway {
             Err(ClaimError::Held) => {
                 Err(invalid_id(format!("client id {client_id:?} is in use; close its connection, or use another id")))
             }
-            Err(error) => Err(error.into()),
+            Err(error) => Err(Error::from_claim(error)),
         }
     }
 }

@@ -1,17 +1,19 @@
 //! The state that all AMQP connections of a node share.
 
 use super::consumers;
-use crate::{
-    auth::Caller,
-    client::Client,
-    gateway::Gateway,
-    quota::{Pools, routed_pool_bytes},
+use crate::Gateway;
+use highwater_broker::{
     runtime::{BytePool, Phase},
+    security::{
+        auth::Caller,
+        quota::{Pools, routed_pool_bytes},
+    },
 };
+use highwater_client::Client;
 use std::sync::{Once, OnceLock};
 
 /// Node-wide state of the gateway.
-pub(in crate::gateway) struct Shared {
+pub(crate) struct Shared {
     /// The pools of frames. A frame is held while its native requests wait for the node's pools, so sharing those
     /// would deadlock under overload.
     pub(super) pools: Pools,
@@ -24,7 +26,7 @@ pub(in crate::gateway) struct Shared {
 
 impl Shared {
     /// Creates the state of a gateway, with pools of half the size of the node's.
-    pub(in crate::gateway) fn new(pools: &Pools) -> Self {
+    pub(crate) fn new(pools: &Pools) -> Self {
         let half = |name, pool: &BytePool| BytePool::new(name, routed_pool_bytes(pool.limit()));
         Self {
             pools: Pools {
@@ -39,12 +41,12 @@ impl Shared {
     }
 
     /// Returns the pools, by their names in the metrics.
-    pub(in crate::gateway) fn named_pools(&self) -> [(&'static str, &BytePool); 3] {
+    pub(crate) fn named_pools(&self) -> [(&'static str, &BytePool); 3] {
         [("amqp_produce", &self.pools.produce), ("amqp_response", &self.pools.response), ("amqp_held", &self.held_pool)]
     }
 
     /// Whether any message is not yet stored.
-    pub(in crate::gateway) fn has_records_in_flight(&self) -> bool {
+    pub(crate) fn has_records_in_flight(&self) -> bool {
         self.pools.produce.used() > 0
     }
 }

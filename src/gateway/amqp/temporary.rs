@@ -10,15 +10,17 @@ use super::{
     message::{DestinationKind, Message},
     protocol::{Error, condition},
 };
-use crate::{
+use bytes::Bytes;
+use highwater_broker::{
+    operations::HeldReply,
+    runtime::{BytePermit, Phase},
+    security::quota::overloaded_error,
+};
+use highwater_protocol::{
     api::{Code, Kind, Refused, ReplyAddress},
     batch::Builder,
-    broker::HeldReply,
     clock,
-    quota::overloaded_error,
-    runtime::{BytePermit, Phase},
 };
-use bytes::Bytes;
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},

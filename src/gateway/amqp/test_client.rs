@@ -35,23 +35,23 @@ const WINDOW: u32 = 1 << 30;
 
 /// A link of a [`TestClient`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Handle(pub(crate) u32);
+pub struct Handle(pub u32);
 
 /// A message that the node has sent.
 #[derive(Clone, Debug)]
-pub(crate) struct Received {
-    pub(crate) id: u32,
-    pub(crate) message: TestMessage,
+pub struct Received {
+    pub id: u32,
+    pub message: TestMessage,
 }
 
 impl Received {
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.message.body).into_owned()
     }
 }
 
 /// A client's end of a connection. Dropping it breaks the connection, without a `close`.
-pub(crate) struct TestClient {
+pub struct TestClient {
     shared: Rc<Shared>,
     task: JoinHandle<()>,
     next_delivery: Cell<u32>,
@@ -93,7 +93,7 @@ struct LinkState {
 
 impl TestClient {
     /// Opens a connection without SASL, claims `client_id`, and begins the session.
-    pub(crate) async fn connect(mut stream: DuplexStream, client_id: &str) -> Result<Self, Error> {
+    pub async fn connect(mut stream: DuplexStream, client_id: &str) -> Result<Self, Error> {
         stream.write_all(&AMQP_HEADER).await.map_err(|_| lost())?;
         let mut header = [0; 8];
         if stream.read_exact(&mut header).await.is_err() || header != AMQP_HEADER {
@@ -121,7 +121,7 @@ impl TestClient {
     }
 
     /// Attaches a link with any fields but its handle, and returns the node's response.
-    pub(crate) async fn attach(&self, attach: Attach) -> Result<(Handle, Attach), Error> {
+    pub async fn attach(&self, attach: Attach) -> Result<(Handle, Attach), Error> {
         let index = self.shared.state.borrow().links.len();
         self.shared.state.borrow_mut().links.push(LinkState { name: attach.name.clone(), ..LinkState::default() });
         let handle = Handle(u32::try_from(index).unwrap_or(u32::MAX));
@@ -148,28 +148,28 @@ impl TestClient {
     }
 
     /// Attaches a link that sends to an address, with a capability such as `queue`. Either may be empty.
-    pub(crate) async fn sender(&self, address: &str, capability: &str) -> Result<Handle, Error> {
+    pub async fn sender(&self, address: &str, capability: &str) -> Result<Handle, Error> {
         let address = (!address.is_empty()).then(|| address.to_owned());
         let capabilities = Vec::from_iter((!capability.is_empty()).then(|| capability.to_owned()));
         Ok(self.attach_sender(Target { address, capabilities, ..Target::default() }).await?.0)
     }
 
     /// Creates a `temporary-queue` or a `temporary-topic`, and returns the link that keeps it and its address.
-    pub(crate) async fn create_temporary(&self, capability: &str) -> Result<(Handle, String), Error> {
+    pub async fn create_temporary(&self, capability: &str) -> Result<(Handle, String), Error> {
         let target = Target { dynamic: true, capabilities: vec![capability.to_owned()], ..Target::default() };
         let (handle, response) = self.attach_sender(target).await?;
         Ok((handle, response.target.and_then(|target| target.address).unwrap_or_default()))
     }
 
     /// Attaches a link on which the client receives, without credit.
-    pub(crate) async fn attach_receiver(&self, name: &str, source: Option<Source>) -> Result<(Handle, Attach), Error> {
+    pub async fn attach_receiver(&self, name: &str, source: Option<Source>) -> Result<(Handle, Attach), Error> {
         let (role, sender_settle_mode) = (Role::Receiver, SenderSettleMode::Unsettled);
         let target = Some(Target::default());
         self.attach(Attach { name: name.into(), role, sender_settle_mode, source, target, ..Attach::default() }).await
     }
 
     /// Attaches a link that receives from an address, with a capability such as `queue`, and without credit.
-    pub(crate) async fn receiver(&self, address: &str, capability: &str) -> Result<Handle, Error> {
+    pub async fn receiver(&self, address: &str, capability: &str) -> Result<Handle, Error> {
         let name = format!("receiver-{}", self.shared.state.borrow().links.len());
         let source =
             Source { address: Some(address.into()), capabilities: vec![capability.into()], ..Source::default() };
@@ -177,17 +177,12 @@ impl TestClient {
     }
 
     /// Sends a message, and waits until it is accepted.
-    pub(crate) async fn send(
-        &self,
-        link: Handle,
-        message: &TestMessage,
-        transaction: Option<&Bytes>,
-    ) -> Result<(), Error> {
+    pub async fn send(&self, link: Handle, message: &TestMessage, transaction: Option<&Bytes>) -> Result<(), Error> {
         self.outcome(self.start_send(link, message.to_bytes(), transaction).await).await.map(drop)
     }
 
     /// Sends an encoded message whatever the link's credit, and returns its delivery id.
-    pub(crate) async fn start_send(&self, link: Handle, mut payload: Bytes, transaction: Option<&Bytes>) -> u32 {
+    pub async fn start_send(&self, link: Handle, mut payload: Bytes, transaction: Option<&Bytes>) -> u32 {
         let id = self.next_delivery.replace(self.next_delivery.get() + 1);
         loop {
             let chunk = payload.split_to(payload.len().min(CHUNK_BYTES));
@@ -209,7 +204,7 @@ impl TestClient {
     }
 
     /// Waits for the outcome of a message; a rejection is an error.
-    pub(crate) async fn outcome(&self, delivery: u32) -> Result<Outcome, Error> {
+    pub async fn outcome(&self, delivery: u32) -> Result<Outcome, Error> {
         match self.wait(|state| state.outcomes.remove(&delivery).map(Ok)).await? {
             Outcome::Rejected(error) => Err(error.map_or_else(lost, |error| *error)),
             outcome => Ok(outcome),
@@ -217,12 +212,12 @@ impl TestClient {
     }
 
     /// Sets the number of further messages that the node may send on a link.
-    pub(crate) async fn grant(&self, link: Handle, credit: u32) {
+    pub async fn grant(&self, link: Handle, credit: u32) {
         self.flow(link, credit, false).await;
     }
 
     /// Asks for up to `credit` messages that are available now, and returns all that were not taken yet.
-    pub(crate) async fn drain(&self, link: Handle, credit: u32) -> Result<Vec<Received>, Error> {
+    pub async fn drain(&self, link: Handle, credit: u32) -> Result<Vec<Received>, Error> {
         self.flow(link, credit, true).await;
         self.wait_on(link, |link| (link.delivery_count >= link.limit).then(|| link.messages.drain(..).collect())).await
     }
@@ -249,37 +244,37 @@ impl TestClient {
     }
 
     /// Waits for a link's next message.
-    pub(crate) async fn receive(&self, link: Handle) -> Result<Received, Error> {
+    pub async fn receive(&self, link: Handle) -> Result<Received, Error> {
         self.wait_on(link, |link| link.messages.pop_front()).await
     }
 
     /// Settles a message that was received.
-    pub(crate) async fn settle(&self, delivery: u32, outcome: Outcome, transaction: Option<&Bytes>) {
+    pub async fn settle(&self, delivery: u32, outcome: Outcome, transaction: Option<&Bytes>) {
         let state = DeliveryState { outcome: Some(outcome), transaction: transaction.cloned() };
         let disposition = DispositionFrame { role: Role::Receiver, first: delivery, last: None, settled: true, state };
         self.perform(Performative::Disposition(disposition)).await;
     }
 
     /// Begins a transaction, and returns its id.
-    pub(crate) async fn declare(&self) -> Result<Bytes, Error> {
+    pub async fn declare(&self) -> Result<Bytes, Error> {
         match self.outcome(self.start_control(&Control::Declare).await?).await? {
             Outcome::Declared(id) => Ok(id),
             other => panic!("unexpected outcome of declare: {other:?}"),
         }
     }
 
-    pub(crate) async fn commit(&self, transaction: &Bytes) -> Result<(), Error> {
+    pub async fn commit(&self, transaction: &Bytes) -> Result<(), Error> {
         let discharge = Control::Discharge { transaction: transaction.clone(), fail: false };
         self.outcome(self.start_control(&discharge).await?).await.map(drop)
     }
 
-    pub(crate) async fn roll_back(&self, transaction: &Bytes) -> Result<(), Error> {
+    pub async fn roll_back(&self, transaction: &Bytes) -> Result<(), Error> {
         let discharge = Control::Discharge { transaction: transaction.clone(), fail: true };
         self.outcome(self.start_control(&discharge).await?).await.map(drop)
     }
 
     /// Sends a request to the transaction coordinator, and returns its delivery id.
-    pub(crate) async fn start_control(&self, control: &Control) -> Result<u32, Error> {
+    pub async fn start_control(&self, control: &Control) -> Result<u32, Error> {
         let link = match self.coordinator.get() {
             Some(link) => link,
             None => self.attach_sender(Target { is_coordinator: true, ..Target::default() }).await?.0,
@@ -289,7 +284,7 @@ impl TestClient {
     }
 
     /// Detaches a link, or closes it, and waits for the node's response.
-    pub(crate) async fn detach(&self, link: Handle, closed: bool) -> Result<(), Error> {
+    pub async fn detach(&self, link: Handle, closed: bool) -> Result<(), Error> {
         self.perform(Performative::Detach(Detach { handle: link.0, closed, error: None })).await;
         self.detached(link).await
     }
@@ -300,13 +295,13 @@ impl TestClient {
     }
 
     /// Closes the connection, and waits for the node's response.
-    pub(crate) async fn close(&self) -> Result<(), Error> {
+    pub async fn close(&self) -> Result<(), Error> {
         self.perform(Performative::Close(None)).await;
         self.closed().await
     }
 
     /// Waits until the node closes the connection.
-    pub(crate) async fn closed(&self) -> Result<(), Error> {
+    pub async fn closed(&self) -> Result<(), Error> {
         self.wait(|state| Some(state.closed.clone()?.map_or(Ok(()), Err))).await
     }
 
@@ -315,7 +310,7 @@ impl TestClient {
     }
 
     /// Sends any bytes. They are dropped if the node has closed the connection.
-    pub(crate) async fn write(&self, bytes: &[u8]) {
+    pub async fn write(&self, bytes: &[u8]) {
         self.shared.write(bytes).await;
     }
 
@@ -432,7 +427,7 @@ impl LinkState {
 }
 
 /// Reads a frame of either layer, and returns it without its size.
-pub(crate) async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
+pub async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
     let mut bytes = vec![0; (stream.read_u32().await? as usize).saturating_sub(4)];
     stream.read_exact(&mut bytes).await?;
     Ok(bytes.into())

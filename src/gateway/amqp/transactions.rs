@@ -13,15 +13,14 @@ use super::{
     publish::Prepared,
     temporary::{Replies, Reply},
 };
-use crate::{
-    api::Kind,
-    client::{self, Record},
-    limits,
-    quota::overloaded_error,
-    runtime::{BytePermit, BytePool, PoolFull},
-};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use highwater_broker::{
+    runtime::{BytePermit, BytePool, PoolFull},
+    security::quota::overloaded_error,
+};
+use highwater_client::{self as client, Record};
+use highwater_protocol::{api::Kind, limits};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,

@@ -3,12 +3,9 @@
 //! **Invariant:** the machine is borrowed only inside this module, and never while other code runs.
 
 use super::protocol::{Command, Connection, Error, Event, Limits, LinkId};
-use crate::{
-    gateway::tcp::{StreamEnded, WriteBatch},
-    quota::Pools,
-    runtime::BytePermit,
-};
+use crate::tcp::{StreamEnded, WriteBatch};
 use bytes::Bytes;
+use highwater_broker::{runtime::BytePermit, security::quota::Pools};
 use std::{cell::RefCell, time::Duration};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt as _},

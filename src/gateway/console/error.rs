@@ -4,16 +4,16 @@ use super::{
     pages,
     schema::{Field, Schema, Shape},
 };
-use crate::{
-    ErrorKind,
-    api::{ErrorCode, Refused},
-    client::{AdminError, ConsumeError, LookupError, ProduceError, RequestError, SendError, WorkError},
-    types::{NameError, security::InvalidSecurity},
-};
 use axum::{
     Json,
     http::{HeaderValue, StatusCode, header},
     response::{IntoResponse as _, Response},
+};
+use highwater_client::{AdminError, ConsumeError, LookupError, ProduceError, RequestError, SendError, WorkError};
+use highwater_protocol::{
+    ErrorKind,
+    api::{ErrorCode, Refused},
+    types::{NameError, security::InvalidSecurity},
 };
 use serde::Serialize;
 
@@ -84,8 +84,8 @@ impl Schema for Error {
     }
 }
 
-impl From<crate::Error> for Error {
-    fn from(error: crate::Error) -> Self {
+impl From<highwater_protocol::Error> for Error {
+    fn from(error: highwater_protocol::Error) -> Self {
         let (status, code) = match error.kind() {
             ErrorKind::NotFound => (StatusCode::NOT_FOUND, "not_found"),
             ErrorKind::AlreadyExists | ErrorKind::Conflict | ErrorKind::Lost => (StatusCode::CONFLICT, "conflict"),
@@ -111,7 +111,7 @@ macro_rules! from_client_errors {
     ($($error:ty),*) => {$(
         impl From<$error> for Error {
             fn from(error: $error) -> Self {
-                crate::Error::from(error).into()
+                highwater_protocol::Error::from(error).into()
             }
         }
     )*};

@@ -4,7 +4,9 @@
 //! number of topics.
 
 use super::model::{History, Sample};
-use crate::{api::Statistics, client::Admin, clock, runtime::Env, types::NodeId};
+use highwater_broker::runtime::Env;
+use highwater_client::Admin;
+use highwater_protocol::{api::Statistics, clock, types::NodeId};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -95,12 +97,18 @@ fn quantile(buckets: &[u64], quantile: f64) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use highwater_protocol::construct;
 
     #[test]
     fn console_sample_adds_up_nodes_and_counts_a_restarted_node_from_zero() {
         let counters = |bytes: [u64; 2]| -> BTreeMap<_, _> {
-            let of =
-                |bytes| Statistics { produce_bytes: bytes, produce_latencies: vec![0, bytes], ..Statistics::default() };
+            let of = |bytes| {
+                construct!(Statistics {
+                    produce_bytes: bytes,
+                    produce_latencies: vec![0, bytes],
+                    ..Statistics::default()
+                })
+            };
             [(NodeId(1), of(bytes[0])), (NodeId(2), of(bytes[1]))].into()
         };
         let start = clock::now();

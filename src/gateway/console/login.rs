@@ -13,10 +13,8 @@ use super::{
     sessions::{Clients, Sessions},
 };
 use crate::{
-    auth::{Caller, LOGIN_BYTES_MAX},
-    clock,
-    config::Listener,
-    gateway::{Gateway, http_access::HttpAccess, incoming::Peer},
+    Gateway,
+    http::{access::HttpAccess, incoming::Peer},
 };
 use axum::{
     Form,
@@ -27,6 +25,11 @@ use axum::{
     response::{IntoResponse as _, Redirect, Response},
 };
 use futures_util::FutureExt as _;
+use highwater_broker::{
+    config::Listener,
+    security::auth::{Caller, LOGIN_BYTES_MAX},
+};
+use highwater_protocol::clock;
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,

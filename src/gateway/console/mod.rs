@@ -11,7 +11,6 @@
 //! - A console has a thread of its own, so that rendering delays no actor.
 
 mod api;
-#[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only `highwater dev` starts it"))]
 mod dev;
 mod error;
 mod guards;
@@ -23,15 +22,10 @@ mod pages;
 mod schema;
 mod sessions;
 
-#[cfg(feature = "cli")]
-pub(crate) use dev::serve_dev;
+pub use dev::serve_dev;
 
-use super::{
-    Gateway, ListenError,
-    incoming::{BoundedListener, Peer, RequestLimits},
-    tcp::Tls,
-};
-use crate::{auth::Caller, config::Listener, runtime::Env};
+use super::{Gateway, ListenError, tcp::Tls};
+use crate::http::incoming::{BoundedListener, Peer, RequestLimits};
 use axum::{
     Router,
     extract::DefaultBodyLimit,
@@ -39,6 +33,7 @@ use axum::{
     routing::{get, post},
 };
 use error::Error;
+use highwater_broker::{config::Listener, runtime::Env, security::auth::Caller};
 use history::Recorder;
 use login::Logins;
 use operations::Operations;
@@ -74,7 +69,6 @@ struct Console {
 /// How a request gets its client.
 enum Access {
     Login(Box<Logins>),
-    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
     Dev(Arc<dev::Dev>),
 }
 
@@ -119,7 +113,7 @@ impl Gateway {
             let close_idle_clients = async {
                 loop {
                     tokio::time::sleep(Duration::from_secs(10)).await;
-                    clients.lock().close_idle(crate::clock::now());
+                    clients.lock().close_idle(highwater_protocol::clock::now());
                 }
             };
             tokio::select! {

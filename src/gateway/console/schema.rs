@@ -65,13 +65,13 @@ macro_rules! structs {
         #[serde(default)]
         pub(crate) struct $name { $($(#[doc = $field_doc])* pub(crate) $field: $type,)* }
 
-        impl $crate::gateway::console::schema::Schema for $name {
-            fn shape() -> $crate::gateway::console::schema::Shape {
-                $crate::gateway::console::schema::Shape::Object {
+        impl $crate::console::schema::Schema for $name {
+            fn shape() -> $crate::console::schema::Shape {
+                $crate::console::schema::Shape::Object {
                     name: stringify!($name),
                     doc: concat!($($doc),*),
                     fields: vec![$(
-                        $crate::gateway::console::schema::Field::of::<$type>(stringify!($field), concat!($($field_doc),*))
+                        $crate::console::schema::Field::of::<$type>(stringify!($field), concat!($($field_doc),*))
                     ),*],
                     is_input: $is_input,
                 }
@@ -83,14 +83,14 @@ macro_rules! structs {
 /// Declares the inputs of operations. Fields of text and numbers are required, unless they are `Option`s.
 macro_rules! inputs {
     ($($structs:tt)*) => {
-        $crate::gateway::console::schema::structs!(true, #[derive(serde::Serialize, serde::Deserialize)], $($structs)*);
+        $crate::console::schema::structs!(true, #[derive(serde::Serialize, serde::Deserialize)], $($structs)*);
     };
 }
 
 /// Declares the results of operations.
 macro_rules! views {
     ($($structs:tt)*) => {
-        $crate::gateway::console::schema::structs!(false, #[derive(serde::Serialize)], $($structs)*);
+        $crate::console::schema::structs!(false, #[derive(serde::Serialize)], $($structs)*);
     };
 }
 

@@ -1,7 +1,7 @@
 //! Bounded tables of what a console keeps between requests: the sessions of browsers, and the clients of logins.
 
-use crate::auth::Caller;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use highwater_broker::security::auth::Caller;
 use ring::{
     digest::{SHA256, digest},
     rand::{SecureRandom as _, SystemRandom},
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn console_session_ends_when_idle_despite_live_updates_and_at_its_lifetime_despite_activity() {
-        let start = crate::clock::now();
+        let start = highwater_protocol::clock::now();
         let mut sessions = Sessions::default();
         let idle = sessions.start(Caller::without_rights(), watch::channel(false).1, start);
         let active = sessions.start(Caller::without_rights(), watch::channel(false).1, start);
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn console_sessions_of_one_user_are_limited() {
-        let start = crate::clock::now();
+        let start = highwater_protocol::clock::now();
         let mut sessions = Sessions::default();
         let at = |second| start + Duration::from_secs(second);
         let ids: Vec<_> = (0..40)

@@ -16,9 +16,9 @@ use super::{
         message,
     },
 };
-use crate::{
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::{
     api::{ListAcls, Message},
-    auth::Resource,
     limits,
     types::security::{
         Acl, AclFilter, Effect, Operation, PatternFilter, PatternType, Principal, ResourceType, SecurityChange,

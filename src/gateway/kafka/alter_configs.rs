@@ -13,10 +13,9 @@ use super::{
         StrBytes, alter_configs_response, incremental_alter_configs_response, message,
     },
 };
-use crate::{
+use highwater_broker::{operations::GROUP_SETTINGS, security::auth::Resource};
+use highwater_protocol::{
     api,
-    auth::Resource,
-    broker::GROUP_SETTINGS,
     types::{TopicName, security::Operation},
 };
 

@@ -11,9 +11,9 @@ use super::{
         message,
     },
 };
-use crate::{
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::{
     api::{AlterMoves, ClusterChange, Code, Message, MoveAction, PartitionTarget, PlanChange, Refused},
-    auth::Resource,
     types::{NodeId, TopicPartition, security::Operation},
 };
 use std::collections::BTreeMap;

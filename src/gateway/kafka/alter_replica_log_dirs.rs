@@ -11,7 +11,8 @@ use super::{
         message,
     },
 };
-use crate::{auth::Resource, types::security::Operation};
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::types::security::Operation;
 
 impl SimpleHandler for AlterReplicaLogDirsRequest {
     async fn handle(self, client: &Client, _: i16) -> AlterReplicaLogDirsResponse {

@@ -5,18 +5,18 @@ use super::{
     handler::{PendingResponse, RawRequest, RequestHandler, close_connection_with},
     wire,
 };
-use crate::{api::Kind, limits};
+use highwater_protocol::{api::Kind, limits};
 use std::rc::Rc;
 
 /// A Kafka API that clients may use, with its range of versions.
-pub(in crate::gateway) struct ApiSpec {
-    pub(in crate::gateway) key: i16,
+pub struct ApiSpec {
+    pub key: i16,
     /// The name of the request's type, which ends in `Request`.
     name: &'static str,
     pub(super) min_version: i16,
     pub(super) max_version: i16,
     /// The kind of native request that this Kafka request counts as, in metrics and quotas.
-    pub(in crate::gateway) kind: Kind,
+    pub kind: Kind,
 }
 
 /// Starts a request. The connection itself responds to those that are marked `handshake`.
@@ -34,7 +34,7 @@ macro_rules! apis {
         $($key:literal $request:ident $oldest:literal $newest:literal as $kind:ident $($mark:ident)?,)*
     })*) => {
         $($(#[$doc])*
-        pub(in crate::gateway) const $list: &[ApiSpec] =
+        pub const $list: &[ApiSpec] =
             &[$(ApiSpec {
                 key: $key,
                 name: stringify!($request),
@@ -52,7 +52,7 @@ macro_rules! apis {
 
         /// Decoders of all requests, for fuzzing.
         #[cfg(any(test, feature = "testing"))]
-        pub(crate) const DECODERS: &[super::fuzz::RequestDecoder] =
+        pub const DECODERS: &[super::fuzz::RequestDecoder] =
             &[$($(super::fuzz::RequestDecoder::of::<wire::$request>($key, $oldest..=$newest),)*)*];
     };
 }

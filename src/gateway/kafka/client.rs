@@ -9,16 +9,19 @@ use super::{
     redirect::Redirector,
     wire::{StrBytes, Uuid},
 };
-use crate::{
-    api::{Code, Message, Refused, TopicMetadata},
-    auth::{Caller, Resource},
-    broker::{
-        Broker, OFFSETS_TOPIC, OFFSETS_TOPIC_ID, ShareSession,
+use crate::Gateway;
+use highwater_broker::{
+    Broker,
+    operations::{
+        OFFSETS_TOPIC, OFFSETS_TOPIC_ID, ShareSession,
         classic::{GroupError, MemberIdentity},
     },
-    gateway::Gateway,
     runtime::Env,
+    security::auth::{Caller, Resource},
     session::Session,
+};
+use highwater_protocol::{
+    api::{Code, Message, Refused, TopicMetadata},
     types::{NodeId, TopicId, TopicName, TopicPartition, security::Operation},
 };
 use std::{
@@ -108,7 +111,7 @@ impl Client {
     }
 
     /// Creates a native client with the caller's rights, for requests that other nodes serve.
-    pub(super) fn routed(&self) -> crate::client::Client {
+    pub(super) fn routed(&self) -> highwater_client::Client {
         self.gateway.client_for(self.broker.caller().clone())
     }
 

@@ -13,9 +13,9 @@ use super::{
         describe_client_quotas_response as described, message,
     },
 };
-use crate::{
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::{
     api::{ListQuotas, Message},
-    auth::Resource,
     types::security::{EntityName, Operation, Quota, QuotaEntity, QuotaKind, SecurityChange},
 };
 
@@ -30,12 +30,14 @@ const MATCH_DEFAULT: i8 = 1;
 const MATCH_ANY: i8 = 2;
 
 /// Returns the key of a quota. Kafka has only the first two; its `request_percentage` is a share of a thread's time.
+#[warn(clippy::wildcard_enum_match_arm, reason = "a new variant needs its own arm")]
 const fn key_of(kind: QuotaKind) -> &'static str {
     match kind {
         QuotaKind::ProduceBytes => "producer_byte_rate",
         QuotaKind::FetchBytes => "consumer_byte_rate",
         QuotaKind::Requests => "request_rate",
         QuotaKind::Connections => "connection_count",
+        _ => kind.name(),
     }
 }
 

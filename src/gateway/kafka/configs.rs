@@ -1,9 +1,9 @@
 //! Kafka's topic configs, as the gateway's requests use them. `types::kafka_config` maps them to topic settings.
 
 use super::error::{ApiError, ErrorScope};
-use crate::api::Refused;
+use highwater_protocol::api::Refused;
 
-pub(super) use crate::types::kafka_config::{
+pub(super) use highwater_protocol::types::kafka_config::{
     ConfigDef, ConfigMapping, ConfigType, SettingChanges, TIMESTAMP_BEFORE_MAX_MS, TOPIC_CONFIGS, find_config,
     majority, promote_cleanup_configs,
 };

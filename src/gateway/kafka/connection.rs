@@ -7,17 +7,14 @@ use super::{
     requests::{QueuedResponse, Requests},
 };
 use crate::{
-    gateway::{
-        Gateway,
-        bad_input::BadInput,
-        clients::ConnectionSlot,
-        tcp::{Sasl, WriteBatch},
-    },
-    limits,
-    quota::Pools,
-    runtime::Phase,
+    Gateway,
+    bad_input::BadInput,
+    clients::ConnectionSlot,
+    tcp::{Sasl, WriteBatch},
 };
 use futures_util::FutureExt;
+use highwater_broker::{runtime::Phase, security::quota::Pools};
+use highwater_protocol::limits;
 use std::time::Duration;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -33,13 +30,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 impl Gateway {
     /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit,
     /// and `listener_index` is the index of its listener among the node's Kafka listeners.
-    pub(in crate::gateway) async fn serve_kafka<S>(
-        self,
-        stream: S,
-        slot: ConnectionSlot,
-        sasl: Sasl,
-        listener_index: usize,
-    ) where
+    pub async fn serve_kafka<S>(self, stream: S, slot: ConnectionSlot, sasl: Sasl, listener_index: usize)
+    where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
         let (reader, writer) = tokio::io::split(stream);

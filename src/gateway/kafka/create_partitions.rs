@@ -10,7 +10,8 @@ use super::{
         create_partitions_response::CreatePartitionsTopicResult, message,
     },
 };
-use crate::{api, auth::Resource, types::security::Operation};
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::{api, types::security::Operation};
 
 impl SimpleHandler for CreatePartitionsRequest {
     async fn handle(self, client: &Client, _: i16) -> CreatePartitionsResponse {
@@ -38,7 +39,7 @@ impl SimpleHandler for CreatePartitionsRequest {
 async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate_only: bool) -> Result<(), ApiError> {
     client.check(Operation::Alter, Resource::Topic(&topic.name))?;
     let unknown = || ApiError(ErrorCode::UnknownTopicOrPartition, "topic does not exist".into());
-    let name: crate::types::TopicName = topic.name.parse().map_err(|_| unknown())?;
+    let name: highwater_protocol::types::TopicName = topic.name.parse().map_err(|_| unknown())?;
     let found = client.broker.describe_topics(Some(std::slice::from_ref(&name)));
     let current = found.first().map(|topic| topic.partitions.len()).ok_or_else(unknown)?;
 

@@ -13,10 +13,9 @@ use super::{
         message, topic_uuid,
     },
 };
-use crate::{
+use highwater_broker::{operations::OFFSETS_TOPIC, security::auth::Resource};
+use highwater_protocol::{
     api::{self, Code, Message, Refused},
-    auth::Resource,
-    broker::OFFSETS_TOPIC,
     clock,
     types::{TopicId, security::Operation},
 };

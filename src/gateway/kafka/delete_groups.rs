@@ -7,7 +7,7 @@ use super::{
     handler::{SimpleHandler, concurrently},
     wire::{DeleteGroupsRequest, DeleteGroupsResponse, delete_groups_response::DeletableGroupResult, message},
 };
-use crate::api;
+use highwater_protocol::api;
 
 impl SimpleHandler for DeleteGroupsRequest {
     async fn handle(self, client: &Client, _: i16) -> DeleteGroupsResponse {

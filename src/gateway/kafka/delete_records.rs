@@ -11,7 +11,7 @@ use super::{
         message,
     },
 };
-use crate::{api, types::security::Operation};
+use highwater_protocol::{api, types::security::Operation};
 
 /// Offset that stands for the high watermark, and so deletes all records.
 const HIGH_WATERMARK: i64 = -1;

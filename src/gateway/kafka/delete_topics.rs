@@ -10,7 +10,7 @@ use super::{
         message, topic_uuid,
     },
 };
-use crate::{api, types::security::Operation};
+use highwater_protocol::{api, types::security::Operation};
 use tokio::time::Instant;
 
 /// The first version that names topics by their ids, too.

@@ -9,7 +9,7 @@ use super::{
         DescribeClusterRequest, DescribeClusterResponse, describe_cluster_response::DescribeClusterBroker, message,
     },
 };
-use crate::auth::Resource;
+use highwater_broker::security::auth::Resource;
 
 /// Kafka's code for the endpoint type of brokers; the other type is for tools that talk to KRaft controllers.
 const ENDPOINT_TYPE_BROKER: i8 = 1;

@@ -14,7 +14,8 @@ use super::{
         message,
     },
 };
-use crate::{auth::Resource, types::security::Operation};
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::types::security::Operation;
 
 pub(super) const RESOURCE_TOPIC: i8 = 2;
 pub(super) const RESOURCE_BROKER: i8 = 4;
@@ -186,7 +187,7 @@ fn broker_configs(client: &Client, with_synonyms: bool) -> Vec<DescribeConfigsRe
         config("log.message.timestamp.type", "CreateTime".into(), ConfigType::String),
         config("log.retention.bytes", retention_bytes.to_string(), ConfigType::Long),
         config("log.retention.ms", retention_ms.to_string(), ConfigType::Long),
-        config("message.max.bytes", crate::limits::BATCH_BYTES_MAX.to_string(), ConfigType::Int),
+        config("message.max.bytes", highwater_protocol::limits::BATCH_BYTES_MAX.to_string(), ConfigType::Int),
         config("min.insync.replicas", majority.to_string(), ConfigType::Int),
         config("node.id", node, ConfigType::Int),
         config("num.partitions", partitions.to_string(), ConfigType::Int),

@@ -12,7 +12,7 @@ use super::{
         message,
     },
 };
-use crate::{auth::Resource, broker::classic::MemberDescription};
+use highwater_broker::{operations::classic::MemberDescription, security::auth::Resource};
 
 /// The first version that reports an unknown group with an error code, rather than only by the state `Dead`.
 const GROUP_NOT_FOUND_MIN_VERSION: i16 = 6;

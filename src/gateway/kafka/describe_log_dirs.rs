@@ -9,7 +9,8 @@ use super::{
         message,
     },
 };
-use crate::{auth::Resource, types::security::Operation};
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::types::security::Operation;
 use std::collections::BTreeMap;
 
 impl SimpleHandler for DescribeLogDirsRequest {

@@ -10,7 +10,7 @@ use super::{
         message,
     },
 };
-use crate::types::security::Operation;
+use highwater_protocol::types::security::Operation;
 use std::collections::BTreeSet;
 
 impl SimpleHandler for DescribeProducersRequest {
@@ -42,7 +42,7 @@ async fn active_producers_of(client: &Client, topic: &str, partition: i32) -> Re
     let first_offset =
         |producer| open[open.binary_search_by_key(&producer, |it| it.ticket.producer.producer).ok()?].first_offset;
 
-    let to_state = |(producer, last_timestamp_ms): (crate::batch::Producer, u64)| {
+    let to_state = |(producer, last_timestamp_ms): (highwater_protocol::batch::Producer, u64)| {
         message!(ProducerState {
             producer_id: producer.id.0,
             producer_epoch: i32::from(producer.epoch),

@@ -10,7 +10,8 @@ use super::{
         message,
     },
 };
-use crate::{auth::Resource, broker::QuorumMember, types::security::Operation};
+use highwater_broker::{operations::QuorumMember, security::auth::Resource};
+use highwater_protocol::types::security::Operation;
 
 /// The topic whose partition 0 is Kafka's metadata log.
 const METADATA_TOPIC: &str = "__cluster_metadata";

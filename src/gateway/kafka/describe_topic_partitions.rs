@@ -14,9 +14,9 @@ use super::{
         message, topic_uuid,
     },
 };
-use crate::{
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::{
     api::TopicMetadata,
-    auth::Resource,
     types::{TopicName, security::Operation},
 };
 use std::collections::BTreeMap;

@@ -11,10 +11,9 @@ use super::{
         message,
     },
 };
-use crate::{
+use highwater_broker::{operations::ClusterHealth, security::auth::Resource};
+use highwater_protocol::{
     api::{Code, Refused},
-    auth::Resource,
-    broker::ClusterHealth,
     types::{TopicPartition, security::Operation},
 };
 use std::{collections::BTreeSet, time::Duration};

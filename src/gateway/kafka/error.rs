@@ -1,15 +1,13 @@
 //! Kafka's error codes, and the mapping of the broker's errors to them.
 
 use super::wire::StrBytes;
-use crate::{
-    api::{self, Code, Refused},
-    broker::classic::GroupError,
-};
+use highwater_broker::operations::classic::GroupError;
+use highwater_protocol::api::{self, Code, Refused};
 
 /// The Kafka error codes that this gateway sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i16)]
-pub(super) enum ErrorCode {
+pub enum ErrorCode {
     UnknownServerError = -1,
     None = 0,
     OffsetOutOfRange = 1,
@@ -243,7 +241,7 @@ mod tests {
             [C::NotReady, C::NoQuorum].map(|code| client_code(code, A::OffsetFetch)),
             [E::CoordinatorLoadInProgress; 2]
         );
-        let member_code = |code| crate::gateway::kafka::client::group_error_code::<()>(Err(Refused::new(code, "")));
+        let member_code = |code| crate::kafka::client::group_error_code::<()>(Err(Refused::new(code, "")));
         assert_eq!([C::NotReady, C::NoQuorum].map(member_code), [E::NotCoordinator, E::CoordinatorNotAvailable]);
         let no_controller = [C::NotLeader, C::NotReady, C::NoQuorum, C::TimedOut, C::OutcomeUnknown, C::Overloaded];
         assert_eq!(no_controller.map(|code| client_code(code, A::InitProducerId)), [E::CoordinatorLoadInProgress; 6]);

@@ -11,15 +11,15 @@ use super::{
     offset_for_leader_epoch::end_of_epoch,
     wire::{FetchRequest, fetch_request::FetchPartition},
 };
-use crate::{
-    api::{self, Code, OffsetQuery, Refused},
-    clock,
-    runtime::{BytePermit, ReplySlot},
-    types::{NodeId, Position, TopicId, TopicPartition, security::Operation},
-};
 use bytes::Bytes;
 use encode::{FetchPartitionData, FetchTopicData};
 use futures_util::FutureExt;
+use highwater_broker::runtime::{BytePermit, ReplySlot};
+use highwater_protocol::{
+    api::{self, Code, OffsetQuery, Refused},
+    clock,
+    types::{NodeId, Position, TopicId, TopicPartition, security::Operation},
+};
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 /// The first version that names topics by their ids.

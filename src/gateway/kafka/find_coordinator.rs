@@ -10,7 +10,7 @@ use super::{
         FindCoordinatorRequest, FindCoordinatorResponse, StrBytes, find_coordinator_response::Coordinator, message,
     },
 };
-use crate::{
+use highwater_protocol::{
     api::{FindGroup, Message},
     types::{NodeId, security::Operation},
 };

@@ -5,13 +5,13 @@ use super::{
     handler::{CloseReason, RawRequest},
     wire,
 };
-use crate::{
-    gateway::tcp::{FrameSource, INITIAL_RESERVE_BYTES, StreamEnded},
-    limits,
-    quota::{ClientMeter, Pools},
-    runtime::BytePermit,
-};
+use crate::tcp::{FrameSource, INITIAL_RESERVE_BYTES, StreamEnded};
 use bytes::{Bytes, BytesMut};
+use highwater_broker::{
+    runtime::BytePermit,
+    security::quota::{ClientMeter, Pools},
+};
+use highwater_protocol::limits;
 use tokio::io::AsyncRead;
 
 /// Bytes of a request's first fields: API key, version and correlation id.
@@ -153,8 +153,9 @@ fn api_of(frame: &[u8]) -> (i16, i16) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{config, gateway::tcp::PARTIAL_FRAME_TIMEOUT};
+    use crate::tcp::PARTIAL_FRAME_TIMEOUT;
     use futures_util::future::join;
+    use highwater_broker::config;
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test(start_paused = true)]

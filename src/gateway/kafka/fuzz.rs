@@ -1,6 +1,6 @@
 //! Body of the fuzz target `kafka_request`: the decoder of every request in every version.
 
-pub(crate) use super::apis::DECODERS;
+pub use super::apis::DECODERS;
 use super::{
     apis::PRODUCE,
     produce, records,
@@ -10,14 +10,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use std::ops::RangeInclusive;
 
 /// Decoder of one kind of request.
-pub(crate) struct RequestDecoder {
-    pub(crate) key: i16,
+pub struct RequestDecoder {
+    pub key: i16,
     pub(crate) versions: RangeInclusive<i16>,
     /// Encodes the frame of a default (empty) request, given API key and version; `None` if the codec lacks that
     /// version.
     pub(crate) encode_default: fn(i16, i16) -> Option<Bytes>,
     /// Decodes a frame and encodes it again; `None` if it does not decode.
-    pub(crate) reencode: fn(i16, i16, Bytes) -> Option<Bytes>,
+    pub reencode: fn(i16, i16, Bytes) -> Option<Bytes>,
 }
 
 impl RequestDecoder {
@@ -34,7 +34,7 @@ impl RequestDecoder {
 }
 
 /// Encodes a request with its header, without the length in front.
-pub(crate) fn encode_frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Bytes {
+pub fn encode_frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Bytes {
     let mut frame = BytesMut::new();
     frame.put_i16(key);
     frame.put_i16(version);
@@ -51,7 +51,7 @@ pub(crate) fn encode_frame<R: KafkaRequest>(key: i16, version: i16, request: &R)
 /// Fuzzes one frame, given without its length prefix. Asserts that a decoded request survives encoding and decoding
 /// unchanged, that the gateway's Produce decoder agrees with the codec's, and that native clients can read every batch
 /// that Produce accepts.
-pub(crate) fn fuzz_request(data: &[u8]) {
+pub fn fuzz_request(data: &[u8]) {
     let [_, key, _, version, ..] = *data else { return };
     let key = i16::from(key);
     let version = i16::from(version);
@@ -80,7 +80,7 @@ pub(crate) fn fuzz_request(data: &[u8]) {
 }
 
 /// Returns the fuzzer's seed inputs: an empty request of each kind and version.
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     let default_frames = |decoder: &'static RequestDecoder| {
         decoder.versions.clone().filter_map(|version| (decoder.encode_default)(decoder.key, version))
     };

@@ -11,7 +11,7 @@ use super::{
         message,
     },
 };
-use crate::broker::GROUP_SETTINGS;
+use highwater_broker::operations::GROUP_SETTINGS;
 
 /// Kafka's code for a group as a resource with configs.
 pub(super) const RESOURCE_GROUP: i8 = 32;

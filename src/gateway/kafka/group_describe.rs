@@ -13,11 +13,11 @@ use super::{
         share_group_describe_response as share,
     },
 };
-use crate::{
-    auth::Resource,
-    broker::kafka::{GroupDescription, GroupType, KafkaHeartbeat, MemberDescription, MemberStage},
-    types::TopicId,
+use highwater_broker::{
+    operations::kafka::{GroupDescription, GroupType, KafkaHeartbeat, MemberDescription, MemberStage},
+    security::auth::Resource,
 };
+use highwater_protocol::types::TopicId;
 
 /// The first version of ConsumerGroupDescribe that tells classic members from others.
 const MEMBER_TYPE_MIN_VERSION: i16 = 1;

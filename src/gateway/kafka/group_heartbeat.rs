@@ -10,13 +10,11 @@ use super::{
         share_group_heartbeat_response, topic_uuid,
     },
 };
-use crate::{
-    broker::{
-        classic::GroupError,
-        kafka::{Assignor, GroupType, KafkaHeartbeat, MemberUpdate},
-    },
-    types::{TopicId, TopicName, TopicPartition},
+use highwater_broker::operations::{
+    classic::GroupError,
+    kafka::{Assignor, GroupType, KafkaHeartbeat, MemberUpdate},
 };
+use highwater_protocol::types::{TopicId, TopicName, TopicPartition};
 use std::collections::BTreeSet;
 
 /// The first version of ConsumerGroupHeartbeat in which a member chooses its own id.

@@ -5,7 +5,7 @@
 //! clients. If the result is too long for a name, its end is replaced by a digest of the id. The mapping must never
 //! change, or groups would lose their offsets.
 
-use crate::types::{
+use highwater_protocol::types::{
     GroupName, NAME_BYTES_MAX, NameError,
     kafka_group::{DIGEST_MARKER, ESCAPED_PREFIX, acl_name},
 };
@@ -17,7 +17,7 @@ const DIGEST_BYTES: usize = 16;
 const STORED_ID_BYTES_MAX: usize = 1_024;
 
 /// Converts a Kafka group id to a native group name. Fails only for the empty id.
-pub(in crate::gateway) fn parse(id: &str) -> Result<GroupName, NameError> {
+pub(crate) fn parse(id: &str) -> Result<GroupName, NameError> {
     match id.parse() {
         Err(NameError::Character { .. } | NameError::Reserved { .. } | NameError::TooLong { .. }) => escape(id).parse(),
         parsed => parsed,

@@ -6,12 +6,10 @@ use super::{
     metering::{self, MeteredResponse},
     wire::{self, KafkaRequest, RequestResponsePair},
 };
-use crate::{
-    clock,
-    runtime::{BytePermit, Claim},
-};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt as _, future::LocalBoxFuture, stream};
+use highwater_broker::runtime::{BytePermit, Claim};
+use highwater_protocol::clock;
 use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 /// Size in bytes up to which a response reserves nothing in the response pool.

@@ -13,13 +13,13 @@ use super::{
         produce_request::{PartitionProduceData, TopicProduceData},
     },
 };
-use crate::{
-    auth::{Caller, Channel},
-    gateway::{Gateway, tcp::Sasl},
-    runtime::Phase,
-    types::TopicName,
-};
+use crate::{Gateway, tcp::Sasl};
 use bytes::Bytes;
+use highwater_broker::{
+    runtime::Phase,
+    security::auth::{Caller, Channel},
+};
+use highwater_protocol::types::TopicName;
 use std::io;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
@@ -47,6 +47,7 @@ impl Gateway {
 
 /// The failure of a request.
 #[derive(Debug, thiserror::Error)]
+#[doc(hidden)]
 pub enum KafkaError {
     /// The connection is unusable.
     #[error(transparent)]
@@ -60,6 +61,7 @@ pub enum KafkaError {
 ///
 /// No request is cancel safe: drop the connection after a timeout. Each panics if its response is malformed.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct KafkaConnection {
     stream: DuplexStream,
     topic: TopicName,

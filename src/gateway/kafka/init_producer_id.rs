@@ -8,7 +8,7 @@ use super::{
     transactions,
     wire::{InitProducerIdRequest, InitProducerIdResponse, message},
 };
-use crate::{
+use highwater_protocol::{
     api::{InitProducer, InitTransactions, Message, ProducerReady},
     types::{ProducerId, security::Operation},
 };

@@ -7,8 +7,8 @@ use super::{
     handler::SimpleHandler,
     wire::{JoinGroupRequest, JoinGroupResponse, StrBytes, join_group_response::JoinGroupResponseMember, message},
 };
-use crate::broker::classic::{GroupError, JoinRequest, parse_subscription};
 use bytes::Bytes;
+use highwater_broker::operations::classic::{GroupError, JoinRequest, parse_subscription};
 use std::time::Duration;
 
 /// The first version in which a member joins twice, the first time only to get its id.

@@ -11,7 +11,8 @@ use super::{
         list_config_resources_response::ConfigResource, message,
     },
 };
-use crate::{auth::Resource, types::security::Operation};
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::types::security::Operation;
 
 impl SimpleHandler for ListConfigResourcesRequest {
     async fn handle(self, client: &Client, version: i16) -> ListConfigResourcesResponse {

@@ -7,10 +7,8 @@ use super::{
     handler::SimpleHandler,
     wire::{ListGroupsRequest, ListGroupsResponse, StrBytes, list_groups_response::ListedGroup, message},
 };
-use crate::{
-    api::{ListGroups, Message},
-    broker::classic::GroupOverview,
-};
+use highwater_broker::operations::classic::GroupOverview;
+use highwater_protocol::api::{ListGroups, Message};
 
 impl SimpleHandler for ListGroupsRequest {
     async fn handle(self, client: &Client, version: i16) -> ListGroupsResponse {

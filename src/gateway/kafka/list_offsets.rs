@@ -12,11 +12,11 @@ use super::{
         message,
     },
 };
-use crate::{
+use futures_util::{StreamExt, stream};
+use highwater_protocol::{
     api::{ListOffsets, OffsetQuery, Refused},
     types::{Position, security::Operation},
 };
-use futures_util::{StreamExt, stream};
 
 /// Maximum partitions that one request looks up concurrently: each lookup may read from the disk.
 const CONCURRENT_LOOKUPS_MAX: usize = 64;

@@ -11,9 +11,9 @@ use super::{
         message,
     },
 };
-use crate::{
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::{
     api::{ListMoves, Message, Refused, ReplicaMove},
-    auth::Resource,
     types::security::Operation,
 };
 use std::collections::BTreeSet;

@@ -11,10 +11,13 @@ use super::{
         topic_uuid,
     },
 };
-use crate::{
+use highwater_broker::{
+    Broker,
+    operations::{ClusterHealth, OFFSETS_TOPIC, OFFSETS_TOPIC_ID},
+    security::auth::Resource,
+};
+use highwater_protocol::{
     api::{self, Code, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, Refused, TopicMetadata},
-    auth::Resource,
-    broker::{Broker, ClusterHealth, OFFSETS_TOPIC, OFFSETS_TOPIC_ID},
     types::{NodeId, TopicId, TopicName, TopicPartition, security::Operation},
 };
 use std::collections::BTreeMap;

@@ -2,11 +2,9 @@
 //! covers all protocols.
 
 use super::{apis, client::Client, error::ErrorCode, wire};
-use crate::{
-    api::Code,
-    gateway::metering::request_class,
-    metrics::{RequestClass, RequestProtocol},
-};
+use crate::request_metrics::request_class;
+use highwater_broker::metrics::{RequestClass, RequestProtocol};
+use highwater_protocol::api::Code;
 use tokio::time::Instant;
 
 /// The API key of Fetch.

@@ -11,7 +11,7 @@
 //! - Only [`apis::SUPPORTED`] is advertised. Any other request closes its connection, as in Kafka.
 //! - Records go into the log as received, and out of it as slices. Only a batch's header may be rewritten.
 //! - The broker authorizes and logs requests as it does native ones. Handlers also ask it first
-//!   ([`client::Client::check`]), because Kafka reports a denial before any other error of an item.
+//!   (`client::Client::check`), because Kafka reports a denial before any other error of an item.
 //!
 //! Not supported: streams groups, delegation tokens. See `docs/reference/kafka-compatibility.md`.
 
@@ -20,7 +20,8 @@ mod alter_configs;
 mod alter_partition_reassignments;
 mod alter_replica_log_dirs;
 mod api_versions;
-pub(super) mod apis;
+#[doc(hidden)]
+pub mod apis;
 mod client;
 mod client_quotas;
 mod configs;
@@ -38,12 +39,14 @@ mod describe_producers;
 mod describe_quorum;
 mod describe_topic_partitions;
 mod elect_leaders;
-mod error;
+#[doc(hidden)]
+pub mod error;
 mod fetch;
 mod find_coordinator;
 mod frames;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod fuzz;
+#[doc(hidden)]
+pub mod fuzz;
 mod group_configs;
 mod group_describe;
 mod group_heartbeat;
@@ -51,7 +54,7 @@ pub(super) mod group_id;
 mod handler;
 mod heartbeat;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod in_process;
+pub mod in_process;
 mod init_producer_id;
 mod join_group;
 mod leave_group;
@@ -78,4 +81,5 @@ mod share;
 mod sync_group;
 mod throttles;
 mod transactions;
-pub(super) mod wire;
+#[doc(hidden)]
+pub mod wire;

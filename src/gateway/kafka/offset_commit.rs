@@ -13,10 +13,9 @@ use super::{
         offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic},
     },
 };
-use crate::{
-    api,
-    broker::classic::KafkaOptions,
-    limits,
+use highwater_broker::operations::classic::KafkaOptions;
+use highwater_protocol::{
+    api, limits,
     types::{TopicPartition, security::Operation},
 };
 

@@ -11,9 +11,9 @@ use super::{
         offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
     },
 };
-use crate::{
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::{
     api,
-    auth::Resource,
     types::{GroupName, TopicId, security::Operation},
 };
 use std::collections::{BTreeMap, BTreeSet};

@@ -15,10 +15,8 @@ use super::{
         topic_uuid,
     },
 };
-use crate::{
-    broker::{CommittedOffset, classic::MemberIdentity},
-    types::{GroupName, TopicId, TopicPartition, security::Operation},
-};
+use highwater_broker::operations::{CommittedOffset, classic::MemberIdentity};
+use highwater_protocol::types::{GroupName, TopicId, TopicPartition, security::Operation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The first version that asks for many groups.

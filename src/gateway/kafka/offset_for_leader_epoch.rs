@@ -11,7 +11,7 @@ use super::{
         offset_for_leader_epoch_response::{EpochEndOffset, OffsetForLeaderTopicResult},
     },
 };
-use crate::{
+use highwater_protocol::{
     api::{ListOffsets, OffsetQuery, Refused},
     types::{Position, TopicPartition, security::Operation},
 };

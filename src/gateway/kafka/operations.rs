@@ -1,7 +1,8 @@
 //! Authorized operations (KIP-430): what the client may do with a resource, as a bit for each ACL operation.
 
 use super::client::Client;
-use crate::{auth::Resource, types::security::Operation};
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::types::security::Operation;
 
 /// The value of a field whose operations the request did not ask for.
 const NOT_REQUESTED: i32 = i32::MIN;

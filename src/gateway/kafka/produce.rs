@@ -12,14 +12,14 @@ use super::{
         produce_response::{PartitionProduceResponse, TopicProduceResponse},
     },
 };
-use crate::{
+use futures_util::{FutureExt, future::BoxFuture};
+use highwater_broker::runtime::BytePermit;
+use highwater_protocol::{
     api::{self, Code, Refused},
     batch::{Batch, Producer},
     clock,
-    runtime::BytePermit,
     types::{AckLevel, TopicId, TopicPartition, security::Operation},
 };
-use futures_util::{FutureExt, future::BoxFuture};
 use std::rc::Rc;
 
 pub(super) mod decode;

@@ -2,11 +2,11 @@
 //! passes.
 
 use super::error::{ApiError, ErrorCode};
-use crate::{
+use bytes::Bytes;
+use highwater_protocol::{
     batch::{self, Batch, BatchError, Compression, Header, RecordsError},
     limits,
 };
-use bytes::Bytes;
 
 /// The oldest version of Produce whose clients support zstd.
 const ZSTD_MIN_VERSION: i16 = 7;
@@ -83,7 +83,7 @@ const _: () = assert!(MAGIC_OFFSET < batch::HEADER_LEN && limits::BATCH_BYTES_MA
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::Builder;
+    use highwater_protocol::batch::Builder;
 
     fn sample_batch() -> Bytes {
         let mut builder = Builder::new(Compression::None);

@@ -5,7 +5,8 @@
 //! other brokers, and a tool that asks once sees what this node knows.
 
 use super::handler::CloseReason;
-use crate::{broker::Broker, clock};
+use highwater_broker::Broker;
+use highwater_protocol::clock;
 use std::{cell::Cell, time::Duration};
 use tokio::time::Instant;
 
@@ -44,6 +45,3 @@ impl Redirector {
         Err(format!("this node cannot serve ({}); the client must ask another", fault.name()).into())
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -13,14 +13,12 @@ use super::{
     wire,
 };
 use crate::{
-    gateway::{
-        Gateway,
-        clients::ConnectionSlot,
-        tcp::{IDLE_TIMEOUT, LoginEnded, Sasl},
-    },
-    quota::{ClientRegistration, Pools},
+    Gateway,
+    clients::ConnectionSlot,
+    tcp::{IDLE_TIMEOUT, LoginEnded, Sasl},
 };
 use futures_util::FutureExt;
+use highwater_broker::security::quota::{ClientRegistration, Pools};
 use std::rc::Rc;
 use tokio::{io::AsyncRead, sync::mpsc, time::timeout};
 

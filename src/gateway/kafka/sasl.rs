@@ -10,10 +10,8 @@ use super::{
     handler::{EncodedResponse, RawRequest, encode_response},
     wire::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse, message},
 };
-use crate::{
-    api::Refused,
-    gateway::tcp::{Reply, Sasl},
-};
+use crate::tcp::{Reply, Sasl};
+use highwater_protocol::api::Refused;
 
 /// The response to a step of a login, and whether the connection is closed after it.
 pub(super) struct LoginResponse {

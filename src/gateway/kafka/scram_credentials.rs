@@ -15,9 +15,9 @@ use super::{
         message,
     },
 };
-use crate::{
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::{
     api::{ListUsers, Message},
-    auth::Resource,
     sasl::scram::credential_from_salted,
     types::security::{Operation, ScramMechanism, SecurityChange, UserName},
 };

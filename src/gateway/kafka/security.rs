@@ -4,7 +4,7 @@ use super::{
     client::Client,
     error::{ApiError, ErrorCode, ErrorScope},
 };
-use crate::{api::AlterSecurity, limits, types::security::SecurityChange};
+use highwater_protocol::{api::AlterSecurity, limits, types::security::SecurityChange};
 
 /// The changes that one item of a request asks for, or the reason why it is invalid.
 pub(super) type Item = Result<Vec<SecurityChange>, ApiError>;

@@ -15,16 +15,18 @@ use super::{
         share_acknowledge_response as acknowledged, topic_uuid,
     },
 };
-use crate::{
-    api::{Code, Lease, Refused},
-    broker::{AcquireResponse, ShareSession, ShareSessionError},
-    clock, limits,
-    runtime::BytePermit,
-    types::{NodeId, TopicId, TopicName, TopicPartition},
-};
 use acknowledgements::AcknowledgementBatch;
 use bytes::Bytes;
 use futures_util::{FutureExt, future::join};
+use highwater_broker::{
+    operations::{AcquireResponse, ShareSession, ShareSessionError},
+    runtime::BytePermit,
+};
+use highwater_protocol::{
+    api::{Code, Lease, Refused},
+    clock, limits,
+    types::{NodeId, TopicId, TopicName, TopicPartition},
+};
 use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
 /// Maximum number of open sessions that one connection has opened. A client opens one.

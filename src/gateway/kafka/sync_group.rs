@@ -6,7 +6,7 @@ use super::{
     handler::SimpleHandler,
     wire::{StrBytes, SyncGroupRequest, SyncGroupResponse, message},
 };
-use crate::broker::classic::SyncRequest;
+use highwater_broker::operations::classic::SyncRequest;
 
 impl SimpleHandler for SyncGroupRequest {
     const WAITS_FOR_OTHER_CLIENTS: bool = true;

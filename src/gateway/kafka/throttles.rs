@@ -6,7 +6,8 @@ use super::{
     client::Client,
     error::{ApiError, ErrorCode, ErrorScope},
 };
-use crate::{auth::Resource, types::security::Operation};
+use highwater_broker::security::auth::Resource;
+use highwater_protocol::types::security::Operation;
 
 /// Limits of the moves that a node sends and receives, in bytes per second.
 pub(super) const SEND_RATE: &str = "leader.replication.throttled.rate";

@@ -1,27 +1,17 @@
 //! Kafka's message types, re-exported from the codec library, with helpers that encode them and decode them within
 //! limits.
 
-pub(in crate::gateway) use kafka_wire::*;
-pub(in crate::gateway) use kafka_wire_core::{ApiVersion, DecodeError, DecodeLimits, Decoder, Encoder, StrBytes, Uuid};
+// The codec's types allow no struct literals.
+pub use highwater_protocol::construct as message;
+pub use kafka_wire::*;
+pub use kafka_wire_core::{ApiVersion, DecodeError, DecodeLimits, Decoder, Encoder, StrBytes, Uuid};
 
-use crate::types::TopicId;
 use bytes::{BufMut, Bytes, BytesMut};
-pub(in crate::gateway) use kafka_wire_core::{KafkaDecode, KafkaEncode};
+use highwater_protocol::types::TopicId;
+pub use kafka_wire_core::{KafkaDecode, KafkaEncode};
 
 /// Maximum entries in one list of a request. The smallest entry takes 2 bytes in a frame and 100 in memory.
 const ARRAY_ELEMENTS_MAX: usize = 50_000;
-
-/// Builds a codec message, whose types allow no struct literals: `Type { field, other: value }`.
-macro_rules! message {
-    (@ $field:ident) => { $field };
-    (@ $field:ident $value:expr) => { $value };
-    ($type:ty { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
-        let mut message = <$type>::default();
-        $(message.$field = $crate::gateway::kafka::wire::message!(@ $field $($value)?);)*
-        message
-    }};
-}
-pub(in crate::gateway) use message;
 
 /// Creates a decoder for a request's frame, with limits on list lengths and tagged fields.
 pub(super) fn decoder(frame: Bytes) -> Result<Decoder, DecodeError> {

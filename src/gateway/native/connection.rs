@@ -9,17 +9,20 @@ use super::{
     },
     throttle::Throttle,
 };
-use crate::{
-    api::{Code, Kind, Message, RefreshToken, Refused},
-    auth::{Caller, LOGIN_BYTES_MAX, Proof},
-    broker::{Broker, Leaseholder, ReplyOwner},
-    clock,
-    gateway::{Gateway, bad_input::BadInput, clients::ConnectionSlot},
-    limits,
-    quota::Pools,
-    routing::Refreshes,
+use crate::{Gateway, bad_input::BadInput, clients::ConnectionSlot, routing::Refreshes};
+use highwater_broker::{
+    Broker,
+    operations::{Leaseholder, ReplyOwner},
     runtime::{BytePermit, Phase},
+    security::{
+        auth::{Caller, LOGIN_BYTES_MAX, Proof},
+        quota::Pools,
+    },
     session::Session,
+};
+use highwater_protocol::{
+    api::{Code, Kind, Message, RefreshToken, Refused},
+    clock, limits,
     wire::{Connection, Frame, FrameStream},
 };
 use std::{rc::Rc, sync::Arc, time::Duration};
@@ -55,17 +58,12 @@ struct ServedConnection {
 
 impl Gateway {
     /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit.
-    pub(in crate::gateway) async fn serve_native(
-        self,
-        connection: Arc<dyn Connection>,
-        slot: ConnectionSlot,
-        caller: Caller,
-    ) {
+    pub async fn serve_native(self, connection: Arc<dyn Connection>, slot: ConnectionSlot, caller: Caller) {
         self.serve_native_client(connection, slot, caller, false).await;
     }
 
     /// Like [`serve_native`](Self::serve_native), for a listener that may require its clients to log in.
-    pub(in crate::gateway) async fn serve_native_client(
+    pub async fn serve_native_client(
         self,
         connection: Arc<dyn Connection>,
         slot: ConnectionSlot,

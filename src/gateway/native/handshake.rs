@@ -6,14 +6,17 @@ use super::{
     connection::{CLOSE_TIMEOUT, install_admission_check},
     stream::{ClientFault, FrameReservationQueue, receive_request},
 };
-use crate::{
+use crate::{Gateway, clients::ConnectionSlot};
+use highwater_broker::{
+    Broker,
+    security::{
+        auth::{Caller, Channel, Exchange, LOGIN_TIMEOUT, Proof, Step},
+        quota::{ClientRegistration, Pools},
+    },
+};
+use highwater_protocol::{
     api::{Code, ErrorCode, Hello, Kind, LogIn, LoggedIn, LoginChallenge, Message, Refused, Welcome},
-    auth::{Caller, Channel, Exchange, LOGIN_TIMEOUT, Proof, Step},
-    broker::Broker,
-    clock,
-    gateway::{Gateway, clients::ConnectionSlot},
-    limits,
-    quota::{ClientRegistration, Pools},
+    clock, limits,
     wire::{Connection, Frame, FrameStream, StreamClosed},
 };
 use std::time::Duration;

@@ -1,10 +1,8 @@
 //! Connections of clients in the node's own process, which exchange native frames over channels instead of a socket.
 
-use crate::{
-    auth::Caller,
-    gateway::Gateway,
-    wire::{MemoryConnection, memory_connection},
-};
+use crate::Gateway;
+use highwater_broker::security::auth::Caller;
+use highwater_protocol::wire::{MemoryConnection, memory_connection};
 use std::sync::Arc;
 
 impl Gateway {

@@ -1,16 +1,20 @@
 //! Listener for the native protocol over QUIC.
 
-use crate::{
-    auth::{AdmissionPolicy, Caller, Rights, admission_policy},
+use crate::{Certificates, Gateway, ListenError, clients::ConnectionSlot};
+use arc_swap::ArcSwap;
+use highwater_broker::{
     config::Listener,
-    gateway::{Certificates, Gateway, ListenError, clients::ConnectionSlot},
-    limits,
-    quota::Pools,
     runtime::{Env, Phase, run_critical},
+    security::{
+        auth::{AdmissionPolicy, Caller, Rights, admission_policy},
+        quota::Pools,
+    },
+};
+use highwater_protocol::{
+    limits,
     tls::{self, Identity},
     wire::quic::{self, NetworkPath, QuicConnection, server_config},
 };
-use arc_swap::ArcSwap;
 use highwater_raft::env::{RandomConnectionIdGenerator, is_stray_packet};
 use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig};
 use rustls::pki_types::CertificateDer;

@@ -11,5 +11,3 @@ mod stream;
 mod throttle;
 
 pub use listener::NativeListener;
-
-pub use crate::released::node::native::*;

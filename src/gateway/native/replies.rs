@@ -1,9 +1,12 @@
 //! The native long poll for the replies in a reply destination.
 
 use super::stream::{PendingResponse, Response, deferred_response};
-use crate::{
+use highwater_broker::{
+    Broker,
+    operations::{HeldReply, ReplyOwner},
+};
+use highwater_protocol::{
     api::{ReceiveReplies, ReceivedReplies},
-    broker::{Broker, HeldReply, ReplyOwner},
     clock, limits,
 };
 use std::time::Duration;

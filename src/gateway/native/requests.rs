@@ -3,17 +3,21 @@
 //! The control pool bounds the memory of all requests but produce; the response pool bounds that of responses.
 
 use super::stream::{ClientFault, PendingResponse, Response, deferred_response};
-use crate::{
+use bytes::{Bytes, BytesMut};
+use highwater_broker::{
+    Broker,
+    operations::{Leaseholder, ReplyOwner},
+    runtime::{BytePermit, BytePool, Claim, ReplySlot},
+    security::quota,
+    session::{PushedDelivery, Session},
+};
+use highwater_protocol::{
     advice::Advice,
     api::{Code, Done, Kind, Message, Refused},
     batch::{self, Batch, BatchError},
-    broker::{Broker, Leaseholder, ReplyOwner},
-    limits, quota,
-    runtime::{BytePermit, BytePool, Claim, ReplySlot},
-    session::{PushedDelivery, Session},
+    limits,
     wire::Frame,
 };
-use bytes::{Bytes, BytesMut};
 use std::time::Duration;
 use tokio::{sync::mpsc, time::timeout};
 
@@ -247,7 +251,7 @@ fn parse_batches(body: Bytes) -> Result<Vec<Batch>, Refused> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api;
+    use highwater_protocol::api;
 
     #[test]
     fn response_too_large_for_the_client_is_replaced_by_an_error_that_states_the_limit() {

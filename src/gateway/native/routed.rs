@@ -1,12 +1,13 @@
 //! Both ends of routing in the gateway: clients for the callers of any protocol, and the serving of their connections.
 
 use crate::{
-    auth::Caller,
-    client::Client,
-    gateway::{Gateway, clients::ConnectionRegistry},
+    Gateway,
+    clients::ConnectionRegistry,
     routing::{Accepted, Acceptor, Router, RoutingDialer},
-    types::NodeId,
 };
+use highwater_broker::security::auth::Caller;
+use highwater_client::Client;
+use highwater_protocol::types::NodeId;
 use std::sync::Arc;
 
 impl Gateway {

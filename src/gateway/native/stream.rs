@@ -2,19 +2,20 @@
 //! deliveries in between.
 
 use super::throttle::Throttle;
-use crate::{
-    api::{Kind, Message, Refused},
-    clock,
-    gateway::metering,
-    limits,
-    metrics::Metrics,
-    quota::Pools,
-    runtime::{BytePermit, Evicted},
-    session::PushedDelivery,
-    wire::{Frame, FrameReceiver, FrameSender, StreamClosed},
-};
+use crate::request_metrics;
 use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
+use highwater_broker::{
+    metrics::Metrics,
+    runtime::{BytePermit, Evicted},
+    security::quota::Pools,
+    session::PushedDelivery,
+};
+use highwater_protocol::{
+    api::{Kind, Message, Refused},
+    clock, limits,
+    wire::{Frame, FrameReceiver, FrameSender, StreamClosed},
+};
 use parking_lot::Mutex;
 use std::{collections::VecDeque, future::poll_fn, sync::Arc, task::Poll};
 use tokio::{
@@ -241,7 +242,7 @@ async fn next_response(waiting: &mut VecDeque<InFlightRequest>, metrics: &Metric
             unreachable!("a deferred response must be resolved once it has been awaited")
         }
     };
-    metering::record_native(metrics, pending.kind, pending.received, &response.message);
+    request_metrics::record_native(metrics, pending.kind, pending.received, &response.message);
     (pending, response)
 }
 

@@ -6,13 +6,13 @@
 //! held. The node's [budget](Pools::held_stream_bytes) bounds that memory.
 
 use super::stream::{ClientFault, FrameReservationQueue, receive_request};
-use crate::{
-    api::{Kind, Message},
-    quota::{ClientMeter, Pools},
-    wire::{Connection, Frame, FrameReceiver, StreamClosed, quic::STREAM_WINDOW},
-};
 use bytes::Bytes;
 use futures_util::FutureExt;
+use highwater_broker::security::quota::{ClientMeter, Pools};
+use highwater_protocol::{
+    api::{Kind, Message},
+    wire::{Connection, Frame, FrameReceiver, StreamClosed, quic::STREAM_WINDOW},
+};
 use std::{cell::RefCell, sync::Arc};
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -13,20 +13,24 @@
 mod signature;
 
 use super::Context;
-use crate::{
+use futures_util::{FutureExt as _, future::select_all};
+use highwater_broker::{
+    Broker,
+    security::{
+        auth::{Caller, Channel, GatewayProtocol, LOGIN_TIMEOUT, Login, Proof},
+        quota::ClientRegistration,
+    },
+};
+use highwater_client::Client;
+use highwater_protocol::{
     api::{ErrorCode, Refused},
-    auth::{Caller, Channel, GatewayProtocol, LOGIN_TIMEOUT, Login, Proof},
-    broker::Broker,
-    client::Client,
     clock,
-    quota::ClientRegistration,
     sasl::signature::{Signed, SigningKey},
     types::{
         GroupName, NAME_BYTES_MAX, TopicName,
         security::{Operation, SecurityMode},
     },
 };
-use futures_util::{FutureExt as _, future::select_all};
 use signature::Signature;
 use std::sync::Arc;
 use tokio::{sync::watch, time::Instant};

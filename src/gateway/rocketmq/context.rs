@@ -1,14 +1,13 @@
 //! The handle through which a request reaches the cluster with the rights of its caller.
 
 use super::Shared;
-use crate::{
-    auth::Caller,
-    broker::Broker,
-    client::{Client, Producer},
-    gateway::Gateway,
-    quota::Pools,
+use crate::Gateway;
+use highwater_broker::{
+    Broker,
     runtime::Env,
+    security::{auth::Caller, quota::Pools},
 };
+use highwater_client::{Client, Producer};
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
@@ -19,7 +18,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The context of one caller on one connection. Clones refer to the same state.
 #[derive(Clone)]
-pub(super) struct Context(Arc<State>);
+pub struct Context(Arc<State>);
 
 struct State {
     gateway: Gateway,
@@ -31,12 +30,12 @@ struct State {
 
 impl Context {
     /// Creates the context of `broker`'s caller. `pools` is its connection's share of the gateway's pools.
-    pub(super) fn new(gateway: Gateway, broker: Broker, pools: Pools) -> Self {
+    pub fn new(gateway: Gateway, broker: Broker, pools: Pools) -> Self {
         Self(Arc::new(State { gateway, broker, pools, client: OnceLock::new(), producer: OnceLock::new() }))
     }
 
     /// Returns the caller's client of the whole cluster.
-    pub(super) fn client(&self) -> &Client {
+    pub fn client(&self) -> &Client {
         self.0.client.get_or_init(|| self.0.gateway.client_for(self.0.broker.caller().clone()))
     }
 

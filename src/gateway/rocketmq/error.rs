@@ -1,10 +1,10 @@
 //! The failure of a request, before it becomes a Remoting status or a gRPC code.
 
-use crate::api::{Code, ErrorCode};
+use highwater_protocol::api::{Code, ErrorCode};
 
 /// The categories of failure that one of the two protocols tells apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ErrorKind {
+pub enum ErrorKind {
     /// A field of the request is missing or invalid.
     InvalidRequest,
     InvalidTopic,
@@ -52,10 +52,11 @@ impl ErrorKind {
     }
 }
 
-/// The failure of a request. `?` converts `Refused`, and every other error that converts to [`crate::Error`].
+/// The failure of a request. `?` converts `Refused`, and every other error that converts to
+/// [`highwater_protocol::Error`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Error {
-    pub(super) kind: ErrorKind,
+pub struct Error {
+    pub kind: ErrorKind,
     /// The problem and the next step, for the client's exception.
     pub(super) message: String,
 }
@@ -75,7 +76,7 @@ impl Error {
         Self::new(ErrorKind::Unsupported, message)
     }
 
-    fn from_client(error: &crate::Error) -> Self {
+    fn from_client(error: &highwater_protocol::Error) -> Self {
         let message = match error.code() {
             // The broker's messages include their next step.
             Some(_) => error.to_string(),
@@ -91,14 +92,14 @@ impl std::fmt::Display for Error {
     }
 }
 
-impl<E: Into<crate::Error>> From<E> for Error {
+impl<E: Into<highwater_protocol::Error>> From<E> for Error {
     fn from(error: E) -> Self {
         Self::from_client(&error.into())
     }
 }
 
-fn kind_of(error: &crate::Error) -> ErrorKind {
-    use crate::ErrorKind as Kind;
+fn kind_of(error: &highwater_protocol::Error) -> ErrorKind {
+    use highwater_protocol::ErrorKind as Kind;
 
     match error.code().map(|code| (code, code.class())) {
         Some((ErrorCode::LOGIN_FAILED | ErrorCode::LOGIN_REQUIRED | ErrorCode::LOGIN_REVOKED, _)) => {
@@ -120,6 +121,6 @@ fn kind_of(error: &crate::Error) -> ErrorKind {
         Kind::Unreachable | Kind::Unavailable | Kind::TimedOut | Kind::Offline | Kind::Closed => ErrorKind::Unavailable,
         Kind::OutOfRange => ErrorKind::OffsetOutOfRange,
         Kind::Unsupported => ErrorKind::Unsupported,
-        Kind::Untrusted | Kind::Damaged | Kind::Handler | Kind::Io | Kind::Internal => ErrorKind::Internal,
+        _ => ErrorKind::Internal,
     }
 }

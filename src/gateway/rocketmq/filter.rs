@@ -1,7 +1,7 @@
 //! Translates the tag and SQL92 expressions of subscriptions to [`Filter`]s, which the partition's leader evaluates.
 
 use super::{Error, ErrorKind, message::property};
-use crate::{
+use highwater_protocol::{
     advice::Advice as _,
     filter::{Filter, FilterError},
 };
@@ -11,8 +11,8 @@ pub(super) const TAG: &str = "TAG";
 /// The kind of expression that is a condition on properties.
 pub(super) const SQL92: &str = "SQL92";
 
-/// Parses a subscription's expression; an empty `kind` means [`TAG`]. Returns `None` if every message matches.
-pub(super) fn parse(kind: &str, expression: &str) -> Result<Option<Filter>, Error> {
+/// Parses a subscription's expression; an empty `kind` means `TAG`. Returns `None` if every message matches.
+pub fn parse(kind: &str, expression: &str) -> Result<Option<Filter>, Error> {
     let invalid = |problem: String| Error::new(ErrorKind::InvalidFilter, problem);
     let tag_condition;
     let condition = match (kind, expression.trim()) {
@@ -38,7 +38,7 @@ fn condition_on_tags(expression: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::RecordHeader;
+    use highwater_protocol::batch::RecordHeader;
 
     #[test]
     fn rocketmq_tag_expression_matches_exactly_its_tags() {

@@ -12,12 +12,13 @@ mod settings;
 pub(super) use commits::Commit;
 pub(super) use enabled::EnabledGroups;
 pub(super) use membership::Membership;
-pub(super) use settings::{GroupConfig, GroupSettings, config, set_config, settings};
+pub(super) use settings::{GroupConfig, config, settings};
+pub use settings::{GroupSettings, set_config};
 
 use super::{Context, Error, ErrorKind};
-use crate::{
+use highwater_client::GroupCoordinator;
+use highwater_protocol::{
     api::{self, Message},
-    client::GroupCoordinator,
     types::{GroupName, TopicName, TopicPartition},
 };
 use std::{cell::RefCell, rc::Rc};

@@ -9,14 +9,15 @@ mod queue;
 mod receipt;
 mod renewer;
 
-pub(super) use queue::{apply_settings, remove_queues};
-pub(super) use receipt::Receipt;
-pub(super) use renewer::Renewer;
+pub use queue::apply_settings;
+pub(super) use queue::remove_queues;
+pub use receipt::Receipt;
+pub use renewer::Renewer;
 
 use super::{Context, Error, ErrorKind};
-use crate::{
+use highwater_client::{Delivery, LookupError, worker::LeaseQuery};
+use highwater_protocol::{
     api::{AcquireOptions, SettleResult, Verdict},
-    client::{Delivery, LookupError, worker::LeaseQuery},
     clock,
     filter::Filter,
     limits::MIB,
@@ -31,34 +32,34 @@ const REJECTION_REASON: &str = "the consumer gave up on the message";
 
 /// A request for messages.
 #[derive(Clone, Debug)]
-pub(super) struct Receive {
-    pub(super) group: GroupName,
-    pub(super) topic: TopicName,
+pub struct Receive {
+    pub group: GroupName,
+    pub topic: TopicName,
     /// The partition to receive from; absent: any.
-    pub(super) partition: Option<u32>,
-    pub(super) filter: Option<Filter>,
+    pub partition: Option<u32>,
+    pub filter: Option<Filter>,
     /// The largest number of messages, at least 1.
-    pub(super) count: u32,
+    pub count: u32,
     /// The time after which a message that was not acknowledged is delivered again: at most 12 h. Less than 1 s counts
     /// as 1 s.
-    pub(super) invisible: Duration,
+    pub invisible: Duration,
     /// The longest wait for the first message, including the time for creating the group's queue.
-    pub(super) wait: Duration,
+    pub wait: Duration,
     /// The name under which operators see the consumer.
-    pub(super) worker: String,
+    pub worker: String,
 }
 
 /// A message that is invisible to other consumers of its group.
 #[derive(Clone, Debug)]
-pub(super) struct Leased {
+pub struct Leased {
     /// The record. Its `attempt` is RocketMQ's delivery attempt, from 1.
-    pub(super) delivery: Delivery,
-    pub(super) receipt: Receipt,
+    pub delivery: Delivery,
+    pub receipt: Receipt,
 }
 
 /// The result of a request about a received message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub enum Outcome {
     /// The request took effect, now or before.
     Done,
     /// The receipt is no longer valid.
@@ -66,7 +67,7 @@ pub(super) enum Outcome {
 }
 
 /// Receives messages, or none once the wait is over. Creates the group's queue on the topic if it has none. Cancel safe.
-pub(super) async fn receive(context: &Context, request: &Receive) -> Result<Vec<Leased>, Error> {
+pub async fn receive(context: &Context, request: &Receive) -> Result<Vec<Leased>, Error> {
     let Receive { group, topic, partition, filter, count, invisible, wait, worker } = request;
     let lease_ms = to_lease_ms(*invisible)?.max(QUEUE_LEASE_MS_MIN);
     if *count == 0 {
@@ -100,7 +101,7 @@ pub(super) async fn receive(context: &Context, request: &Receive) -> Result<Vec<
 }
 
 /// Removes a message from its group's queue.
-pub(super) async fn acknowledge(
+pub async fn acknowledge(
     context: &Context,
     group: &GroupName,
     topic: &TopicName,
@@ -110,7 +111,7 @@ pub(super) async fn acknowledge(
 }
 
 /// Moves a message to its group's dead-letter topic.
-pub(super) async fn dead_letter(
+pub async fn dead_letter(
     context: &Context,
     group: &GroupName,
     topic: &TopicName,
@@ -120,7 +121,7 @@ pub(super) async fn dead_letter(
 }
 
 /// Makes a message that never reached its consumer visible again, without counting the attempt.
-pub(super) async fn give_back(
+pub async fn give_back(
     context: &Context,
     group: &GroupName,
     topic: &TopicName,
@@ -130,7 +131,7 @@ pub(super) async fn give_back(
 }
 
 /// Keeps a message invisible for `invisible` from now on, and ends its automatic renewal. The receipt stays valid.
-pub(super) async fn change_invisible(
+pub async fn change_invisible(
     context: &Context,
     group: &GroupName,
     topic: &TopicName,

@@ -11,18 +11,18 @@
 //!
 //! **Invariant:** every record is a valid message, with the same id on every node.
 
-use crate::{
+use bytes::Bytes;
+use highwater_client::{Delivery, Record};
+use highwater_protocol::{
     api::{REPLY_ID_HEADER, REPLY_TO_HEADER, ReplyAddress},
     batch::{self, RecordHeader},
-    client::{Delivery, Record},
     limits,
     types::{SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicName},
 };
-use bytes::Bytes;
 
 mod properties;
 
-pub(super) use properties::Properties;
+pub use properties::Properties;
 
 /// The names of RocketMQ's system properties that the gateway reads or writes.
 pub(super) mod property {
@@ -55,23 +55,23 @@ const BORN_HEADER: &str = "rocketmq-born-ms";
 
 /// A message in either of RocketMQ's protocols.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Message {
+pub struct Message {
     /// The body, uncompressed.
-    pub(super) body: Bytes,
-    pub(super) properties: Properties,
+    pub body: Bytes,
+    pub properties: Properties,
     /// A number that belongs to the application.
-    pub(super) flag: i32,
+    pub flag: i32,
     /// The producer's time of sending, in milliseconds since 1970.
-    pub(super) born_ms: i64,
+    pub born_ms: i64,
     /// The time from which consumers could read the message. It is ignored when the message is stored.
-    pub(super) stored_ms: i64,
+    pub stored_ms: i64,
     /// The number of failed deliveries before this copy of the message was stored.
-    pub(super) reconsume_times: u32,
+    pub reconsume_times: u32,
 }
 
 impl Message {
     /// Converts the message to a record without a partition. `now_ms` is the node's time.
-    pub(super) fn into_record(self, topic: TopicName, now_ms: i64) -> Record {
+    pub fn into_record(self, topic: TopicName, now_ms: i64) -> Record {
         let Self { body, mut properties, flag, born_ms, reconsume_times, .. } = self;
         let key = properties.bytes(property::MESSAGE_GROUP).or_else(|| properties.bytes(property::KEYS)).cloned();
 
@@ -100,7 +100,7 @@ impl Message {
     }
 
     /// Converts a stored record of any producer. Headers that are not text are left out.
-    pub(super) fn from_record(topic: &TopicName, partition: u32, record: batch::Record) -> Self {
+    pub fn from_record(topic: &TopicName, partition: u32, record: batch::Record) -> Self {
         let batch::Record { offset, timestamp, key, value, mut headers } = record;
         let body = value.unwrap_or_default();
         let mut message = Self { body, born_ms: timestamp, stored_ms: timestamp, ..Self::default() };
@@ -125,13 +125,13 @@ impl Message {
     }
 
     /// Converts a delivered record like [`from_record`](Self::from_record).
-    pub(super) fn from_delivery(delivery: Delivery) -> Self {
+    pub fn from_delivery(delivery: Delivery) -> Self {
         let Delivery { topic, partition, offset, timestamp, key, value, headers, .. } = delivery;
         Self::from_record(&topic, partition, batch::Record { offset, timestamp, key, value, headers })
     }
 
     /// Returns the id that applications see. A message that was read from a record always has one.
-    pub(super) fn id(&self) -> &str {
+    pub fn id(&self) -> &str {
         self.properties.get(property::ID).unwrap_or_default()
     }
 

@@ -12,23 +12,33 @@
 //!
 //! See `docs/reference/rocketmq-compatibility.md` for what is served.
 
+#![allow(missing_docs, reason = "the items are public only for tests")]
+
 mod access;
 mod context;
 mod error;
-mod filter;
-mod groups;
-pub(crate) mod grpc;
-mod leases;
-mod message;
+#[doc(hidden)]
+pub mod filter;
+#[doc(hidden)]
+pub mod groups;
+pub mod grpc;
+#[doc(hidden)]
+pub mod leases;
+#[doc(hidden)]
+pub mod message;
 mod names;
-mod publish;
-pub(crate) mod remoting;
+#[doc(hidden)]
+pub mod publish;
+#[doc(hidden)]
+pub mod remoting;
 mod retry;
 mod shared;
-#[cfg(test)]
-mod tests;
-mod transactions;
+#[doc(hidden)]
+pub mod transactions;
 
-use context::Context;
-use error::{Error, ErrorKind};
-pub(super) use shared::Shared;
+#[doc(hidden)]
+pub use {
+    context::Context,
+    error::{Error, ErrorKind},
+    shared::Shared,
+};

@@ -5,7 +5,7 @@
 //! change, or clients would lose their topics and offsets.
 
 use super::{Error, ErrorKind};
-use crate::types::{GroupName, NameError, TopicName};
+use highwater_protocol::types::{GroupName, NameError, TopicName};
 use std::{borrow::Cow, str::FromStr};
 
 /// The name of the cluster in routes. Clients use it as the name of a topic, too.
@@ -23,7 +23,7 @@ const ESCAPES: [(&str, &str); 2] = [("%", ".."), ("|", ".-.")];
 
 /// What a topic name in a request stands for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Target {
+pub(crate) enum Target {
     Topic(TopicName),
     /// `%RETRY%group`.
     Retry(GroupName),

@@ -8,11 +8,11 @@ use super::{
     Context, Error, ErrorKind, access,
     message::{Message, Properties},
 };
-use crate::{
-    client::{NewTopic, ProduceError, Record, SendError, Topic, producer::Receipt},
-    gateway::schedules,
+use crate::schedules;
+use highwater_broker::security::quota::Backlog;
+use highwater_client::{NewTopic, ProduceError, Record, SendError, Topic, producer::Receipt};
+use highwater_protocol::{
     limits::{KIB, MIB},
-    quota::Backlog,
     types::{
         TopicName,
         settings::{MAX_BATCH_BYTES, Setting},
@@ -21,7 +21,7 @@ use crate::{
 use std::sync::Arc;
 
 /// The size of the largest body that RocketMQ's clients send by default.
-pub(super) const BODY_BYTES_MAX: u32 = 4 * MIB;
+pub const BODY_BYTES_MAX: u32 = 4 * MIB;
 /// The `max.batch.bytes` of the topics that the gateway creates: the largest body with its key and properties.
 pub(super) const TOPIC_BATCH_BYTES: u32 = BODY_BYTES_MAX + 256 * KIB;
 
@@ -82,7 +82,8 @@ pub(super) async fn enqueue(
     let now_ms = context.env().now_ms();
     let deliver_at_ms = deliver_at_ms.filter(|at_ms| *at_ms > now_ms);
     if let Some(at_ms) = deliver_at_ms {
-        let invalid = |error: crate::Error| Error { kind: ErrorKind::InvalidMessage, ..Error::from(error) };
+        let invalid =
+            |error: highwater_protocol::Error| Error { kind: ErrorKind::InvalidMessage, ..Error::from(error) };
         schedules::check_delivery_time(at_ms, now_ms).map_err(invalid)?;
         schedule_name(&topic.name)?;
         topic =
@@ -143,7 +144,7 @@ pub(super) async fn find_topic(
 }
 
 /// Describes a topic that accepts every message of RocketMQ's clients.
-pub(super) fn new_topic(name: TopicName, partitions: u32) -> NewTopic {
+pub fn new_topic(name: TopicName, partitions: u32) -> NewTopic {
     NewTopic::new(name).partitions(partitions).with(Setting::MaxBatchBytes(TOPIC_BATCH_BYTES))
 }
 
@@ -176,7 +177,7 @@ pub(super) fn body_too_large(bytes_max: usize) -> Error {
 }
 
 /// Returns the delay of a level. Level 0 has none, and those above the highest count as the highest.
-pub(super) fn level_delay_ms(level: u32) -> u64 {
+pub fn level_delay_ms(level: u32) -> u64 {
     LEVEL_DELAYS_S.iter().take(level as usize).next_back().map_or(0, |seconds| seconds * 1_000)
 }
 

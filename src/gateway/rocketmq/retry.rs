@@ -10,13 +10,11 @@ use super::{
     names::{self, Target},
     publish::{self, Published, TOPIC_BATCH_BYTES},
 };
-use crate::{
-    broker::dead_letter_topic_settings,
-    client::{NewTopic, Topic},
-    types::{
-        DEAD_LETTER_HEADER_PREFIX, GroupName, TopicName,
-        settings::{Setting, TopicSettings as _},
-    },
+use highwater_broker::operations::dead_letter_topic_settings;
+use highwater_client::{NewTopic, Topic};
+use highwater_protocol::types::{
+    DEAD_LETTER_HEADER_PREFIX, GroupName, TopicName,
+    settings::{Setting, TopicSettings as _},
 };
 use std::sync::Arc;
 

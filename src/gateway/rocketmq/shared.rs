@@ -1,21 +1,21 @@
 //! The state that all RocketMQ connections of a node share.
 
 use super::remoting::ReadAhead;
-use crate::{
-    client::Client,
-    quota::{self, Pools},
+use highwater_broker::{
     runtime::BytePool,
+    security::quota::{self, Pools},
 };
+use highwater_client::Client;
 use std::sync::OnceLock;
 
 /// Node-wide state of the gateway, for both protocols.
-pub(in crate::gateway) struct Shared {
+pub struct Shared {
     /// The client behind [`Context::node_client`](super::Context::node_client).
     pub(super) node_client: OnceLock<Client>,
-    pub(super) read_ahead: ReadAhead,
+    pub read_ahead: ReadAhead,
     /// The pool for the Remoting frames of connections that have yet to log in. A signature covers the body, and the
     /// first request may be a send, so these frames cannot be limited to a small size.
-    pub(super) login_pool: BytePool,
+    pub login_pool: BytePool,
     /// The pool for Remoting responses that wait for room in the response pool.
     pub(super) waiting_pool: BytePool,
     pub(super) check_turns: super::transactions::CheckTurns,
@@ -23,7 +23,7 @@ pub(in crate::gateway) struct Shared {
 
 impl Shared {
     /// Creates the state of a gateway whose frames count against `pools`.
-    pub(in crate::gateway) fn new(pools: &Pools) -> Self {
+    pub(crate) fn new(pools: &Pools) -> Self {
         Self {
             node_client: OnceLock::new(),
             read_ahead: ReadAhead::new(pools.response.limit()),
@@ -34,7 +34,7 @@ impl Shared {
     }
 
     /// Returns the pools of this state, by their names in the metrics.
-    pub(in crate::gateway) fn named_pools(&self) -> [(&'static str, &BytePool); 3] {
+    pub(crate) fn named_pools(&self) -> [(&'static str, &BytePool); 3] {
         [
             ("rocketmq_read_ahead", &self.read_ahead.pool),
             ("rocketmq_login", &self.login_pool),

@@ -13,13 +13,14 @@
 //! - A check carries the message, so a caller who may not read the topic is asked only about its own messages.
 
 use super::{Context, Error, ErrorKind, access, message::property, publish};
-use crate::{
+use highwater_client::{
+    Admin, Delivery, Record, Topic,
+    worker::{LeaseQuery, TimedLease},
+};
+use highwater_protocol::{
     api::{AcquireOptions, EXPIRY_HEADER, PurgeQueue, Verdict},
     batch::RecordHeader,
-    client::{
-        Admin, Delivery, Record, Topic,
-        worker::{LeaseQuery, TimedLease},
-    },
+    construct,
     limits::MIB,
     types::{
         QueueConfig, QueueSpec, SCHEDULE_CHECK_PREFIX, TARGET_QUEUE_HEADER, TopicId, TopicName, TopicPartition,
@@ -59,12 +60,12 @@ const POLL_RECORDS_MAX: u32 = 256;
 
 /// The position of a half message. Its text is `TOPIC_ID-PARTITION-OFFSET-TOPIC`, which clients repeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct TransactionId {
+pub struct TransactionId {
     /// The message's destination.
     pub(super) topic: TopicName,
     pub(super) partition: u32,
     /// The offset among the half messages.
-    pub(super) offset: u64,
+    pub offset: u64,
     /// The id of the topic of half messages, so that a late decision cannot apply to a new topic of the same name.
     half_topic: TopicId,
 }
@@ -94,22 +95,22 @@ impl FromStr for TransactionId {
 
 /// A producer's decision about a half message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Decision {
+pub enum Decision {
     Commit,
     Rollback,
 }
 
 /// A half message whose producer group is to be asked for its decision.
 #[derive(Clone, Debug)]
-pub(super) struct Check {
-    pub(super) id: TransactionId,
+pub struct Check {
+    pub id: TransactionId,
     /// The record, with the name of its destination.
-    pub(super) delivery: Delivery,
+    pub delivery: Delivery,
 }
 
 /// Stores a half message for a partition of `record`'s topic. Without `check_after`, the record's property or the
 /// default gives the time before the first check.
-pub(super) async fn prepare(
+pub async fn prepare(
     context: &Context,
     mut record: Record,
     partition: u32,
@@ -143,7 +144,7 @@ pub(super) async fn prepare(
 }
 
 /// Commits or rolls back a half message. Succeeds without effect if its transaction has ended before, in either way.
-pub(super) async fn end(context: &Context, id: &TransactionId, decision: Decision) -> Result<(), Error> {
+pub async fn end(context: &Context, id: &TransactionId, decision: Decision) -> Result<(), Error> {
     let TransactionId { ref topic, partition, offset, half_topic } = *id;
     let client = access::node_client_for_topic(context, topic)?;
     let found = client.topic_with_id(&half_topic_name(topic)?, TopicPartition { topic: half_topic, partition }).await?;
@@ -164,7 +165,7 @@ pub(super) async fn end(context: &Context, id: &TransactionId, decision: Decisio
 
 /// Waits until half messages of a producer group are due for a check, in `topic` or in any topic that the caller may
 /// write to. Each counts as checked once it is returned. The callers on one node take turns.
-pub(super) async fn checks(context: &Context, producer_group: &str, topic: Option<&TopicName>) -> Vec<Check> {
+pub async fn checks(context: &Context, producer_group: &str, topic: Option<&TopicName>) -> Vec<Check> {
     let principal = context.broker().caller().principal().to_string();
     let key = format!("{principal}\n{topic:?}\n{producer_group}");
     let turns = context.shared().check_turns.find(key);
@@ -300,7 +301,7 @@ async fn find_half_topic(context: &Context, topic: &Topic, partition: u32) -> Re
 
     Box::pin(async {
         let spec = QueueSpec { ttl_ms: Some(HALF_MESSAGE_TTL_MS), ..QueueSpec::default() };
-        let config = QueueConfig { is_due_on_commit: true, ..spec.into() };
+        let config = construct!(QueueConfig { is_due_on_commit: true, ..spec.into() });
         let admin = access::node_client_for_topic(context, &topic.name)?.admin();
         admin.ensure_side_topic(&topic.name, Ok(name.clone()), config).await?;
         Ok(context.producer().current_topic(&name).await?)

@@ -1,11 +1,9 @@
 //! Reading length-prefixed frames from the socket. A frame's bytes are reserved in one of the node's memory pools
 //! before they are buffered, in steps that follow the pace of the client.
 
-use crate::{
-    clock,
-    runtime::{BytePermit, BytePool, Claim, is_slow_transfer},
-};
 use bytes::{BufMut, BytesMut};
+use highwater_broker::runtime::{BytePermit, BytePool, Claim, is_slow_transfer};
+use highwater_protocol::clock;
 use std::{cell::Cell, io, ops::RangeInclusive, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader},
@@ -14,19 +12,19 @@ use tokio::{
 
 /// Bytes of a frame that must arrive before more pool memory is reserved, so that a length prefix alone holds almost
 /// none.
-pub(in crate::gateway) const INITIAL_RESERVE_BYTES: usize = 4 << 10;
+pub(crate) const INITIAL_RESERVE_BYTES: usize = 4 << 10;
 /// Largest part of a frame that is read with one timeout, and after which the client's pace is measured, in bytes.
 const READ_STEP_BYTES: usize = 256 << 10;
 /// Longest idle time before a request: the default of Kafka's `connections.max.idle.ms`.
-pub(in crate::gateway) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Longest wait for the next part of a partly received frame.
-pub(in crate::gateway) const PARTIAL_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const PARTIAL_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest wait for capacity in a frame's pool. Meanwhile the socket's buffers fill up, which slows the client.
 const MEMORY_RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason why a connection can no longer be read or written.
 #[derive(Debug)]
-pub(in crate::gateway) enum StreamEnded {
+pub(crate) enum StreamEnded {
     /// An end that needs no attention.
     Ordinary(String),
     /// The node closes the connection because of its client.
@@ -34,33 +32,33 @@ pub(in crate::gateway) enum StreamEnded {
 }
 
 impl StreamEnded {
-    pub(in crate::gateway) fn ordinary(reason: impl Into<String>) -> Self {
+    pub(crate) fn ordinary(reason: impl Into<String>) -> Self {
         Self::Ordinary(reason.into())
     }
 
-    pub(in crate::gateway) fn rejected(reason: impl Into<String>) -> Self {
+    pub(crate) fn rejected(reason: impl Into<String>) -> Self {
         Self::Rejected(reason.into())
     }
 }
 
 /// The reading side of a connection. No read of a part of a frame is cancel safe.
-pub(in crate::gateway) struct FrameSource<R> {
+pub(crate) struct FrameSource<R> {
     reader: BufReader<R>,
 }
 
 impl<R: AsyncRead + Unpin> FrameSource<R> {
     /// Creates a source that reads up to `buffer_bytes` ahead, which count against no pool.
-    pub(in crate::gateway) fn new(reader: R, buffer_bytes: usize) -> Self {
+    pub(crate) fn new(reader: R, buffer_bytes: usize) -> Self {
         Self { reader: BufReader::with_capacity(buffer_bytes, reader) }
     }
 
     /// Returns the bytes that were read ahead.
-    pub(in crate::gateway) fn buffered(&self) -> &[u8] {
+    pub(crate) fn buffered(&self) -> &[u8] {
         self.reader.buffer()
     }
 
     /// Waits for the first byte of the next frame, without a timeout.
-    pub(in crate::gateway) async fn wait_for_frame(&mut self) -> Result<(), StreamEnded> {
+    pub(crate) async fn wait_for_frame(&mut self) -> Result<(), StreamEnded> {
         match self.reader.fill_buf().await {
             Ok([]) => Err(StreamEnded::ordinary("connection closed by client")),
             Ok(_) => Ok(()),
@@ -69,7 +67,7 @@ impl<R: AsyncRead + Unpin> FrameSource<R> {
     }
 
     /// Waits for the first byte of the next frame, for at most [`IDLE_TIMEOUT`].
-    pub(in crate::gateway) async fn wait_for_frame_or_idle_timeout(&mut self) -> Result<(), StreamEnded> {
+    pub(crate) async fn wait_for_frame_or_idle_timeout(&mut self) -> Result<(), StreamEnded> {
         if !self.buffered().is_empty() {
             return Ok(());
         }
@@ -78,7 +76,7 @@ impl<R: AsyncRead + Unpin> FrameSource<R> {
     }
 
     /// Reads and checks a frame's length prefix, and leaves `bytes` empty.
-    pub(in crate::gateway) async fn read_length(
+    pub(crate) async fn read_length(
         &mut self,
         bytes: &mut BytesMut,
         allowed: RangeInclusive<usize>,
@@ -93,7 +91,7 @@ impl<R: AsyncRead + Unpin> FrameSource<R> {
     }
 
     /// Reads the rest of a frame of `len` bytes, whose memory counts against `pool`.
-    pub(in crate::gateway) async fn read_into_pool(
+    pub(crate) async fn read_into_pool(
         &mut self,
         bytes: &mut BytesMut,
         len: usize,
@@ -153,7 +151,7 @@ impl<R: AsyncRead + Unpin> FrameSource<R> {
     }
 
     /// Reads from the socket until `bytes` is `end` bytes long.
-    pub(in crate::gateway) async fn fill(&mut self, bytes: &mut BytesMut, end: usize) -> Result<(), StreamEnded> {
+    pub(crate) async fn fill(&mut self, bytes: &mut BytesMut, end: usize) -> Result<(), StreamEnded> {
         self.take_buffered(bytes, end);
         if bytes.len() >= end {
             return Ok(());

@@ -2,13 +2,13 @@
 //! TLS handshake on.
 
 use super::{Sasl, Stream, Tls};
-use crate::{
-    auth::{Caller, Channel, LOGIN_TIMEOUT},
-    config::Listener,
-    gateway::{Certificates, Gateway, ListenError, clients::ConnectionSlot},
-    runtime::{Phase, run_critical},
-};
+use crate::{Certificates, Gateway, ListenError, clients::ConnectionSlot};
 use futures_util::future::LocalBoxFuture;
+use highwater_broker::{
+    config::Listener,
+    runtime::{Phase, run_critical},
+    security::auth::{Caller, Channel, LOGIN_TIMEOUT},
+};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -18,10 +18,10 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A connection whose client has started to send, and satisfies the listener's TLS mode.
-pub(in crate::gateway) struct Accepted {
-    pub(in crate::gateway) stream: Stream,
-    pub(in crate::gateway) sasl: Sasl,
-    pub(in crate::gateway) slot: ConnectionSlot,
+pub(crate) struct Accepted {
+    pub(crate) stream: Stream,
+    pub(crate) sasl: Sasl,
+    pub(crate) slot: ConnectionSlot,
 }
 
 /// Serves a connection on its arbiter until it closes.
@@ -38,7 +38,7 @@ struct Shared {
 impl Gateway {
     /// Passes connections to `serve` until the node starts to shut down, and returns the bound address. `task_name`
     /// names the listener if its task fails. Must be called within a tokio runtime.
-    pub(in crate::gateway) async fn listen_tcp(
+    pub(crate) async fn listen_tcp(
         &self,
         listener: &Listener,
         certificates: &Certificates,

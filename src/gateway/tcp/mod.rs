@@ -30,7 +30,7 @@ pub(super) use frames::{IDLE_TIMEOUT, INITIAL_RESERVE_BYTES};
 #[cfg(any(feature = "kafka", feature = "rocketmq", feature = "amqp"))]
 pub(super) use listener::Accepted;
 #[cfg(any(feature = "kafka", feature = "rocketmq", feature = "amqp"))]
-pub(super) use sasl::Sasl;
+pub use sasl::Sasl;
 #[cfg(feature = "kafka")]
 pub(super) use sasl::{LoginEnded, Reply};
 #[cfg(feature = "http")]

@@ -6,10 +6,12 @@
 //!   [`Sasl::frame_bytes_max`].
 //! - A connection does not outlive its credential, even if its client is silent or waits for records.
 
-use crate::{
+use highwater_broker::{
+    Broker,
+    security::auth::{Caller, Channel, Exchange, LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Step},
+};
+use highwater_protocol::{
     api::{Code, Refused},
-    auth::{Caller, Channel, Exchange, LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Step},
-    broker::Broker,
     clock,
     sasl::Mechanism,
 };
@@ -20,7 +22,7 @@ use tokio::time::{Instant, sleep_until};
 const REAUTHENTICATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The login state of a connection.
-pub(in crate::gateway) struct Sasl {
+pub struct Sasl {
     /// The node's handle, which has no rights.
     broker: Broker,
     caller: Caller,
@@ -36,15 +38,15 @@ pub(in crate::gateway) struct Sasl {
 }
 
 /// The server's message in an exchange.
-pub(in crate::gateway) struct Reply {
-    pub(in crate::gateway) message: Vec<u8>,
+pub(crate) struct Reply {
+    pub(crate) message: Vec<u8>,
     /// The time after which the connection is closed unless the client has logged in again.
-    pub(in crate::gateway) lifetime: Option<Duration>,
+    pub(crate) lifetime: Option<Duration>,
 }
 
 /// The reason why a connection must be closed at once.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::gateway) enum LoginEnded {
+pub(crate) enum LoginEnded {
     #[error("no login within {} s", LOGIN_TIMEOUT.as_secs())]
     TimedOut,
     #[error("the login has expired, and the client has not re-authenticated")]
@@ -55,7 +57,7 @@ pub(in crate::gateway) enum LoginEnded {
 
 impl Sasl {
     /// Creates the state of a new connection. A client certificate names its user, but is not a required login.
-    pub(in crate::gateway) fn new(broker: Broker, caller: Caller, channel: Channel, is_required: bool) -> Self {
+    pub fn new(broker: Broker, caller: Caller, channel: Channel, is_required: bool) -> Self {
         let caller = broker.authenticator().identify(caller);
         let deadline = is_required.then(|| clock::now() + LOGIN_TIMEOUT);
         Self {
@@ -72,49 +74,49 @@ impl Sasl {
     }
 
     /// Returns the client, with its latest login.
-    pub(in crate::gateway) fn caller(&self) -> &Caller {
+    pub(crate) fn caller(&self) -> &Caller {
         &self.caller
     }
 
     /// Returns whether the connection is encrypted.
     #[cfg(any(feature = "rocketmq", feature = "amqp"))]
-    pub(in crate::gateway) fn channel(&self) -> Channel {
+    pub(crate) fn channel(&self) -> Channel {
         self.channel
     }
 
     /// Whether the listener requires a login.
     #[cfg(any(feature = "rocketmq", feature = "amqp"))]
-    pub(in crate::gateway) fn is_required(&self) -> bool {
+    pub(crate) fn is_required(&self) -> bool {
         self.is_required
     }
 
     /// Records the name that the client gives itself.
-    pub(in crate::gateway) fn set_client_name(&mut self, name: String) {
+    pub(crate) fn set_client_name(&mut self, name: String) {
         self.caller.client = name;
     }
 
     /// Whether an exchange has started and not ended.
-    pub(in crate::gateway) fn is_in_exchange(&self) -> bool {
+    pub(crate) fn is_in_exchange(&self) -> bool {
         self.exchange.is_some()
     }
 
     /// Whether the client may make requests other than those of the handshake.
-    pub(in crate::gateway) fn is_admitted(&self) -> bool {
+    pub(crate) fn is_admitted(&self) -> bool {
         !self.is_in_exchange() && (!self.is_required || self.has_logged_in)
     }
 
     /// Returns the size limit of a frame while the client is not admitted.
-    pub(in crate::gateway) fn frame_bytes_max(&self) -> Option<usize> {
+    pub(crate) fn frame_bytes_max(&self) -> Option<usize> {
         (!self.is_admitted()).then_some(LOGIN_BYTES_MAX)
     }
 
     /// Returns the mechanisms that this connection offers.
-    pub(in crate::gateway) fn mechanisms(&self) -> &'static [Mechanism] {
+    pub(crate) fn mechanisms(&self) -> &'static [Mechanism] {
         self.broker.authenticator().mechanisms(self.channel)
     }
 
     /// Starts an exchange; fails if the connection does not offer the mechanism.
-    pub(in crate::gateway) async fn start(&mut self, mechanism: &str) -> Result<(), Refused> {
+    pub(crate) async fn start(&mut self, mechanism: &str) -> Result<(), Refused> {
         let exchange = self.broker.authenticator().start(mechanism, self.channel, &self.caller)?;
         // A re-authentication has no deadline: it may have to wait for the responses to earlier requests.
         if self.has_logged_in {
@@ -130,7 +132,7 @@ impl Sasl {
     }
 
     /// Passes the client's message to the exchange. After an error the connection must be closed.
-    pub(in crate::gateway) async fn step(&mut self, message: &[u8]) -> Result<Reply, Refused> {
+    pub(crate) async fn step(&mut self, message: &[u8]) -> Result<Reply, Refused> {
         let exchange = self.exchange.as_mut().ok_or_else(|| Refused::new(Code::BadRequest, "no login in progress"))?;
         match exchange.step(message).await? {
             Step::Challenge(message) => Ok(Reply { message, lifetime: None }),
@@ -146,7 +148,7 @@ impl Sasl {
     }
 
     /// Resolves when the connection must be closed. Call it again after an exchange has started or ended.
-    pub(in crate::gateway) fn ended(&self) -> impl Future<Output = LoginEnded> + use<> {
+    pub(crate) fn ended(&self) -> impl Future<Output = LoginEnded> + use<> {
         let broker = self.broker.for_caller(self.caller.clone());
         let (deadline, expires_at) = (self.deadline, self.expires_at);
         async move {

@@ -1,8 +1,8 @@
 //! TLS on TCP listeners. Plaintext and TLS share a port, and are told apart by the client's first byte: no frame of a
 //! supported protocol starts like a TLS handshake.
 
-use crate::tls;
 use arc_swap::ArcSwapOption;
+use highwater_protocol::tls;
 use rustls::{PeerIncompatible, ServerConfig};
 use std::{
     io::{self, IoSlice},
@@ -25,7 +25,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A listener's TLS mode and its current certificate. Clones share the certificate.
 #[derive(Clone)]
-pub(in crate::gateway) struct Tls {
+pub(crate) struct Tls {
     /// Absent if TLS is off, or on a node without certificates.
     config: Arc<ArcSwapOption<ServerConfig>>,
     is_required: bool,
@@ -33,15 +33,15 @@ pub(in crate::gateway) struct Tls {
 
 /// What TLS has established about a connection.
 #[derive(Clone, Debug, Default)]
-pub(in crate::gateway) struct Security {
-    pub(in crate::gateway) is_encrypted: bool,
+pub(crate) struct Security {
+    pub(crate) is_encrypted: bool,
     /// The name in the client's verified certificate.
-    pub(in crate::gateway) certificate: Option<String>,
+    pub(crate) certificate: Option<String>,
 }
 
 /// The reason why a connection does not satisfy its listener's TLS mode.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::gateway) enum HandshakeError {
+pub(crate) enum HandshakeError {
     #[error("plaintext connection to a listener that requires TLS; enable TLS in the client")]
     Plaintext,
     #[error("client started a TLS handshake, but this listener has tls = \"off\" or no certificate")]
@@ -68,22 +68,22 @@ impl From<io::Error> for HandshakeError {
 
 impl Tls {
     /// Accepts plaintext only, until a config is installed.
-    pub(in crate::gateway) fn off() -> Self {
+    pub(crate) fn off() -> Self {
         Self { config: Arc::default(), is_required: false }
     }
 
     /// Accepts nothing until a config is installed, and then TLS only.
-    pub(in crate::gateway) fn required() -> Self {
+    pub(crate) fn required() -> Self {
         Self { is_required: true, ..Self::off() }
     }
 
     /// Uses `config` from the next handshake on.
-    pub(in crate::gateway) fn install(&self, config: ServerConfig) {
+    pub(crate) fn install(&self, config: ServerConfig) {
         self.config.store(Some(config.into()));
     }
 
     /// Waits for the client's first byte, without a timeout, and runs the handshake if the client has started one.
-    pub(in crate::gateway) async fn accept(&self, socket: TcpStream) -> Result<Stream, HandshakeError> {
+    pub(crate) async fn accept(&self, socket: TcpStream) -> Result<Stream, HandshakeError> {
         let mut first_byte = [0];
         if socket.peek(&mut first_byte).await? == 0 {
             // The client has left, and the first read tells so.
@@ -103,7 +103,7 @@ impl Tls {
 }
 
 /// An accepted connection.
-pub(in crate::gateway) enum Stream {
+pub(crate) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
@@ -111,7 +111,7 @@ pub(in crate::gateway) enum Stream {
 impl Stream {
     /// Returns the addresses of the connection's local end and of its client.
     #[cfg(feature = "rocketmq")]
-    pub(in crate::gateway) fn addresses(&self) -> io::Result<(std::net::SocketAddr, std::net::SocketAddr)> {
+    pub(crate) fn addresses(&self) -> io::Result<(std::net::SocketAddr, std::net::SocketAddr)> {
         let socket = match self {
             Self::Plain(socket) => socket,
             Self::Tls(stream) => stream.get_ref().0,
@@ -119,7 +119,7 @@ impl Stream {
         Ok((socket.local_addr()?, socket.peer_addr()?))
     }
 
-    pub(in crate::gateway) fn security(&self) -> Security {
+    pub(crate) fn security(&self) -> Security {
         let Self::Tls(stream) = self else { return Security::default() };
         let presented = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         Security { is_encrypted: true, certificate: presented.and_then(tls::name_in) }

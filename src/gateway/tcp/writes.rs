@@ -1,8 +1,8 @@
 //! Writing responses to the socket, in few vectored writes.
 
 use super::StreamEnded;
-use crate::runtime::BytePermit;
 use bytes::{Buf, Bytes};
+use highwater_broker::runtime::BytePermit;
 use std::{collections::VecDeque, io::IoSlice, time::Duration};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
@@ -16,7 +16,7 @@ const IO_SLICES_MAX: usize = 1_024;
 
 /// Responses that are sent together in one write.
 #[derive(Default)]
-pub(in crate::gateway) struct WriteBatch {
+pub(crate) struct WriteBatch {
     chunks: VecDeque<Bytes>,
     bytes: usize,
     permit: Option<BytePermit>,
@@ -24,12 +24,12 @@ pub(in crate::gateway) struct WriteBatch {
 
 impl WriteBatch {
     /// Returns the size of all chunks.
-    pub(in crate::gateway) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Appends chunks, with their permit of the connection's response pool.
-    pub(in crate::gateway) fn add(&mut self, chunks: impl IntoIterator<Item = Bytes>, permit: Option<BytePermit>) {
+    pub(crate) fn add(&mut self, chunks: impl IntoIterator<Item = Bytes>, permit: Option<BytePermit>) {
         for chunk in chunks.into_iter().filter(|chunk| !chunk.is_empty()) {
             self.bytes += chunk.len();
             self.chunks.push_back(chunk);
@@ -42,7 +42,7 @@ impl WriteBatch {
     }
 
     /// Writes all chunks, and releases the memory of each as soon as it is written.
-    pub(in crate::gateway) async fn write(mut self, writer: &mut (impl AsyncWrite + Unpin)) -> Result<(), StreamEnded> {
+    pub(crate) async fn write(mut self, writer: &mut (impl AsyncWrite + Unpin)) -> Result<(), StreamEnded> {
         let stalled = |_| StreamEnded::rejected("write timed out: client is not reading responses");
         let failed = |error| StreamEnded::ordinary(format!("failed to write response: {error}"));
 

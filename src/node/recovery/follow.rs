@@ -4,18 +4,20 @@
 //! **Invariant:** a fenced directory that has learned of it never starts again, and nothing in it is deleted: it may
 //! have the only copy of acknowledged records. It learns of it from the first peer that it reaches.
 
-use crate::{
-    advice::Advice as _,
+use crate::{NodeError, startup::Startup};
+use futures_util::{StreamExt as _, future::try_join_all, stream};
+use highwater_broker::{
     controller::{
         CONTROLLER_GROUP, CommandOutput,
         machine::{Command, GroupPurpose, Metadata, Rejection, Restart},
     },
-    node::{NodeError, startup::Startup},
     peer::recovery::Request,
     runtime::Service,
+};
+use highwater_protocol::{
+    advice::Advice as _,
     types::{NodeId, decode, encode},
 };
-use futures_util::{StreamExt as _, future::try_join_all, stream};
 use highwater_raft::{DirectoryId, Payload, group::TERMS_PER_ERA, log::Directory};
 use highwater_util::Backoff;
 use std::{io, time::Duration};
@@ -46,7 +48,7 @@ pub(super) fn fenced_directories(directory: &Directory) -> Vec<DirectoryId> {
 }
 
 /// Fails if this directory is known to be fenced. With `forget`, it drops that knowledge instead.
-pub(in crate::node) async fn check_not_fenced(directory: &Directory, forget: bool) -> Result<(), NodeError> {
+pub(crate) async fn check_not_fenced(directory: &Directory, forget: bool) -> Result<(), NodeError> {
     if !fenced_directories(directory).contains(&directory.id()) {
         return Ok(());
     }

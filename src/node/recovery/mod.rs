@@ -13,26 +13,30 @@
 
 mod follow;
 mod plan;
+pub(crate) mod rollback_detection;
+pub(crate) mod segment_repair;
 mod survey;
 
 pub(super) use follow::check_not_fenced;
 
 use super::startup::Startup;
-use crate::{
-    api::{self, Code, ErrorCode, REPAIR_SINCE, Refused, RepairPlan},
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use highwater_broker::{
     controller::{
         CONTROLLER_GROUP,
         machine::{Command, RaiseFeatureLevel, Recover},
     },
-    limits,
     peer::{
         ServiceHandler,
         recovery::{Request, request_repair},
     },
+};
+use highwater_protocol::{
+    api::{self, Code, ErrorCode, REPAIR_SINCE, Refused, RepairPlan},
+    limits,
     types::{decode, encode},
 };
-use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
 use plan::Plan;
 use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, mpsc, oneshot};

@@ -4,12 +4,13 @@
 //! membership in the most recent log, since the metadata lags behind it while replicas are replaced or moved.
 
 use super::survey::{NodeReport, ReplicaReport};
-use crate::{
+use highwater_broker::controller::{
+    CONTROLLER_GROUP,
+    machine::{GroupPurpose, Metadata, Placement, Recover, ReplicaState, Restart},
+};
+use highwater_protocol::{
     api::{GroupRepair, RepairPlan, Survivor},
-    controller::{
-        CONTROLLER_GROUP,
-        machine::{GroupPurpose, Metadata, Placement, Recover, ReplicaState, Restart},
-    },
+    construct,
     types::{NodeId, encode},
 };
 use highwater_raft::{DirectoryId, GroupId, ReplicaId, group::TERMS_PER_ERA};
@@ -63,7 +64,12 @@ impl<'a> Plan<'a> {
         }
 
         let id = crc32c::crc32c(&encode(&(metadata.cluster_id, &command, &lost_nodes)));
-        RepairPlan { id, groups: self.0.iter().map(|lost| lost.describe(metadata)).collect(), lost_nodes, orphans }
+        construct!(RepairPlan {
+            id,
+            groups: self.0.iter().map(|lost| lost.describe(metadata)).collect(),
+            lost_nodes,
+            orphans
+        })
     }
 }
 
@@ -76,10 +82,10 @@ impl LostGroup<'_> {
         let survivors = self.survivors.iter().map(|(node, replica)| {
             let (term, last_index) = replica.last.unwrap_or_default();
             let voter = replica.voter_sets.iter().any(|voters| voters.contains(&replica.id));
-            Survivor { node: *node, voter, term, last_index, end_offset: None }
+            construct!(Survivor { node: *node, voter, term, last_index, end_offset: None })
         });
         let nodes = self.placement.nodes();
-        GroupRepair { group: self.restart.group.0, topic, partition, nodes, survivors: survivors.collect() }
+        construct!(GroupRepair { group: self.restart.group.0, topic, partition, nodes, survivors: survivors.collect() })
     }
 }
 

@@ -3,21 +3,23 @@
 //! Without a majority, a restarted replica applies nothing beyond its checkpoint. The state at the end of a log is
 //! therefore found by replaying the log into a scratch state machine.
 
-use crate::{
-    api::{Code, Refused, RepairPlan},
-    clock,
+use crate::startup::Startup;
+use futures_util::{StreamExt as _, future::join_all, stream};
+use highwater_broker::{
     controller::{
         CONTROLLER_GROUP,
         machine::{ControllerMachine, Metadata},
     },
-    node::startup::Startup,
     partition::machine::PartitionMachine,
     peer::recovery::Request,
     replica::ProposalSequence,
     runtime::Service,
+};
+use highwater_protocol::{
+    api::{Code, Refused, RepairPlan},
+    clock,
     types::{NodeId, decode, encode},
 };
-use futures_util::{StreamExt as _, future::join_all, stream};
 use highwater_raft::{
     DirectoryId, GroupId, ReplicaId, log,
     machine::{self, EntryContext, Machine},

@@ -1,7 +1,8 @@
 //! A plausibility check of this node's wall clock. Retention needs it, because records that a wrong clock expires are
 //! lost on all replicas.
 
-use crate::{limits, peer::clocks::PeerClocks, types::NodeId};
+use highwater_broker::peer::clocks::PeerClocks;
+use highwater_protocol::{limits, types::NodeId};
 use highwater_util::Bug;
 use tokio::time::Instant;
 

@@ -1,7 +1,7 @@
 //! Tests of retention and timestamp checks when the clock of a node or of a producer is wrong.
 
 use super::*;
-use crate::{
+use highwater_protocol::{
     api::{self, Code, Hello, Message},
     wire::{Connection as _, Frame},
 };

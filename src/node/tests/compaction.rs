@@ -1,7 +1,7 @@
 //! Tests of compaction on whole nodes: what remains, on which replicas, and that disks are freed.
 
 use super::{reassignments::execute, *};
-use crate::controller::machine::AlterTopic;
+use highwater_broker::controller::machine::AlterTopic;
 use highwater_raft::disk::Disk as _;
 
 /// A record's offset, key and value.
@@ -20,7 +20,7 @@ struct Fixture {
 
 impl Fixture {
     async fn new(nodes: u16, seed: u64, settings: &[(&str, &str)]) -> Self {
-        Self::with_memory(nodes, seed, settings, crate::limits::COMPACTION_BYTES_DEFAULT).await
+        Self::with_memory(nodes, seed, settings, highwater_protocol::limits::COMPACTION_BYTES_DEFAULT).await
     }
 
     async fn with_memory(nodes: u16, seed: u64, settings: &[(&str, &str)], compaction_bytes: u64) -> Self {
@@ -127,7 +127,7 @@ impl Fixture {
     }
 
     fn segment_bytes(&self, n: usize) -> u64 {
-        let directory = format!("groups/{:016x}-", crate::limits::PARTITION_GROUP_MIN);
+        let directory = format!("groups/{:016x}-", highwater_protocol::limits::PARTITION_GROUP_MIN);
         segment_files::bytes(&self.world.servers[n].disk, &directory)
     }
 }

@@ -5,7 +5,7 @@ use super::{
     repair::{flip_wal_bit, replicas_of, restart_with_empty_disk, wait_until_healthy, wait_until_sealed},
     *,
 };
-use crate::controller::{
+use highwater_broker::controller::{
     CONTROLLER_GROUP,
     machine::{DeleteTopic, ReplicaFaulty},
 };
@@ -165,7 +165,7 @@ async fn failed_partition_replica_is_reopened_even_while_controller_has_no_leade
 async fn delayed_duplicate_of_create_topic_request_does_not_recreate_deleted_topic() {
     run_local(async {
         let world = World::new(3, 71).await;
-        let name: crate::types::TopicName = "alpha".parse().unwrap();
+        let name: highwater_protocol::types::TopicName = "alpha".parse().unwrap();
         let create = |id| {
             let settings = Vec::new();
             let avoid = Default::default();
@@ -203,11 +203,12 @@ async fn command_to_raise_cluster_feature_level_beyond_supported_maximum_fails()
     run_local(async {
         let world = World::new(1, 91).await;
         let raise = |level| {
-            let command = Command::RaiseFeatureLevel(crate::controller::machine::RaiseFeatureLevel { level });
+            let command =
+                Command::RaiseFeatureLevel(highwater_broker::controller::machine::RaiseFeatureLevel { level });
             world.node(0).controller().execute(command, secs(5))
         };
-        raise(crate::limits::FEATURE_LEVEL).await.unwrap();
-        raise(crate::limits::FEATURE_LEVEL + 1).await.unwrap_err();
+        raise(highwater_protocol::limits::FEATURE_LEVEL).await.unwrap();
+        raise(highwater_protocol::limits::FEATURE_LEVEL + 1).await.unwrap_err();
         raise(0).await.unwrap_err();
     })
     .await;

@@ -1,14 +1,14 @@
 //! Opening and shutting down an embedded node, and the reports of its failure.
 
 use super::*;
-use crate::{
+use crate::embed::LocalCluster;
+use futures_util::FutureExt as _;
+use highwater_client::{NewQueue, NewTopic, Record};
+use highwater_protocol::{
     Error, ErrorKind,
     advice::Advice as _,
-    client::{NewQueue, NewTopic, Record},
-    embed::LocalCluster,
     types::{GroupName, TopicName},
 };
-use futures_util::FutureExt as _;
 use tokio::time::{sleep, timeout};
 
 const ORDERS: TopicName = TopicName::from_static("orders");

@@ -1,7 +1,7 @@
 //! Tests of how many batches a fetch response holds, when they are read from memory and from disk.
 
 use super::*;
-use crate::{
+use highwater_protocol::{
     api::{Fetch, FetchPartition, Hello, Message},
     wire::{Connection, Frame, FrameStream},
 };
@@ -79,7 +79,8 @@ async fn assert_fetch_limits(tail_bytes: u64) {
         for fetched_partition in &fetched.partitions {
             assert_eq!(fetched_partition.error, None);
             let part = body.split_to(fetched_partition.bytes as usize);
-            let batches: Vec<_> = crate::batch::split(part).map(|batch| batch.unwrap().bytes().len()).collect();
+            let batches: Vec<_> =
+                highwater_protocol::batch::split(part).map(|batch| batch.unwrap().bytes().len()).collect();
             assert!(batches.iter().all(|len| *len == batch_bytes as usize), "batches must be complete: {batches:?}");
             counts.push(batches.len());
         }

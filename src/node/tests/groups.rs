@@ -2,13 +2,13 @@
 //! consume.
 
 use super::*;
-use crate::{
+use futures_util::future::BoxFuture;
+use highwater_client::{self as client, Client, Consumer, Record};
+use highwater_protocol::{
     api,
-    client::{self, Client, Consumer, Record},
     types::{GroupName, NodeId, TopicName},
     wire::{Connection, StreamClosed},
 };
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use std::{
     cell::RefCell,
@@ -408,7 +408,7 @@ async fn consumer_group_balances_partitions_and_reassigns_after_session_timeout(
             leader_epoch: 1,
             metadata: String::new(),
         };
-        let group: crate::types::GroupName = "readers".parse().unwrap();
+        let group: highwater_protocol::types::GroupName = "readers".parse().unwrap();
         let commit = api::Commit {
             group: group.clone(),
             member: Some(first_member.member.clone()),

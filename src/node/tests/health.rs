@@ -1,7 +1,7 @@
 //! What nodes report about replica lag, lost quorums and disks, and whether a node may stop.
 
 use super::{repair::produce_padded, *};
-use crate::api::{NodeState, OutOfSyncReason, RaftGroupHealth, RaftGroupState};
+use highwater_protocol::api::{NodeState, OutOfSyncReason, RaftGroupHealth, RaftGroupState};
 use tokio::time::sleep;
 
 /// The time within which all nodes must report a fault, or its end.
@@ -40,7 +40,7 @@ fn reasons(health: &RaftGroupHealth) -> Vec<(NodeId, OutOfSyncReason)> {
 async fn each_node_reports_the_version_that_each_other_node_has_sent() {
     run_local(async {
         let (world, ..) = healthy_world(3, 201).await;
-        let current = |n: u32| (NodeId(n), Some(crate::types::VERSION.to_owned()));
+        let current = |n: u32| (NodeId(n), Some(highwater_protocol::types::VERSION.to_owned()));
         for node in world.running_nodes() {
             assert_eq!(node.0.health.cluster_health().versions(), [1, 2, 3].map(current));
         }
@@ -242,7 +242,7 @@ async fn node_stays_unstarted_while_it_lags_behind_a_leader_that_reports_no_lag(
         let (world, partition, leader) = healthy_world(3, 215).await;
         let follower = (leader + 1) % 3;
         let node = world.node(follower);
-        let monitor = crate::node::health_monitor::HealthMonitor {
+        let monitor = crate::monitoring::health_monitor::HealthMonitor {
             manager: node.0.manager.clone(),
             controller: node.controller().clone(),
             directory: node.directory().clone(),

@@ -1,12 +1,14 @@
 //! Tests a replica that was down for so long that its peers no longer have the log entries it lacks.
 
 use super::{repair::produce_padded, *};
-use crate::{
-    batch::{Compression, Producer},
-    limits,
+use highwater_broker::{
     partition::machine::{PartitionMachine, Trim},
     queue::machine::{RangeUpdate, RecordChange, UpdateRecords},
     replica::ProposalSequence,
+};
+use highwater_protocol::{
+    batch::{Compression, Producer},
+    limits,
     types::ProducerId,
 };
 use highwater_raft::{GroupId, machine::Machine as _};
@@ -44,7 +46,7 @@ pub(super) async fn produce_from_many_producers(handle: &Handle, producers: u32)
 /// Appends a million records, and records a failed attempt for each in the work queue `queue`, in ranges of a hundred
 /// records.
 async fn fail_million_records(handle: &Handle, queue: u64) {
-    let mut records = crate::batch::Builder::new(Compression::None);
+    let mut records = highwater_protocol::batch::Builder::new(Compression::None);
     (0..10_000).for_each(|_| records.push(0, None, None, &[]).unwrap());
     let records = records.build().unwrap();
 

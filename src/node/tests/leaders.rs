@@ -2,7 +2,7 @@
 //! shutdown.
 
 use super::*;
-use crate::api;
+use highwater_protocol::api;
 
 const PARTITIONS: u32 = 6;
 
@@ -75,7 +75,11 @@ async fn graceful_shutdown_transfers_loaded_partitions_before_unloaded_ones() {
                 led.push(node.0.host.group(handle.group()).unwrap());
             }
         }
-        assert!(led.len() > 2 * crate::limits::TRANSFERS_AT_ONCE, "the node leads only {} partitions", led.len());
+        assert!(
+            led.len() > 2 * highwater_protocol::limits::TRANSFERS_AT_ONCE,
+            "the node leads only {} partitions",
+            led.len()
+        );
 
         // In the order of ids, the busy partition would be the last.
         led.sort_by_key(|group| group.id());
@@ -89,7 +93,10 @@ async fn graceful_shutdown_transfers_loaded_partitions_before_unloaded_ones() {
         let mut role = busy.role();
         within_secs(10, role.wait_for(|role| !role.leading)).await.unwrap();
         let transferred = idle.iter().filter(|group| !group.role().borrow().leading).count();
-        assert!(transferred < crate::limits::TRANSFERS_AT_ONCE, "{transferred} idle partitions came first");
+        assert!(
+            transferred < highwater_protocol::limits::TRANSFERS_AT_ONCE,
+            "{transferred} idle partitions came first"
+        );
         within_secs(60, shutdown).await.unwrap().unwrap();
     })
     .await;
@@ -165,7 +172,7 @@ async fn failed_replica_is_no_longer_reported_after_its_topic_is_deleted() {
         let node = world.node(n);
         assert!(!node.0.manager.groups_in_backoff().is_empty());
         let name = "alpha".parse().unwrap();
-        let delete = crate::controller::machine::DeleteTopic { name, id: Some(topic) };
+        let delete = highwater_broker::controller::machine::DeleteTopic { name, id: Some(topic) };
         node.controller().execute(Command::DeleteTopic(delete), secs(5)).await.unwrap();
 
         tokio::time::sleep(secs(2)).await;
@@ -232,7 +239,7 @@ async fn leader_wrongly_marked_as_isolated_becomes_ready_once_membership_task_re
         let node = world.node(0);
         let group = node.controller().metadata().group_of(partition).unwrap();
 
-        crate::runtime::testing::kill("membership manager");
+        highwater_broker::runtime::testing::kill("membership manager");
         tokio::time::sleep(Duration::from_millis(10)).await;
 
         // Sets up the state that the killed task would have left: the leader is marked as isolated.

@@ -2,18 +2,17 @@
 
 mod health;
 mod lag;
-#[cfg(feature = "testing")]
 mod requests;
 
 use super::*;
-use crate::{
+use crate::testing::TestCluster;
+use bytes::Bytes;
+use highwater_client::{Client, NewTopic, Record};
+use highwater_protocol::{
     api::{self, Message},
-    client::{Client, NewTopic, Record},
-    testing::TestCluster,
     types::{NodeId, TopicName},
     wire::{Connection as _, Frame, FrameStream},
 };
-use bytes::Bytes;
 
 /// An in-process connection to a node, with one stream on which tests send raw requests.
 pub(super) struct RawClient {

@@ -4,7 +4,7 @@ use super::{
     reassignments::{execute, ids, wait_until},
     *,
 };
-use crate::{
+use highwater_broker::{
     controller::{
         machine::{GroupMove, Reassign},
         planner::{Facts, Progress},

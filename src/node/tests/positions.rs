@@ -4,7 +4,7 @@ use super::{
     groups::{Dialer, alpha_topic, connect, readers_group, register_nodes},
     *,
 };
-use crate::client::{AdminError, Client, Record};
+use highwater_client::{AdminError, Client, Record};
 
 /// Sends records with these timestamps in one batch.
 async fn produce_with_timestamps(client: &Client, timestamps: impl IntoIterator<Item = i64>) {
@@ -32,7 +32,7 @@ async fn timestamp_lookup_skips_deleted_records_within_batch() {
         register_nodes(&world);
         produce_with_timestamps(&connect(&Dialer::default(), 1).await, [5_000, 1_000, 6_000]).await;
         let (_, handle) = world.wait_for_leader(partition).await;
-        handle.propose(crate::partition::machine::Trim { offset: 1 }.command());
+        handle.propose(highwater_broker::partition::machine::Trim { offset: 1 }.command());
         tokio::time::sleep(secs(1)).await;
         assert_eq!(handle.first_record_at(5_000).await.unwrap(), Some((2, 6_000)));
         assert_eq!(handle.first_record_at(0).await.unwrap(), Some((1, 1_000)));

@@ -2,7 +2,8 @@
 //! entry makes all replicas forget the same producers.
 
 use super::*;
-use crate::{batch::Producer, limits, partition::machine::CommandRejection, types::ProducerId};
+use highwater_broker::partition::machine::CommandRejection;
+use highwater_protocol::{batch::Producer, limits, types::ProducerId};
 
 fn sequenced_batch(id: i64, sequence: u32) -> Batch {
     let mut builder = BatchBuilder::new(Compression::None);
@@ -22,7 +23,7 @@ async fn produce_sequenced(handle: &Handle, id: i64, sequence: u32) -> Result<Pr
 async fn idle_producer_ids_expire_on_all_replicas_while_active_ones_are_kept() {
     run_local(async {
         let mut world = World::with_config(3, 51, |config| {
-            config.retention.ms = crate::config::RetentionLimit(None);
+            config.retention.ms = highwater_broker::config::RetentionLimit(None);
             config.retention.check_ms = 1_000;
         })
         .await;
@@ -71,7 +72,7 @@ async fn idle_producer_ids_expire_on_all_replicas_while_active_ones_are_kept() {
 async fn follower_replaying_its_log_hours_later_does_not_expire_producers_that_the_leader_kept() {
     run_local(async {
         let mut world = World::with_config(3, 53, |config| {
-            config.retention.ms = crate::config::RetentionLimit(None);
+            config.retention.ms = highwater_broker::config::RetentionLimit(None);
             config.retention.check_ms = 1_000;
         })
         .await;

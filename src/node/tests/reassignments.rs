@@ -1,11 +1,13 @@
 //! Raft groups move to other nodes: any target, cancelled or interrupted at any time.
 
 use super::*;
-use crate::controller::machine::{CancelReassignments, DeleteTopic, GroupMove, Placement, Reassign, ReplicaFaulty};
+use highwater_broker::controller::machine::{
+    CancelReassignments, DeleteTopic, GroupMove, Placement, Reassign, ReplicaFaulty,
+};
 use highwater_raft::GroupId;
 
 /// The Raft group of the first partition that a cluster creates.
-const GROUP: GroupId = GroupId(crate::limits::PARTITION_GROUP_MIN);
+const GROUP: GroupId = GroupId(highwater_protocol::limits::PARTITION_GROUP_MIN);
 
 pub(super) fn ids(nodes: &[u32]) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
@@ -53,7 +55,7 @@ pub(super) async fn wait_for_target(world: &World, target: &[u32]) {
 /// Returns what the partition's move waits for, as node `n` sees it.
 pub(super) fn move_obstacle(world: &World, n: usize) -> Option<String> {
     let node = world.node(n);
-    crate::health::ClusterHealth::new(node.controller(), &*node.0.peer_client).move_obstacle(GROUP)
+    highwater_broker::health::ClusterHealth::new(node.controller(), &*node.0.peer_client).move_obstacle(GROUP)
 }
 
 /// A cluster with one partition, and the records that it has acknowledged.

@@ -7,12 +7,9 @@ use super::{
     },
     *,
 };
-use crate::{
-    api::{self, ErrorCode, Refused, RepairPlan},
-    client::WithoutSurvivor,
-    controller::CONTROLLER_GROUP,
-    peer::recovery::request_repair,
-};
+use highwater_broker::{controller::CONTROLLER_GROUP, peer::recovery::request_repair};
+use highwater_client::WithoutSurvivor;
+use highwater_protocol::api::{self, ErrorCode, Refused, RepairPlan};
 
 /// Starts `nodes` nodes, of which three are seeds, with a topic whose only partition has five records.
 async fn start_cluster(nodes: u16, seed: u64) -> (World, TopicPartition, Vec<String>) {

@@ -6,10 +6,8 @@ use super::{
     reassignments::{execute, ids, wait_until},
     *,
 };
-use crate::{
-    client::{ChangeOutcome, ClusterChange, Record},
-    controller::machine::{AdminState, Reassign, SetAdminState},
-};
+use highwater_broker::controller::machine::{AdminState, Reassign, SetAdminState};
+use highwater_client::{ChangeOutcome, ClusterChange, Record};
 use highwater_raft::GroupId;
 use std::{cell::Cell, collections::BTreeSet};
 
@@ -44,7 +42,7 @@ async fn set_state(world: &World, node: u32, state: AdminState) {
 async fn wait_for_voters(world: &World, voters: &[u32]) {
     let has_voters = || {
         let metadata = world.running_nodes().last().unwrap().controller().metadata();
-        metadata.groups.range(..GroupId(crate::limits::PARTITION_GROUP_MIN)).all(|(_, placement)| {
+        metadata.groups.range(..GroupId(highwater_protocol::limits::PARTITION_GROUP_MIN)).all(|(_, placement)| {
             let mut nodes = placement.nodes();
             nodes.sort();
             placement.reassignment.is_none() && placement.voter_count() == voters.len() && nodes == ids(voters)

@@ -2,7 +2,7 @@
 //! served, and a damaged replica never votes.
 
 use super::*;
-use crate::controller::machine::{ReplicaCaughtUp, ReplicaFaulty, ReplicaState, VotersChanged};
+use highwater_broker::controller::machine::{ReplicaCaughtUp, ReplicaFaulty, ReplicaState, VotersChanged};
 use highwater_raft::{GroupId, ReplicaId, disk::Disk as _};
 
 /// Crashes a node and restarts it with an empty disk.
@@ -415,7 +415,7 @@ async fn replica_with_damaged_checkpoint_is_replaced() {
             if suffix == ".base" {
                 // The base checkpoint is needed only once the segments before it are removed.
                 let handle = world.wait_for_leader(partition).await.1;
-                handle.propose(crate::partition::machine::Trim { offset: TRIMMED as u64 }.command());
+                handle.propose(highwater_broker::partition::machine::Trim { offset: TRIMMED as u64 }.command());
                 for n in 0..3 {
                     let raft = || world.node(n).0.manager.hosted_replicas()[&group].raft.clone();
                     within_secs(20, async {
@@ -591,7 +591,7 @@ async fn panic_in_one_replica_does_not_affect_other_partitions_on_the_node() {
         within_secs(30, async {
             while !world.running_nodes().all(|node| {
                 let health = node.controller().replica_health().problems_of(world.node(leader).id());
-                health.get(&group) == Some(&crate::controller::ReplicaProblem::Failed)
+                health.get(&group) == Some(&highwater_broker::controller::ReplicaProblem::Failed)
             }) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -621,10 +621,10 @@ async fn replica_that_fails_while_opening_is_reopened() {
         let manager = &world.node(n).0.manager;
         let replica = manager.hosted_replicas()[&group].replica;
         let fail =
-            || manager.handle_failure(crate::node::replicas::FailedReplica { group, replica, reason: "a test".into() });
+            || manager.handle_failure(crate::replicas::FailedReplica { group, replica, reason: "a test".into() });
         fail().await;
         // The second failure is reported while the replica is being reopened.
-        let purpose = crate::controller::machine::GroupPurpose::Partition(partition);
+        let purpose = highwater_broker::controller::machine::GroupPurpose::Partition(partition);
         let (opened, ()) = tokio::join!(manager.replace(group, replica, purpose), fail());
         opened.unwrap();
 
@@ -655,7 +655,7 @@ async fn failed_controller_replica_is_reopened_even_if_its_node_has_stale_metada
         let open = async {
             loop {
                 let all = world.node(2).0.manager.hosted_replicas();
-                match all.get(&crate::controller::CONTROLLER_GROUP) {
+                match all.get(&highwater_broker::controller::CONTROLLER_GROUP) {
                     Some(hosted) => return hosted.replica,
                     None => tokio::time::sleep(Duration::from_millis(1)).await,
                 }
@@ -664,8 +664,8 @@ async fn failed_controller_replica_is_reopened_even_if_its_node_has_stale_metada
 
         let replica = within_secs(10, open).await;
         assert!(world.node(2).controller().metadata().topic(topic).is_none(), "the metadata must still be stale");
-        let failed_replica = || crate::node::replicas::FailedReplica {
-            group: crate::controller::CONTROLLER_GROUP,
+        let failed_replica = || crate::replicas::FailedReplica {
+            group: highwater_broker::controller::CONTROLLER_GROUP,
             replica,
             reason: "a test".into(),
         };
@@ -702,11 +702,7 @@ async fn failed_replicas_are_all_reopened_when_their_retry_delays_end_at_slightl
             for group in &groups {
                 let replica = manager.hosted_replicas()[group].replica;
                 manager
-                    .handle_failure(crate::node::replicas::FailedReplica {
-                        group: *group,
-                        replica,
-                        reason: "a test".into(),
-                    })
+                    .handle_failure(crate::replicas::FailedReplica { group: *group, replica, reason: "a test".into() })
                     .await;
             }
             within_secs(delay_secs + 5, all_reopened()).await;

@@ -1,7 +1,8 @@
 //! Tests that retention frees every replica's disk and is reported to readers.
 
 use super::*;
-use crate::{api, partition::FetchError};
+use highwater_broker::partition::FetchError;
+use highwater_protocol::api;
 
 const BATCH_BYTES: usize = 32 << 10;
 
@@ -103,7 +104,7 @@ async fn records_kept_under_unlimited_retention_expire_once_topic_gets_a_retenti
     run_local(async {
         let world = World::with_config(1, 23, |config| {
             use_small_files(config);
-            config.retention.ms = crate::config::RetentionLimit(None);
+            config.retention.ms = highwater_broker::config::RetentionLimit(None);
         })
         .await;
         let topic = world.create_topic("alpha", 1, 1).await;
@@ -117,7 +118,7 @@ async fn records_kept_under_unlimited_retention_expire_once_topic_gets_a_retenti
         assert_eq!(leader.watermarks().log_start, 0, "unlimited retention must keep all records");
 
         let before = segment_bytes(&world.servers[0], &leader);
-        let alter = crate::controller::machine::AlterTopic {
+        let alter = highwater_broker::controller::machine::AlterTopic {
             name: "alpha".parse().unwrap(),
             partitions: 0,
             settings: vec![("retention.ms".into(), Some("60000".into()))],

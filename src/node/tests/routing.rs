@@ -1,13 +1,13 @@
 //! Clients that reach the cluster through one node.
 
 use super::*;
-use crate::{
+use futures_util::future::join_all;
+use highwater_broker::security::auth::Caller;
+use highwater_client::{Client, Delivery, NewQueue, NewTopic, Record, RestoreOptions, consumer::Credit};
+use highwater_protocol::{
     api::{Code, DeleteTopic, Hello, Message},
-    auth::Caller,
-    client::{Client, Delivery, NewQueue, NewTopic, Record, RestoreOptions, consumer::Credit},
     types::{GroupName, TopicName},
 };
-use futures_util::future::join_all;
 use highwater_raft::transport::Lane;
 use tokio::time::sleep;
 
@@ -233,7 +233,7 @@ async fn in_process_client_of_some_nodes_reaches_partitions_that_others_lead() {
 /// Runs a client's tasks on the `LocalSet`, which in-process connections to simulated nodes need.
 struct LocalHost(Env);
 
-impl crate::client::Host for LocalHost {
+impl highwater_client::Host for LocalHost {
     fn now_ms(&self) -> i64 {
         self.0.now_ms().cast_signed()
     }

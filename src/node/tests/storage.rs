@@ -6,7 +6,7 @@ use super::{
     metrics::{connect_raw, send},
     *,
 };
-use crate::{
+use highwater_protocol::{
     advice::{Advice as _, Reaction},
     api::{self, Code, Message},
 };

@@ -5,10 +5,8 @@ use super::{
     metrics::{connect_raw, send},
     *,
 };
-use crate::{
-    api,
-    runtime::testing::{kill, task_counts},
-};
+use highwater_broker::runtime::testing::{kill, task_counts};
+use highwater_protocol::api;
 
 /// Checks that the node works: a new topic gets a leader that stores and serves a record, and consumer groups and
 /// connections are served.
@@ -58,7 +56,8 @@ async fn node_either_restarts_a_panicked_task_or_stops_with_an_error_naming_it()
                 Some(reason) => assert!(reason.contains(task), "{task}: {reason}"),
                 None => assert!(task_counts()[task].0 > begun[task].0, "{task} must be restarted"),
             }
-            if task.contains("Session") || task.contains("LeaderActor<highwater::partition") || failure.is_some() {
+            if task.contains("Session") || task.contains("LeaderActor<highwater_broker::partition") || failure.is_some()
+            {
                 // The waiting fetch gets a response, or its connection closes.
                 let _ = within_secs(10, reader.stream.receiver.receive()).await;
             }

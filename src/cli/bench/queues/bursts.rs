@@ -4,9 +4,9 @@ use super::{
     fixture::{Fixture, QUEUE, now_ms, per_second},
     report::{Comparison, Target, median},
 };
-use crate::{
-    cli::{error_with_advice, output},
-    client::{Failure, Job},
+use crate::{error_with_advice, output};
+use highwater_client::{Failure, Job};
+use highwater_protocol::{
     clock,
     types::{QueueSpec, TopicName},
 };

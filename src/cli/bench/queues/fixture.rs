@@ -1,16 +1,16 @@
 //! What the cases share: temporary topics, bulk loading, workers, and waiting for the cluster.
 
 use super::{Case, QueuesArgs};
-use crate::{
-    batch::Compression,
-    cli::{CommandContext, bench::delete_temp_topic, error_with_advice},
-    client::{Client, Job, Jobs, NewTopic, Producer, Record, WorkError, Worker},
-    clock, limits,
-    types::{GroupName, Position, QueueConfig, QueueMode, QueueSpec, TopicName, settings::Setting},
-};
+use crate::{CommandContext, bench::delete_temp_topic, error_with_advice};
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use highwater_client::{Client, Job, Jobs, NewTopic, Producer, Record, WorkError, Worker};
+use highwater_protocol::{
+    batch::Compression,
+    clock, limits,
+    types::{GroupName, Position, QueueConfig, QueueMode, QueueSpec, TopicName, settings::Setting},
+};
 use std::{cell::RefCell, collections::BTreeSet, fmt::Display, slice, time::Duration};
 
 /// Name of the queue of each case.
@@ -248,5 +248,5 @@ pub(super) fn to_millis(time: Duration) -> f64 {
 
 /// Returns the wall-clock time, in milliseconds since 1970.
 pub(super) fn now_ms() -> u64 {
-    crate::cli::time::now_ms().cast_unsigned()
+    crate::time::now_ms().cast_unsigned()
 }

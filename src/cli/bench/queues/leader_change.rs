@@ -4,16 +4,16 @@ use super::{
     fixture::{Fixture, STALL_TIMEOUT, next_jobs, now_ms, to_millis, wait_for_count},
     report::{Comparison, Samples, Target},
 };
-use crate::{
-    cli::{bench::usage::NodeUsage, error_with_advice, output},
-    client::{Code, Failure, Job, Producer},
+use crate::{bench::usage::NodeUsage, error_with_advice, output};
+use anyhow::Context as _;
+use highwater_client::{Code, Failure, Job, Producer};
+use highwater_protocol::{
     clock,
     types::{
         GroupName, QueueConfig, QueueMode, QueueSpec, TopicName,
         settings::{Setting, unset_queue},
     },
 };
-use anyhow::Context as _;
 use std::{slice, time::Duration};
 use tokio::time::Instant;
 

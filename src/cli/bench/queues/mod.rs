@@ -11,13 +11,10 @@ use super::{
     SECONDS_MAX, positive_integer_parser,
     report::{self, Comparison},
 };
-use crate::{
-    batch::Compression,
-    cli::{CommandContext, output, signals::ShutdownSignals},
-    types::QueueMode,
-};
+use crate::{CommandContext, output, signals::ShutdownSignals};
 use clap::ValueEnum as _;
 use fixture::Fixture;
+use highwater_protocol::{batch::Compression, types::QueueMode};
 use obstacles::Obstacle;
 use std::process::ExitCode;
 
@@ -28,7 +25,7 @@ const SIZE_BYTES_MAX: u64 = 1_000_000;
 
 /// Arguments of `bench queues`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct QueuesArgs {
+pub(crate) struct QueuesArgs {
     /// Cases to run, one after another
     #[arg(value_name = "CASE", required = true)]
     cases: Vec<Case>,
@@ -117,7 +114,7 @@ fn parse_mode(text: &str) -> Result<QueueMode, String> {
 
 /// Runs the cases, and deletes their topics whatever the result. A first signal aborts the measurement, a second one
 /// aborts the deletion. A missed target is a result, not an error.
-pub(in crate::cli) async fn run(context: CommandContext, args: QueuesArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(context: CommandContext, args: QueuesArgs) -> anyhow::Result<ExitCode> {
     let client = context.connect().await?;
     let mut signals = ShutdownSignals::install()?;
 

@@ -4,14 +4,11 @@ use super::{
     fixture::{Fixture, next_jobs, per_second, to_millis},
     report::{Comparison, Samples, Target},
 };
-use crate::{
-    cli::{error_with_advice, output},
-    client::{Failure, Job, Record},
-    clock,
-    types::TopicName,
-};
+use crate::{error_with_advice, output};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use highwater_client::{Failure, Job, Record};
+use highwater_protocol::{clock, types::TopicName};
 use std::time::Duration;
 
 /// Number of healthy records that are produced and not yet acknowledged.

@@ -4,13 +4,10 @@ use super::{
     fixture::{Fixture, next_jobs},
     report::{Comparison, Samples, Target},
 };
-use crate::{
-    cli::{bench::usage::NodeUsage, error_with_advice, output},
-    client::Job,
-    clock,
-    types::TopicName,
-};
+use crate::{bench::usage::NodeUsage, error_with_advice, output};
 use anyhow::Context as _;
+use highwater_client::Job;
+use highwater_protocol::{clock, types::TopicName};
 use std::time::Duration;
 
 /// Factor by which the baseline has fewer partitions.

@@ -1,7 +1,7 @@
 //! Splits CSV input into rows. The `csv` crate accepts any input, so that one stray quote would silently merge rows;
 //! each row is therefore compared with the text that it was parsed from.
 
-use crate::cli::produce::lines::LINE_BYTES_MAX;
+use crate::produce::lines::LINE_BYTES_MAX;
 use bytes::BytesMut;
 use csv::ByteRecord;
 use std::io::{self, BufRead, Read};

@@ -5,12 +5,12 @@ mod queue;
 mod retries;
 
 use super::{Admin, GroupListing, HoldingTransaction};
-use crate::{
+use crate::{Browse, Client, Code, Delivery, GroupKind, QueueQuery, TopicMetadata, WorkerLeases};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use highwater_protocol::{
     Error, ErrorKind, Result,
-    client::{Browse, Client, Code, Delivery, GroupKind, QueueQuery, TopicMetadata, WorkerLeases},
     types::{GroupName, Position, TopicName, TopicPartition, settings::TopicSettings as _},
 };
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use queue::QueuedRecord;
 use retries::{RetriedRecord, has_retries};
 use std::time::Duration;

@@ -2,10 +2,9 @@
 
 use super::{RecordHistory, RecordLocation, RecordProgress};
 use crate::{
-    client::{
-        Client, DeadLetter, Delivery, GroupKind, QueueDetails, QueuePartition, QueueQuery, RecordState, Stage,
-        WorkerLeases,
-    },
+    Client, DeadLetter, Delivery, GroupKind, QueueDetails, QueuePartition, QueueQuery, RecordState, Stage, WorkerLeases,
+};
+use highwater_protocol::{
     filter::Filter,
     types::{
         DEAD_LETTER_QUEUE, EXPIRY_HEADER, GroupName, Position, QueueConfig, QueueMode, SCHEDULE_HEADER,
@@ -212,7 +211,7 @@ impl QueuedRecord<'_> {
     }
 
     /// Finds the newest dead letter of the record, even if it was replayed or purged.
-    async fn find_dead_letter(&self, client: &Client) -> crate::Result<Option<Delivery>> {
+    async fn find_dead_letter(&self, client: &Client) -> highwater_protocol::Result<Option<Delivery>> {
         let RecordLocation { topic, partition, offset } = self.location;
         let Some(dead) = client.admin().dead_letter_topic(topic, self.group).await? else { return Ok(None) };
         let origin = Some((topic.clone(), *partition, *offset));
@@ -263,7 +262,8 @@ fn describe_lease(worker: &WorkerLeases) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{batch::RecordHeader, client::RecordDetails};
+    use crate::RecordDetails;
+    use highwater_protocol::{batch::RecordHeader, construct};
 
     const NOW_MS: u64 = 1_769_860_800_000;
 
@@ -288,7 +288,7 @@ mod tests {
     fn explanation_of_finished_job_names_only_outcomes_that_occurred_in_its_partition() {
         let outcome = |accepted, expired, filtered, offset| {
             let queue = QueuePartition { end: 9, unsettled: 2, accepted, expired, ..Default::default() };
-            explain("", offset, queue, QueueDetails { filtered, ..Default::default() })
+            explain("", offset, queue, construct!(QueueDetails { filtered, ..Default::default() }))
         };
         assert_eq!(outcome(4, 0, 0, 3), "completed by a worker");
         assert_eq!(outcome(0, 4, 0, 3), "expired");
@@ -303,14 +303,15 @@ mod tests {
             record: Some(RecordState { stage, behind, ..Default::default() }),
             ..Default::default()
         };
-        let details =
-            |record| QueueDetails { record: Some(record), pauses: vec!["paused".into()], ..Default::default() };
+        let details = |record| {
+            construct!(QueueDetails { record: Some(record), pauses: vec!["paused".into()], ..Default::default() })
+        };
 
-        let worker = Some(WorkerLeases { name: "web-1".into(), records: 1, held_ms: 3_000 });
-        let leased = details(RecordDetails { deliveries: 2, worker, is_suspect: false });
+        let worker = Some(construct!(WorkerLeases { name: "web-1".into(), records: 1, held_ms: 3_000 }));
+        let leased = details(construct!(RecordDetails { deliveries: 2, worker, is_suspect: false }));
         assert_eq!(explain("", 5, queue(Stage::Leased, None), leased), "leased to web-1 for 3 s, delivery 2");
 
-        let suspect = details(RecordDetails { is_suspect: true, ..Default::default() });
+        let suspect = details(construct!(RecordDetails { is_suspect: true, ..Default::default() }));
         assert_eq!(
             explain("mode=keyed", 5, queue(Stage::Failed, Some(2)), suspect),
             "blocked by jobs/0:2, which has the same key; its worker was lost; it waits for its turn, as a worker runs \
@@ -343,7 +344,7 @@ mod tests {
             group: &"workers".parse().unwrap(),
             config: &config.parse().unwrap(),
             queue: QueuePartition { end: 3, unsettled: 1, accepted: 1, record: state, ..Default::default() },
-            details: QueueDetails { filtered: 1, ..Default::default() },
+            details: construct!(QueueDetails { filtered: 1, ..Default::default() }),
             now_ms: NOW_MS,
         }
         .history()

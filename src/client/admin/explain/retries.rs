@@ -2,9 +2,9 @@
 //! whose copies then go through its retry topic, and finally to its dead-letter topic.
 
 use super::{RecordHistory, RecordLocation, RecordProgress, queue::explain_dead_letter};
-use crate::{
+use crate::{Admin, Client, DeadLetter, Delivery, TopicMetadata};
+use highwater_protocol::{
     Result,
-    client::{Admin, Client, DeadLetter, Delivery, TopicMetadata},
     types::{GroupName, NameError, SCHEDULE_HEADER, TopicName, format_duration},
 };
 

@@ -2,7 +2,7 @@
 //! the group's coordinator.
 
 use super::{Announced, CommitScope, CursorState, Notice, PartitionCursor, PartitionCursors};
-use crate::{
+use highwater_protocol::{
     api::{AssignedPartition, CommitOffset, OwnedPartition, StartOffset},
     types::{DELIVERED_UNKNOWN, Position, TopicPartition},
 };
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// Start position for partitions without a committed offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::client::consumer) enum StartPosition {
+pub(in crate::consumer) enum StartPosition {
     /// Start position that this member's application set in the consumer's builder.
     Explicit(Position),
     /// Start position for an application that set none.
@@ -19,7 +19,7 @@ pub(in crate::client::consumer) enum StartPosition {
 }
 
 impl StartPosition {
-    pub(in crate::client::consumer) fn position(self) -> Position {
+    pub(in crate::consumer) fn position(self) -> Position {
         match self {
             Self::Explicit(position) | Self::Default(position) => position,
         }
@@ -29,7 +29,7 @@ impl StartPosition {
 impl PartitionCursors {
     /// Applies an assignment from the coordinator: starts new partitions, revokes those that are no longer assigned,
     /// and leaves the others unchanged. Returns notices for the application.
-    pub(in crate::client::consumer) fn apply_assignment(
+    pub(in crate::consumer) fn apply_assignment(
         &mut self,
         assigned: &[AssignedPartition],
         start: StartPosition,
@@ -98,7 +98,7 @@ impl PartitionCursors {
     // ---- Start offsets
 
     /// Returns the start offsets that were looked up and still have to be sent to the coordinator.
-    pub(in crate::client::consumer) fn unconfirmed_start_offsets(&self) -> Vec<StartOffset> {
+    pub(in crate::consumer) fn unconfirmed_start_offsets(&self) -> Vec<StartOffset> {
         let found = self.by_partition.iter().filter_map(|(key, cursor)| match cursor.state {
             CursorState::ConfirmingStart(offset) if cursor.revoked_at.is_none() => {
                 Some(StartOffset { topic: key.topic, partition: key.partition, offset })
@@ -109,7 +109,7 @@ impl PartitionCursors {
     }
 
     /// Applies the start offset that the coordinator confirmed; a position that the application chose by a seek stays.
-    pub(in crate::client::consumer) fn confirm_start_offset(&mut self, start: &StartOffset) {
+    pub(in crate::consumer) fn confirm_start_offset(&mut self, start: &StartOffset) {
         let partition = TopicPartition { topic: start.topic, partition: start.partition };
         let Some(cursor) = self.by_partition.get_mut(&partition) else { return };
         if let CursorState::ConfirmingStart(found) = cursor.state {
@@ -122,7 +122,7 @@ impl PartitionCursors {
 
     /// Returns the offsets to commit: the processed or the delivered position of each partition, where it differs from
     /// the committed one.
-    pub(in crate::client::consumer) fn uncommitted_offsets(&self, scope: CommitScope) -> Vec<CommitOffset> {
+    pub(in crate::consumer) fn uncommitted_offsets(&self, scope: CommitScope) -> Vec<CommitOffset> {
         let committable = self.by_partition.iter().filter(|(_, cursor)| cursor.is_committable());
         let offsets = committable.map(|(key, cursor)| match scope {
             CommitScope::Processed => (key, cursor, cursor.finished_offset()),
@@ -141,7 +141,7 @@ impl PartitionCursors {
     }
 
     /// Notes that the coordinator has committed an offset.
-    pub(in crate::client::consumer) fn mark_committed(&mut self, offset: &CommitOffset) {
+    pub(in crate::consumer) fn mark_committed(&mut self, offset: &CommitOffset) {
         let partition = TopicPartition { topic: offset.topic, partition: offset.partition };
         if let Some(cursor) = self.by_partition.get_mut(&partition) {
             cursor.committed = Some(offset.offset);
@@ -150,17 +150,14 @@ impl PartitionCursors {
 
     /// Whether any of these partitions has delivered records that no commit covers: the coordinator must be notified of
     /// them before the next owner starts.
-    pub(in crate::client::consumer) fn has_uncommitted_deliveries(
-        &self,
-        include: impl Fn(&TopicPartition) -> bool,
-    ) -> bool {
+    pub(in crate::consumer) fn has_uncommitted_deliveries(&self, include: impl Fn(&TopicPartition) -> bool) -> bool {
         let is_uncommitted = |cursor: &PartitionCursor| cursor.delivered_offset() > Some(cursor.committed.unwrap_or(0));
         self.by_partition.iter().any(|(partition, cursor)| include(partition) && is_uncommitted(cursor))
     }
 
     /// Returns all partitions that this member holds, each with the offset up to which its records were delivered, for
     /// a heartbeat.
-    pub(in crate::client::consumer) fn owned_partitions(&self) -> Vec<OwnedPartition> {
+    pub(in crate::consumer) fn owned_partitions(&self) -> Vec<OwnedPartition> {
         let owned = |(partition, cursor): (&TopicPartition, &PartitionCursor)| OwnedPartition {
             topic: partition.topic,
             partition: partition.partition,
@@ -175,10 +172,7 @@ impl PartitionCursors {
 
     /// Returns the revoked partitions that can be released: those whose delivered records are all processed, and those
     /// that were revoked at or before `revoked_cutoff`.
-    pub(in crate::client::consumer) fn releasable_partitions(
-        &self,
-        revoked_cutoff: Option<Instant>,
-    ) -> Vec<TopicPartition> {
+    pub(in crate::consumer) fn releasable_partitions(&self, revoked_cutoff: Option<Instant>) -> Vec<TopicPartition> {
         let is_overdue = |since: Instant| revoked_cutoff.is_some_and(|max| since <= max);
         let is_releasable = |cursor: &PartitionCursor| {
             let is_in_use = cursor.processed != cursor.position
@@ -190,7 +184,7 @@ impl PartitionCursors {
     }
 
     /// Whether a revoked partition is waiting for the application to finish its records.
-    pub(in crate::client::consumer) fn has_revoked_partitions(&self) -> bool {
+    pub(in crate::consumer) fn has_revoked_partitions(&self) -> bool {
         self.by_partition.values().any(|cursor| cursor.revoked_at.is_some())
     }
 }

@@ -1,4 +1,4 @@
-//! Changes of the assignment that the application of a [`GroupConsumer`](crate::client::GroupConsumer) has not seen
+//! Changes of the assignment that the application of a [`GroupConsumer`](crate::GroupConsumer) has not seen
 //! yet. They are derived from the difference between the cursors and what was announced, so they cannot pile up.
 //!
 //! **Invariants**
@@ -6,7 +6,7 @@
 //! - an announced partition is released only after the application has let it go, or after `process_time_max`.
 
 use super::{PartitionCursor, PartitionCursors};
-use crate::types::{TopicName, TopicPartition};
+use highwater_protocol::types::{TopicName, TopicPartition};
 
 /// What the application was last told about a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(super) enum Announced {
 }
 
 /// Change of the assignment, with its partitions as topic name and number.
-pub(in crate::client::consumer) enum Change {
+pub(in crate::consumer) enum Change {
     Assigned(Vec<(TopicName, u32)>),
     /// The partitions stay until [`PartitionCursors::allow_departure`] is called with this id.
     Leaving(u64, Vec<(TopicName, u32)>),
@@ -28,7 +28,7 @@ pub(in crate::client::consumer) enum Change {
 
 impl PartitionCursors {
     /// Returns the next change, and counts it as announced.
-    pub(in crate::client::consumer) fn next_change(&mut self) -> Option<Change> {
+    pub(in crate::consumer) fn next_change(&mut self) -> Option<Change> {
         if !self.may_have_changes {
             return None;
         }
@@ -62,13 +62,13 @@ impl PartitionCursors {
     }
 
     /// Returns the partitions that this consumer still has of a departure, in order.
-    pub(in crate::client::consumer) fn departing_partitions(&self, id: u64) -> Vec<TopicPartition> {
+    pub(in crate::consumer) fn departing_partitions(&self, id: u64) -> Vec<TopicPartition> {
         let departing = self.by_partition.iter().filter(|(_, cursor)| cursor.announced == Announced::Leaving(id));
         departing.map(|(partition, _)| *partition).collect()
     }
 
     /// Lets the partitions of a departure go, as soon as the application holds none of their records.
-    pub(in crate::client::consumer) fn allow_departure(&mut self, id: u64) {
+    pub(in crate::consumer) fn allow_departure(&mut self, id: u64) {
         let departing = self.by_partition.values_mut().filter(|cursor| cursor.announced == Announced::Leaving(id));
         departing.for_each(|cursor| cursor.announced = Announced::Nothing);
     }

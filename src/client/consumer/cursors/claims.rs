@@ -1,4 +1,4 @@
-//! Tracking of the records that the application of a [`GroupConsumer`](crate::client::GroupConsumer) has not marked as
+//! Tracking of the records that the application of a [`GroupConsumer`](crate::GroupConsumer) has not marked as
 //! done.
 //!
 //! A claim is a run of consecutive deliveries of one partition that the application holds. Its records end as done or
@@ -11,9 +11,9 @@
 //! - a move backwards cuts every claim at the new position: records that are read again are tracked only once.
 
 use super::{PartitionCursor, PartitionCursors};
-use crate::{
+use crate::{ConsumeError, Delivery};
+use highwater_protocol::{
     api::CommitOffset,
-    client::{ConsumeError, Delivery},
     types::{TopicName, TopicPartition},
 };
 use smallvec::SmallVec;
@@ -59,7 +59,7 @@ struct Claim {
 
 /// The claims on a list of deliveries, and which of these are done.
 #[derive(Default)]
-pub(in crate::client::consumer) struct Claims {
+pub(in crate::consumer) struct Claims {
     /// In the order of their records.
     claims: SmallVec<[Claim; 1]>,
     /// By index; empty until a single record is marked.
@@ -67,23 +67,23 @@ pub(in crate::client::consumer) struct Claims {
 }
 
 impl Claims {
-    pub(in crate::client::consumer) fn is_settled(&self) -> bool {
+    pub(in crate::consumer) fn is_settled(&self) -> bool {
         self.claims.iter().all(|claim| claim.indexes.is_empty())
     }
 }
 
 /// Effects of marking or returning records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::client::consumer) struct Settled {
+pub(in crate::consumer) struct Settled {
     /// A revoked partition has no more claims.
-    pub(in crate::client::consumer) can_release: bool,
+    pub(in crate::consumer) can_release: bool,
     /// The partition of some records was lost after their delivery.
-    pub(in crate::client::consumer) is_lost: bool,
+    pub(in crate::consumer) is_lost: bool,
 }
 
 /// The reason why no offsets cover exactly the finished records and those of some claims.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::client::consumer) enum ClaimsError {
+pub(in crate::consumer) enum ClaimsError {
     /// A partition was lost, or moved to another position, after the delivery.
     Lost,
     /// This record precedes a claim, and is neither done nor claimed.
@@ -92,10 +92,7 @@ pub(in crate::client::consumer) enum ClaimsError {
 
 impl PartitionCursors {
     /// Returns the offsets that the partitions of these claims could commit if the claims' records were done.
-    pub(in crate::client::consumer) fn offsets_covering(
-        &self,
-        claims: &[&Claims],
-    ) -> Result<Vec<CommitOffset>, ClaimsError> {
+    pub(in crate::consumer) fn offsets_covering(&self, claims: &[&Claims]) -> Result<Vec<CommitOffset>, ClaimsError> {
         let mut claims: Vec<_> = claims.iter().flat_map(|claims| &claims.claims).collect();
         claims.sort_unstable_by_key(|claim| (claim.partition, claim.id));
 
@@ -128,7 +125,7 @@ impl PartitionCursors {
     }
 
     /// Takes up to `max` records under new claims: returned records if there are any, or else buffered ones.
-    pub(in crate::client::consumer) fn claim_records(
+    pub(in crate::consumer) fn claim_records(
         &mut self,
         max: usize,
         claims: &mut Claims,
@@ -179,7 +176,7 @@ impl PartitionCursors {
     }
 
     /// Marks `records[index]` as done.
-    pub(in crate::client::consumer) fn finish_record(
+    pub(in crate::consumer) fn finish_record(
         &mut self,
         claims: &mut Claims,
         records: &[Delivery],
@@ -207,7 +204,7 @@ impl PartitionCursors {
     }
 
     /// Marks all records as done.
-    pub(in crate::client::consumer) fn finish_records(&mut self, claims: &mut Claims) -> Settled {
+    pub(in crate::consumer) fn finish_records(&mut self, claims: &mut Claims) -> Settled {
         let mut settled = Settled::default();
         for claim in &mut claims.claims {
             if claim.indexes.is_empty() {
@@ -221,11 +218,7 @@ impl PartitionCursors {
     }
 
     /// Returns the records that are not done, so that they are delivered again.
-    pub(in crate::client::consumer) fn return_records(
-        &mut self,
-        claims: &mut Claims,
-        records: Vec<Delivery>,
-    ) -> Settled {
+    pub(in crate::consumer) fn return_records(&mut self, claims: &mut Claims, records: Vec<Delivery>) -> Settled {
         let Claims { claims, is_done } = claims;
         let mut settled = Settled::default();
         let mut records = records.into_iter().enumerate().peekable();
@@ -261,7 +254,7 @@ impl PartitionCursors {
     }
 
     /// Whether the application holds records of any partition, with or without a claim.
-    pub(in crate::client::consumer) fn has_records_in_progress(&self) -> bool {
+    pub(in crate::consumer) fn has_records_in_progress(&self) -> bool {
         !self.unprocessed.is_empty() || self.by_partition.values().any(|cursor| cursor.unfinished.has_claims())
     }
 }

@@ -3,16 +3,13 @@
 //! broker may send), which is freed once they are processed.
 
 use super::{CreditBySubscription, CursorState, PartitionCursors, add_credit};
-use crate::{
-    batch::Batch,
-    client::{ConsumeError, Delivery},
-    types::TopicPartition,
-};
+use crate::{ConsumeError, Delivery};
+use highwater_protocol::{batch::Batch, types::TopicPartition};
 
 impl PartitionCursors {
     /// Takes up to `max` buffered records, round-robin over the partitions. If a record does not decode, returns the
     /// error together with the records before it.
-    pub(in crate::client::consumer) fn take_records(&mut self, max: usize) -> (Vec<Delivery>, Option<ConsumeError>) {
+    pub(in crate::consumer) fn take_records(&mut self, max: usize) -> (Vec<Delivery>, Option<ConsumeError>) {
         self.take_runs(max, |_, _, _, _| {})
     }
 
@@ -109,13 +106,13 @@ impl PartitionCursors {
     }
 
     /// Returns and resets the credit that became free since the last call, by subscription.
-    pub(in crate::client::consumer) fn take_freed_credit(&mut self) -> CreditBySubscription {
+    pub(in crate::consumer) fn take_freed_credit(&mut self) -> CreditBySubscription {
         std::mem::take(&mut self.freed_credit)
     }
 
     /// Frees the credit of delivered records once it amounts to `records_min` records or a whole batch; returns whether
     /// it did.
-    pub(in crate::client::consumer) fn free_delivered_credit(&mut self, records_min: u32) -> bool {
+    pub(in crate::consumer) fn free_delivered_credit(&mut self, records_min: u32) -> bool {
         let is_due = self.delivered_credit.values().any(|(records, bytes)| *records >= records_min || *bytes > 0);
         if is_due {
             self.mark_processed();
@@ -125,7 +122,7 @@ impl PartitionCursors {
 
     /// Marks all delivered records as processed; returns whether a partition that the group revoked can be released
     /// now.
-    pub(in crate::client::consumer) fn mark_processed(&mut self) -> bool {
+    pub(in crate::consumer) fn mark_processed(&mut self) -> bool {
         for (subscription_id, credit) in std::mem::take(&mut self.delivered_credit) {
             add_credit(&mut self.freed_credit, subscription_id, credit);
         }

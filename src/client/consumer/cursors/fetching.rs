@@ -6,13 +6,13 @@
 use super::{
     BufferedBatch, CursorState, FetchTarget, Notice, OutOfRange, PartitionCursor, PartitionCursors, add_credit,
 };
-use crate::{
+use crate::ConsumeError;
+use bytes::Bytes;
+use highwater_protocol::{
     api::FetchedPartition,
     batch::{Batch, split_trusted},
-    client::ConsumeError,
     types::{Position, TopicName, TopicPartition},
 };
-use bytes::Bytes;
 use highwater_util::Bug;
 use std::{ops::Range, time::Duration};
 use tokio::time::Instant;
@@ -26,7 +26,7 @@ const READ_FAILURE_STREAK_GAP_MAX: Duration = Duration::from_secs(2);
 impl PartitionCursors {
     /// Returns the partitions that can be fetched now, and the earliest time at which a postponed partition can be
     /// fetched.
-    pub(in crate::client::consumer) fn due_fetches(&self, now: Instant) -> (Vec<FetchTarget>, Option<Instant>) {
+    pub(in crate::consumer) fn due_fetches(&self, now: Instant) -> (Vec<FetchTarget>, Option<Instant>) {
         self.due_fetch_targets(now, |cursor| {
             cursor.state == CursorState::Active && !cursor.paused && cursor.revoked_at.is_none()
         })
@@ -34,7 +34,7 @@ impl PartitionCursors {
 
     /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed lookup
     /// is due.
-    pub(in crate::client::consumer) fn due_offset_lookups(
+    pub(in crate::consumer) fn due_offset_lookups(
         &self,
         now: Instant,
     ) -> (Vec<(FetchTarget, Position)>, Option<Instant>) {
@@ -85,12 +85,7 @@ impl PartitionCursors {
     }
 
     /// Applies the offset that was looked up for a partition.
-    pub(in crate::client::consumer) fn apply_resolved_offset(
-        &mut self,
-        partition: TopicPartition,
-        version: u64,
-        offset: u64,
-    ) {
+    pub(in crate::consumer) fn apply_resolved_offset(&mut self, partition: TopicPartition, version: u64, offset: u64) {
         let Some(cursor) = self.cursor_at_version(partition, version) else { return };
         cursor.offline_reported = false;
 
@@ -126,7 +121,7 @@ impl PartitionCursors {
     }
 
     /// Postpones requests for the partition until the time `until`.
-    pub(in crate::client::consumer) fn postpone(&mut self, partition: TopicPartition, version: u64, until: Instant) {
+    pub(in crate::consumer) fn postpone(&mut self, partition: TopicPartition, version: u64, until: Instant) {
         if let Some(cursor) = self.cursor_at_version(partition, version) {
             cursor.retry_at = Some(until);
         }
@@ -134,7 +129,7 @@ impl PartitionCursors {
 
     /// Marks a partition as offline and postpones its requests until `until`. Returns the topic's name, for an error to
     /// the application, unless the partition was marked already.
-    pub(in crate::client::consumer) fn mark_offline(
+    pub(in crate::consumer) fn mark_offline(
         &mut self,
         partition: TopicPartition,
         version: u64,
@@ -148,7 +143,7 @@ impl PartitionCursors {
     /// Postpones a partition whose leader cannot read its log, as the leader may repair the log from another replica.
     /// Returns the topic's name, once, for an error to the application when the failure has lasted for
     /// `READ_FAILURE_TIMEOUT`.
-    pub(in crate::client::consumer) fn record_read_failure(
+    pub(in crate::consumer) fn record_read_failure(
         &mut self,
         partition: TopicPartition,
         version: u64,
@@ -173,11 +168,7 @@ impl PartitionCursors {
 
     /// Stops fetching a partition until the application seeks. Returns the topic's name, for an error to the
     /// application, unless the partition was stopped already.
-    pub(in crate::client::consumer) fn mark_failed(
-        &mut self,
-        partition: TopicPartition,
-        version: u64,
-    ) -> Option<TopicName> {
+    pub(in crate::consumer) fn mark_failed(&mut self, partition: TopicPartition, version: u64) -> Option<TopicName> {
         let cursor = self.cursor_at_version(partition, version).filter(|cursor| cursor.state != CursorState::Failed)?;
         cursor.state = CursorState::Failed;
         Some(cursor.topic.clone())
@@ -185,7 +176,7 @@ impl PartitionCursors {
 
     /// Handles a leader whose log does not reach the requested offset yet: the offset is verified by a lookup from
     /// `retry_at` on. Buffered records are delivered first.
-    pub(in crate::client::consumer) fn schedule_position_check(&mut self, target: FetchTarget, retry_at: Instant) {
+    pub(in crate::consumer) fn schedule_position_check(&mut self, target: FetchTarget, retry_at: Instant) {
         let Some(cursor) = self.cursor_at_version(target.partition, target.version) else { return };
         cursor.retry_at = Some(retry_at);
         if cursor.state == CursorState::Active && cursor.fetch_from == target.offset && cursor.position == target.offset
@@ -196,7 +187,7 @@ impl PartitionCursors {
 
     /// Applies the `OutOfRange` policy to a position that is not in the log; `nearest` is the closest valid offset.
     /// While earlier records are still buffered, only postpones the next fetch until `retry_at`.
-    pub(in crate::client::consumer) fn handle_out_of_range(
+    pub(in crate::consumer) fn handle_out_of_range(
         &mut self,
         target: FetchTarget,
         nearest: u64,
@@ -233,7 +224,7 @@ impl PartitionCursors {
     /// Buffers the fetched records of a partition. For pushed records, `credited_records` is the number of records,
     /// from the requested offset on, that the subscription's credit covers; later records are ignored. A response
     /// to which the node applied the filter states its end itself.
-    pub(in crate::client::consumer) fn buffer_records(
+    pub(in crate::consumer) fn buffer_records(
         &mut self,
         target: FetchTarget,
         response: &FetchedPartition,
@@ -241,7 +232,8 @@ impl PartitionCursors {
         subscription_id: u64,
         credited_records: Option<u32>,
     ) -> Result<(), ConsumeError> {
-        let credit = (credited_records.unwrap_or(0), response.bytes.min(crate::limits::DELIVERY_CREDIT_BYTES_MAX));
+        let credit =
+            (credited_records.unwrap_or(0), response.bytes.min(highwater_protocol::limits::DELIVERY_CREDIT_BYTES_MAX));
         let Some(cursor) = self.by_partition.get_mut(&target.partition).filter(|c| c.version == target.version) else {
             add_credit(&mut self.freed_credit, subscription_id, credit);
             return Ok(());
@@ -321,7 +313,7 @@ impl PartitionCursors {
     }
 
     /// Bytes of fetched records that are not delivered to the application yet.
-    pub(in crate::client::consumer) fn buffered_bytes(&self) -> usize {
+    pub(in crate::consumer) fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
     }
 }

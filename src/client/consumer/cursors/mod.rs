@@ -34,14 +34,14 @@ pub(super) use changes::Change;
 pub(super) use claims::{Claims, ClaimsError, Settled};
 
 use super::Notice;
-use crate::{
+use bytes::Bytes;
+use changes::Announced;
+use claims::Unfinished;
+use highwater_protocol::{
     batch::Records,
     filter::Filter,
     types::{Generation, Position, TopicName, TopicPartition},
 };
-use bytes::Bytes;
-use changes::Announced;
-use claims::Unfinished;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tokio::time::Instant;
 
@@ -54,7 +54,7 @@ pub enum OutOfRange {
     Earliest,
     /// Continue at the high watermark.
     Latest,
-    /// Fail with [`ConsumeError::OutOfRange`](crate::client::ConsumeError::OutOfRange); the partition is stopped
+    /// Fail with [`ConsumeError::OutOfRange`](crate::ConsumeError::OutOfRange); the partition is stopped
     /// until the application seeks.
     Error,
 }

@@ -2,12 +2,12 @@
 //! backwards.
 
 use super::{FetchTarget, OutOfRange, PartitionCursors};
-use crate::{
+use bytes::Bytes;
+use highwater_protocol::{
     api::FetchedPartition,
     batch::{Builder, patch_offset_and_epoch},
     types::{Position, TopicId, TopicPartition},
 };
-use bytes::Bytes;
 
 pub(super) const PARTITION: TopicPartition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
 

@@ -4,10 +4,8 @@ use super::super::{
     ConsumerState,
     cursors::{Claims, CommitScope, PartitionCursors, Settled},
 };
-use crate::{
-    Error, ErrorKind, Result,
-    client::{Delivery, pool::lock},
-};
+use crate::{Delivery, connection::pool::lock};
+use highwater_protocol::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::{fmt, ops::Deref, sync::Arc};
 

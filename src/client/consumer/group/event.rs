@@ -7,7 +7,8 @@ use super::{
     },
     Batch,
 };
-use crate::{Error, Result, client::pool::lock, types::TopicName};
+use crate::connection::pool::lock;
+use highwater_protocol::{Error, Result, types::TopicName};
 use std::{fmt, sync::Arc};
 
 /// Result of [`GroupConsumer::event`](super::GroupConsumer::event). Partitions are given as topic name and number.
@@ -23,7 +24,7 @@ pub enum Event {
     /// Partitions are about to go to other members. They deliver no more records, but can still be committed.
     Leaving(Leaving),
     /// These partitions were taken away, because the session or
-    /// [`process_time_max`](crate::client::consumer::Builder::process_time_max) ran out. Other members may have them
+    /// [`process_time_max`](crate::consumer::Builder::process_time_max) ran out. Other members may have them
     /// already, and get their uncommitted records again.
     Lost(Vec<(TopicName, u32)>),
     /// A partition cannot be read at the moment. The consumer reads the others, and resumes this one when it can.
@@ -43,7 +44,7 @@ impl Event {
 /// Partitions that the consumer group wants to move to other members.
 ///
 /// A partition leaves, after a final commit, when this value is released or dropped and the application holds none of
-/// its records. After [`process_time_max`](crate::client::consumer::Builder::process_time_max) it leaves regardless.
+/// its records. After [`process_time_max`](crate::consumer::Builder::process_time_max) it leaves regardless.
 pub struct Leaving {
     id: u64,
     partitions: Vec<(TopicName, u32)>,

@@ -9,22 +9,22 @@ mod staged;
 
 pub use batch::{Batch, Received};
 pub use event::{Event, Leaving};
-pub(in crate::client) use staged::StagedOffsets;
+pub(crate) use staged::StagedOffsets;
 
 use super::{
     Consumer, ConsumerState, Credit, Notice,
     cursors::{Claims, CommitScope},
 };
 use crate::{
-    Error, ErrorKind, Result,
-    client::{
-        ClientState, ConsumeError, Delivery, Failure,
-        pool::lock,
-        shutdown::{Component, Phase},
-    },
-    types::{Generation, MemberId, Position, TopicName},
+    ClientState, ConsumeError, Delivery, Failure,
+    connection::pool::lock,
+    shutdown::{Component, Phase},
 };
 use futures_util::future::BoxFuture;
+use highwater_protocol::{
+    Error, ErrorKind, Result,
+    types::{Generation, MemberId, Position, TopicName},
+};
 use parking_lot::Mutex;
 use std::{
     fmt,
@@ -40,7 +40,7 @@ const CREDIT_STEPS: u32 = 16;
 /// [`Builder::join`](super::Builder::join).
 ///
 /// ```no_run
-/// # use highwater::*;
+/// # use {highwater_client::{consumer::Credit, *}, highwater_protocol::{Result, types::*}};
 /// # async fn bill(_: &Delivery) -> Result<()> { Ok(()) }
 /// # async fn run(client: Client, billing: GroupName, orders: TopicName) -> Result<()> {
 /// let mut orders = client.consumer().join(billing, [orders]).await?;
@@ -81,7 +81,7 @@ impl GroupConsumer {
         Self { consumer, credit_step: None, _drain: drain }
     }
 
-    pub(in crate::client) fn client(&self) -> &Arc<ClientState> {
+    pub(crate) fn client(&self) -> &Arc<ClientState> {
         &self.consumer.shared.inner
     }
 
@@ -102,7 +102,7 @@ impl GroupConsumer {
     ///
     /// The application limits how many records it processes at a time:
     /// ```no_run
-    /// # use {highwater::{client::GroupConsumer, *}, std::sync::Arc, tokio::sync::Semaphore};
+    /// # use {highwater_client::*, highwater_protocol::Result, std::sync::Arc, tokio::sync::Semaphore};
     /// # async fn bill(_: &Delivery) -> Result<()> { Ok(()) }
     /// # async fn run(mut orders: GroupConsumer) -> Result<(), Box<dyn std::error::Error>> {
     /// let slots = Arc::new(Semaphore::new(8));
@@ -135,7 +135,7 @@ impl GroupConsumer {
     /// `credit` limits the records that are sent ahead of the handler; it also applies to later reads.
     ///
     /// ```no_run
-    /// # use highwater::{client::GroupConsumer, *};
+    /// # use {highwater_client::{consumer::Credit, *}, highwater_protocol::{Result, types::*}};
     /// # async fn bill(_: &Delivery) -> Result<()> { Ok(()) }
     /// # async fn run(mut orders: GroupConsumer) -> Result<()> {
     /// orders.handle(Credit::records(10), async |order| Ok(bill(&order).await?)).await

@@ -5,12 +5,12 @@
 
 use super::{super::ConsumerState, Batch, Received};
 use crate::{
+    connection::pool::{lock, unexpected_response},
+    consumer::{cursors::ClaimsError, member::Membership},
+};
+use highwater_protocol::{
     Error, ErrorKind, Result,
     api::{Commit, CommitInTransaction, Message},
-    client::{
-        consumer::{cursors::ClaimsError, member::Membership},
-        pool::{lock, unexpected_response},
-    },
     types::TransactionalProducer,
 };
 use highwater_util::Bug;
@@ -24,7 +24,7 @@ impl From<Received> for Batch {
 }
 
 /// The batches of one consumer in a transaction. Dropping this delivers their records again.
-pub(in crate::client) struct StagedOffsets {
+pub(crate) struct StagedOffsets {
     batches: Vec<Batch>,
     commit: Commit,
     shared: Arc<ConsumerState>,
@@ -35,7 +35,7 @@ pub(in crate::client) struct StagedOffsets {
 
 impl StagedOffsets {
     /// Waits for the earlier commits of the batches' consumers, and chooses the offsets that cover the batches.
-    pub(in crate::client) async fn prepare(mut batches: Vec<Batch>) -> Result<Vec<Self>> {
+    pub(crate) async fn prepare(mut batches: Vec<Batch>) -> Result<Vec<Self>> {
         // Transactions with several consumers wait for them in one order, and so cannot deadlock.
         batches.sort_by_key(|batch| batch.shared.membership.as_ref().and_then(|it| it.member_id()));
 
@@ -72,7 +72,7 @@ impl StagedOffsets {
     }
 
     /// Adds the offsets to the producer's transaction.
-    pub(in crate::client) async fn stage(&self, producer: &TransactionalProducer) -> Result<()> {
+    pub(crate) async fn stage(&self, producer: &TransactionalProducer) -> Result<()> {
         let request = CommitInTransaction { producer: producer.clone(), commit: self.commit.clone() };
         let rejection = match self.membership.request(&self.shared, request).await.map(|frame| frame.message) {
             Ok(Message::Committed(committed)) => match committed.errors.into_iter().next() {
@@ -86,7 +86,7 @@ impl StagedOffsets {
     }
 
     /// Marks the records as done, because the transaction has committed.
-    pub(in crate::client) fn committed(mut self) {
+    pub(crate) fn committed(mut self) {
         if !Bug::OffsetsAfterCommit.is_injected() {
             let mut cursors = lock(&self.shared.cursors);
             self.commit.offsets.iter().for_each(|offset| cursors.mark_committed(offset));
@@ -96,7 +96,7 @@ impl StagedOffsets {
     }
 
     /// Continues where the consumer group says, because only it knows the transaction's outcome.
-    pub(in crate::client) fn resume_at_committed_offsets(self) {
+    pub(crate) fn resume_at_committed_offsets(self) {
         self.shared.release_all_partitions();
         self.membership.record_transaction();
         self.membership.request_assignment();

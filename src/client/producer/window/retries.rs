@@ -4,12 +4,12 @@ use super::{
     BatchContent, PendingBatch, ProduceResult, ProducerIdentity, ResponseSummary, SEQUENCE_MAX, SendPauseReason,
     SendWindow, build_batch,
 };
-use crate::{
+use crate::{ProduceError, connection::cluster::Route, producer::receipt::Outcome};
+use futures_util::future::FutureExt as _;
+use highwater_protocol::{
     api::{Code, Refused},
     batch::Producer,
-    client::{ProduceError, cluster::Route, producer::receipt::Outcome},
 };
-use futures_util::future::FutureExt as _;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -22,7 +22,7 @@ pub(super) const EPOCH_MAX: u16 = 0x7fff;
 
 impl SendWindow {
     /// Applies the result of a batch's produce request. Results for abandoned batches are ignored.
-    pub(in crate::client::producer) fn handle_result(
+    pub(in crate::producer) fn handle_result(
         &mut self,
         id: u64,
         from: Route,
@@ -128,7 +128,7 @@ impl SendWindow {
     }
 
     /// Fails all batches that are not in flight: the partition is offline or deleted.
-    pub(in crate::client::producer) fn fail_unavailable(&mut self, rejection: &Refused) {
+    pub(in crate::producer) fn fail_unavailable(&mut self, rejection: &Refused) {
         let mut has_sequence_gap = false;
         for index in (0..self.entries.len()).rev().filter(|index| !self.entries[*index].in_flight).collect::<Vec<_>>() {
             let entry = &self.entries[index];
@@ -158,7 +158,7 @@ impl SendWindow {
 
     /// Ends the current hold once nothing is in flight; returns its reason, and the number of holds since the last
     /// acknowledgement.
-    pub(in crate::client::producer) fn try_resume_sending(&mut self) -> Option<(SendPauseReason, u32)> {
+    pub(in crate::producer) fn try_resume_sending(&mut self) -> Option<(SendPauseReason, u32)> {
         if self.in_flight() > 0 {
             return None;
         }
@@ -255,7 +255,7 @@ impl SendWindow {
 
     /// Stops waiting for the responses to all batches in flight, whose outcome is then unknown. Starts no hold, so
     /// unacknowledged batches may be sent again at once.
-    pub(in crate::client::producer) fn abandon_in_flight(&mut self, reason: &str) {
+    pub(in crate::producer) fn abandon_in_flight(&mut self, reason: &str) {
         for index in (0..self.entries.len()).rev() {
             if std::mem::take(&mut self.entries[index].in_flight) {
                 self.mark_outcome_unknown(index, reason.to_owned());

@@ -2,9 +2,9 @@
 //! late responses.
 
 use super::{retries::EPOCH_MAX, *};
-use crate::{
+use crate::Topic;
+use highwater_protocol::{
     api::Code,
-    client::Topic,
     types::{NodeId, TopicId},
 };
 use std::sync::LazyLock;

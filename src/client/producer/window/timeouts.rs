@@ -1,13 +1,13 @@
 //! The deadlines of a window's batches, and the errors of those that miss them.
 
 use super::{PendingBatch, SendPauseReason, SendWindow};
-use crate::client::ProduceError;
+use crate::ProduceError;
 use std::time::Duration;
 use tokio::time::Instant;
 
 impl SendWindow {
     /// Records why sending is not possible now, as the last failure of the oldest batch.
-    pub(in crate::client::producer) fn set_last_error(&mut self, reason: &str) {
+    pub(in crate::producer) fn set_last_error(&mut self, reason: &str) {
         if let Some(entry) = self.entries.front_mut() {
             reason.clone_into(&mut entry.last_error);
         }
@@ -15,7 +15,7 @@ impl SendWindow {
 
     /// Returns the timeout error that the oldest batch would get if it expired now; `None` unless that batch has
     /// waited for `threshold` beyond its linger time.
-    pub(in crate::client::producer) fn stall_error(&self, threshold: Duration, now: Instant) -> Option<ProduceError> {
+    pub(in crate::producer) fn stall_error(&self, threshold: Duration, now: Instant) -> Option<ProduceError> {
         let min_age = self.settings.linger.saturating_add(threshold);
         let entry = self.entries.front().filter(|entry| now.duration_since(entry.created_at) >= min_age)?;
         Some(self.timeout_error(entry, now))
@@ -34,7 +34,7 @@ impl SendWindow {
 
     /// Fails batches whose delivery timeout has expired. If such a batch has a sequence number, numbering restarts,
     /// and all other batches of unknown outcome fail too: sent again under new numbers, they could be in the log twice.
-    pub(in crate::client::producer) fn expire(&mut self, now: Instant) {
+    pub(in crate::producer) fn expire(&mut self, now: Instant) {
         let is_expired = |entry: &PendingBatch| now >= entry.created_at + self.settings.delivery_timeout;
         let expired = self.entries.iter().take_while(|entry| is_expired(entry)).count();
         let has_sequence_gap = self.entries.iter().take(expired).any(|entry| entry.sequence.is_some());
@@ -56,18 +56,18 @@ impl SendWindow {
     }
 
     /// Time at which the oldest request without a response was sent.
-    pub(in crate::client::producer) fn oldest_sent_at(&self) -> Option<Instant> {
+    pub(in crate::producer) fn oldest_sent_at(&self) -> Option<Instant> {
         self.entries.iter().find(|entry| entry.in_flight).map(|entry| entry.sent_at)
     }
 
     /// Returns when to check for timeouts next: the oldest record's deadline, or in an empty window that of a record
     /// added now.
-    pub(in crate::client::producer) fn next_expiry_check(&self, now: Instant) -> Instant {
+    pub(in crate::producer) fn next_expiry_check(&self, now: Instant) -> Instant {
         self.expires_at().unwrap_or(now + self.settings.delivery_timeout)
     }
 
     /// Returns when the delivery timeout of the oldest batch ends; `None` in an empty window.
-    pub(in crate::client::producer) fn expires_at(&self) -> Option<Instant> {
+    pub(in crate::producer) fn expires_at(&self) -> Option<Instant> {
         self.entries.front().map(|entry| entry.created_at + self.settings.delivery_timeout)
     }
 }

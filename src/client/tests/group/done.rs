@@ -2,15 +2,15 @@
 
 use super::{append_to_partitions, assign, committed_offset, group_name};
 use crate::{
-    ErrorKind,
-    client::{
-        Client, Delivery, Failure, GroupConsumer,
-        consumer::{Batch, Builder, Credit, Event, Leaving, Received},
-        testing::FakeCluster,
-    },
-    types::{Position, TopicName},
+    Client, Delivery, Failure, GroupConsumer,
+    consumer::{Batch, Builder, Credit, Event, Leaving, Received},
+    testing::FakeCluster,
 };
 use futures_util::FutureExt as _;
+use highwater_protocol::{
+    ErrorKind,
+    types::{Position, TopicName},
+};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 

@@ -7,12 +7,9 @@ use super::{
     mailbox::priority_of,
     receipt::Receipt,
 };
-use crate::{
-    client::{Browse, Client, Delivery},
-    filter::Filter,
-    gateway::amqp::{address::QUEUE_GROUP, protocol::Error},
-    types::TopicName,
-};
+use crate::amqp::{address::QUEUE_GROUP, protocol::Error};
+use highwater_client::{Browse, Client, Delivery};
+use highwater_protocol::{filter::Filter, types::TopicName};
 use std::{
     cmp::Reverse,
     collections::{BTreeSet, VecDeque},
@@ -36,7 +33,11 @@ pub(super) struct Browser {
 }
 
 impl Browser {
-    pub(super) async fn open(client: &Client, topic: &TopicName, filter: Option<Filter>) -> crate::Result<Self> {
+    pub(super) async fn open(
+        client: &Client,
+        topic: &TopicName,
+        filter: Option<Filter>,
+    ) -> highwater_protocol::Result<Self> {
         let reader = client.browse_with(limit_reader(client.consumer()), &QUEUE_GROUP, topic).await?;
         Ok(Self {
             topic: topic.clone(),
@@ -57,7 +58,7 @@ impl Browser {
                 self.taken.retain(|(partition, offset)| *offset >= position_of(*partition));
             }
 
-            let records = reader.next().await.map_err(crate::Error::from)?;
+            let records = reader.next().await.map_err(highwater_protocol::Error::from)?;
             let is_last = records.is_none();
             if is_last && self.page.is_empty() {
                 self.reader = None;

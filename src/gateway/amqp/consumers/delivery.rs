@@ -7,16 +7,12 @@ use super::{
     source::{self, Opened},
     subscriptions::Subscription,
 };
-use crate::{
-    api::Verdict,
-    clock,
-    gateway::amqp::{
-        message::{self, DestinationKind},
-        protocol::{Attach, DrainId, Error, SenderSettleMode},
-    },
-    limits,
-    runtime::Claim,
+use crate::amqp::{
+    message::{self, DestinationKind},
+    protocol::{Attach, DrainId, Error, SenderSettleMode},
 };
+use highwater_broker::runtime::Claim;
+use highwater_protocol::{api::Verdict, clock, limits};
 use std::{pin::pin, rc::Rc, time::Duration};
 use tokio::time::{sleep, timeout};
 

@@ -1,9 +1,9 @@
 //! Feeds: the places from which links get their messages.
 
 use super::{browser::Browser, mailbox::MailboxReader, receipt::Receipt, subscriber::Subscriber};
-use crate::{
-    client::{Consumer, Delivery, PushConsumer, consumer::Builder},
-    gateway::amqp::protocol::Error,
+use crate::amqp::protocol::Error;
+use highwater_client::{Consumer, Delivery, PushConsumer, consumer::Builder};
+use highwater_protocol::{
     limits,
     types::{GroupName, Position, TARGET_QUEUE_HEADER},
 };
@@ -77,7 +77,8 @@ impl Feed {
         let mut budget = Budget::new(count);
         Ok(Some(match self {
             Self::Queue { consumer, expects_more } => {
-                let jobs = Box::pin(consumer.take(count, TAKE_BYTES_MAX)).await.map_err(crate::Error::from)?;
+                let jobs =
+                    Box::pin(consumer.take(count, TAKE_BYTES_MAX)).await.map_err(highwater_protocol::Error::from)?;
                 *expects_more = jobs.as_ref().is_some_and(|jobs| jobs.len() >= count as usize);
                 return Ok(jobs.map(|jobs| jobs.into_iter().map(Receipt::of_job).collect()));
             }

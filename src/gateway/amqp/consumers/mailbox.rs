@@ -7,19 +7,18 @@ use super::{
     feed::{Budget, Taken},
     receipt::{Receipt, next_attempt},
 };
-use crate::{
-    api::Verdict,
-    broker::HeldReply,
-    client::Delivery,
-    filter::Filter,
-    gateway::amqp::{
-        Temporary,
-        protocol::{Error, condition},
-    },
-    runtime::BytePermit,
-    types::{PRIORITY_HEADER, PRIORITY_MAX, TopicName, parse_priority},
+use crate::amqp::{
+    Temporary,
+    protocol::{Error, condition},
 };
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
+use highwater_broker::{operations::HeldReply, runtime::BytePermit};
+use highwater_client::Delivery;
+use highwater_protocol::{
+    api::Verdict,
+    filter::Filter,
+    types::{PRIORITY_HEADER, PRIORITY_MAX, TopicName, parse_priority},
+};
 use std::{
     cell::{Cell, OnceCell, RefCell},
     collections::BTreeMap,
@@ -29,7 +28,7 @@ use tokio::sync::{Mutex, watch};
 
 /// The mailboxes of one temporary destination.
 #[derive(Default)]
-pub(in crate::gateway::amqp) struct TemporaryState {
+pub(in crate::amqp) struct TemporaryState {
     /// The mailbox of a queue, from its first consumer on.
     queue: OnceCell<Rc<Mailbox>>,
     /// The mailboxes that get new messages.
@@ -192,7 +191,7 @@ impl MailboxReader {
 }
 
 /// Empties a temporary topic into its subscriptions until it is deleted, so that messages for nobody do not fill it.
-pub(in crate::gateway::amqp) fn discard_unsubscribed(temporary: Rc<Temporary>) -> LocalBoxFuture<'static, ()> {
+pub(in crate::amqp) fn discard_unsubscribed(temporary: Rc<Temporary>) -> LocalBoxFuture<'static, ()> {
     Box::pin(async move {
         while let Ok(replies) = temporary.receive(usize::MAX).await {
             distribute(&temporary, replies);

@@ -33,8 +33,10 @@ use super::{
     Context, Link,
     protocol::{Attach, LinkEnd, Outcome},
 };
-use crate::{api::Verdict, client::Client, runtime::Phase, types::QueueConfig};
 use futures_util::future::LocalBoxFuture;
+use highwater_broker::runtime::Phase;
+use highwater_client::Client;
+use highwater_protocol::{api::Verdict, types::QueueConfig};
 use receipt::{Receipt, Verdicts};
 use std::{
     cell::{Cell, RefCell},

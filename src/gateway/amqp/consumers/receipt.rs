@@ -1,12 +1,10 @@
 //! Receipts: what a link keeps of a message until the client has decided on it.
 
 use super::{mailbox::MailboxReceipt, subscriber::SubscriberReceipt};
-use crate::{
-    api::Verdict,
-    client::{Delivery, Job, Transaction},
-    gateway::amqp::{message, protocol::Outcome},
-    runtime::Env,
-};
+use crate::amqp::{message, protocol::Outcome};
+use highwater_broker::runtime::Env;
+use highwater_client::{Delivery, Job, Transaction};
+use highwater_protocol::api::Verdict;
 use tokio::sync::watch;
 
 /// Number of failed deliveries after which a message without a work queue is dropped.
@@ -103,7 +101,7 @@ impl Verdicts {
 
 /// The outcomes that are part of one transaction. They may outlive their links.
 #[derive(Default)]
-pub(in crate::gateway::amqp) struct Acks(Vec<(Receipt, Verdict)>);
+pub(in crate::amqp) struct Acks(Vec<(Receipt, Verdict)>);
 
 impl Acks {
     pub(super) fn push(&mut self, receipt: Receipt, verdict: Verdict) {
@@ -111,7 +109,7 @@ impl Acks {
     }
 
     /// Commits `transaction` together with the outcomes. If that fails, the messages are delivered again.
-    pub(in crate::gateway::amqp) async fn commit(mut self, mut transaction: Transaction) -> crate::Result<()> {
+    pub(in crate::amqp) async fn commit(mut self, mut transaction: Transaction) -> highwater_protocol::Result<()> {
         let mut in_memory = Vec::new();
         for (receipt, verdict) in std::mem::take(&mut self.0) {
             match receipt {
@@ -129,7 +127,7 @@ impl Acks {
     }
 
     /// Has the messages delivered again, as a failed attempt, and waits until they are back in their queues.
-    pub(in crate::gateway::amqp) async fn roll_back(mut self) {
+    pub(in crate::amqp) async fn roll_back(mut self) {
         let verdicts = Verdicts::default();
         for (receipt, _) in self.0.drain(..) {
             receipt.settle(failure("the consumer's transaction was rolled back"), || Box::new(verdicts.begin()));

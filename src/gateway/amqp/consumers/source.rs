@@ -14,18 +14,18 @@ use super::{
     subscriber::Subscriber,
     subscriptions::{Subscription, SubscriptionId, SubscriptionKind},
 };
-use crate::{
+use crate::amqp::{
+    Context, Link,
+    address::{self, Kind, QUEUE_GROUP},
+    message::{self, DestinationKind, ORIGIN_HEADER},
+    protocol::{Attach, DistributionMode, Durability, Error, ExpiryPolicy, Source, condition},
+};
+use highwater_client::{Client, WorkError};
+use highwater_protocol::{
     advice::Advice as _,
     api::ReplyAddress,
-    client::{Client, WorkError},
     clock,
     filter::{Filter, FilterError},
-    gateway::amqp::{
-        Context, Link,
-        address::{self, Kind, QUEUE_GROUP},
-        message::{self, DestinationKind, ORIGIN_HEADER},
-        protocol::{Attach, DistributionMode, Durability, Error, ExpiryPolicy, Source, condition},
-    },
     types::{GroupName, TopicName, security::Operation},
 };
 use std::time::Duration;

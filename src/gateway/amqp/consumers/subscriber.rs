@@ -6,12 +6,12 @@ use super::{
     feed::{Budget, Taken, is_for_other_queue, limit_reader, set_reader_suspended},
     receipt::{Receipt, next_attempt},
 };
-use crate::{
+use crate::amqp::protocol::Error;
+use highwater_client::{Client, Consumer, Delivery};
+use highwater_protocol::{
     api::Verdict,
-    client::{Client, Consumer, Delivery},
     clock,
     filter::Filter,
-    gateway::amqp::protocol::Error,
     types::{Position, TopicName},
 };
 use std::{
@@ -74,7 +74,11 @@ impl SubscriberReceipt {
 
 impl Subscriber {
     /// Subscribes to the records that are stored after this call returns.
-    pub(super) async fn open(client: &Client, topic: &TopicName, filter: Option<Filter>) -> crate::Result<Self> {
+    pub(super) async fn open(
+        client: &Client,
+        topic: &TopicName,
+        filter: Option<Filter>,
+    ) -> highwater_protocol::Result<Self> {
         let builder = filter.into_iter().fold(limit_reader(client.consumer()), |builder, it| builder.filter(it));
         let reader = builder.follow([topic.clone()], Position::Latest).await?;
 
@@ -164,7 +168,9 @@ impl Subscriber {
             let attempts = self.returned.attempts.borrow();
             let mut next = attempts.keys().next();
             while let Some(&(partition, offset)) = next {
-                self.reader.seek(&self.topic, partition, Position::Offset(offset)).map_err(crate::Error::from)?;
+                self.reader
+                    .seek(&self.topic, partition, Position::Offset(offset))
+                    .map_err(highwater_protocol::Error::from)?;
                 self.buffer.retain(|record| record.partition != partition);
                 next = attempts.range((partition + 1, 0)..).next().map(|(position, _)| position);
             }
@@ -182,7 +188,7 @@ impl Subscriber {
         let mut records = match polled {
             Ok(records) => records,
             Err(error) if error.is_transient() => return Ok(()),
-            Err(error) => return Err(crate::Error::from(error).into()),
+            Err(error) => return Err(highwater_protocol::Error::from(error).into()),
         };
 
         let attempts = self.returned.attempts.borrow();

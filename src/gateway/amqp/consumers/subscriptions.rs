@@ -8,15 +8,18 @@
 //! - The names of the queues never change, or applications would lose their subscriptions.
 
 use super::queue_config;
-use crate::{
-    broker::{Broker, ClaimError, NameClaim, Sharing},
-    client::Client,
+use crate::amqp::{
+    Context, address,
+    protocol::{Error, LinkEnd, condition},
+};
+use highwater_broker::{
+    Broker,
+    operations::{ClaimError, NameClaim, Sharing},
+};
+use highwater_client::Client;
+use highwater_protocol::{
     clock,
     filter::Filter,
-    gateway::amqp::{
-        Context, address,
-        protocol::{Error, LinkEnd, condition},
-    },
     types::{
         GroupName, Position, QueueConfig, TopicName,
         security::Operation,
@@ -228,8 +231,9 @@ async fn claim_within(
     }
 }
 
-async fn lock(broker: &Broker, key: &GroupName) -> Result<NameClaim, ClaimError> {
-    claim_within(broker, &format!("amqp-subscription-lock/{key}"), Sharing::Exclusive, LOCK_TIMEOUT).await
+async fn lock(broker: &Broker, key: &GroupName) -> Result<NameClaim, Error> {
+    let name = format!("amqp-subscription-lock/{key}");
+    claim_within(broker, &name, Sharing::Exclusive, LOCK_TIMEOUT).await.map_err(Error::from_claim)
 }
 
 fn use_claim_name(key: &GroupName) -> String {
@@ -243,16 +247,16 @@ async fn claim_use(broker: &Broker, id: &SubscriptionId<'_>, kind: SubscriptionK
         Err(ClaimError::Held) => {
             Err(id.error(condition::RESOURCE_LOCKED, "already has a consumer; close it, or use a shared subscription"))
         }
-        result => Ok(result?),
+        result => result.map_err(Error::from_claim),
     }
 }
 
 /// Whether the subscription has a consumer on any node. The caller holds the lock.
-async fn is_in_use(broker: &Broker, key: &GroupName) -> Result<bool, ClaimError> {
+async fn is_in_use(broker: &Broker, key: &GroupName) -> Result<bool, Error> {
     match broker.claim_name(&use_claim_name(key), Sharing::Exclusive).await {
         Ok(_) => Ok(false),
         Err(ClaimError::Held) => Ok(true),
-        Err(error) => Err(error),
+        Err(error) => Err(Error::from_claim(error)),
     }
 }
 
@@ -286,7 +290,7 @@ async fn remove_unused(
 }
 
 /// Removes the shared non-durable subscriptions whose last consumer has ended with its node. Never returns.
-pub(in crate::gateway::amqp) async fn sweep_subscriptions(broker: Broker, client: impl Fn() -> Client + Send + Sync) {
+pub(in crate::amqp) async fn sweep_subscriptions(broker: Broker, client: impl Fn() -> Client + Send + Sync) {
     loop {
         sleep(SWEEP_INTERVAL).await;
         for queue in broker.queues_with_prefix(SubscriptionKind::Shared.prefix()) {

@@ -1,19 +1,19 @@
 //! Fuzz target of the mapping between messages and records.
 
 use super::{Message, TestMessage, encode, header};
-use crate::{
+use crate::amqp::protocol::Value;
+use bytes::Bytes;
+use highwater_client::Delivery;
+use highwater_protocol::{
     batch::RecordHeader,
-    client::Delivery,
-    gateway::amqp::protocol::Value,
     types::{EXPIRY_HEADER, TopicName},
 };
-use bytes::Bytes;
 
 const NOW_MS: u64 = 1_000_000;
 
 /// Checks that a decoded message returns as the same record, and that a record with the input as its value, envelope
 /// and types has well-formed sections.
-pub(crate) fn run(data: &[u8]) {
+pub fn run(data: &[u8]) {
     let data = Bytes::copy_from_slice(data);
     let forged = [header::ENVELOPE, header::TYPES, "a"].map(|name| RecordHeader::new(name, data.clone()));
     let forged = encode_whole(&delivery(Some(data.clone()), Some(data.clone()), forged.into()), 0, NOW_MS);
@@ -58,7 +58,7 @@ pub(super) fn encode_whole(record: &Delivery, delivery_count: u32, now_ms: u64) 
 }
 
 /// Returns a plain message, a message with every field, and the envelope of that.
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     let full = TestMessage {
         to: Some("orders".into()),
         group: Some("group".into()),

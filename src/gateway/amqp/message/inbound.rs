@@ -4,14 +4,14 @@ use super::{
     DestinationKind, annotation, header, properties,
     sections::{BodyForm, Envelope, Header, Sections, Standard},
 };
-use crate::{
+use crate::amqp::protocol::{Error, Value};
+use bytes::Bytes;
+use highwater_client::{CONTENT_TYPE_HEADER, Record};
+use highwater_protocol::{
     api::{REPLY_ID_HEADER, REPLY_TO_HEADER, ReplyAddress},
     batch::RecordHeader,
-    client::{CONTENT_TYPE_HEADER, Record},
-    gateway::amqp::protocol::{Error, Value},
     types::{EXPIRY_HEADER, PRIORITY_DEFAULT, PRIORITY_HEADER, PRIORITY_MAX, TopicName},
 };
-use bytes::Bytes;
 use smallvec::SmallVec;
 
 /// A decoded message. Its key, value and text headers are slices of the payload.

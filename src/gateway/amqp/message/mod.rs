@@ -15,7 +15,7 @@
 //! - Every record is a valid message, whatever its headers hold.
 
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod inbound;
 mod outbound;
 mod properties;
@@ -26,18 +26,18 @@ mod test_message;
 mod tests;
 
 #[cfg(any(test, feature = "testing"))]
-pub(crate) use test_message::TestMessage;
+pub use test_message::TestMessage;
 pub(crate) use {inbound::Message, outbound::encode, outbound::is_for_namesake};
 
 use super::protocol::{Error, condition};
-use crate::{advice::Advice, batch::RecordHeader, filter::Filter, types::EXPIRY_HEADER};
+use highwater_protocol::{advice::Advice, batch::RecordHeader, filter::Filter, types::EXPIRY_HEADER};
 
 /// Header that identifies the sender's client id, for no-local subscriptions. AMQP clients neither see nor set it.
 pub(crate) const ORIGIN_HEADER: &str = "amqp-origin";
 
 /// The headers that hold the fields of a message.
 mod header {
-    pub(super) use crate::filter::jms::header::*;
+    pub(super) use highwater_protocol::filter::jms::header::*;
 
     pub(super) const MESSAGE_ID: &str = "JMSMessageID";
     pub(super) const CORRELATION_ID: &str = "JMSCorrelationID";

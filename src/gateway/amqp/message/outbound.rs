@@ -6,19 +6,19 @@ use super::{
     properties,
     sections::{BodyForm, Envelope, Header, Standard},
 };
-use crate::{
-    api::{REPLY_ID_HEADER, REPLY_TO_HEADER, ReplyAddress},
-    client::{CONTENT_TYPE_HEADER, Delivery},
-    gateway::amqp::{
-        address,
-        protocol::{
-            Payload,
-            codec::{List, Value, Writer, descriptor},
-        },
+use crate::amqp::{
+    address,
+    protocol::{
+        Payload,
+        codec::{List, Value, Writer, descriptor},
     },
-    types::{PRIORITY_HEADER, parse_priority},
 };
 use bytes::Bytes;
+use highwater_client::{CONTENT_TYPE_HEADER, Delivery};
+use highwater_protocol::{
+    api::{REPLY_ID_HEADER, REPLY_TO_HEADER, ReplyAddress},
+    types::{PRIORITY_HEADER, parse_priority},
+};
 
 /// Whether a JMS client has sent the record to the topic with the name of the receiver's queue, or to the queue with the
 /// name of its topic. Both are stored in one log, but JMS keeps them apart.

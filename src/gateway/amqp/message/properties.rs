@@ -1,23 +1,23 @@
 //! Application properties as record headers, and back.
 
 use super::{ORIGIN_HEADER, find, header};
-use crate::{
+use crate::amqp::protocol::{
+    Error,
+    codec::{List, Reader, Value, Writer, descriptor},
+    condition,
+};
+use bytes::Bytes;
+use highwater_client::CONTENT_TYPE_HEADER;
+use highwater_protocol::{
     api::{REPLY_ID_HEADER, REPLY_TO_HEADER},
     batch::RecordHeader,
-    client::CONTENT_TYPE_HEADER,
     filter::jms::listed_types,
-    gateway::amqp::protocol::{
-        Error,
-        codec::{List, Reader, Value, Writer, descriptor},
-        condition,
-    },
     limits,
     types::{
         EXPIRY_HEADER, PRIORITY_HEADER, SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER,
         TARGET_QUEUE_HEADER,
     },
 };
-use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// Most properties of a message that become headers. The rest of a record's headers is left to its fields.

@@ -1,6 +1,6 @@
 //! The sections of an encoded message, and the envelope that stores those which a record has no place for.
 
-use crate::gateway::amqp::protocol::{
+use crate::amqp::protocol::{
     Error,
     codec::{Described, Encode, List, Reader, Value, Writer, descriptor},
 };

@@ -4,7 +4,7 @@ use super::{
     annotation,
     sections::{BodyForm, Header, Sections, Standard},
 };
-use crate::gateway::amqp::protocol::{
+use crate::amqp::protocol::{
     Error, Fields,
     codec::{Decode, Value, Writer, descriptor},
 };
@@ -12,31 +12,31 @@ use bytes::Bytes;
 
 /// A durable message whose body is a string if it is UTF-8, and a data section otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TestMessage {
-    pub(crate) id: Option<String>,
-    pub(crate) to: Option<String>,
-    pub(crate) group: Option<String>,
-    pub(crate) reply_to: Option<String>,
-    pub(crate) correlation_id: Option<String>,
-    pub(crate) priority: Option<u8>,
-    pub(crate) ttl_ms: Option<u32>,
-    pub(crate) delivery_time_ms: Option<u64>,
-    pub(crate) delivery_count: u32,
-    pub(crate) properties: Fields,
-    pub(crate) body: Bytes,
+pub struct TestMessage {
+    pub id: Option<String>,
+    pub to: Option<String>,
+    pub group: Option<String>,
+    pub reply_to: Option<String>,
+    pub correlation_id: Option<String>,
+    pub priority: Option<u8>,
+    pub ttl_ms: Option<u32>,
+    pub delivery_time_ms: Option<u64>,
+    pub delivery_count: u32,
+    pub properties: Fields,
+    pub body: Bytes,
 }
 
 impl TestMessage {
-    pub(crate) fn text(text: &str) -> Self {
+    pub fn text(text: &str) -> Self {
         Self { body: Bytes::copy_from_slice(text.as_bytes()), ..Self::default() }
     }
 
     /// Adds an application property.
-    pub(crate) fn property(self, name: &str, value: Value<'_>) -> Self {
+    pub fn property(self, name: &str, value: Value<'_>) -> Self {
         Self { properties: self.properties.with(name, value), ..self }
     }
 
-    pub(crate) fn to_bytes(&self) -> Bytes {
+    pub fn to_bytes(&self) -> Bytes {
         let mut writer = Writer::default();
         Header { durable: true, priority: self.priority, ttl_ms: self.ttl_ms }.write(self.delivery_count, &mut writer);
         if let Some(time_ms) = self.delivery_time_ms {

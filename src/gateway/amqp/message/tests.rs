@@ -3,11 +3,9 @@ use super::{
     sections::{Sections, Standard},
     *,
 };
-use crate::{
-    client::Delivery,
-    gateway::amqp::protocol::{Fields, Value, codec::Writer},
-};
+use crate::amqp::protocol::{Fields, Value, codec::Writer};
 use bytes::Bytes;
+use highwater_client::Delivery;
 use proptest::{collection::vec, prelude::*, sample::Index};
 
 const NOW_MS: u64 = 5_000;

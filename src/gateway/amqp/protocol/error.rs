@@ -7,35 +7,36 @@ use super::{
 use std::{borrow::Cow, fmt};
 
 /// The error conditions that the server reports.
-pub(crate) mod condition {
+#[doc(hidden)]
+pub mod condition {
     pub(crate) const INTERNAL_ERROR: &str = "amqp:internal-error";
-    pub(crate) const NOT_FOUND: &str = "amqp:not-found";
-    pub(crate) const UNAUTHORIZED_ACCESS: &str = "amqp:unauthorized-access";
-    pub(crate) const DECODE_ERROR: &str = "amqp:decode-error";
-    pub(crate) const RESOURCE_LIMIT_EXCEEDED: &str = "amqp:resource-limit-exceeded";
-    pub(crate) const NOT_ALLOWED: &str = "amqp:not-allowed";
-    pub(crate) const INVALID_FIELD: &str = "amqp:invalid-field";
+    pub const NOT_FOUND: &str = "amqp:not-found";
+    pub const UNAUTHORIZED_ACCESS: &str = "amqp:unauthorized-access";
+    pub const DECODE_ERROR: &str = "amqp:decode-error";
+    pub const RESOURCE_LIMIT_EXCEEDED: &str = "amqp:resource-limit-exceeded";
+    pub const NOT_ALLOWED: &str = "amqp:not-allowed";
+    pub const INVALID_FIELD: &str = "amqp:invalid-field";
     pub(crate) const NOT_IMPLEMENTED: &str = "amqp:not-implemented";
-    pub(crate) const RESOURCE_LOCKED: &str = "amqp:resource-locked";
-    pub(crate) const PRECONDITION_FAILED: &str = "amqp:precondition-failed";
+    pub const RESOURCE_LOCKED: &str = "amqp:resource-locked";
+    pub const PRECONDITION_FAILED: &str = "amqp:precondition-failed";
     pub(crate) const RESOURCE_DELETED: &str = "amqp:resource-deleted";
     pub(crate) const ILLEGAL_STATE: &str = "amqp:illegal-state";
     pub(crate) const FRAME_SIZE_TOO_SMALL: &str = "amqp:frame-size-too-small";
-    pub(crate) const CONNECTION_FORCED: &str = "amqp:connection:forced";
-    pub(crate) const FRAMING_ERROR: &str = "amqp:connection:framing-error";
+    pub const CONNECTION_FORCED: &str = "amqp:connection:forced";
+    pub const FRAMING_ERROR: &str = "amqp:connection:framing-error";
     pub(crate) const HANDLE_IN_USE: &str = "amqp:session:handle-in-use";
     pub(crate) const UNATTACHED_HANDLE: &str = "amqp:session:unattached-handle";
     pub(crate) const TRANSFER_LIMIT_EXCEEDED: &str = "amqp:link:transfer-limit-exceeded";
-    pub(crate) const MESSAGE_SIZE_EXCEEDED: &str = "amqp:link:message-size-exceeded";
-    pub(crate) const TRANSACTION_UNKNOWN_ID: &str = "amqp:transaction:unknown-id";
+    pub const MESSAGE_SIZE_EXCEEDED: &str = "amqp:link:message-size-exceeded";
+    pub const TRANSACTION_UNKNOWN_ID: &str = "amqp:transaction:unknown-id";
 }
 
 /// An error as it is sent in a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Error {
-    pub(crate) condition: Cow<'static, str>,
-    pub(crate) description: String,
-    pub(crate) info: Fields,
+pub struct Error {
+    pub condition: Cow<'static, str>,
+    pub description: String,
+    pub info: Fields,
 }
 
 impl Error {

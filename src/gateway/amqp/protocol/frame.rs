@@ -8,9 +8,9 @@ use super::{
 use bytes::Bytes;
 
 /// The bytes with which each side starts the AMQP layer.
-pub(crate) const AMQP_HEADER: [u8; 8] = *b"AMQP\x00\x01\x00\x00";
+pub const AMQP_HEADER: [u8; 8] = *b"AMQP\x00\x01\x00\x00";
 /// The bytes with which each side starts the SASL layer.
-pub(crate) const SASL_HEADER: [u8; 8] = *b"AMQP\x03\x01\x00\x00";
+pub const SASL_HEADER: [u8; 8] = *b"AMQP\x03\x01\x00\x00";
 
 /// Size of a frame's size field, in bytes. It is also the unit of the offset of the frame's body.
 const WORD_BYTES: usize = 4;
@@ -29,16 +29,16 @@ pub(super) enum Layer {
 
 /// A frame of the AMQP layer.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Frame {
-    pub(crate) channel: u16,
+pub struct Frame {
+    pub channel: u16,
     /// Absent in a heartbeat.
-    pub(crate) performative: Option<Performative>,
+    pub performative: Option<Performative>,
     /// The part of a message that a `transfer` carries.
-    pub(crate) payload: Bytes,
+    pub payload: Bytes,
 }
 
 impl Frame {
-    pub(crate) fn decode(frame: Bytes) -> Result<Self, Error> {
+    pub fn decode(frame: Bytes) -> Result<Self, Error> {
         let (channel, body) = split(&frame, Layer::Amqp)?;
         let mut reader = Reader::new(body);
         let performative = if body.is_empty() { None } else { Some(Performative::decode(reader.value()?)?) };
@@ -54,11 +54,11 @@ impl Frame {
 
 #[cfg(any(test, feature = "testing"))]
 impl Frame {
-    pub(crate) fn new(channel: u16, performative: Performative) -> Self {
+    pub fn new(channel: u16, performative: Performative) -> Self {
         Self { channel, performative: Some(performative), payload: Bytes::new() }
     }
 
-    pub(crate) fn to_bytes(&self) -> Bytes {
+    pub fn to_bytes(&self) -> Bytes {
         let mut writer = Writer::default();
         let body = self.performative.as_ref().map(|body| body as &dyn Encode);
         write(&mut writer, Layer::Amqp, self.channel, body, self.payload.len());
@@ -102,7 +102,7 @@ pub(super) fn write(
 
 /// A frame of the SASL layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum SaslFrame {
+pub enum SaslFrame {
     Mechanisms(Vec<String>),
     Init { mechanism: String, response: Option<Bytes> },
     Challenge(Bytes),
@@ -112,7 +112,7 @@ pub(crate) enum SaslFrame {
 
 /// The result of a SASL exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SaslCode {
+pub enum SaslCode {
     Ok = 0,
     /// The credentials are wrong.
     Auth = 1,
@@ -123,7 +123,7 @@ pub(crate) enum SaslCode {
 }
 
 impl SaslFrame {
-    pub(crate) fn decode(frame: &[u8]) -> Result<Self, Error> {
+    pub fn decode(frame: &[u8]) -> Result<Self, Error> {
         let (_, body) = split(frame, Layer::Sasl)?;
         let (descriptor, mut fields) = List::described(Reader::new(body).value()?)?;
         Ok(match descriptor {
@@ -140,7 +140,7 @@ impl SaslFrame {
         })
     }
 
-    pub(crate) fn to_bytes(&self) -> Bytes {
+    pub fn to_bytes(&self) -> Bytes {
         let mut writer = Writer::default();
         write(&mut writer, Layer::Sasl, 0, Some(self), 0);
         writer.0.into()

@@ -16,7 +16,7 @@ pub(super) const LIMITS: Limits = Limits {
 
 /// Fuzzes a frame without its size. Checks that what decodes also round-trips, and that a connection responds to it
 /// with valid frames.
-pub(crate) fn frame(data: &[u8]) {
+pub fn frame(data: &[u8]) {
     if let Ok(frame) = SaslFrame::decode(data) {
         assert_eq!(SaslFrame::decode(&frame.to_bytes()[4..]), Ok(frame));
     }
@@ -40,7 +40,7 @@ pub(crate) fn frame(data: &[u8]) {
 }
 
 /// Returns one frame of each kind.
-pub(crate) fn frame_seeds() -> Vec<Vec<u8>> {
+pub fn frame_seeds() -> Vec<Vec<u8>> {
     let transaction = Bytes::from_static(b"t");
     let error = Error::new(condition::NOT_FOUND, "none").with_info("a", Value::Symbol("b"));
     let state =
@@ -75,7 +75,7 @@ pub(crate) fn frame_seeds() -> Vec<Vec<u8>> {
 
 /// Fuzzes a connection with a script of a client and a driver, three bytes for each step. Checks that the server keeps
 /// to credit, windows and frame sizes, delivers in order, reports each disposition once, and ends with nothing held.
-pub(crate) fn connection(script: &[u8]) {
+pub fn connection(script: &[u8]) {
     let mut model = Model::new();
     model.run(script);
 
@@ -93,7 +93,7 @@ pub(crate) fn connection(script: &[u8]) {
 const ATTACH_BOTH: &[u8] = &[0, 0, 0, 0, 1, 1, 1, 0, 0, 1, 1, 0, 2, 0, 3];
 
 /// Returns a script that sends, receives, settles, drains and detaches, and its beginnings.
-pub(crate) fn connection_seeds() -> Vec<Vec<u8>> {
+pub fn connection_seeds() -> Vec<Vec<u8>> {
     let traffic =
         [3, 0, 1, 3, 0, 0, 5, 1, 0x73, 8, 1, 100, 8, 1, 1, 12, 0, 3, 5, 1, 0xf2, 13, 1, 0, 14, 1, 0, 14, 1, 1];
     [0, 6, 18, traffic.len()].map(|len| [ATTACH_BOTH, &traffic[..len]].concat()).into()

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// Identifies a link. A connection never uses an id twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct LinkId(pub(crate) u64);
+pub struct LinkId(pub u64);
 
 /// Identifies a session. A connection never uses an id twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,15 +18,15 @@ pub(super) struct SessionId(pub(super) u64);
 
 /// Identifies a delivery that the client waits to have settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DeliveryId(pub(crate) u32);
+pub struct DeliveryId(pub u32);
 
 /// Identifies a request to drain a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DrainId(pub(crate) u64);
+pub struct DrainId(pub u64);
 
 /// The limits of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub struct Limits {
     /// Size of the largest frame in either direction, in bytes. The driver enforces it for frames that it reads.
     pub(crate) frame_bytes_max: u32,
     /// Size of the largest message that a client may send, in bytes.
@@ -43,7 +43,7 @@ pub(crate) struct Limits {
 
 /// Something that the client did, in the order of its frames.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Event {
+pub enum Event {
     /// The client opens the connection. Respond with [`Command::Open`] or [`Command::Refuse`] before the next frame
     /// is passed to the connection.
     Open(Box<Open>),
@@ -68,7 +68,7 @@ pub(crate) enum Event {
 
 /// A message from the client.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Incoming {
+pub struct Incoming {
     /// Present if the client waits for [`Command::Settle`].
     pub(crate) unsettled: Option<DeliveryId>,
     /// The transaction that the message is part of.
@@ -79,7 +79,7 @@ pub(crate) struct Incoming {
 
 /// The credit of a link on which the client receives. It replaces the previous credit, and may be lower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Credit {
+pub struct Credit {
     /// The number of [`Command::Send`]s that the link may reach, counted from its attach. Messages beyond it wait in
     /// the connection.
     pub(crate) limit: u64,
@@ -90,7 +90,7 @@ pub(crate) struct Credit {
 
 /// The client's decision on a message.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Disposition {
+pub struct Disposition {
     /// The tag of [`Command::Send`].
     pub(crate) tag: u64,
     /// Absent if the client settled the message without an outcome, so that the source's default applies.
@@ -103,7 +103,7 @@ pub(crate) struct Disposition {
 
 /// The reason why a link has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LinkEnd {
+pub enum LinkEnd {
     /// The client closed the link, which deletes a durable subscription.
     Closed,
     /// The client detached the link without closing it, ended its session or closed the connection.
@@ -114,7 +114,7 @@ pub(crate) enum LinkEnd {
 
 /// An encoded message in three parts, so that a record's value is not copied. Any part may be empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Payload(pub(crate) [Bytes; 3]);
+pub struct Payload(pub [Bytes; 3]);
 
 impl Payload {
     /// Returns the size of the message in bytes.
@@ -131,7 +131,7 @@ impl From<Bytes> for Payload {
 
 /// Something that the server does.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Command {
+pub enum Command {
     /// Accepts the connection. The frame size, channel limit and idle timeout are filled in from the [`Limits`].
     Open(Box<Open>),
     /// Refuses the connection, in the way that makes a JMS client's first call fail.

@@ -3,12 +3,12 @@
 //! Nothing here knows the broker, a clock or a socket. A driver exchanges the protocol headers and the [`SaslFrame`]s,
 //! then passes frames and [`Command`]s to a [`Connection`], and takes [`Event`]s and bytes from it.
 
-pub(crate) mod codec;
+pub mod codec;
 mod connection;
 mod error;
 mod frame;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod interface;
 mod outcome;
 mod output;
@@ -17,10 +17,11 @@ mod terminus;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::{
+pub use self::error::Error;
+pub use self::{
     codec::{Fields, Value},
     connection::Connection,
-    error::{Error, condition},
+    error::condition,
     frame::*,
     interface::*,
     outcome::*,

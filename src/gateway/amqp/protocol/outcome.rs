@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 /// The receiver's final decision on a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     Accepted,
     Rejected(Option<Box<Error>>),
     Released,
@@ -58,7 +58,7 @@ impl Encode for Outcome {
 
 /// The state of a delivery. The default is no state, which also stands for `received`: links are not resumed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DeliveryState {
+pub struct DeliveryState {
     pub(crate) outcome: Option<Outcome>,
     pub(crate) transaction: Option<Bytes>,
 }
@@ -92,7 +92,7 @@ fn transaction_id(fields: &mut List<'_>) -> Result<Bytes, Error> {
 
 /// A message to the transaction coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Control {
+pub enum Control {
     Declare,
     /// Commits the transaction, or rolls it back if `fail` is set.
     Discharge {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 /// The body of a frame.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Performative {
+pub enum Performative {
     Open(Box<Open>),
     Begin(Begin),
     Attach(Box<Attach>),
@@ -21,20 +21,20 @@ pub(crate) enum Performative {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Open {
+pub struct Open {
     /// The JMS client id.
-    pub(crate) container_id: String,
-    pub(crate) hostname: Option<String>,
-    pub(crate) max_frame_size: Option<u32>,
-    pub(crate) channel_max: Option<u16>,
-    pub(crate) idle_timeout_ms: Option<u32>,
-    pub(crate) offered_capabilities: Vec<String>,
-    pub(crate) desired_capabilities: Vec<String>,
-    pub(crate) properties: Fields,
+    pub container_id: String,
+    pub hostname: Option<String>,
+    pub max_frame_size: Option<u32>,
+    pub channel_max: Option<u16>,
+    pub idle_timeout_ms: Option<u32>,
+    pub offered_capabilities: Vec<String>,
+    pub desired_capabilities: Vec<String>,
+    pub properties: Fields,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Begin {
+pub struct Begin {
     pub(crate) remote_channel: Option<u16>,
     pub(crate) next_outgoing_id: u32,
     pub(crate) incoming_window: u32,
@@ -43,24 +43,24 @@ pub(crate) struct Begin {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Attach {
-    pub(crate) name: String,
-    pub(crate) handle: u32,
+pub struct Attach {
+    pub name: String,
+    pub handle: u32,
     /// The role of the frame's sender.
-    pub(crate) role: Role,
-    pub(crate) sender_settle_mode: SenderSettleMode,
-    pub(crate) receiver_settle_mode: ReceiverSettleMode,
-    pub(crate) source: Option<Source>,
-    pub(crate) target: Option<Target>,
-    pub(crate) initial_delivery_count: Option<u32>,
-    pub(crate) max_message_size: Option<u64>,
-    pub(crate) offered_capabilities: Vec<String>,
-    pub(crate) desired_capabilities: Vec<String>,
-    pub(crate) properties: Fields,
+    pub role: Role,
+    pub sender_settle_mode: SenderSettleMode,
+    pub receiver_settle_mode: ReceiverSettleMode,
+    pub source: Option<Source>,
+    pub target: Option<Target>,
+    pub initial_delivery_count: Option<u32>,
+    pub max_message_size: Option<u64>,
+    pub offered_capabilities: Vec<String>,
+    pub desired_capabilities: Vec<String>,
+    pub properties: Fields,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Flow {
+pub struct Flow {
     pub(crate) next_incoming_id: Option<u32>,
     pub(crate) incoming_window: u32,
     pub(crate) next_outgoing_id: u32,
@@ -73,20 +73,20 @@ pub(crate) struct Flow {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Transfer {
-    pub(crate) handle: u32,
-    pub(crate) delivery_id: Option<u32>,
-    pub(crate) delivery_tag: Option<Bytes>,
-    pub(crate) message_format: Option<u32>,
-    pub(crate) settled: bool,
-    pub(crate) more: bool,
-    pub(crate) state: DeliveryState,
-    pub(crate) aborted: bool,
+pub struct Transfer {
+    pub handle: u32,
+    pub delivery_id: Option<u32>,
+    pub delivery_tag: Option<Bytes>,
+    pub message_format: Option<u32>,
+    pub settled: bool,
+    pub more: bool,
+    pub state: DeliveryState,
+    pub aborted: bool,
 }
 
 /// A `disposition`, which applies to a range of deliveries.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct DispositionFrame {
+pub struct DispositionFrame {
     /// The role of the frame's sender.
     pub(crate) role: Role,
     pub(crate) first: u32,
@@ -96,7 +96,7 @@ pub(crate) struct DispositionFrame {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Detach {
+pub struct Detach {
     pub(crate) handle: u32,
     pub(crate) closed: bool,
     pub(crate) error: Option<Error>,
@@ -104,7 +104,7 @@ pub(crate) struct Detach {
 
 /// What one end of a link does with messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Role {
+pub enum Role {
     #[default]
     Sender,
     Receiver,
@@ -112,7 +112,7 @@ pub(crate) enum Role {
 
 /// Whether a link's messages are settled when they are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum SenderSettleMode {
+pub enum SenderSettleMode {
     Unsettled = 0,
     Settled = 1,
     #[default]
@@ -121,7 +121,7 @@ pub(crate) enum SenderSettleMode {
 
 /// Whether the receiver settles before the sender, or after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ReceiverSettleMode {
+pub enum ReceiverSettleMode {
     #[default]
     First = 0,
     Second = 1,

@@ -7,26 +7,26 @@ use super::{
 
 /// Where a link's messages come from.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Source {
-    pub(crate) address: Option<String>,
-    pub(crate) durability: Durability,
-    pub(crate) expiry_policy: ExpiryPolicy,
-    pub(crate) timeout_s: u32,
+pub struct Source {
+    pub address: Option<String>,
+    pub durability: Durability,
+    pub expiry_policy: ExpiryPolicy,
+    pub timeout_s: u32,
     /// Whether the server is to create a temporary destination.
-    pub(crate) dynamic: bool,
-    pub(crate) dynamic_node_properties: Fields,
-    pub(crate) distribution_mode: Option<DistributionMode>,
+    pub dynamic: bool,
+    pub dynamic_node_properties: Fields,
+    pub distribution_mode: Option<DistributionMode>,
     /// Filters other than these two are dropped, so the server's `attach` shows that they are not applied.
-    pub(crate) selector: Option<Selector>,
-    pub(crate) no_local: Option<NoLocal>,
-    pub(crate) default_outcome: Option<Outcome>,
-    pub(crate) outcomes: Vec<String>,
-    pub(crate) capabilities: Vec<String>,
+    pub selector: Option<Selector>,
+    pub no_local: Option<NoLocal>,
+    pub default_outcome: Option<Outcome>,
+    pub outcomes: Vec<String>,
+    pub capabilities: Vec<String>,
 }
 
 /// Where a link's messages go.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Target {
+pub struct Target {
     /// Whether the link controls transactions. A coordinator has only capabilities.
     pub(crate) is_coordinator: bool,
     pub(crate) address: Option<String>,
@@ -41,7 +41,7 @@ pub(crate) struct Target {
 
 /// The state of a terminus that outlives its link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Durability {
+pub enum Durability {
     #[default]
     None = 0,
     Configuration = 1,
@@ -50,7 +50,7 @@ pub(crate) enum Durability {
 
 /// The event after which a terminus expires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ExpiryPolicy {
+pub enum ExpiryPolicy {
     LinkDetach,
     #[default]
     SessionEnd,
@@ -60,14 +60,14 @@ pub(crate) enum ExpiryPolicy {
 
 /// Whether a link consumes the messages of its source, or leaves them to others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DistributionMode {
+pub enum DistributionMode {
     Move,
     Copy,
 }
 
 /// The filter of a JMS message selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Selector {
+pub struct Selector {
     /// The filter's key, which differs between clients.
     pub(crate) name: String,
     pub(crate) text: String,
@@ -75,14 +75,14 @@ pub(crate) struct Selector {
 
 #[cfg(any(test, feature = "testing"))]
 impl Selector {
-    pub(crate) fn new(text: impl Into<String>) -> Self {
+    pub fn new(text: impl Into<String>) -> Self {
         Self { name: "jms-selector".into(), text: text.into() }
     }
 }
 
 /// The filter that excludes the messages of the link's own connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NoLocal {
+pub struct NoLocal {
     /// The filter's key, which differs between clients.
     pub(crate) name: String,
 }

@@ -1,7 +1,7 @@
 //! The OpenAPI description, generated from the routes and the shapes of their inputs and views.
 
 use super::{Endpoint, PREFIX, has_body};
-use crate::gateway::console::{
+use crate::console::{
     error::Error,
     schema::{Field, Schema as _, Shape},
 };

@@ -1,7 +1,7 @@
 //! The routes of the JSON API. Each calls one method of [`Operations`].
 
 use super::Endpoint;
-use crate::gateway::console::operations::Operations;
+use crate::console::operations::Operations;
 use axum::http::Method;
 
 macro_rules! endpoints {

@@ -1,6 +1,6 @@
 //! The demo's account of acknowledged records, against which it checks what it reads back.
 
-use crate::gateway::console::model::DevView;
+use crate::console::model::DevView;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The latest verified records, which are read again after a node is killed.

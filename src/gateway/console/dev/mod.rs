@@ -13,12 +13,10 @@ use super::{
     serve_on_thread,
     sessions::new_secret,
 };
-use crate::{
-    client::{Client, TokioHost},
-    gateway::tcp::Tls,
-    runtime::Env,
-};
+use crate::tcp::Tls;
 use axum::http::StatusCode;
+use highwater_broker::runtime::Env;
+use highwater_client::{Client, TokioHost};
 use ledger::Ledger;
 use parking_lot::Mutex;
 use std::{
@@ -34,11 +32,7 @@ type Kill = (u32, oneshot::Sender<bool>);
 
 /// Serves the console of the cluster that `cluster_file` describes, until the returned receiver is dropped. The caller
 /// kills the nodes that it receives.
-pub(crate) fn serve_dev(
-    socket: TcpListener,
-    cluster_file: &Path,
-    starts_demo: bool,
-) -> io::Result<mpsc::Receiver<Kill>> {
+pub fn serve_dev(socket: TcpListener, cluster_file: &Path, starts_demo: bool) -> io::Result<mpsc::Receiver<Kill>> {
     let (kills, receiver) = mpsc::channel(8);
     let env = Env::real();
     let demo = Demo { env: env.clone(), kills, is_running: watch::Sender::new(None), ledger: Mutex::default() };

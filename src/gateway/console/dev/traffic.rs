@@ -2,13 +2,13 @@
 //! some fail until they are replayed.
 
 use super::{Demo, Operations, Result};
-use crate::{
-    client::{Client, NewQueue, NewTopic, Record},
+use crate::console::model::{Acknowledge, Acquire, ReadRecords};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use highwater_client::{Client, NewQueue, NewTopic, Record};
+use highwater_protocol::{
     clock,
-    gateway::console::model::{Acknowledge, Acquire, ReadRecords},
     types::{GroupName, Position, TopicName, settings::Setting},
 };
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use std::{
     collections::{HashMap, HashSet},
     convert::Infallible,
@@ -111,7 +111,7 @@ impl Traffic {
         }
     }
 
-    async fn await_receipt(&self, receipt: crate::client::producer::Receipt, number: u64) -> Result<()> {
+    async fn await_receipt(&self, receipt: highwater_client::producer::Receipt, number: u64) -> Result<()> {
         let sent = clock::now();
         let acked = receipt.await?;
         let waited_ms = u64::try_from((clock::now() - sent).as_millis()).unwrap_or(u64::MAX);

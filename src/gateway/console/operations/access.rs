@@ -1,11 +1,9 @@
 //! Clients, quotas, users and ACLs.
 
 use super::{Error, Operations, Result, check_confirmed, matcher, paginate};
-use crate::{
-    gateway::console::model::*,
-    types::security::{
-        Acl, AclFilter, CLUSTER_NAME, EntityName, Operation, QuotaEntity, QuotaKind, ResourceType, UserName,
-    },
+use crate::console::model::*;
+use highwater_protocol::types::security::{
+    Acl, AclFilter, CLUSTER_NAME, EntityName, Operation, QuotaEntity, QuotaKind, ResourceType, UserName,
 };
 use std::{cmp::Reverse, collections::HashMap};
 

@@ -1,11 +1,12 @@
 //! Health, nodes, partitions, moves and statistics.
 
 use super::{Operations, Result, matcher, paginate};
-use crate::{
+use crate::console::model::*;
+use highwater_protocol::{
     api::{
         HealthReport, NodeState, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, RaftGroupHealth, ReplicaMove,
     },
-    gateway::console::model::*,
+    construct,
     types::NodeId,
 };
 use std::collections::HashMap;
@@ -136,10 +137,8 @@ impl<'a> Conditions<'a> {
         let mut out_of_sync = health.map(|health| health.out_of_sync.clone()).unwrap_or_default();
         // Until they vote, the replicas that a move adds are neither in the metadata nor in the report.
         let joining = self.moving.get(&(topic, number)).into_iter().flat_map(|it| it.adding());
-        out_of_sync.extend(joining.filter(|node| !partition.replicas.contains(node)).map(|node| OutOfSyncReplica {
-            node,
-            reason: OutOfSyncReason::Joining,
-            ..OutOfSyncReplica::default()
+        out_of_sync.extend(joining.filter(|node| !partition.replicas.contains(node)).map(|node| {
+            construct!(OutOfSyncReplica { node, reason: OutOfSyncReason::Joining, ..OutOfSyncReplica::default() })
         }));
 
         let mut nodes = partition.replicas.clone();

@@ -5,7 +5,9 @@ use super::{
     letter_scan::{LetterScan, Selection},
     read::size,
 };
-use crate::{client::DeadLetter, clock, gateway::console::model::*};
+use crate::console::model::*;
+use highwater_client::DeadLetter;
+use highwater_protocol::clock;
 use std::{
     collections::BTreeSet,
     sync::Arc,
@@ -80,7 +82,7 @@ impl Operations {
 
             // A page that is cancelled halfway would be replayed twice.
             let (replay, count) = (replay.clone(), page.len());
-            let sent = self.spawn(async move { replay.send(&page).await.map_err(crate::Error::from) });
+            let sent = self.spawn(async move { replay.send(&page).await.map_err(highwater_protocol::Error::from) });
             let left = sent.await??;
 
             records += (count - left.len()) as u64;

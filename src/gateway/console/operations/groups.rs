@@ -1,9 +1,9 @@
 //! Consumer groups of every protocol.
 
 use super::{DETAIL_TIMEOUT, Error, Operations, Result, check_confirmed, fetch_details, paginate, parse_position};
-use crate::{
+use crate::console::model::*;
+use highwater_protocol::{
     api::{self, GroupKind},
-    gateway::console::model::*,
     types::{GroupName, TopicName, kafka_group::acl_name},
 };
 use std::collections::{BTreeSet, HashMap};
@@ -121,7 +121,7 @@ impl Operations {
 /// Parses a consumer group's name, or the id by which Kafka clients know it.
 fn parse_group(text: &str) -> Result<GroupName> {
     #[cfg(feature = "kafka")]
-    let name = crate::gateway::kafka::group_id::parse(text);
+    let name = crate::kafka::group_id::parse(text);
     #[cfg(not(feature = "kafka"))]
     let name = text.parse::<GroupName>();
     Ok(name?)

@@ -2,14 +2,14 @@
 //! the console keeps nothing between the two requests, and they may go to different nodes.
 
 use super::{Error, Operations, Result, bounded, read::RESPONSE_BYTES, shorten, wait_time};
-use crate::{
-    api::{AcquireOptions, SettleResult, Verdict},
-    client::worker::{LeaseQuery, TimedLease},
-    gateway::console::model::*,
-    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicId, TopicName, TopicPartition},
-};
+use crate::console::model::*;
 use axum::http::StatusCode;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use highwater_client::worker::{LeaseQuery, TimedLease};
+use highwater_protocol::{
+    api::{AcquireOptions, SettleResult, Verdict},
+    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicId, TopicName, TopicPartition},
+};
 use std::collections::BTreeMap;
 
 const JOBS_MAX: u32 = 100;

@@ -6,10 +6,8 @@ use super::{
     Operations, Result,
     queues::{find_topic, queues_of},
 };
-use crate::{
-    client::{Consumer, Delivery, QueueQuery},
-    types::{DEAD_LETTER_QUEUE, GroupName, Position, TopicName},
-};
+use highwater_client::{Consumer, Delivery, QueueQuery};
+use highwater_protocol::types::{DEAD_LETTER_QUEUE, GroupName, Position, TopicName};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,

@@ -20,14 +20,11 @@ use super::{
     model::{ListQuery, Paging},
     schema::shorten,
 };
-use crate::{
-    client::{Admin, Client, Producer},
-    clock,
-    runtime::Env,
-    types::Position,
-};
 use axum::http::StatusCode;
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
+use highwater_broker::runtime::Env;
+use highwater_client::{Admin, Client, Producer};
+use highwater_protocol::{clock, types::Position};
 use snapshots::{Freshness, Snapshots};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::oneshot;

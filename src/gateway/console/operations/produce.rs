@@ -1,9 +1,11 @@
 //! Producing records.
 
 use super::{Error, Operations, Result, bounded, shorten};
-use crate::{client::Record, gateway::console::model::*, types::TopicName};
+use crate::console::model::*;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use highwater_client::Record;
+use highwater_protocol::types::TopicName;
 
 const RECORDS_MAX: usize = 1_000;
 

@@ -1,10 +1,10 @@
 //! Work queues and their schedules.
 
 use super::{DETAIL_TIMEOUT, Error, Operations, Result, await_detail, check_confirmed, fetch_details};
-use crate::{
+use crate::console::model::*;
+use highwater_client::{self as client, Admin, NewQueue, QueueState};
+use highwater_protocol::{
     api::{QueueDetails, TopicMetadata},
-    client::{self, Admin, NewQueue, QueueState},
-    gateway::console::model::*,
     types::{DEAD_LETTER_QUEUE, GroupName, QueueSpec, TopicName, settings::TopicSettings as _},
 };
 use std::{collections::BTreeMap, time::Duration};

@@ -1,13 +1,13 @@
 //! Reading records: positions, cursors, filters and budgets. Filters are fixed predicates, never scripts.
 
 use super::{Error, Operations, Result, bounded, parse_position, shorten, wait_time};
-use crate::{
-    client::Delivery,
+use crate::console::model::*;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use highwater_client::Delivery;
+use highwater_protocol::{
     clock,
-    gateway::console::model::*,
     types::{Position, TopicName},
 };
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
 

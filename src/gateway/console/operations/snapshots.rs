@@ -5,14 +5,14 @@
 //! - Only a live update uses a snapshot that was requested before the update itself arrived.
 
 use super::{Operations, Result, await_detail};
-use crate::{
-    api::{ClusterStatusAnswer, HealthReport, ReplicaMove, TopicMetadata},
-    client::NodeVersions,
-    clock,
-};
 use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared},
+};
+use highwater_client::NodeVersions;
+use highwater_protocol::{
+    api::{ClusterStatusAnswer, HealthReport, ReplicaMove, TopicMetadata},
+    clock,
 };
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};

@@ -3,10 +3,10 @@
 use super::{
     DETAIL_TIMEOUT, Operations, Result, bounded, check_confirmed, cluster::Conditions, paginate, queues::queues_of,
 };
-use crate::{
+use crate::console::model::*;
+use highwater_client::NewTopic;
+use highwater_protocol::{
     api::TopicMetadata,
-    client::NewTopic,
-    gateway::console::model::*,
     types::{Position, TopicName, settings::is_queue_setting},
 };
 use std::collections::BTreeMap;

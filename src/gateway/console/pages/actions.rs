@@ -1,14 +1,12 @@
 //! What the forms do. A form names its action in the field `action`; its other fields are the operation's input.
 
 use super::request::{NOTICE, PageRequest};
-use crate::{
-    gateway::console::{
-        Error,
-        model::{Affected, AlterTopic, CreateTopic, ListQuery, NewRecord, Produce, ResetGroup, SetQuota},
-        schema::from_pairs,
-    },
-    types::normalize_setting,
+use crate::console::{
+    Error,
+    model::{Affected, AlterTopic, CreateTopic, ListQuery, NewRecord, Produce, ResetGroup, SetQuota},
+    schema::from_pairs,
 };
+use highwater_protocol::types::normalize_setting;
 use minijinja::{Value, value::Serde};
 use std::collections::BTreeMap;
 

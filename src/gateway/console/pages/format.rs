@@ -2,11 +2,11 @@
 //!
 //! Filters return plain strings, which the templates escape. An unknown number or time is shown as a dash.
 
-use crate::types::{
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use highwater_protocol::types::{
     display::{escape, escape_for_terminal, format_bytes, format_count},
     format_duration,
 };
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use minijinja::{Environment, Value};
 use serde::de::IgnoredAny;
 use std::fmt::Write as _;
@@ -27,7 +27,7 @@ pub(super) fn add_filters(templates: &mut Environment<'static>) {
     templates.add_filter("hex", |payload: Value| hex_dump(&bytes_of(&payload)));
 }
 
-/// Returns the bytes of a [`Payload`](crate::gateway::console::model::Payload).
+/// Returns the bytes of a [`Payload`](crate::console::model::Payload).
 fn bytes_of(payload: &Value) -> Vec<u8> {
     let field = |name: &str| payload.get_attr(name).unwrap_or_default();
     match field("base64").as_str() {

@@ -1,7 +1,7 @@
 //! A request for a page: its visitor, its parameters and its submitted form.
 
 use super::{error_page, templates::render};
-use crate::gateway::console::{Error, Visit};
+use crate::console::{Error, Visit};
 use axum::{
     Extension, Form, RequestPartsExt as _,
     extract::{FromRequest, Path, Query, Request},

@@ -4,11 +4,11 @@
 //! No template marks a value as safe. A variable that is not defined is an error.
 
 use super::{chart, format};
-use crate::types::{display::escape_for_terminal, text::needs_escape};
 use axum::{
     http::StatusCode,
     response::{Html, IntoResponse as _, Response},
 };
+use highwater_protocol::types::{display::escape_for_terminal, text::needs_escape};
 use minijinja::{Environment, UndefinedBehavior, Value, escape_formatter};
 use std::sync::LazyLock;
 

@@ -1,15 +1,15 @@
 //! The list of aborted transactions that a `read_committed` consumer needs to skip their batches.
 
 use super::encode::FetchPartitionData;
-use crate::{
-    batch::{HEADER_LEN, Header},
-    gateway::kafka::{
-        client::Client,
-        error::{ErrorCode, ErrorScope},
-    },
-    types::TopicPartition,
+use crate::kafka::{
+    client::Client,
+    error::{ErrorCode, ErrorScope},
 };
 use bytes::Bytes;
+use highwater_protocol::{
+    batch::{HEADER_LEN, Header},
+    types::TopicPartition,
+};
 use std::ops::Range;
 
 /// Adds the list to a partition's result. If it cannot be had, the records are withheld, and the client fetches again.

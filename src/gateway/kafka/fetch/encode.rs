@@ -1,15 +1,12 @@
 //! Encoding of a Fetch response in chunks: framing, and records that are shared rather than copied.
 
-use crate::{
-    api::FetchPartition,
-    gateway::kafka::{
-        client::to_kafka_offset,
-        error::ErrorCode,
-        wire::{StrBytes, Uuid},
-    },
-    types::AbortedTransaction,
+use crate::kafka::{
+    client::to_kafka_offset,
+    error::ErrorCode,
+    wire::{StrBytes, Uuid},
 };
 use bytes::{BufMut, Bytes, BytesMut};
+use highwater_protocol::{api::FetchPartition, types::AbortedTransaction};
 
 /// The first version whose fields are compact and may be tagged.
 const FLEXIBLE_MIN_VERSION: i16 = 12;
@@ -65,11 +62,11 @@ impl FetchPartitionData {
 }
 
 /// A response in chunks.
-pub(in crate::gateway::kafka) struct ResponseWriter {
+pub(in crate::kafka) struct ResponseWriter {
     version: i16,
     chunks: Vec<Bytes>,
     /// The bytes after the last chunk.
-    pub(in crate::gateway::kafka) framing: BytesMut,
+    pub(in crate::kafka) framing: BytesMut,
 }
 
 impl ResponseWriter {
@@ -82,12 +79,12 @@ impl ResponseWriter {
     }
 
     /// Starts a response whose fields are compact.
-    pub(in crate::gateway::kafka) fn flexible(correlation_id: i32) -> Self {
+    pub(in crate::kafka) fn flexible(correlation_id: i32) -> Self {
         Self::new(correlation_id, FLEXIBLE_MIN_VERSION)
     }
 
     /// Returns the chunks, with the response's length in front.
-    pub(in crate::gateway::kafka) fn finish(self) -> Result<Vec<Bytes>, &'static str> {
+    pub(in crate::kafka) fn finish(self) -> Result<Vec<Bytes>, &'static str> {
         let mut chunks = self.chunks;
         chunks.push(self.framing.freeze());
         let len = i32::try_from(chunks.iter().map(Bytes::len).sum::<usize>()).map_err(|_| "response is too large")?;
@@ -96,7 +93,7 @@ impl ResponseWriter {
     }
 
     /// Moves record batches into the response.
-    pub(in crate::gateway::kafka) fn put_records(&mut self, records: &mut Vec<Bytes>) -> Result<(), &'static str> {
+    pub(in crate::kafka) fn put_records(&mut self, records: &mut Vec<Bytes>) -> Result<(), &'static str> {
         self.put_length(records.iter().map(Bytes::len).sum())?;
         if !records.is_empty() {
             self.chunks.push(self.framing.split().freeze());
@@ -118,7 +115,7 @@ impl ResponseWriter {
     }
 
     /// Writes the length of a list or of bytes; the compact encoding stores the length plus 1.
-    pub(in crate::gateway::kafka) fn put_length(&mut self, len: usize) -> Result<(), &'static str> {
+    pub(in crate::kafka) fn put_length(&mut self, len: usize) -> Result<(), &'static str> {
         let len = i32::try_from(len).ok().filter(|len| *len < i32::MAX).ok_or("response is too large")?;
         match self.is_flexible() {
             true => self.put_varint(len.unsigned_abs() + 1),
@@ -127,13 +124,13 @@ impl ResponseWriter {
         Ok(())
     }
 
-    pub(in crate::gateway::kafka) fn put_empty_tags(&mut self) {
+    pub(in crate::kafka) fn put_empty_tags(&mut self) {
         if self.is_flexible() {
             self.framing.put_u8(0);
         }
     }
 
-    pub(in crate::gateway::kafka) fn put_string(&mut self, name: &StrBytes) -> Result<(), &'static str> {
+    pub(in crate::kafka) fn put_string(&mut self, name: &StrBytes) -> Result<(), &'static str> {
         match self.is_flexible() {
             true => self.put_length(name.len())?,
             false => self.framing.put_i16(i16::try_from(name.len()).map_err(|_| "topic name is too long")?),
@@ -213,7 +210,7 @@ pub(super) fn encode_response(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gateway::kafka::wire::{
+    use crate::kafka::wire::{
         self, FetchRequest, FetchResponse,
         fetch_response::{FetchableTopicResponse, PartitionData},
         message,
@@ -234,7 +231,7 @@ mod tests {
                 last_stable: 8,
                 aborted: (partition == 0).then(|| {
                     vec![AbortedTransaction {
-                        producer: crate::types::ProducerId(7),
+                        producer: highwater_protocol::types::ProducerId(7),
                         first_offset: 4,
                         marker_offset: 6,
                     }]

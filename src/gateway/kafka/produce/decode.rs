@@ -2,20 +2,18 @@
 //! needs a limit on the partitions of all its topics together.
 
 use super::TOPIC_ID_MIN_VERSION;
-use crate::{
-    gateway::kafka::wire::{
-        self, DecodeError, Decoder, ProduceRequest, StrBytes, Uuid, message,
-        produce_request::{PartitionProduceData, TopicProduceData},
-    },
-    limits,
+use crate::kafka::wire::{
+    self, DecodeError, Decoder, ProduceRequest, StrBytes, Uuid, message,
+    produce_request::{PartitionProduceData, TopicProduceData},
 };
 use bytes::Bytes;
+use highwater_protocol::limits;
 
 /// The first version whose fields are compact and may be tagged.
 const FLEXIBLE_MIN_VERSION: i16 = 9;
 
 /// Decodes a Produce frame. The records are slices of the frame, not copies; tagged fields are dropped.
-pub(in crate::gateway::kafka) fn decode_request(frame: Bytes, version: i16) -> Result<ProduceRequest, DecodeError> {
+pub(in crate::kafka) fn decode_request(frame: Bytes, version: i16) -> Result<ProduceRequest, DecodeError> {
     let flexible = version >= FLEXIBLE_MIN_VERSION;
     let mut decoder = wire::decoder(frame)?;
     wire::skip_header(&mut decoder, flexible)?;

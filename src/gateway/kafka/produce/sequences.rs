@@ -5,7 +5,7 @@
 //! clients retry from their oldest unacknowledged batch: the batch gets a retriable error, and is accepted if it
 //! arrives again with no lower sequence before it.
 
-use crate::{
+use highwater_protocol::{
     batch::Producer,
     limits,
     types::{ProducerId, TopicPartition},
@@ -22,7 +22,7 @@ const RETRY_WINDOW: Duration = Duration::from_secs(300);
 
 /// The lowest sequence that each producer has sent on a connection since its last acknowledgement.
 #[derive(Default)]
-pub(in crate::gateway::kafka) struct SequenceTracker(BTreeMap<(TopicPartition, ProducerId, u16), LowestSequence>);
+pub(in crate::kafka) struct SequenceTracker(BTreeMap<(TopicPartition, ProducerId, u16), LowestSequence>);
 
 #[derive(Clone, Copy)]
 struct LowestSequence {
@@ -75,13 +75,13 @@ impl SequenceTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::TopicId;
+    use highwater_protocol::types::TopicId;
 
     #[test]
     fn batch_that_kafka_producer_never_retries_stops_blocking_later_batches_after_a_timeout() {
         let partition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
         let batch = |sequence| Producer { id: ProducerId(7), epoch: 0, sequence };
-        let first = crate::clock::now();
+        let first = highwater_protocol::clock::now();
         for (later, resumes) in [(first + RETRY_WINDOW, false), (first + 2 * RETRY_WINDOW, true)] {
             let mut sequences = SequenceTracker::default();
             sequences.record_arrival(partition, batch(5), first);
@@ -95,7 +95,7 @@ mod tests {
     fn batch_blocks_later_batches_while_it_is_retried_and_not_after_an_acknowledgement() {
         let partition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
         let batch = |sequence| Producer { id: ProducerId(7), epoch: 0, sequence };
-        let first = crate::clock::now();
+        let first = highwater_protocol::clock::now();
         let mut sequences = SequenceTracker::default();
         sequences.record_arrival(partition, batch(5), first);
         sequences.record_arrival(partition, batch(5), first + RETRY_WINDOW);

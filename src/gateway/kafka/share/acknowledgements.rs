@@ -1,9 +1,7 @@
 //! Validation of the acknowledgement batches for one partition.
 
-use crate::{
-    broker::Acknowledgement,
-    gateway::kafka::error::{ApiError, ErrorCode},
-};
+use crate::kafka::error::{ApiError, ErrorCode};
+use highwater_broker::operations::Acknowledgement;
 
 /// Acknowledgements of the offsets `first ..= last`: one type for all of them, or one for each.
 pub(super) struct AcknowledgementBatch {

@@ -1,15 +1,13 @@
 //! Encoding of a ShareFetch response in chunks, so that its records are shared rather than copied.
 
 use super::{PartitionResult, Results};
-use crate::{
-    gateway::kafka::{
-        client::{Endpoint, to_broker_id, to_kafka_offset},
-        error::ApiError,
-        fetch::encode::ResponseWriter,
-    },
-    types::NodeId,
+use crate::kafka::{
+    client::{Endpoint, to_broker_id, to_kafka_offset},
+    error::ApiError,
+    fetch::encode::ResponseWriter,
 };
 use bytes::{BufMut, Bytes};
+use highwater_protocol::types::NodeId;
 use std::collections::BTreeMap;
 
 /// Encodes the complete response, which is the same in all versions.

@@ -1,24 +1,24 @@
 //! DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets. A partition's start offset is the
 //! oldest unsettled record of the group's queue, which only the partition's leader knows.
 
-use crate::{
-    api::{Code, QueuePartition, Refused},
-    broker::{PartitionOffsets, kafka::GroupType},
-    client::AdminError,
-    gateway::kafka::{
-        client::{Client, to_kafka_offset},
-        error::{ApiError, ErrorCode, ErrorScope},
-        group_id,
-        handler::{SimpleHandler, dedup_by_key},
-        wire::{
-            AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, DeleteShareGroupOffsetsRequest,
-            DeleteShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse,
-            StrBytes, Uuid, alter_share_group_offsets_request::AlterShareGroupOffsetsRequestTopic,
-            alter_share_group_offsets_response as altered, delete_share_group_offsets_response as deleted,
-            describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestTopic,
-            describe_share_group_offsets_response as described, message, topic_uuid,
-        },
+use crate::kafka::{
+    client::{Client, to_kafka_offset},
+    error::{ApiError, ErrorCode, ErrorScope},
+    group_id,
+    handler::{SimpleHandler, dedup_by_key},
+    wire::{
+        AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, DeleteShareGroupOffsetsRequest,
+        DeleteShareGroupOffsetsResponse, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, StrBytes,
+        Uuid, alter_share_group_offsets_request::AlterShareGroupOffsetsRequestTopic,
+        alter_share_group_offsets_response as altered, delete_share_group_offsets_response as deleted,
+        describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestTopic,
+        describe_share_group_offsets_response as described, message, topic_uuid,
     },
+};
+use highwater_broker::operations::{PartitionOffsets, kafka::GroupType};
+use highwater_client::AdminError;
+use highwater_protocol::{
+    api::{Code, QueuePartition, Refused},
     types::{GroupName, Position, TopicId, TopicName, TopicPartition, security::Operation},
 };
 use std::collections::BTreeMap;

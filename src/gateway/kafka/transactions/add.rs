@@ -1,22 +1,19 @@
 //! AddPartitionsToTxn and AddOffsetsToTxn: add participants to a transaction, in Kafka's first protocol.
 
 use super::{check_coordinator, for_version, parse_producer, to_error_code};
-use crate::{
-    auth::Resource,
-    broker::Participants,
-    gateway::kafka::{
-        client::Client,
-        error::ErrorCode,
-        group_id,
-        handler::SimpleHandler,
-        wire::{
-            AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
-            add_partitions_to_txn_response::{AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult},
-            message,
-        },
+use crate::kafka::{
+    client::Client,
+    error::ErrorCode,
+    group_id,
+    handler::SimpleHandler,
+    wire::{
+        AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
+        add_partitions_to_txn_response::{AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult},
+        message,
     },
-    types::{TransactionalProducer, security::Operation},
 };
+use highwater_broker::{operations::Participants, security::auth::Resource};
+use highwater_protocol::types::{TransactionalProducer, security::Operation};
 
 /// The first version of both requests that knows `ProducerFenced`.
 const PRODUCER_FENCED_MIN_VERSION: i16 = 2;

@@ -1,24 +1,24 @@
 //! ListTransactions, DescribeTransactions, and WriteTxnMarkers as Kafka's tools use it: to abort a transaction.
 
 use super::{check_coordinator, parse_id, to_error_code};
-use crate::{
-    api::{self, TransactionDescription, TransactionState},
-    broker::{ListingScope, compile_pattern},
-    gateway::kafka::{
-        client::{Client, to_kafka_offset},
-        error::{ErrorCode, ErrorScope},
-        handler::{SimpleHandler, concurrently, dedup_by_key},
-        wire::{
-            DescribeTransactionsRequest, DescribeTransactionsResponse, ListTransactionsRequest,
-            ListTransactionsResponse, StrBytes, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
-            describe_transactions_response::{self as described, TopicData},
-            list_transactions_response as listed, message,
-            write_txn_markers_request::WritableTxnMarker,
-            write_txn_markers_response::{
-                WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult,
-            },
+use crate::kafka::{
+    client::{Client, to_kafka_offset},
+    error::{ErrorCode, ErrorScope},
+    handler::{SimpleHandler, concurrently, dedup_by_key},
+    wire::{
+        DescribeTransactionsRequest, DescribeTransactionsResponse, ListTransactionsRequest, ListTransactionsResponse,
+        StrBytes, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
+        describe_transactions_response::{self as described, TopicData},
+        list_transactions_response as listed, message,
+        write_txn_markers_request::WritableTxnMarker,
+        write_txn_markers_response::{
+            WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult,
         },
     },
+};
+use highwater_broker::operations::{ListingScope, compile_pattern};
+use highwater_protocol::{
+    api::{self, TransactionDescription, TransactionState},
     types::{ProducerId, TopicPartition, security::Operation},
 };
 
@@ -34,6 +34,7 @@ const STATE_NAMES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
+#[warn(clippy::wildcard_enum_match_arm, reason = "a new variant needs its own arm")]
 fn state_name(state: TransactionState) -> &'static str {
     match state {
         TransactionState::Empty => "Empty",
@@ -42,6 +43,7 @@ fn state_name(state: TransactionState) -> &'static str {
         TransactionState::Aborting => "PrepareAbort",
         TransactionState::Committed => "CompleteCommit",
         TransactionState::Aborted => "CompleteAbort",
+        _ => "Unknown",
     }
 }
 

@@ -1,17 +1,14 @@
 //! EndTxn: commits or aborts a transaction. As in Kafka, the response does not wait for the markers.
 
 use super::{check_coordinator, for_version, parse_producer, to_error_code};
-use crate::{
-    api,
-    broker::TransactionProtocol,
-    gateway::kafka::{
-        client::Client,
-        error::ErrorCode,
-        handler::SimpleHandler,
-        wire::{EndTxnRequest, EndTxnResponse, message},
-    },
-    types::TransactionOutcome,
+use crate::kafka::{
+    client::Client,
+    error::ErrorCode,
+    handler::SimpleHandler,
+    wire::{EndTxnRequest, EndTxnResponse, message},
 };
+use highwater_broker::operations::TransactionProtocol;
+use highwater_protocol::{api, types::TransactionOutcome};
 
 /// The first version that knows `ProducerFenced`.
 const PRODUCER_FENCED_MIN_VERSION: i16 = 2;

@@ -12,7 +12,7 @@ use super::{
     client::Client,
     error::{ApiError, ErrorCode, ErrorScope},
 };
-use crate::{
+use highwater_protocol::{
     api::{self, Code, Refused},
     types::{ProducerId, TransactionalId, TransactionalProducer, security::Operation},
 };

@@ -1,24 +1,23 @@
 //! TxnOffsetCommit: sends offsets that a transaction will commit to their consumer group's coordinator.
 
 use super::{parse_producer, to_error_code};
-use crate::{
-    api,
-    broker::{
-        Enlistment,
-        classic::{KafkaOptions, MemberIdentity},
+use crate::kafka::{
+    client::{Client, group_error_code, member_identity},
+    error::{ErrorCode, ErrorScope},
+    group_id,
+    handler::SimpleHandler,
+    wire::{
+        TxnOffsetCommitRequest, TxnOffsetCommitResponse, message,
+        txn_offset_commit_request::TxnOffsetCommitRequestPartition,
+        txn_offset_commit_response::{TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic},
     },
-    gateway::kafka::{
-        client::{Client, group_error_code, member_identity},
-        error::{ErrorCode, ErrorScope},
-        group_id,
-        handler::SimpleHandler,
-        wire::{
-            TxnOffsetCommitRequest, TxnOffsetCommitResponse, message,
-            txn_offset_commit_request::TxnOffsetCommitRequestPartition,
-            txn_offset_commit_response::{TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic},
-        },
-    },
-    limits,
+};
+use highwater_broker::operations::{
+    Enlistment,
+    classic::{KafkaOptions, MemberIdentity},
+};
+use highwater_protocol::{
+    api, limits,
     types::{Generation, TopicId, TopicPartition, TransactionalProducer, security::Operation},
 };
 

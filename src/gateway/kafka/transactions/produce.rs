@@ -2,15 +2,15 @@
 //! partitions, with at most one request to its coordinator.
 
 use super::{parse_producer, to_error_code};
-use crate::{
+use crate::kafka::{
+    client::Client,
+    error::{ApiError, ErrorCode, ErrorScope},
+    wire::{ProduceRequest, produce_request::TopicProduceData},
+};
+use highwater_broker::operations::Enlistment;
+use highwater_protocol::{
     api::Code,
     batch::{Batch, Header},
-    broker::Enlistment,
-    gateway::kafka::{
-        client::Client,
-        error::{ApiError, ErrorCode, ErrorScope},
-        wire::{ProduceRequest, produce_request::TopicProduceData},
-    },
     types::{TopicId, TopicPartition},
 };
 
@@ -20,11 +20,11 @@ const ABORTABLE_MIN_VERSION: i16 = 11;
 const ENLISTING_MIN_VERSION: i16 = 12;
 
 /// The result of [`enlist`]: the producer id and epoch for which the partitions were enlisted.
-pub(in crate::gateway::kafka) struct Enlisted(Result<Option<(i64, i16)>, ApiError>);
+pub(in crate::kafka) struct Enlisted(Result<Option<(i64, i16)>, ApiError>);
 
 impl Enlisted {
     /// Checks that a batch of the request may be handed to its partition.
-    pub(in crate::gateway::kafka) fn check(&self, batch: &Batch) -> Result<(), ApiError> {
+    pub(in crate::kafka) fn check(&self, batch: &Batch) -> Result<(), ApiError> {
         let header = batch.header();
         if !header.is_transactional() {
             return Ok(());
@@ -42,7 +42,7 @@ impl Enlisted {
 
 /// Enlists the partitions of a request's transactional batches. It leaves out those that this node does not serve,
 /// whose batches get their own errors. `find_topic` looks up a topic to which the client may write.
-pub(in crate::gateway::kafka) async fn enlist(
+pub(in crate::kafka) async fn enlist(
     client: &Client,
     version: i16,
     request: &ProduceRequest,

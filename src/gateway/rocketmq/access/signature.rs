@@ -1,7 +1,7 @@
 //! What RocketMQ's clients sign, and how their requests carry the signature.
 
-use crate::sasl::signature::Signed;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use highwater_protocol::sasl::signature::Signed;
 
 const ACCESS_KEY_FIELD: &str = "AccessKey";
 const SIGNATURE_FIELD: &str = "Signature";
@@ -62,7 +62,7 @@ fn decode_hex(text: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sasl::signature::SigningKey;
+    use highwater_protocol::sasl::signature::SigningKey;
 
     // The expected signatures come from `openssl dgst -sha1 -hmac 12345678`.
     fn is_valid(signature: Option<Signature<'_>>) -> bool {

@@ -4,9 +4,9 @@
 //! for it, and the batch before it has its outcome. So a group has at most two: one in flight and one open.
 
 use super::{Group, unexpected_response};
-use crate::{
+use crate::rocketmq::{Error, ErrorKind};
+use highwater_protocol::{
     api::{self, Code, Message},
-    gateway::rocketmq::{Error, ErrorKind},
     types::TopicPartition,
 };
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
@@ -39,14 +39,14 @@ impl Batch {
 }
 
 /// A commit on its way to the coordinator. Dropping it does not cancel it.
-pub(in crate::gateway::rocketmq) struct Commit {
+pub(in crate::rocketmq) struct Commit {
     batch: Rc<Batch>,
     partition: TopicPartition,
 }
 
 impl Commit {
     /// Sends the commit without further delay, and waits until a quorum has stored it or a later one of its partition.
-    pub(in crate::gateway::rocketmq) async fn stored(self) -> Result<(), Error> {
+    pub(in crate::rocketmq) async fn stored(self) -> Result<(), Error> {
         let rejected = self.batch.flush().await?;
         rejected.into_iter().find(|(partition, _)| *partition == self.partition).map_or(Ok(()), |(_, error)| Err(error))
     }
@@ -54,7 +54,7 @@ impl Commit {
 
 impl Group {
     /// Commits an offset within [`COMMIT_DELAY`], even if the connection closes meanwhile.
-    pub(in crate::gateway::rocketmq) fn commit(self: &Rc<Self>, partition: TopicPartition, offset: u64) -> Commit {
+    pub(in crate::rocketmq) fn commit(self: &Rc<Self>, partition: TopicPartition, offset: u64) -> Commit {
         let last = self.last_commits.borrow().clone();
         let batch = match last {
             Some(batch) if batch.offsets.borrow().is_some() => batch,
@@ -68,10 +68,7 @@ impl Group {
     }
 
     /// Commits offsets, and tells the group's clients to move to them.
-    pub(in crate::gateway::rocketmq) async fn reset(
-        &self,
-        offsets: BTreeMap<TopicPartition, u64>,
-    ) -> Result<(), Error> {
+    pub(in crate::rocketmq) async fn reset(&self, offsets: BTreeMap<TopicPartition, u64>) -> Result<(), Error> {
         self.send_commits(offsets, true).await?.pop().map_or(Ok(()), |(_, error)| Err(error))
     }
 

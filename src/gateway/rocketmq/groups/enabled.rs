@@ -1,7 +1,8 @@
 //! A connection's cache of the setting `consumeEnable`, with which an operator pauses a consumer group.
 
-use crate::{clock, gateway::rocketmq::Context, types::GroupName};
+use crate::rocketmq::Context;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
+use highwater_protocol::{clock, types::GroupName};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -15,7 +16,7 @@ const UNUSED_TIME: Duration = Duration::from_secs(180);
 
 /// The latest lookup of each consumer group's setting. Concurrent requests share it.
 #[derive(Default)]
-pub(in crate::gateway::rocketmq) struct EnabledGroups(Mutex<BTreeMap<GroupName, Lookup>>);
+pub(in crate::rocketmq) struct EnabledGroups(Mutex<BTreeMap<GroupName, Lookup>>);
 
 struct Lookup {
     started: Instant,
@@ -24,11 +25,11 @@ struct Lookup {
 
 impl EnabledGroups {
     /// Whether a consumer group may receive messages.
-    pub(in crate::gateway::rocketmq) async fn contains(&self, context: &Context, group: &GroupName) -> bool {
+    pub(in crate::rocketmq) async fn contains(&self, context: &Context, group: &GroupName) -> bool {
         self.lookup(context, group).await
     }
 
-    pub(in crate::gateway::rocketmq) fn forget_unused(&self) {
+    pub(in crate::rocketmq) fn forget_unused(&self) {
         let now = clock::now();
         self.0.lock().retain(|_, lookup| now < lookup.started + UNUSED_TIME);
     }

@@ -4,10 +4,10 @@
 //! soon. The client stays present while any other node keeps a member for it.
 
 use super::Group;
-use crate::{
+use crate::rocketmq::{Error, ErrorKind};
+use highwater_protocol::{
     api::{self, Code, GroupClient, Message},
     clock,
-    gateway::rocketmq::{Error, ErrorKind},
     types::{Generation, MemberId, TopicName},
 };
 use highwater_util::Backoff;
@@ -43,7 +43,7 @@ enum Stage {
 }
 
 /// A member of a consumer group. It leaves when this is dropped, or not renewed in time.
-pub(in crate::gateway::rocketmq) struct Membership {
+pub(in crate::rocketmq) struct Membership {
     client: GroupClient,
     topics: Vec<TopicName>,
     renewals: watch::Sender<()>,
@@ -54,7 +54,7 @@ pub(in crate::gateway::rocketmq) struct Membership {
 impl Membership {
     /// Renews `current` if it is a live member with this client and these topics. Otherwise starts a new member.
     /// `current` then leaves after the new one has joined, so that the client stays present.
-    pub(in crate::gateway::rocketmq) fn renew(
+    pub(in crate::rocketmq) fn renew(
         current: Option<Self>,
         group: &Rc<Group>,
         client: GroupClient,
@@ -87,7 +87,7 @@ impl Membership {
     }
 
     /// Resolves when the coordinator lists the client, or has rejected it. A timeout does not stop the member.
-    pub(in crate::gateway::rocketmq) fn joined(&self) -> impl Future<Output = Result<(), Error>> + use<> {
+    pub(in crate::rocketmq) fn joined(&self) -> impl Future<Output = Result<(), Error>> + use<> {
         let mut stage = self.stage.clone();
         async move {
             drop(tokio::time::timeout(JOIN_TIMEOUT, stage.wait_for(|stage| *stage != Stage::Joining)).await);
@@ -104,7 +104,7 @@ impl Membership {
     }
 
     /// Leaves the group after the connection's commits, and waits until that has been stored or has failed.
-    pub(in crate::gateway::rocketmq) async fn leave(self) {
+    pub(in crate::rocketmq) async fn leave(self) {
         let Self { renewals, mut stage, .. } = self;
         drop(renewals);
         while stage.changed().await.is_ok() {}

@@ -2,11 +2,8 @@
 //! RocketMQ calls a subscription group's config.
 
 use super::{coordinator, read};
-use crate::{
-    api,
-    gateway::rocketmq::{Context, Error},
-    types::GroupName,
-};
+use crate::rocketmq::{Context, Error};
+use highwater_protocol::{api, types::GroupName};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::time::Duration;
@@ -16,19 +13,19 @@ const RETRIES_DEFAULT: u32 = 16;
 const EXPONENTIAL_STEPS_MAX: usize = 32;
 
 /// The fields of a group's config, whether or not they have an effect.
-pub(in crate::gateway::rocketmq) type GroupConfig = Map<String, Value>;
+pub(in crate::rocketmq) type GroupConfig = Map<String, Value>;
 
 /// The settings that have an effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::gateway::rocketmq) struct GroupSettings {
+pub struct GroupSettings {
     /// Whether the messages of one message group are delivered one at a time, in order.
-    pub(in crate::gateway::rocketmq) fifo: bool,
+    pub fifo: bool,
     /// The number of deliveries after the first, before a message becomes a dead letter.
-    pub(in crate::gateway::rocketmq) retries_max: u32,
+    pub retries_max: u32,
     /// Whether the group may receive messages.
-    pub(in crate::gateway::rocketmq) is_enabled: bool,
+    pub is_enabled: bool,
     /// The delay before each retry, of which the last repeats; `None` for RocketMQ's default. Never empty.
-    pub(in crate::gateway::rocketmq) retry_delays: Option<Vec<Duration>>,
+    pub retry_delays: Option<Vec<Duration>>,
 }
 
 impl Default for GroupSettings {
@@ -38,7 +35,7 @@ impl Default for GroupSettings {
 }
 
 impl GroupSettings {
-    pub(in crate::gateway::rocketmq) fn parse(config: &GroupConfig) -> Result<Self, Error> {
+    pub fn parse(config: &GroupConfig) -> Result<Self, Error> {
         let fields = ConfigFields::deserialize(&Value::Object(config.clone()))
             .map_err(|error| Error::invalid(format!("invalid config of a subscription group: {error}")))?;
         Ok(Self {
@@ -97,28 +94,18 @@ impl RetryPolicy {
 }
 
 /// Reads a group's settings from its coordinator. A group without a config has the defaults.
-pub(in crate::gateway::rocketmq) async fn settings(
-    context: &Context,
-    group: &GroupName,
-) -> Result<GroupSettings, Error> {
+pub(in crate::rocketmq) async fn settings(context: &Context, group: &GroupName) -> Result<GroupSettings, Error> {
     config(context, group).await?.map_or_else(|| Ok(GroupSettings::default()), |config| GroupSettings::parse(&config))
 }
 
 /// Reads a group's config from its coordinator.
-pub(in crate::gateway::rocketmq) async fn config(
-    context: &Context,
-    group: &GroupName,
-) -> Result<Option<GroupConfig>, Error> {
+pub(in crate::rocketmq) async fn config(context: &Context, group: &GroupName) -> Result<Option<GroupConfig>, Error> {
     let request = api::ReadGroup { group: group.clone(), with_clients: false, partitions: Vec::new() };
     Ok(serde_json::from_str(&read(&coordinator(context, group), request).await?.settings).ok())
 }
 
 /// Replaces or removes a group's config.
-pub(in crate::gateway::rocketmq) async fn set_config(
-    context: &Context,
-    group: &GroupName,
-    config: Option<GroupConfig>,
-) -> Result<(), Error> {
+pub async fn set_config(context: &Context, group: &GroupName, config: Option<GroupConfig>) -> Result<(), Error> {
     let settings = config.map(|config| Value::Object(config).to_string()).unwrap_or_default();
     coordinator(context, group).request(api::ConfigureGroup { group: group.clone(), settings }.into()).await?;
     Ok(())

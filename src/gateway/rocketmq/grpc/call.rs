@@ -11,19 +11,21 @@ use super::{
     telemetry,
     transfer::{self, RequestBody, ResponseBody, Unsent},
 };
-use crate::{
-    api::Kind,
-    clock,
-    gateway::rocketmq::Context,
-    limits::{KIB, MIB},
-    metrics::{RequestClass, RequestProtocol},
-    runtime::{BytePermit, BytePool, Claim},
-};
+use crate::rocketmq::Context;
 use bytes::Bytes;
 use futures_util::{
     FutureExt, StreamExt,
     future::BoxFuture,
     stream::{self, BoxStream},
+};
+use highwater_broker::{
+    metrics::{RequestClass, RequestProtocol},
+    runtime::{BytePermit, BytePool, Claim},
+};
+use highwater_protocol::{
+    api::Kind,
+    clock,
+    limits::{KIB, MIB},
 };
 use hyper::{HeaderMap, body::Incoming};
 use std::{sync::Arc, time::Duration};

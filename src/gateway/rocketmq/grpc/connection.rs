@@ -6,20 +6,21 @@ use super::{
     session::{SESSIONS_MAX, Sessions},
 };
 use crate::{
-    auth::{GatewayProtocol, LOGIN_BYTES_MAX},
-    clock,
-    gateway::{
-        Gateway,
-        bad_input::BadInput,
-        clients::ConnectionSlot,
-        rocketmq::{Context, access::Access, groups::EnabledGroups},
-        tcp::Sasl,
-    },
-    limits,
-    quota::Pools,
-    runtime::{Env, Phase},
+    Gateway,
+    bad_input::BadInput,
+    clients::ConnectionSlot,
+    rocketmq::{Context, access::Access, groups::EnabledGroups},
+    tcp::Sasl,
 };
 use futures_util::{FutureExt, task::AtomicWaker};
+use highwater_broker::{
+    runtime::{Env, Phase},
+    security::{
+        auth::{GatewayProtocol, LOGIN_BYTES_MAX},
+        quota::Pools,
+    },
+};
+use highwater_protocol::{clock, limits};
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
 use std::{
@@ -57,7 +58,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The byte stream of a connection. It is boxed, so that hyper's generic code is compiled once.
-pub(in crate::gateway) trait Transport: AsyncRead + AsyncWrite + Unpin {}
+pub trait Transport: AsyncRead + AsyncWrite + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin> Transport for T {}
 
@@ -167,12 +168,7 @@ impl Connection {
 
 impl Gateway {
     /// Serves a connection until it closes.
-    pub(in crate::gateway) async fn serve_rocketmq_grpc(
-        self,
-        stream: Box<dyn Transport>,
-        sasl: Sasl,
-        mut slot: ConnectionSlot,
-    ) {
+    pub async fn serve_rocketmq_grpc(self, stream: Box<dyn Transport>, sasl: Sasl, mut slot: ConnectionSlot) {
         let address = &sasl.caller().address;
         // Every instance of a client has an id of its own, so ids do not tell programs apart.
         if let Err(error) = slot.set_client_name(PROTOCOL) {

@@ -4,17 +4,15 @@ use super::{
     proto::{self, Digest, Property, Resource, SystemProperties, Time, encoding, message_type},
     status::{Code, Failure},
 };
-use crate::{
-    client::Delivery,
-    gateway::rocketmq::{
-        message::{Message, Properties, property},
-        names::{self, Target},
-        publish,
-    },
-    types::{GroupName, TopicName, settings::TopicSettings as _},
+use crate::rocketmq::{
+    message::{Message, Properties, property},
+    names::{self, Target},
+    publish,
 };
 use bytes::Bytes;
 use flate2::bufread::{GzDecoder, ZlibDecoder};
+use highwater_client::Delivery;
+use highwater_protocol::types::{GroupName, TopicName, settings::TopicSettings as _};
 use std::{fmt::Write as _, io::Read, time::Duration};
 
 const USER_PROPERTIES_MAX: usize = 128;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 /// Decodes a request, whose first byte selects the call. Panics if its encoding does not decode to the same request.
-pub(crate) fn decode(data: &[u8]) {
+pub fn decode(data: &[u8]) {
     let Some((selector, request)) = data.split_first() else { return };
     let request = Bytes::copy_from_slice(request);
     let method = METHODS.get(usize::from(*selector) % (METHODS.len() + 1));
@@ -30,7 +30,7 @@ pub(crate) fn decode(data: &[u8]) {
 }
 
 /// Returns one valid input for each call.
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     let topic = Some(proto::Resource { name: "orders".into(), ..Default::default() });
     let system = proto::SystemProperties {
         tag: Some("paid".into()),

@@ -14,29 +14,31 @@ mod codec;
 mod connection;
 mod convert;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod fuzz;
-pub(super) mod proto;
+pub mod fuzz;
+#[doc(hidden)]
+pub mod proto;
 mod receive;
 mod route;
 mod send;
 mod session;
 mod settle;
-pub(super) mod status;
+#[doc(hidden)]
+pub mod status;
 mod telemetry;
 mod transfer;
 
-use crate::{
-    auth::{AdmissionPolicy, admission_policy},
-    config::Listener,
-    gateway::{Certificates, Gateway, ListenError, tcp::Accepted},
-};
+use crate::{Certificates, Gateway, ListenError, tcp::Accepted};
 use futures_util::FutureExt;
+use highwater_broker::{
+    config::Listener,
+    security::auth::{AdmissionPolicy, admission_policy},
+};
 use std::net::SocketAddr;
 
 impl Gateway {
     /// Accepts RocketMQ's gRPC clients until the node starts to shut down, and returns the bound address. Must be
     /// called within a tokio runtime.
-    pub(crate) async fn listen_rocketmq_grpc(
+    pub async fn listen_rocketmq_grpc(
         &self,
         listener: &Listener,
         certificates: &Certificates,
@@ -58,7 +60,7 @@ impl Gateway {
 }
 
 /// Returns the names of the calls that are served.
-#[cfg(test)]
-pub(super) fn method_names() -> Vec<&'static str> {
+#[cfg(any(test, feature = "testing"))]
+pub fn method_names() -> Vec<&'static str> {
     call::METHODS.iter().map(|method| method.name).chain(["Telemetry"]).collect()
 }

@@ -7,16 +7,12 @@ use super::{
     proto::{ReceiveMessageRequest, ReceiveMessageResponse, Resource, Time},
     status::{self, Code, Failure},
 };
-use crate::{
-    clock,
-    gateway::rocketmq::{
-        filter,
-        leases::{self, Leased, Receive, Renewer},
-    },
-    limits,
-    types::security::Operation,
+use crate::rocketmq::{
+    filter,
+    leases::{self, Leased, Receive, Renewer},
 };
 use futures_util::future::join_all;
+use highwater_protocol::{clock, limits, types::security::Operation};
 use std::{cell::Cell, time::Duration};
 use tokio::sync::oneshot;
 use tonic::codec::EncodeBuf;

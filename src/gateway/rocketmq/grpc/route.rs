@@ -10,11 +10,9 @@ use super::{
     },
     status::{self, Code, Failure},
 };
-use crate::{
-    gateway::rocketmq::{ErrorKind, names, publish},
-    types::security::Operation,
-};
+use crate::rocketmq::{ErrorKind, names, publish};
 use bytes::Bytes;
+use highwater_protocol::types::security::Operation;
 use prost::Message as _;
 
 /// The value of the enum `Permission`. Rights are checked by each call.

@@ -11,16 +11,14 @@ use super::{
     },
     status::{self, Code, Failure},
 };
-use crate::{
-    client::Topic,
-    gateway::rocketmq::{
-        message::Message,
-        names::{self, Target},
-        publish::{self, Published},
-        transactions::{self, Decision, TransactionId},
-    },
-    types::settings::TopicSettings as _,
+use crate::rocketmq::{
+    message::Message,
+    names::{self, Target},
+    publish::{self, Published},
+    transactions::{self, Decision, TransactionId},
 };
+use highwater_client::Topic;
+use highwater_protocol::types::settings::TopicSettings as _;
 use std::{sync::Arc, time::Duration};
 
 /// The number of partitions of a topic that a send creates, as for the Remoting protocol.

@@ -5,9 +5,9 @@
 //! polls and its telemetry stream end with it, and its messages are no longer renewed.
 
 use super::status::{Code, Failure};
-use crate::{
+use crate::rocketmq::leases::{Receipt, Renewer};
+use highwater_protocol::{
     clock,
-    gateway::rocketmq::leases::{Receipt, Renewer},
     types::{TopicName, security::Principal},
 };
 use parking_lot::Mutex;

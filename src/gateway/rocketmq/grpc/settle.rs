@@ -10,7 +10,7 @@ use super::{
     receive,
     status::{self, Code, Failure},
 };
-use crate::gateway::rocketmq::leases::{self, Outcome, Receipt};
+use crate::rocketmq::leases::{self, Outcome, Receipt};
 use futures_util::future::join_all;
 use std::time::Duration;
 

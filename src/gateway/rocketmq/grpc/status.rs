@@ -1,13 +1,13 @@
 //! RocketMQ's status codes, and the mapping of errors to them.
 
 use super::proto::Status;
-use crate::gateway::rocketmq::{Error, ErrorKind};
+use crate::rocketmq::{Error, ErrorKind};
 
 const MESSAGE_CHARS_MAX: usize = 500;
 
 /// The values of the enum `Code` that the gateway sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Code {
+pub enum Code {
     Ok = 20_000,
     MultipleResults = 30_000,
     BadRequest = 40_000,
@@ -83,7 +83,7 @@ impl Failure {
 
     /// Returns the label of the failure in the metrics, in the words of the native protocol.
     pub(super) fn label(&self) -> &'static str {
-        use crate::api::Code as Class;
+        use highwater_protocol::api::Code as Class;
 
         let class = match self.code {
             Code::Unauthorized | Code::Forbidden => Class::Denied,

@@ -13,15 +13,13 @@ use super::{
     status::{self, Code, Failure},
     transfer::{self, Unsent},
 };
-use crate::{
-    gateway::rocketmq::{
-        groups, names, publish,
-        transactions::{self, Check},
-    },
-    types::{TopicName, security::Operation},
+use crate::rocketmq::{
+    groups, names, publish,
+    transactions::{self, Check},
 };
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use highwater_protocol::types::{TopicName, security::Operation};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tonic::Streaming;

@@ -4,8 +4,8 @@ use super::{
     connection::Connection,
     status::{Code, Failure},
 };
-use crate::runtime::{BytePermit, BytePool, Claim};
 use bytes::Bytes;
+use highwater_broker::runtime::{BytePermit, BytePool, Claim};
 use hyper::body::{Body, Frame, Incoming};
 use std::{
     future::poll_fn,

@@ -1,16 +1,14 @@
 //! The work queue that a consumer group has on each topic from which it receives, and its settings.
 
-use crate::{
-    client::{Admin, Topic},
-    gateway::rocketmq::{
-        Context, Error, access,
-        groups::{self, GroupSettings},
-    },
-    types::{
-        GroupName, Position, QUEUE_ATTEMPTS_MAX, QueueConfig, QueueMode, TopicName,
-        security::Operation,
-        settings::{Setting, TopicSettings as _, unset_queue},
-    },
+use crate::rocketmq::{
+    Context, Error, access,
+    groups::{self, GroupSettings},
+};
+use highwater_client::{Admin, Topic};
+use highwater_protocol::types::{
+    GroupName, Position, QUEUE_ATTEMPTS_MAX, QueueConfig, QueueMode, TopicName,
+    security::Operation,
+    settings::{Setting, TopicSettings as _, unset_queue},
 };
 use std::sync::Arc;
 
@@ -40,11 +38,7 @@ pub(super) async fn find(context: &Context, group: &GroupName, name: &TopicName)
 }
 
 /// Gives the group's queues its new settings. Queues that RocketMQ's consumers did not create stay as they are.
-pub(in crate::gateway::rocketmq) async fn apply_settings(
-    context: &Context,
-    group: &GroupName,
-    settings: &GroupSettings,
-) -> Result<(), Error> {
+pub async fn apply_settings(context: &Context, group: &GroupName, settings: &GroupSettings) -> Result<(), Error> {
     for (topic, before) in queues_of(context, group) {
         let mut config = before.clone();
         configure(&mut config, settings);
@@ -57,7 +51,7 @@ pub(in crate::gateway::rocketmq) async fn apply_settings(
 }
 
 /// Removes the queues that RocketMQ's consumers of a group have created.
-pub(in crate::gateway::rocketmq) async fn remove_queues(context: &Context, group: &GroupName) -> Result<(), Error> {
+pub(in crate::rocketmq) async fn remove_queues(context: &Context, group: &GroupName) -> Result<(), Error> {
     context.broker().check(Operation::Delete, group.into())?;
     for (topic, _) in queues_of(context, group) {
         context.node_client().admin().alter_topic(&topic, vec![unset_queue(group)], 0).await?;

@@ -1,15 +1,13 @@
 //! Receipt handles: the text by which a consumer names the lease of a message.
 
-use crate::{
-    client::worker::TimedLease,
-    gateway::rocketmq::Error,
-    types::{TopicId, TopicPartition},
-};
+use crate::rocketmq::Error;
+use highwater_client::worker::TimedLease;
+use highwater_protocol::types::{TopicId, TopicPartition};
 use std::{fmt, str::FromStr};
 
 /// The lease of one message. Its text is `TOPIC_ID-PARTITION-OFFSET-LEASE_ID`, with the ids in hexadecimal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::gateway::rocketmq) struct Receipt(pub(super) TimedLease);
+pub struct Receipt(pub(super) TimedLease);
 
 impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

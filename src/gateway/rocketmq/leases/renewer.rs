@@ -4,15 +4,14 @@
 //! or whose duration the consumer has changed.
 
 use super::{Leased, Receipt, Receive};
-use crate::{
+use crate::rocketmq::{Context, Error, ErrorKind};
+use futures_util::future::join_all;
+use highwater_client::{Client, worker::TimedLease};
+use highwater_protocol::{
     api::{SettleResult, Verdict},
-    client::{Client, worker::TimedLease},
-    clock,
-    gateway::rocketmq::{Context, Error, ErrorKind},
-    limits,
+    clock, limits,
     types::GroupName,
 };
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -35,7 +34,7 @@ const HELD_MAX: usize = 65_536;
 
 /// The messages of one push consumer. Dropping the last clone makes them visible again.
 #[derive(Clone)]
-pub(in crate::gateway::rocketmq) struct Renewer {
+pub struct Renewer {
     held: Arc<Mutex<HeldMessages>>,
     /// Ends the task when the last clone is dropped.
     _alive: mpsc::Sender<()>,
@@ -55,7 +54,7 @@ type Batch = (GroupName, Vec<TimedLease>);
 
 impl Renewer {
     /// Starts to renew with the rights of `context`'s caller.
-    pub(in crate::gateway::rocketmq) fn new(context: &Context) -> Self {
+    pub fn new(context: &Context) -> Self {
         let (alive, dropped) = mpsc::channel(1);
         let held = Arc::new(Mutex::new(HeldMessages::new()));
         context.env().spawn(run(context.clone(), held.clone(), dropped));
@@ -65,7 +64,7 @@ impl Renewer {
     /// Like [`receive`](super::receive), but ignores the request's invisible duration and renews the messages.
     ///
     /// A consumer repeats its `attempt_id` if it got no response. The messages of that response are given back first.
-    pub(in crate::gateway::rocketmq) async fn receive(
+    pub async fn receive(
         &self,
         context: &Context,
         request: &Receive,
@@ -95,7 +94,7 @@ impl Renewer {
     }
 
     /// Stops renewing a message.
-    pub(in crate::gateway::rocketmq) fn forget(&self, Receipt(lease): Receipt) {
+    pub(in crate::rocketmq) fn forget(&self, Receipt(lease): Receipt) {
         self.held.lock().remove(&lease);
     }
 }

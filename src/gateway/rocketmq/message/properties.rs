@@ -1,8 +1,8 @@
 //! The properties of a message, and their text form in the Remoting protocol: `name 0x01 value 0x02`, repeated.
 
 use super::property;
-use crate::{api::ReplyAddress, batch::RecordHeader};
 use bytes::Bytes;
+use highwater_protocol::{api::ReplyAddress, batch::RecordHeader};
 
 const NAME_END: char = '\u{1}';
 const VALUE_END: char = '\u{2}';
@@ -48,11 +48,11 @@ const SYSTEM_NAMES: &[&str] = &[
 
 /// The system and user properties of a message. Every value is text. Of two with one name, the last counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Properties(Vec<RecordHeader>);
+pub struct Properties(Vec<RecordHeader>);
 
 impl Properties {
     /// The most bytes that the text form may have: its length is an `i16`.
-    pub(crate) const BYTES_MAX: usize = i16::MAX as usize;
+    pub const BYTES_MAX: usize = i16::MAX as usize;
 
     /// Whether RocketMQ reserves this name, so that gRPC does not list it among the user properties.
     pub(crate) fn is_system(name: &str) -> bool {
@@ -60,7 +60,7 @@ impl Properties {
     }
 
     /// Parses the text form. Like RocketMQ, it skips entries without a name or a value.
-    pub(crate) fn parse(text: &str) -> Self {
+    pub fn parse(text: &str) -> Self {
         let shared = Bytes::copy_from_slice(text.as_bytes());
         let mut start = 0;
         let mut headers = Vec::new();
@@ -79,7 +79,7 @@ impl Properties {
 
     /// Appends the text form, of at most `bytes_max` bytes. Properties that contain a separator are left out, and so
     /// are those that do not fit, user properties first.
-    pub(crate) fn encode(&self, bytes_max: usize, out: &mut Vec<u8>) {
+    pub fn encode(&self, bytes_max: usize, out: &mut Vec<u8>) {
         let end = out.len() + bytes_max;
         let mut append = |(name, value): (&str, &str)| {
             let has_separator = |text: &str| text.bytes().any(|byte| matches!(byte, 1 | 2));
@@ -104,7 +104,7 @@ impl Properties {
         self.0.iter().map(|header| header.name.len() + header.value.as_ref().map_or(0, Bytes::len) + 2).sum()
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         str::from_utf8(self.bytes(name)?).ok()
     }
 
@@ -119,7 +119,7 @@ impl Properties {
     }
 
     /// Iterates over the names and values.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().filter_map(|header| Some((header.name.as_str(), str::from_utf8(header.value.as_ref()?).ok()?)))
     }
 

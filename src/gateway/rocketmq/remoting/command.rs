@@ -1,14 +1,12 @@
 //! Requests and responses, whichever encoding their headers have.
 
 use super::Status;
-use crate::{
-    gateway::rocketmq::{
-        Error,
-        names::{self, Target},
-    },
-    types::GroupName,
+use crate::rocketmq::{
+    Error,
+    names::{self, Target},
 };
 use bytes::Bytes;
+use highwater_protocol::types::GroupName;
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
     fmt::{self, Display, Write as _},
@@ -22,7 +20,7 @@ pub(super) const ONE_WAY_FLAG: i32 = 2;
 
 /// The named fields of a header, in one buffer.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(in crate::gateway::rocketmq) struct Fields {
+pub struct Fields {
     /// Names and values, one after the other.
     text: String,
     /// The ends of each name and its value in `text`.
@@ -36,7 +34,7 @@ impl Fields {
     }
 
     /// Appends a field.
-    pub(in crate::gateway::rocketmq) fn push(&mut self, name: &str, value: impl Display) {
+    pub(in crate::rocketmq) fn push(&mut self, name: &str, value: impl Display) {
         if self.ends.capacity() == 0 {
             *self = Self::for_header(128);
         }
@@ -69,7 +67,7 @@ impl Fields {
     }
 
     /// Returns the names and values in the order in which they were added.
-    pub(in crate::gateway::rocketmq) fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         self.ends.iter().scan(0, |start, &(name_end, end)| {
             let name = &self.text[std::mem::replace(start, end)..name_end];
             Some((name, &self.text[name_end..end]))
@@ -77,7 +75,7 @@ impl Fields {
     }
 
     /// Returns the value of the first field with this name.
-    pub(in crate::gateway::rocketmq) fn get(&self, name: &str) -> Option<&str> {
+    pub(in crate::rocketmq) fn get(&self, name: &str) -> Option<&str> {
         // Comparing bytes saves the checks for character boundaries, which show in the profile of sends.
         let mut start = 0;
         for &(name_end, end) in &self.ends {
@@ -98,85 +96,85 @@ impl fmt::Debug for Fields {
 
 /// The contents of a frame: a request of either side, or a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::gateway::rocketmq) struct Command {
+pub struct Command {
     /// The kind of a request, or the status of a response.
-    pub(in crate::gateway::rocketmq) code: i32,
+    pub code: i32,
     /// The language of the sender's SDK, as RocketMQ spells it: `JAVA`, `GO`, `OTHER`.
-    pub(in crate::gateway::rocketmq) language: &'static str,
+    pub language: &'static str,
     /// The sender's version of RocketMQ.
-    pub(in crate::gateway::rocketmq) version: i32,
+    pub version: i32,
     /// The id of a request, which its response repeats.
-    pub(in crate::gateway::rocketmq) opaque: i32,
-    pub(in crate::gateway::rocketmq) flags: i32,
-    pub(in crate::gateway::rocketmq) remark: String,
-    pub(in crate::gateway::rocketmq) fields: Fields,
-    pub(in crate::gateway::rocketmq) body: Bytes,
+    pub opaque: i32,
+    pub flags: i32,
+    pub remark: String,
+    pub fields: Fields,
+    pub body: Bytes,
 }
 
 impl Command {
     /// Creates a request without fields.
-    pub(in crate::gateway::rocketmq) fn new(code: i32) -> Self {
+    pub fn new(code: i32) -> Self {
         Self { code, language: "JAVA", version: VERSION, ..Self::default() }
     }
 
     /// Adds a field.
-    pub(in crate::gateway::rocketmq) fn field(mut self, name: &str, value: impl Display) -> Self {
+    pub fn field(mut self, name: &str, value: impl Display) -> Self {
         self.fields.push(name, value);
         self
     }
 
     /// Sets the body.
-    pub(in crate::gateway::rocketmq) fn body(self, body: impl Into<Bytes>) -> Self {
+    pub fn body(self, body: impl Into<Bytes>) -> Self {
         Self { body: body.into(), ..self }
     }
 
     /// Returns the status of a response.
-    pub(in crate::gateway::rocketmq) fn status(&self) -> Status {
+    pub fn status(&self) -> Status {
         Status(self.code)
     }
 
-    pub(in crate::gateway::rocketmq) fn is_response(&self) -> bool {
+    pub fn is_response(&self) -> bool {
         self.flags & RESPONSE_FLAG != 0
     }
 
     /// Whether the sender expects no response.
-    pub(in crate::gateway::rocketmq) fn is_one_way(&self) -> bool {
+    pub fn is_one_way(&self) -> bool {
         self.flags & ONE_WAY_FLAG != 0
     }
 
     /// Returns a field that may be absent.
-    pub(in crate::gateway::rocketmq) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         self.fields.get(name)
     }
 
     /// Returns a required field.
-    pub(in crate::gateway::rocketmq) fn text(&self, name: &str) -> Result<&str, Error> {
+    pub fn text(&self, name: &str) -> Result<&str, Error> {
         self.get(name).ok_or_else(|| self.missing(name))
     }
 
     /// Parses a required field, such as a number or a `bool`.
-    pub(in crate::gateway::rocketmq) fn parse<T: FromStr>(&self, name: &str) -> Result<T, Error> {
+    pub fn parse<T: FromStr>(&self, name: &str) -> Result<T, Error> {
         self.text(name)?.parse().map_err(|_| self.malformed(name))
     }
 
     /// Parses a field that may be absent or empty.
-    pub(in crate::gateway::rocketmq) fn optional<T: FromStr>(&self, name: &str) -> Result<Option<T>, Error> {
+    pub(in crate::rocketmq) fn optional<T: FromStr>(&self, name: &str) -> Result<Option<T>, Error> {
         let value = self.get(name).filter(|value| !value.is_empty());
         value.map(|value| value.parse().map_err(|_| self.malformed(name))).transpose()
     }
 
     /// Parses a required field that names a topic.
-    pub(in crate::gateway::rocketmq) fn topic(&self, name: &str) -> Result<Target, Error> {
+    pub(in crate::rocketmq) fn topic(&self, name: &str) -> Result<Target, Error> {
         names::topic(self.text(name)?)
     }
 
     /// Parses a required field that names a consumer group.
-    pub(in crate::gateway::rocketmq) fn group(&self, name: &str) -> Result<GroupName, Error> {
+    pub(in crate::rocketmq) fn group(&self, name: &str) -> Result<GroupName, Error> {
         names::group(self.text(name)?)
     }
 
     /// Parses the body as JSON.
-    pub(in crate::gateway::rocketmq) fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         serde_json::from_slice(&self.body)
             .map_err(|error| Error::invalid(format!("request {} has an invalid body: {error}", self.code)))
     }
@@ -192,35 +190,35 @@ impl Command {
 }
 
 /// The response of a handler. It is dropped if the request is one-way.
-pub(in crate::gateway::rocketmq) struct Response {
-    pub(in crate::gateway::rocketmq) command: Command,
+pub struct Response {
+    pub command: Command,
 }
 
 impl Response {
     /// Creates a response with the status `SUCCESS`.
-    pub(in crate::gateway::rocketmq) fn ok() -> Self {
+    pub(in crate::rocketmq) fn ok() -> Self {
         Self::status(Status::SUCCESS, "")
     }
 
     /// Creates a response with any status. Clients show `remark` in their exceptions.
-    pub(in crate::gateway::rocketmq) fn status(status: Status, remark: impl Into<String>) -> Self {
+    pub fn status(status: Status, remark: impl Into<String>) -> Self {
         Self { command: Command { flags: RESPONSE_FLAG, remark: remark.into(), ..Command::new(status.0) } }
     }
 
     /// Adds a field.
-    pub(in crate::gateway::rocketmq) fn field(mut self, name: &str, value: impl Display) -> Self {
+    pub(in crate::rocketmq) fn field(mut self, name: &str, value: impl Display) -> Self {
         self.command.fields.push(name, value);
         self
     }
 
     /// Sets the body. A large one is reserved in the response pool before it is queued.
-    pub(in crate::gateway::rocketmq) fn body(mut self, body: impl Into<Bytes>) -> Self {
+    pub(in crate::rocketmq) fn body(mut self, body: impl Into<Bytes>) -> Self {
         self.command.body = body.into();
         self
     }
 
     /// Sets the body to `value` as JSON, without spaces: the Go client splits parts of it as text.
-    pub(in crate::gateway::rocketmq) fn json(self, value: &impl Serialize) -> Self {
+    pub(in crate::rocketmq) fn json(self, value: &impl Serialize) -> Self {
         match serde_json::to_vec(value) {
             Ok(body) => self.body(body),
             Err(error) => Self::status(Status::SYSTEM_ERROR, format!("failed to encode the response: {error}")),

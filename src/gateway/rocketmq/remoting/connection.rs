@@ -1,12 +1,9 @@
 //! A connection as its handlers see it: the caller's context, requests to the client, and the connection's lifetime.
 
 use super::{Command, command::ONE_WAY_FLAG, outbox::Outbox, state::State};
-use crate::{
-    config::Protocol,
-    gateway::rocketmq::{Context, Error, ErrorKind},
-    runtime::Claim,
-    types::NodeId,
-};
+use crate::rocketmq::{Context, Error, ErrorKind};
+use highwater_broker::{config::Protocol, runtime::Claim};
+use highwater_protocol::types::NodeId;
 use std::{
     cell::{Cell, OnceCell, RefCell},
     collections::BTreeMap,
@@ -34,7 +31,7 @@ pub(super) enum Stage {
 }
 
 /// A client's connection, from its first authenticated request on. It lives on one arbiter.
-pub(in crate::gateway::rocketmq) struct Connection {
+pub(in crate::rocketmq) struct Connection {
     context: RefCell<Context>,
     pub(super) endpoints: Endpoints,
     store_host: OnceCell<SocketAddr>,
@@ -45,7 +42,7 @@ pub(in crate::gateway::rocketmq) struct Connection {
     next_opaque: Cell<i32>,
     /// The requests to the client that wait for a response, by `opaque`.
     calls: RefCell<BTreeMap<i32, oneshot::Sender<Command>>>,
-    pub(in crate::gateway::rocketmq) state: State,
+    pub(in crate::rocketmq) state: State,
 }
 
 impl Connection {
@@ -64,13 +61,13 @@ impl Connection {
     }
 
     /// Returns the caller's context. It changes at most once, when an anonymous client signs a request.
-    pub(in crate::gateway::rocketmq) fn context(&self) -> Context {
+    pub(in crate::rocketmq) fn context(&self) -> Context {
         self.context.borrow().clone()
     }
 
     /// Returns the store host of messages, to which clients connect to view one. It is the listener's advertised address
     /// if that is an IP address, since the local one may be behind NAT.
-    pub(in crate::gateway::rocketmq) fn store_host(&self) -> SocketAddr {
+    pub(in crate::rocketmq) fn store_host(&self) -> SocketAddr {
         *self.store_host.get_or_init(|| {
             let advertised = self.serving_addresses().remove(&self.context().broker().node());
             advertised.and_then(|address| address.parse().ok()).unwrap_or(self.endpoints.local)
@@ -83,21 +80,17 @@ impl Connection {
     }
 
     /// Returns the client's address.
-    pub(in crate::gateway::rocketmq) fn peer_address(&self) -> SocketAddr {
+    pub(in crate::rocketmq) fn peer_address(&self) -> SocketAddr {
         self.endpoints.peer
     }
 
     /// Queues a one-way request to the client. Fails if the connection is closing, or has too much queued.
-    pub(in crate::gateway::rocketmq) fn push(&self, request: Command) -> Result<(), Error> {
+    pub(in crate::rocketmq) fn push(&self, request: Command) -> Result<(), Error> {
         self.queue_request(Command { flags: ONE_WAY_FLAG, ..request }).map(drop)
     }
 
     /// Sends a request to the client, and waits for its response. Cancel safe.
-    pub(in crate::gateway::rocketmq) async fn call(
-        &self,
-        request: Command,
-        timeout: Duration,
-    ) -> Result<Command, Error> {
+    pub(in crate::rocketmq) async fn call(&self, request: Command, timeout: Duration) -> Result<Command, Error> {
         let opaque = self.queue_request(Command { flags: 0, ..request })?;
         let (sender, response) = oneshot::channel();
         self.calls.borrow_mut().insert(opaque, sender);
@@ -114,7 +107,7 @@ impl Connection {
     }
 
     /// Runs a task on the connection's arbiter, and drops it when the connection closes.
-    pub(in crate::gateway::rocketmq) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    pub(in crate::rocketmq) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         let closed = self.closed();
         self.context().env().spawn_local(async move {
             tokio::select! {
@@ -126,12 +119,12 @@ impl Connection {
     }
 
     /// Resolves when no more requests are read, as at a shutdown. Handlers then have a short time to respond.
-    pub(in crate::gateway::rocketmq) fn draining(&self) -> impl Future<Output = ()> + use<> {
+    pub(in crate::rocketmq) fn draining(&self) -> impl Future<Output = ()> + use<> {
         self.reached(Stage::Draining)
     }
 
     /// Resolves when the connection has closed and its handlers have been dropped.
-    pub(in crate::gateway::rocketmq) fn closed(&self) -> impl Future<Output = ()> + use<> {
+    pub(in crate::rocketmq) fn closed(&self) -> impl Future<Output = ()> + use<> {
         self.reached(Stage::Closed)
     }
 

@@ -1,8 +1,9 @@
 //! The table of the requests that are served.
 
 use super::{Command, Connection, Response};
-use crate::{api::Kind, gateway::rocketmq::Error};
+use crate::rocketmq::Error;
 use futures_util::future::LocalBoxFuture;
+use highwater_protocol::api::Kind;
 use std::rc::Rc;
 
 /// Starts a request.

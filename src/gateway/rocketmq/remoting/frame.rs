@@ -32,7 +32,7 @@ const OTHER_LANGUAGE: &str = "OTHER";
 
 /// The encoding of a header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::gateway::rocketmq) enum Encoding {
+pub enum Encoding {
     #[default]
     Json = 0,
     Binary = 1,
@@ -40,7 +40,7 @@ pub(in crate::gateway::rocketmq) enum Encoding {
 
 /// The reason why bytes are not a frame.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::gateway::rocketmq) enum FrameError {
+pub enum FrameError {
     #[error("unknown header encoding {0}; check that the client uses RocketMQ's Remoting protocol")]
     Encoding(u8),
     #[error("invalid header length {len} (max {max})")]
@@ -80,7 +80,7 @@ pub(super) fn peek_code(start: &[u8], encoding: Encoding) -> Option<i32> {
 }
 
 /// Decodes a frame without its length.
-pub(in crate::gateway::rocketmq) fn decode(frame: &Bytes) -> Result<(Command, Encoding), FrameError> {
+pub fn decode(frame: &Bytes) -> Result<(Command, Encoding), FrameError> {
     let (encoding, header_len) = decode_prefix(frame, frame.len())?;
     let header = &frame[PREFIX_BYTES..PREFIX_BYTES + header_len];
     let command = match encoding {
@@ -124,7 +124,7 @@ fn take_sized<'a, const N: usize>(input: &mut &'a [u8]) -> Result<&'a [u8], Fram
 }
 
 /// Appends all of a frame except the command's body, which the caller sends next.
-pub(in crate::gateway::rocketmq) fn encode_header(command: &Command, encoding: Encoding, out: &mut Vec<u8>) {
+pub(in crate::rocketmq) fn encode_header(command: &Command, encoding: Encoding, out: &mut Vec<u8>) {
     let start = out.len();
     out.put_u64(0);
     let encoding = match (encoding, i16::try_from(command.code), i16::try_from(command.version)) {
@@ -168,7 +168,7 @@ fn encode_binary(command: &Command, code: i16, version: i16, out: &mut Vec<u8>) 
 
 /// Encodes a whole frame, with its length.
 #[cfg(any(test, feature = "testing"))]
-pub(in crate::gateway::rocketmq) fn encode(command: &Command, encoding: Encoding) -> Vec<u8> {
+pub fn encode(command: &Command, encoding: Encoding) -> Vec<u8> {
     let mut frame = Vec::new();
     encode_header(command, encoding, &mut frame);
     frame.extend_from_slice(&command.body);

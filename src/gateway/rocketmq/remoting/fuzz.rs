@@ -6,7 +6,7 @@ use super::{
     in_process::encode_batch,
     send::{self, SendHeader},
 };
-use crate::gateway::rocketmq::message::Properties;
+use crate::rocketmq::message::Properties;
 use bytes::Bytes;
 
 /// Limit of a decompressed body, in bytes. It is low, so that the fuzzer reaches it.
@@ -14,7 +14,7 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Fuzzes a frame without its length. Checks that a decoded command round-trips in both encodings, and that the
 /// decoders of a send accept or reject it within their limits.
-pub(crate) fn run(data: &[u8]) {
+pub fn run(data: &[u8]) {
     let Ok((command, encoding)) = frame::decode(&Bytes::copy_from_slice(data)) else { return };
     let _ = frame::peek_code(&data[..data.len().min(frame::PEEK_BYTES)], encoding);
 
@@ -49,7 +49,7 @@ fn check_properties(properties: &Properties) {
 }
 
 /// Returns a route request, a send, a compressed send and a batch, in both encodings.
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     // "body" as zlib.
     const COMPRESSED: &[u8] = b"\x78\x9c\x4b\xca\x4f\xa9\x04\x00\x04\x1a\x01\xaf";
 

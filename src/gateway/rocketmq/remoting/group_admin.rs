@@ -3,17 +3,17 @@
 //! A subscription group is a consumer group for Remoting clients, and a work queue of each topic for gRPC clients.
 
 use super::{Command, Connection, Response, Status, membership, offsets};
-use crate::{
-    api::{Code, GroupDescription, GroupSummary},
-    client::{Admin, TopicMetadata},
-    gateway::rocketmq::{
-        Context, Error, ErrorKind,
-        groups::{self, GroupConfig, GroupSettings},
-        leases, names,
-    },
-    types::{GroupName, Position, TopicName, TopicPartition, settings::TopicSettings as _},
+use crate::rocketmq::{
+    Context, Error, ErrorKind,
+    groups::{self, GroupConfig, GroupSettings},
+    leases, names,
 };
 use futures_util::future::join_all;
+use highwater_client::{Admin, TopicMetadata};
+use highwater_protocol::{
+    api::{Code, GroupDescription, GroupSummary},
+    types::{GroupName, Position, TopicName, TopicPartition, settings::TopicSettings as _},
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::rc::Rc;

@@ -6,13 +6,13 @@ use super::{
     connection::Endpoints,
     frame::{self, Encoding},
 };
-use crate::{
-    auth::{Caller, Channel},
-    gateway::{Gateway, rocketmq::names::BROKER, tcp::Sasl},
-    runtime::Phase,
-    types::TopicName,
-};
+use crate::{Gateway, rocketmq::names::BROKER, tcp::Sasl};
 use bytes::{Buf as _, BufMut as _, Bytes};
+use highwater_broker::{
+    runtime::Phase,
+    security::auth::{Caller, Channel},
+};
+use highwater_protocol::types::TopicName;
 use std::{io, net::SocketAddr};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
@@ -27,7 +27,7 @@ impl Gateway {
     }
 
     /// Like [`Self::connect_rocketmq`], for a client of any listener.
-    pub(crate) fn connect_rocketmq_as(&self, caller: Caller, channel: Channel, requires_login: bool) -> DuplexStream {
+    pub fn connect_rocketmq_as(&self, caller: Caller, channel: Channel, requires_login: bool) -> DuplexStream {
         let (client, server) = tokio::io::duplex(BUFFER_BYTES);
         if self.0.phases.current() < Phase::Draining
             && let Ok(slot) = self.0.clients.admit(None)
@@ -47,7 +47,7 @@ impl Gateway {
 ///
 /// # Panics
 /// If the frame is malformed.
-pub(in crate::gateway::rocketmq) async fn read_command(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Command> {
+pub async fn read_command(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Command> {
     let mut bytes = vec![0; stream.read_u32().await? as usize];
     stream.read_exact(&mut bytes).await?;
     Ok(frame::decode(&bytes.into()).expect("the node should send valid frames").0)

@@ -1,12 +1,12 @@
 //! The listener for RocketMQ's Remoting protocol.
 
 use super::connection::Endpoints;
-use crate::{
-    auth::{AdmissionPolicy, admission_policy},
-    config::Listener,
-    gateway::{Certificates, Gateway, ListenError, tcp::Accepted},
-};
+use crate::{Certificates, Gateway, ListenError, tcp::Accepted};
 use futures_util::FutureExt;
+use highwater_broker::{
+    config::Listener,
+    security::auth::{AdmissionPolicy, admission_policy},
+};
 use std::net::SocketAddr;
 
 impl Gateway {

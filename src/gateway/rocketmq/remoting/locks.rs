@@ -1,10 +1,8 @@
 //! The queue locks of orderly consumers: lock (41) and unlock (42).
 
 use super::{Command, Connection, Response, membership};
-use crate::{
-    gateway::rocketmq::{Error, names},
-    types::TopicName,
-};
+use crate::rocketmq::{Error, names};
+use highwater_protocol::types::TopicName;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::rc::Rc;

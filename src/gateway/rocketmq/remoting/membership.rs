@@ -4,17 +4,17 @@
 //! Version 2 of the heartbeat is not advertised, so clients send their subscriptions every time.
 
 use super::{Command, Connection, Response, Status, offsets, transactions};
-use crate::{
+use crate::rocketmq::{
+    Error, ErrorKind,
+    groups::{Commit, Group, Membership},
+    names,
+};
+use futures_util::future::join_all;
+use highwater_protocol::{
     api::{AssignedPartition, GroupClient},
-    gateway::rocketmq::{
-        Error, ErrorKind,
-        groups::{Commit, Group, Membership},
-        names,
-    },
     limits,
     types::{GroupName, TopicPartition},
 };
-use futures_util::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{
@@ -32,7 +32,7 @@ const SUBSCRIPTION_BYTES_MAX: usize = 2 << 20;
 
 /// The consumer groups of a connection. Dropping it makes their members leave.
 #[derive(Default)]
-pub(in crate::gateway::rocketmq) struct State {
+pub(in crate::rocketmq) struct State {
     groups: RefCell<BTreeMap<GroupName, Consumer>>,
 }
 

@@ -11,12 +11,13 @@
 mod command;
 mod connection;
 mod dispatch;
-pub(super) mod frame;
+#[doc(hidden)]
+pub mod frame;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod group_admin;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod in_process;
+pub mod in_process;
 mod listener;
 mod locks;
 mod membership;
@@ -30,17 +31,18 @@ mod send_back;
 mod serve;
 mod state;
 mod status;
-pub(super) mod stored;
+#[doc(hidden)]
+pub mod stored;
 mod topic_admin;
 mod transactions;
 
-pub(super) use command::{Command, Response};
+pub use command::{Command, Response};
 pub(super) use connection::Connection;
 pub(super) use pull::ReadAhead;
-pub(super) use status::Status;
+pub use status::Status;
 
 /// Whether requests with this code have a handler.
-#[cfg(test)]
-pub(super) fn is_served(code: i32) -> bool {
+#[cfg(any(test, feature = "testing"))]
+pub fn is_served(code: i32) -> bool {
     dispatch::find(code).is_some()
 }

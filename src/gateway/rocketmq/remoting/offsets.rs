@@ -4,18 +4,18 @@ use super::{
     Command, Connection, Response, Status, membership,
     pull::{Queue, Reader},
 };
-use crate::{
-    client::Topic,
-    clock,
-    gateway::rocketmq::{
-        Context, Error, ErrorKind,
-        message::Message,
-        names::{self, Target},
-        publish,
-    },
-    types::{Position, TopicName, TopicPartition, security::Operation},
+use crate::rocketmq::{
+    Context, Error, ErrorKind,
+    message::Message,
+    names::{self, Target},
+    publish,
 };
 use futures_util::future::join_all;
+use highwater_client::Topic;
+use highwater_protocol::{
+    clock,
+    types::{Position, TopicName, TopicPartition, security::Operation},
+};
 use serde_json::{Value, json};
 use std::{ops::Range, rc::Rc, time::Duration};
 

@@ -7,12 +7,12 @@ use super::{
     Command,
     frame::{self, Encoding},
 };
-use crate::{
-    gateway::tcp::{StreamEnded, WriteBatch},
-    limits,
-    quota::Pools,
+use crate::tcp::{StreamEnded, WriteBatch};
+use highwater_broker::{
     runtime::{BytePermit, BytePool},
+    security::quota::Pools,
 };
+use highwater_protocol::limits;
 use std::cell::{Cell, RefCell};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt as _},

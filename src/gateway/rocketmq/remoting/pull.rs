@@ -12,19 +12,18 @@ mod page;
 mod query;
 mod reader;
 
-use crate::gateway::rocketmq::groups as enabled;
+use crate::rocketmq::groups as enabled;
 pub(super) use query::query;
-pub(in crate::gateway::rocketmq) use reader::{ReadAhead, State};
+pub(in crate::rocketmq) use reader::{ReadAhead, State};
 
 use super::{Command, Connection, Response, Status, membership, stored::Location};
-use crate::{
-    client::{PartitionRead, Topic},
-    clock,
-    gateway::rocketmq::{Context, Error, ErrorKind, filter, names::Target, publish},
-    limits,
+use crate::rocketmq::{Context, Error, ErrorKind, filter, names::Target, publish};
+use bytes::Bytes;
+use highwater_client::{PartitionRead, Topic};
+use highwater_protocol::{
+    clock, limits,
     types::{GroupName, TopicName, TopicPartition, security::Operation},
 };
-use bytes::Bytes;
 use page::{Layout, Limits};
 pub(super) use reader::Reader;
 use serde::Deserialize;

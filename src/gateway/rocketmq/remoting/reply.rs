@@ -9,21 +9,20 @@ use super::{
     send::{SendHeader, read_body},
     stored,
 };
-use crate::{
-    api::{REPLY_ID_HEADER, ReplyAddress},
-    batch,
-    broker::ReplyOwner,
-    client::Delivery,
-    gateway::rocketmq::{
-        Context, Error, ErrorKind,
-        message::{Message, Properties, property},
-        names::{self, Target},
-    },
-    limits,
-    types::TopicName,
+use crate::rocketmq::{
+    Context, Error, ErrorKind,
+    message::{Message, Properties, property},
+    names::{self, Target},
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
+use highwater_broker::operations::ReplyOwner;
+use highwater_client::Delivery;
+use highwater_protocol::{
+    api::{REPLY_ID_HEADER, ReplyAddress},
+    batch, limits,
+    types::TopicName,
+};
 use std::{cell::Cell, rc::Rc, time::Duration};
 
 const PUSH_REPLY: i32 = 326;

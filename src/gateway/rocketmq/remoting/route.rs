@@ -6,13 +6,11 @@
 //! More names would only make batches smaller, since producers spread their sends over all queues of all names.
 
 use super::{Command, Connection, Response};
-use crate::{
-    gateway::rocketmq::{
-        Context, Error, ErrorKind,
-        names::{BROKER, CLUSTER, Target},
-    },
-    types::TopicName,
+use crate::rocketmq::{
+    Context, Error, ErrorKind,
+    names::{BROKER, CLUSTER, Target},
 };
+use highwater_protocol::types::TopicName;
 use serde_json::{Map, Value, json};
 use std::rc::Rc;
 

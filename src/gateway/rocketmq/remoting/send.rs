@@ -15,22 +15,21 @@ use super::{
     stored::{Location, PhysicalOffset},
     transactions::producer_seen,
 };
-use crate::{
-    client::Topic,
-    clock,
-    gateway::rocketmq::{
-        Context, Error, ErrorKind,
-        message::{Message, Properties, property},
-        names::{self, Target},
-        publish::{self, Published},
-        retry, transactions,
-    },
-    quota::overloaded_error,
-    runtime::BytePermit,
-    types::{GroupName, TopicName},
+use crate::rocketmq::{
+    Context, Error, ErrorKind,
+    message::{Message, Properties, property},
+    names::{self, Target},
+    publish::{self, Published},
+    retry, transactions,
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE};
 use bytes::Bytes;
+use highwater_broker::{runtime::BytePermit, security::quota::overloaded_error};
+use highwater_client::Topic;
+use highwater_protocol::{
+    clock,
+    types::{GroupName, TopicName},
+};
 use std::{rc::Rc, str::FromStr, sync::Arc, time::Duration};
 
 /// The most partitions that a topic gets when a send creates it.

@@ -5,17 +5,14 @@ use super::{
     pull::{Queue, Reader},
     stored::{Location, PhysicalOffset},
 };
-use crate::{
-    clock,
-    gateway::rocketmq::{
-        Error, ErrorKind,
-        message::{Message, property},
-        names::Target,
-        retry,
-    },
-    runtime::Claim,
-    types::security::Operation,
+use crate::rocketmq::{
+    Error, ErrorKind,
+    message::{Message, property},
+    names::Target,
+    retry,
 };
+use highwater_broker::runtime::Claim;
+use highwater_protocol::{clock, types::security::Operation};
 use std::{rc::Rc, time::Duration};
 
 /// Time after which the Go client has given up on a send-back.

@@ -10,20 +10,12 @@ use super::{
     outbox::Outbox,
 };
 use crate::{
-    api::Kind,
-    auth::{Caller, GatewayProtocol},
-    clock,
-    gateway::{
-        Gateway,
-        bad_input::BadInput,
-        clients::ConnectionSlot,
-        metering::request_class,
-        rocketmq::{Context, Error, ErrorKind, access::Access},
-        tcp::{FrameSource, Sasl, StreamEnded},
-    },
-    metrics::RequestProtocol,
-    quota::Pools,
-    runtime::{BytePermit, Claim, Phase},
+    Gateway,
+    bad_input::BadInput,
+    clients::ConnectionSlot,
+    request_metrics::request_class,
+    rocketmq::{Context, Error, ErrorKind, access::Access},
+    tcp::{FrameSource, Sasl, StreamEnded},
 };
 use bytes::BytesMut;
 use futures_util::{
@@ -31,6 +23,15 @@ use futures_util::{
     future::{FusedFuture as _, LocalBoxFuture, join},
     stream::FuturesUnordered,
 };
+use highwater_broker::{
+    metrics::RequestProtocol,
+    runtime::{BytePermit, Claim, Phase},
+    security::{
+        auth::{Caller, GatewayProtocol},
+        quota::Pools,
+    },
+};
+use highwater_protocol::{api::Kind, clock};
 use redirect::{CUT_OFF, Redirector};
 use std::{
     cell::{Cell, OnceCell, RefCell},

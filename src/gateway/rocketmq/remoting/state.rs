@@ -2,7 +2,7 @@
 
 /// One field for each module that has such state. It is dropped after the connection's handlers and tasks.
 #[derive(Default)]
-pub(in crate::gateway::rocketmq) struct State {
+pub(in crate::rocketmq) struct State {
     pub(super) membership: super::membership::State,
     pub(super) pull: super::pull::State,
     pub(super) reply: super::reply::State,

@@ -1,15 +1,15 @@
 //! The statuses of responses, which RocketMQ calls response codes.
 
-use crate::gateway::rocketmq::ErrorKind;
+use crate::rocketmq::ErrorKind;
 
 /// The status of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::gateway::rocketmq) struct Status(pub(in crate::gateway::rocketmq) i32);
+pub struct Status(pub i32);
 
 macro_rules! statuses {
     ($($(#[$doc:meta])* $name:ident = $number:literal;)*) => {
         impl Status {
-            $($(#[$doc])* pub(in crate::gateway::rocketmq) const $name: Self = Self($number);)*
+            $($(#[$doc])* pub const $name: Self = Self($number);)*
         }
     };
 }

@@ -1,14 +1,12 @@
 //! The form in which the Remoting protocol carries stored messages, and the numbers by which clients name them.
 
-use crate::{
-    gateway::rocketmq::{
-        Error,
-        message::{Message, Properties, property},
-        names,
-    },
-    limits,
+use crate::rocketmq::{
+    Error,
+    message::{Message, Properties, property},
+    names,
 };
 use bytes::BufMut;
+use highwater_protocol::limits;
 use std::net::{IpAddr, SocketAddr};
 
 /// Begins a message whose topic has a length of one byte.
@@ -26,7 +24,7 @@ const _: () = assert!(limits::PARTITIONS_PER_TOPIC_MAX <= 1 << PARTITION_BITS);
 
 /// Which of the topics that belong to a request's topic and consumer group holds a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Location {
+pub enum Location {
     Topic = 0,
     Retry = 1,
     Half = 2,
@@ -35,21 +33,21 @@ pub(crate) enum Location {
 
 /// The position of a message, which clients know as one number: its offset in RocketMQ's commit log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PhysicalOffset {
-    pub(crate) location: Location,
-    pub(crate) partition: u32,
-    pub(crate) offset: u64,
+pub struct PhysicalOffset {
+    pub location: Location,
+    pub partition: u32,
+    pub offset: u64,
 }
 
 impl PhysicalOffset {
     /// Returns the number that clients see, which is never negative.
-    pub(crate) fn pack(self) -> i64 {
+    pub fn pack(self) -> i64 {
         let queue = (self.location as u64) << PARTITION_BITS | u64::from(self.partition);
         (queue << OFFSET_BITS | self.offset & ((1 << OFFSET_BITS) - 1)).cast_signed()
     }
 
     /// Reads the number in a request.
-    pub(in crate::gateway::rocketmq) fn unpack(packed: i64) -> Result<Self, Error> {
+    pub fn unpack(packed: i64) -> Result<Self, Error> {
         let invalid = |_| Error::invalid(format!("invalid message offset {packed}: it must not be negative"));
         let packed = u64::try_from(packed).map_err(invalid)?;
         let location = match packed >> (PARTITION_BITS + OFFSET_BITS) {
@@ -63,7 +61,7 @@ impl PhysicalOffset {
     }
 
     /// Returns the id that RocketMQ's brokers give a message: the store host and the offset, in hexadecimal.
-    pub(crate) fn message_id(self, store_host: SocketAddr) -> String {
+    pub fn message_id(self, store_host: SocketAddr) -> String {
         let mut bytes = Vec::with_capacity(28);
         put_host(&mut bytes, store_host);
         bytes.put_i64(self.pack());
@@ -77,18 +75,18 @@ impl PhysicalOffset {
 
 /// Where a client is told that a message is stored.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Placement<'a> {
+pub struct Placement<'a> {
     /// The topic, by the name that RocketMQ's clients use.
-    pub(crate) topic: &'a str,
-    pub(crate) queue_id: u32,
-    pub(crate) queue_offset: u64,
-    pub(crate) physical: PhysicalOffset,
+    pub topic: &'a str,
+    pub queue_id: u32,
+    pub queue_offset: u64,
+    pub physical: PhysicalOffset,
     /// The address at which the client reaches this node.
-    pub(crate) store_host: SocketAddr,
+    pub store_host: SocketAddr,
 }
 
 /// Appends a message as pull responses and transaction checks carry it.
-pub(in crate::gateway::rocketmq) fn encode(message: &Message, placement: &Placement<'_>, out: &mut Vec<u8>) {
+pub fn encode(message: &Message, placement: &Placement<'_>, out: &mut Vec<u8>) {
     let Placement { topic, queue_id, queue_offset, physical, store_host } = *placement;
     let short_topic_len = i8::try_from(topic.len()).ok();
     let half_flag = if physical.location == Location::Half { HALF_FLAG } else { 0 };

@@ -6,15 +6,15 @@ use super::{
     pull::{Queue, Reader},
     stored::{self, Location, PhysicalOffset, Placement},
 };
-use crate::{
+use crate::rocketmq::{
+    Context, Error, ErrorKind,
+    message::Message,
+    names::{self, Target},
+    publish, retry,
+};
+use highwater_client::AdminError;
+use highwater_protocol::{
     api::{Code, TopicMetadata},
-    client::AdminError,
-    gateway::rocketmq::{
-        Context, Error, ErrorKind,
-        message::Message,
-        names::{self, Target},
-        publish, retry,
-    },
     types::{
         Position, TopicName,
         security::Operation,

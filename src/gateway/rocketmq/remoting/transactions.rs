@@ -6,7 +6,7 @@ use super::{
     Command, Connection, Response,
     stored::{self, Location, PhysicalOffset, Placement},
 };
-use crate::gateway::rocketmq::{
+use crate::rocketmq::{
     Error,
     message::{Message, property},
     names,
@@ -26,7 +26,7 @@ const PRODUCER_GROUP_BYTES_MAX: usize = 255;
 
 /// The tasks that send checks to a connection, by producer group.
 #[derive(Default)]
-pub(in crate::gateway::rocketmq) struct State(RefCell<BTreeMap<String, AbortHandle>>);
+pub(in crate::rocketmq) struct State(RefCell<BTreeMap<String, AbortHandle>>);
 
 /// Request 37: commits or rolls back a half message.
 pub(super) async fn end(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {

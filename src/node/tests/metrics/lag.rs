@@ -1,10 +1,8 @@
 //! The lag of consumer groups is the same in the metrics and in the group's description.
 
 use super::*;
-use crate::{
-    consumer_group::{Groups, classic},
-    types::GroupName,
-};
+use highwater_broker::consumer_group::{Groups, classic};
+use highwater_protocol::types::GroupName;
 
 const READERS: GroupName = GroupName::from_static("readers");
 /// A subscription to `alpha` and `beta`, in Kafka's consumer protocol.
@@ -149,7 +147,7 @@ fn lag_in_seconds_keeps_growing_when_the_coordinator_moves() {
 
 #[tokio::test(start_paused = true)]
 async fn consumer_lag_metric_covers_all_partitions_and_excludes_deleted_records() {
-    use crate::node::tests::groups::{Dialer, alpha_topic, connect, readers_group, register_nodes};
+    use crate::tests::groups::{Dialer, alpha_topic, connect, readers_group, register_nodes};
     run_local(async {
         let world = World::new(3, 32).await;
         // With one replica per partition, the coordinator's node hosts only one of the three partitions.

@@ -1,11 +1,9 @@
 //! Tests of clusters in which some or all disks are full.
 
 use super::*;
-use crate::{
-    controller::machine::{AlterTopic, DeleteTopic},
-    node::tests::{reassignments, repair, segment_files},
-};
+use crate::tests::{reassignments, repair, segment_files};
 use futures_util::FutureExt as _;
+use highwater_broker::controller::machine::{AlterTopic, DeleteTopic};
 use highwater_raft::disk::Disk as _;
 
 const DISK_BYTES: u64 = 12 << 20;

@@ -7,10 +7,8 @@ use crate::{
     jobs::by_chance,
     sim::{protocols::pause, world::World},
 };
-use highwater::{
-    chaos::transactions::{self, format_ids, name_of, parse_ids},
-    testing::{AmqpDelivery, AmqpMessage, AmqpSession},
-};
+use highwater::testing::{AmqpDelivery, AmqpMessage, AmqpSession};
+use highwater_harness::transactions::{self, format_ids, name_of, parse_ids};
 use std::{cell::Cell, time::Duration};
 use tokio::time::{Instant, sleep_until, timeout};
 

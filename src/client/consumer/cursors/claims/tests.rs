@@ -7,10 +7,8 @@ use super::{
     },
     Claims,
 };
-use crate::{
-    client::{Delivery, host::splitmix64},
-    types::{Position, TopicPartition},
-};
+use crate::{Delivery, host::splitmix64};
+use highwater_protocol::types::{Position, TopicPartition};
 use std::collections::{BTreeMap, BTreeSet};
 
 const PARTITIONS: u32 = 3;

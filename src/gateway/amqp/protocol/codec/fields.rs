@@ -4,7 +4,7 @@ use super::{Decode, Encode, List, Reader, Value, Writer};
 
 /// A map from names to values, such as a connection's properties. An empty map is encoded as null.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Fields {
+pub struct Fields {
     /// The number of keys and values.
     count: u32,
     items: Writer,
@@ -20,8 +20,8 @@ impl Fields {
     }
 
     /// Returns the value of the first entry with this name.
-    #[cfg(test)]
-    pub(crate) fn get(&self, name: &str) -> Option<Value<'_>> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn get(&self, name: &str) -> Option<Value<'_>> {
         self.iter().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 

@@ -9,13 +9,13 @@ mod fields;
 mod read;
 mod write;
 
-pub(crate) use fields::Fields;
+pub use fields::Fields;
 pub(crate) use read::{Array, Decode, Described, List, Reader};
 pub(crate) use write::{Encode, Symbols, Writer};
 
 /// A value that borrows from its encoding.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Value<'a> {
+pub enum Value<'a> {
     Null,
     Boolean(bool),
     Ubyte(u8),

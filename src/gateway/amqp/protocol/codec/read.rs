@@ -158,7 +158,7 @@ fn unknown_code(code: u8) -> Error {
 
 /// A value with a descriptor.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Described<'a> {
+pub struct Described<'a> {
     pub(crate) descriptor: u64,
     /// The encoding of the value, without the descriptor.
     pub(crate) encoded: &'a [u8],
@@ -172,7 +172,7 @@ impl<'a> Described<'a> {
 
 /// An array whose elements are still encoded. Elements may have no bytes, so its count is not bounded by its size.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Array<'a> {
+pub struct Array<'a> {
     pub(super) count: u32,
     /// The elements' format code, and the elements.
     pub(super) elements: Reader<'a>,
@@ -180,7 +180,7 @@ pub(crate) struct Array<'a> {
 
 /// The unread items of a list or a map.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct List<'a> {
+pub struct List<'a> {
     pub(super) count: u32,
     pub(super) items: Reader<'a>,
 }

@@ -1,7 +1,7 @@
 //! Links on which the client sends: their credit, and the assembly of messages from frames.
 
 use super::{Connection, illegal_state, link::Direction, session::WINDOW};
-use crate::gateway::amqp::protocol::{
+use crate::amqp::protocol::{
     DeliveryId, Error, Event, Incoming, Limits, LinkEnd, LinkId, Performative, SessionId, Transfer, condition,
 };
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! The life of a link in either direction, from the client's `attach` until both sides have detached.
 
 use super::{Connection, incoming::Receiver, outgoing::Sender, session::Session};
-use crate::gateway::amqp::protocol::{
+use crate::amqp::protocol::{
     Attach, DeliveryId, DeliveryState, Detach, DispositionFrame, Error, Event, Flow, LinkEnd, LinkId, Outcome,
     Performative, ReceiverSettleMode, Role, SessionId, Source, Target, condition,
 };

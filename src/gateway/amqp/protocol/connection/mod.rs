@@ -47,7 +47,7 @@ enum Phase {
 
 /// The server's side of a connection, after the protocol headers and SASL.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub struct Connection {
     limits: Limits,
     phase: Phase,
     events: VecDeque<Event>,

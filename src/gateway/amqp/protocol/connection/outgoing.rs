@@ -5,7 +5,7 @@ use super::{
     link::{Direction, Link},
     session::remaining,
 };
-use crate::gateway::amqp::protocol::{
+use crate::amqp::protocol::{
     Attach, Credit, DeliveryId, Disposition, DispositionFrame, DrainId, Error, Event, Flow, LinkEnd, LinkId, Outcome,
     Payload, Performative, ReceiverSettleMode, Role, SenderSettleMode, SessionId, Transfer, condition,
 };

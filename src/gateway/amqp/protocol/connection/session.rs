@@ -4,7 +4,7 @@
 //! confirmed its end. It does not limit a client by the session window: link credit and the socket do that.
 
 use super::{Connection, illegal_state};
-use crate::gateway::amqp::protocol::{Begin, Error, Flow, LinkEnd, LinkId, Performative, SessionId, condition};
+use crate::amqp::protocol::{Begin, Error, Flow, LinkEnd, LinkId, Performative, SessionId, condition};
 use std::{
     collections::{BTreeMap, VecDeque},
     mem,

@@ -1,5 +1,5 @@
 use super::*;
-use crate::gateway::amqp::protocol::codec::{Reader, Writer};
+use crate::amqp::protocol::codec::{Reader, Writer};
 use proptest::{collection::vec, prelude::*, sample::Index};
 
 #[test]

@@ -4,224 +4,224 @@ use super::{Message, MessageQueue, Resource, Status, Time};
 use bytes::Bytes;
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct StatusResponse {
+pub struct StatusResponse {
     #[prost(message, optional, tag = "1")]
-    pub(crate) status: Option<Status>,
+    pub status: Option<Status>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct QueryRouteRequest {
+pub struct QueryRouteRequest {
     #[prost(message, optional, tag = "1")]
-    pub(crate) topic: Option<Resource>,
+    pub topic: Option<Resource>,
     /// An encoded `Endpoints` message.
     #[prost(bytes = "bytes", tag = "2")]
-    pub(crate) endpoints: Bytes,
+    pub endpoints: Bytes,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct QueryRouteResponse {
+pub struct QueryRouteResponse {
     #[prost(message, optional, tag = "1")]
     pub(crate) status: Option<Status>,
     #[prost(message, repeated, tag = "2")]
-    pub(crate) message_queues: Vec<MessageQueue>,
+    pub message_queues: Vec<MessageQueue>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct QueryAssignmentRequest {
+pub struct QueryAssignmentRequest {
     #[prost(message, optional, tag = "1")]
-    pub(crate) topic: Option<Resource>,
+    pub topic: Option<Resource>,
     #[prost(message, optional, tag = "2")]
-    pub(crate) group: Option<Resource>,
+    pub group: Option<Resource>,
     /// An encoded `Endpoints` message.
     #[prost(bytes = "bytes", tag = "3")]
-    pub(crate) endpoints: Bytes,
+    pub endpoints: Bytes,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct QueryAssignmentResponse {
+pub struct QueryAssignmentResponse {
     #[prost(message, optional, tag = "1")]
     pub(crate) status: Option<Status>,
     #[prost(message, repeated, tag = "2")]
-    pub(crate) assignments: Vec<Assignment>,
+    pub assignments: Vec<Assignment>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Assignment {
+pub struct Assignment {
     #[prost(message, optional, tag = "1")]
-    pub(crate) message_queue: Option<MessageQueue>,
+    pub message_queue: Option<MessageQueue>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct HeartbeatRequest {
+pub struct HeartbeatRequest {
     #[prost(int32, tag = "2")]
-    pub(crate) client_type: i32,
+    pub client_type: i32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct NotifyClientTerminationRequest {}
+pub struct NotifyClientTerminationRequest {}
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct SendMessageRequest {
+pub struct SendMessageRequest {
     #[prost(message, repeated, tag = "1")]
-    pub(crate) messages: Vec<Message>,
+    pub messages: Vec<Message>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct SendMessageResponse {
+pub struct SendMessageResponse {
     #[prost(message, optional, tag = "1")]
-    pub(crate) status: Option<Status>,
+    pub status: Option<Status>,
     #[prost(message, repeated, tag = "2")]
-    pub(crate) entries: Vec<SendResultEntry>,
+    pub entries: Vec<SendResultEntry>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct SendResultEntry {
+pub struct SendResultEntry {
     #[prost(message, optional, tag = "1")]
     pub(crate) status: Option<Status>,
     #[prost(string, tag = "2")]
-    pub(crate) message_id: String,
+    pub message_id: String,
     #[prost(string, tag = "3")]
-    pub(crate) transaction_id: String,
+    pub transaction_id: String,
     #[prost(int64, tag = "4")]
-    pub(crate) offset: i64,
+    pub offset: i64,
     #[prost(string, tag = "5")]
-    pub(crate) recall_handle: String,
+    pub recall_handle: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct EndTransactionRequest {
+pub struct EndTransactionRequest {
     #[prost(message, optional, tag = "1")]
-    pub(crate) topic: Option<Resource>,
+    pub topic: Option<Resource>,
     #[prost(string, tag = "3")]
-    pub(crate) transaction_id: String,
+    pub transaction_id: String,
     #[prost(int32, tag = "4")]
-    pub(crate) resolution: i32,
+    pub resolution: i32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct RecallMessageRequest {
+pub struct RecallMessageRequest {
     #[prost(message, optional, tag = "1")]
-    pub(crate) topic: Option<Resource>,
+    pub topic: Option<Resource>,
     #[prost(string, tag = "2")]
-    pub(crate) recall_handle: String,
+    pub recall_handle: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct RecallMessageResponse {
+pub struct RecallMessageResponse {
     #[prost(message, optional, tag = "1")]
-    pub(crate) status: Option<Status>,
+    pub status: Option<Status>,
     #[prost(string, tag = "2")]
-    pub(crate) message_id: String,
+    pub message_id: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct ReceiveMessageRequest {
+pub struct ReceiveMessageRequest {
     #[prost(message, optional, tag = "1")]
-    pub(crate) group: Option<Resource>,
+    pub group: Option<Resource>,
     #[prost(message, optional, tag = "2")]
-    pub(crate) message_queue: Option<QueueTopic>,
+    pub message_queue: Option<QueueTopic>,
     #[prost(message, optional, tag = "3")]
-    pub(crate) filter_expression: Option<FilterExpression>,
+    pub filter_expression: Option<FilterExpression>,
     #[prost(int32, tag = "4")]
-    pub(crate) batch_size: i32,
+    pub batch_size: i32,
     #[prost(message, optional, tag = "5")]
-    pub(crate) invisible_duration: Option<Time>,
+    pub invisible_duration: Option<Time>,
     #[prost(bool, tag = "6")]
-    pub(crate) auto_renew: bool,
+    pub auto_renew: bool,
     #[prost(message, optional, tag = "7")]
-    pub(crate) long_polling_timeout: Option<Time>,
+    pub long_polling_timeout: Option<Time>,
     #[prost(string, optional, tag = "8")]
-    pub(crate) attempt_id: Option<String>,
+    pub attempt_id: Option<String>,
 }
 
 /// The part of a [`MessageQueue`] that counts in a request.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct QueueTopic {
+pub struct QueueTopic {
     #[prost(message, optional, tag = "1")]
-    pub(crate) topic: Option<Resource>,
+    pub topic: Option<Resource>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct FilterExpression {
+pub struct FilterExpression {
     #[prost(int32, tag = "1")]
-    pub(crate) kind: i32,
+    pub kind: i32,
     #[prost(string, tag = "2")]
-    pub(crate) expression: String,
+    pub expression: String,
 }
 
 /// Has exactly one of its fields.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct ReceiveMessageResponse {
+pub struct ReceiveMessageResponse {
     #[prost(message, optional, tag = "1")]
-    pub(crate) status: Option<Status>,
+    pub status: Option<Status>,
     #[prost(message, optional, tag = "2")]
-    pub(crate) message: Option<Message>,
+    pub message: Option<Message>,
     #[prost(message, optional, tag = "3")]
     pub(crate) delivery_timestamp: Option<Time>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct AckMessageRequest {
+pub struct AckMessageRequest {
     #[prost(message, optional, tag = "1")]
-    pub(crate) group: Option<Resource>,
+    pub group: Option<Resource>,
     #[prost(message, optional, tag = "2")]
-    pub(crate) topic: Option<Resource>,
+    pub topic: Option<Resource>,
     #[prost(message, repeated, tag = "3")]
-    pub(crate) entries: Vec<AckMessageEntry>,
+    pub entries: Vec<AckMessageEntry>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct AckMessageResponse {
+pub struct AckMessageResponse {
     #[prost(message, optional, tag = "1")]
-    pub(crate) status: Option<Status>,
+    pub status: Option<Status>,
     #[prost(message, repeated, tag = "2")]
-    pub(crate) entries: Vec<AckMessageResultEntry>,
+    pub entries: Vec<AckMessageResultEntry>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct AckMessageEntry {
+pub struct AckMessageEntry {
     #[prost(string, tag = "1")]
-    pub(crate) message_id: String,
+    pub message_id: String,
     #[prost(string, tag = "2")]
-    pub(crate) receipt_handle: String,
+    pub receipt_handle: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct AckMessageResultEntry {
+pub struct AckMessageResultEntry {
     #[prost(string, tag = "1")]
     pub(crate) message_id: String,
     #[prost(string, tag = "2")]
     pub(crate) receipt_handle: String,
     #[prost(message, optional, tag = "3")]
-    pub(crate) status: Option<Status>,
+    pub status: Option<Status>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct ChangeInvisibleDurationRequest {
+pub struct ChangeInvisibleDurationRequest {
     #[prost(message, optional, tag = "1")]
-    pub(crate) group: Option<Resource>,
+    pub group: Option<Resource>,
     #[prost(message, optional, tag = "2")]
-    pub(crate) topic: Option<Resource>,
+    pub topic: Option<Resource>,
     #[prost(string, tag = "3")]
-    pub(crate) receipt_handle: String,
+    pub receipt_handle: String,
     #[prost(message, optional, tag = "4")]
-    pub(crate) invisible_duration: Option<Time>,
+    pub invisible_duration: Option<Time>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct ChangeInvisibleDurationResponse {
+pub struct ChangeInvisibleDurationResponse {
     #[prost(message, optional, tag = "1")]
-    pub(crate) status: Option<Status>,
+    pub status: Option<Status>,
     #[prost(string, tag = "2")]
-    pub(crate) receipt_handle: String,
+    pub receipt_handle: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct ForwardMessageToDeadLetterQueueRequest {
+pub struct ForwardMessageToDeadLetterQueueRequest {
     #[prost(message, optional, tag = "1")]
-    pub(crate) group: Option<Resource>,
+    pub group: Option<Resource>,
     #[prost(message, optional, tag = "2")]
-    pub(crate) topic: Option<Resource>,
+    pub topic: Option<Resource>,
     #[prost(string, tag = "3")]
-    pub(crate) receipt_handle: String,
+    pub receipt_handle: String,
 }

@@ -1,7 +1,7 @@
 //! JSON headers. Fields are copied straight into their buffer, without a tree of values.
 
 use super::{FIELDS_MAX, FrameError, LANGUAGES, OTHER_LANGUAGE};
-use crate::gateway::rocketmq::remoting::command::{Command, Fields};
+use crate::rocketmq::remoting::command::{Command, Fields};
 use serde::{
     Deserialize, Serialize,
     de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor},

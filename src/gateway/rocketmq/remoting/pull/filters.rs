@@ -2,11 +2,9 @@
 //! all queues share one copy of it, which counts against the control pool.
 
 use super::Expression;
-use crate::{
-    filter::Filter,
-    gateway::rocketmq::{Error, ErrorKind, filter},
-    runtime::{BytePermit, BytePool},
-};
+use crate::rocketmq::{Error, ErrorKind, filter};
+use highwater_broker::runtime::{BytePermit, BytePool};
+use highwater_protocol::filter::Filter;
 use std::{cell::RefCell, rc::Rc};
 
 /// Length in bytes up to which each pull parses its filter itself.

@@ -4,22 +4,22 @@
 //! its slices are dropped.
 
 use super::Pulled;
-use crate::{
-    api::FetchedPartition,
-    batch::{self, Record},
-    client::PartitionRead,
-    gateway::rocketmq::{
-        Error,
-        message::Message,
-        remoting::{
-            Status,
-            stored::{self, Location, PhysicalOffset, Placement},
-        },
+use crate::rocketmq::{
+    Error,
+    message::Message,
+    remoting::{
+        Status,
+        stored::{self, Location, PhysicalOffset, Placement},
     },
-    limits,
-    runtime::{BytePermit, BytePool},
 };
 use bytes::Bytes;
+use highwater_broker::runtime::{BytePermit, BytePool};
+use highwater_client::PartitionRead;
+use highwater_protocol::{
+    api::FetchedPartition,
+    batch::{self, Record},
+    limits,
+};
 use std::{net::SocketAddr, ops::Range};
 
 /// Maximum size of a page, in bytes. A batch of the default size fits, unless its records are smaller than 20 bytes.

@@ -1,20 +1,19 @@
 //! Queries of messages by key or by id (request 12). There is no index: the partitions' leaders scan the time range.
 
 use super::{Expression, Pull, Queue, RESPONSE_BYTES_MAX, Reader, fetch, page::Limits};
-use crate::{
-    client::Topic,
-    clock,
-    gateway::rocketmq::{
-        Error, ErrorKind, filter,
-        message::property,
-        publish,
-        remoting::{Command, Connection, Response, Status, offsets::offset_at, stored},
-    },
-    quota::overloaded_error,
-    runtime::BytePermit,
-    types::{GroupName, Position, security::Operation},
+use crate::rocketmq::{
+    Error, ErrorKind, filter,
+    message::property,
+    publish,
+    remoting::{Command, Connection, Response, Status, offsets::offset_at, stored},
 };
 use futures_util::{StreamExt as _, stream};
+use highwater_broker::{runtime::BytePermit, security::quota::overloaded_error};
+use highwater_client::Topic;
+use highwater_protocol::{
+    clock,
+    types::{GroupName, Position, security::Operation},
+};
 use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 
 /// Longest time for which a query scans. Java clients wait for 18 s.
@@ -37,7 +36,7 @@ struct Query<'a> {
 }
 
 /// Serves `QUERY_MESSAGE`. After [`SCAN_TIMEOUT`] it responds with the messages that it has found by then.
-pub(in crate::gateway::rocketmq::remoting) async fn query(
+pub(in crate::rocketmq::remoting) async fn query(
     connection: Rc<Connection>,
     request: Command,
 ) -> Result<Response, Error> {

@@ -15,16 +15,15 @@ use super::{
     filters::Filters,
     page::{Layout, Page},
 };
-use crate::{
+use crate::rocketmq::{Context, Error, ErrorKind, remoting::Connection};
+use bytes::Bytes;
+use highwater_broker::runtime::{BytePermit, BytePool, Claim};
+use highwater_client::{PartitionRead, ReadOutcome, SharedFetcher, Topic};
+use highwater_protocol::{
     batch::{self, Compression, Record},
-    client::{PartitionRead, ReadOutcome, SharedFetcher, Topic},
-    clock,
-    gateway::rocketmq::{Context, Error, ErrorKind, remoting::Connection},
-    limits,
-    runtime::{BytePermit, BytePool, Claim},
+    clock, limits,
     types::{GroupName, TopicPartition},
 };
-use bytes::Bytes;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -59,23 +58,23 @@ const PAGES_STALLED_TIME: Duration = Duration::from_millis(25);
 const PAGE_IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// The resources that the readers of a node share.
-pub(in crate::gateway::rocketmq) struct ReadAhead {
+pub struct ReadAhead {
     /// The pool for pages.
-    pub(in crate::gateway::rocketmq) pool: BytePool,
+    pub pool: BytePool,
     decoders: Semaphore,
 }
 
 impl ReadAhead {
-    pub(in crate::gateway::rocketmq) fn new(pool_bytes: u64) -> Self {
+    pub(in crate::rocketmq) fn new(pool_bytes: u64) -> Self {
         Self { pool: BytePool::new("RocketMQ read-ahead", pool_bytes), decoders: Semaphore::new(DECODERS_MAX) }
     }
 }
 
 /// A connection's reader, from its first read on.
 #[derive(Default)]
-pub(in crate::gateway::rocketmq) struct State(RefCell<Option<Rc<Reader>>>);
+pub(in crate::rocketmq) struct State(RefCell<Option<Rc<Reader>>>);
 
-pub(in crate::gateway::rocketmq::remoting) struct Reader {
+pub(in crate::rocketmq::remoting) struct Reader {
     context: Context,
     fetcher: SharedFetcher,
     /// The connection's share of the pool for pages.
@@ -103,7 +102,7 @@ struct KeptPage {
 
 impl Reader {
     /// Returns the reader for the connection's current caller.
-    pub(in crate::gateway::rocketmq::remoting) fn of(connection: &Connection) -> Rc<Self> {
+    pub(in crate::rocketmq::remoting) fn of(connection: &Connection) -> Rc<Self> {
         let context = connection.context();
         let mut current = connection.state.pull.0.borrow_mut();
         if let Some(reader) = current.as_ref().filter(|it| std::ptr::eq(it.context.client(), context.client())) {
@@ -133,7 +132,7 @@ impl Reader {
 
     /// Reads the record at an offset; `None` if there is none. Those after it are kept for a few seconds: a consumer
     /// that sends one message back often sends back the next ones too.
-    pub(in crate::gateway::rocketmq::remoting) async fn record(
+    pub(in crate::rocketmq::remoting) async fn record(
         &self,
         topic: Arc<Topic>,
         partition: u32,

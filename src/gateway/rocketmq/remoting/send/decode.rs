@@ -1,16 +1,14 @@
 //! Decodes the header, the compressed body and the batch of a send.
 
-use crate::{
-    gateway::rocketmq::{
-        Error, ErrorKind,
-        message::{Message, Properties},
-        names::Target,
-        publish,
-        remoting::Command,
-    },
-    limits,
+use crate::rocketmq::{
+    Error, ErrorKind,
+    message::{Message, Properties},
+    names::Target,
+    publish,
+    remoting::Command,
 };
 use bytes::{Buf, Bytes};
+use highwater_protocol::limits;
 use std::io::{self, Read};
 
 const SEND_BATCH: i32 = 320;
@@ -22,9 +20,9 @@ const DEFAULT_PARTITIONS: u32 = 4;
 const BATCH_MESSAGES_MAX: usize = 65_536;
 
 /// The fields of a send or a reply.
-pub(in crate::gateway::rocketmq::remoting) struct SendHeader<'a> {
+pub(in crate::rocketmq::remoting) struct SendHeader<'a> {
     pub(crate) producer_group: &'a str,
-    pub(in crate::gateway::rocketmq::remoting) target: Target,
+    pub(in crate::rocketmq::remoting) target: Target,
     /// The number of partitions, if the send creates the topic.
     pub(crate) default_partitions: u32,
     /// The queue, unless the client leaves the choice to the broker.
@@ -33,12 +31,12 @@ pub(in crate::gateway::rocketmq::remoting) struct SendHeader<'a> {
     pub(crate) retries_max: Option<i32>,
     pub(crate) is_batch: bool,
     /// The message without its body.
-    pub(in crate::gateway::rocketmq::remoting) message: Message,
+    pub(in crate::rocketmq::remoting) message: Message,
 }
 
 impl<'a> SendHeader<'a> {
     /// Parses the fields, whether they have their full names or one letter each.
-    pub(in crate::gateway::rocketmq::remoting) fn parse(request: &'a Command) -> Result<Self, Error> {
+    pub(in crate::rocketmq::remoting) fn parse(request: &'a Command) -> Result<Self, Error> {
         let is_abbreviated = request.get("b").is_some();
         let name = |letter, full| if is_abbreviated { letter } else { full };
         let count = |letter, full| Ok::<_, Error>(request.optional::<i32>(name(letter, full))?.map(u32::try_from));
@@ -70,7 +68,7 @@ impl<'a> SendHeader<'a> {
     }
 
     /// Fails for a batch, which `purpose` cannot have.
-    pub(in crate::gateway::rocketmq::remoting) fn reject_batch(&self, purpose: &str) -> Result<(), Error> {
+    pub(in crate::rocketmq::remoting) fn reject_batch(&self, purpose: &str) -> Result<(), Error> {
         match self.is_batch {
             true => Err(illegal(format!("{purpose} cannot have a batch; send its messages one by one"))),
             false => Ok(()),
@@ -79,7 +77,7 @@ impl<'a> SendHeader<'a> {
 }
 
 /// Decompresses a body to at most `bytes_max` bytes. Returns `None` if the flags say that it is not compressed.
-pub(in crate::gateway::rocketmq::remoting) fn decompress(
+pub(in crate::rocketmq::remoting) fn decompress(
     system_flags: u32,
     body: &[u8],
     bytes_max: usize,
@@ -108,7 +106,7 @@ pub(in crate::gateway::rocketmq::remoting) fn decompress(
 }
 
 /// Splits the body of a batch into its messages, which share the born time of `common`.
-pub(in crate::gateway::rocketmq::remoting) fn batch(mut body: Bytes, common: &Message) -> Result<Vec<Message>, Error> {
+pub(in crate::rocketmq::remoting) fn batch(mut body: Bytes, common: &Message) -> Result<Vec<Message>, Error> {
     let mut messages = Vec::new();
     while !body.is_empty() || messages.is_empty() {
         if messages.len() == BATCH_MESSAGES_MAX {

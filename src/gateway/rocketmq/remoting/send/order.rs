@@ -1,10 +1,8 @@
 //! Keeps the sends of a connection in order while one of them waits, as for its topic to be created.
 
-use crate::{
-    gateway::rocketmq::{Error, ErrorKind},
-    types::TopicName,
-};
+use crate::rocketmq::{Error, ErrorKind};
 use futures_util::future::poll_immediate;
+use highwater_protocol::types::TopicName;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,

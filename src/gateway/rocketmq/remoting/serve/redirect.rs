@@ -3,7 +3,8 @@
 //! A producer tries another broker only if its send fails within the 3 s that it has in all. A client keeps its name
 //! server for as long as that connection is open.
 
-use crate::{api::NodeState, broker::Broker, clock};
+use highwater_broker::Broker;
+use highwater_protocol::{api::NodeState, clock};
 use std::{cell::Cell, time::Duration};
 use tokio::time::Instant;
 

@@ -1,0 +1,164 @@
+//! Decides when a partition needs a round, and how far retention by size reaches into a compacted log.
+
+use super::round::Round;
+use crate::partition::{FetchError, Handle, machine::PartitionMachine};
+use highwater_protocol::{limits, types::cleanup::CompactionSettings};
+use std::ops::Range;
+
+/// The size of the dirty records is estimated from this many reads, of this many bytes each.
+const SAMPLES: u64 = 4;
+const SAMPLE_BYTES: usize = 32 << 10;
+/// The size of unsettled records below which their queue is not reported, in bytes.
+const HELD_BYTES_REPORTED_MIN: u64 = 64 << 20;
+
+/// A summary of a partition's machine.
+struct Extent {
+    sequence: u64,
+    log_start: u64,
+    /// The offsets that no round has seen.
+    dirty: Range<u64>,
+    limit: u64,
+    last_stable: u64,
+    clean_bytes: u64,
+    /// The time by which all tombstones that can be removed had been compacted.
+    tombstones_ms: Option<u64>,
+    /// The offset that the compacted end must pass before the entries of all present chunks can be deleted.
+    chunks_after: Option<u64>,
+}
+
+/// What a few reads tell about dirty records.
+struct Sample {
+    bytes: u64,
+    /// Their size if all were like those of the read with the smallest ones.
+    bytes_min: u64,
+    /// When the first was appended.
+    oldest_ms: Option<u64>,
+}
+
+impl Extent {
+    fn of(machine: &PartitionMachine) -> Self {
+        let compaction = machine.compaction();
+        let chunks = || compaction.chunks_from(0).map(|(_, chunk)| chunk);
+        Self {
+            sequence: compaction.next_sequence(),
+            log_start: machine.log_start(),
+            dirty: compaction.end().max(machine.log_start())..machine.next_offset(),
+            limit: machine.compaction_limit(),
+            last_stable: machine.last_stable(),
+            clean_bytes: chunks().map(|chunk| chunk.bytes).sum(),
+            tombstones_ms: chunks().filter_map(|chunk| chunk.tombstones_ms).max(),
+            chunks_after: chunks().map(|chunk| chunk.after_offset).max(),
+        }
+    }
+}
+
+impl Handle {
+    /// Returns the round that is due, if any. Without `now_ms`, nothing depends on time but the minimum lag, which then
+    /// holds back all records.
+    pub(super) async fn plan_round(
+        &self,
+        settings: &CompactionSettings,
+        now_ms: Option<u64>,
+    ) -> Result<Option<Round>, FetchError> {
+        let Extent { sequence, log_start, dirty, limit, last_stable, clean_bytes, tombstones_ms, chunks_after } =
+            self.inspect(Extent::of).await?;
+        if limit < dirty.start {
+            return Ok(None);
+        }
+
+        let old_enough_end = match (settings.min_lag_ms, now_ms) {
+            (0, _) => limit,
+            _ if limit == dirty.start => limit,
+            (_, None) => dirty.start,
+            (lag_ms, Some(now_ms)) => self.first_appended_since(now_ms.saturating_sub(lag_ms)).await?.unwrap_or(limit),
+        };
+        let mut dirty = dirty.start..old_enough_end.clamp(dirty.start, limit);
+
+        let Sample { bytes: dirty_bytes, oldest_ms, .. } = self.sample(dirty.clone()).await?;
+        let age_ms = now_ms.zip(oldest_ms).map_or(0, |(now_ms, oldest_ms)| now_ms.saturating_sub(oldest_ms));
+        #[allow(clippy::cast_precision_loss, reason = "the sizes are estimates")]
+        let is_dirty_enough = dirty_bytes as f64 >= settings.dirty_ratio * (dirty_bytes + clean_bytes) as f64;
+        let is_worth_a_round = dirty_bytes >= settings.segment_bytes.min(limits::COMPACTION_DIRTY_BYTES_MIN)
+            || age_ms >= settings.segment_ms;
+        // While a lag or a queue holds the compacted end back, each round would leave another copy on the disks.
+        let is_overdue = age_ms >= settings.max_lag_ms && chunks_after < Some(dirty.end);
+        let has_dirty_work = !dirty.is_empty() && ((is_dirty_enough && is_worth_a_round) || is_overdue);
+        if !has_dirty_work {
+            // New tombstones would make the next round due, whatever the dirty ratio.
+            dirty.end = dirty.start;
+        }
+
+        let tombstones_until_ms = now_ms.and_then(|now_ms| now_ms.checked_sub(settings.delete_retention_ms));
+        let removes_tombstones = tombstones_ms.is_some() && tombstones_ms <= tombstones_until_ms;
+
+        let round = Round { sequence, log_start, dirty, last_stable, tombstones_until_ms, removes_tombstones };
+        Ok((has_dirty_work || removes_tombstones).then_some(round))
+    }
+
+    /// Whether a work queue keeps more records from compaction than the partition has compacted ones.
+    pub(super) async fn is_held_back_by_queue(&self) -> Result<bool, FetchError> {
+        if self.first_unsettled_offset().is_none() {
+            return Ok(false);
+        }
+        let Extent { dirty, limit, last_stable, clean_bytes, .. } = self.inspect(Extent::of).await?;
+        let first_held = limit.max(dirty.start);
+        let held = self.sample(first_held..last_stable.max(first_held)).await?;
+        Ok(held.bytes_min > clean_bytes.max(HELD_BYTES_REPORTED_MIN))
+    }
+
+    async fn sample(&self, offsets: Range<u64>) -> Result<Sample, FetchError> {
+        let stride = (offsets.end - offsets.start).div_ceil(SAMPLES);
+        let mut total_bytes = 0_u64;
+        let mut bytes_min = u64::MAX;
+        let mut oldest_ms = None;
+
+        let mut offset = offsets.start;
+        while offset < offsets.end {
+            let batches = self.read_timed(offset, SAMPLE_BYTES).await?;
+            let (Some(first), Some(last)) = (batches.first(), batches.last()) else { break };
+            oldest_ms.get_or_insert(first.appended_ms);
+
+            let bytes: u128 = batches.iter().map(|timed| u128::from(timed.batch.bytes_len())).sum();
+            let sampled = last.offsets().end - first.offsets().start.min(offset);
+            let end = last.offsets().end.max(offset + stride).min(offsets.end);
+            let estimate =
+                |count: u64| u64::try_from(bytes * u128::from(count) / u128::from(sampled)).unwrap_or(u64::MAX);
+            total_bytes = total_bytes.saturating_add(estimate(end - offset)).min(1 << 62);
+            bytes_min = bytes_min.min(estimate(offsets.end - offsets.start));
+            offset = end;
+        }
+        Ok(Sample { bytes: total_bytes, bytes_min: bytes_min.min(total_bytes), oldest_ms })
+    }
+
+    /// Returns a log start that keeps about the newest `bytes` of a compacted log. The size of its files would count
+    /// records that were superseded or copied.
+    pub async fn compacted_offset_within(&self, bytes: u64) -> Result<u64, FetchError> {
+        let log = self.log()?;
+        let io_error = |error: std::io::Error| FetchError::Io { reason: error.to_string() };
+        let stored_bytes = log.bytes().await.map_err(io_error)?;
+        if stored_bytes <= bytes {
+            return Ok(0);
+        }
+
+        // An estimate that is too high would delete records that have to stay.
+        let Extent { dirty, clean_bytes, .. } = self.inspect(Extent::of).await?;
+        let dirty_bytes = self.sample(dirty.clone()).await?.bytes_min.min(stored_bytes.saturating_sub(clean_bytes));
+        if dirty_bytes > bytes {
+            let kept = u128::from(dirty.end - dirty.start) * u128::from(bytes);
+            let estimate = dirty.end - u64::try_from(kept.div_ceil(dirty_bytes.into())).unwrap_or(0);
+            return Ok(estimate.min(log.offset_within(bytes).await.map_err(io_error)?.max(dirty.start)));
+        }
+
+        let first_kept = move |machine: &PartitionMachine| {
+            let mut kept_bytes = dirty_bytes;
+            for (_, chunk) in machine.compaction().chunks_from(0).rev().filter(|(_, it)| it.end <= dirty.start) {
+                if kept_bytes >= bytes {
+                    return chunk.end;
+                }
+                kept_bytes += chunk.bytes;
+            }
+            0
+        };
+        self.inspect(first_kept).await
+    }
+}

@@ -1,0 +1,242 @@
+//! Reads from a log whose older offsets are served from chunks, by offset and by time.
+
+use crate::{
+    partition::{
+        FetchError, Handle, ServedBatch,
+        handle::{Request, read_from_disk},
+        machine::{
+            COMPACTED_CHUNK, PartitionMachine,
+            compaction::{Chunk, TimedBatch, decode_chunk},
+        },
+        serve,
+    },
+    runtime::ReplySlot,
+};
+use highwater_protocol::batch::{Batch, PREFIX_LEN};
+use highwater_raft::{
+    log::{Applied, Entry, Group, ReadError},
+    machine::{decode, stamp_ms},
+};
+use std::{sync::atomic::Ordering::Acquire, time::Duration};
+
+/// Attempts to read a chunk that is not in the log: the log learns of an applied entry a moment after the machine, and
+/// may delete it as soon as another chunk has replaced it.
+const READ_ATTEMPTS_MAX: u32 = 5;
+const READ_RETRY_DELAY: Duration = Duration::from_millis(2);
+
+/// A function that the partition's actor runs on its machine.
+pub(crate) struct Inspection(pub(crate) Box<dyn FnOnce(&PartitionMachine) + Send>);
+
+impl std::fmt::Debug for Inspection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Inspection")
+    }
+}
+
+/// The first chunk that a search accepts, with the offset from which it serves; or else the offset from which the search
+/// continues among the records that are not compacted.
+enum Location {
+    Chunk(u64, Chunk),
+    Dirty(u64),
+}
+
+impl Handle {
+    /// Returns the offset below which the log is compacted, and so may have gaps; 0 if no part of it is.
+    pub fn compacted_end(&self) -> u64 {
+        self.shared().compacted_end.load(Acquire)
+    }
+
+    /// Returns the offset below which this replica's log entries may be deleted.
+    pub async fn floor(&self) -> Result<u64, FetchError> {
+        let log_start = self.watermarks().log_start;
+        // A chunk that is applied meanwhile cannot lower the floor.
+        if self.compacted_end() == 0 { Ok(log_start) } else { self.inspect(PartitionMachine::floor).await }
+    }
+
+    /// Runs `inspect` on this replica's machine, in any role. It must be quick.
+    pub async fn inspect<T: Send + 'static>(
+        &self,
+        inspect: impl FnOnce(&PartitionMachine) -> T + Send + 'static,
+    ) -> Result<T, FetchError> {
+        let request = |slot: ReplySlot<_>| Request::Inspect(Inspection(Box::new(|it| slot.respond(Ok(inspect(it))))));
+        self.call(request).await.map_err(|_| self.not_ready())
+    }
+
+    fn not_ready(&self) -> FetchError {
+        FetchError::NotReady { epoch: self.watermarks().epoch }
+    }
+
+    pub(super) fn log(&self) -> Result<Group, FetchError> {
+        self.shared().raft.get().map(|raft| raft.log()).ok_or_else(|| self.not_ready())
+    }
+
+    /// Returns the log start, and the first chunk with records from `offset` on that `accepts`.
+    async fn locate(
+        &self,
+        offset: u64,
+        accepts: impl Fn(&Chunk) -> bool + Send + 'static,
+    ) -> Result<(u64, Location), FetchError> {
+        let locate = move |machine: &PartitionMachine| {
+            let offset = offset.max(machine.log_start());
+            let found = machine.compaction().chunks_from(offset).find(|(_, chunk)| chunk.bytes > 0 && accepts(chunk));
+            let dirty = Location::Dirty(offset.max(machine.compaction().end()));
+            (machine.log_start(), found.map_or(dirty, |(start, chunk)| Location::Chunk(start, chunk)))
+        };
+        self.inspect(locate).await
+    }
+
+    /// Reads from disk: the batches from `offset` on, at least one, then as many as fit into `bytes_max`.
+    pub(crate) async fn read_stored(
+        &self,
+        epoch: u64,
+        offset: u64,
+        end: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<ServedBatch>, FetchError> {
+        if offset >= self.compacted_end() {
+            match read_from_disk(self.log()?, epoch, offset..end, bytes_max).await {
+                Err(FetchError::OutOfRange { .. }) if offset < self.compacted_end() => {}
+                read => return read,
+            }
+        }
+
+        let mut served = Vec::new();
+        let mut bytes = 0;
+        for timed in self.read_timed(offset, bytes_max).await? {
+            let offsets = timed.offsets();
+            bytes += timed.batch.bytes().len();
+            if offsets.end > end || (bytes > bytes_max && !served.is_empty()) {
+                break;
+            }
+            let max_timestamp = timed.batch.header().max_timestamp;
+            let mut rest = timed.batch.into_bytes();
+            let prefix = rest.split_to(PREFIX_LEN);
+            served.push(ServedBatch {
+                base_offset: offsets.start,
+                end_offset: offsets.end,
+                max_timestamp,
+                prefix,
+                rest,
+            });
+        }
+        if served.is_empty() { Err(self.not_ready()) } else { Ok(served) }
+    }
+
+    /// Reads the batches that end after `offset`: those of one chunk, or about `bytes_max` of dirty ones. The result is
+    /// empty only at the end of the log.
+    pub(super) async fn read_timed(&self, mut offset: u64, bytes_max: usize) -> Result<Vec<TimedBatch>, FetchError> {
+        let log = self.log()?;
+        let mut attempts = 0;
+        while attempts < READ_ATTEMPTS_MAX {
+            let (log_start, location) = self.locate(offset, |_| true).await?;
+            if offset < log_start {
+                return Err(FetchError::OutOfRange { offset, log_start });
+            }
+
+            let read = match location {
+                Location::Chunk(start, chunk) => read_chunk(&log, start, chunk).await,
+                Location::Dirty(start) => read_dirty(&log, start, bytes_max).await,
+            };
+            match read {
+                Ok((batches, end)) if batches.is_empty() && end > offset => offset = end,
+                Ok((batches, _)) => return Ok(batches),
+                Err(ReadError::BelowStart { .. }) => {
+                    attempts += 1;
+                    tokio::time::sleep(READ_RETRY_DELAY * attempts).await;
+                }
+                Err(ReadError::Io(error)) => return Err(FetchError::Io { reason: error.to_string() }),
+                Err(error) => return Err(FetchError::Corrupt { offset, reason: error.to_string() }),
+            }
+        }
+        Err(self.not_ready())
+    }
+
+    /// Returns an offset from which a scan soon finds the first record with at least this timestamp, if there is one.
+    pub(crate) async fn find_time(&self, timestamp: i64) -> Result<Option<u64>, FetchError> {
+        let location = match self.compacted_end() {
+            0 => Location::Dirty(self.watermarks().log_start),
+            _ => self.locate(0, move |chunk| chunk.max_timestamp >= timestamp).await?.1,
+        };
+        match location {
+            Location::Chunk(start, _) => Ok(Some(start)),
+            Location::Dirty(start) => {
+                let found = self.log()?.find_time_from(start, timestamp).await;
+                Ok(found.map_err(|error| FetchError::Io { reason: error.to_string() })?.map(|found| found.max(start)))
+            }
+        }
+    }
+
+    /// Returns the offset of the first record that was appended at or after `cutoff_ms`.
+    pub async fn first_appended_since(&self, cutoff_ms: u64) -> Result<Option<u64>, FetchError> {
+        let log = self.log()?;
+        let is_recent = |entry: &Entry| stamp_ms(&entry.payload).is_none_or(|ms| ms >= cutoff_ms);
+        if self.compacted_end() == 0 {
+            return log.first_kept(is_recent).await.map_err(|error| FetchError::Io { reason: error.to_string() });
+        }
+
+        let start = match self.locate(0, move |chunk| chunk.appended_ms >= cutoff_ms).await?.1 {
+            Location::Chunk(start, _) => {
+                let batches = self.read_timed(start, 0).await?;
+                let first = batches.iter().find(|timed| timed.appended_ms >= cutoff_ms);
+                return Ok(Some(first.map_or(start, |timed| timed.offsets().start)));
+            }
+            Location::Dirty(start) => start,
+        };
+
+        // A search by index would read all chunks that lie between the records.
+        let mut unknown = start..self.watermarks().high_watermark;
+        let mut found = None;
+        while !unknown.is_empty() {
+            let probe = unknown.start.midpoint(unknown.end - 1);
+            let entries =
+                log.read_applied(probe, 1).await.map_err(|error| FetchError::Io { reason: error.to_string() })?;
+            match entries.first() {
+                Some(Applied { entry, stamp }) if !is_recent(entry) => unknown.start = stamp.offset_end,
+                // An entry that the log does not know as applied yet is recent too.
+                recent => {
+                    unknown.end = recent.map_or(probe, |applied| applied.stamp.offset.clamp(start, probe));
+                    found = Some(unknown.end);
+                }
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Returns the batches of a chunk that end after `start`, and the chunk's end.
+async fn read_chunk(log: &Group, start: u64, chunk: Chunk) -> Result<(Vec<TimedBatch>, u64), ReadError> {
+    let entries = log.read_range(chunk.index, chunk.index + 1, 1).await?;
+    let Some(Applied { entry, .. }) = entries.first() else { return Err(ReadError::BelowStart { start }) };
+
+    let (envelope, commands) = decode(&entry.payload).map_err(|_| malformed(entry.index))?;
+    let commands = commands.into_iter().filter(|command| command.kind == COMPACTED_CHUNK);
+    let (_, mut batches) = commands
+        .filter_map(|command| decode_chunk(command.body))
+        .find(|(header, _)| (header.sequence, header.offsets.end) == (chunk.sequence, chunk.end))
+        .ok_or_else(|| malformed(entry.index))?;
+
+    batches.retain(|timed| timed.offsets().end > start);
+    for timed in &mut batches {
+        timed.compacted_ms.get_or_insert(envelope.stamp_ms);
+    }
+    Ok((batches, chunk.end))
+}
+
+/// Returns batches as they were produced, and the offset up to which it has read.
+async fn read_dirty(log: &Group, start: u64, bytes_max: usize) -> Result<(Vec<TimedBatch>, u64), ReadError> {
+    let entries = log.read_applied(start, bytes_max).await?;
+    let mut batches = Vec::new();
+    for applied in &entries {
+        let appended_ms = stamp_ms(&applied.entry.payload).unwrap_or(0);
+        let served = serve::read_batches(std::slice::from_ref(applied), start, u64::MAX, usize::MAX);
+        for ServedBatch { prefix, rest, .. } in served.map_err(malformed)? {
+            let batch = Batch::trusted([prefix, rest].concat().into()).map_err(|_| malformed(applied.entry.index))?;
+            batches.push(TimedBatch { batch, appended_ms, compacted_ms: None });
+        }
+    }
+    Ok((batches, entries.last().map_or(0, |last| last.stamp.offset_end)))
+}
+
+fn malformed(index: u64) -> ReadError {
+    ReadError::Damaged { first: index, end: index + 1 }
+}

@@ -1,0 +1,148 @@
+//! Tests of the offsets that transactions stage at a coordinator.
+
+use crate::{
+    consumer_group::machine::{
+        Command, Commit, CommitOffset, CoordinatorMachine, Join, Kind, Reply, StageOffsets, TopicInfo, TopicsChanged,
+        TransactionCommand,
+    },
+    transaction::machine::{self as transaction, Marker, Ticket},
+};
+use highwater_protocol::types::{
+    Generation, GroupName, ProducerId, TopicId, TopicPartition, TransactionOutcome, TransactionalProducer,
+};
+use highwater_raft::{
+    machine::{Command as Raw, EntryContext, Machine as _},
+    testing::golden,
+};
+use proptest::prelude::*;
+
+const GROUP: GroupName = GroupName::from_static("billing");
+const PARTITION: TopicPartition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
+
+fn apply(machine: &mut CoordinatorMachine, command: &Raw) -> Reply {
+    machine.apply(EntryContext { index: 1, term: 1, stamp_ms: 5 }, command, &mut Vec::new())
+}
+
+fn new_machine() -> CoordinatorMachine {
+    let updated = vec![(PARTITION.topic, TopicInfo { name: "orders".parse().unwrap(), partitions: 1 })];
+    let mut machine = CoordinatorMachine::default();
+    apply(&mut machine, &Command::TopicsChanged(TopicsChanged { version: 1, updated, deleted: Vec::new() }).encode());
+    machine
+}
+
+fn ticket(producer: i64, number: u64) -> Ticket {
+    Ticket {
+        producer: TransactionalProducer { id: "shop".parse().unwrap(), producer: ProducerId(producer), epoch: 0 },
+        number,
+    }
+}
+
+fn offsets(offset: u64) -> Vec<CommitOffset> {
+    vec![CommitOffset { partition: PARTITION, offset, leader_epoch: 0, metadata: offset.to_string() }]
+}
+
+fn stage(ticket: Ticket, offset: u64) -> Raw {
+    TransactionCommand::Stage(StageOffsets { ticket, group: GROUP, member: None, offsets: offsets(offset) }).encode()
+}
+
+#[test]
+fn transaction_commands_and_checkpoint_match_golden_files() {
+    use transaction::{Close, Command as C, End, Enlist, Enlistment, Init, Participants, Protocol, TimeOut};
+    let producer = ticket(7, 5).producer;
+    let id = producer.id.clone();
+    let participants = Participants { partitions: [PARTITION].into(), groups: [GROUP].into() };
+    let enlist = |epoch| {
+        let producer = TransactionalProducer { epoch, ..producer.clone() };
+        C::Enlist(Enlist { producer, participants: participants.clone(), enlistment: Enlistment::Add })
+    };
+    let protocol = Protocol::EpochPerTransaction;
+    let coordinated = [
+        C::Init(Init { id: id.clone(), timeout_ms: 1_000, current: None, spare: ProducerId(7) }),
+        enlist(0),
+        C::End(End { producer: producer.clone(), outcome: TransactionOutcome::Commit, protocol, spare: None }),
+        enlist(1),
+        C::TimeOut(TimeOut { id: id.clone(), number: 1 }),
+        C::Close(Close { id, number: 1 }),
+    ];
+    let mut commands = coordinated.map(|command| TransactionCommand::Coordinate(command).encode()).to_vec();
+    commands.extend([TransactionCommand::Resolve(ticket(7, 4).abort_marker()).encode(), stage(ticket(7, 5), 9)]);
+
+    let mut machine = new_machine();
+    let mut bytes = Vec::new();
+    for command in commands {
+        apply(&mut machine, &command);
+        bytes.push(command.kind);
+        bytes.extend(&command.body);
+    }
+    golden("machines/group-transaction-commands.hex", &bytes);
+    golden("machines/group-transactions-checkpoint.hex", &machine.checkpoint());
+}
+
+#[test]
+fn native_members_commit_overrides_only_lower_staged_offsets() {
+    for (plain, expected) in [(5, 10), (20, 20)] {
+        let mut machine = new_machine();
+        let topics = vec!["orders".parse().unwrap()];
+        let join = Join { group: GROUP, member: None, topics, session_timeout_ms: 0, kind: Kind::Offset, start: None };
+        let Reply::Joined { member, generation, .. } = apply(&mut machine, &Command::Join(join).encode()) else {
+            panic!("not joined")
+        };
+
+        let owner = Some((member.clone(), generation, 1));
+        let stage = StageOffsets { ticket: ticket(7, 1), group: GROUP, member: owner, offsets: offsets(10) };
+        let commit = Commit { group: GROUP, member: Some(member), generation, sequence: 2, offsets: offsets(plain) };
+        let marker = Marker { outcome: TransactionOutcome::Commit, ..ticket(7, 1).abort_marker() };
+        apply(&mut machine, &TransactionCommand::Stage(stage).encode());
+        apply(&mut machine, &Command::Commit(commit).encode());
+        apply(&mut machine, &TransactionCommand::Resolve(marker).encode());
+        assert_eq!(machine.group(&GROUP).unwrap().committed(PARTITION).unwrap().offset, expected);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(35), ..ProptestConfig::default() })]
+
+    #[test]
+    fn committed_offset_is_the_last_one_sent_among_those_that_were_committed(
+        steps in prop::collection::vec((0..6_u8, 0..3_usize), 1..50),
+    ) {
+        let mut machine = new_machine();
+        // For each producer: the number of its transaction, and the offset that it has staged. Offsets rise by step.
+        let mut producers = [(1_u64, None::<u64>); 3];
+        let mut committed = None;
+
+        for (offset, (action, index)) in (0_u64..).zip(steps) {
+            let (number, staged) = &mut producers[index];
+            let producer = i64::try_from(index).unwrap();
+            match action {
+                0 | 1 => {
+                    prop_assert_eq!(apply(&mut machine, &stage(ticket(producer, *number), offset)), Reply::Committed { rejected: Vec::new() });
+                    *staged = Some(offset);
+                }
+                2 | 3 => {
+                    let outcome = if action == 2 { TransactionOutcome::Commit } else { TransactionOutcome::Abort };
+                    let marker = Marker { outcome, ..ticket(producer, *number).abort_marker() };
+                    apply(&mut machine, &TransactionCommand::Resolve(marker).encode());
+                    committed = committed.max(staged.take().filter(|_| outcome == TransactionOutcome::Commit));
+                    *number += 1;
+                }
+                4 if *number > 1 => {
+                    let late = ticket(producer, *number - 1);
+                    apply(&mut machine, &TransactionCommand::Resolve(late.abort_marker()).encode());
+                    prop_assert_eq!(apply(&mut machine, &stage(late, offset)), Reply::Transaction(Err(transaction::Rejection::NotEnlisted)));
+                }
+                _ => {
+                    let commit = Commit { group: GROUP, member: None, generation: Generation(0), sequence: 0, offsets: offsets(offset) };
+                    apply(&mut machine, &Command::Commit(commit).encode());
+                    committed = Some(offset);
+                }
+            }
+
+            prop_assert_eq!(machine.group(&GROUP).and_then(|group| group.committed(PARTITION)).map(|it| it.offset), committed);
+            prop_assert_eq!(machine.is_offset_unstable(&GROUP, PARTITION), producers.iter().any(|it| it.1.is_some()));
+            let mut restored = CoordinatorMachine::default();
+            restored.restore(&machine.checkpoint()).unwrap();
+            prop_assert_eq!(&restored, &machine);
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The coordinator's copy of the cluster's topic list. Assignments must follow from the log alone, so partition counts
+//! are in the log too.
+
+use super::{CoordinatorMachine, Effect, Group, GroupType, OffsetAndMetadata, Reply, TopicInfo, TopicsChanged};
+use highwater_protocol::{
+    limits,
+    types::{GroupName, TopicId, TopicName, TopicPartition},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A topic that is new or has gained partitions, with its partition counts before (`from`) and after (`to`).
+struct TopicGrowth {
+    topic: TopicId,
+    from: u32,
+    to: u32,
+}
+
+impl CoordinatorMachine {
+    /// Finds a topic's id by its name.
+    pub fn topic_id(&self, name: &str) -> Option<TopicId> {
+        self.topic_ids.get(&name.parse::<TopicName>().ok()?).copied()
+    }
+
+    /// Whether a group is known to have had native members: only they raise its generation above the one at which
+    /// groups are created. Deleting another group may raise that floor, and so hide former members.
+    pub fn has_had_native_members(&self, group: &Group) -> bool {
+        group.group_type.is_classic() && (!group.members.is_empty() || group.generation > self.generation_floor)
+    }
+
+    pub(super) fn topics_changed(&mut self, command: TopicsChanged, effects: &mut Vec<Effect>) -> Reply {
+        let TopicsChanged { version, updated, deleted } = command;
+        if version <= self.topics_version {
+            return Reply::TopicsUpdated { version: self.topics_version };
+        }
+
+        // Topics in the coordinator's first update are not new: it only did not know them yet.
+        let is_first_update = self.topics_version == 0;
+        self.topics_version = version;
+
+        let mut changed_topics = BTreeSet::new();
+        for topic in deleted {
+            self.remove_topic(topic, &mut changed_topics);
+        }
+        for (topic, info) in updated {
+            let growth = self.upsert_topic(topic, info, &mut changed_topics);
+            changed_topics.insert(topic);
+            for group in self.groups.values_mut().filter(|_| !is_first_update) {
+                group.init_added_partitions(&growth, &self.topics);
+            }
+        }
+
+        let is_affected = |group: &Group| {
+            let consumed = group.target.keys().chain(group.owners.keys()).any(|p| changed_topics.contains(&p.topic));
+            let subscribed =
+                || group.members.values().flat_map(|m| &m.topics).filter_map(|name| self.topic_ids.get(name));
+            // A share group has no targets that would show which deleted topics it has read.
+            let may_have_lost_topic = group.group_type == GroupType::Share
+                && group.members.values().flat_map(|m| &m.topics).any(|name| !self.topic_ids.contains_key(name));
+            consumed || may_have_lost_topic || subscribed().any(|topic| changed_topics.contains(topic))
+        };
+        let groups: Vec<GroupName> =
+            self.groups.iter().filter(|(_, group)| is_affected(group)).map(|(n, _)| n.clone()).collect();
+        for name in groups {
+            self.reassign(&name, effects);
+        }
+        Reply::TopicsUpdated { version }
+    }
+
+    fn upsert_topic(&mut self, topic: TopicId, info: TopicInfo, changed_topics: &mut BTreeSet<TopicId>) -> TopicGrowth {
+        let before = self.topics.get(&topic).cloned();
+        if let Some(before) = before.as_ref().filter(|before| before.name != info.name) {
+            self.topic_ids.remove(&before.name);
+        }
+        if let Some(other) = self.topic_ids.get(&info.name).copied().filter(|other| *other != topic) {
+            self.remove_topic(other, changed_topics);
+        }
+
+        let from = before.map_or(0, |before| before.partitions);
+        let to = info.partitions.min(limits::PARTITIONS_PER_TOPIC_MAX).max(from);
+        self.topic_ids.insert(info.name.clone(), topic);
+        self.topics.insert(topic, TopicInfo { name: info.name, partitions: to });
+        TopicGrowth { topic, from, to }
+    }
+
+    /// Removes a deleted topic and all groups' offsets in it. A topic's id is never reused, so those offsets cannot be
+    /// needed again.
+    fn remove_topic(&mut self, topic: TopicId, changed_topics: &mut BTreeSet<TopicId>) {
+        let Some(info) = self.topics.remove(&topic) else { return };
+        self.topic_ids.remove(&info.name);
+        changed_topics.insert(topic);
+
+        for group in self.groups.values_mut() {
+            group.progress.retain(|partition, progress| {
+                let stays = partition.topic != topic;
+                self.metadata_bytes -= if stays { 0 } else { progress.metadata_bytes() };
+                stays
+            });
+        }
+    }
+}
+
+impl Group {
+    /// Commits offset 0 for partitions added to a topic that the group uses, whatever the group's start position: all
+    /// their records are newer than the group.
+    fn init_added_partitions(&mut self, growth: &TopicGrowth, topics: &BTreeMap<TopicId, TopicInfo>) {
+        let Some(info) = topics.get(&growth.topic) else { return };
+        // In a new topic, Kafka's members start where their own settings say.
+        let is_subscribed =
+            self.group_type.is_classic() && self.members.values().any(|member| member.topics.contains(&info.name));
+        if !is_subscribed && !self.partitions().iter().any(|partition| partition.topic == growth.topic) {
+            return;
+        }
+
+        for partition in (growth.from..growth.to).map(|partition| TopicPartition { topic: growth.topic, partition }) {
+            let progress = self.progress.entry(partition).or_default();
+            progress.committed.get_or_insert(OffsetAndMetadata { offset: 0, leader_epoch: 0, metadata: String::new() });
+        }
+    }
+}

@@ -1,0 +1,28 @@
+//! Consumer groups: members, assignment and offsets, at each group's coordinator.
+//!
+//! Entry points: [`Groups`] for client sessions; [`machine`] for the replicated state machine; [`classic`] and
+//! [`kafka`] for members that speak Kafka's protocols.
+
+mod actor;
+pub mod classic;
+mod convert;
+mod handle;
+pub mod kafka;
+mod lag;
+pub mod machine;
+mod observe;
+mod progress;
+mod self_assigning;
+mod transactions;
+
+pub use handle::{ClusterView, CommittedOffset, GroupListing, GroupOffsets, Groups};
+pub use lag::{ConsumerLagTracker, Lag, WatermarkSamples};
+pub use progress::TopicProgress;
+pub use transactions::{Executed, MarkerDelivery};
+
+use highwater_protocol::types::TopicId;
+
+/// The name of Kafka's internal topic of offsets. It has no records, and coordinators know it only to assign it.
+pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
+/// The id of [`OFFSETS_TOPIC`]. No other topic has it, since it is not a random UUID.
+pub const OFFSETS_TOPIC_ID: TopicId = TopicId(*b"consumer_offsets");

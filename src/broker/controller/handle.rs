@@ -1,0 +1,347 @@
+//! A node's handle to the controller: a metadata snapshot to read, and commands that are routed to the leader.
+//!
+//! The *feature level* is a number that says which commands and settings the cluster may use. Each release knows them
+//! up to some level, and the cluster's level is raised only when the releases of all nodes know the new one.
+
+use super::{
+    actor::{ControllerLogic, Request},
+    machine::{AllocateProducerIds, Command, ControllerMachine, Metadata, RaiseFeatureLevel, Reply, VotersChanged},
+    replica_health::ReplicaHealth,
+    response::{CommandOutput, ExecuteError, ExecuteResponse},
+};
+use crate::{
+    replica::{self, ActorAddress, Leader, Leaders, ReplicaHandle, ReplicaIdentity},
+    runtime::{Env, PeerClient, ReplySlot, Service},
+};
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use highwater_protocol::{
+    api::{Code, Refused},
+    clock, limits,
+    types::{NodeId, ProducerId, TopicId, TopicName, TopicPartition, decode, encode},
+};
+use highwater_raft::{GroupId, machine::Command as RawCommand};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::sync::{Mutex, watch};
+
+/// The Raft group of the controller.
+pub const CONTROLLER_GROUP: GroupId = GroupId(limits::CONTROLLER_GROUP);
+
+/// Delay between attempts to find the leader.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Timeout of one request to the leader, after which the leader is looked up again.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A node's view of the controller. Clones share the same state, and may be used from any thread.
+#[derive(Clone)]
+pub struct Controller(Arc<ControllerView>);
+
+pub(super) struct ControllerView {
+    pub(super) node: NodeId,
+    metadata: ArcSwap<Metadata>,
+    version: watch::Sender<u64>,
+    security_version: watch::Sender<u64>,
+    /// The leader's metadata version in its first response since this node's start; `u64::MAX` until then.
+    first_leader_version: AtomicU64,
+    /// Whether this node saw security state before its start.
+    expects_security: AtomicBool,
+    feature_level: AtomicU32,
+    address: ActorAddress<Request>,
+    leaders: Leaders,
+    pub(super) replica_health: ReplicaHealth,
+    pub(super) peer_client: Arc<dyn PeerClient>,
+    producer_id_block: Mutex<(i64, u64)>,
+}
+
+impl ControllerView {
+    /// Records the cluster's committed feature level; a level lower than the known one is ignored.
+    pub(super) fn publish_feature_level(&self, level: u32) {
+        self.feature_level.fetch_max(level, Relaxed);
+    }
+
+    pub(super) fn publish_metadata(&self, metadata: Arc<Metadata>) {
+        let version = metadata.version;
+        if self.metadata.load().version < version {
+            let security = metadata.security.version();
+            self.metadata.store(metadata);
+            self.version.send_replace(version);
+            self.security_version.send_if_modified(|known| std::mem::replace(known, security) != security);
+        }
+    }
+}
+
+impl Controller {
+    /// Creates the controller handle of `node`. The node's replica is started later, by `Controller::start_replica`.
+    pub fn new(node: NodeId, leaders: Leaders, peer_client: Arc<dyn PeerClient>) -> Self {
+        Self(Arc::new(ControllerView {
+            node,
+            metadata: ArcSwap::default(),
+            version: watch::Sender::new(0),
+            security_version: watch::Sender::new(0),
+            first_leader_version: AtomicU64::new(u64::MAX),
+            expects_security: AtomicBool::new(false),
+            feature_level: AtomicU32::new(0),
+            address: ActorAddress::default(),
+            leaders,
+            replica_health: ReplicaHealth::default(),
+            peer_client,
+            producer_id_block: Mutex::new((0, 0)),
+        }))
+    }
+
+    /// Starts this node's replica of the controller group on the current arbiter (actor thread).
+    pub fn start_replica(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
+        replica::start(env, self.0.address.clone(), ControllerLogic::new(self.0.clone()), identity)
+    }
+
+    /// This node's id.
+    pub fn node(&self) -> NodeId {
+        self.0.node
+    }
+
+    /// Returns the metadata that this node has applied. Never waits.
+    pub fn metadata(&self) -> Arc<Metadata> {
+        self.0.metadata.load_full()
+    }
+
+    /// Reads the metadata that this node has applied, without writing to memory that other threads use.
+    pub fn with_metadata<T>(&self, read: impl FnOnce(&Metadata) -> T) -> T {
+        read(&self.0.metadata.load())
+    }
+
+    /// Whether `metadata` reflects every command that was committed before this node started. The node learns that from
+    /// the response to its registration.
+    pub fn has_caught_up(&self, metadata: &Metadata) -> bool {
+        metadata.version >= self.0.first_leader_version.load(Relaxed)
+    }
+
+    /// Records that the cluster has security state, although this node's metadata may be too old to show it.
+    pub fn expect_security(&self) {
+        self.0.expects_security.store(true, Relaxed);
+    }
+
+    /// Whether this node has ever seen security state, before or after its start.
+    pub fn has_seen_security(&self, metadata: &Metadata) -> bool {
+        !metadata.security.is_unused() || self.0.expects_security.load(Relaxed)
+    }
+
+    /// Subscribes to changes of the security state in [`Controller::metadata`].
+    pub fn watch_security_version(&self) -> watch::Receiver<u64> {
+        self.0.security_version.subscribe()
+    }
+
+    /// Returns the cluster's feature level, as far as this node knows.
+    pub fn feature_level(&self) -> u32 {
+        self.0.feature_level.load(Relaxed)
+    }
+
+    /// Raises the cluster's feature level to `level` if it is lower. A raise is rejected unless all nodes have reported
+    /// that they know `level`; if no raise is needed, their reports do not matter.
+    pub async fn ensure_feature_level(&self, level: u32, timeout: Duration) -> Result<(), Refused> {
+        if self.feature_level() >= level {
+            return Ok(());
+        }
+
+        // The check cannot be left to the leader: a leader that runs Highwater's first release proposes any command
+        // unchecked.
+        let is_older =
+            |node: &NodeId| *node != self.0.node && self.0.replica_health.feature_level_of(*node) < Some(level);
+        if let Some(node) = self.metadata().nodes.keys().copied().find(is_older) {
+            let message = format!(
+                "node {node} runs an older release or has not reported its version yet: \
+                 upgrade all nodes to this release"
+            );
+            let code = self.0.replica_health.feature_level_of(node).map_or(Code::NotReady, |_| Code::Unsupported);
+            return Err(Refused::new(code, message));
+        }
+        if self.metadata().nodes.is_empty() {
+            return Err(Refused::new(Code::NotReady, "this node has no cluster metadata yet; retry shortly"));
+        }
+
+        self.execute(Command::RaiseFeatureLevel(RaiseFeatureLevel { level }), timeout)
+            .await
+            .map_err(|error| error.to_api_error())?;
+        self.0.publish_feature_level(level);
+        Ok(())
+    }
+
+    /// Subscribes to changes of the version of [`Controller::metadata`].
+    pub fn watch_metadata_version(&self) -> watch::Receiver<u64> {
+        self.0.version.subscribe()
+    }
+
+    /// Returns the known leader of each Raft group.
+    pub fn leaders(&self) -> &Leaders {
+        &self.0.leaders
+    }
+
+    /// Returns the replica health that nodes have reported.
+    pub fn replica_health(&self) -> &ReplicaHealth {
+        &self.0.replica_health
+    }
+
+    /// Returns a partition's leader and its epoch, as far as this node knows.
+    pub fn leader_of(&self, partition: TopicPartition) -> Option<(NodeId, u64)> {
+        let Leader { node, epoch } = self.0.leaders.get(self.metadata().group_of(partition)?)?;
+        node.map(|node| (node, epoch))
+    }
+
+    /// Returns the controller group's leader, as far as this node knows.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.0.leaders.get(CONTROLLER_GROUP)?.node
+    }
+
+    /// Runs a command at the leader and waits until this node's snapshot reflects it. Retries across elections:
+    /// every command is safe to repeat.
+    pub async fn execute(&self, command: Command, timeout: Duration) -> Result<CommandOutput, ExecuteError> {
+        self.execute_and_wait(command, timeout).await.map(|response| response.output)
+    }
+
+    /// Waits until this node's snapshot reflects every command that was committed before the call.
+    pub async fn sync(&self, timeout: Duration) -> Result<(), ExecuteError> {
+        // A report without voters changes nothing, and leaders of all releases accept it.
+        let no_change = VotersChanged { group: CONTROLLER_GROUP, voters: Default::default() };
+        let response = self.execute_and_wait(Command::VotersChanged(no_change), timeout).await?;
+        if self.metadata().version >= response.version { Ok(()) } else { Err(ExecuteError::TimedOut) }
+    }
+
+    async fn execute_and_wait(&self, command: Command, timeout: Duration) -> Result<ExecuteResponse, ExecuteError> {
+        let until = clock::now() + timeout;
+        let raw = command.encode();
+        loop {
+            let remaining = until.saturating_duration_since(clock::now()).min(ATTEMPT_TIMEOUT);
+            let attempt = match self.leader() {
+                Some(leader) if leader == self.0.node => self.execute_local(raw.clone(), remaining).await,
+                Some(leader) => self.forward(leader, &raw, remaining).await,
+                None => Err(ExecuteError::NotLeader { leader: None }),
+            };
+
+            match attempt {
+                Ok(ExecuteResponse { output, version }) => {
+                    self.0.first_leader_version.fetch_min(version, Relaxed);
+                    let mut applied_version = self.watch_metadata_version();
+                    // If this node's metadata lags past the deadline, the result is still valid: the command's effect
+                    // is just not visible here yet.
+                    let _ = tokio::time::timeout_at(
+                        until,
+                        applied_version.wait_for(|applied_version| *applied_version >= version),
+                    )
+                    .await;
+                    return Ok(ExecuteResponse { output, version });
+                }
+                Err(ExecuteError::Rejected(error)) => return Err(ExecuteError::Rejected(error)),
+                Err(ExecuteError::NotLeader { .. } | ExecuteError::NoQuorum | ExecuteError::TimedOut) => {}
+            }
+
+            if clock::now() + RETRY_DELAY >= until {
+                return Err(ExecuteError::TimedOut);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns the outcome that a command which creates or alters the topic `name` would have, judged by this node's
+    /// metadata. Changes nothing.
+    pub fn dry_run(&self, name: &TopicName, command: &Command) -> Result<CommandOutput, ExecuteError> {
+        let capacity_of = |node| self.0.replica_health.replica_capacity_of(node);
+        let reply = ControllerMachine::dry_run(self.metadata(), name, command, capacity_of);
+        CommandOutput::from_reply(reply.unwrap_or_else(Reply::Rejected))
+    }
+
+    /// Runs a command if this node leads; also serves commands that other nodes forward.
+    pub async fn execute_local(&self, command: RawCommand, timeout: Duration) -> Result<ExecuteResponse, ExecuteError> {
+        let (slot, response) = ReplySlot::channel();
+        self.0.address.send(Request::Execute(command, slot));
+        tokio::time::timeout(timeout, response).await.unwrap_or(Err(ExecuteError::TimedOut))
+    }
+
+    async fn forward(
+        &self,
+        leader: NodeId,
+        command: &RawCommand,
+        timeout: Duration,
+    ) -> Result<ExecuteResponse, ExecuteError> {
+        let mut request = Vec::with_capacity(1 + command.body.len());
+        request.push(command.kind);
+        request.extend_from_slice(&command.body);
+        let response = self.0.peer_client.send_request(leader, Service::Execute, request.into(), timeout).await;
+        let bytes = response.map_err(|_| ExecuteError::NotLeader { leader: None })?;
+        decode(&bytes).unwrap_or(Err(ExecuteError::TimedOut))
+    }
+
+    /// Serves [`Service::Execute`], a command that node `from` has forwarded. A node may register, or allocate producer
+    /// ids, only for itself.
+    pub async fn serve_forwarded(&self, from: NodeId, mut request: Bytes) -> Bytes {
+        let claimed_node = |kind| match Command::decode(&RawCommand { kind, body: request.slice(1..) })?.ok()? {
+            Command::RegisterNode(register) => Some(register.node),
+            Command::AllocateProducerIds(take) => Some(take.node),
+            _ => None,
+        };
+        let impersonated = request.first().and_then(|kind| claimed_node(*kind)).filter(|node| *node != from);
+
+        let result = match (impersonated, request.is_empty()) {
+            (Some(node), _) => {
+                let message =
+                    format!("node {from} cannot act on behalf of node {node}; send the command from node {node}");
+                Err(ExecuteError::Rejected(Refused::new(Code::Denied, message)))
+            }
+            (None, true) => Err(ExecuteError::NotLeader { leader: None }),
+            (None, false) => {
+                let kind = request.split_to(1)[0];
+                self.execute_local(RawCommand { kind, body: request }, ATTEMPT_TIMEOUT).await
+            }
+        };
+
+        encode(&result)
+    }
+
+    /// Allocates a producer id that was never issued before.
+    pub async fn allocate_producer_id(&self, timeout: Duration) -> Result<ProducerId, ExecuteError> {
+        // The lock is held across the request, so that concurrent callers share the new block.
+        let mut block =
+            tokio::time::timeout(timeout, self.0.producer_id_block.lock()).await.map_err(|_| ExecuteError::TimedOut)?;
+        if block.1 == 0 {
+            let command = Command::AllocateProducerIds(AllocateProducerIds { node: self.0.node });
+            match self.execute(command, timeout).await? {
+                CommandOutput::ProducerBlock { first, count } if is_valid_producer_id_block(first, count) => {
+                    *block = (first.0, count)
+                }
+                _ => return Err(ExecuteError::TimedOut),
+            }
+        }
+
+        let id = ProducerId(block.0);
+        *block = (block.0 + 1, block.1 - 1);
+        Ok(id)
+    }
+
+    /// Waits until this node knows a leader of every partition of a topic. Returns `false` if `timeout` elapses first.
+    pub async fn wait_for_leaders(&self, topic: TopicId, timeout: Duration) -> bool {
+        let mut changed = self.0.leaders.subscribe();
+        let all_have_leaders = async {
+            loop {
+                changed.mark_unchanged();
+                let metadata = self.metadata();
+                let has_leader =
+                    |group: &GroupId| self.0.leaders.get(*group).is_some_and(|leader| leader.node.is_some());
+                if metadata.topic(topic).is_some_and(|topic| topic.partitions.iter().all(has_leader))
+                    || changed.changed().await.is_err()
+                {
+                    return;
+                }
+            }
+        };
+        tokio::time::timeout(timeout, all_have_leaders).await.is_ok()
+    }
+}
+
+/// Checks that a block of producer ids, which may come from another node, is a valid range.
+fn is_valid_producer_id_block(first: ProducerId, count: u64) -> bool {
+    first.0 >= 0 && count > 0 && first.0.checked_add_unsigned(count).is_some()
+}

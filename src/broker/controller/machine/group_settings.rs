@@ -1,0 +1,66 @@
+//! The settings of consumer groups, by Kafka's names for them. They are part of the metadata because they exist before
+//! and after their group, and because the leaders of partitions need those of share groups.
+
+use super::{ControllerMachine, Reply};
+use highwater_protocol::types::GroupName;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Number of the [`AlterGroupSettings`] command in the log.
+pub const ALTER_GROUP_SETTINGS: u8 = 55;
+
+/// A command that changes some settings of a consumer group. The proposer validates them. Needs feature level 3.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AlterGroupSettings {
+    /// The consumer group, which need not exist.
+    #[serde(rename = "g")]
+    pub group: GroupName,
+    /// The names and new values; `None` restores the default.
+    #[serde(rename = "s", default)]
+    pub changes: Vec<(String, Option<String>)>,
+}
+
+/// The settings of all consumer groups that have any. Clones share them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AllGroupSettings(Arc<BTreeMap<GroupName, BTreeMap<String, String>>>);
+
+impl AllGroupSettings {
+    /// Returns the settings by group.
+    pub fn by_group(&self) -> &BTreeMap<GroupName, BTreeMap<String, String>> {
+        &self.0
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl Serialize for AllGroupSettings {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.by_group().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for AllGroupSettings {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        BTreeMap::deserialize(deserializer).map(|groups| Self(Arc::new(groups)))
+    }
+}
+
+impl ControllerMachine {
+    pub(super) fn alter_group_settings(&mut self, AlterGroupSettings { group, changes }: AlterGroupSettings) -> Reply {
+        let groups = Arc::make_mut(&mut self.edit_metadata().group_settings.0);
+        let mut settings = groups.remove(&group).unwrap_or_default();
+        for (name, value) in changes {
+            match value {
+                Some(value) => settings.insert(name, value),
+                None => settings.remove(&name),
+            };
+        }
+
+        if !settings.is_empty() {
+            groups.insert(group, settings);
+        }
+        Reply::Recorded
+    }
+}

@@ -1,0 +1,479 @@
+//! Topic settings as the controller stores them: their valid values, defaults and feature levels.
+//!
+//! A *queue* is a work queue that a group of workers has on the topic; a record is *settled* once the queue is done
+//! with it. The *feature level* is a number that says which settings the cluster may use; each release knows them up to
+//! some level.
+
+use super::queues::TopicQueues;
+use highwater_protocol::{
+    advice::Advice,
+    batch::Compression,
+    limits,
+    types::{
+        GroupName, QueueConfig, QueueSpec, RESTORE_SETTING,
+        cleanup::{self, CleanupPolicy, CompactionSettings},
+        kafka_config::{MIN_INSYNC_REPLICAS, STORED_BYTES_MAX, TIMESTAMP_BEFORE_MAX_MS_SETTING},
+        settings::{
+            RETENTION_HOLD_BYTES_SETTING, RETENTION_HOLD_SETTING, ROCKETMQ_MESSAGE_TYPE_SETTING, Setting,
+            TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE, UNLIMITED, is_kafka_setting, is_queue_setting, kafka_setting,
+            parse_queue_setting, queue_group,
+        },
+    },
+};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::{collections::BTreeMap, sync::Arc};
+use thiserror::Error;
+
+pub use highwater_protocol::types::settings::{COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS};
+
+const LOG_APPEND_TIME: &str = "LogAppendTime";
+/// The name pattern of the settings that store Kafka configs. The broker checks them before it proposes them.
+const KAFKA_NAME_PATTERN: &str = "kafka.NAME";
+/// Maximum number of `kafka.` settings per topic.
+const KAFKA_SETTINGS_MAX: usize = 32;
+/// The types of messages to which a topic can restrict RocketMQ's gRPC producers.
+const ROCKETMQ_MESSAGE_TYPES: [&str; 5] = ["NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"];
+/// Names of all settings except `queue.GROUP` and those of one protocol, such as `kafka.NAME`.
+pub const SETTING_NAMES: &[&str] = &[
+    cleanup::CLEANUP_POLICY,
+    COMPRESSION,
+    cleanup::DELETE_RETENTION_MS,
+    MAX_BATCH_BYTES,
+    cleanup::MAX_COMPACTION_LAG_MS,
+    TIMESTAMP_AFTER_MAX_MS,
+    TIMESTAMP_TYPE,
+    cleanup::MIN_CLEANABLE_DIRTY_RATIO,
+    cleanup::MIN_COMPACTION_LAG_MS,
+    RETENTION_BYTES,
+    RETENTION_HOLD_SETTING,
+    RETENTION_HOLD_BYTES_SETTING,
+    RETENTION_MS,
+];
+
+/// Settings that replicas of an older release reject, each with the lowest [`limits::FEATURE_LEVEL`] that knows it.
+const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] = &[
+    (TIMESTAMP_AFTER_MAX_MS, 1),
+    (TIMESTAMP_TYPE, 2),
+    (RETENTION_HOLD_SETTING, 2),
+    (RETENTION_HOLD_BYTES_SETTING, 2),
+    (RESTORE_SETTING, 3),
+    (cleanup::CLEANUP_POLICY, COMPACTION_SINCE),
+    (cleanup::DELETE_RETENTION_MS, COMPACTION_SINCE),
+    (cleanup::MAX_COMPACTION_LAG_MS, COMPACTION_SINCE),
+    (cleanup::MIN_CLEANABLE_DIRTY_RATIO, COMPACTION_SINCE),
+    (cleanup::MIN_COMPACTION_LAG_MS, COMPACTION_SINCE),
+    (ROCKETMQ_MESSAGE_TYPE_SETTING, 3),
+];
+/// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
+const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
+
+/// Returns a setting's name and required feature level if older releases reject it.
+pub(super) fn feature_gate(name: &str) -> Option<(&'static str, u32)> {
+    if is_queue_setting(name) {
+        return Some((QUEUE_NAME_PATTERN, 2));
+    }
+    if is_kafka_setting(name) {
+        return Some((KAFKA_NAME_PATTERN, 2));
+    }
+    SETTING_MIN_FEATURE_LEVELS.iter().find(|(gated, _)| *gated == name).copied()
+}
+
+/// Feature level from which topics can be compacted.
+pub(super) const COMPACTION_SINCE: u32 = 3;
+/// Feature level from which the settings of retention and timestamps may be 0.
+const ZERO_LIMITS_SINCE: u32 = 3;
+
+/// Describes a value that older releases reject although they know the setting, and returns its feature level.
+pub(super) fn value_feature_gate(name: &str, value: Option<&str>) -> Option<(&'static str, u32)> {
+    match (name, value?.parse::<u64>().ok()?) {
+        (MAX_BATCH_BYTES, bytes) if bytes > limits::BATCH_BYTES_MAX.into() => {
+            Some(("max.batch.bytes above 1 MiB", limits::LARGE_BATCHES_SINCE))
+        }
+        (RETENTION_MS, 0) => Some(("retention.ms=0", ZERO_LIMITS_SINCE)),
+        (RETENTION_BYTES, 0) => Some(("retention.bytes=0", ZERO_LIMITS_SINCE)),
+        (RETENTION_HOLD_BYTES_SETTING, 0) => Some(("retention.hold.bytes=0", ZERO_LIMITS_SINCE)),
+        (TIMESTAMP_AFTER_MAX_MS, 0) => Some(("message.timestamp.after.max.ms=0", ZERO_LIMITS_SINCE)),
+        _ => None,
+    }
+}
+
+/// The reason why a setting was rejected.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum SettingError {
+    /// No setting has this name.
+    #[error("unknown setting {name:?}{}", nearest.map(|n| format!(": did you mean {n:?}?")).unwrap_or_default())]
+    Unknown {
+        /// The name.
+        name: String,
+        /// The most similar known name.
+        nearest: Option<&'static str>,
+    },
+    /// The setting cannot have this value.
+    #[error("invalid value {value:?} for {name}")]
+    InvalidValue {
+        /// The setting's name.
+        name: &'static str,
+        /// The value.
+        value: String,
+        /// A description of the valid values.
+        expected: String,
+    },
+}
+
+impl Advice for SettingError {
+    fn advice(&self) -> String {
+        match self {
+            Self::Unknown { .. } => format!("use one of {}", SETTING_NAMES.join(", ")),
+            Self::InvalidValue { expected, .. } => format!("use {expected}"),
+        }
+    }
+}
+
+/// A topic's settings: validated values, as text. Clones share their contents, since every change of the metadata copies
+/// all topics.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    values: Arc<BTreeMap<Arc<str>, Arc<str>>>,
+    /// The `queue.GROUP` entries of `values`, parsed.
+    queues: Arc<TopicQueues>,
+    /// The size of the `queue.GROUP` entries of `values`.
+    queue_bytes: usize,
+}
+
+impl Serialize for Settings {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter())
+    }
+}
+
+impl<'de> Deserialize<'de> for Settings {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut settings = Self::default();
+        for (name, value) in BTreeMap::<String, String>::deserialize(deserializer)? {
+            settings.insert(&name, &value);
+            if let Some((group, config)) = parse_queue_setting(&name, &value) {
+                Arc::make_mut(&mut settings.queues).insert(group, config);
+            }
+        }
+        Ok(settings)
+    }
+}
+
+impl Settings {
+    /// Iterates over the settings that were set explicitly, ordered by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.values.iter().map(|(name, value)| (&**name, &**value))
+    }
+
+    /// Returns the value of a setting, if it was set explicitly.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(|value| &**value)
+    }
+
+    /// Returns how long records are kept, in milliseconds; `None` is forever. `default`, from the node's config,
+    /// applies if the topic has no such setting.
+    pub fn retention_ms(&self, default: Option<u64>) -> Option<u64> {
+        self.get_limit(RETENTION_MS, default)
+    }
+
+    /// Returns how many bytes of a partition are kept; `None` is unlimited. `default`, from the node's config, applies
+    /// if the topic has no such setting.
+    pub fn retention_bytes(&self, default: Option<u64>) -> Option<u64> {
+        self.get_limit(RETENTION_BYTES, default)
+    }
+
+    /// Returns how the topic removes records. A stored `kafka.cleanup.policy` has never had an effect.
+    pub fn cleanup_policy(&self) -> CleanupPolicy {
+        self.get(cleanup::CLEANUP_POLICY).and_then(CleanupPolicy::parse).unwrap_or(CleanupPolicy::DELETE)
+    }
+
+    /// Returns the settings of compaction, if the topic is to be compacted now.
+    pub fn compaction(&self) -> Option<CompactionSettings> {
+        let is_compacted = self.cleanup_policy().compacts && !self.is_restoring();
+        is_compacted.then(|| CompactionSettings::read(|name| self.get(name)))
+    }
+
+    /// Rejects changes that put the minimum compaction lag above the maximum. An earlier release may have stored such
+    /// lags, so changes of other settings pass.
+    pub(crate) fn check_compaction_lags(&self, changes: &[(&str, Option<&str>)]) -> Result<(), SettingError> {
+        let altered = |name: &str| match changes.iter().rfind(|(changed, _)| *changed == name) {
+            Some((_, value)) => *value,
+            None => self.get(name),
+        };
+        let lags = |settings: CompactionSettings| (settings.min_lag_ms, settings.max_lag_ms);
+        let (min_ms, max_ms) = lags(CompactionSettings::read(altered));
+        if min_ms <= max_ms || (min_ms, max_ms) == lags(CompactionSettings::read(|name| self.get(name))) {
+            return Ok(());
+        }
+
+        Err(SettingError::InvalidValue {
+            name: cleanup::MIN_COMPACTION_LAG_MS,
+            value: min_ms.to_string(),
+            expected: format!("at most {} ({max_ms}), or raise that", cleanup::MAX_COMPACTION_LAG_MS),
+        })
+    }
+
+    /// Whether the topic is being restored from a backup.
+    pub fn is_restoring(&self) -> bool {
+        self.get(RESTORE_SETTING).is_some()
+    }
+
+    /// Returns the `min.insync.replicas` that a Kafka client has stored.
+    pub fn kafka_min_insync_replicas(&self) -> Option<u16> {
+        self.get(&kafka_setting(MIN_INSYNC_REPLICAS))?.trim().parse().ok()
+    }
+
+    /// Returns how old the records of Kafka producers may be, in milliseconds; `None` is unlimited.
+    pub fn kafka_timestamp_before_max_ms(&self) -> Option<u64> {
+        self.get(TIMESTAMP_BEFORE_MAX_MS_SETTING)?.parse().ok()
+    }
+
+    /// Whether records that a queue has not settled are kept past their retention.
+    pub fn retains_unsettled_records(&self) -> bool {
+        self.get(RETENTION_HOLD_SETTING).is_none_or(|value| value != "none")
+    }
+
+    /// Returns the partition size in bytes up to which unsettled records outlast their retention; `None` is unlimited.
+    pub fn retention_hold_bytes(&self) -> Option<u64> {
+        self.get_limit(RETENTION_HOLD_BYTES_SETTING, None)
+    }
+
+    /// The maximum size of a batch, in bytes.
+    pub fn batch_bytes_max(&self) -> u32 {
+        self.get(MAX_BATCH_BYTES).and_then(|value| value.parse().ok()).unwrap_or(limits::BATCH_BYTES_MAX)
+    }
+
+    /// How far a record's timestamp may be ahead of the broker's clock, milliseconds; `None` is unlimited.
+    pub fn timestamp_after_max_ms(&self) -> Option<u64> {
+        self.get_limit(TIMESTAMP_AFTER_MAX_MS, Some(limits::TIMESTAMP_AFTER_MS_DEFAULT))
+    }
+
+    /// Returns the codec for producers that choose none themselves.
+    pub fn compression(&self) -> Option<Compression> {
+        self.get(COMPRESSION)?.parse().ok()
+    }
+
+    /// Whether records get the leader's time in place of their producer's.
+    pub fn has_log_append_time(&self) -> bool {
+        self.get(TIMESTAMP_TYPE).is_some_and(|value| value == LOG_APPEND_TIME)
+    }
+
+    /// Returns the basic options of the topic's queue for a group of workers, if there is one.
+    pub fn queue(&self, group: &GroupName) -> Option<QueueSpec> {
+        self.queues.get(group).map(|config| config.spec.clone())
+    }
+
+    /// Returns the complete definition of the topic's queue for a group of workers, if there is one.
+    pub fn queue_config(&self, group: &GroupName) -> Option<Arc<QueueConfig>> {
+        self.queues.get(group).cloned()
+    }
+
+    /// Like [`queue_config`](Self::queue_config), but borrows the definition.
+    pub(crate) fn find_queue(&self, group: &GroupName) -> Option<&QueueConfig> {
+        self.queues.get(group).map(Arc::as_ref)
+    }
+
+    /// Iterates over the basic options of the topic's queues, each with the name of its group of workers.
+    pub fn queues(&self) -> impl Iterator<Item = (GroupName, QueueSpec)> {
+        self.queues.iter().map(|(group, config)| (group.clone(), config.spec.clone()))
+    }
+
+    /// Iterates over the complete definitions of the topic's queues, ordered by the names of their groups of workers.
+    pub fn queue_configs(&self) -> impl Iterator<Item = (&GroupName, &Arc<QueueConfig>)> {
+        self.queues.iter()
+    }
+
+    /// Returns the number of the topic's queues.
+    pub fn queue_count(&self) -> usize {
+        self.queues.len()
+    }
+
+    /// Returns the size of the names and values of the `queue.GROUP` settings, in bytes.
+    pub(crate) fn queue_bytes(&self) -> usize {
+        self.queue_bytes
+    }
+
+    /// Whether one of the topic's queues is in mode `schedule`.
+    pub fn has_schedule(&self) -> bool {
+        self.queues.has_schedule()
+    }
+
+    /// Assigns each new queue an unused id, derived from the metadata `version` that adds it. Existing queues keep
+    /// their ids.
+    pub(super) fn assign_queue_ids(&mut self, before: &Self, version: u64) {
+        for (group, config) in self.queues.with_corrected_ids(&before.queues, version) {
+            self.store_queue(group, config);
+        }
+    }
+
+    fn store_queue(&mut self, group: GroupName, config: QueueConfig) {
+        let (name, value) = Setting::Queue(&group, &config).entry();
+        self.insert(&name, &value);
+        Arc::make_mut(&mut self.queues).insert(group, config);
+    }
+
+    /// Sets or removes a queue as the cluster's feature `level` allows.
+    fn set_queue(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
+        let group_text = queue_group(name).unwrap_or_default();
+        let group = group_text.parse::<GroupName>().ok();
+        let Some(value) = value else {
+            self.remove(name);
+            if let Some(group) = group {
+                Arc::make_mut(&mut self.queues).remove(&group);
+            }
+            return Ok(());
+        };
+
+        let invalid = |expected| SettingError::InvalidValue { name: QUEUE_NAME_PATTERN, value: value.into(), expected };
+        let group = group
+            .filter(|group| !group.as_str().starts_with(limits::RESERVED_PREFIX))
+            .ok_or_else(|| invalid(format!("a valid, unreserved consumer group name instead of {group_text:?}")))?;
+        let config = value.parse::<QueueConfig>().map_err(invalid)?;
+
+        // Replicas of an older release reject the further options, whatever their values, and the further queues.
+        let is_upgraded = level >= limits::QUEUE_UPGRADE_SINCE;
+        if !is_upgraded && QueueConfig::names_extended_option(value) {
+            return Err(invalid("timeout, priorities and filter only after all nodes have been upgraded".into()));
+        }
+        let max = if is_upgraded { limits::QUEUES_PER_TOPIC_MAX } else { limits::QUEUES_PER_TOPIC_BEFORE_UPGRADE_MAX };
+        if self.queues.get(&group).is_none() && self.queues.len() >= max {
+            return Err(invalid(format!(
+                "a different topic for the queue: this topic has reached the limit of {max} queues"
+            )));
+        }
+
+        self.store_queue(group, config);
+        Ok(())
+    }
+
+    fn set_kafka_setting(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
+        let Some(value) = value else {
+            self.remove(name);
+            return Ok(());
+        };
+
+        let others = self.iter().filter(|(other, _)| is_kafka_setting(other) && *other != name).count();
+        if others >= KAFKA_SETTINGS_MAX || name.len() + value.len() > STORED_BYTES_MAX {
+            let expected = format!(
+                "at most {STORED_BYTES_MAX} bytes for name and value together, \
+                 and at most {KAFKA_SETTINGS_MAX} Kafka settings per topic"
+            );
+            return Err(SettingError::InvalidValue { name: KAFKA_NAME_PATTERN, value: value.into(), expected });
+        }
+        self.insert(name, value);
+        Ok(())
+    }
+
+    /// Sets a setting, or resets it to its default if `value` is `None`.
+    pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
+        if is_queue_setting(name) {
+            return self.set_queue(name, value, limits::FEATURE_LEVEL);
+        }
+        if is_kafka_setting(name) {
+            return self.set_kafka_setting(name, value);
+        }
+
+        // Only a restore sets its marker, so that is not among the names that users see.
+        let name = if name == RESTORE_SETTING { RESTORE_SETTING } else { known_name(name)? };
+        match value {
+            Some(value) => self.insert(name, &validate_value(name, value)?),
+            None => self.remove(name),
+        }
+        Ok(())
+    }
+
+    /// Sets a setting as the cluster's feature `level` allows. A setting or value that needs a higher level is
+    /// rejected, just as replicas of an older release reject it.
+    pub(super) fn set_at_feature_level(
+        &mut self,
+        name: &str,
+        value: Option<&str>,
+        level: u32,
+    ) -> Result<(), SettingError> {
+        match feature_gate(name) {
+            Some((_, required_level)) if required_level > level => Err(unknown_setting(name)),
+            _ if is_queue_setting(name) => self.set_queue(name, value, level),
+            _ if value_feature_gate(name, value).is_some_and(|(_, required_level)| required_level > level) => {
+                Err(SettingError::InvalidValue {
+                    name: known_name(name)?,
+                    value: value.unwrap_or_default().into(),
+                    expected: "this value only after all nodes have been upgraded".into(),
+                })
+            }
+            _ => self.set(name, value),
+        }
+    }
+
+    fn insert(&mut self, name: &str, value: &str) {
+        self.remove(name);
+        Arc::make_mut(&mut self.values).insert(name.into(), value.into());
+        if is_queue_setting(name) {
+            self.queue_bytes += name.len() + value.len();
+        }
+    }
+
+    fn remove(&mut self, name: &str) {
+        if let Some(value) = Arc::make_mut(&mut self.values).remove(name)
+            && is_queue_setting(name)
+        {
+            self.queue_bytes -= name.len() + value.len();
+        }
+    }
+
+    fn get_limit(&self, name: &str, default: Option<u64>) -> Option<u64> {
+        self.get(name).map_or(default, |value| value.parse().ok())
+    }
+}
+
+/// Validates a value and returns its stored form.
+fn validate_value(name: &'static str, value: &str) -> Result<String, SettingError> {
+    let invalid = |expected: String| SettingError::InvalidValue { name, value: value.into(), expected };
+    let number = value.parse::<u64>().ok();
+
+    match name {
+        COMPRESSION => match value.parse::<Compression>() {
+            Ok(codec) => Ok(codec.to_string()),
+            Err(_) => Err(invalid(format!("one of {}", Compression::ALL.map(Compression::name).join(", ")))),
+        },
+        MAX_BATCH_BYTES => {
+            let max = u64::from(limits::LARGE_BATCH_BYTES_MAX);
+            match number.filter(|n| (BATCH_BYTES_MIN..=max).contains(n)) {
+                Some(n) => Ok(n.to_string()),
+                None => Err(invalid(format!("a number of bytes from {BATCH_BYTES_MIN} to {max}"))),
+            }
+        }
+        _ if cleanup::CLEANUP_SETTINGS.contains(&name) => {
+            cleanup::check_value(name, value).map(|()| value.into()).map_err(|expected| invalid(expected.into()))
+        }
+        RESTORE_SETTING if value.len() == 16 && value.bytes().all(|byte| byte.is_ascii_hexdigit()) => Ok(value.into()),
+        RESTORE_SETTING => Err(invalid("`highwater topic restore`, which sets it to the id of a backup".into())),
+        ROCKETMQ_MESSAGE_TYPE_SETTING if ROCKETMQ_MESSAGE_TYPES.contains(&value) => Ok(value.into()),
+        ROCKETMQ_MESSAGE_TYPE_SETTING => Err(invalid(format!("one of {}", ROCKETMQ_MESSAGE_TYPES.join(", ")))),
+        TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
+        TIMESTAMP_TYPE => Err(invalid(format!("CreateTime or {LOG_APPEND_TIME}"))),
+        RETENTION_HOLD_SETTING if ["groups", "none"].contains(&value) => Ok(value.into()),
+        RETENTION_HOLD_SETTING => Err(invalid("groups or none".into())),
+        _ if value == UNLIMITED || value == "-1" => Ok(UNLIMITED.into()),
+        _ => match number {
+            Some(n) => Ok(n.to_string()),
+            None => {
+                let unit = if name.ends_with(".bytes") { "bytes" } else { "milliseconds" };
+                Err(invalid(format!("a number of {unit}, or {UNLIMITED}")))
+            }
+        },
+    }
+}
+
+/// The lowest allowed `max.batch.bytes`, in bytes; a smaller batch would hold no record of useful size.
+const BATCH_BYTES_MIN: u64 = 1_024;
+
+fn known_name(name: &str) -> Result<&'static str, SettingError> {
+    let mut names = SETTING_NAMES.iter().copied().chain([ROCKETMQ_MESSAGE_TYPE_SETTING]);
+    names.find(|known| *known == name).ok_or_else(|| unknown_setting(name))
+}
+
+fn unknown_setting(name: &str) -> SettingError {
+    let similarity = |known: &&str| (strsim::jaro_winkler(name, known) * 1_000.0).round();
+    let nearest = SETTING_NAMES.iter().copied().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    SettingError::Unknown { name: name.into(), nearest: nearest.filter(|known| similarity(known) >= 700.0) }
+}

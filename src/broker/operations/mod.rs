@@ -1,0 +1,403 @@
+//! Requests that a node serves for clients, whatever their protocol: produce and offsets; topics, consumer groups, work
+//! queues and the state of the cluster.
+//!
+//! [`Broker`] is a handle that all gateways share. A gateway translates its protocol to `api`, and back. Fetches wait
+//! in a `session`. The controller is the Raft group that keeps the cluster's metadata.
+
+mod backup;
+mod changes;
+mod claims;
+mod clocks;
+mod cluster_view;
+mod elections;
+#[cfg(feature = "kafka")]
+mod group_settings;
+mod groups;
+#[cfg(feature = "kafka")]
+mod kafka_groups;
+mod login;
+mod lookup;
+mod move_rates;
+mod moves;
+mod offsets;
+#[cfg(feature = "kafka")]
+mod offsets_topic;
+mod produce;
+mod queues;
+mod quotas;
+mod replies;
+mod security;
+mod self_assigning;
+mod statistics;
+mod status;
+mod topics;
+mod transactions;
+
+pub use crate::consumer_group::{CommittedOffset, GroupOffsets, classic, kafka};
+#[cfg(feature = "kafka")]
+pub use crate::consumer_group::{OFFSETS_TOPIC, OFFSETS_TOPIC_ID};
+pub use crate::health::{ClusterHealth, LeaderHint};
+pub use crate::peer::leadership::{Quorum, QuorumMember};
+pub use crate::queue::dead_letters::topic_settings as dead_letter_topic_settings;
+pub use crate::security::acl::AuthorizedGroups;
+pub use claims::{ClaimError, NameClaim, Sharing};
+#[cfg(feature = "kafka")]
+pub use group_settings::GROUP_SETTINGS;
+#[cfg(feature = "kafka")]
+pub use kafka_groups::compile as compile_pattern;
+#[cfg(feature = "kafka")]
+pub use queues::share::{Acknowledgement, PartitionOffsets, ShareSession, ShareSessionError};
+pub use queues::{AcquireResponse, Leaseholder};
+pub use replies::{HeldReply, ReplyOwner};
+pub use transactions::{Enlistment, ListingScope, Participants, TransactionProtocol};
+pub use transactions::{TransactionRequest, TransactionResponse};
+
+use crate::{
+    config::Config,
+    consumer_group::Groups,
+    controller::{
+        CommandOutput, Controller,
+        machine::{Command, DeleteTopic},
+    },
+    metrics::Metrics,
+    partition::{Handle, Partitions, ProduceError, Role, Watermarks},
+    peer::recovery::request_repair,
+    runtime::{BytePool, Env, PeerClient},
+    security::{
+        acl,
+        auth::{Audit, Caller, Permission},
+        quota::{ClientMeter, ClientRegistry},
+    },
+};
+use futures_util::FutureExt as _;
+use highwater_protocol::{
+    api::{self, Code, Done, Message, Refused},
+    types::{NodeId, TopicPartition, security::Operation},
+};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicU64},
+    },
+    time::Duration,
+};
+
+/// Timeout for a controller command, including the wait for its effects. It is shorter than the clients' request
+/// timeout, so that they do not give up on a command that succeeds.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Handle through which clients' requests reach a node. Clones share all state; each connection has a clone that names
+/// its [`Caller`].
+#[derive(Clone)]
+pub struct Broker {
+    /// Client on whose behalf all calls of this handle are made.
+    pub(crate) identity: Arc<acl::Identity>,
+    /// The node's audit log.
+    pub(crate) audit: Audit,
+    /// Source of time and randomness, and spawner of tasks.
+    pub(crate) env: Env,
+    /// Configuration of the node: the cluster's name, and defaults for requests.
+    pub(crate) config: Arc<Config>,
+    pub(crate) metrics: Metrics,
+    /// Replicas of partitions that are hosted here.
+    pub partitions: Partitions,
+    pub(crate) controller: Controller,
+    /// The coordinators of consumer groups. Calls through this field are not authorized.
+    pub groups: Groups,
+    /// Client for requests to other nodes; also reports which nodes are alive.
+    pub(crate) peer_client: Arc<dyn PeerClient>,
+    /// Pool that bounds the memory held by responses.
+    pub response_pool: BytePool,
+    /// Slots that bound the filtered reads in progress.
+    pub(crate) filter_scan_slots: Arc<tokio::sync::Semaphore>,
+    /// Node-wide counter for unique ids: of lease owners, of waits for queue records, of consumer sessions and of
+    /// waiting fetches.
+    pub(crate) id_counter: Arc<AtomicU64>,
+    /// Number of clients that are long-polling for a metadata change.
+    pub(crate) metadata_waiters: Arc<AtomicU32>,
+    /// The node's connected clients, and their quotas.
+    clients: ClientRegistry,
+    /// The usage of this handle's connection.
+    meter: ClientMeter,
+    /// Reply destinations of this node.
+    replies: replies::Registry,
+    /// Names that this node's clients have claimed.
+    claims: claims::Claims,
+    #[cfg(feature = "kafka")]
+    share_sessions: queues::share::ShareSessions,
+    logins: Arc<crate::security::auth::Logins>,
+}
+
+impl Broker {
+    /// Creates the handle from this node's components. It has no rights until `for_caller` gives it a caller.
+    pub fn new(
+        env: Env,
+        config: &Config,
+        metrics: Metrics,
+        (partitions, controller, groups): (Partitions, Controller, Groups),
+        peer_client: Arc<dyn PeerClient>,
+        response_pool: BytePool,
+    ) -> Self {
+        let audit = Audit::default();
+        Self {
+            logins: crate::security::auth::Logins::new(&env, config, audit.clone()),
+            audit,
+            identity: Arc::new(acl::Identity::new(Caller::without_rights())),
+            env,
+            clients: quotas::client_registry(&controller, &metrics),
+            meter: ClientMeter::default(),
+            config: Arc::new(config.clone()),
+            metrics,
+            partitions,
+            controller,
+            groups,
+            peer_client,
+            response_pool,
+            filter_scan_slots: Arc::new(tokio::sync::Semaphore::new(highwater_protocol::limits::FILTER_SCANS_MAX)),
+            id_counter: Arc::default(),
+            metadata_waiters: Arc::default(),
+            replies: replies::Registry::new(&config.pools),
+            claims: claims::Claims::default(),
+            #[cfg(feature = "kafka")]
+            share_sessions: Default::default(),
+        }
+    }
+
+    /// Creates the handle for one client, once the handshake has identified it.
+    #[must_use]
+    pub fn for_caller(&self, caller: Caller) -> Self {
+        let groups = self.groups.with_client_certificate_name(caller.certificate.as_deref());
+        Self { identity: Arc::new(acl::Identity::new(caller)), groups, ..self.clone() }
+    }
+
+    /// Returns the client on whose behalf this handle makes its calls.
+    pub fn caller(&self) -> &Caller {
+        &self.identity.caller
+    }
+
+    /// Id of this node.
+    pub fn node(&self) -> NodeId {
+        self.controller.node()
+    }
+
+    /// Coordinators of consumer groups on this node, as far as the caller may use them.
+    pub fn groups(&self) -> AuthorizedGroups<'_> {
+        AuthorizedGroups(self)
+    }
+
+    /// Metrics of this node.
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// Returns the id that was generated when the cluster was first started; 0 while this node does not know it.
+    pub fn cluster_id(&self) -> u64 {
+        self.controller.metadata().cluster_id.unwrap_or(0)
+    }
+
+    /// Whether `node` is this node, or one that this node can reach.
+    pub(crate) fn is_alive(&self, node: NodeId) -> bool {
+        node == self.node() || self.peer_client.live_peers().contains(&node)
+    }
+
+    /// Finds this node's running replica of a partition, if the caller may perform `operation` on its topic. Otherwise
+    /// returns the error that explains why not.
+    pub(crate) fn find_partition(&self, operation: Operation, partition: TopicPartition) -> Result<Handle, Refused> {
+        self.check(operation, partition.topic.into())?;
+        let handle = self.find_replica(partition)?;
+        self.check_not_restoring(&handle)?;
+        Ok(handle)
+    }
+
+    /// Builds the error that explains why this node does not serve a partition; it names the leader where that is
+    /// known.
+    pub(crate) fn not_served_error(&self, partition: TopicPartition) -> Refused {
+        let metadata = self.controller.metadata();
+        if !metadata.nodes.contains_key(&self.node()) {
+            return Refused::new(Code::NotReady, "this node has not received the cluster metadata yet: try again");
+        }
+
+        let Some(topic) = metadata.topic(partition.topic) else {
+            let message = format!("topic {} does not exist: it was deleted or only just created", partition.topic);
+            return Refused::new(Code::UnknownTopic, message);
+        };
+        if metadata.group_of(partition).is_none() {
+            let message = format!(
+                "partition {} does not exist: the topic has {} partitions, numbered from 0",
+                partition.partition,
+                topic.partitions.len()
+            );
+            return Refused::new(Code::UnknownPartition, message);
+        }
+
+        let leader = self.controller.leader_of(partition);
+        if let Some(offline) = self.offline_error(partition, leader.map(|(node, _)| node)) {
+            return offline;
+        }
+
+        match leader {
+            Some((leader, leader_epoch)) if leader != self.node() => Refused {
+                leader: Some(leader),
+                leader_epoch,
+                ..Refused::new(Code::NotLeader, format!("the partition leader is node {leader}: retry there"))
+            },
+            _ => Refused::new(Code::NotReady, "partition leader election in progress: try again"),
+        }
+    }
+}
+
+impl Broker {
+    /// Returns the `Offline` error if most of the partition's replicas are damaged: no leader can be elected, and
+    /// waiting does not help. Returns `None` otherwise, and also while `leader` is another node that is reachable.
+    pub(crate) fn offline_error(&self, partition: TopicPartition, leader: Option<NodeId>) -> Option<Refused> {
+        if leader.is_some_and(|leader| leader != self.node() && self.is_alive(leader)) {
+            return None;
+        }
+        let metadata = self.controller.metadata();
+        let placement = metadata.placement_of(partition).filter(|placement| placement.is_offline())?;
+        Some(Refused::offline(&placement.faulty_nodes(), placement.size()))
+    }
+
+    /// Whether this node leads a partition, but is cut off from its other replicas or has a stalled disk. Another
+    /// replica has probably taken over.
+    pub(crate) fn is_isolated_leader(&self, partition: TopicPartition, watermarks: &Watermarks) -> bool {
+        // The table of leaders hides a leader while it is isolated.
+        let is_hidden_or_replaced = || {
+            let known =
+                self.controller.metadata().group_of(partition).and_then(|group| self.controller.leaders().get(group));
+            known.is_some_and(|known| known.node != Some(self.node()))
+        };
+        watermarks.role == Role::Leader && !watermarks.ready && is_hidden_or_replaced()
+    }
+
+    /// Like [`find_partition`](Self::find_partition), but fails on an isolated leader, which could only hold up writes.
+    pub(crate) fn find_partition_for_write(&self, partition: TopicPartition) -> Result<Handle, Refused> {
+        let handle = self.find_partition(Operation::Write, partition)?;
+        match self.is_isolated_leader(partition, &handle.watermarks()) {
+            true => Err(ProduceError::NoQuorum.to_error_response()),
+            false => Ok(handle),
+        }
+    }
+
+    /// Replaces a `NotLeader` or `NoQuorum` error by `Offline` if most of the partition's replicas are damaged.
+    pub(crate) fn map_offline_error(&self, partition: TopicPartition, error: Refused) -> Refused {
+        match error.code {
+            Code::NotLeader | Code::NoQuorum => self.offline_error(partition, error.leader).unwrap_or(error),
+            _ => error,
+        }
+    }
+}
+
+impl Broker {
+    /// Handles a control request: metadata, topics, consumer groups, queue administration or cluster status. Dropping
+    /// the future cancels it. The caller's rights are checked, and an administrative request is logged.
+    pub async fn handle_request(self, request: Message) -> Result<Message, Refused> {
+        self.authorize(&request)?;
+        self.check_with_newest_rights(request.kind(), || self.check_request(&request)).await?;
+        if Permission::required_for(request.kind()) != Some(Permission::Manage) {
+            return self.dispatch(request).await;
+        }
+        self.audited(acl::describe_request(&request), self.dispatch(request)).await
+    }
+
+    /// Checks that the caller's listener accepts a request, and that it names no reserved topic; a rejection is logged.
+    /// ACLs are checked when the request is handled.
+    pub fn authorize(&self, request: &Message) -> Result<(), Refused> {
+        let checked = self.caller().check_permission(request.kind());
+        checked.and_then(|()| acl::check_reserved_names(request)).inspect_err(|error| {
+            self.audit.change(self.caller(), &acl::describe_request(request).join(", "), Err(error));
+        })
+    }
+
+    async fn dispatch(&self, request: Message) -> Result<Message, Refused> {
+        Ok(match request {
+            Message::Metadata(query) => {
+                self.wait_for_metadata_change(&query).await;
+                self.metadata(&query)?.into()
+            }
+            Message::InitProducer(_) => {
+                let producer =
+                    self.controller.allocate_producer_id(COMMAND_TIMEOUT).await.map_err(|e| e.to_api_error())?;
+                api::ProducerReady { producer, epoch: 0 }.into()
+            }
+            Message::InitTransactions(init) => self.init_transactions(init).boxed().await?.into(),
+            Message::EnlistPartitions(enlist) => self.enlist_native_partitions(enlist).boxed().await?.into(),
+            Message::CommitInTransaction(commit) => self.commit_native_offsets(commit).boxed().await?.into(),
+            Message::EndTransaction(end) => {
+                self.end_transaction(end, TransactionProtocol::EpochPerTransaction).boxed().await?.into()
+            }
+            Message::ListTransactions(list) => {
+                self.list_transactions(list, ListingScope::Cluster).boxed().await?.into()
+            }
+            Message::FindBlockingTransaction(find) => self.find_blocking_transaction(find).await?.into(),
+            Message::CreateTopic(create) => self.create_topic(create).await?.into(),
+            Message::AlterTopic(alter) => self.alter_topic(alter).await?.into(),
+            Message::DeleteTopic(delete) => {
+                self.execute_command(Command::DeleteTopic(DeleteTopic { name: delete.name, id: delete.id })).await?;
+                Done {}.into()
+            }
+            Message::DeleteRecords(delete) => self.delete_records(&delete).await?.into(),
+            Message::DeleteOffsets(delete) => self.delete_offsets(delete).await?.into(),
+            Message::RestoreQueue(restore) => self.restore_queue(restore).await?.into(),
+            Message::RestoreOffsets(restore) => self.restore_offsets(restore).await?.into(),
+            Message::ValidateTopic(validate) => self.validate_topic(validate)?.into(),
+            Message::FindGroup(find) => self.find_coordinator(&find).into(),
+            Message::Join(join) if let Some(error) = self.queue_name_conflict_error(&join.group, &join.topics) => {
+                return Err(error);
+            }
+            Message::Join(join) => self.groups.join(self.with_default_session_timeout(join)).await?.into(),
+            Message::Heartbeat(heartbeat) => self.heartbeat(heartbeat).await?.into(),
+            Message::Leave(leave) => self.groups.leave(leave).await?.into(),
+            Message::Start(start) => self.set_start_offsets(start).await?.into(),
+            Message::Commit(commit) => self.commit(commit).await?.into(),
+            Message::RegisterMember(register) => self.register_member(register).await?.into(),
+            Message::CommitUnfenced(commit) => self.commit_unfenced(commit).await?.into(),
+            Message::LockPartitions(lock) => self.lock_partitions(lock).await?.into(),
+            Message::UnlockPartitions(unlock) => self.unlock_partitions(unlock).await?.into(),
+            Message::ConfigureGroup(configure) => self.configure_group(configure).await?.into(),
+            Message::ReadGroup(read) => self.groups.read(read).await?.into(),
+            Message::ListGroups(_) => self.list_groups().await?.into(),
+            Message::DescribeGroup(describe) => self.describe_group(describe).await?.into(),
+            Message::ResetGroup(reset) => self.groups.reset(reset).await?.into(),
+            Message::DeleteGroup(delete) => self.delete_group(delete).await?.into(),
+            Message::PurgeQueue(purge) => self.purge_queue(purge).await?.into(),
+            Message::DescribeQueue(describe) => self.describe_queue(describe).await?.into(),
+            Message::ListClients(list) => self.list_clients(&list).into(),
+            Message::ReadClocks(_) => self.read_clocks().await.into(),
+            Message::ReadStatistics(_) => self.read_statistics().into(),
+            Message::ClusterStatus(_) => self.cluster_status().into(),
+            Message::DescribeHealth(describe) => self.describe_health(&describe).into(),
+            Message::SafeToStop(request) => self.safe_to_stop(request.node)?.into(),
+            Message::PlanChange(plan) => self.plan_change(plan).await?.into(),
+            Message::ApplyChange(apply) => self.apply_change(apply).await?.into(),
+            Message::ListMoves(list) => self.list_moves(list).await?.into(),
+            Message::AlterMoves(alter) => self.alter_moves(alter).await?.into(),
+            Message::TransferLeader(transfer) => self.transfer_leadership(&transfer).await?.into(),
+            Message::PlanRepair(_) => request_repair(&*self.peer_client, self.node(), None, 0).await?.into(),
+            Message::Repair(repair) => {
+                request_repair(&*self.peer_client, self.node(), Some(repair), 0).await?;
+                Done {}.into()
+            }
+            Message::AlterSecurity(alter) => self.alter_security(alter).await?.into(),
+            Message::DescribeSecurity(_) => self.describe_security().into(),
+            Message::ListUsers(_) => self.list_users().await.into(),
+            Message::ListAcls(list) => self.list_acls(&list).await.into(),
+            Message::ListQuotas(_) => self.list_quotas().await.into(),
+            Message::ExplainAccess(explain) => self.explain_access(&explain).await.into(),
+            other => return Err(unexpected_message_error(&other)),
+        })
+    }
+
+    async fn execute_command(&self, command: Command) -> Result<CommandOutput, Refused> {
+        self.controller.execute(command, COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())
+    }
+}
+
+/// Builds the error for a message that is not a request, or for a second `Hello`.
+pub(crate) fn unexpected_message_error(message: &Message) -> Refused {
+    let reason = match message {
+        Message::Hello(_) => "duplicate Hello: it is allowed only once, at the start of a connection".into(),
+        other => format!("{:?} is not a request: only brokers send this message", other.kind()),
+    };
+    Refused::new(Code::BadRequest, reason)
+}

@@ -1,0 +1,137 @@
+//! Lists running moves, cancels them, and changes their throttle.
+
+use super::changes::{change_refused, set_state};
+use crate::{
+    Broker,
+    controller::{
+        machine::{
+            AdminState, CancelReassignments, Command, GroupMove, GroupPurpose, Metadata, Placement, Reassign,
+            Reassignment,
+        },
+        planner::throttle_of,
+    },
+    health::describe_move,
+    peer::usage::{Scope, fetch_facts},
+};
+use highwater_protocol::{
+    api::{AlterMoves, ChangeAccepted, Code, ListMoves, MoveAction, MoveList, Refused, ReplicaMove},
+    construct,
+    types::NodeId,
+};
+use highwater_raft::GroupId;
+use std::collections::BTreeSet;
+
+/// A Raft group that is moving.
+pub(super) type Running<'a> = (GroupId, &'a Placement, &'a Reassignment);
+
+impl Broker {
+    pub(super) async fn list_moves(&self, request: ListMoves) -> Result<MoveList, Refused> {
+        let metadata = self.controller.metadata();
+        if request.version_min > 0 {
+            self.check_follows_controller()?;
+        }
+        if metadata.version < request.version_min {
+            return Err(Refused::new(Code::NotReady, "this node's metadata is behind; try again"));
+        }
+
+        let mut running: Vec<_> = running_moves(&metadata).collect();
+        running.retain(|(_, placement, _)| match placement.purpose {
+            GroupPurpose::Partition(partition) => self.may_list(partition.topic.into()),
+            GroupPurpose::Controller | GroupPurpose::Coordinator => self.may_list_partition_of(None),
+        });
+        if let Some(name) = &request.topic {
+            let unknown = || Refused::new(Code::UnknownTopic, format!("topic {name} does not exist; check the name"));
+            let id = metadata.topics.get(name).ok_or_else(unknown)?.id;
+            running
+                .retain(|(_, placement, _)| matches!(placement.purpose, GroupPurpose::Partition(it) if it.topic == id));
+        }
+
+        let health = self.health();
+        let mut list = construct!(MoveList { version: metadata.version, moves: Vec::new(), nodes: health.members() });
+        if running.is_empty() {
+            return Ok(list);
+        }
+
+        let facts = fetch_facts(&self.controller, &*self.peer_client, Scope::Moving).await;
+        for (group, placement, reassignment) in running {
+            let described = describe_move(&metadata, group, reassignment.original.clone(), reassignment.target.clone());
+            let leader = self.controller.leaders().get(group).and_then(|leader| leader.node).unwrap_or_default();
+            let throttle = throttle_of(&metadata, placement, leader, described.adding().next().unwrap_or_default());
+            let progress = facts.progress(group, placement);
+            list.moves.push(construct!(ReplicaMove {
+                bytes: progress.total,
+                bytes_copied: progress.copied,
+                throttle,
+                waiting_for: health.move_obstacle(group),
+                ..described
+            }));
+        }
+        Ok(list)
+    }
+
+    pub(super) async fn alter_moves(&self, request: AlterMoves) -> Result<ChangeAccepted, Refused> {
+        let metadata = self.current_metadata().await?;
+        let mut named = BTreeSet::new();
+        named.extend(request.groups.iter().flatten().copied().map(GroupId));
+        let is_all = request.groups.is_none();
+        let mut selected: Vec<_> =
+            running_moves(&metadata).filter(|(group, ..)| is_all || named.contains(group)).collect();
+
+        let command = match request.action {
+            MoveAction::Throttle(rate) => {
+                let same_target = |(group, _, reassignment): &Running| GroupMove {
+                    group: *group,
+                    from: reassignment.target.clone(),
+                    to: reassignment.target.clone(),
+                };
+                Command::Reassign(Reassign { moves: selected.iter().map(same_target).collect(), throttle: Some(rate) })
+            }
+            MoveAction::Cancel => {
+                // The controller moves itself and the coordinators, and would only start those moves again.
+                selected.retain(|(_, placement, reassignment)| {
+                    matches!(placement.purpose, GroupPurpose::Partition(_))
+                        && reassignment.original != reassignment.target
+                });
+                match is_all {
+                    true => self.cancel_removals(&metadata).await?,
+                    false => check_not_part_of_removal(&metadata, &selected)?,
+                }
+                Command::CancelReassignments(CancelReassignments { groups: selected.iter().map(|it| it.0).collect() })
+            }
+        };
+
+        match u32::try_from(selected.len()).unwrap_or(u32::MAX) {
+            0 => Ok(construct!(ChangeAccepted { version: self.controller.metadata().version, moves: 0 })),
+            moves => self.submit_change(command, moves).await,
+        }
+    }
+
+    async fn cancel_removals(&self, metadata: &Metadata) -> Result<(), Refused> {
+        for (node, _) in metadata.nodes.iter().filter(|(_, node)| node.state == AdminState::Removing) {
+            self.submit_change(set_state(*node, AdminState::Active, Reassign::default()), 0).await?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn running_moves(metadata: &Metadata) -> impl Iterator<Item = Running<'_>> {
+    metadata
+        .groups
+        .iter()
+        .filter_map(|(group, placement)| Some((*group, placement, placement.reassignment.as_deref()?)))
+}
+
+/// Refuses to cancel moves that would return a replica to a node that is being removed.
+fn check_not_part_of_removal(metadata: &Metadata, moves: &[Running<'_>]) -> Result<(), Refused> {
+    for (group, _, reassignment) in moves {
+        let is_removing = |node: &&NodeId| metadata.nodes.get(*node).is_some_and(|it| it.state == AdminState::Removing);
+        if let Some(node) = reassignment.original.iter().find(is_removing) {
+            let name = describe_move(metadata, *group, Vec::new(), Vec::new()).name();
+            return Err(change_refused(format!(
+                "{name} is leaving node {node}, which is being removed; cancel the removal with `highwater cluster \
+                 remove {node} --undo`"
+            )));
+        }
+    }
+    Ok(())
+}

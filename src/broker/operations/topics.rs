@@ -1,0 +1,332 @@
+//! Requests about topics: descriptions, long polls for metadata changes, creation and alteration.
+
+use super::COMMAND_TIMEOUT;
+use crate::{
+    Broker,
+    controller::{
+        CommandOutput,
+        machine::{AlterTopic, Command, CreateTopic, Metadata, SettingError, Settings, Topic},
+        planner,
+    },
+    replica::Leaders,
+};
+use highwater_protocol::{
+    advice::Advice as _,
+    api::{self, Code, Done, Refused},
+    clock,
+    types::{
+        NodeId, TopicId, TopicName, TopicPartition, kafka_config::find_config, security::Operation,
+        settings::stored_kafka_config,
+    },
+};
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+/// Longest time that a metadata request waits for a change.
+const LONG_POLL_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Delay between a metadata change and the response to a long poll, so that one response covers several changes. Each
+/// response is built separately, so the delay grows by `COALESCE_DELAY_PER_WAITER` for each other waiting client, up to
+/// `COALESCE_DELAY_MAX`.
+const COALESCE_DELAY: Duration = Duration::from_millis(3);
+const COALESCE_DELAY_PER_WAITER: Duration = Duration::from_micros(20);
+const COALESCE_DELAY_MAX: Duration = Duration::from_millis(100);
+
+impl Broker {
+    /// Returns a counter that rises with each change of the metadata or of a leader that this node learns of.
+    pub(super) fn metadata_change_count(&self) -> u64 {
+        *self.controller.leaders().subscribe().borrow() + *self.controller.watch_metadata_version().borrow()
+    }
+
+    /// Waits for a change of metadata or leaders that the client has not seen, up to the request's `wait_ms`.
+    pub(super) async fn wait_for_metadata_change(&self, request: &api::Metadata) {
+        // Respond at once if the client has no earlier response, or if this node has no metadata yet.
+        if request.wait_ms == 0
+            || request.last_change_count == 0
+            || *self.controller.watch_metadata_version().borrow() == 0
+        {
+            return;
+        }
+
+        let mut leaders = self.controller.leaders().subscribe();
+        let mut metadata = self.controller.watch_metadata_version();
+        let changed = async {
+            while self.metadata_change_count() == request.last_change_count {
+                tokio::select! {
+                    biased;
+                    result = leaders.changed() => if result.is_err() { return },
+                    result = metadata.changed() => if result.is_err() { return },
+                }
+            }
+        };
+
+        let max_wait = Duration::from_millis(request.wait_ms.into()).min(LONG_POLL_WAIT_MAX);
+        let waiter = WaiterGuard::new(&self.metadata_waiters);
+        if tokio::time::timeout(max_wait, changed).await.is_ok() {
+            // Changes come in bursts: a new term is followed by its leader, and a node's leaderships move together.
+            let other_waiters = waiter.0.load(Ordering::Relaxed).saturating_sub(1);
+            let delay = (COALESCE_DELAY + COALESCE_DELAY_PER_WAITER * other_waiters).min(COALESCE_DELAY_MAX);
+            let delay = Leaders::coalescing_delay_for(self.count_partitions(request.topics.as_deref()), delay);
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// Counts the partitions of the named topics, or of all.
+    fn count_partitions(&self, names: Option<&[TopicName]>) -> usize {
+        let metadata = self.controller.metadata();
+        let Some(names) = names else { return metadata.groups.len() };
+        let topics = names.iter().filter_map(|name| metadata.topics.get(name));
+        topics.map(|topic| topic.partitions.len()).sum::<usize>().min(metadata.groups.len())
+    }
+
+    pub(super) fn metadata(&self, request: &api::Metadata) -> Result<api::MetadataAnswer, Refused> {
+        // The counter is read before the metadata: a change in between is reported twice rather than never.
+        let change_count = self.metadata_change_count();
+        let metadata = self.controller.metadata();
+        if !metadata.nodes.contains_key(&self.node()) {
+            return Err(Refused::new(Code::NotReady, "this node has not joined its cluster yet: try again"));
+        }
+        // This may have changed during a long poll, and all topics would then appear to be deleted.
+        self.check_login()?;
+
+        let nodes = metadata.nodes.iter();
+        let nodes = nodes.map(|(node, info)| api::NodeAddress { node: *node, address: info.addresses.native.clone() });
+        for name in request.topics.iter().flatten() {
+            // The topic is left out like one that does not exist, but the audit log shows the attempt.
+            let _ = self.check(Operation::Describe, name.into());
+        }
+        let topics = self.describe_topics_in(&metadata, request.topics.as_deref());
+        Ok(api::MetadataAnswer { version: metadata.version, nodes: nodes.collect(), topics, change_count })
+    }
+
+    /// Describes the named topics, or all; topics that do not exist or that the caller may not see are left out.
+    pub fn describe_topics(&self, names: Option<&[TopicName]>) -> Vec<api::TopicMetadata> {
+        self.describe_topics_in(&self.controller.metadata(), names)
+    }
+
+    fn describe_topics_in(&self, metadata: &Metadata, names: Option<&[TopicName]>) -> Vec<api::TopicMetadata> {
+        let alive = self.alive_nodes();
+        let topic = |(name, topic)| self.topic_metadata(metadata, &alive, name, topic);
+        match names {
+            None => metadata
+                .topics
+                .iter()
+                .filter(|(name, _)| self.may(Operation::Describe, (*name).into()))
+                .map(topic)
+                .collect(),
+            Some(names) => {
+                let names: BTreeSet<_> = names.iter().filter(|name| self.may_look_up((*name).into())).collect();
+                let found = names.into_iter().filter_map(|name| metadata.topics.get_key_value(name));
+                found.map(topic).inspect(|topic| self.prioritize_elections(topic)).collect()
+            }
+        }
+    }
+
+    /// Lets the leaderless partitions of a topic that a client asks for elect before those that nobody uses.
+    fn prioritize_elections(&self, topic: &api::TopicMetadata) {
+        for (partition, _) in (0..).zip(&topic.partitions).filter(|(_, partition)| partition.leader.is_none()) {
+            if let Some(handle) = self.partitions.find(TopicPartition { topic: topic.id, partition }) {
+                handle.prioritize_election();
+            }
+        }
+    }
+
+    pub(super) fn topic_metadata(
+        &self,
+        metadata: &Metadata,
+        alive: &BTreeSet<NodeId>,
+        name: &TopicName,
+        topic: &Topic,
+    ) -> api::TopicMetadata {
+        let partition = |group| {
+            // Clients are not sent to a leader that this node cannot reach.
+            let leader = self
+                .controller
+                .leaders()
+                .get(group)
+                .filter(|known| known.node.is_some_and(|node| alive.contains(&node)));
+            let placement = metadata.groups.get(&group);
+            api::PartitionMetadata {
+                leader: leader.and_then(|leader| leader.node),
+                leader_epoch: leader.map_or(0, |leader| leader.epoch),
+                replicas: placement.map(|placement| placement.nodes()).unwrap_or_default(),
+                offline: placement.is_some_and(|placement| placement.is_offline()),
+                damaged: placement.map(|placement| placement.faulty_nodes()).unwrap_or_default(),
+            }
+        };
+
+        api::TopicMetadata {
+            name: name.clone(),
+            id: topic.id,
+            replication_factor: topic.replication_factor,
+            settings: topic.settings.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+            partitions: topic.partitions.iter().copied().map(partition).collect(),
+        }
+    }
+
+    /// Returns the nodes that new partitions with this replication factor should avoid.
+    fn nodes_to_avoid(&self, replication_factor: u32) -> BTreeSet<NodeId> {
+        let facts = planner::Facts::from_reports(&self.controller, &self.peer_client.live_peers());
+        planner::nodes_to_avoid(&self.controller.metadata(), &facts, replication_factor)
+    }
+
+    /// Fills in the defaults of a request, and checks the rules that the controller does not know.
+    fn creation_command(&self, create: api::CreateTopic) -> Result<Command, Refused> {
+        let api::CreateTopic { name, id, mut partitions, mut replication_factor, settings } = create;
+        if partitions == 0 {
+            partitions = self.config.topics.partitions;
+        }
+        if replication_factor == 0 {
+            let nodes = u32::try_from(self.controller.metadata().nodes.len()).unwrap_or(u32::MAX);
+            replication_factor = self.config.topics.replication_factor.min(nodes);
+        }
+
+        settings.iter().try_for_each(|(name, value)| check_kafka_setting(name, value, || Ok(replication_factor)))?;
+        let changes: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), Some(value.as_str()))).collect();
+        check_compaction_lags(&Settings::default(), &changes)?;
+
+        let id = id.unwrap_or_else(|| TopicId::from_random(self.env.random_bytes()));
+        let avoid = self.nodes_to_avoid(replication_factor);
+        Ok(Command::CreateTopic(CreateTopic { name, id, partitions, replication_factor, settings, avoid }))
+    }
+
+    /// Checks the rules for a request that the controller does not know.
+    fn alteration_command(&self, alter: api::AlterTopic) -> Result<Command, Refused> {
+        let api::AlterTopic { name, settings, partitions } = alter;
+        let replication_factor = || match self.controller.metadata().topics.get(&name) {
+            Some(topic) => Ok(topic.replication_factor),
+            None => Err(Refused::new(Code::UnknownTopic, format!("topic {name} does not exist; check the name"))),
+        };
+        for (name, value) in &settings {
+            value.iter().try_for_each(|value| check_kafka_setting(name, value, replication_factor))?;
+        }
+        if let Some(topic) = self.controller.metadata().topics.get(&name) {
+            let changes: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect();
+            check_compaction_lags(&topic.settings, &changes)?;
+        }
+
+        let avoid = self.nodes_to_avoid(replication_factor().unwrap_or(0));
+        Ok(Command::AlterTopic(AlterTopic { name, settings, partitions, avoid }))
+    }
+
+    /// Returns what the creation of a topic would, without creating it. The result has no topic id.
+    pub fn validate_topic_creation(&self, create: api::CreateTopic) -> Result<api::TopicCreated, Refused> {
+        self.authorize(&create.clone().into())?;
+        self.check_topic_creation(&create)?;
+        let name = create.name.clone();
+        let output = self.controller.dry_run(&name, &self.creation_command(create)?);
+        Ok(api::TopicCreated { id: TopicId::default(), ..to_topic_created(output.map_err(|it| it.to_api_error())?)? })
+    }
+
+    /// Checks that a topic can be altered in this way, without altering it.
+    pub fn validate_topic_change(&self, alter: api::AlterTopic) -> Result<(), Refused> {
+        self.authorize(&alter.clone().into())?;
+        self.check_topic_change(&alter)?;
+        let name = alter.name.clone();
+        let output = self.controller.dry_run(&name, &self.alteration_command(alter)?);
+        output.map(drop).map_err(|error| error.to_api_error())
+    }
+
+    pub(super) async fn create_topic(&self, create: api::CreateTopic) -> Result<api::TopicCreated, Refused> {
+        let started = clock::now();
+        let name = create.name.clone();
+        let created = to_topic_created(self.execute_command(self.creation_command(create)?).await?)?;
+        if created.replication_factor == 2 {
+            tracing::warn!(topic = %name, "topic has 2 replicas: writes need both, so no node may fail");
+        }
+
+        if !self.controller.wait_for_leaders(created.id, COMMAND_TIMEOUT.saturating_sub(started.elapsed())).await {
+            // The topic exists, and a retry would be rejected for that reason: clients find the leaders by themselves.
+            tracing::warn!(topic = %name, "topic created, but some partitions have no leader yet");
+        }
+        Ok(created)
+    }
+
+    /// Deletes records: moves the log start of a partition up to the given offset.
+    pub(super) async fn delete_records(&self, delete: &api::DeleteRecords) -> Result<Done, Refused> {
+        let partition = TopicPartition { topic: delete.topic, partition: delete.partition };
+        let high_watermark = self.leader_watermarks(partition)?.high_watermark;
+        let policy = self.cleanup_policy(delete.topic);
+        if policy.compacts && !policy.deletes {
+            let message = "records of a topic with cleanup.policy=compact cannot be deleted by offset; \
+                           send tombstones, or set the policy to compact,delete";
+            return Err(Refused::with_error_code(api::ErrorCode::POLICY_VIOLATION, message));
+        }
+        if delete.offset > high_watermark {
+            let message = format!("offset {} is beyond the partition's high watermark", delete.offset);
+            return Err(Refused::new(Code::OffsetOutOfRange, message));
+        }
+
+        let handle = self.find_partition(Operation::Delete, partition)?;
+        match tokio::time::timeout(COMMAND_TIMEOUT, handle.trim(delete.offset)).await {
+            Ok(trimmed) => trimmed.map(|()| Done {}).map_err(|unavailable| unavailable.to_error_response()),
+            Err(_) => Err(Refused::new(Code::TimedOut, "timed out waiting for the records to be deleted: try again")),
+        }
+    }
+
+    pub(super) async fn alter_topic(&self, alter: api::AlterTopic) -> Result<Done, Refused> {
+        let started = clock::now();
+        let name = alter.name.clone();
+        let partitions = alter.partitions;
+        self.execute_command(self.alteration_command(alter)?).await?;
+
+        let metadata = self.controller.metadata();
+        if partitions > 0
+            && let Some(topic) = metadata.topics.get(&name)
+            && !self.controller.wait_for_leaders(topic.id, COMMAND_TIMEOUT.saturating_sub(started.elapsed())).await
+        {
+            tracing::warn!(topic = %name, "partitions added, but some have no leader yet");
+        }
+        Ok(Done {})
+    }
+}
+
+/// Guard that counts a client as waiting for a metadata change, until the guard is dropped.
+struct WaiterGuard(Arc<AtomicU32>);
+
+impl WaiterGuard {
+    fn new(waiters: &Arc<AtomicU32>) -> Self {
+        waiters.fetch_add(1, Ordering::Relaxed);
+        Self(waiters.clone())
+    }
+}
+
+impl Drop for WaiterGuard {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Checks a setting if it stores a Kafka config. The receiving node does this, since a controller leader of an older
+/// release would accept any value.
+fn check_kafka_setting(
+    name: &str,
+    value: &str,
+    replication_factor: impl Fn() -> Result<u32, Refused>,
+) -> Result<(), Refused> {
+    let Some(name) = stored_kafka_config(name) else { return Ok(()) };
+    // A name that Kafka does not know promises nothing.
+    let Ok(config) = find_config(name) else { return Ok(()) };
+    config.check_stored_value(value, replication_factor()?).map_err(|message| Refused::new(Code::BadSetting, message))
+}
+
+/// Checks the compaction lags. The controller does so only from the feature level of compaction, but Kafka clients can
+/// store them earlier.
+fn check_compaction_lags(current: &Settings, changes: &[(&str, Option<&str>)]) -> Result<(), Refused> {
+    let to_api_error = |error: SettingError| Refused::new(Code::BadSetting, format!("{error}; {}", error.advice()));
+    current.check_compaction_lags(changes).map_err(to_api_error)
+}
+
+fn to_topic_created(output: CommandOutput) -> Result<api::TopicCreated, Refused> {
+    match output {
+        CommandOutput::TopicCreated { id, partitions, replication_factor } => {
+            Ok(api::TopicCreated { id, partitions, replication_factor })
+        }
+        _ => Err(Refused::new(Code::Internal, "unexpected controller response to a creation: report this as a bug")),
+    }
+}

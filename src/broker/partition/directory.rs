@@ -1,0 +1,81 @@
+//! The partitions hosted on this node.
+
+use super::Handle;
+use crate::queue::records::RecordTableCache;
+use arc_swap::ArcSwap;
+use highwater_protocol::types::TopicPartition;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc};
+
+/// Number of parts of the index for requests. Opening or closing a replica copies one part.
+const SHARD_COUNT: usize = 256;
+
+type HandleMap = BTreeMap<TopicPartition, Handle>;
+
+/// The map of hosted partitions. Requests read it without a lock; it is written only when the node opens or closes a
+/// replica. Clones share the map.
+#[derive(Clone, Default)]
+pub struct Partitions {
+    replicas: Arc<Replicas>,
+    record_tables: RecordTableCache,
+}
+
+struct Replicas {
+    /// Copied by a change only while the result of `all` is in use. Its lock also orders the changes of `shards`.
+    ordered: Mutex<Arc<HandleMap>>,
+    shards: Vec<ArcSwap<HandleMap>>,
+}
+
+impl Default for Replicas {
+    fn default() -> Self {
+        Self { ordered: Mutex::default(), shards: (0..SHARD_COUNT).map(|_| ArcSwap::default()).collect() }
+    }
+}
+
+impl Replicas {
+    fn shard(&self, partition: TopicPartition) -> &ArcSwap<HandleMap> {
+        let topic: usize = partition.topic.0.iter().copied().map(usize::from).sum();
+        &self.shards[topic.wrapping_add(partition.partition as usize) % SHARD_COUNT]
+    }
+
+    fn change(&self, partition: TopicPartition, change: impl Fn(&mut HandleMap)) {
+        let mut ordered = self.ordered.lock();
+        change(Arc::make_mut(&mut ordered));
+        let mut shard = HandleMap::clone(&self.shard(partition).load());
+        change(&mut shard);
+        self.shard(partition).store(Arc::new(shard));
+    }
+}
+
+impl Partitions {
+    /// Creates an empty map whose work queues share a cache of `cache_bytes`.
+    pub fn with_queue_cache(cache_bytes: usize) -> Self {
+        Self { replicas: Arc::default(), record_tables: RecordTableCache::with_capacity(cache_bytes) }
+    }
+
+    /// Returns the local replica of a partition, if there is one.
+    pub fn find(&self, partition: TopicPartition) -> Option<Handle> {
+        self.replicas.shard(partition).load().get(&partition).cloned()
+    }
+
+    /// Returns all hosted partitions, in order.
+    pub fn all(&self) -> Arc<BTreeMap<TopicPartition, Handle>> {
+        self.replicas.ordered.lock().clone()
+    }
+
+    /// Returns the node's cache of decoded batches, from which the work queues of all partitions deliver single
+    /// records.
+    pub fn record_tables(&self) -> &RecordTableCache {
+        &self.record_tables
+    }
+
+    /// Adds the handle of a replica, replacing an earlier one of its partition.
+    pub fn insert(&self, handle: Handle) {
+        self.replicas.change(handle.partition(), |map| drop(map.insert(handle.partition(), handle.clone())));
+    }
+
+    /// Removes the handle of a partition's replica.
+    pub fn remove(&self, partition: TopicPartition) {
+        self.replicas.change(partition, |map| drop(map.remove(&partition)));
+    }
+}

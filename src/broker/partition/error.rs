@@ -1,0 +1,257 @@
+//! Errors of partition operations, and their conversion to the error responses of the native protocol.
+
+use super::machine::CommandRejection;
+use crate::runtime::LostResponse;
+use highwater_protocol::{
+    advice::{Advice, Reaction},
+    api::{Code, ErrorCode, Refused},
+    types::NodeId,
+};
+
+fn describe_leader(leader: &Option<NodeId>) -> String {
+    leader.map_or_else(|| "unknown".into(), |node| format!("node {node}"))
+}
+
+/// Why batches were not appended.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProduceError {
+    /// Another replica leads.
+    #[error("this node is not the partition leader (leader: {})", describe_leader(leader))]
+    NotLeader {
+        /// The current leader, if known.
+        leader: Option<NodeId>,
+        /// The leader's epoch.
+        epoch: u64,
+    },
+    /// The state machine rejected a batch.
+    #[error(transparent)]
+    Rejected(#[from] CommandRejection),
+    /// No quorum responds; the batches were certainly not appended.
+    #[error("no quorum of replicas is reachable")]
+    NoQuorum,
+    /// The leader, or a replica that a majority needs, has too little free space.
+    #[error("free space is below the minimum on the leader, or on a node that a majority needs")]
+    DiskFull,
+    /// The leader lost its role with the batches in flight: they may or may not be appended.
+    #[error("the leader changed while the batches were in flight (new leader: {})", describe_leader(leader))]
+    OutcomeUnknown {
+        /// The current leader, if known.
+        leader: Option<NodeId>,
+        /// The leader's epoch.
+        epoch: u64,
+    },
+    /// The replica has failed, was removed, or the node shuts down.
+    #[error("the replica is no longer running on this node")]
+    Gone,
+}
+
+impl LostResponse for Result<super::Produced, ProduceError> {
+    fn lost() -> Self {
+        Err(ProduceError::OutcomeUnknown { leader: None, epoch: 0 })
+    }
+}
+
+impl ProduceError {
+    /// Adjusts a batch's error if an earlier batch of the same request was appended: `NotLeader`, `NoQuorum` and
+    /// `Gone`, which would imply that nothing was appended, become `OutcomeUnknown`.
+    pub(super) fn after_partial_append(self) -> Self {
+        match self {
+            Self::NotLeader { leader, epoch } => Self::OutcomeUnknown { leader, epoch },
+            Self::NoQuorum | Self::Gone => Self::OutcomeUnknown { leader: None, epoch: 0 },
+            other => other,
+        }
+    }
+
+    /// Converts the error to an error response of the native protocol.
+    pub fn to_error_response(&self) -> Refused {
+        let (code, leader, leader_epoch) = match self {
+            Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
+            Self::OutcomeUnknown { leader, epoch } => (Code::OutcomeUnknown, *leader, *epoch),
+            Self::Rejected(rejection) => return Refused::with_error_code(error_code(rejection), self.to_string()),
+            Self::NoQuorum => (Code::NoQuorum, None, 0),
+            Self::DiskFull => (Code::DiskFull, None, 0),
+            Self::Gone => (Code::NotLeader, None, 0),
+        };
+        Refused { leader, leader_epoch, ..Refused::new(code, self.to_string()) }
+    }
+}
+
+fn error_code(rejection: &CommandRejection) -> ErrorCode {
+    match rejection {
+        CommandRejection::OutOfOrder { .. } => ErrorCode::OUT_OF_ORDER_SEQUENCE,
+        CommandRejection::Fenced { .. } => ErrorCode::PRODUCER_FENCED,
+        CommandRejection::UnknownProducer { .. } => ErrorCode::UNKNOWN_PRODUCER,
+        CommandRejection::NotEnlisted { .. } => ErrorCode::NOT_ENLISTED,
+        CommandRejection::TransactionOpen { .. } => ErrorCode::INVALID_TRANSACTION_STATE,
+        CommandRejection::BadBatch(_) => ErrorCode::BAD_BATCH,
+        CommandRejection::OffsetOverflow { .. }
+        | CommandRejection::TrimBeyondEnd { .. }
+        | CommandRejection::UnknownQueue { .. }
+        | CommandRejection::TooManyQueues { .. }
+        | CommandRejection::Malformed { .. }
+        | CommandRejection::UnknownCommand { .. } => ErrorCode::INTERNAL,
+    }
+}
+
+impl Advice for ProduceError {
+    fn reaction(&self) -> Reaction {
+        match self {
+            Self::NotLeader { .. } | Self::OutcomeUnknown { .. } | Self::Gone => Reaction::Refresh,
+            Self::DiskFull => Reaction::Retry { after_ms: 1_000 },
+            Self::NoQuorum => Reaction::Retry { after_ms: 200 },
+            Self::Rejected(rejection) => rejection.reaction(),
+        }
+    }
+
+    fn advice(&self) -> String {
+        match self {
+            Self::NotLeader { .. } | Self::Gone => "refresh metadata and produce to the current leader".into(),
+            Self::OutcomeUnknown { .. } => {
+                "resend the batches with the same sequence numbers to the new leader; it discards duplicates".into()
+            }
+            Self::NoQuorum => "retry; if the error persists, start the nodes that are down".into(),
+            Self::Rejected(rejection) => rejection.advice(),
+            Self::DiskFull => "free up disk space on the full nodes, or shorten the retention of their topics".into(),
+        }
+    }
+}
+
+/// The reason why a read failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FetchError {
+    /// The offset is below the log start.
+    #[error("offset {offset} is below the log start offset {log_start}")]
+    OutOfRange {
+        /// The requested offset.
+        offset: u64,
+        /// The first available offset.
+        log_start: u64,
+    },
+    /// The offset is above this replica's high watermark. The replica may lag, so a retry or another replica may have
+    /// the offset.
+    #[error("offset {offset} is above the high watermark {high_watermark} of this replica")]
+    AboveHighWatermark {
+        /// The requested offset.
+        offset: u64,
+        /// This replica's high watermark.
+        high_watermark: u64,
+    },
+    /// This replica does not serve readers: it has failed, was removed, or has not opened its log yet.
+    #[error("this node cannot currently serve the partition (leader: {})", describe_leader(leader))]
+    NotLeader {
+        /// The current leader, if known.
+        leader: Option<NodeId>,
+        /// The leader's epoch.
+        epoch: u64,
+    },
+    /// This replica, leader or follower, is not ready to serve the read yet.
+    #[error("the replica is not ready to serve reads yet (leader epoch {epoch})")]
+    NotReady {
+        /// The leader's epoch.
+        epoch: u64,
+    },
+    /// The bytes on disk fail verification.
+    #[error("the log is corrupt at offset {offset}: {reason}")]
+    Corrupt {
+        /// The offset that could not be read.
+        offset: u64,
+        /// A description of the check that failed.
+        reason: String,
+    },
+    /// Reading from the disk failed.
+    #[error("failed to read the log: {reason}")]
+    Io {
+        /// The operating system's error message.
+        reason: String,
+    },
+}
+
+impl FetchError {
+    /// Converts the error to an error response of the native protocol.
+    pub fn to_error_response(&self) -> Refused {
+        let (code, leader, leader_epoch) = match self {
+            Self::OutOfRange { .. } => (Code::OffsetOutOfRange, None, 0),
+            Self::AboveHighWatermark { .. } => (Code::NotReady, None, 0),
+            Self::NotReady { epoch } => (Code::NotReady, None, *epoch),
+            Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
+            Self::Corrupt { .. } | Self::Io { .. } => (Code::Internal, None, 0),
+        };
+        Refused { leader, leader_epoch, ..Refused::new(code, self.to_string()) }
+    }
+}
+
+impl Advice for FetchError {
+    fn reaction(&self) -> Reaction {
+        match self {
+            Self::OutOfRange { .. } => Reaction::Reject,
+            Self::AboveHighWatermark { .. } | Self::NotReady { .. } => Reaction::Retry { after_ms: 50 },
+            Self::NotLeader { .. } | Self::Corrupt { .. } | Self::Io { .. } => Reaction::Refresh,
+        }
+    }
+
+    fn advice(&self) -> String {
+        match self {
+            Self::OutOfRange { log_start, .. } => {
+                format!("resume at offset {log_start}, or increase retention so that consumers have time to read")
+            }
+            Self::AboveHighWatermark { .. } | Self::NotReady { .. } => "retry in a few milliseconds".into(),
+            Self::NotLeader { .. } => "refresh metadata and read from the current leader".into(),
+            Self::Corrupt { .. } => "read from another replica; this one will be repaired from its peers".into(),
+            Self::Io { .. } => "read from another replica and check this node's disk".into(),
+        }
+    }
+}
+
+/// The reason why a replica could not confirm its leadership.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unavailable {
+    /// Another replica leads.
+    #[error("this node is not the leader (leader: {})", describe_leader(leader))]
+    NotLeader {
+        /// The current leader, if known.
+        leader: Option<NodeId>,
+        /// The leader's epoch.
+        epoch: u64,
+    },
+    /// No quorum responded in time.
+    #[error("timed out waiting for a quorum of replicas")]
+    NoQuorum,
+    /// The replica has failed, was removed, or the node shuts down.
+    #[error("the replica is no longer running on this node")]
+    Gone,
+}
+
+/// A request that a replica drops without a response, as when its term ends, fails with `NotLeader`.
+impl<T> LostResponse for Result<T, Unavailable> {
+    fn lost() -> Self {
+        Err(Unavailable::NotLeader { leader: None, epoch: 0 })
+    }
+}
+
+impl Unavailable {
+    /// Converts the error to an error response of the native protocol.
+    pub fn to_error_response(&self) -> Refused {
+        let (code, leader, leader_epoch) = match self {
+            Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
+            Self::NoQuorum => (Code::NoQuorum, None, 0),
+            Self::Gone => (Code::NotLeader, None, 0),
+        };
+        Refused { leader, leader_epoch, ..Refused::new(code, self.to_string()) }
+    }
+}
+
+impl Advice for Unavailable {
+    fn reaction(&self) -> Reaction {
+        match self {
+            Self::NotLeader { .. } | Self::Gone => Reaction::Refresh,
+            Self::NoQuorum => Reaction::Retry { after_ms: 200 },
+        }
+    }
+
+    fn advice(&self) -> String {
+        match self {
+            Self::NotLeader { .. } | Self::Gone => "refresh metadata to find the current leader".into(),
+            Self::NoQuorum => "retry; if the error persists, start the nodes that are down".into(),
+        }
+    }
+}

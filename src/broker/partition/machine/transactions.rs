@@ -1,0 +1,196 @@
+//! A partition's side of transactions: which are open, the last stable offset, and markers. The commands need feature
+//! level 3.
+//!
+//! ```text
+//!  log_start            last_stable                 next_offset
+//!      ├── all decided ──────┼── may still be aborted ───┤
+//!                            └ first record of the oldest open transaction
+//! ```
+//! **Invariants**
+//! - A transactional batch is appended only between its transaction's [`begin_transaction`] and its marker, so the next
+//!   marker of its producer is its own.
+//! - A repeated marker takes no offset.
+
+use super::{CommandRejection, PartitionMachine, Reply};
+use crate::{
+    queue::machine::{QueueEffect, StageVerdicts},
+    transaction::machine::{AbortedIndex, Marker, MarkerEffect, OpenTransaction, Participant, Ticket},
+};
+use bytes::Bytes;
+use highwater_protocol::{
+    batch::{Batch, Compression, Header},
+    types::{AbortedTransaction, ProducerId, TransactionOutcome, encode},
+};
+use highwater_raft::machine::{Command, EntryContext};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Number that identifies the [`begin_transaction`] command in the log.
+pub const BEGIN_TRANSACTION: u8 = 20;
+/// Number that identifies the [`end_transaction`] command in the log.
+pub const END_TRANSACTION: u8 = 21;
+
+/// Returns the command that opens a transaction in the partition, unless its marker has arrived first.
+pub fn begin_transaction(ticket: &Ticket) -> Command {
+    Command { kind: BEGIN_TRANSACTION, body: encode(ticket) }
+}
+
+/// Returns the command that ends a transaction. Its body is the control batch that readers get, with the transaction's
+/// number in place of the base offset, which is set when a batch is served.
+pub fn end_transaction(marker: &Marker, timestamp_ms: u64) -> Command {
+    let timestamp = i64::try_from(timestamp_ms).unwrap_or(i64::MAX);
+    let batch = Batch::marker(marker.producer, marker.epoch, marker.outcome, timestamp);
+    let number = marker.number.to_be_bytes();
+    Command { kind: END_TRANSACTION, body: [&number[..], &batch.bytes()[number.len()..]].concat().into() }
+}
+
+fn parse_marker(batch: &Batch) -> Option<Marker> {
+    let header =
+        Some(batch.header()).filter(|it| it.records_count == 1 && it.compression() == Ok(Compression::None))?;
+    Some(Marker {
+        producer: ProducerId(header.producer_id),
+        epoch: u16::try_from(header.producer_epoch).ok()?,
+        number: header.base_offset.cast_unsigned(),
+        outcome: batch.marker_outcome()?,
+    })
+}
+
+/// The transactions of one partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Transactions {
+    #[serde(rename = "p", default)]
+    participant: Participant,
+    #[serde(rename = "a", default)]
+    aborted: AbortedIndex,
+    /// The first offsets of the open transactions; derived from `participant`.
+    #[serde(skip)]
+    first_offsets: BTreeSet<u64>,
+}
+
+impl Transactions {
+    pub(super) fn is_unused(&self) -> bool {
+        self.participant.is_unused()
+    }
+
+    /// Completes and checks the state from a checkpoint.
+    pub(super) fn validate(mut self, next_offset: u64) -> Result<Self, String> {
+        self.first_offsets.extend(self.participant.open().values().filter_map(|open| open.first_offset));
+        match self.first_offsets.last() {
+            Some(offset) if *offset >= next_offset => Err(format!("a transaction begins beyond the log, at {offset}")),
+            _ => Ok(self),
+        }
+    }
+
+    /// Records a batch that [`PartitionMachine::check_transaction_state`] has accepted.
+    pub(super) fn record_append(&mut self, batch: &Header, base_offset: u64) {
+        if batch.is_transactional()
+            && let Some(open) = self.participant.open_mut(ProducerId(batch.producer_id))
+            && open.first_offset.is_none()
+        {
+            open.first_offset = Some(base_offset);
+            self.first_offsets.insert(base_offset);
+        }
+    }
+
+    /// Forgets aborted transactions below an offset that retention or compaction has reached.
+    pub(super) fn trim(&mut self, offset: u64) {
+        self.aborted.trim(offset);
+    }
+}
+
+impl PartitionMachine {
+    /// Returns the last stable offset: every transaction with a record below it has ended.
+    pub fn last_stable(&self) -> u64 {
+        self.transactions.first_offsets.first().map_or(self.next_offset, |first| self.log_start.max(*first))
+    }
+
+    /// Returns the open transactions by producer.
+    pub fn open_transactions(&self) -> &BTreeMap<ProducerId, OpenTransaction> {
+        self.transactions.participant.open()
+    }
+
+    /// Returns the newest aborted transactions.
+    pub fn aborted_index(&self) -> &AbortedIndex {
+        &self.transactions.aborted
+    }
+
+    /// Checks that a transaction of this producer and epoch is open.
+    pub fn check_open_transaction(&self, producer: ProducerId, epoch: u16) -> Result<(), CommandRejection> {
+        let is_open = self.transactions.participant.is_open(producer, epoch);
+        if is_open { Ok(()) } else { Err(CommandRejection::NotEnlisted { producer }) }
+    }
+
+    /// Checks that a batch is transactional exactly if its producer has an open transaction, and that no marker has
+    /// fenced it.
+    pub(super) fn check_transaction_state(&self, batch: &Header) -> Result<(), CommandRejection> {
+        let Some(producer) = batch.producer() else { return Ok(()) };
+        if batch.is_transactional() {
+            return self.check_open_transaction(producer.id, producer.epoch);
+        }
+
+        let participant = &self.transactions.participant;
+        match participant.marker_epoch(producer.id) {
+            Some(current) if producer.epoch < current => {
+                Err(CommandRejection::Fenced { producer: producer.id, current, found: producer.epoch })
+            }
+            _ if participant.open().contains_key(&producer.id) => {
+                Err(CommandRejection::TransactionOpen { producer: producer.id })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn begin_transaction(&mut self, ticket: Ticket) -> Result<Reply, CommandRejection> {
+        let producer = ticket.producer.producer;
+        let is_open = self.transactions.participant.begin(ticket);
+        if is_open { Ok(Reply::Applied) } else { Err(CommandRejection::NotEnlisted { producer }) }
+    }
+
+    pub(super) fn stage_verdicts(
+        &mut self,
+        command: &StageVerdicts,
+        effects: &mut Vec<QueueEffect>,
+    ) -> Result<Reply, CommandRejection> {
+        self.check_open_transaction(command.producer, command.epoch)?;
+        self.queues.stage_verdicts(command, self.log_position(), effects)
+    }
+
+    pub(super) fn end_transaction(
+        &mut self,
+        at: EntryContext,
+        body: &Bytes,
+        effects: &mut Vec<QueueEffect>,
+    ) -> Result<Reply, CommandRejection> {
+        let batch = Batch::trusted(body.clone())?;
+        let malformed = || CommandRejection::Malformed { kind: END_TRANSACTION, reason: "not a marker".into() };
+        let marker = parse_marker(&batch).ok_or_else(malformed)?;
+        if i64::try_from(self.next_offset + 1).is_err() {
+            return Err(CommandRejection::OffsetOverflow { next_offset: self.next_offset, records: 1 });
+        }
+
+        // As in Kafka, a partition that was only added to the transaction gets a marker too. One in which it was opened
+        // without records gets none: a worker that settles jobs need not have the right to write.
+        let ended = match self.transactions.participant.end(&marker) {
+            MarkerEffect::Ended(open) => Some(open),
+            MarkerEffect::Preempted => None,
+            MarkerEffect::Ignored => return Ok(Reply::Applied),
+        };
+        let first_offset = ended.as_ref().and_then(|open| open.first_offset);
+        let only_settles = ended.is_some() && first_offset.is_none();
+        let marker_offset = if only_settles { None } else { Some(self.assign_offsets(at.term, 1)?) };
+
+        if let Some((first_offset, marker_offset)) = first_offset.zip(marker_offset) {
+            self.transactions.first_offsets.remove(&first_offset);
+            if marker.outcome == TransactionOutcome::Abort {
+                let producer = marker.producer;
+                self.transactions.aborted.push(AbortedTransaction { producer, first_offset, marker_offset });
+            }
+        }
+
+        self.queues.end_transaction(marker.producer, marker.outcome, marker_offset, self.log_position(), effects);
+
+        let max_timestamp = batch.header().max_timestamp;
+        let produced = |base_offset| Reply::Produced { base_offset, records: 1, max_timestamp, duplicate: false };
+        Ok(marker_offset.map_or(Reply::Applied, produced))
+    }
+}

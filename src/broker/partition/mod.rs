@@ -1,0 +1,33 @@
+//! A partition: a replicated log of record batches, its watermarks, and the readers that wait for them.
+//!
+//! Entry points: [`Handle`] for client sessions; `machine` for the replicated state machine.
+//!
+//! **Invariant:** nothing above the high watermark is served.
+
+mod actor;
+mod committed;
+mod directory;
+mod error;
+pub(crate) mod handle;
+mod injected_bugs;
+pub mod machine;
+pub(crate) mod observe;
+mod restore;
+pub(crate) mod serve;
+mod tail;
+mod transactions;
+mod waiters;
+mod watermarks;
+
+pub(crate) use actor::{PartitionLogic, PendingRequest};
+pub(crate) use committed::with_gaps;
+pub use directory::Partitions;
+pub use error::{FetchError, ProduceError, Unavailable};
+pub use handle::{Handle, ParkRequest, PartitionContext, Produce, Produced, ReadResult, ResolvedOffset, ServedBatch};
+pub(crate) use restore::RestoreStep;
+pub use tail::{TailBudget, TailCache};
+pub use waiters::{Waiter, Waiters, WakeAt, WakeReason, WakeTarget, Wakeup};
+pub use watermarks::{Role, Watermarks};
+
+#[cfg(any(test, feature = "testing"))]
+pub use serve::fuzz as fuzz_notes;

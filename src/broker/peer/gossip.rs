@@ -1,0 +1,304 @@
+//! Gossip of leaderships, replica health, lag, free space and shutdowns. When its own state changes, a node sends that
+//! state to all others, and each responds with its own.
+
+use crate::{
+    controller::{
+        Controller, ListenerAddress, ReplicaProblem,
+        machine::{GroupPurpose, Placement},
+    },
+    replica::Leader,
+    runtime::{Env, PeerClient, Service},
+};
+use bytes::Bytes;
+use highwater_protocol::{
+    api::OutOfSyncReplica,
+    limits,
+    types::{NodeId, VERSION, decode, encode},
+};
+use highwater_raft::{GroupId, group::TERMS_PER_ERA};
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+/// The shortest delay during which changes of this node's state are batched into one message.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// The interval at which this node's state is sent again even if unchanged, to make up for lost messages.
+const RESEND_INTERVAL: Duration = Duration::from_secs(5);
+/// The timeout of one exchange.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What two nodes tell each other about themselves in one exchange.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GossipMessage {
+    /// The Raft groups that the sender leads, as pairs of group id and leader epoch.
+    #[serde(rename = "g", default)]
+    pub led_groups: Vec<(u64, u64)>,
+    /// The Raft groups whose replica at the sender has a fault, as pairs of group id and `ReplicaProblem` number.
+    #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
+    pub replica_health: Vec<(u64, u8)>,
+    /// Whether the sender is shutting down, and must not be handed leaderships.
+    #[serde(rename = "e", default, skip_serializing_if = "std::ops::Not::not")]
+    pub shutting_down: bool,
+    /// Whether the sender rejects new records because it has too little free disk space.
+    #[serde(rename = "f", default, skip_serializing_if = "std::ops::Not::not")]
+    pub disk_full: bool,
+    /// The number of replicas that the sender has memory for; 0 if not reported.
+    #[serde(rename = "m", default, skip_serializing_if = "highwater_protocol::types::is_zero")]
+    pub replica_capacity: u32,
+    /// The feature level of the sender's release: a number that says which commands and settings the release knows.
+    #[serde(rename = "l", default, skip_serializing_if = "highwater_protocol::types::is_zero")]
+    pub feature_level: u32,
+    /// The sender's addresses for Kafka clients.
+    #[serde(rename = "k", default, skip_serializing_if = "Vec::is_empty")]
+    pub kafka_addresses: Vec<String>,
+    /// Rack of the sender.
+    #[serde(rename = "r", default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
+    /// The names of the listeners that `kafka_addresses` belong to; older releases send none.
+    #[serde(rename = "n", default, skip_serializing_if = "Vec::is_empty")]
+    pub kafka_listener_names: Vec<String>,
+    /// The followers that are out of sync, for each of `led_groups` that has any.
+    #[serde(rename = "o", default, skip_serializing_if = "Vec::is_empty")]
+    pub lagging_followers: Vec<(u64, Vec<OutOfSyncReplica>)>,
+    /// Whether the sender has yet to join the cluster or to open its replicas.
+    #[serde(rename = "s", default, skip_serializing_if = "std::ops::Not::not")]
+    pub starting: bool,
+    /// The bytes that the sender can store before it is full, rounded down; older releases send none.
+    #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
+    pub free_bytes: Option<u64>,
+    /// The sender's RocketMQ listeners; older releases send none.
+    #[serde(rename = "t", default, skip_serializing_if = "Vec::is_empty")]
+    pub listeners: Vec<ListenerAddress>,
+    /// The version of the sender's release; releases before 0.1.3 send none.
+    #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+}
+
+fn encode_local_state(controller: &Controller) -> Bytes {
+    let led_groups: Vec<_> =
+        controller.leaders().led_by(controller.node()).into_iter().map(|(group, epoch)| (group.0, epoch)).collect();
+    let replica_health = controller
+        .replica_health()
+        .problems_of(controller.node())
+        .into_iter()
+        .map(|(group, problem)| (group.0, problem as u8))
+        .collect();
+
+    let shutting_down = controller.replica_health().is_shutting_down(controller.node());
+    let disk_full = controller.replica_health().is_disk_full(controller.node());
+    let replica_capacity = controller.replica_health().replica_capacity_of(controller.node()).unwrap_or(0);
+    let kafka_addresses = controller.replica_health().kafka_addresses_of(controller.node());
+    let feature_level = limits::FEATURE_LEVEL;
+    let rack = controller.replica_health().rack_of(controller.node());
+    let kafka_listener_names = controller.replica_health().kafka_listener_names_of(controller.node());
+    let starting = !controller.replica_health().has_started(controller.node());
+    let lagging_followers = led_groups
+        .iter()
+        .map(|(group, _)| (*group, controller.replica_health().lagging_followers(GroupId(*group))))
+        .filter(|(_, followers)| !followers.is_empty())
+        .collect();
+
+    encode(&GossipMessage {
+        led_groups,
+        replica_health,
+        shutting_down,
+        disk_full,
+        replica_capacity,
+        feature_level,
+        kafka_addresses,
+        rack,
+        kafka_listener_names,
+        lagging_followers,
+        starting,
+        free_bytes: controller.replica_health().free_bytes_of(controller.node()).map(round_down),
+        listeners: controller.replica_health().listeners_of(controller.node()),
+        version: Some(VERSION.to_owned()),
+    })
+}
+
+/// Keeps the seven highest bits of a size, so that not every write changes this node's state.
+fn round_down(bytes: u64) -> u64 {
+    let dropped_bits = bytes.checked_ilog2().unwrap_or(0).saturating_sub(6);
+    bytes >> dropped_bits << dropped_bits
+}
+
+fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
+    let Ok(GossipMessage {
+        led_groups,
+        replica_health,
+        shutting_down,
+        disk_full,
+        replica_capacity,
+        feature_level,
+        kafka_addresses,
+        rack,
+        kafka_listener_names,
+        lagging_followers,
+        starting,
+        free_bytes,
+        listeners,
+        version,
+    }) = decode(message)
+    else {
+        return;
+    };
+
+    let decode_problem = |(group, problem): (u64, u8)| Some((GroupId(group), ReplicaProblem::from_u8(problem)?));
+    controller.replica_health().set_problems(from, replica_health.into_iter().filter_map(decode_problem).collect());
+    controller.replica_health().set_shutting_down(from, shutting_down);
+    controller.replica_health().set_disk_full(from, disk_full);
+    controller.replica_health().set_free_bytes(from, free_bytes);
+    controller.replica_health().set_replica_capacity(from, replica_capacity);
+    controller.replica_health().set_feature_level(from, feature_level);
+    controller.replica_health().set_version(from, version);
+    controller.replica_health().set_kafka_addresses(from, kafka_addresses);
+    controller.replica_health().set_rack(from, rack);
+    controller.replica_health().set_kafka_listener_names(from, kafka_listener_names);
+    controller.replica_health().set_listeners(from, listeners);
+    controller.replica_health().set_started(from, !starting);
+
+    let metadata = controller.metadata();
+    let mut lagging = BTreeMap::new();
+    lagging.extend(lagging_followers);
+    for (group, epoch) in led_groups {
+        if can_lead(from, epoch, metadata.groups.get(&GroupId(group))) {
+            controller.leaders().record(GroupId(group), Some(from), epoch);
+        }
+        // A leader that has been replaced does not know how far the followers are.
+        if controller.leaders().get(GroupId(group)) == Some(Leader { node: Some(from), epoch }) {
+            let followers = lagging.remove(&group).unwrap_or_default();
+            controller.replica_health().set_lagging_followers(GroupId(group), followers);
+        }
+    }
+}
+
+/// Checks a claim to lead a Raft group. A wrong claim would be trusted until this node restarts, and send clients to
+/// the wrong leader.
+fn can_lead(node: NodeId, epoch: u64, placement: Option<&Placement>) -> bool {
+    // A node gets no newer metadata until it has rejoined a repaired controller, whose leader it may not know yet.
+    let is_repaired_controller = |it: &Placement| it.purpose == GroupPurpose::Controller && epoch >= TERMS_PER_ERA;
+    epoch <= limits::TERM_MAX && placement.is_none_or(|it| it.hosted_by(node).is_some() || is_repaired_controller(it))
+}
+
+/// Serves [`Service::Gossip`]: records the Raft groups that `from` leads, and returns those that this node leads.
+pub fn exchange(controller: &Controller, from: NodeId, message: &Bytes) -> Bytes {
+    apply_message(controller, from, message);
+    encode_local_state(controller)
+}
+
+/// Gossips with all other nodes, until this node stops.
+pub async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, env: Env) {
+    let mut changed = controller.leaders().subscribe();
+    let mut last_sent = Bytes::new();
+    let mut last_recipients = Vec::new();
+
+    loop {
+        let others = peer_client.live_peers();
+        let local_state = encode_local_state(&controller);
+        if local_state != last_sent || others != last_recipients {
+            for to in &others {
+                let controller = controller.clone();
+                let peer_client = peer_client.clone();
+                let local_state = local_state.clone();
+                let to = *to;
+                env.spawn(async move {
+                    if let Ok(response) =
+                        peer_client.send_request(to, Service::Gossip, local_state, EXCHANGE_TIMEOUT).await
+                    {
+                        apply_message(&controller, to, &response);
+                    }
+                });
+            }
+            last_sent = local_state;
+            last_recipients = others;
+        }
+
+        tokio::time::sleep(controller.leaders().coalescing_delay(BATCH_DELAY)).await;
+        tokio::select! {
+            biased;
+            result = changed.changed() => if result.is_err() { return },
+            () = tokio::time::sleep(RESEND_INTERVAL) => last_sent = Bytes::new(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct UnreachablePeers;
+
+    impl PeerClient for UnreachablePeers {
+        fn send_request(
+            &self,
+            to: NodeId,
+            _: Service,
+            _: Bytes,
+            _: Duration,
+        ) -> futures_util::future::BoxFuture<'static, Result<Bytes, crate::runtime::PeerClientError>> {
+            Box::pin(std::future::ready(Err(crate::runtime::PeerClientError::Unreachable { node: to })))
+        }
+        fn live_peers(&self) -> Vec<NodeId> {
+            Vec::new()
+        }
+    }
+
+    #[test]
+    fn gossip_claiming_leadership_with_out_of_range_epoch_is_ignored() {
+        let controller = Controller::new(NodeId(1), crate::replica::Leaders::default(), Arc::new(UnreachablePeers));
+        let claim_leadership = |node, epoch| {
+            let message =
+                GossipMessage { led_groups: vec![(1_024, epoch)], replica_capacity: 300, ..GossipMessage::default() };
+            apply_message(&controller, NodeId(node), &rmp_serde::to_vec_named(&message).unwrap().into());
+            controller.leaders().get(GroupId(1_024)).and_then(|leader| leader.node)
+        };
+        assert_eq!(claim_leadership(2, u64::MAX), None);
+        assert_eq!(claim_leadership(3, 7), Some(NodeId(3)));
+        assert_eq!(controller.replica_health().replica_capacity_of(NodeId(3)), Some(300));
+    }
+
+    #[test]
+    fn gossip_carries_the_version_and_that_of_an_older_release_clears_it() {
+        let controller = Controller::new(NodeId(1), crate::replica::Leaders::default(), Arc::new(UnreachablePeers));
+        let version_after = |message: Bytes| {
+            apply_message(&controller, NodeId(2), &message);
+            controller.replica_health().versions().remove(&NodeId(2))
+        };
+
+        assert_eq!(version_after(encode_local_state(&controller)), Some(Some(VERSION.to_owned())));
+        assert_eq!(version_after(encode(&GossipMessage::default())), Some(None));
+    }
+
+    #[test]
+    fn gossip_claiming_leadership_of_raft_group_is_ignored_if_sender_hosts_no_replica_of_it() {
+        let placement = Placement::new(GroupPurpose::Controller, &[]);
+        assert!(!can_lead(NodeId(2), 7, Some(&placement)));
+        assert!(can_lead(NodeId(2), 7, None), "the Raft group may be newer than this node's metadata");
+    }
+
+    #[tokio::test]
+    async fn controller_rejects_command_that_one_node_sends_on_behalf_of_another() {
+        use crate::controller::{ExecuteError, ExecuteResponse, machine};
+        let controller = Controller::new(NodeId(1), crate::replica::Leaders::default(), Arc::new(UnreachablePeers));
+        let allocate = machine::Command::AllocateProducerIds(machine::AllocateProducerIds { node: NodeId(3) }).encode();
+        let request = Bytes::from([&[allocate.kind], &allocate.body[..]].concat());
+        let send_from = async |from| {
+            decode::<Result<ExecuteResponse, ExecuteError>>(&controller.serve_forwarded(from, request.clone()).await)
+        };
+
+        let error = send_from(NodeId(2)).await.unwrap().unwrap_err();
+        assert_eq!(error.to_string(), "node 2 cannot act on behalf of node 3; send the command from node 3");
+        assert!(matches!(send_from(NodeId(3)).await.unwrap(), Err(ExecuteError::NotLeader { .. })));
+    }
+
+    #[test]
+    fn gossip_message_matches_golden_file() {
+        let replica_health = vec![(1_026, ReplicaProblem::Repairing as u8)];
+        let message =
+            GossipMessage { led_groups: vec![(1_024, 7), (1_025, 3)], replica_health, ..GossipMessage::default() };
+        highwater_raft::testing::golden("peers/gossip.hex", &rmp_serde::to_vec_named(&message).unwrap());
+
+        let problems = (0..=u8::MAX).filter_map(|n| Some((n, ReplicaProblem::from_u8(n)?)));
+        let expected = [(1, ReplicaProblem::Failed), (2, ReplicaProblem::Repairing), (3, ReplicaProblem::Damaged)];
+        assert_eq!(problems.collect::<Vec<_>>(), expected);
+    }
+}

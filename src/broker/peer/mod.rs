@@ -1,0 +1,160 @@
+//! Broker-to-broker requests, over the raft crate's authenticated connections between nodes.
+//!
+//! ```text
+//!  service u8 │ body (rmp-serde map)          a response has only the body
+//! ```
+//! [`Peers`] is this node's [`PeerClient`], and `PeerServer` serves other nodes. [`gossip`] spreads the leaders of Raft
+//! groups, and [`clocks`] compares wall clocks.
+
+pub mod clocks;
+pub mod gossip;
+pub mod leadership;
+pub mod recovery;
+pub mod usage;
+pub mod watermarks;
+
+use crate::{
+    controller::Controller,
+    partition::Partitions,
+    runtime::{Env, PeerClient, PeerClientError, Service},
+};
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
+use highwater_protocol::types::NodeId;
+use highwater_raft::{
+    Payload,
+    group::{RaftHost, RequestError, Server},
+    transport::{Lane, detector::State},
+};
+use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
+
+/// The client side of broker-to-broker requests. Clones share the same connections.
+#[derive(Clone)]
+pub struct Peers(RaftHost);
+
+impl Peers {
+    /// Creates a client that sends through `host`.
+    pub fn new(host: RaftHost) -> Self {
+        Self(host)
+    }
+}
+
+impl PeerClient for Peers {
+    fn send_request(
+        &self,
+        to: NodeId,
+        service: Service,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, PeerClientError>> {
+        let host = self.0.clone();
+        Box::pin(async move {
+            let mut header = BytesMut::with_capacity(1);
+            header.put_u8(service as u8);
+            let body = Payload::new([header.freeze(), request]);
+            let mut response = host.request(to.into(), body.clone(), timeout).await;
+            // A node whose data connection is down must still learn that it lags, and who leads.
+            if service == Service::Gossip && response.is_err() {
+                response = host.request_on(Lane::Control, to.into(), body, timeout).await;
+            }
+
+            let response = response.map_err(|error| match error {
+                RequestError::Unreachable { .. } => PeerClientError::Unreachable { node: to },
+                other => PeerClientError::NoResponse { node: to, reason: other.to_string() },
+            })?;
+            Ok(response.contiguous())
+        })
+    }
+
+    fn live_peers(&self) -> Vec<NodeId> {
+        let liveness = self.0.liveness();
+        let peers = liveness.borrow();
+        peers.iter().filter(|(_, peer)| peer.state == State::Alive).map(|(node, _)| (*node).into()).collect()
+    }
+}
+
+/// A function from request bytes to response bytes, for a service that is implemented above this module, in `node`.
+pub type ServiceHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
+
+/// The server side of broker-to-broker requests.
+pub struct PeerServer {
+    /// This node's view of the controller.
+    pub controller: Controller,
+    /// The partitions that have a replica on this node.
+    pub partitions: Partitions,
+    /// Handler of [`Service::Seed`].
+    pub seed: Arc<dyn Fn(&Bytes) -> Bytes + Send + Sync>,
+    /// Handler of [`Service::Entries`].
+    pub entries: ServiceHandler,
+    /// Handler of [`Service::Append`].
+    pub append: ServiceHandler,
+    /// Handler of [`Service::Recovery`].
+    pub recovery: ServiceHandler,
+    /// Handler of [`Service::Usage`].
+    pub usage: ServiceHandler,
+    /// Handler of [`Service::Reply`].
+    pub reply: ServiceHandler,
+    /// Handler of [`Service::Transaction`].
+    pub transaction: ServiceHandler,
+    /// Handler of [`Service::Claim`].
+    pub claim: ServiceHandler,
+    /// The host of this node's Raft groups; `None` when the services are fuzzed.
+    pub host: Option<RaftHost>,
+    /// Source of time and randomness, and spawner of tasks.
+    pub env: Env,
+}
+
+impl Server for PeerServer {
+    fn request(&self, from: highwater_raft::NodeId, body: Payload) -> Pin<Box<dyn Future<Output = Payload> + Send>> {
+        let mut request = body.contiguous();
+        let service = if request.is_empty() { None } else { Service::from_u8(request.split_to(1)[0]) };
+
+        let response = match service {
+            Some(Service::Execute) => {
+                let controller = self.controller.clone();
+                return Box::pin(async move { controller.serve_forwarded(from.into(), request).await.into() });
+            }
+            Some(Service::Gossip) => gossip::exchange(&self.controller, from.into(), &request),
+            Some(Service::Seed) => (self.seed)(&request),
+            Some(Service::Clock) => clocks::encode_response(self.env.now_ms()),
+            Some(Service::Watermarks) => watermarks::handle_request(&self.partitions, &request),
+            Some(Service::Quorum) => leadership::handle_quorum(self.host.as_ref()),
+            Some(Service::Transfer) => {
+                let partitions = self.partitions.clone();
+                return Box::pin(async move { leadership::handle_transfer(&partitions, &request).await.into() });
+            }
+            Some(Service::Entries) => {
+                let response = (self.entries)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Append) => {
+                let response = (self.append)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Usage) => {
+                let response = (self.usage)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Recovery) => {
+                let response = (self.recovery)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Reply) => {
+                let response = (self.reply)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Transaction) => {
+                let response = (self.transaction)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Claim) => {
+                let response = (self.claim)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            // An unknown service, requested by a newer node, gets an empty response, which no known service returns.
+            None => Bytes::new(),
+        };
+
+        Box::pin(std::future::ready(response.into()))
+    }
+}

@@ -1,0 +1,56 @@
+//! The requests with which nodes plan and carry out a repair. `node::recovery` serves them.
+
+use crate::runtime::{PeerClient, Service};
+use highwater_protocol::{
+    api::{self, Code, Refused, RepairPlan},
+    types::{NodeId, decode, encode},
+};
+use highwater_raft::GroupId;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Timeout of an operator's request, which includes a survey of all nodes.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A request of [`Service::Recovery`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Requests the data directories that the node knows to be fenced.
+    #[serde(rename = "f")]
+    Fenced,
+    /// Requests the state of the node's replicas.
+    #[serde(rename = "s")]
+    Survey,
+    /// Requests the offsets at which the logs of these partitions end.
+    #[serde(rename = "e")]
+    EndOffsets(Vec<GroupId>),
+    /// An operator's request for a plan, or to confirm one, and how often it was passed on. The response is a
+    /// `Result<RepairPlan, Refused>`.
+    #[serde(rename = "r")]
+    Repair(Option<api::Repair>, u8),
+}
+
+/// Asks node `to` for the plan of a repair, and to carry it out if `confirmation` names it.
+pub async fn request_repair(
+    peer_client: &dyn PeerClient,
+    to: NodeId,
+    confirmation: Option<api::Repair>,
+    forwards: u8,
+) -> Result<RepairPlan, Refused> {
+    let request = encode(&Request::Repair(confirmation, forwards));
+    let response = peer_client.send_request(to, Service::Recovery, request, REPAIR_TIMEOUT).await;
+    let no_response = || Err(Refused::new(Code::NotReady, format!("node {to} did not respond; try again")));
+    response.ok().and_then(|response| decode(&response).ok()).unwrap_or_else(no_response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_of_recovery_requests_matches_golden_file() {
+        let repair = Request::Repair(Some(api::Repair { plan: 0x1234, allow_empty: true }), 1);
+        let requests = [Request::Fenced, Request::Survey, Request::EndOffsets(vec![GroupId(1_024)]), repair];
+        highwater_raft::testing::golden("peers/recovery.hex", &encode(&requests));
+    }
+}

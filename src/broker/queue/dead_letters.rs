@@ -1,0 +1,252 @@
+//! Dead letters: the headers that a record gets when its queue gives up on it, and the topics that keep such records.
+//! `forwarding` moves them there.
+//!
+//! A dead-letter topic has a queue of its own, [`DEAD_LETTER_QUEUE`], whose unsettled records are the letters that were
+//! not replayed or purged yet.
+
+use super::machine::{Failures, Queues};
+use crate::{
+    controller::{
+        Controller, ExecuteError,
+        machine::{Command, CreateTopic, Metadata},
+    },
+    partition::{Handle, Partitions, Role, machine::Trim},
+    runtime::Env,
+};
+use highwater_protocol::{
+    api::{Code, EXPIRY_HEADER, Refused},
+    batch::RecordHeader,
+    clock, limits,
+    types::{
+        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, KAFKA_DEAD_LETTER_HEADER_PREFIX, QueueMode, TopicId,
+        TopicName, is_routing_header, settings::Setting,
+    },
+};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// The timeout for creating a dead-letter topic.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which a node does not try again to create a dead-letter topic that the controller rejected.
+const REJECTION_CACHE_TIME: Duration = Duration::from_secs(5);
+/// The interval at which replayed and purged letters are deleted. Each stays for at least one interval, during which
+/// `highwater why` can still explain its record.
+const DELETE_INTERVAL: Duration = Duration::from_secs(12);
+
+/// Builds the headers of one queue's dead letters. Consecutive letters reuse the headers that they have in common.
+#[derive(Clone)]
+pub(super) struct LetterHeaders {
+    /// The latest record's own headers, followed by the history.
+    headers: Vec<RecordHeader>,
+    own_count: usize,
+    failures: Option<Failures>,
+    has_kafka_headers: bool,
+}
+
+impl LetterHeaders {
+    /// The names of the history's headers, without their prefix.
+    const HISTORY: [&str; 8] = ["topic", "partition", "offset", "group", "attempts", "reason", "first-ms", "last-ms"];
+
+    /// Kafka's names for the first of them, without their prefix.
+    const KAFKA_HISTORY: [&str; 6] = ["topic", "partition", "offset", "group", "delivery.count", "message"];
+
+    pub(super) fn new(topic: &TopicName, partition: u32, group: &GroupName) -> Self {
+        let headers = Self::HISTORY.map(|name| history_header(name, "")).into();
+        let mut letter = Self { headers, own_count: 0, failures: None, has_kafka_headers: false };
+        letter.set("topic", topic);
+        letter.set("partition", &partition);
+        letter.set("group", group);
+        letter
+    }
+
+    /// Sets whether letters repeat their history under the names that Kafka's share groups use.
+    pub(super) fn with_kafka_headers(self, has_kafka_headers: bool) -> Self {
+        Self { has_kafka_headers, ..self }
+    }
+
+    /// Sets the failures of the following records.
+    pub(super) fn set_failures(&mut self, failures: &Failures) {
+        if self.failures.as_ref() != Some(failures) {
+            self.set("attempts", &failures.attempts);
+            self.set("reason", &failures.reason);
+            self.set("first-ms", &failures.first_ms);
+            self.set("last-ms", &failures.last_ms);
+            self.failures = Some(failures.clone());
+        }
+    }
+
+    /// Returns all headers of the letter for the record at `offset`. `own` is `None` if the record is unreadable.
+    pub(super) fn for_record(&mut self, offset: u64, own: Option<Vec<RecordHeader>>) -> &[RecordHeader] {
+        self.headers.truncate(self.own_count + Self::HISTORY.len());
+        if own.is_none() {
+            self.headers.push(history_header("lost", "the record cannot be read"));
+        }
+
+        // A record that was dead-lettered before keeps only its latest history. Its expiry is removed, or a replay
+        // would reach no worker.
+        let mut own = own.unwrap_or_default();
+        own.retain(|header| !is_routing_header(&header.name) && header.name != EXPIRY_HEADER);
+        let replaced = std::mem::replace(&mut self.own_count, own.len());
+        self.headers.splice(..replaced, own);
+
+        self.set("offset", &offset);
+        for (index, name) in Self::KAFKA_HISTORY.iter().enumerate().filter(|_| self.has_kafka_headers) {
+            let mut header = RecordHeader::new(format!("{KAFKA_DEAD_LETTER_HEADER_PREFIX}{name}"), "");
+            header.value.clone_from(&self.headers[self.own_count + index].value);
+            self.headers.push(header);
+        }
+        &self.headers
+    }
+
+    fn set(&mut self, name: &str, value: &dyn ToString) {
+        let index = Self::HISTORY.iter().position(|known| *known == name).expect("the header is part of the history");
+        self.headers[self.own_count + index].value = Some(value.to_string().into());
+    }
+}
+
+fn history_header(name: &str, value: &'static str) -> RecordHeader {
+    RecordHeader::new(format!("{DEAD_LETTER_HEADER_PREFIX}{name}"), value)
+}
+
+/// A node's attempts to create dead-letter topics. All partitions and queues that need a topic share one attempt.
+#[derive(Default)]
+pub(super) struct TopicCreations(Mutex<BTreeMap<TopicName, Creation>>);
+
+struct Creation {
+    next_attempt: Instant,
+    /// The result of the last completed attempt; `Ok` during the first one.
+    result: Result<(), Refused>,
+}
+
+impl TopicCreations {
+    /// Awaits `create`, unless another attempt is running or was just rejected: then returns the last result at once.
+    /// After `Ok` the topic exists or is being created. A cancelled attempt counts as running until its timeout.
+    pub(super) async fn attempt(
+        &self,
+        name: &TopicName,
+        create: impl Future<Output = Result<(), ExecuteError>>,
+    ) -> Result<(), Refused> {
+        {
+            let now = clock::now();
+            let mut creations = self.0.lock();
+            if let Some(creation) = creations.get(name).filter(|creation| now < creation.next_attempt) {
+                return creation.result.clone();
+            }
+            // A failure outlasts its delay, so that the reported reason does not change during the next attempt.
+            creations.retain(|_, creation| now < creation.next_attempt + REJECTION_CACHE_TIME);
+            let result = creations.remove(name).map_or(Ok(()), |creation| creation.result);
+            creations.insert(name.clone(), Creation { next_attempt: now + CREATE_TIMEOUT, result });
+        }
+
+        let created = create.await;
+        let is_rejected = matches!(created, Err(ExecuteError::Rejected(_)));
+        match created.map_err(|error| error.to_api_error()) {
+            Err(error) if error.code != Code::TopicExists => {
+                let next_attempt = clock::now() + if is_rejected { REJECTION_CACHE_TIME } else { Duration::ZERO };
+                self.0.lock().insert(name.clone(), Creation { next_attempt, result: Err(error.clone()) });
+                Err(error)
+            }
+            _ => {
+                self.0.lock().remove(name);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Returns the settings of a new dead-letter topic.
+pub fn topic_settings() -> [(String, String); 4] {
+    [
+        Setting::RetentionMs(Some(limits::DEAD_LETTER_RETENTION_MS_DEFAULT)),
+        // Otherwise the node's default would delete letters that are still listed.
+        Setting::RetentionBytes(None),
+        // Otherwise the topic's queue would keep every listed letter past its retention.
+        Setting::NoRetentionHold,
+        Setting::DefaultQueue(&GroupName::from_static(DEAD_LETTER_QUEUE)),
+    ]
+    .map(Setting::entry)
+}
+
+/// Creates a dead-letter topic. This node's metadata may show it only a moment later.
+pub(super) async fn create_topic(
+    controller: &Controller,
+    name: &TopicName,
+    replication_factor: u32,
+    env: &Env,
+) -> Result<(), ExecuteError> {
+    let create = CreateTopic {
+        name: name.clone(),
+        id: TopicId::from_random(env.random_bytes()),
+        partitions: 1,
+        replication_factor,
+        settings: topic_settings().into(),
+        avoid: BTreeSet::new(),
+    };
+    controller.execute(Command::CreateTopic(create), CREATE_TIMEOUT).await.map(drop)
+}
+
+/// Deletes replayed and purged letters from the partitions that this node leads, for as long as the node runs: advances
+/// each log start to the first record that one of the topic's queues has not settled.
+pub(super) async fn delete_removed_letters(partitions: &Partitions, controller: &Controller) {
+    let mut previous = BTreeMap::new();
+    loop {
+        tokio::time::sleep(DELETE_INTERVAL).await;
+        let metadata = controller.metadata();
+        let mut explicit_targets = None;
+
+        let mut current = BTreeMap::new();
+        for (partition, handle) in partitions.all().iter() {
+            let Some(offset) = first_needed_offset(handle, &metadata).await else { continue };
+            // Any topic may have a queue that happens to have the name of the dead-letter queue.
+            let is_dead_letter_topic = metadata.name_of(partition.topic).is_some_and(|name| {
+                [".dead", ".rmq-dlq"].iter().any(|suffix| name.as_str().ends_with(suffix))
+                    || explicit_targets.get_or_insert_with(|| find_explicit_targets(&metadata)).contains(name)
+            });
+            if !is_dead_letter_topic {
+                continue;
+            }
+
+            let deletable = previous.get(partition).map_or(0, |earlier: &u64| offset.min(*earlier));
+            if deletable > handle.watermarks().log_start {
+                handle.propose(Trim { offset: deletable }.command());
+            }
+            current.insert(*partition, offset);
+        }
+        previous = current;
+    }
+}
+
+/// Returns the first offset that a queue of the partition needs, if this node leads the partition, letters were purged
+/// from it, and the log starts earlier. Returns `None` until its queues are upgraded: a rollback must find all letters.
+async fn first_needed_offset(handle: &Handle, metadata: &Metadata) -> Option<u64> {
+    let watermarks = handle.watermarks();
+    if watermarks.role != Role::Leader || !watermarks.ready || handle.first_unsettled_offset()? <= watermarks.log_start
+    {
+        return None;
+    }
+
+    let settings = &metadata.topic(handle.partition().topic)?.settings;
+    let letters = settings.queue_config(&GroupName::from_static(DEAD_LETTER_QUEUE))?.spec.id;
+    let all: Vec<u64> = settings.queue_configs().map(|(_, queue)| queue.spec.id).collect();
+    let inspect = move |queues: &Queues| {
+        let cursors = queues.cursors();
+        // A queue that has no cursor yet may start at the oldest record.
+        let first_needed = all.iter().map(|queue| cursors.get(queue).map_or(0, |cursor| cursor.start())).min();
+        let has_purged = cursors.get(&letters).is_some_and(|cursor| cursor.counts().purged > 0);
+        first_needed.filter(|_| has_purged && queues.is_upgraded())
+    };
+    handle.inspect_queues(inspect).await.ok()?
+}
+
+/// Returns the topics that queues name in their `dead` option. In a schedule, that option names the live topic.
+fn find_explicit_targets(metadata: &Metadata) -> BTreeSet<TopicName> {
+    let queues = metadata.topics.values().flat_map(|topic| topic.settings.queue_configs());
+    let queues = queues.filter(|(_, queue)| queue.spec.mode != QueueMode::Schedule);
+    let mut targets = BTreeSet::new();
+    targets.extend(queues.filter_map(|(_, queue)| queue.spec.dead_letter.clone()));
+    targets
+}

@@ -1,0 +1,141 @@
+//! What a record's key and headers mean to a queue: expiry, priority, addressee and filters.
+
+use highwater_protocol::{
+    api::EXPIRY_HEADER,
+    batch::{EncodedRecord, EncodedRecords, RecordHeader},
+    filter::Filter,
+    types::{GroupName, PRIORITY_DEFAULT, PRIORITY_HEADER, SCHEDULE_HEADER, TARGET_QUEUE_HEADER, parse_priority},
+};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
+/// The queue, and possibly the worker, for which records are read.
+#[derive(Clone)]
+pub(crate) struct RecordRules {
+    pub(crate) group: GroupName,
+    pub(crate) queue_filter: Option<Filter>,
+    pub(crate) worker_filter: Option<Filter>,
+    /// A worker's filter that applies like the queue's.
+    pub(crate) discarding_filter: Option<Filter>,
+    /// Whether the queue also delivers the records of open and aborted transactions.
+    pub(crate) reads_uncommitted: bool,
+}
+
+/// What a queue does with a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disposition {
+    Deliver,
+    /// The record is meant for the queue, but its time to live is over.
+    Expired,
+    /// The queue's filter does not match, or the record is addressed to another queue.
+    Filtered,
+    /// The offset has no record for any queue: a marker, an aborted record, or one that compaction has removed.
+    Absent,
+}
+
+/// What a queue needs to know of a record before leasing it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ScannedRecord {
+    /// The hash of the record's key.
+    pub(crate) key: Option<u64>,
+    pub(crate) priority: u8,
+    pub(crate) disposition: Disposition,
+    /// Whether the worker's filter matches, or there is none.
+    pub(crate) is_selected: bool,
+}
+
+/// Applies rules to one record after another.
+pub(super) struct Classifier<'a> {
+    group: &'a GroupName,
+    queue_filter: Option<&'a Filter>,
+    worker_filter: Option<&'a Filter>,
+    discarding_filter: Option<&'a Filter>,
+    now_ms: u64,
+    /// A buffer for the headers that filters read.
+    headers: Vec<RecordHeader>,
+    /// The encoded headers of the previous record, and the result for them: neighbours often have equal headers.
+    previous_headers: Vec<u8>,
+    previous: ScannedRecord,
+}
+
+/// The result for a record that cannot be decoded. It is delivered to any worker, which rejects it, so that it is
+/// reported in the dead letters and not dropped silently.
+pub(super) const UNREADABLE: ScannedRecord =
+    ScannedRecord { key: None, priority: PRIORITY_DEFAULT, disposition: Disposition::Deliver, is_selected: true };
+
+/// The result for an offset in a gap.
+pub(super) const ABSENT: ScannedRecord = ScannedRecord { disposition: Disposition::Absent, ..UNREADABLE };
+
+impl<'a> Classifier<'a> {
+    pub(super) fn new(rules: &'a RecordRules, now_ms: u64) -> Self {
+        Self {
+            group: &rules.group,
+            queue_filter: rules.queue_filter.as_ref(),
+            worker_filter: rules.worker_filter.as_ref(),
+            discarding_filter: rules.discarding_filter.as_ref(),
+            now_ms,
+            headers: Vec::new(),
+            previous_headers: Vec::new(),
+            previous: UNREADABLE,
+        }
+    }
+
+    pub(super) fn without_worker_filter(self) -> Self {
+        Self { worker_filter: None, ..self }
+    }
+
+    /// Classifies `record`, which is one of `records`.
+    pub(super) fn classify(&mut self, records: &EncodedRecords, record: &EncodedRecord<'_>) -> ScannedRecord {
+        let key = record.key.map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key));
+        ScannedRecord { key, ..self.classify_headers(records, record) }
+    }
+
+    /// Classifies a record as [`classify`](Self::classify) does, but leaves out its key.
+    pub(super) fn classify_headers(&mut self, records: &EncodedRecords, record: &EncodedRecord<'_>) -> ScannedRecord {
+        if self.previous_headers == record.header_bytes {
+            return self.previous;
+        }
+
+        // Of several headers with the same name, the last counts.
+        let mut expiry = None;
+        let mut priority = None;
+        let mut target = None;
+        for (name, value) in record.headers() {
+            if name == EXPIRY_HEADER.as_bytes() {
+                expiry = value;
+            } else if name == PRIORITY_HEADER.as_bytes() {
+                priority = value;
+            } else if name == TARGET_QUEUE_HEADER.as_bytes() {
+                target = value;
+            }
+        }
+
+        if self.queue_filter.is_some() || self.worker_filter.is_some() || self.discarding_filter.is_some() {
+            records.decode_headers(record, &mut self.headers);
+        }
+        let matches = |filter: Option<&Filter>| filter.is_none_or(|filter| filter.matches(&self.headers));
+        let is_for_other_queue = target.is_some_and(|name| name != self.group.as_str().as_bytes());
+        let disposition = if is_for_other_queue || !matches(self.queue_filter) || !matches(self.discarding_filter) {
+            Disposition::Filtered
+        } else if expiry.and_then(parse_time).is_some_and(|expiry_ms| expiry_ms <= self.now_ms) {
+            Disposition::Expired
+        } else {
+            Disposition::Deliver
+        };
+
+        let priority = parse_priority(priority);
+        self.previous = ScannedRecord { key: None, priority, disposition, is_selected: matches(self.worker_filter) };
+        record.header_bytes.clone_into(&mut self.previous_headers);
+        self.previous
+    }
+}
+
+/// Returns the time for which a record was scheduled, in milliseconds since 1970.
+pub(super) fn due_time_ms(record: &EncodedRecord<'_>) -> Option<i64> {
+    let (_, value) = record.headers().filter(|(name, _)| *name == SCHEDULE_HEADER.as_bytes()).last()?;
+    parse_time(value?)?.try_into().ok()
+}
+
+/// Parses a time in milliseconds, written in decimal digits.
+fn parse_time(value: &[u8]) -> Option<u64> {
+    str::from_utf8(value).ok()?.parse().ok()
+}

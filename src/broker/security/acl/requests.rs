@@ -1,0 +1,344 @@
+//! The rights that each control request requires, and the audit log's entries for administrative requests.
+//!
+//! **Invariant:** a request without a row in [`Broker::check_request`] is rejected. Rights that concern single items of
+//! a request or a response are checked where the items are handled.
+
+use crate::{
+    Broker,
+    operations::{COMMAND_TIMEOUT, unexpected_message_error},
+    security::auth::{Resource, Rights},
+};
+use highwater_protocol::{
+    api::{self, ErrorCode, Kind, Message, MoveAction, Refused},
+    types::{
+        GroupName, QueueConfig, QueueMode, TopicName,
+        security::{Operation, ResourceType, SecurityChange},
+        settings::{is_queue_setting, parse_queue_setting},
+    },
+};
+use std::time::Duration;
+
+/// Longest time that a request waits for a node that is replaying the controller's log after its start.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Broker {
+    /// Delays a request while this node may lack parts of the security state.
+    pub(crate) async fn wait_until_authorizable(&self, kind: Kind) -> Result<(), Refused> {
+        match self.caller().rights {
+            Rights::Acls if changes_metadata(kind) => self.wait_until_caught_up(COMMAND_TIMEOUT).await,
+            Rights::Acls if self.may_be_outdated() => self.wait_until_caught_up(CATCH_UP_TIMEOUT).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Calls `check`, and before a change of the metadata calls it again with the controller's newest state. Otherwise
+    /// a node that is cut off would submit the requests of a revoked caller as soon as it is reconnected.
+    pub(crate) async fn check_with_newest_rights(
+        &self,
+        kind: Kind,
+        check: impl Fn() -> Result<(), Refused>,
+    ) -> Result<(), Refused> {
+        self.wait_until_authorizable(kind).await?;
+        check()?;
+        let is_security_unused = self.controller.with_metadata(|metadata| metadata.security.is_unused());
+        if !changes_metadata(kind) || self.caller().rights != Rights::Acls || is_security_unused {
+            return Ok(());
+        }
+
+        let check_credential = || {
+            let Some(login) = &self.caller().login else { return Ok(()) };
+            self.controller.with_metadata(|metadata| login.check_credential(&metadata.security, self.env.now_ms()))
+        };
+        // A token that is invalid already has been replaced by its connection.
+        let was_valid = check_credential().is_ok();
+        self.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())?;
+        if was_valid {
+            check_credential()?;
+        }
+        check()
+    }
+
+    /// Checks the rights that a control request requires as a whole.
+    pub(crate) fn check_request(&self, request: &Message) -> Result<(), Refused> {
+        use {Message as M, Operation as O};
+        let cluster = |operation| self.check(operation, Resource::Cluster);
+        let group = |operation, group: &GroupName| self.check(operation, group.into());
+        match request {
+            // The responses are filtered.
+            M::Metadata(_) | M::ListGroups(_) | M::ClusterStatus(_) | M::DescribeSecurity(_) => self.check_login(),
+            M::DescribeHealth(api::DescribeHealth { topic }) | M::ListMoves(api::ListMoves { topic, .. }) => {
+                match topic.as_ref().filter(|_| !self.acls_allow(O::Describe, Resource::Cluster)) {
+                    Some(topic) => self.check(O::Describe, topic.into()),
+                    None => self.check_login(),
+                }
+            }
+
+            M::InitProducer(_) if self.acls_allow_any(O::Write, ResourceType::Topic) => self.check_login(),
+            // RocketMQ's consumers write to the retry topics of their groups.
+            M::InitProducer(_)
+                if self.caller().gateway.is_some() && self.acls_allow_any(O::Read, ResourceType::Group) =>
+            {
+                self.check_login()
+            }
+            M::InitProducer(_) => cluster(O::IdempotentWrite).map_err(|error| match error.error_code() {
+                ErrorCode::CLUSTER_DENIED => {
+                    let principal = self.caller().principal();
+                    let message =
+                        format!("{principal} is not allowed to write any topic; ask an administrator for an ACL");
+                    Refused { message, ..error }
+                }
+                _ => error,
+            }),
+
+            M::InitTransactions(it) => self.check_transactional_id(O::Write, &it.id),
+            M::EnlistPartitions(api::EnlistPartitions { producer, .. })
+            | M::CommitInTransaction(api::CommitInTransaction { producer, .. })
+            | M::EndTransaction(api::EndTransaction { producer, .. }) => {
+                self.check_transactional_id(O::Write, &producer.id)
+            }
+            M::ListTransactions(_) | M::FindBlockingTransaction(_) => self.check_login(),
+
+            M::CreateTopic(it) => self.check_topic_creation(it),
+            M::AlterTopic(it) => self.check_topic_change(it),
+            M::DeleteTopic(it) => self.check(O::Delete, (&it.name).into()),
+            M::DeleteRecords(it) => self.check(O::Delete, it.topic.into()),
+            M::ValidateTopic(api::ValidateTopic { create: None, alter: None }) => cluster(O::Describe),
+            // The request's parts are checked like the requests that they stand for.
+            M::ValidateTopic(_) => self.check_login(),
+
+            M::FindGroup(it) => group(O::Describe, &it.group),
+            M::DescribeGroup(it) => group(O::Describe, &it.group),
+            M::Join(it) => {
+                group(O::Read, &it.group)?;
+                it.topics.iter().try_for_each(|topic| self.check(O::Read, topic.into()))
+            }
+            M::Heartbeat(it) => group(O::Read, &it.group),
+            M::Leave(it) => group(O::Read, &it.group),
+            M::Start(it) => group(O::Read, &it.group),
+            M::Commit(it) => group(O::Read, &it.group),
+            M::RestoreOffsets(it) => group(O::Read, &it.group),
+            M::ResetGroup(it) => {
+                group(O::Read, &it.group)?;
+                it.offsets.iter().try_for_each(|offset| self.check(O::Read, offset.topic.into()))
+            }
+            M::RegisterMember(it) => {
+                group(O::Read, &it.group)?;
+                it.topics.iter().try_for_each(|topic| self.check(O::Read, topic.into()))
+            }
+            M::LockPartitions(api::LockPartitions { group: name, partitions, .. })
+            | M::UnlockPartitions(api::UnlockPartitions { group: name, partitions, .. }) => {
+                group(O::Read, name)?;
+                partitions.iter().try_for_each(|(topic, _)| self.check(O::Read, topic.into()))
+            }
+            M::CommitUnfenced(it) => group(O::Read, &it.group),
+            M::ReadGroup(it) => {
+                group(O::Describe, &it.group)?;
+                it.partitions.iter().try_for_each(|(topic, _)| self.check(O::Describe, (*topic).into()))
+            }
+            M::ConfigureGroup(it) => group(O::AlterConfigs, &it.group),
+            M::DeleteGroup(it) => group(O::Delete, &it.group),
+            M::DeleteOffsets(it) => {
+                group(O::Delete, &it.group)?;
+                it.partitions.iter().try_for_each(|(topic, _)| self.check(O::Read, (*topic).into()))
+            }
+
+            // Each partition is checked by `find_queue`.
+            M::DescribeQueue(_) | M::PurgeQueue(_) => self.check_login(),
+            M::RestoreQueue(it) => self.check(O::Write, it.topic.into()),
+
+            M::ReadClocks(_) | M::SafeToStop(_) | M::ListUsers(_) | M::ListAcls(_) => cluster(O::Describe),
+            M::ExplainAccess(it) if it.principal == self.caller().principal() => self.check_login(),
+            M::ExplainAccess(_) => cluster(O::Describe),
+            M::ReadStatistics(_) => cluster(O::Describe),
+            M::ListQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
+            M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),
+            M::PlanRepair(_) | M::Repair(_) => cluster(O::Alter),
+            M::AlterSecurity(it) => {
+                let is_quota = |change: &SecurityChange| matches!(change, SecurityChange::SetQuota { .. });
+                let has_quotas = it.changes.iter().any(is_quota);
+                if has_quotas {
+                    cluster(O::AlterConfigs)?;
+                }
+                if has_quotas && it.changes.iter().all(is_quota) { Ok(()) } else { cluster(O::Alter) }
+            }
+
+            other => Err(unexpected_message_error(other)),
+        }
+    }
+
+    pub(crate) fn check_topic_creation(&self, create: &api::CreateTopic) -> Result<(), Refused> {
+        self.check_may_create(&create.name)?;
+        create.settings.iter().try_for_each(|(name, value)| self.check_forwarding(&create.name, name, value))
+    }
+
+    pub(crate) fn check_topic_change(&self, alter: &api::AlterTopic) -> Result<(), Refused> {
+        if alter.partitions > 0 {
+            self.check(Operation::Alter, (&alter.name).into())?;
+        }
+        if alter.partitions == 0 || !alter.settings.is_empty() {
+            self.check(Operation::AlterConfigs, (&alter.name).into())?;
+        }
+        let mut values = alter.settings.iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
+        values.try_for_each(|(name, value)| self.check_forwarding(&alter.name, name, value))
+    }
+
+    fn check_may_create(&self, topic: &TopicName) -> Result<(), Refused> {
+        let may_create_all = self.acls_allow(Operation::Create, Resource::Cluster);
+        self.check(Operation::Create, if may_create_all { Resource::Cluster } else { topic.into() })
+    }
+
+    /// Checks that the caller may write to a topic, and create it if it does not exist.
+    pub(crate) fn check_may_forward_to(&self, target: &TopicName) -> Result<(), Refused> {
+        self.check(Operation::Write, target.into())?;
+        match self.controller.metadata().topics.get(target) {
+            // The target may be a schedule, which moves the records on.
+            Some(existing) => self.check_may_produce(existing.id),
+            None => self.check_may_create(target),
+        }
+    }
+
+    /// Checks a setting if it configures a work queue or schedule. The broker will move records from `topic` to the
+    /// queue's target, and create that topic if necessary, so the caller must have the rights to do that itself.
+    fn check_forwarding(&self, topic: &TopicName, setting: &str, value: &str) -> Result<(), Refused> {
+        let Some((group, target, mode)) = parse_queue(topic, setting, value) else { return Ok(()) };
+        let metadata = self.controller.metadata();
+        if metadata.topics.get(topic).and_then(|topic| topic.settings.get(setting)) == Some(value) {
+            return Ok(());
+        }
+
+        // The records of a topic's own schedule were sent to that topic.
+        let is_own_schedule = mode == QueueMode::Schedule && target.scheduled_records_topic().as_ref() == Ok(topic);
+        let checked = if is_own_schedule { Ok(()) } else { self.check(Operation::Read, topic.into()) };
+        checked.and_then(|()| self.check_may_forward_to(&target)).map_err(|error| Refused {
+            message: format!("queue {group} would move records from {topic} to {target}, but {}", error.message),
+            ..error
+        })
+    }
+
+    /// Runs an administrative request, and logs it with its outcome.
+    pub(crate) async fn audited<T>(
+        &self,
+        operations: Vec<String>,
+        run: impl Future<Output = Result<T, Refused>>,
+    ) -> Result<T, Refused> {
+        let mut pending = PendingAudit { broker: self, operations };
+        let result = run.await;
+        for operation in std::mem::take(&mut pending.operations) {
+            self.audit.change(self.caller(), &operation, result.as_ref().map(drop));
+        }
+        result
+    }
+}
+
+/// Whether a request becomes a command of the controller, and so waits for its leader anyway.
+fn changes_metadata(kind: Kind) -> bool {
+    use Kind as K;
+    matches!(kind, K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::ApplyChange | K::AlterMoves | K::AlterSecurity)
+}
+
+/// Guard that logs a request which is cancelled while it runs: it may still take effect.
+struct PendingAudit<'a> {
+    broker: &'a Broker,
+    operations: Vec<String>,
+}
+
+impl Drop for PendingAudit<'_> {
+    fn drop(&mut self) {
+        for operation in &self.operations {
+            let operation = format!("{operation} (cancelled; it may have taken effect)");
+            self.broker.audit.change(self.broker.caller(), &operation, Ok(()));
+        }
+    }
+}
+
+/// Returns the name, the dead-letter or destination topic and the mode of the queue that a setting configures. `None`
+/// also for an invalid queue, which the controller rejects or which moves no records.
+fn parse_queue(topic: &TopicName, setting: &str, value: &str) -> Option<(GroupName, TopicName, QueueMode)> {
+    let (group, config) = parse_queue_setting(setting, value)?;
+    let spec = config.spec;
+    let target = spec.dead_letter_of(topic, &group).ok()?;
+    Some((group, target, spec.mode))
+}
+
+/// Rejects a request that would create a topic with a reserved name, itself or as a queue's dead-letter topic.
+pub(crate) fn check_reserved_names(request: &Message) -> Result<(), Refused> {
+    let check = |topic: &TopicName| {
+        if topic.is_reserved() { Err(Refused::reserved("topic", topic.as_str())) } else { Ok(()) }
+    };
+    let check_queue = |setting: &str, value: Option<&str>| {
+        let config = value.filter(|_| is_queue_setting(setting)).and_then(|it| it.parse::<QueueConfig>().ok());
+        config.and_then(|config| config.spec.dead_letter).map_or(Ok(()), |target| check(&target))
+    };
+    match request {
+        Message::CreateTopic(it) => {
+            it.settings.iter().try_for_each(|(name, value)| check_queue(name, Some(value)))?;
+            check(&it.name)
+        }
+        Message::AlterTopic(it) => it.settings.iter().try_for_each(|(name, value)| check_queue(name, value.as_deref())),
+        _ => Ok(()),
+    }
+}
+
+/// Describes an administrative request for the audit log, with one entry for each change of the security state.
+pub(crate) fn describe_request(request: &Message) -> Vec<String> {
+    let description = match request {
+        Message::AlterSecurity(it) => {
+            return it
+                .changes
+                .iter()
+                .take(highwater_protocol::limits::SECURITY_CHANGES_MAX)
+                .map(ToString::to_string)
+                .collect();
+        }
+        Message::CreateTopic(it) => format!("create topic {}", it.name),
+        Message::AlterTopic(it) => format!("alter topic {}", it.name),
+        Message::DeleteTopic(it) => format!("delete topic {}", it.name),
+        Message::ResetGroup(it) => format!("reset offsets of consumer group {}", it.group),
+        Message::ConfigureGroup(it) => format!("change settings of consumer group {}", it.group),
+        Message::DeleteGroup(it) => format!("delete consumer group {}", it.group),
+        Message::PurgeQueue(it) => {
+            format!("purge records of queue {} in partition {} of topic {}", it.group, it.partition, it.topic)
+        }
+        Message::DeleteRecords(it) => {
+            format!("delete records before offset {} in partition {} of topic {}", it.offset, it.partition, it.topic)
+        }
+        Message::DeleteOffsets(it) => format!("delete offsets of consumer group {}", it.group),
+        Message::TransferLeader(it) => {
+            format!("transfer leadership of partition {} of topic {} to node {}", it.partition, it.topic, it.target)
+        }
+        Message::PlanChange(it) => format!("plan: {}", it.change),
+        Message::ApplyChange(it) => format!("{} ({} moves)", it.change, it.moves.len()),
+        Message::AlterMoves(it) => {
+            let moves = it.groups.as_ref().map_or("all".into(), |groups| groups.len().to_string());
+            match it.action {
+                MoveAction::Cancel => format!("cancel {moves} moves"),
+                MoveAction::Throttle(rate) => format!("throttle {moves} moves to {rate} bytes per second"),
+            }
+        }
+        Message::Repair(it) => format!("repair with plan {:08x}", it.plan),
+        other => format!("{:?}", other.kind()),
+    };
+    vec![description]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_queue_cannot_use_a_reserved_name_for_its_dead_letter_topic() {
+        let name: TopicName = "orders".parse().unwrap();
+        for (queue, is_allowed) in
+            [("dead=__audit", true), ("dead=__highwater-audit", false), ("dead=__highwater-audit,timeout=5s", false)]
+        {
+            let settings = vec![("queue.billing".into(), Some(queue.into()))];
+            let alter = api::AlterTopic { name: name.clone(), settings, partitions: 0 };
+            let settings = vec![("queue.billing".into(), queue.into())];
+            let create =
+                api::CreateTopic { name: name.clone(), id: None, partitions: 1, replication_factor: 1, settings };
+            for request in [Message::from(alter), create.into()] {
+                assert_eq!(check_reserved_names(&request).is_ok(), is_allowed, "{request:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! `highwater acl`: adds, removes and lists ACLs, and explains how they decide a request.
+
+mod rules;
+
+use super::{CommandContext, UsageError, error_with_advice, output::Row};
+use highwater_client::{AccessExplanation, Admin};
+use highwater_protocol::{
+    limits,
+    types::security::{
+        Acl, AclFilter, CLUSTER_NAME, Host, Operation, PatternFilter, Principal, ResourceType, SecurityMode,
+    },
+};
+use rules::RuleArgs;
+use serde::Serialize;
+use std::process::ExitCode;
+
+/// Subcommands of `highwater acl`.
+#[derive(clap::Subcommand)]
+pub(super) enum Command {
+    /// Allow or deny operations to a user, by role or one by one
+    Add(RuleArgs),
+    /// Remove the ACLs that `acl add` creates with the same options; exits with 1 if there are none
+    #[command(alias = "rm")]
+    Remove {
+        #[command(flatten)]
+        rules: RuleArgs,
+        /// Remove all ACLs of the user
+        #[arg(long, conflicts_with_all = [
+            "roles", "operations", "topics", "groups", "prefixes", "topic_prefixes", "group_prefixes", "on_cluster",
+            "host", "deny",
+        ])]
+        all: bool,
+    },
+    /// List ACLs
+    #[command(alias = "ls")]
+    List {
+        /// Show only the ACLs that name this user
+        #[arg(value_name = "USER")]
+        principal: Option<Principal>,
+        /// Show only the ACLs that cover this topic
+        #[arg(long, value_name = "NAME", conflicts_with = "group")]
+        topic: Option<String>,
+        /// Show only the ACLs that cover this consumer group or work queue
+        #[arg(long, value_name = "NAME")]
+        group: Option<String>,
+    },
+    /// Show whether the ACLs allow an operation to a user, and which one decides; exits with 1 if they do not
+    Explain(ExplainArgs),
+}
+
+#[derive(clap::Args)]
+pub(super) struct ExplainArgs {
+    /// User name; ANONYMOUS for a client without a login
+    #[arg(value_name = "USER")]
+    principal: Principal,
+    /// read, write, create, delete, alter, describe, describe-configs or alter-configs
+    operation: Operation,
+    /// topic, group or cluster
+    #[arg(value_name = "RESOURCE")]
+    resource_type: ResourceType,
+    /// Name of the topic, consumer group or work queue
+    name: Option<String>,
+    /// IP address that the client connects from [default: ACLs for single addresses are ignored]
+    #[arg(long, value_name = "IP")]
+    host: Option<Host>,
+}
+
+#[derive(Serialize)]
+struct AclRow {
+    user: String,
+    effect: &'static str,
+    operation: &'static str,
+    resource: &'static str,
+    pattern: &'static str,
+    name: String,
+    host: String,
+}
+
+impl From<&Acl> for AclRow {
+    fn from(acl: &Acl) -> Self {
+        Self {
+            user: acl.principal.name().to_owned(),
+            effect: acl.effect.name(),
+            operation: acl.operation.name(),
+            resource: acl.resource_type.name(),
+            pattern: acl.pattern_type.name(),
+            name: acl.name.clone(),
+            host: acl.host.to_string(),
+        }
+    }
+}
+
+impl Row for AclRow {
+    const COLUMNS: &'static [&'static str] = &["USER", "EFFECT", "OPERATION", "RESOURCE", "PATTERN", "NAME", "HOST"];
+
+    fn cells(&self) -> Vec<String> {
+        let Self { user, effect, operation, resource, pattern, name, host } = self;
+        [user.as_str(), effect, operation, resource, pattern, name, host].map(str::to_owned).into()
+    }
+}
+
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+    match command {
+        Command::Add(rules) => add(&context, rules.acls()?).await,
+        Command::Remove { rules, all } => {
+            let selected = if all { None } else { Some(rules.acls()?) };
+            remove(&context, rules.principal, selected).await
+        }
+        Command::List { principal, topic, group } => {
+            let resource = topic.map(|name| (ResourceType::Topic, name));
+            let (resource_type, name) = resource.or(group.map(|name| (ResourceType::Group, name))).unzip();
+            let filter =
+                AclFilter { principal, resource_type, name, pattern: PatternFilter::Match, ..AclFilter::default() };
+            let acls = context.with_client(async |client| client.admin().acls(filter).await.map_err(error_with_advice));
+            print_acls(&context, &acls.await?, "no such ACLs; add one with `highwater acl add`")?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::Explain(args) => explain(&context, args).await,
+    }
+}
+
+fn print_acls(context: &CommandContext, acls: &[Acl], empty_notice: &str) -> anyhow::Result<()> {
+    context.output.print_rows(&acls.iter().map(AclRow::from).collect::<Vec<_>>(), empty_notice)
+}
+
+async fn add(context: &CommandContext, acls: Vec<Acl>) -> anyhow::Result<ExitCode> {
+    let mode = context.with_client(async |client| {
+        client.admin().create_acls(acls.clone()).await.map_err(error_with_advice)?;
+        Ok(security_mode(&client.admin()).await)
+    });
+    let mode = mode.await?;
+
+    print_acls(context, &acls, "")?;
+    if let Some(mode) = mode.filter(|mode| *mode != SecurityMode::Enforce) {
+        context.print_hint(|| format_mode_notice(mode));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn security_mode(admin: &Admin) -> Option<SecurityMode> {
+    let explained = admin.explain_access(Principal::Anonymous, Host::Any, Operation::Alter, ResourceType::Cluster, "");
+    explained.await.ok().map(|explanation| explanation.mode)
+}
+
+fn format_mode_notice(mode: SecurityMode) -> String {
+    format!("note: the security mode is {mode}, so ACLs deny nothing yet; see `highwater security enforce`")
+}
+
+/// Removes the `selected` ACLs of a principal, or all of them, and prints those that existed.
+async fn remove(
+    context: &CommandContext,
+    principal: Principal,
+    selected: Option<Vec<Acl>>,
+) -> anyhow::Result<ExitCode> {
+    let filter = AclFilter { principal: Some(principal.clone()), ..AclFilter::default() };
+    let removed = context.with_client(async |client| {
+        let mut existing = client.admin().acls(filter).await.map_err(error_with_advice)?;
+        existing.retain(|acl| selected.as_ref().is_none_or(|selected| selected.contains(acl)));
+
+        // The list may come from a node that lags, so ACLs that it lacks are removed too.
+        let mut doomed = selected.unwrap_or_else(|| existing.clone());
+        // A `Deny` goes last, so that no step grants more than before.
+        doomed.sort_by_key(|acl| std::cmp::Reverse(acl.effect));
+        for acls in doomed.chunks(limits::SECURITY_CHANGES_MAX) {
+            client.admin().delete_acls(acls.to_vec()).await.map_err(error_with_advice)?;
+        }
+        Ok(existing)
+    });
+    let removed = removed.await?;
+
+    let user = principal.name();
+    anyhow::ensure!(!removed.is_empty(), "user {user} has no such ACL; see `highwater acl list`");
+    print_acls(context, &removed, "")?;
+    context.print_hint(|| "removed these ACLs".into());
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn explain(context: &CommandContext, args: ExplainArgs) -> anyhow::Result<ExitCode> {
+    #[derive(Serialize)]
+    struct Verdict {
+        is_allowed: bool,
+        is_user_disabled: bool,
+        mode: &'static str,
+        deciding_acl: Option<AclRow>,
+    }
+
+    let ExplainArgs { principal, operation, resource_type, name, host } = args;
+    let (name, resource) = match (resource_type, name) {
+        (ResourceType::Cluster, _) => (CLUSTER_NAME.to_owned(), "the cluster".to_owned()),
+        (_, Some(name)) => (name.clone(), format!("{resource_type} {name:?}")),
+        (_, None) => return Err(UsageError("the resource has no name; add it as the last argument").into()),
+    };
+    let explanation = context.with_client(async |client| {
+        let admin = client.admin();
+        let explained =
+            admin.explain_access(principal.clone(), host.unwrap_or_default(), operation, resource_type, &name);
+        explained.await.map_err(error_with_advice)
+    });
+    let AccessExplanation { mode, is_allowed, is_disabled, deciding } = explanation.await?;
+
+    let is_allowed = is_allowed && !is_disabled;
+    let deciding_acl = deciding.as_ref().map(AclRow::from);
+    let verdict = Verdict { is_allowed, is_user_disabled: is_disabled, mode: mode.name(), deciding_acl };
+    context.output.print_value(&verdict, || match &deciding {
+        _ if is_disabled => format!("denied: user {} is disabled", principal.name()),
+        Some(acl) => format!("{} by this ACL: {acl}", if is_allowed { "allowed" } else { "denied" }),
+        None => format!("denied: no ACL allows {principal} to {operation} {resource}"),
+    })?;
+    if mode != SecurityMode::Enforce {
+        context.print_hint(|| format_mode_notice(mode));
+    }
+    Ok(if is_allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,10 @@
+//! Connections to the nodes: dialling, logins, the pool, and the metadata that says which node to ask.
+
+pub(crate) mod cluster;
+pub(crate) mod dial;
+pub(crate) mod login;
+pub(crate) mod login_dialer;
+pub(crate) mod pipeline;
+pub(crate) mod pool;
+pub(crate) mod quic;
+pub(crate) mod refresher;

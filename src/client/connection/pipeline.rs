@@ -1,0 +1,239 @@
+//! Pipelined requests: they follow each other on one stream of a connection without waiting for responses, and the
+//! responses arrive in the same order.
+//!
+//! Invariants:
+//! - each request completes exactly once: with the broker's response, or with [`ResponseLost`] if the pipeline stops
+//!   first;
+//! - a pipeline that gets no response times out, but not because the network is slow: the time counts from its last
+//!   response, and is extended by the time needed to transmit the bytes in flight on the connection.
+
+use super::pool::lock;
+use bytes::Bytes;
+use highwater_protocol::{
+    api::Message,
+    clock,
+    wire::{Connection, Frame, FrameReceiver, FrameSender, FrameStream, StreamClosed},
+};
+use parking_lot::Mutex;
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{Notify, mpsc, oneshot},
+    time::{Instant, sleep_until, timeout},
+};
+
+/// Maximum number of requests that are sent in one write.
+const REQUESTS_PER_WRITE_MAX: usize = 32;
+/// Bandwidth of the slowest expected network path, in bytes per millisecond (half a megabit per second).
+const SLOWEST_NETWORK_BYTES_PER_MS: usize = 64;
+/// Upper limit of the transmission time that is added to a pipeline's timeout for the bytes in flight. After a longer
+/// wait a record could not be sent again within the producer's default delivery timeout.
+const TRANSMISSION_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Failure of a request whose connection ended before the response came: its outcome is unknown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ResponseLost(pub(crate) String);
+
+struct QueuedRequest {
+    message: Message,
+    body: Vec<Bytes>,
+    responder: oneshot::Sender<Result<Frame, ResponseLost>>,
+}
+
+/// Handle for sending requests into a pipeline. The pipeline ends when all clones are dropped and all requests have
+/// completed.
+#[derive(Clone)]
+pub(crate) struct Pipeline {
+    // The channel is unbounded in number but not in bytes: each partition has a window of batches, whose bytes hold
+    // permits.
+    queue: mpsc::UnboundedSender<QueuedRequest>,
+    /// Bytes of in-flight requests in all pipelines of the connection.
+    in_flight_bytes: Arc<AtomicUsize>,
+}
+
+impl Pipeline {
+    /// Creates a pipeline over a stream of `connection`, and the task that drives it. `response_timeout` is the time
+    /// that a node has to respond, not counting transmission; `in_flight_bytes` counts the bytes in flight on the
+    /// connection; `on_close` is called with the reason when the pipeline stops.
+    pub(crate) fn new(
+        connection: Arc<dyn Connection>,
+        response_timeout: Duration,
+        in_flight_bytes: Arc<AtomicUsize>,
+        on_close: impl FnOnce(&str) + Send + 'static,
+    ) -> (Self, impl Future<Output = ()> + Send) {
+        let (queue, requests) = mpsc::unbounded_channel();
+        let driver_in_flight_bytes = in_flight_bytes.clone();
+
+        let driver = async move {
+            let reason = match timeout(response_timeout, connection.open()).await {
+                Err(_) => "timed out waiting for a free stream".into(),
+                Ok(Err(StreamClosed(reason))) => reason,
+                Ok(Ok(FrameStream { sender, receiver })) => {
+                    let state = Mutex::new(PipelineState::default());
+                    let request_sent = Notify::new();
+                    let reason = tokio::select! {
+                        biased;
+                        reason = read_responses(receiver, &state, &driver_in_flight_bytes) => reason,
+                        reason = write_requests(sender, requests, &state, &request_sent, &driver_in_flight_bytes) => reason,
+                        reason = wait_for_timeout(&state, &request_sent, response_timeout, &driver_in_flight_bytes) => reason,
+                    };
+                    lock(&state).fail_all(&reason);
+                    reason
+                }
+            };
+            on_close(&reason);
+        };
+
+        (Self { queue, in_flight_bytes }, driver)
+    }
+
+    /// Queues a request; requests are sent in the order of the calls. Returns the receiver of the request's response.
+    pub(crate) fn send(&self, message: Message, body: Vec<Bytes>) -> oneshot::Receiver<Result<Frame, ResponseLost>> {
+        let (responder, receiver) = oneshot::channel();
+        self.in_flight_bytes.fetch_add(body_len(&body), Relaxed);
+        // A pipeline that has ended drops the sender, and the receiver sees the loss.
+        let _ = self.queue.send(QueuedRequest { message, body, responder });
+        receiver
+    }
+
+    /// Whether the pipeline has ended.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.queue.is_closed()
+    }
+}
+
+fn body_len(body: &[Bytes]) -> usize {
+    body.iter().map(Bytes::len).sum()
+}
+
+/// Request that was written, or is about to be, and waits for its response.
+struct InFlightRequest {
+    correlation: u32,
+    bytes: usize,
+    responder: oneshot::Sender<Result<Frame, ResponseLost>>,
+}
+
+#[derive(Default)]
+struct PipelineState {
+    next_correlation: u32,
+    in_flight: VecDeque<InFlightRequest>,
+    /// Start of the current wait (the last response, or the first request after an idle time), with the bytes that were
+    /// in flight on the connection then.
+    last_progress: Option<(Instant, usize)>,
+    queue_closed: bool,
+}
+
+impl PipelineState {
+    fn fail_all(&mut self, reason: &str) {
+        for InFlightRequest { responder, .. } in self.in_flight.drain(..) {
+            let _ = responder.send(Err(ResponseLost(reason.to_owned())));
+        }
+    }
+}
+
+async fn write_requests(
+    mut sender: Box<dyn FrameSender>,
+    mut requests: mpsc::UnboundedReceiver<QueuedRequest>,
+    state: &Mutex<PipelineState>,
+    request_sent: &Notify,
+    in_flight_bytes: &AtomicUsize,
+) -> String {
+    let mut batch = Vec::new();
+    loop {
+        if requests.recv_many(&mut batch, REQUESTS_PER_WRITE_MAX).await == 0 {
+            lock(state).queue_closed = true;
+            if lock(state).in_flight.is_empty() {
+                return "pipeline no longer in use".into();
+            }
+            return std::future::pending().await;
+        }
+
+        let frames = {
+            let mut state = lock(state);
+            if state.in_flight.is_empty() {
+                state.last_progress = Some((clock::now(), in_flight_bytes.load(Relaxed)));
+                request_sent.notify_one();
+            }
+            let to_frame = |QueuedRequest { message, body, responder }: QueuedRequest| {
+                let correlation = state.next_correlation;
+                state.next_correlation = correlation.wrapping_add(1);
+                state.in_flight.push_back(InFlightRequest { correlation, bytes: body_len(&body), responder });
+                Frame { correlation_id: correlation, message, body }
+            };
+            batch.drain(..).map(to_frame).collect()
+        };
+
+        if let Err(StreamClosed(reason)) = sender.send(frames).await {
+            return reason;
+        }
+    }
+}
+
+async fn read_responses(
+    mut receiver: Box<dyn FrameReceiver>,
+    state: &Mutex<PipelineState>,
+    in_flight_bytes: &AtomicUsize,
+) -> String {
+    loop {
+        let frame = match receiver.receive().await {
+            Ok(frame) => frame,
+            Err(StreamClosed(reason)) => return reason,
+        };
+
+        let mut state = lock(state);
+        state.last_progress = Some((clock::now(), in_flight_bytes.load(Relaxed)));
+        match state.in_flight.pop_front() {
+            Some(InFlightRequest { correlation, bytes, responder }) if correlation == frame.correlation_id => {
+                in_flight_bytes.fetch_sub(bytes, Relaxed);
+                drop(responder.send(Ok(frame)));
+            }
+            Some(InFlightRequest { correlation: expected, responder, .. }) => {
+                let reason = format!("correlation id mismatch: expected {expected}, got {}", frame.correlation_id);
+                let _ = responder.send(Err(ResponseLost(reason.clone())));
+                return reason;
+            }
+            None => return "received a response with no request in flight".into(),
+        }
+
+        if state.queue_closed && state.in_flight.is_empty() {
+            return "pipeline no longer in use".into();
+        }
+    }
+}
+
+/// Waits until requests have gone unanswered for longer than `response_timeout` plus the time to transmit the bytes in
+/// flight; returns the reason for ending the pipeline.
+async fn wait_for_timeout(
+    state: &Mutex<PipelineState>,
+    request_sent: &Notify,
+    response_timeout: Duration,
+    in_flight_bytes: &AtomicUsize,
+) -> String {
+    loop {
+        let since = {
+            let state = lock(state);
+            state.last_progress.filter(|_| !state.in_flight.is_empty())
+        };
+        let Some((since, initial_bytes)) = since else {
+            request_sent.notified().await;
+            continue;
+        };
+
+        let bytes = initial_bytes.max(in_flight_bytes.load(Relaxed));
+        let transmission_ms = u64::try_from(bytes / SLOWEST_NETWORK_BYTES_PER_MS).unwrap_or(u64::MAX);
+        let deadline = since + response_timeout + Duration::from_millis(transmission_ms).min(TRANSMISSION_TIME_MAX);
+        if clock::now() >= deadline {
+            return "produce request timed out".into();
+        }
+
+        // Bytes in flight on other pipelines may complete meanwhile, which shortens the deadline, so it is computed
+        // again.
+        sleep_until(deadline.min(clock::now() + response_timeout)).await;
+    }
+}

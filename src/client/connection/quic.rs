@@ -1,0 +1,189 @@
+//! Connections from a client to nodes over QUIC, the default transport.
+
+use super::dial::{Dialer, dial_first_reachable};
+use crate::error::ConnectError;
+use futures_util::future::BoxFuture;
+use highwater_protocol::{
+    types::NodeId,
+    wire::{
+        Connection, StreamClosed,
+        quic::{self, NetworkPath},
+    },
+};
+use quinn::{ClientConfig, Endpoint, EndpointConfig, TokioRuntime};
+use std::{
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+};
+
+/// Dialer over QUIC, with one UDP socket per address family.
+pub struct QuicDialer {
+    endpoints: Endpoints,
+    server_name: Option<String>,
+}
+
+impl std::fmt::Debug for QuicDialer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("QuicDialer").field("server_name", &self.server_name).finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone)]
+struct Endpoints {
+    v4: Endpoint,
+    v6: Option<Endpoint>,
+    loopback_config: ClientConfig,
+    network_config: ClientConfig,
+}
+
+impl Endpoints {
+    /// Connects to the first of these socket addresses that responds; `name` is the server name that its certificate
+    /// must have.
+    async fn connect(
+        &self,
+        addresses: impl IntoIterator<Item = SocketAddr>,
+        name: &str,
+    ) -> Result<Arc<dyn Connection>, Vec<StreamClosed>> {
+        let connect = async |socket: SocketAddr| {
+            let endpoint = if socket.is_ipv4() { Some(&self.v4) } else { self.v6.as_ref() };
+            let endpoint =
+                endpoint.ok_or_else(|| StreamClosed(format!("cannot connect to {socket}: IPv6 is not available")))?;
+            let config = match NetworkPath::for_address(socket) {
+                NetworkPath::Loopback => self.loopback_config.clone(),
+                NetworkPath::Remote => self.network_config.clone(),
+            };
+            Ok(Arc::new(quic::connect(endpoint, config, socket, name).await?) as Arc<dyn Connection>)
+        };
+        dial_first_reachable(addresses, connect).await
+    }
+}
+
+impl QuicDialer {
+    /// Creates a dialer with these TLS settings (trusted roots, and a client certificate where the cluster asks for
+    /// one), on the current tokio runtime.
+    ///
+    /// # Errors
+    /// Returns [`ConnectError::Setup`] if the TLS settings cannot be used for QUIC, or no IPv4 UDP socket can be bound.
+    pub fn new(tls: rustls::ClientConfig) -> Result<Self, ConnectError> {
+        let setup_error = |reason: String| ConnectError::Setup { why: reason };
+        let config = |path| quic::client_config(tls.clone(), path).map_err(|e| setup_error(e.to_string()));
+        let endpoint = |address: SocketAddr| {
+            let mut config = EndpointConfig::default();
+            quic::allow_large_packets(&mut config);
+            Endpoint::new(config, None, quic::bind(address)?.0, Arc::new(TokioRuntime))
+        };
+
+        let v4 = endpoint((Ipv4Addr::UNSPECIFIED, 0).into())
+            .map_err(|e| setup_error(format!("failed to bind a UDP socket: {e}")))?;
+        // This socket is optional, as the machine may not support IPv6.
+        let v6 = endpoint((Ipv6Addr::UNSPECIFIED, 0).into()).ok();
+
+        let endpoints = Endpoints {
+            v4,
+            v6,
+            loopback_config: config(NetworkPath::Loopback)?,
+            network_config: config(NetworkPath::Remote)?,
+        };
+        Ok(Self { endpoints, server_name: None })
+    }
+
+    /// Creates a dialer over an existing QUIC endpoint, such as that of a simulated network. `prepare` may change the
+    /// QUIC settings; it is called once for loopback addresses and once for all others.
+    ///
+    /// # Errors
+    /// Returns [`ConnectError::Setup`] if the TLS settings cannot be used for QUIC.
+    pub fn over(
+        endpoint: Endpoint,
+        tls: rustls::ClientConfig,
+        prepare: impl Fn(&mut ClientConfig),
+    ) -> Result<Self, ConnectError> {
+        let config = |path| {
+            let config = quic::client_config(tls.clone(), path);
+            let mut config = config.map_err(|error| ConnectError::Setup { why: error.to_string() })?;
+            prepare(&mut config);
+            Ok(config)
+        };
+
+        let loopback_config = config(NetworkPath::Loopback)?;
+        let network_config = config(NetworkPath::Remote)?;
+        Ok(Self { endpoints: Endpoints { v4: endpoint, v6: None, loopback_config, network_config }, server_name: None })
+    }
+
+    /// Expects the nodes' certificates to be for this name instead of the host that is dialled.
+    pub fn server_name(mut self, name: impl Into<String>) -> Self {
+        self.server_name = Some(name.into());
+        self
+    }
+}
+
+impl Dialer for QuicDialer {
+    fn dial(
+        &self,
+        _node: Option<NodeId>,
+        address: &str,
+    ) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>> {
+        let endpoints = self.endpoints.clone();
+        let server_name = self.server_name.clone();
+        let address = address.to_owned();
+        Box::pin(async move {
+            // A node that has not registered yet has no address either.
+            if address.is_empty() {
+                return Err(StreamClosed("the node advertises no listener for the native protocol".into()));
+            }
+
+            let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+            let name = server_name.unwrap_or_else(|| host.trim_matches(['[', ']']).to_owned());
+
+            let resolved = tokio::net::lookup_host(&address)
+                .await
+                .map_err(|e| StreamClosed(format!("failed to resolve {address}: {e}")))?;
+            endpoints.connect(resolved, &name).await.map_err(|errors| {
+                let errors: Vec<_> = errors.into_iter().map(|StreamClosed(reason)| reason).collect();
+                StreamClosed(if errors.is_empty() {
+                    format!("{address} did not resolve to any IP address")
+                } else {
+                    errors.join("; ")
+                })
+            })
+        })
+    }
+
+    fn told(&self) -> BoxFuture<'static, ()> {
+        let Endpoints { v4, v6, .. } = self.endpoints.clone();
+        Box::pin(async move {
+            v4.wait_idle().await;
+            if let Some(v6) = v6 {
+                v6.wait_idle().await;
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use highwater_protocol::tls::{self, Authority, ClientCertificates};
+    use std::{net::UdpSocket, time::Duration};
+
+    /// UDP does not report that an address has no listener, and `localhost` may resolve to `::1` first.
+    #[tokio::test]
+    async fn quic_client_connects_to_second_address_when_first_is_unresponsive() {
+        let now_ms = highwater_raft::env::Env::real().now_ms();
+        let ca = Authority::create("test", 1, now_ms).unwrap();
+        let identity = ca.issue_node(NodeId(1), &[], 1).unwrap().identity().unwrap();
+        let roots = ca.roots().unwrap();
+        let server = tls::server_config(&identity, &roots, ClientCertificates::Ignored).unwrap();
+
+        let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let node = Endpoint::server(quic::server_config(server, NetworkPath::Loopback).unwrap(), any_port).unwrap();
+        let unresponsive = UdpSocket::bind(any_port).unwrap();
+
+        let dialer = QuicDialer::new(tls::client_config(&roots, None).unwrap()).unwrap();
+        let addresses = [unresponsive.local_addr().unwrap(), node.local_addr().unwrap()];
+        let (connected, _accepted) = tokio::join!(
+            tokio::time::timeout(Duration::from_secs(5), dialer.endpoints.connect(addresses, "localhost")),
+            tokio::time::timeout(Duration::from_secs(5), async { node.accept().await.unwrap().await }),
+        );
+        assert!(connected.expect("connect timed out").is_ok());
+    }
+}

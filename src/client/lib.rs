@@ -1,0 +1,458 @@
+//! The client of a cluster, over the network or in process. Programs use it as `highwater::client`, which has examples.
+//!
+//! **Owns:** [`Producer`], [`Consumer`], [`Worker`], [`Admin`], transactions, backups, and finding and connecting to a
+//! cluster. The gateways and the command line are built on it too.
+//!
+//! **May use:** `highwater-protocol`. With the feature `node` it also uses actix and the `Env` of `highwater-raft`.
+//!
+//! # Architecture
+//! ```text
+//!  Producer ─ window per partition ─┐                             ┌ pipelines: produce requests, responses in order
+//!  Consumer ─ cursors ─ fetchers ───┼─ Cluster ── ConnectionPool ─┼ stream per long poll, heartbeat or other request
+//!  Worker ─ jobs ───────────────────┤  (leaders)  (one connection └ stream per push subscription
+//!  Admin ───────────────────────────┘              per node)
+//! ```
+//! The rules are in state machines without a runtime ([`producer`]'s window, [`consumer`]'s cursors); tasks only carry
+//! out their decisions.
+//!
+//! **Invariants**
+//! - A request in flight is rejected at most once per change of leader, and after the first rejection nothing new goes
+//!   to the old node; [`Stats`] counts violations.
+//! - Records of one producer to one partition are acknowledged in the order in which they were sent, and never twice in
+//!   the log.
+//! - A consumer holds no more than its prefetch budget, a subscription no more than its credit.
+
+#![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests fail by panicking"))]
+#![forbid(unsafe_code)]
+#![deny(missing_debug_implementations)]
+
+#[cfg(feature = "node")]
+#[doc(hidden)]
+pub mod actors;
+mod admin;
+mod background;
+mod backup;
+mod browse;
+mod connection;
+pub mod consumer;
+mod convert;
+mod credentials;
+mod diagnostics;
+mod embedded;
+mod error;
+mod host;
+#[doc(hidden)]
+pub mod locator;
+mod payload;
+pub mod producer;
+mod queues;
+mod record;
+mod released;
+mod replay;
+mod request;
+mod schedule;
+mod shared_fetch;
+mod shutdown;
+mod stats;
+mod times;
+#[cfg(feature = "topic-files")]
+pub mod topic_files;
+mod trace;
+mod transaction;
+pub mod worker;
+
+#[doc(hidden)]
+pub use admin::GroupCoordinator;
+pub use admin::{
+    Admin, AdminError, ChangeOutcome, ChangeProgress, ClientListing, CreatedAccessKey, CreatedToken, DeadLetter,
+    DeadLetters, Ensured, GroupDetails, GroupLag, GroupListing, HoldingTransaction, NewTopic, NodeVersions,
+    OffsetBeyondEnd, RecordExplanation, RecordHistory, RecordProgress, RepairOutcome, WithoutSurvivor,
+};
+pub use backup::{
+    BackupError, BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup,
+};
+pub use browse::Browse;
+pub use connection::cluster::Topic;
+pub use consumer::{Consumer, GroupConsumer};
+
+pub use connection::dial::Dialer;
+pub use connection::quic::QuicDialer;
+#[doc(hidden)]
+pub use credentials::read_secret;
+pub use credentials::{Credentials, read_secret_file};
+pub use error::{ConnectError, ConsumeError, LookupError, ProduceError, SendError};
+pub use highwater_protocol::api::{
+    AccessKeyInfo, Blocked, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember,
+    ClusterStatusAnswer as ClusterStatus, Code, ErrorCode, GroupKind, GroupRepair, GroupSummary, HealthReport,
+    Membership, MoveList, NodeState, NodeStatus, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, PartitionTarget,
+    QueueDetails, QueuePartition, RaftGroupHealth, RaftGroupState, RecordDetails, RecordState, Refused, RepairPlan,
+    ReplicaMove, ReplicaState, ReplicaStatus, Risk, RiskCause, SecurityDescription, Stage, StopVerdict, Survivor,
+    TokenInfo, TopicMetadata, TransactionDescription, TransactionList, TransactionState, UserInfo, UserList,
+    WorkerLeases,
+};
+pub use highwater_protocol::error::RequestError;
+pub use host::{Host, TokioHost};
+pub use payload::CONTENT_TYPE_HEADER;
+pub use producer::Producer;
+pub use queues::{NewQueue, QueueQuery, QueueState};
+pub use record::{Acked, Delivery, Record};
+pub use replay::{Replay, ReplayError, SkippedLetter};
+pub use request::{Reply, Request};
+#[doc(hidden)]
+pub use shared_fetch::{PartitionRead, ReadOutcome, SharedFetcher};
+pub use stats::Stats;
+pub use trace::TraceContext;
+pub use transaction::Transaction;
+#[doc(hidden)]
+pub use worker::PushConsumer;
+pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};
+
+// Types that appear in responses, re-exported so that applications need not know the protocol.
+pub use highwater_protocol::api::{AccessExplanation, ClientUsage};
+
+use connection::{cluster::Cluster, dial::dial_first_reachable, login, pool::ConnectionPool};
+#[doc(hidden)]
+pub use embedded::{ClientSet, LocalNode, start_client_thread};
+#[doc(hidden)]
+pub use highwater_protocol::api::{GroupClient, raft_group_name};
+use highwater_protocol::{
+    limits,
+    tls::{self, Identity, Roots},
+    types::{GroupName, NodeId, TopicName},
+};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+
+/// Default time that a request waits for its response. A node that has to ask other nodes to serve a request gives up
+/// sooner than this (asserted in `tests/nodes`).
+#[doc(hidden)]
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of one offset lookup at one node. After it the partition's leader is looked up again, as the leader may
+/// have changed.
+const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Default time in which a connection must be established.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Upper limit (one year) of the client's timeouts and other durations; longer settings are reduced to it.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_millis(limits::CLIENT_TIMEOUT_MS_MAX);
+/// Longest wait for nodes to be notified of closed connections. A node that misses the notification finds out when the
+/// connection times out.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Client of a cluster, from which producers, consumers and workers are created. Clones share connections, metadata and
+/// counters.
+#[derive(Clone)]
+pub struct Client {
+    inner: Arc<ClientState>,
+    /// The producer of [`publish`](Self::publish). It refers to `inner`, so it cannot be part of that.
+    default_producer: Arc<std::sync::OnceLock<Producer>>,
+}
+
+/// State shared by a client and all its producers, consumers and workers.
+pub(crate) struct ClientState {
+    cluster: Arc<Cluster>,
+    host: Arc<dyn Host>,
+    counters: Arc<stats::Counters>,
+    request_timeout: Duration,
+    components: shutdown::Components,
+    inbox: request::CurrentInbox,
+    reply_links: request::ReplyLinks,
+    idle_sessions: transaction::IdleSessions,
+    new_partitions: admin::NewPartitions,
+    /// Failures that nobody had been told of when their producer was dropped.
+    abandoned_failures: Arc<producer::UnreportedFailures>,
+}
+
+/// Settings of a [`Client`]; [`connect`](Self::connect) creates the client from them.
+#[derive(Clone)]
+#[must_use = "a builder does nothing until `connect` is called"]
+pub struct Builder {
+    bootstrap: Vec<String>,
+    dialer: Option<Arc<dyn Dialer>>,
+    tls: Option<rustls::ClientConfig>,
+    roots: Option<Roots>,
+    identity: Option<Identity>,
+    server_name: Option<String>,
+    credentials: Option<Credentials>,
+    host: Option<Arc<dyn Host>>,
+    name: String,
+    request_timeout: Duration,
+    dial_timeout: Duration,
+}
+
+impl Builder {
+    /// Adds a bootstrap address (`host:port`): a node that may be contacted first, to learn of the others.
+    pub fn bootstrap(mut self, address: impl Into<String>) -> Self {
+        self.bootstrap.push(address.into());
+        self
+    }
+
+    /// Verifies the nodes with these CAs.
+    pub fn roots(mut self, roots: Roots) -> Self {
+        self.roots = Some(roots);
+        self
+    }
+
+    /// Presents this client certificate to the nodes.
+    pub fn identity(mut self, identity: Identity) -> Self {
+        self.identity = Some(identity);
+        self
+    }
+
+    /// Connects over QUIC with these TLS settings. Superseded by [`roots`](Self::roots) and
+    /// [`identity`](Self::identity), which do not depend on the version of `rustls`, and cannot be combined with this.
+    pub fn tls(mut self, tls: rustls::ClientConfig) -> Self {
+        self.tls = Some(tls);
+        self
+    }
+
+    /// Expects the nodes' certificates to be for this name instead of the host that is dialled (QUIC only).
+    pub fn server_name(mut self, name: impl Into<String>) -> Self {
+        self.server_name = Some(name.into());
+        self
+    }
+
+    /// Connects with this dialer instead of QUIC.
+    pub fn dialer(mut self, dialer: Arc<dyn Dialer>) -> Self {
+        self.dialer = Some(dialer);
+        self
+    }
+
+    /// Uses this `Host` for the wall clock, randomness and background tasks, instead of the operating system and the
+    /// current tokio runtime.
+    pub fn host(mut self, host: Arc<dyn Host>) -> Self {
+        self.host = Some(host);
+        self
+    }
+
+    /// Names the client; nodes log the name.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// Limits the time that a request waits for its response, retries included. Default: 10 s.
+    pub fn request_timeout(mut self, timeout: Duration) -> Self {
+        self.request_timeout = timeout.min(TIMEOUT_MAX);
+        self
+    }
+
+    /// Limits the time in which a connection must be established. Default: 2 s.
+    pub fn dial_timeout(mut self, timeout: Duration) -> Self {
+        self.dial_timeout = timeout.min(TIMEOUT_MAX);
+        self
+    }
+
+    /// Connects to the cluster; returns when one node has responded.
+    ///
+    /// The client's background tasks run on the current tokio runtime, unless the client has a [`host`](Self::host).
+    /// While that runtime does not run, as between two `block_on` calls on a single-threaded runtime, nothing is sent,
+    /// and consumer groups may drop the client's members; [`connect_to`](Self::connect_to) prevents that. The client is
+    /// closed when the runtime is dropped.
+    ///
+    /// # Errors
+    /// - [`ConnectError::NoBootstrap`] if no bootstrap address was added.
+    /// - [`ConnectError::Setup`] if neither TLS settings nor a dialer were set, or [`QuicDialer::new`] fails,
+    ///   or a node rejects the login.
+    /// - [`ConnectError::Unreachable`] if connecting fails for every bootstrap address.
+    pub async fn connect(self) -> Result<Client, ConnectError> {
+        if self.bootstrap.is_empty() {
+            return Err(ConnectError::NoBootstrap);
+        }
+
+        let dialer: Arc<dyn Dialer> = match &self.dialer {
+            Some(dialer) => dialer.clone(),
+            None => Arc::new(self.quic_dialer()?),
+        };
+
+        let host = self.host.clone().unwrap_or_else(|| Arc::new(TokioHost::current()));
+        let counters = Arc::<stats::Counters>::default();
+        let pool = self.create_pool(dialer, &host, &counters);
+        connect_to_any(&pool, &self.bootstrap).await?;
+
+        Ok(self.create_client(pool, host, counters))
+    }
+
+    fn quic_dialer(&self) -> Result<QuicDialer, ConnectError> {
+        let setup_error = |why: &str| ConnectError::Setup { why: why.to_owned() };
+        let tls = match (&self.tls, &self.roots, &self.identity) {
+            (Some(tls), None, None) => tls.clone(),
+            (Some(_), ..) => return Err(setup_error("`Builder::tls` cannot be combined with `roots` or `identity`")),
+            (None, Some(roots), identity) => {
+                tls::client_config(roots, identity.as_ref()).map_err(|error| setup_error(&error.to_string()))?
+            }
+            (None, None, _) => {
+                return Err(setup_error(
+                    "TLS settings are required to connect over the network: set them with `Builder::roots` or \
+                     `Builder::tls`",
+                ));
+            }
+        };
+
+        let dialer = QuicDialer::new(tls)?;
+        Ok(match &self.server_name {
+            Some(name) => dialer.server_name(name),
+            None => dialer,
+        })
+    }
+
+    fn create_pool(
+        &self,
+        dialer: Arc<dyn Dialer>,
+        host: &Arc<dyn Host>,
+        counters: &Arc<stats::Counters>,
+    ) -> ConnectionPool {
+        ConnectionPool::new(dialer, host.clone(), self.name.clone(), self.dial_timeout, counters.clone())
+            .with_credentials(self.credentials.clone())
+    }
+
+    fn create_client(self, pool: ConnectionPool, host: Arc<dyn Host>, counters: Arc<stats::Counters>) -> Client {
+        let (cluster, refresher) = Cluster::new(pool, self.bootstrap, self.request_timeout, counters.clone());
+        host.spawn(Box::pin(refresher));
+        let inner = ClientState {
+            cluster,
+            host,
+            counters,
+            request_timeout: self.request_timeout,
+            components: Default::default(),
+            inbox: Default::default(),
+            reply_links: Default::default(),
+            idle_sessions: Default::default(),
+            new_partitions: Default::default(),
+            abandoned_failures: Arc::default(),
+        };
+        Client::from_state(Arc::new(inner))
+    }
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder").field("bootstrap", &self.bootstrap).field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("nodes", &self.inner.cluster.nodes()).finish_non_exhaustive()
+    }
+}
+
+/// Connects to the first node that responds.
+async fn connect_to_any(pool: &ConnectionPool, bootstrap: &[String]) -> Result<(), ConnectError> {
+    let dial = async |address: &String| match pool.bootstrap(address).await {
+        Ok(_) => Ok(Ok(())),
+        Err(error) => match login::login_rejection(&error) {
+            // The other nodes would reject the login too.
+            Some(rejection) => Ok(Err(ConnectError::login_rejected(rejection))),
+            None => Err((address.clone(), error.to_string())),
+        },
+    };
+    dial_first_reachable(bootstrap, dial).await.map_err(|attempts| ConnectError::Unreachable { attempts })?
+}
+
+impl Client {
+    fn from_state(inner: Arc<ClientState>) -> Self {
+        Self { inner, default_producer: Arc::default() }
+    }
+
+    /// Returns a builder with the default settings; [`Builder::connect`] creates the client.
+    pub fn builder() -> Builder {
+        Builder {
+            bootstrap: Vec::new(),
+            dialer: None,
+            tls: None,
+            roots: None,
+            identity: None,
+            server_name: None,
+            credentials: None,
+            host: None,
+            name: concat!("highwater-rust/", env!("CARGO_PKG_VERSION")).into(),
+            request_timeout: REQUEST_TIMEOUT,
+            dial_timeout: DIAL_TIMEOUT,
+        }
+    }
+
+    /// Connects over QUIC to the cluster that the nodes at these addresses (`host:port`) belong to.
+    ///
+    /// Superseded by `highwater::connect`.
+    ///
+    /// # Errors
+    /// The same as for [`Builder::connect`].
+    pub async fn connect(
+        bootstrap: impl IntoIterator<Item = impl Into<String>>,
+        tls: rustls::ClientConfig,
+    ) -> Result<Self, ConnectError> {
+        bootstrap.into_iter().fold(Self::builder().tls(tls), Builder::bootstrap).connect().await
+    }
+
+    /// Returns a builder for a producer of this client; [`producer::Builder::build`] creates the producer.
+    pub fn producer(&self) -> producer::Builder {
+        producer::Builder::new(self.inner.clone())
+    }
+
+    /// Sends a record and waits for its acknowledgement, as [`Producer::publish`] does. All clones of this client share
+    /// one producer with the default settings for this, so concurrent calls are batched.
+    ///
+    /// # Errors
+    /// The same as for [`Producer::publish`].
+    pub async fn publish(&self, record: Record) -> highwater_protocol::Result<Acked> {
+        self.default_producer.get_or_init(|| self.producer().build()).publish(record).await
+    }
+
+    /// Returns a builder for a consumer of this client; [`consumer::Builder::assign`] or
+    /// [`consumer::Builder::subscribe`] starts the consumer.
+    pub fn consumer(&self) -> consumer::Builder {
+        consumer::Builder::new(self.inner.clone())
+    }
+
+    /// Returns a builder for a worker, which processes records of this group's work queues; [`Worker::run`] or
+    /// [`Worker::jobs`] starts the worker.
+    pub fn worker(&self, group: GroupName) -> Worker {
+        Worker::new(self.inner.clone(), group)
+    }
+
+    /// Returns a handle for administering topics, consumer groups and the cluster.
+    pub fn admin(&self) -> Admin {
+        Admin::new(self.inner.clone())
+    }
+
+    /// Looks up a topic. The result may come from the client's cached metadata, and so be slightly stale.
+    ///
+    /// # Errors
+    /// - [`LookupError::UnknownTopic`] if the topic does not exist.
+    /// - [`LookupError::Unreachable`] if no node responds within the request timeout, or the client is closed.
+    pub async fn topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
+        self.inner.cluster.topic(name).await
+    }
+
+    /// Refreshes the metadata, and returns the cluster's nodes with the addresses at which clients reach them.
+    ///
+    /// # Errors
+    /// Fails if no node returns metadata, or the client is closed.
+    pub async fn nodes(&self) -> Result<BTreeMap<NodeId, String>, RequestError> {
+        self.inner.cluster.refresh().await?;
+        Ok(self.inner.cluster.nodes())
+    }
+
+    /// Returns the counters of this client since its creation.
+    pub fn stats(&self) -> Stats {
+        self.inner.counters.snapshot()
+    }
+
+    /// Closes all connections at once. Producers and consumers of this client fail from now on, as do their pending
+    /// requests; [`shutdown`](Self::shutdown) closes them first. If the process exits right after this call, the nodes
+    /// may not be notified; [`disconnect`](Self::disconnect) waits for that.
+    pub fn close(&self) {
+        self.inner.cluster.close();
+    }
+
+    /// Closes all connections like [`close`](Self::close), and waits up to 100 ms until the nodes have been notified.
+    pub async fn disconnect(&self) {
+        self.close();
+        // A node that does not confirm in time detects the closed connection by its idle timeout.
+        let _ = tokio::time::timeout(DISCONNECT_TIMEOUT, self.inner.cluster.pool.wait_until_notified()).await;
+    }
+}
+
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,184 @@
+//! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node
+//! shuts down, while its disk is full, and while it is drained or removed.
+
+use crate::{
+    replicas::{HostedReplica, ReplicaManager},
+    sweep::Sweep,
+};
+use futures_util::stream::{self, StreamExt as _};
+use highwater_broker::{
+    controller::{
+        Controller,
+        machine::{Replica, ReplicaState},
+        placement::{self, LeaderMove},
+    },
+    runtime::PeerClient,
+};
+use highwater_protocol::{clock, limits, types::NodeId};
+use highwater_raft::{GroupId, ReplicaId, group::TransferError};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Maximum lag, in entries, of a voter that may take over leadership.
+const LAG_ENTRIES_MAX: u64 = 64;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which no node must have joined, left or restarted before leaders move back to their preferred nodes.
+const REBALANCE_DELAY: Duration = Duration::from_secs(5);
+/// A node with many replicas moves one leadership per poll for each this many, so that balancing takes no longer.
+const REPLICAS_PER_MOVE: usize = 500;
+
+/// Moves this node's leaderships to where they belong, for as long as the node runs.
+pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_client: &dyn PeerClient) {
+    let mut liveness = BTreeMap::new();
+    let mut stable_since = clock::now();
+    let mut sweep = Sweep::default();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let current_liveness = manager.liveness_snapshot();
+        if current_liveness != liveness {
+            liveness = current_liveness;
+            stable_since = clock::now();
+        }
+
+        if !controller.metadata().is_active(controller.node()) {
+            transfer_where_possible(manager, controller, &peer_client.live_peers()).await;
+        } else if stable_since.elapsed() >= REBALANCE_DELAY {
+            let moves_max = limits::TRANSFERS_AT_ONCE.max(manager.partitions().all().len() / REPLICAS_PER_MOVE);
+            balance(controller, &manager.sweep(&mut sweep, []), &peer_client.live_peers(), moves_max).await;
+        }
+    }
+}
+
+/// Transfers leaderships of this node to their Raft groups' preferred leaders, except in groups that are moving.
+async fn balance(
+    controller: &Controller,
+    hosted: &BTreeMap<GroupId, HostedReplica>,
+    peers: &[NodeId],
+    moves_max: usize,
+) {
+    let this_node = controller.node();
+    let alive: BTreeSet<NodeId> = peers.iter().copied().chain([this_node]).collect();
+    let leaders = hosted.keys().filter_map(|group| Some((*group, controller.leaders().get(*group)?.node?))).collect();
+    let metadata = controller.metadata();
+
+    let moves = placement::plan_leader_moves(&metadata, &leaders, &alive, usize::MAX);
+    let is_settled = |group: GroupId| metadata.groups.get(&group).is_some_and(|it| it.reassignment.is_none());
+    let is_allowed = |leader_move: &LeaderMove| {
+        leader_move.from == this_node && is_settled(leader_move.group) && may_lead(controller, leader_move.to)
+    };
+    let own_moves = moves.into_iter().filter(is_allowed).take(moves_max);
+
+    for leader_move in own_moves {
+        let Some((hosted, placement)) = hosted.get(&leader_move.group).zip(metadata.groups.get(&leader_move.group))
+        else {
+            continue;
+        };
+        let is_voter = |replica: &&Replica| replica.node == leader_move.to && replica.state == ReplicaState::Voter;
+        let target = placement.replicas.iter().find(is_voter);
+
+        if let Some(target) = target.filter(|target| is_caught_up(hosted, target.id))
+            && let Err(error) = transfer(hosted, target.id).await
+        {
+            tracing::debug!(group = leader_move.group.0, %error, "failed to transfer leadership");
+        }
+    }
+}
+
+/// Transfers all leaderships of this node to other voters, `limits::TRANSFERS_AT_ONCE` at a time, until `deadline`.
+pub(crate) async fn transfer_all(
+    manager: &ReplicaManager,
+    controller: &Controller,
+    peers: &[NodeId],
+    deadline: Instant,
+) {
+    controller.replica_health().set_shutting_down(controller.node(), true);
+    controller.leaders().notify_subscribers();
+
+    for chunk in led_replicas(manager).chunks(limits::TRANSFERS_AT_ONCE) {
+        let transfers = chunk.iter().map(|hosted| {
+            let candidates = successors(hosted, controller, peers);
+            let target = candidates.iter().find(|id| is_caught_up(hosted, **id)).or(candidates.first()).copied();
+            async move {
+                // The leases are logged even without a successor: they then outlive a restart of this node.
+                if let Some(handle) = &hosted.handle {
+                    handle.hand_over_queues().await;
+                }
+                hosted.raft.transfer(target?).await.ok()
+            }
+        });
+
+        // A transfer that fails costs the others an election, not data.
+        if tokio::time::timeout_at(deadline, futures_util::future::join_all(transfers)).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Transfers each leadership of this node for which a voter that may lead has caught up. The others stay.
+pub(crate) async fn transfer_where_possible(manager: &ReplicaManager, controller: &Controller, peers: &[NodeId]) {
+    let led = led_replicas(manager).into_iter().filter(|hosted| hosted.raft.role().borrow().ready);
+    let transfer_one = |hosted: HostedReplica| async move {
+        let target = successors(&hosted, controller, peers).into_iter().find(|id| is_caught_up(&hosted, *id));
+        if let Some(target) = target
+            && let Err(error) = transfer(&hosted, target).await
+        {
+            tracing::debug!(group = %hosted.raft.log().name(), %error, "failed to transfer leadership");
+        }
+    };
+    stream::iter(led).for_each_concurrent(limits::TRANSFERS_AT_ONCE, transfer_one).await;
+}
+
+/// Returns the replicas that lead, the loaded ones first: clients use those, and time may not suffice for all.
+fn led_replicas(manager: &ReplicaManager) -> Vec<HostedReplica> {
+    let loaded = manager.host().loaded_groups();
+    let mut led: Vec<_> = manager.hosted_replicas().into_values().collect();
+    led.retain(|hosted| hosted.raft.role().borrow().leading);
+    led.sort_by_key(|hosted| !loaded.contains(&hosted.raft.id()));
+    led
+}
+
+/// Whether leaderships may be transferred to a node.
+pub(crate) fn may_lead(controller: &Controller, node: NodeId) -> bool {
+    let health = controller.replica_health();
+    !health.is_shutting_down(node) && !health.is_disk_full(node) && controller.metadata().is_active(node)
+}
+
+/// Returns the other voters that may take over leadership. Their order differs between Raft groups, which spreads the
+/// leaderships of one node over the others.
+fn successors(hosted: &HostedReplica, controller: &Controller, peers: &[NodeId]) -> Vec<ReplicaId> {
+    let members = hosted.raft.role().borrow().members.clone();
+    let metadata = controller.metadata();
+    let is_leaving = |node| metadata.groups.get(&hosted.raft.id()).is_some_and(|placement| placement.is_leaving(node));
+    let eligible = members.into_iter().filter(|(id, member)| {
+        let node = member.node.into();
+        member.voter
+            && *id != hosted.replica
+            && peers.contains(&node)
+            && may_lead(controller, node)
+            && !is_leaving(node)
+    });
+
+    let mut successors: Vec<_> = eligible.map(|(id, _)| id).collect();
+    let first = hosted.raft.id().0.checked_rem(successors.len() as u64).unwrap_or(0);
+    successors.rotate_left(usize::try_from(first).unwrap_or(0));
+    successors
+}
+
+/// Whether a replica is close enough to take over. Otherwise the group would have no leader until the transfer timed out.
+fn is_caught_up(hosted: &HostedReplica, replica: ReplicaId) -> bool {
+    let last = hosted.raft.log().last().map_or(0, |last| last.index);
+    let matched = hosted.raft.progress().and_then(|progress| *progress.get(&replica)?);
+    matched.is_some_and(|matched| matched.index + LAG_ENTRIES_MAX >= last)
+}
+
+/// Transfers leadership, together with the state of a partition's queues.
+pub(crate) async fn transfer(hosted: &HostedReplica, target: ReplicaId) -> Result<(), TransferError> {
+    match &hosted.handle {
+        Some(handle) => handle.transfer_leadership(target).await,
+        None => hosted.raft.transfer(target).await,
+    }
+}

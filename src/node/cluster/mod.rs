@@ -1,0 +1,9 @@
+//! The node as a member of its cluster: finding and joining it, and moving replicas and leaderships between nodes.
+
+pub(crate) mod address_book;
+pub(crate) mod bootstrap;
+pub(crate) mod cluster_upkeep;
+pub(crate) mod leader_balancer;
+pub(crate) mod member_changes;
+pub(crate) mod membership;
+pub(crate) mod moves;

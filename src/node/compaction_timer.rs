@@ -1,0 +1,96 @@
+//! Compacts the partitions that this node leads, one at a time, so that the memory for keys is needed only once.
+//!
+//! All partitions are checked at an interval, and those of a topic also when its settings of compaction change.
+
+use super::retention::TrustedClock;
+use highwater_broker::{
+    compaction::{Compactor, RoundError},
+    config,
+    controller::{
+        Controller,
+        machine::{Metadata, ReplicaState},
+    },
+    partition::{FetchError, Handle, Partitions, Role},
+};
+use highwater_protocol::{
+    clock, limits,
+    types::{TopicPartition, cleanup::CompactionSettings},
+};
+use std::{collections::BTreeMap, time::Duration};
+
+pub(super) async fn run(
+    partitions: Partitions,
+    controller: Controller,
+    trusted_clock: TrustedClock,
+    mut compactor: Compactor,
+    retention: config::Retention,
+) {
+    let interval = Duration::from_millis(retention.check_ms.min(limits::COMPACTION_CHECK_MS_MAX));
+    let mut metadata_changes = controller.watch_metadata_version();
+    let mut next_check = clock::now() + interval;
+    // The settings with which each partition was last checked, unless it has work left.
+    let mut checked = BTreeMap::new();
+    let mut has_backlog = false;
+
+    loop {
+        if !std::mem::take(&mut has_backlog)
+            && let Ok(Err(_)) = tokio::time::timeout_at(next_check, metadata_changes.changed()).await
+        {
+            return;
+        }
+        if clock::now() >= next_check {
+            checked.clear();
+            next_check = clock::now() + interval;
+        }
+
+        // Read only if a partition needs it. A time that is out of date delays removals, which is safe.
+        let mut reading = None;
+        for (partition, handle) in partitions.all().iter() {
+            let watermarks = handle.watermarks();
+            if watermarks.role != Role::Leader || !watermarks.ready {
+                continue;
+            }
+            let settings = controller.with_metadata(|metadata| settings_of(metadata, *partition));
+            let Some(settings) = settings.filter(|it| checked.insert(*partition, *it) != Some(*it)) else { continue };
+
+            let now_ms = match reading {
+                Some(now_ms) => now_ms,
+                None => *reading.insert(trusted_clock.read().await),
+            };
+            if compact(&mut compactor, handle, &settings, now_ms).await {
+                checked.remove(partition);
+                has_backlog = true;
+            }
+        }
+    }
+}
+
+fn settings_of(metadata: &Metadata, partition: TopicPartition) -> Option<CompactionSettings> {
+    let mut settings = metadata.topic(partition.topic)?.settings.compaction()?;
+    if metadata.placement_of(partition)?.replicas.iter().any(|replica| replica.state == ReplicaState::Learner) {
+        // A new replica has to copy each round, and would never catch up with frequent ones.
+        settings.max_lag_ms = u64::MAX;
+        settings.delete_retention_ms = u64::MAX;
+        settings.dirty_ratio = settings.dirty_ratio.max(0.5);
+    }
+    Some(settings)
+}
+
+/// Returns whether the partition has work left that should follow at once.
+async fn compact(
+    compactor: &mut Compactor,
+    handle: &Handle,
+    settings: &CompactionSettings,
+    now_ms: Option<u64>,
+) -> bool {
+    match compactor.compact(handle, settings, now_ms).await {
+        Ok(is_incomplete) => return is_incomplete,
+        Err(
+            RoundError::Interrupted | RoundError::Read(FetchError::NotReady { .. } | FetchError::OutOfRange { .. }),
+        ) => {
+            tracing::debug!(partition = %handle.name(), "compaction interrupted");
+        }
+        Err(error) => tracing::warn!(partition = %handle.name(), %error, "compaction failed; will retry"),
+    }
+    false
+}

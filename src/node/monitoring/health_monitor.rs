@@ -1,0 +1,358 @@
+//! The task that feeds the [model of health](highwater_broker::health) with what only this node can measure: the lag of
+//! its followers, its own disk, its reach, and the progress of its start.
+
+use crate::{
+    replicas::{HostedReplica, ReplicaManager},
+    sweep::{self, Sweep},
+};
+use bytes::Bytes;
+use highwater_broker::{
+    controller::{
+        Controller,
+        machine::{GroupPurpose, Placement, ReplicaState},
+    },
+    health::{FollowerProgress, LagTracker},
+    peer::watermarks,
+    runtime::{PeerClient, PeerClientError, Phase, PhaseTracker, Service},
+};
+use highwater_protocol::{
+    api::{HEALTH_REPORTS_SINCE, NodeState},
+    clock,
+    types::{NodeId, TopicPartition},
+};
+use highwater_raft::{
+    BootId, GroupId,
+    log::Directory,
+    transport::detector::{PeerLiveness, State, Suspicion},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::Instant;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time for which a peer must be unreachable, or this node without a majority, before that has consequences here. A busy
+/// node is often suspected for less.
+const OUTAGE_MIN: Duration = Duration::from_secs(1);
+/// Time after which a starting node stops waiting to hear from a peer whether it lags. A peer that is alive has dialled
+/// it again by then.
+const PEER_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Lag behind the leaders of an older release at which a starting node counts as caught up.
+const CATCH_UP_LAG_MAX: Duration = Duration::from_millis(500);
+
+/// The handles that the monitor reads.
+#[derive(Clone)]
+pub(crate) struct HealthMonitor {
+    pub(crate) manager: ReplicaManager,
+    pub(crate) controller: Controller,
+    pub(crate) directory: Directory,
+    pub(crate) peer_client: Arc<dyn PeerClient>,
+    pub(crate) phases: PhaseTracker,
+    /// Age of an unfinished flush above which this node's disk counts as stalled.
+    pub(crate) flush_age_max: Duration,
+}
+
+/// What the monitor remembers between polls.
+#[derive(Default)]
+struct History {
+    boots: BTreeMap<NodeId, BootId>,
+    unreachable_since: BTreeMap<NodeId, Instant>,
+    minority_since: Option<Instant>,
+    /// The tracker of each Raft group that this node leads, with its term.
+    trackers: BTreeMap<GroupId, (u64, LagTracker)>,
+    /// The Raft groups whose verdict may change even while their replica is unloaded.
+    undecided: BTreeSet<GroupId>,
+    sweep: Sweep,
+    /// Peers, each with the index of a local Kafka listener that it lacks.
+    missing_listeners: BTreeSet<(NodeId, usize)>,
+}
+
+impl HealthMonitor {
+    /// Runs for as long as the node does.
+    pub(crate) async fn run(self) {
+        tokio::join!(self.poll(), self.watch_start(), self.watch_data_connections());
+    }
+
+    async fn poll(&self) {
+        let mut liveness = self.manager.liveness();
+        let mut history = History::default();
+        loop {
+            let now = clock::now();
+            let peers = self.manager.liveness_snapshot();
+            let peers_changed = self.check_peers(now, &peers, &mut history);
+            let state_changed = self.check_this_node(now, &peers, &mut history);
+            let lag_changed = self.check_followers(now, &mut history);
+            self.check_kafka_listeners(&mut history);
+            if peers_changed || state_changed || lag_changed {
+                self.controller.leaders().notify_subscribers();
+            }
+
+            if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, liveness.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Records stalled and restarted peers. Returns whether a peer has restarted or returned, and so needs this node's
+    /// gossip.
+    fn check_peers(&self, now: Instant, peers: &BTreeMap<NodeId, PeerLiveness>, history: &mut History) -> bool {
+        let reports = self.controller.replica_health();
+        let mut any_returned = false;
+        for (node, peer) in peers {
+            let is_stalled = peer.state == State::Suspected(Suspicion::Disk);
+            reports.set_fault(*node, is_stalled.then_some(NodeState::DiskStalled));
+
+            if let Some(boot) = peer.boot
+                && history.boots.insert(*node, boot).is_some_and(|previous| previous != boot)
+            {
+                reports.set_started(*node, false);
+                any_returned = true;
+            }
+
+            if peer.state == State::Alive {
+                any_returned |= history.unreachable_since.remove(node).is_some();
+            } else {
+                history.unreachable_since.entry(*node).or_insert(now);
+            }
+        }
+        any_returned
+    }
+
+    /// Records whether this node can serve. Returns whether that has changed.
+    fn check_this_node(&self, now: Instant, peers: &BTreeMap<NodeId, PeerLiveness>, history: &mut History) -> bool {
+        let this_node = self.controller.node();
+        let metadata = self.controller.metadata();
+        let is_heard = |node: &NodeId| {
+            let state = peers.get(node).map(|peer| peer.state);
+            *node == this_node || !matches!(state, None | Some(State::Unknown | State::Suspected(Suspicion::Silent)))
+        };
+        let members = || metadata.nodes.keys().filter(|node| !metadata.is_lost(**node));
+        let heard = members().filter(|node| is_heard(node)).count();
+        // Of two equal halves, the one with the controller's leader serves.
+        let is_minority = match (2 * heard).cmp(&members().count()) {
+            std::cmp::Ordering::Less => true,
+            std::cmp::Ordering::Equal => heard > 0 && !self.controller.leader().is_some_and(|node| is_heard(&node)),
+            std::cmp::Ordering::Greater => false,
+        };
+        history.minority_since = is_minority.then(|| history.minority_since.unwrap_or(now));
+
+        let fault = if self.directory.write_age() > self.flush_age_max {
+            Some(NodeState::DiskStalled)
+        } else {
+            history.minority_since.filter(|since| now >= *since + OUTAGE_MIN).map(|_| NodeState::Isolated)
+        };
+
+        let previous = self.controller.replica_health().set_fault(this_node, fault);
+        // The disk monitor logs a stalled disk.
+        match (previous, fault) {
+            _ if previous == fault => {}
+            (_, Some(NodeState::Isolated)) => tracing::warn!(
+                reachable = heard,
+                nodes = metadata.nodes.len(),
+                "cannot reach a majority of the nodes; sending clients to other nodes"
+            ),
+            (Some(NodeState::Isolated), None) => tracing::info!("a majority of the nodes is reachable again"),
+            _ => {}
+        }
+        previous != fault
+    }
+
+    /// Updates the lagging followers of the Raft groups that this node leads. Returns whether any joined or left them.
+    fn check_followers(&self, now: Instant, history: &mut History) -> bool {
+        let reports = self.controller.replica_health();
+        let is_down = |node| history.unreachable_since.get(&node).is_some_and(|since| now >= *since + OUTAGE_MIN);
+        let mut changed = false;
+
+        // A verdict that says "in sync" must never wait for the sweep: an operator may stop another node because of it.
+        let mut urgent = self.manager.host().take_unloaded_groups();
+        urgent.append(&mut history.undecided);
+        for (group, hosted) in self.manager.sweep(&mut history.sweep, urgent) {
+            let previous_tracker = history.trackers.remove(&group);
+            let Some((term, followers)) = follower_progress(&hosted, is_down) else { continue };
+            // A leader that is cut off may learn of its successor by gossip before it does by Raft.
+            let is_replaced = self.controller.leaders().get(group).is_some_and(|leader| leader.epoch > term);
+            let Some(last) = hosted.raft.log().last().filter(|_| !is_replaced) else { continue };
+
+            let mut tracker = match previous_tracker {
+                Some((tracked_term, tracker)) if tracked_term == term => tracker,
+                _ => LagTracker::new(now, last.index, &reports.lagging_followers(group)),
+            };
+            changed |= reports.set_lagging_followers(group, tracker.update(now, last.index, &followers));
+            history.undecided.extend(tracker.is_undecided(last.index, &followers).then_some(group));
+            history.trackers.insert(group, (term, tracker));
+        }
+
+        if !history.sweep.is_complete() {
+            return changed;
+        }
+        history.trackers.retain(|group, _| self.manager.is_hosted(*group));
+
+        // A node that is starting hears of Raft groups before its metadata has them.
+        if reports.has_started(self.controller.node()) {
+            let metadata = self.controller.metadata();
+            reports.retain_lagging_followers(|group| metadata.groups.contains_key(&group));
+        }
+        changed
+    }
+
+    /// Warns once of each peer that has no counterpart to a Kafka listener of this node.
+    fn check_kafka_listeners(&self, history: &mut History) {
+        let reports = self.controller.replica_health();
+        let this_node = self.controller.node();
+        let metadata = self.controller.metadata();
+
+        for (index, listener) in reports.kafka_listener_names_of(this_node).into_iter().enumerate() {
+            for peer in metadata.nodes.keys().filter(|node| reports.has_started(**node)) {
+                if reports.kafka_address_for(*peer, this_node, index).is_some() {
+                    history.missing_listeners.remove(&(*peer, index));
+                } else if history.missing_listeners.insert((*peer, index)) {
+                    tracing::warn!(
+                        peer = peer.0,
+                        listener,
+                        "peer has no Kafka listener of this name, so clients of this listener cannot use the \
+                         partitions that the peer leads; configure the same listener names on all nodes"
+                    );
+                }
+            }
+        }
+    }
+
+    /// Gives up the leadership of each Raft group in which a majority lags because this node has no data connection to
+    /// it. The heartbeats take another port, so that majority would never elect another leader.
+    async fn watch_data_connections(&self) {
+        let reports = self.controller.replica_health();
+        loop {
+            tokio::time::sleep(OUTAGE_MIN).await;
+            let metadata = self.controller.metadata();
+            let mut is_disconnected = BTreeMap::new();
+            let mut blocked = Vec::new();
+
+            for (group, _) in self.controller.leaders().led_by(self.controller.node()) {
+                let lagging = reports.lagging_followers(group);
+                let Some(quorum) = metadata.groups.get(&group).map(Placement::quorum) else { continue };
+                if lagging.len() < quorum {
+                    continue;
+                }
+
+                let mut disconnected = 0;
+                for node in lagging.iter().map(|follower| follower.node) {
+                    let known = match is_disconnected.get(&node) {
+                        Some(known) => *known,
+                        None => self.lacks_data_connection(node).await,
+                    };
+                    is_disconnected.insert(node, known);
+                    disconnected += usize::from(known);
+                }
+                blocked.extend((disconnected >= quorum).then_some(group));
+            }
+
+            if !blocked.is_empty() {
+                tracing::warn!(
+                    raft_groups = blocked.len(),
+                    "no data connection to a majority of the replicas; giving up leaderships (check the peer ports)"
+                );
+                blocked.iter().filter_map(|group| self.manager.hosted_replica(*group)).for_each(|it| it.resign());
+            }
+        }
+    }
+
+    /// Whether a peer is alive, but a request cannot even be sent to it. A slow response does not count.
+    async fn lacks_data_connection(&self, peer: NodeId) -> bool {
+        self.peer_client.live_peers().contains(&peer)
+            && matches!(
+                self.peer_client.send_request(peer, Service::Clock, Bytes::new(), POLL_INTERVAL).await,
+                Err(PeerClientError::Unreachable { .. })
+            )
+    }
+
+    /// Marks this node as started once it can take the place of another, and then as caught up once no leader reports
+    /// it as lagging.
+    async fn watch_start(&self) {
+        let reports = self.controller.replica_health();
+        let this_node = self.controller.node();
+        self.phases.wait_for(Phase::Serving).await;
+        let reports_due = clock::now() + PEER_REPORT_TIMEOUT;
+
+        while !reports.has_started(this_node) {
+            if self.has_opened_replicas() && self.keeps_up_with_older_leaders().await {
+                reports.set_started(this_node, true);
+                self.controller.leaders().notify_subscribers();
+            } else {
+                tokio::time::sleep(sweep::pause_after(self.manager.hosted_count() / 4, POLL_INTERVAL / 5)).await;
+            }
+        }
+
+        while !reports.has_caught_up() {
+            let all_reported = reports.have_all_reported(this_node, self.controller.metadata().nodes.keys().copied());
+            if (all_reported || clock::now() >= reports_due) && reports.lagging_partitions_on(this_node) == 0 {
+                reports.set_caught_up();
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether each replica of this node is open, or is reported as having a problem.
+    fn has_opened_replicas(&self) -> bool {
+        let this_node = self.controller.node();
+        let problems = self.controller.replica_health().problems_of(this_node);
+        let metadata = self.controller.metadata();
+        metadata.hosted_by(this_node).all(|(group, _, replica)| {
+            self.manager.is_hosted(group) || problems.contains_key(&group) || replica.state != ReplicaState::Voter
+        })
+    }
+
+    /// Compares this node's partitions with those leaders whose release reports no lag. A rolling upgrade depends on
+    /// it.
+    pub(crate) async fn keeps_up_with_older_leaders(&self) -> bool {
+        let reports = self.controller.replica_health();
+        let this_node = self.controller.node();
+        let metadata = self.controller.metadata();
+
+        for peer in self.peer_client.live_peers() {
+            match reports.feature_level_of(peer) {
+                None => return false,
+                Some(level) if level >= HEALTH_REPORTS_SINCE => continue,
+                Some(_) => {}
+            }
+
+            let led = self.controller.leaders().led_by(peer);
+            let hosted_here = |(group, _): &(GroupId, u64)| {
+                let placement = metadata.groups.get(group)?;
+                let GroupPurpose::Partition(partition) = placement.purpose else { return None };
+                placement.hosted_by(this_node).map(|_| partition)
+            };
+            let partitions: Vec<TopicPartition> = led.iter().filter_map(hosted_here).collect();
+            let ranges = watermarks::fetch_from_node(peer, &partitions, &*self.peer_client).await;
+
+            tokio::time::sleep(CATCH_UP_LAG_MAX).await;
+            let is_behind = |(partition, range): &(TopicPartition, watermarks::OffsetRange)| {
+                let handle = self.manager.partitions().find(*partition);
+                handle.is_some_and(|handle| handle.watermarks().high_watermark < range.high_watermark)
+            };
+            if ranges.iter().any(is_behind) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Returns the term and the voting followers of a replica, if it leads.
+fn follower_progress(hosted: &HostedReplica, is_down: impl Fn(NodeId) -> bool) -> Option<(u64, Vec<FollowerProgress>)> {
+    let role = hosted.raft.role();
+    let role = Some(role.borrow()).filter(|role| role.leading)?.clone();
+    let progress = hosted.raft.progress()?;
+
+    let mut followers = Vec::<FollowerProgress>::new();
+    for (replica, member) in role.members.iter().filter(|(replica, member)| member.voter && **replica != hosted.replica)
+    {
+        let node = NodeId::from(member.node);
+        // While a replacement is swapped in, its node has two voters. The replacement has the higher id.
+        followers.retain(|follower| follower.node != node);
+        let matched = progress.get(replica).copied().flatten().map(|matched| matched.index);
+        followers.push(FollowerProgress { node, matched, is_down: is_down(node) });
+    }
+    Some((role.term, followers))
+}

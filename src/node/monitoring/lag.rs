@@ -1,0 +1,107 @@
+//! Samples the watermarks from which the lag of consumer groups is computed, and publishes the lag of the groups that
+//! this node coordinates.
+//!
+//! Partitions with a replica here are sampled even if no such group reads them. So the ages of their records are known
+//! when a group starts to read, or its coordinator moves here.
+
+use crate::sweep;
+use highwater_broker::{
+    consumer_group::{Groups, Lag, TopicProgress, WatermarkSamples},
+    controller::Controller,
+    metrics::{ConsumerGroupLabels, Metrics},
+    partition::Partitions,
+    peer::watermarks,
+    runtime::PeerClient,
+};
+use highwater_protocol::{
+    clock, limits,
+    types::{Position, TopicPartition},
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+use tokio::time::timeout;
+
+/// The interval at which high watermarks are sampled, which is also the precision of the lag in seconds.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest time that a round spends on searching logs for the times at which groups start.
+const TIME_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Measures the lag of consumer groups for as long as the node runs.
+pub(crate) async fn run(
+    groups: Groups,
+    partitions: Partitions,
+    controller: Controller,
+    peer_client: Arc<dyn PeerClient>,
+    metrics: Metrics,
+) {
+    loop {
+        let progress = groups.progress().await;
+        let mut topics = BTreeMap::new();
+        topics.extend(progress.iter().map(|it| (it.topic, it.partitions)));
+        let mut consumed = BTreeSet::new();
+        for (topic, count) in topics {
+            consumed.extend((0..count).map(|partition| TopicPartition { topic, partition }));
+        }
+
+        let mut samples = WatermarkSamples::default();
+        let _ = timeout(TIME_SEARCH_TIMEOUT, find_start_times(&progress, &partitions, &mut samples)).await;
+        // A local follower may be far behind, so its range counts only if the leader does not respond.
+        let remote = consumed.iter().copied();
+        let remote = watermarks::fetch_offset_ranges(remote, &partitions, &controller, &*peer_client).await;
+        let hosted = partitions.all();
+        for (partition, handle) in hosted.iter() {
+            let local = handle.watermarks();
+            samples.ranges.extend(local.ready.then_some((*partition, local.log_start..local.high_watermark)));
+            tokio::task::coop::consume_budget().await;
+        }
+        samples.ranges.extend(remote.into_iter().map(|(partition, it)| (partition, it.log_start..it.high_watermark)));
+
+        let is_needed = |partition| consumed.contains(&partition) || hosted.contains_key(&partition);
+        groups.lag_tracker().record(clock::now(), samples, is_needed);
+        let pause = sweep::pause_after(hosted.len(), SAMPLE_INTERVAL);
+        drop(hosted);
+
+        publish(&progress, &groups, &metrics).await;
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Finds the offsets of the times at which groups start, in the local replicas of their uncommitted partitions.
+async fn find_start_times(progress: &[TopicProgress], partitions: &Partitions, samples: &mut WatermarkSamples) {
+    for topic in progress.iter().filter(|it| matches!(it.uncommitted_start, Position::Time(_))) {
+        for (partition, position) in topic.positions() {
+            if let Position::Time(time) = position
+                && let Some(handle) = partitions.find(partition)
+                && let Ok(found) = handle.resolve_position(position).await
+            {
+                samples.time_offsets.insert((partition, time), found.offset);
+            }
+        }
+    }
+}
+
+/// Publishes the lag of the pairs of group and topic that are furthest behind.
+async fn publish(progress: &[TopicProgress], groups: &Groups, metrics: &Metrics) {
+    let mut lags = Vec::new();
+    for topic in progress {
+        lags.extend(total_lag(topic, groups).map(|lag| (topic, lag)));
+        tokio::task::coop::consume_budget().await;
+    }
+
+    lags.sort_by_key(|(_, lag)| Reverse(*lag));
+    lags.truncate(limits::METRIC_LABEL_VALUES_MAX);
+    let labels = |it: &TopicProgress| ConsumerGroupLabels { group: it.group.to_string(), topic: it.name.to_string() };
+    metrics.group_lag_records.replace(lags.iter().map(|(topic, lag)| (labels(topic), lag.records)));
+    metrics.group_lag_seconds.replace(lags.iter().map(|(topic, lag)| (labels(topic), lag.age.as_secs())));
+}
+
+/// Adds up the lag in a topic's partitions; `None` if none of them was ever sampled.
+fn total_lag(topic: &TopicProgress, groups: &Groups) -> Option<Lag> {
+    let tracker = groups.lag_tracker();
+    let lags = topic.positions().filter_map(|(partition, position)| tracker.lag(partition, position));
+    lags.reduce(|a, b| Lag { records: a.records.saturating_add(b.records), age: a.age.max(b.age) })
+}

@@ -1,0 +1,9 @@
+//! What a node observes about itself, and reports as status, health and metrics.
+
+pub(crate) mod disk_monitor;
+pub(crate) mod health_metrics;
+pub(crate) mod health_monitor;
+pub(crate) mod lag;
+pub(crate) mod queue_metrics;
+pub(crate) mod status;
+pub(crate) mod storage_metrics;

@@ -1,0 +1,258 @@
+//! Retention and expiry: leaders propose a new log start, and every replica removes the files below it.
+//!
+//! - By time: entries older than the topic's `retention.ms` leave the log at the next check. An entry's age comes from
+//!   its stamp, the time that the leader gave it, not from the timestamps that producers write.
+//! - By bytes: the oldest segments are removed, as long as the newer ones hold `retention.bytes`.
+//! - Records that a work queue of the topic has not settled (finished with) stay, up to `retention.hold.bytes`, unless
+//!   `retention.hold` is `none`. A schedule moves its few old records to the end of the log (`queue::scheduling`).
+//! - Neither applies to a topic whose `cleanup.policy` lacks `delete`.
+//! - Each replica removes whole files independently: a segment is removed when all of it lies below the log start, or
+//!   when compaction has copied what remains of it (`partition::compaction`).
+//!   The open segment is sealed early once it holds removed records, or more than `retention.bytes`.
+//! - A follower with a full disk does not receive the entries that advance the log start, so it asks the leader.
+//! - The logs of the controller and of group coordinators are cut at their newest checkpoint that lies on a boundary
+//!   between segments.
+//!
+//! **Invariant:** nothing expires by an untrusted clock: a clock that most other nodes contradict, that no other node
+//! of the cluster can confirm, or that has just jumped.
+
+mod clock_check;
+
+use super::replicas::{HostedReplica, ReplicaManager};
+use clock_check::ClockMonitor;
+use highwater_broker::{
+    config,
+    controller::{Controller, machine::Metadata},
+    partition::{
+        Handle, Partitions, Role,
+        machine::{ExpireProducers, Trim},
+    },
+    peer::{clocks, watermarks},
+    queue::machine::Queues,
+    runtime::{Env, PeerClient},
+};
+use highwater_protocol::{clock, limits, types::TopicPartition};
+use highwater_raft::GroupId;
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+/// The wall clock, as far as it can be trusted. Clones share their earlier readings.
+#[derive(Clone)]
+pub(super) struct TrustedClock {
+    monitor: Arc<Mutex<ClockMonitor>>,
+    controller: Controller,
+    peer_client: Arc<dyn PeerClient>,
+    env: Env,
+}
+
+impl TrustedClock {
+    pub(super) fn new(controller: Controller, peer_client: Arc<dyn PeerClient>, env: Env) -> Self {
+        Self { monitor: Arc::default(), controller, peer_client, env }
+    }
+
+    /// Returns the time in milliseconds since 1970; `None` if the clock is not trusted.
+    pub(super) async fn read(&self) -> Option<u64> {
+        let nodes = self.controller.metadata().nodes.len();
+        let peer_clocks = clocks::read_peer_clocks(&*self.peer_client, &self.env, nodes).await;
+        self.monitor.lock().trusted_time(clock::now(), self.env.now_ms(), &peer_clocks)
+    }
+}
+
+/// Applies retention to every hosted replica, for as long as the node runs.
+pub(super) async fn run(
+    manager: ReplicaManager,
+    controller: Controller,
+    peer_client: Arc<dyn PeerClient>,
+    clock: TrustedClock,
+    retention: config::Retention,
+) {
+    let mut future_stamp = None;
+    loop {
+        tokio::time::sleep(Duration::from_millis(retention.check_ms)).await;
+        let now_ms = clock.read().await;
+
+        let metadata = controller.metadata();
+        let leader_starts = match controller.replica_health().is_disk_full(controller.node()) {
+            true => fetch_leaders_log_starts(&manager, &controller, &*peer_client).await,
+            false => BTreeMap::new(),
+        };
+        for hosted in manager.hosted_replicas().into_values() {
+            let advanced = advance_log_start(&hosted, &metadata, &retention, now_ms).await;
+            if let Err(error) = advanced.and(delete_segments(&hosted, &leader_starts).await) {
+                let raft_group = hosted.raft.log().name();
+                tracing::warn!(%raft_group, %error, "failed to apply retention; old records are kept for now");
+            }
+        }
+
+        if let Some(now_ms) = now_ms {
+            manager.groups().delete_idle_groups(now_ms);
+            let previous = std::mem::replace(&mut future_stamp, find_future_timestamp(&manager, now_ms));
+            if let Some((group, until_ms)) = future_stamp.filter(|_| future_stamp != previous) {
+                tracing::warn!(
+                    raft_group = %manager.name_of(group),
+                    until_ms,
+                    "a leader's clock was ahead and gave records a future timestamp; time-based retention does not \
+                     start counting their age before until_ms"
+                );
+            }
+        }
+    }
+}
+
+/// Returns the Raft group of the partition whose last entry has the latest stamp, and that stamp in milliseconds since
+/// 1970, if the stamp is ahead of `now_ms` by more than the allowed clock skew.
+fn find_future_timestamp(manager: &ReplicaManager, now_ms: u64) -> Option<(GroupId, u64)> {
+    let handles = manager.hosted_replicas().into_values().filter_map(|hosted| hosted.handle);
+    let latest = handles
+        .map(|handle| (handle.group(), handle.last_applied_timestamp_ms()))
+        .max_by_key(|(_, stamp_ms)| *stamp_ms);
+    latest.filter(|(_, stamp_ms)| stamp_ms.saturating_sub(now_ms) > limits::CLOCK_SKEW_MS_MAX)
+}
+
+/// Returns the log start of each local partition whose leader is on another node and responds.
+async fn fetch_leaders_log_starts(
+    manager: &ReplicaManager,
+    controller: &Controller,
+    peer_client: &dyn PeerClient,
+) -> BTreeMap<TopicPartition, u64> {
+    let hosted = manager.partitions().all();
+    // Without local replicas to respond, each partition's leader is asked.
+    let no_replicas = Partitions::default();
+    let ranges = watermarks::fetch_offset_ranges(hosted.keys().copied(), &no_replicas, controller, peer_client).await;
+    let mut starts = BTreeMap::new();
+    starts.extend(ranges.into_iter().map(|(partition, range)| (partition, range.log_start)));
+    starts
+}
+
+/// Proposes a new log start if the replica leads a partition. Without `now_ms` nothing expires by time.
+async fn advance_log_start(
+    hosted: &HostedReplica,
+    metadata: &Metadata,
+    retention: &config::Retention,
+    now_ms: Option<u64>,
+) -> io::Result<()> {
+    let Some(handle) = &hosted.handle else { return Ok(()) };
+    let watermarks = handle.watermarks();
+    if watermarks.role != Role::Leader || !watermarks.ready {
+        return Ok(());
+    }
+
+    if let Some(now_ms) = now_ms {
+        handle.expire_producers(ExpireProducers { before_ms: now_ms.saturating_sub(limits::PRODUCER_EXPIRY_MS) });
+    }
+    expire_queue_records(handle, metadata, now_ms).await?;
+    let mut offset = retention_offset(hosted, handle, metadata, retention, now_ms).await?;
+
+    // A replica that a repair made the only voter while it was catching up lacks entries that its machine refers to.
+    // Older records must not outlive the tombstones among them.
+    let first_stored = hosted.raft.log().start_offset();
+    if handle.floor().await.is_ok_and(|floor| floor < first_stored) && handle.watermarks().epoch == watermarks.epoch {
+        offset = offset.max(first_stored);
+    }
+
+    if offset > watermarks.log_start {
+        tracing::debug!(raft_group = %hosted.raft.log().name(), offset, "advancing log start offset for retention");
+        handle.propose(Trim { offset }.command());
+    }
+    Ok(())
+}
+
+/// Deletes the segments that a replica no longer needs, and those below its leader's log start if `leader_starts` has that.
+async fn delete_segments(hosted: &HostedReplica, leader_starts: &BTreeMap<TopicPartition, u64>) -> io::Result<()> {
+    let Some(handle) = &hosted.handle else { return hosted.raft.compact(0).await };
+    let watermarks = handle.watermarks();
+    let leader_start = leader_starts.get(&handle.partition()).copied().unwrap_or(0);
+    let Ok(floor) = handle.floor().await else { return Ok(()) };
+    let start = floor.max(leader_start.min(watermarks.high_watermark));
+    if start == 0 {
+        return Ok(());
+    }
+
+    // Compacts even if the log start did not move: entries that were still in the write-ahead log may be in a segment
+    // by now.
+    hosted.raft.compact(start).await?;
+    let log = hosted.raft.log();
+    if log.has_trimmed_open_segment() {
+        log.roll().await;
+        hosted.raft.compact(start).await?;
+    }
+    Ok(())
+}
+
+/// Expires records that have exceeded their queue's time to live.
+async fn expire_queue_records(handle: &Handle, metadata: &Metadata, now_ms: Option<u64>) -> io::Result<()> {
+    let (Some(topic), Some(now_ms)) = (metadata.topic(handle.partition().topic), now_ms) else { return Ok(()) };
+    let specs = topic.settings.queue_configs().map(|(_, queue)| &queue.spec);
+    let mut queues: Vec<_> = specs.filter_map(|spec| Some((spec.ttl_ms?, spec.id))).collect();
+    if queues.is_empty() {
+        return Ok(());
+    }
+
+    queues.sort_unstable();
+    let end = handle.watermarks().high_watermark;
+    let add_starts = move |state: &Queues| -> Vec<_> {
+        let add_start = |(ttl_ms, queue)| Some((ttl_ms, queue, state.cursors().get(&queue)?.start()));
+        queues.into_iter().filter_map(add_start).collect()
+    };
+    let Ok(queues) = handle.inspect_queues(add_starts).await else { return Ok(()) };
+
+    // A longer time to live expires no more records than a shorter one, so most queues need no search of their own.
+    let mut searched_ttl_ms = None;
+    let mut expired_end = end;
+    for (ttl_ms, queue, start) in queues {
+        if start < expired_end && searched_ttl_ms.replace(ttl_ms) != Some(ttl_ms) {
+            expired_end = first_appended_since(handle, now_ms.saturating_sub(ttl_ms)).await?.unwrap_or(end);
+        }
+        if start < expired_end {
+            handle.expire_records(queue, expired_end);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the offset of the first record that was appended at or after `cutoff_ms`.
+async fn first_appended_since(handle: &Handle, cutoff_ms: u64) -> io::Result<Option<u64>> {
+    handle.first_appended_since(cutoff_ms).await.map_err(io::Error::other)
+}
+
+/// Returns the offset below which retention removes the partition's records; 0 if it keeps all.
+async fn retention_offset(
+    hosted: &HostedReplica,
+    handle: &Handle,
+    metadata: &Metadata,
+    retention: &config::Retention,
+    now_ms: Option<u64>,
+) -> io::Result<u64> {
+    let topic = metadata.topic(handle.partition().topic);
+    let Some(topic) = topic.filter(|topic| topic.settings.cleanup_policy().deletes) else { return Ok(0) };
+    // Read before the search, so that records appended meanwhile are not trimmed if the search finds nothing to keep.
+    let end = handle.watermarks().high_watermark;
+    let log = hosted.raft.log();
+    let offset_within = async |bytes| match handle.compacted_end() {
+        0 => log.offset_within(bytes).await,
+        _ => handle.compacted_offset_within(bytes).await.map_err(io::Error::other),
+    };
+
+    let mut offset = 0;
+    if let Some((ms, now_ms)) = topic.settings.retention_ms(retention.ms.0).zip(now_ms) {
+        offset = first_appended_since(handle, now_ms.saturating_sub(ms)).await?.unwrap_or(end);
+    }
+
+    if let Some(bytes) = topic.settings.retention_bytes(retention.bytes.0) {
+        // The log start advances by whole segments, so a larger one would keep far more than the limit.
+        if log.open_segment_bytes() > bytes {
+            log.roll().await;
+        }
+        offset = offset.max(offset_within(bytes).await?);
+    }
+
+    if topic.settings.queue_count() > 0 && topic.settings.retains_unsettled_records() {
+        // A partition that has not learnt of its topic's queues yet keeps all its records.
+        let held = offset.min(handle.first_unsettled_offset().unwrap_or(0));
+        offset = match topic.settings.retention_hold_bytes() {
+            Some(bytes) => held.max(offset.min(offset_within(bytes).await?)),
+            None => held,
+        };
+    }
+    Ok(offset)
+}

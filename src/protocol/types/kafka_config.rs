@@ -1,0 +1,299 @@
+//! Kafka's topic configs: how they map to topic settings, and which of their values a topic may store as `kafka.NAME`.
+//!
+//! **Invariant:** a value is rejected, through every protocol, if it asks for something that the broker does not do and
+//! the difference can harm. The rule applies to requests only: topics keep what an earlier release has stored.
+
+use super::{
+    cleanup::{self, CLEANUP_POLICY, CLEANUP_SETTINGS},
+    settings::{
+        COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE,
+        TopicSettings as _, UNLIMITED, kafka_setting,
+    },
+};
+use std::collections::BTreeMap;
+
+/// The only [`ConfigMapping::StoredOnly`] config that has an effect: Kafka's Produce rejects records that are older
+/// than it allows.
+pub const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
+/// The setting that stores [`TIMESTAMP_BEFORE_MAX_MS`]. It is a constant because every Kafka batch looks it up.
+pub const TIMESTAMP_BEFORE_MAX_MS_SETTING: &str = "kafka.message.timestamp.before.max.ms";
+/// The config for the number of replicas that a write needs.
+pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+
+/// Length in bytes up to which the name and value of a stored config fit into a topic setting.
+pub const STORED_BYTES_MAX: usize = 256;
+
+/// Changes of a topic's settings, keyed by this broker's setting names; `None` restores the default.
+pub type SettingChanges = BTreeMap<String, Option<String>>;
+
+/// How a Kafka topic config maps to Highwater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConfigMapping {
+    /// The config maps to the Highwater topic setting that the variant names.
+    Native(&'static str),
+    /// The config maps to the topic setting of the same name, on a topic that needs it. Any other topic stores it as
+    /// `kafka.NAME`, which older nodes accept.
+    Cleanup,
+    /// Only the default is supported; other values are rejected.
+    DefaultOnly,
+    /// The number of replicas that a write needs, which is always a majority.
+    Majority,
+    /// No value of the config can harm by being ignored. The topic stores the value as `kafka.NAME`, since tools read
+    /// it back and compare it with what they set.
+    StoredOnly,
+}
+
+/// Types of values, as DescribeConfigs numbers them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(i8)]
+pub enum ConfigType {
+    Boolean = 1,
+    String = 2,
+    Int = 3,
+    Long = 5,
+    Double = 6,
+    List = 7,
+}
+
+impl From<ConfigType> for i8 {
+    fn from(config_type: ConfigType) -> Self {
+        config_type as Self
+    }
+}
+
+/// The definition of a Kafka topic config.
+pub struct ConfigDef {
+    pub name: &'static str,
+    pub config_type: ConfigType,
+    /// The value for a topic that does not set this config.
+    pub default: &'static str,
+    pub mapping: ConfigMapping,
+}
+
+const fn define_config(
+    name: &'static str,
+    config_type: ConfigType,
+    default: &'static str,
+    mapping: ConfigMapping,
+) -> ConfigDef {
+    ConfigDef { name, config_type, default, mapping }
+}
+
+const LONG_MAX: &str = "9223372036854775807";
+
+/// All topic configs of Kafka 4.2.
+pub const TOPIC_CONFIGS: &[ConfigDef] = &[
+    define_config("cleanup.policy", ConfigType::List, "delete", ConfigMapping::Cleanup),
+    define_config("compression.gzip.level", ConfigType::Int, "-1", ConfigMapping::StoredOnly),
+    define_config("compression.lz4.level", ConfigType::Int, "9", ConfigMapping::StoredOnly),
+    define_config("compression.type", ConfigType::String, "producer", ConfigMapping::Native(COMPRESSION)),
+    define_config("compression.zstd.level", ConfigType::Int, "3", ConfigMapping::StoredOnly),
+    define_config("delete.retention.ms", ConfigType::Long, "86400000", ConfigMapping::Cleanup),
+    define_config("file.delete.delay.ms", ConfigType::Long, "60000", ConfigMapping::StoredOnly),
+    define_config("flush.messages", ConfigType::Long, "1", ConfigMapping::StoredOnly),
+    define_config("flush.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define_config("follower.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    define_config("index.interval.bytes", ConfigType::Int, "4096", ConfigMapping::StoredOnly),
+    define_config("leader.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    define_config("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
+    define_config("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
+    define_config("max.compaction.lag.ms", ConfigType::Long, LONG_MAX, ConfigMapping::Cleanup),
+    define_config("max.message.bytes", ConfigType::Int, "1048576", ConfigMapping::Native(MAX_BATCH_BYTES)),
+    define_config(
+        "message.timestamp.after.max.ms",
+        ConfigType::Long,
+        "3600000",
+        ConfigMapping::Native(TIMESTAMP_AFTER_MAX_MS),
+    ),
+    define_config(TIMESTAMP_BEFORE_MAX_MS, ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define_config("message.timestamp.type", ConfigType::String, "CreateTime", ConfigMapping::Native(TIMESTAMP_TYPE)),
+    define_config("min.cleanable.dirty.ratio", ConfigType::Double, "0.5", ConfigMapping::Cleanup),
+    define_config("min.compaction.lag.ms", ConfigType::Long, "0", ConfigMapping::Cleanup),
+    define_config(MIN_INSYNC_REPLICAS, ConfigType::Int, "2", ConfigMapping::Majority),
+    define_config("preallocate", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.log.delete.on.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
+    define_config("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native(RETENTION_BYTES)),
+    define_config("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native(RETENTION_MS)),
+    define_config("segment.bytes", ConfigType::Int, "134217728", ConfigMapping::StoredOnly),
+    define_config("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
+    define_config("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
+    define_config("segment.ms", ConfigType::Long, "604800000", ConfigMapping::StoredOnly),
+    define_config("unclean.leader.election.enable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+];
+
+/// Kafka's default for `max.message.bytes`, which tools send unchanged: 1 MiB plus 12 bytes for Kafka's log overhead.
+const KAFKA_MAX_MESSAGE_BYTES_DEFAULT: &str = "1048588";
+
+/// Returns how many of a partition's `replicas` must store a record before it is acknowledged.
+pub const fn majority(replicas: u32) -> u32 {
+    replicas / 2 + 1
+}
+
+/// Finds a topic config by its Kafka name.
+pub fn find_config(name: &str) -> Result<&'static ConfigDef, String> {
+    TOPIC_CONFIGS
+        .iter()
+        .find(|config| config.name == name)
+        .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
+}
+
+/// Turns the changes of cleanup configs into native settings, if the topic has such settings or gets another policy
+/// than `delete`. Other topics do without, so they can be created and altered while some nodes run an older release.
+pub fn promote_cleanup_configs(current: &[(String, String)], changes: &mut SettingChanges) {
+    let policy = changes.get(&kafka_setting(CLEANUP_POLICY)).and_then(Option::as_deref);
+    let has_native_settings = current.iter().any(|(name, _)| CLEANUP_SETTINGS.contains(&name.as_str()));
+    if !has_native_settings && policy.is_none_or(|policy| policy == "delete") {
+        return;
+    }
+
+    for name in CLEANUP_SETTINGS {
+        if let Some(value) = changes.get_mut(&kafka_setting(name)).map(Option::take) {
+            changes.insert(name.into(), value);
+        }
+    }
+}
+
+impl ConfigDef {
+    fn stored_name(&self) -> String {
+        kafka_setting(self.name)
+    }
+
+    /// Adds to `changes` the topic settings that store a value of this config; `None` restores the default.
+    pub fn add_setting_changes(&self, value: Option<&str>, changes: &mut SettingChanges) {
+        let value = value.map(str::trim);
+        let fits = |value: &str| self.stored_name().len() + value.len() <= STORED_BYTES_MAX;
+        let (native, stored) = match (self.mapping, self.name, value) {
+            (_, _, Some(value)) if self.means_native_default(value) => (None, Some(value)),
+            // Such a list grows with the partitions of a move. It has no effect, since all replicas are throttled.
+            (_, name, Some(list)) if name.ends_with(".throttled.replicas") && !fits(list) => (None, Some("*")),
+            (_, "compression.type", Some("uncompressed")) => (Some("none"), None),
+            (_, "retention.bytes", Some(value)) if value.parse::<i64>().is_ok_and(|bytes| bytes < 0) => {
+                (Some(UNLIMITED), None)
+            }
+            (ConfigMapping::Native(_), ..) => (value, None),
+            _ => (None, value),
+        };
+
+        if let ConfigMapping::Native(name) = self.mapping {
+            changes.insert(name.into(), native.map(str::to_owned));
+        }
+        changes.insert(self.stored_name(), stored.map(str::to_owned));
+    }
+
+    /// Returns this config's value among a topic's `settings`, in Kafka's notation; `None` if the topic does not set
+    /// it.
+    pub fn value_from_settings<'a>(&self, settings: &'a [(String, String)]) -> Option<&'a str> {
+        let find = |name: &str| settings.value_of(name);
+        let native = match self.mapping {
+            ConfigMapping::Native(name) => find(name),
+            ConfigMapping::Cleanup => find(self.name),
+            _ => None,
+        };
+        match native {
+            // An earlier release may have stored another policy, which has no effect.
+            None if self.name == CLEANUP_POLICY => find(&self.stored_name()).map(|_| self.default),
+            Some(UNLIMITED) => Some("-1"),
+            Some("none") => Some("uncompressed"),
+            _ => native.or_else(|| find(&self.stored_name())),
+        }
+    }
+
+    /// Whether `value` only asks for the default of the native setting that this config maps to.
+    pub(crate) fn means_native_default(&self, value: &str) -> bool {
+        matches!(
+            (self.name, value),
+            ("compression.type", "producer" | "gzip" | "snappy")
+                | ("max.message.bytes", KAFKA_MAX_MESSAGE_BYTES_DEFAULT)
+        )
+    }
+
+    /// Checks that a topic with this many `replicas` may store `value` as `kafka.NAME`.
+    pub fn check_stored_value(&self, value: &str, replicas: u32) -> Result<(), String> {
+        let problem = match self.mapping {
+            _ if !self.config_type.accepts(value) => Some(format!("not of type {:?}", self.config_type)),
+            ConfigMapping::Native(setting) if !self.means_native_default(value) => {
+                Some(format!("it has no effect as {}; set {setting} instead", self.stored_name()))
+            }
+            ConfigMapping::Cleanup if self.name == CLEANUP_POLICY && !self.is_default(value) => {
+                Some(format!("it has no effect as {}; set {} instead", self.stored_name(), self.name))
+            }
+            ConfigMapping::Cleanup => cleanup::check_value(self.name, value).err().map(|valid| format!("use {valid}")),
+            ConfigMapping::DefaultOnly if !self.is_default(value) => {
+                Some(format!("only {} is supported", self.default))
+            }
+            ConfigMapping::Majority => min_insync_problem(value.parse().unwrap_or(0), replicas),
+            _ if self.name == TIMESTAMP_BEFORE_MAX_MS && value.starts_with('-') => {
+                Some("it must not be negative".into())
+            }
+            _ => None,
+        };
+        problem.map_or(Ok(()), |why| Err(format!("Invalid value {value:.100} for configuration {}: {why}", self.name)))
+    }
+
+    fn is_default(&self, value: &str) -> bool {
+        value == self.default || (self.config_type == ConfigType::Boolean && value.eq_ignore_ascii_case(self.default))
+    }
+}
+
+impl ConfigType {
+    fn accepts(self, value: &str) -> bool {
+        match self {
+            Self::Boolean => value.to_ascii_lowercase().parse::<bool>().is_ok(),
+            Self::Int => value.parse::<i32>().is_ok(),
+            Self::Long => value.parse::<i64>().is_ok(),
+            Self::Double => value.parse::<f64>().is_ok(),
+            Self::String | Self::List => true,
+        }
+    }
+}
+
+/// Describes the problem with a `min.insync.replicas` that promises more copies than a write gets, or that promises
+/// writes during a failure to a topic that tolerates none.
+fn min_insync_problem(minimum: u32, replicas: u32) -> Option<String> {
+    let majority = majority(replicas);
+    match minimum {
+        0 => Some("it must be at least 1".into()),
+        _ if minimum > majority => Some(format!(
+            "a write is acknowledged once a majority of the replicas has it, here {majority} of {replicas}; \
+             use {majority}, or a replication factor of {}",
+            2 * u64::from(minimum) - 1
+        )),
+        1 if replicas == 2 => {
+            Some("a write needs both of 2 replicas, so no node may fail; use a replication factor of 3".into())
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_accepted(name: &str, value: &str, replicas: u32) -> bool {
+        find_config(name).and_then(|config| config.check_stored_value(value, replicas)).is_ok()
+    }
+
+    #[test]
+    fn min_insync_replicas_is_accepted_up_to_a_majority_except_for_one_of_two() {
+        let accepted = |replicas| -> Vec<i32> {
+            (-1..=8).filter(|minimum| is_accepted("min.insync.replicas", &minimum.to_string(), replicas)).collect()
+        };
+        assert_eq!([1, 2, 3, 4, 5].map(accepted), [vec![1], vec![2], vec![1, 2], vec![1, 2, 3], vec![1, 2, 3]]);
+    }
+
+    #[test]
+    fn timestamp_bound_is_looked_up_under_its_stored_name() {
+        assert_eq!(kafka_setting(TIMESTAMP_BEFORE_MAX_MS), TIMESTAMP_BEFORE_MAX_MS_SETTING);
+    }
+
+    #[test]
+    fn kafka_defaults_can_be_stored_unless_a_native_setting_holds_them() {
+        for config in TOPIC_CONFIGS.iter().filter(|config| !matches!(config.mapping, ConfigMapping::Native(_))) {
+            assert!(is_accepted(config.name, config.default, 3), "{}", config.name);
+        }
+        assert!(is_accepted("remote.storage.enable", "False", 3) && is_accepted("compression.type", "gzip", 3));
+        assert!(!is_accepted("retention.ms", "604800000", 3) && !is_accepted("compression.type", "zstd", 3));
+    }
+}

@@ -1,0 +1,264 @@
+//! The complete definition of a work queue, as the topic setting `queue.GROUP` stores it, and the ids of queues.
+
+use super::{
+    QueueSpec,
+    queue::{format_duration, parse_duration_ms},
+    queue_options::is_option_separator,
+};
+use std::{fmt, str::FromStr};
+
+/// Header with a record's priority: one digit, from 0 to [`PRIORITY_MAX`]. Only queues with `priorities=on` read it.
+pub const PRIORITY_HEADER: &str = "priority";
+/// Priority of a record that has no valid [`PRIORITY_HEADER`].
+pub const PRIORITY_DEFAULT: u8 = 4;
+/// Highest priority. Records that have it are delivered first.
+pub const PRIORITY_MAX: u8 = 9;
+/// Header with the name of the only queue that delivers the record. The topic's other queues skip the record.
+pub const TARGET_QUEUE_HEADER: &str = "target-queue";
+
+/// Returns the priority of a record with this value of [`PRIORITY_HEADER`]. Numbers above the highest priority count as
+/// the highest.
+#[doc(hidden)]
+pub fn parse_priority(value: Option<&[u8]>) -> u8 {
+    match value.filter(|value| !value.is_empty() && value.iter().all(u8::is_ascii_digit)) {
+        Some(digits) => digits.iter().fold(0, |number, digit| (number * 10 + (digit - b'0')).min(PRIORITY_MAX)),
+        None => PRIORITY_DEFAULT,
+    }
+}
+
+/// Shortest time limit of a job, in milliseconds: a shorter one is taken for a mistake in its unit.
+const TIMEOUT_MS_MIN: u64 = 100;
+/// Longest time limit of a job, in milliseconds: a year.
+const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
+
+/// Definition of a queue, parsed from the topic setting `queue.GROUP`: the options of [`QueueSpec`], then `timeout=5m`,
+/// `priorities=on`, `due=commit`, `isolation=uncommitted`, `share=on`, `starts=8/-/5`, `restarts=1` and
+/// `filter=EXPRESSION`. The filter must come last, since it extends to the end of the text.
+///
+/// If an option is repeated, the last value applies. `timeout=none`, `priorities=off`, `due=time`,
+/// `isolation=committed`, `share=off` and an empty `filter=` select the defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueConfig {
+    /// The mode, retries, lease duration, start and dead-letter topic.
+    pub spec: QueueSpec,
+    /// Time limit of one attempt at a record, in milliseconds; absent: unlimited.
+    pub timeout_ms: Option<u64>,
+    /// Whether records are delivered in the order of their [`PRIORITY_HEADER`].
+    pub has_priorities: bool,
+    /// Expression on headers that selects the queue's records; absent: all records. Parsing a `QueueConfig` does not
+    /// check its syntax; the controller does before it stores the queue.
+    pub filter: Option<String>,
+    /// In mode `schedule`: whether a record is due when it is committed, instead of at a time.
+    pub is_due_on_commit: bool,
+    /// Whether records of open and aborted transactions are delivered too.
+    pub reads_uncommitted: bool,
+    /// Whether the queue belongs to a Kafka share group, whose settings then determine the queue's.
+    pub is_share_group: bool,
+    /// The offsets at which the queue starts, by partition. Where there is none, the start of `spec` applies.
+    pub starts: Vec<Option<u64>>,
+    /// A counter; raising it makes the queue forget its progress and start anew.
+    pub restarts: u32,
+}
+
+impl QueueConfig {
+    /// Whether the queue is in mode `schedule`: it moves its records to another topic when they are due.
+    pub fn is_schedule(&self) -> bool {
+        self.spec.mode == super::QueueMode::Schedule
+    }
+
+    /// Whether the queue is a schedule whose records wait for a commit.
+    #[doc(hidden)]
+    pub fn waits_for_commit(&self) -> bool {
+        self.is_schedule() && self.is_due_on_commit
+    }
+
+    /// Splits the text of a queue into its `NAME=VALUE` options and the expression after `filter=`, if there is one.
+    pub(crate) fn split_filter(text: &str) -> (&str, Option<&str>) {
+        const FILTER: &str = "filter=";
+        let starts_option = |at: &usize| text[..*at].chars().next_back().is_none_or(is_option_separator);
+        match text.match_indices(FILTER).map(|(at, _)| at).find(starts_option) {
+            Some(at) => (&text[..at], Some(text[at + FILTER.len()..].trim())),
+            None => (text, None),
+        }
+    }
+
+    /// Whether the text of a queue names an option that [`QueueSpec`] lacks, with any value.
+    #[doc(hidden)]
+    pub fn names_extended_option(text: &str) -> bool {
+        let (options, filter) = Self::split_filter(text);
+        let is_extended = |option: &str| {
+            matches!(
+                option.split_once('='),
+                Some(("timeout" | "priorities" | "due" | "isolation" | "share" | "starts" | "restarts", _))
+            )
+        };
+        filter.is_some() || options.split(is_option_separator).any(is_extended)
+    }
+}
+
+impl From<QueueSpec> for QueueConfig {
+    fn from(spec: QueueSpec) -> Self {
+        Self { spec, ..Self::default() }
+    }
+}
+
+impl FromStr for QueueConfig {
+    type Err = String;
+
+    /// Parses the definition. The error is a noun phrase that describes what was expected.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (options, filter) = Self::split_filter(text);
+        let filter = filter.filter(|filter| !filter.is_empty()).map(str::to_owned);
+        let mut config = Self { filter, ..Self::default() };
+        for option in options.split(is_option_separator).filter(|option| !option.is_empty()) {
+            match option.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {option:?}"))? {
+                ("timeout", "none") => config.timeout_ms = None,
+                ("timeout", value) => {
+                    let timeout = parse_duration_ms(value).filter(|ms| (TIMEOUT_MS_MIN..=TIMEOUT_MS_MAX).contains(ms));
+                    let expected = || format!("timeout with a duration between 100ms and 365d or none, not {value:?}");
+                    config.timeout_ms = Some(timeout.ok_or_else(expected)?);
+                }
+                ("priorities", "on") => config.has_priorities = true,
+                ("priorities", "off") => config.has_priorities = false,
+                ("priorities", value) => return Err(format!("priorities with the value on or off, not {value:?}")),
+                ("due", "commit") => config.is_due_on_commit = true,
+                ("due", "time") => config.is_due_on_commit = false,
+                ("due", value) => return Err(format!("due with the value time or commit, not {value:?}")),
+                ("isolation", "uncommitted") => config.reads_uncommitted = true,
+                ("isolation", "committed") => config.reads_uncommitted = false,
+                ("isolation", value) => {
+                    return Err(format!("isolation with the value committed or uncommitted, not {value:?}"));
+                }
+                ("share", "on") => config.is_share_group = true,
+                ("share", "off") => config.is_share_group = false,
+                ("share", value) => return Err(format!("share with the value on or off, not {value:?}")),
+                ("starts", value) => {
+                    let offsets = value.split('/').map(|offset| (offset != "-").then(|| offset.parse()).transpose());
+                    let expected =
+                        |_| format!("starts with an offset or - for each partition, as in 8/-/5, not {value:?}");
+                    config.starts = offsets.collect::<Result<_, std::num::ParseIntError>>().map_err(expected)?;
+                }
+                ("restarts", value) => {
+                    config.restarts =
+                        value.parse().map_err(|_| format!("restarts with a numeric value, not {value:?}"))?;
+                }
+                (name, value) => config.spec.set_option(name, value)?,
+            }
+        }
+        Ok(config)
+    }
+}
+
+impl fmt::Display for QueueConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            spec,
+            timeout_ms,
+            has_priorities,
+            filter,
+            is_due_on_commit,
+            reads_uncommitted,
+            is_share_group,
+            starts,
+            restarts,
+        } = self;
+        write!(f, "{spec}")?;
+        if let Some(timeout) = timeout_ms {
+            write!(f, " timeout={}", format_duration(*timeout))?;
+        }
+        if *has_priorities {
+            f.write_str(" priorities=on")?;
+        }
+        if *is_due_on_commit {
+            f.write_str(" due=commit")?;
+        }
+        if *reads_uncommitted {
+            f.write_str(" isolation=uncommitted")?;
+        }
+        if *is_share_group {
+            f.write_str(" share=on")?;
+        }
+        for (partition, offset) in starts.iter().enumerate() {
+            f.write_str(if partition == 0 { " starts=" } else { "/" })?;
+            match offset {
+                Some(offset) => write!(f, "{offset}")?,
+                None => f.write_str("-")?,
+            }
+        }
+        if *restarts > 0 {
+            write!(f, " restarts={restarts}")?;
+        }
+        filter.as_ref().map_or(Ok(()), |filter| write!(f, " filter={filter}"))
+    }
+}
+
+/// Number of short ids per metadata version. Replicas of every release must compute the same ids, so it never changes.
+const SHORT_IDS_PER_VERSION: u64 = 32;
+/// Number of long ids per metadata version.
+const LONG_IDS_PER_VERSION: u64 = 1 << 16;
+/// The bit that marks a long id. Ids stay below 2^53, so that every reader of JSON represents them exactly.
+const LONG_ID_MARKER: u64 = 1 << 52;
+
+/// Returns the id of a queue that metadata `version` adds. `position` is the queue's index among all queues of its
+/// topic, ordered by name.
+#[doc(hidden)]
+pub fn new_queue_id(version: u64, position: u64) -> u64 {
+    if position < SHORT_IDS_PER_VERSION {
+        version.wrapping_mul(SHORT_IDS_PER_VERSION).wrapping_add(position)
+    } else {
+        LONG_ID_MARKER | version.wrapping_mul(LONG_IDS_PER_VERSION).wrapping_add(position)
+    }
+}
+
+/// Returns the version of the cluster's metadata that added the queue with this id. Ids themselves are not ordered by
+/// age.
+#[doc(hidden)]
+pub const fn queue_added_in_version(id: u64) -> u64 {
+    if id & LONG_ID_MARKER == 0 { id / SHORT_IDS_PER_VERSION } else { (id ^ LONG_ID_MARKER) / LONG_IDS_PER_VERSION }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEFAULTS: &str = "mode=any attempts=5 backoff=1s lease=30s start=earliest";
+
+    #[test]
+    fn queue_config_round_trips_and_queue_spec_ignores_its_further_options() {
+        for (text, expected) in [
+            ("", ""),
+            ("due=commit", " due=commit"),
+            ("due=commit due=time", ""),
+            ("restarts=2 starts=8/-/5", " starts=8/-/5 restarts=2"),
+            ("share=on isolation=uncommitted", " isolation=uncommitted share=on"),
+            ("share=on isolation=uncommitted share=off isolation=committed", ""),
+            ("priorities=on,timeout=300s", " timeout=5m priorities=on"),
+            ("timeout=1s priorities=on timeout=none priorities=off filter= ", ""),
+            ("filter= a IN ('x, y', 'filter=') AND mode=1 ", " filter=a IN ('x, y', 'filter=') AND mode=1"),
+            ("timeout=1h id=7,filter=ü = 'ß'", " id=7 timeout=1h filter=ü = 'ß'"),
+        ] {
+            let config: QueueConfig = text.parse().unwrap();
+            assert_eq!(config.to_string(), format!("{DEFAULTS}{expected}"));
+            assert_eq!(config.to_string().parse(), Ok(config.clone()));
+            assert_eq!(text.parse(), Ok(config.spec));
+        }
+
+        for text in ["timeout=0", "timeout=30", "timeout=366d", "timeout=", "priorities=1", "priorities", "xfilter=a"] {
+            assert!(text.parse::<QueueConfig>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn queue_ids_are_unique_and_tell_the_version_that_added_them() {
+        let mut ids = std::collections::BTreeSet::new();
+        for version in [1, 2, 63, 2_048, 1 << 35] {
+            for position in (0..).take(crate::limits::QUEUES_PER_TOPIC_MAX) {
+                let id = new_queue_id(version, position);
+                assert_eq!(queue_added_in_version(id), version);
+                assert!(ids.insert(id) && id < 1 << 53);
+            }
+        }
+        assert_eq!(new_queue_id(7, 31), 7 * 32 + 31);
+    }
+}

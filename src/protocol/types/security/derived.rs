@@ -1,0 +1,53 @@
+//! The names of topics that belong to a consumer group or to another topic, and take their rights from it.
+
+use crate::types::{GroupName, NameError, TopicName};
+
+const RETRY_SUFFIX: &str = ".rmq-retry";
+const DEAD_LETTER_SUFFIX: &str = ".rmq-dlq";
+const HALF_MESSAGES_SUFFIX: &str = ".rmq-half";
+const SCHEDULE_SUFFIX: &str = ".later";
+
+impl GroupName {
+    /// Returns the name of the topic from which RocketMQ's consumers get this group's failed messages again.
+    #[doc(hidden)]
+    pub fn retry_topic(&self) -> Result<TopicName, NameError> {
+        format!("{self}{RETRY_SUFFIX}").parse()
+    }
+
+    /// Returns the name of the topic with the messages that this group's RocketMQ consumers have given up on.
+    #[doc(hidden)]
+    pub fn dead_letter_topic(&self) -> Result<TopicName, NameError> {
+        format!("{self}{DEAD_LETTER_SUFFIX}").parse()
+    }
+}
+
+impl TopicName {
+    /// Returns the name of the topic in which transactional messages for this topic wait for their outcome.
+    #[doc(hidden)]
+    pub fn half_messages_topic(&self) -> Result<Self, NameError> {
+        format!("{self}{HALF_MESSAGES_SUFFIX}").parse()
+    }
+}
+
+/// The role that a topic has by its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum DerivedTopic<'a> {
+    /// The retry or dead-letter topic of this consumer group, or the schedule of one of those.
+    OfGroup(&'a str),
+    /// The half messages of this topic.
+    HalfMessages(&'a str),
+    /// The scheduled records of this topic, if it is a schedule at all.
+    Schedule(&'a str),
+}
+
+impl<'a> DerivedTopic<'a> {
+    /// Returns the role of a topic; `None` for an ordinary one.
+    pub fn of(topic: &'a str) -> Option<Self> {
+        let destination = topic.strip_suffix(SCHEDULE_SUFFIX);
+        let name = destination.unwrap_or(topic);
+        let group = name.strip_suffix(RETRY_SUFFIX).or_else(|| name.strip_suffix(DEAD_LETTER_SUFFIX));
+        let half_messages = || topic.strip_suffix(HALF_MESSAGES_SUFFIX).map(Self::HalfMessages);
+        group.map(Self::OfGroup).or_else(half_messages).or(destination.map(Self::Schedule))
+    }
+}

@@ -1,0 +1,575 @@
+//! Sample messages, for the tests of frames and of authorization.
+
+#![allow(clippy::unwrap_used, reason = "the samples are valid")]
+
+use crate::{
+    api::*,
+    types::{AckLevel, Generation, NodeId, Position, ProducerId, TopicId, security},
+};
+
+pub(super) const TOPIC: TopicId = TopicId(*b"0123456789abcdef");
+pub(super) const REPLY_ADDRESS: ReplyAddress = ReplyAddress::new(NodeId(2), 1 << 100);
+
+pub(super) fn not_leader_error() -> Refused {
+    Refused { leader: Some(NodeId(3)), leader_epoch: 9, ..Refused::new(Code::NotLeader, "ask node 3") }
+}
+
+pub(super) fn fetch_partition() -> FetchPartition {
+    FetchPartition { topic: TOPIC, partition: 2, offset: 1 << 40, bytes_max: 1 << 20, from_follower: true }
+}
+
+pub(super) fn fetched_partition() -> FetchedPartition {
+    FetchedPartition {
+        topic: TOPIC,
+        partition: 2,
+        error: None,
+        log_start: 5,
+        high_watermark: 900,
+        bytes: 70,
+        next_offset: None,
+    }
+}
+
+pub(super) fn commit_offset() -> CommitOffset {
+    CommitOffset { topic: TOPIC, partition: 1, offset: 77, leader_epoch: 4, metadata: "by hand".into() }
+}
+
+pub(super) fn lease() -> Lease {
+    Lease { first: 5, end: 8, id: 1 << 40, attempt: 2 }
+}
+
+/// Returns one message of each kind with every field of its first release set.
+pub fn samples() -> Vec<Message> {
+    let name = || "orders".parse::<crate::types::TopicName>().unwrap();
+    let group = || "billing".parse::<crate::types::GroupName>().unwrap();
+    let member = || "m-1".parse::<crate::types::MemberId>().unwrap();
+    let owned = OwnedPartition { topic: TOPIC, partition: 1, delivered_offset: 80 };
+    let assigned = AssignedPartition {
+        topic: TOPIC,
+        name: name(),
+        partition: 1,
+        committed: Some(77),
+        delivered_offset: 80,
+        attempts: 2,
+        assigned_generation: Generation(4),
+    };
+    let start = StartOffset { topic: TOPIC, partition: 1, offset: 70 };
+    let topic = TopicMetadata {
+        name: name(),
+        id: TOPIC,
+        replication_factor: 3,
+        settings: vec![("retention.ms".into(), "1000".into())],
+        partitions: vec![PartitionMetadata {
+            leader: Some(NodeId(1)),
+            leader_epoch: 4,
+            replicas: vec![NodeId(1), NodeId(2)],
+            offline: true,
+            damaged: Vec::new(),
+        }],
+    };
+    let status =
+        NodeStatus { node: NodeId(1), address: "host:7420".into(), alive: true, leaders: 4, replicas: 12, full: false };
+
+    vec![
+        not_leader_error().into(),
+        Hello { version_min: 1, version_max: 2, client_name: "test".into() }.into(),
+        Welcome { version: 1, node: NodeId(2), cluster_id: 1 << 60, batch_bytes_max: 1 << 20, feature_level: 0 }.into(),
+        Metadata { topics: Some(vec![name()]), wait_ms: 750, last_change_count: 12 }.into(),
+        MetadataAnswer {
+            version: 12,
+            nodes: vec![NodeAddress { node: NodeId(1), address: "host:7420".into() }],
+            topics: vec![topic],
+            change_count: 40,
+        }
+        .into(),
+        Produce { topic: TOPIC, partition: 3, ack: AckLevel::Leader, timeout_ms: 500 }.into(),
+        Produced {
+            base_offset: Some(900),
+            leader_epoch: 4,
+            level: AckLevel::Quorum,
+            quorum: 2,
+            voters: 3,
+            duplicate: true,
+            throttled_ms: 0,
+        }
+        .into(),
+        Fetch {
+            wait_ms_max: 500,
+            bytes_min: 1,
+            records_min: 2,
+            bytes_max: 1 << 20,
+            partitions: vec![fetch_partition()],
+            filter: String::new(),
+            isolation: IsolationLevel::Unspecified,
+        }
+        .into(),
+        Fetched {
+            throttled_ms: 0,
+            partitions: vec![
+                fetched_partition(),
+                FetchedPartition { error: Some(not_leader_error()), bytes: 0, ..fetched_partition() },
+            ],
+        }
+        .into(),
+        ListOffsets { partitions: vec![OffsetQuery { topic: TOPIC, partition: 1, position: Position::Time(-5) }] }
+            .into(),
+        ListedOffsets {
+            partitions: vec![OffsetResult { error: Some(not_leader_error()), offset: 7, leader_epoch: 4 }],
+        }
+        .into(),
+        InitProducer {}.into(),
+        ProducerReady { producer: ProducerId(1 << 50), epoch: 3 }.into(),
+        Subscribe {
+            partitions: vec![fetch_partition()],
+            records: 100,
+            bytes: 1 << 20,
+            filter: String::new(),
+            accepts_gaps: false,
+        }
+        .into(),
+        Delivery { partition: fetched_partition(), records: 7, throttled_ms: 0 }.into(),
+        Grant { records: 10, bytes: 1000 }.into(),
+        Unsubscribe { partitions: vec![(TOPIC, 2)] }.into(),
+        Done {}.into(),
+        CreateTopic {
+            name: name(),
+            id: None,
+            partitions: 12,
+            replication_factor: 3,
+            settings: vec![("retention.ms".into(), "1000".into())],
+        }
+        .into(),
+        TopicCreated { id: TOPIC, partitions: 12, replication_factor: 3 }.into(),
+        DeleteTopic { name: name(), id: None }.into(),
+        AlterTopic { name: name(), settings: vec![("retention.ms".into(), None)], partitions: 24 }.into(),
+        FindGroup { group: group() }.into(),
+        GroupFound { node: Some(NodeId(2)), address: "host:7420".into() }.into(),
+        Join {
+            group: group(),
+            member: Some(member()),
+            topics: vec![name()],
+            session_timeout_ms: 10_000,
+            kind: GroupKind::Lease,
+            start: Some(Position::Earliest),
+        }
+        .into(),
+        Joined { member: member(), session_timeout_ms: 9000, created: true, start: Position::Offset(5) }.into(),
+        Heartbeat { group: group(), member: member(), generation: Generation(4), owned: vec![owned], wait_ms: 3000 }
+            .into(),
+        HeartbeatAnswer { generation: Generation(5), assigned: vec![assigned] }.into(),
+        Leave { group: group(), member: member() }.into(),
+        Commit {
+            group: group(),
+            member: Some(member()),
+            generation: Generation(5),
+            sequence: 6,
+            offsets: vec![commit_offset()],
+        }
+        .into(),
+        Committed { errors: vec![(0, not_leader_error())] }.into(),
+        ListGroups {}.into(),
+        GroupList {
+            groups: vec![GroupSummary {
+                group: group(),
+                kind: GroupKind::Offset,
+                members: 2,
+                generation: Generation(5),
+            }],
+            unavailable_coordinators: vec![3],
+        }
+        .into(),
+        DescribeGroup { group: group() }.into(),
+        GroupDescription {
+            kind: GroupKind::Offset,
+            start: Position::Latest,
+            generation: Generation(5),
+            members: vec![(member(), vec![name()])],
+            partitions: vec![GroupPartition {
+                topic: TOPIC,
+                name: "orders".into(),
+                partition: 1,
+                committed: Some(77),
+                member: Some(member()),
+                lag_ms: None,
+                metadata: String::new(),
+            }],
+            uncommitted_start: None,
+            kafka_members: Vec::new(),
+            clients: Vec::new(),
+        }
+        .into(),
+        ResetGroup { group: group(), offsets: vec![commit_offset()] }.into(),
+        DeleteGroup { group: group() }.into(),
+        ClusterStatus {}.into(),
+        ClusterStatusAnswer {
+            name: "prod".into(),
+            cluster_id: 1 << 60,
+            controller: Some(NodeId(1)),
+            nodes: vec![status],
+            topics: 3,
+            partitions: 36,
+            leaderless: 1,
+            offline: 2,
+            replicas: vec![ReplicaStatus {
+                group: 1_030,
+                topic: Some(name()),
+                partition: 6,
+                node: NodeId(3),
+                replica: 65_600,
+                state: ReplicaState::Learner,
+            }],
+        }
+        .into(),
+        TransferLeader { topic: TOPIC, partition: 1, target: NodeId(2) }.into(),
+        Start { group: group(), member: member(), generation: Generation(4), offsets: vec![start] }.into(),
+        Started { offsets: vec![start] }.into(),
+        Acquire {
+            group: group(),
+            partitions: vec![(TOPIC, 2)],
+            records_max: 10,
+            bytes_max: 1 << 20,
+            wait_ms: 500,
+            options: AcquireOptions::default(),
+        }
+        .into(),
+        Acquired {
+            throttled_ms: 0,
+            partitions: vec![AcquiredPartition {
+                is_ordered: false,
+                topic: TOPIC,
+                partition: 2,
+                error: Some(not_leader_error()),
+                lease_ms: 30_000,
+                leases: vec![lease()],
+                bytes: 70,
+                supports_options: false,
+                timeout_ms: 0,
+                uncharged: Vec::new(),
+                suspect: None,
+            }],
+        }
+        .into(),
+        Settle {
+            group: group(),
+            partitions: vec![SettlePartition {
+                topic: TOPIC,
+                partition: 2,
+                verdicts: [
+                    Verdict::Accept,
+                    Verdict::Release { delay_ms: Some(500), reason: "exit code 1".into() },
+                    Verdict::Reject { reason: "no JSON".into() },
+                    Verdict::Return,
+                ]
+                .map(|verdict| (lease(), verdict))
+                .into(),
+            }],
+        }
+        .into(),
+        Settled {
+            partitions: vec![SettledPartition {
+                error: Some(not_leader_error()),
+                results: vec![SettleResult::Applied, SettleResult::AlreadySettled, SettleResult::LeaseLost],
+            }],
+        }
+        .into(),
+        Renew {
+            group: group(),
+            partitions: vec![RenewPartition {
+                topic: TOPIC,
+                partition: 2,
+                leases: vec![lease()],
+                running_alone: None,
+                lease_ms: None,
+            }],
+        }
+        .into(),
+        DescribeQueue {
+            group: group(),
+            partitions: vec![(TOPIC, 2)],
+            record_offset: Some(7),
+            with_settled: true,
+            filter: String::new(),
+        }
+        .into(),
+        QueueDescription {
+            partitions: vec![QueuePartition {
+                refused: Some(not_leader_error()),
+                start: 7,
+                end: 900,
+                unsettled: 800,
+                leased: 3,
+                failed: 2,
+                dying: 1,
+                attempts: 4,
+                accepted: 90,
+                dead: 4,
+                expired: 3,
+                purged: 2,
+                blocked: None,
+                stuck: "no leader".into(),
+                record: Some(RecordState {
+                    stage: Stage::Failed,
+                    attempts: 4,
+                    first_ms: 1_000,
+                    last_ms: 5_000,
+                    reason: "exit code 1".into(),
+                    not_before_ms: 9_000,
+                    behind: None,
+                }),
+                settled: vec![(9, 12)],
+            }],
+            details: Vec::new(),
+        }
+        .into(),
+        PurgeQueue {
+            group: group(),
+            topic: TOPIC,
+            partition: 2,
+            ranges: vec![(5, 8)],
+            keep_pending_dead_letters: true,
+            is_commit: false,
+        }
+        .into(),
+        Purged { records: 3 }.into(),
+        DeleteRecords { topic: TOPIC, partition: 1, offset: 70 }.into(),
+        DeleteOffsets { group: group(), partitions: vec![(TOPIC, 1)] }.into(),
+        DescribeHealth { topic: "orders".parse().ok() }.into(),
+        HealthReport {
+            reporter: NodeId(1),
+            nodes: vec![(NodeId(1), NodeState::Alive), (NodeId(2), NodeState::DiskStalled)],
+            groups: vec![under_replicated_partition()],
+            risks: Vec::new(),
+            versions: Vec::new(),
+        }
+        .into(),
+        SafeToStop { node: NodeId(3) }.into(),
+        StopVerdict { reporter: NodeId(1), may_be_stale: false, blockers: vec![under_replicated_partition()] }.into(),
+        PlanChange {
+            change: ClusterChange::Move(vec![PartitionTarget { topic: TOPIC, partition: 2, nodes: vec![NodeId(4)] }]),
+            allow_partial: true,
+        }
+        .into(),
+        change_plan().into(),
+        ApplyChange { change: ClusterChange::Remove(NodeId(1)), ..change_plan().to_request(Some(1 << 20)) }.into(),
+        ChangeAccepted { version: 13, moves: 1 }.into(),
+        ListMoves { topic: "orders".parse().ok(), version_min: 13 }.into(),
+        MoveList {
+            version: 13,
+            moves: vec![ReplicaMove {
+                bytes_copied: 300,
+                throttle: 1 << 20,
+                waiting_for: Some("node 4 (unreachable)".into()),
+                ..change_plan().moves.remove(0)
+            }],
+            nodes: vec![ClusterMember {
+                node: NodeId(1),
+                membership: Membership::Draining,
+                rack: "a".into(),
+                leaderships: 1,
+                pinned_leaderships: vec![under_replicated_partition()],
+            }],
+        }
+        .into(),
+        AlterMoves { groups: Some(vec![1_024]), action: MoveAction::Throttle(1 << 20) }.into(),
+        PlanRepair {}.into(),
+        RepairPlan {
+            id: 0x5f3a_09c1,
+            groups: vec![GroupRepair {
+                group: 1_024,
+                topic: "orders".parse().ok(),
+                partition: 2,
+                nodes: vec![NodeId(1), NodeId(2)],
+                survivors: vec![Survivor {
+                    node: NodeId(1),
+                    voter: true,
+                    term: 3,
+                    last_index: 40,
+                    end_offset: Some(90),
+                }],
+            }],
+            lost_nodes: vec![NodeId(2)],
+            orphans: vec![(NodeId(1), 1_030)],
+        }
+        .into(),
+        Repair { plan: 0x5f3a_09c1, allow_empty: true }.into(),
+        RestoreRecords { topic: TOPIC, partition: 2, log_start: 1 << 40 }.into(),
+        RecordsRestored { high_watermark: 900 }.into(),
+        RestoreQueue { group: group(), topic: TOPIC, partition: 2, settled: vec![(0, 5), (8, 9)] }.into(),
+        RestoreOffsets { group: group(), start: Position::Earliest, offsets: vec![commit_offset()] }.into(),
+        ValidateTopic { create: None, alter: Some(AlterTopic { name: name(), settings: Vec::new(), partitions: 6 }) }
+            .into(),
+        ReadClocks {}.into(),
+        Clocks { now_ms: 1_700_000_000_000, offsets_ms: vec![(NodeId(1), Some(-3)), (NodeId(2), None)] }.into(),
+        OpenReplyDestination {}.into(),
+        ReplyDestinationOpened { address: REPLY_ADDRESS, id_seed: (1, 1 << 40) }.into(),
+        ReceiveReplies { address: REPLY_ADDRESS, wait_ms: 1_000 }.into(),
+        ReceivedReplies {}.into(),
+        SendReply { address: REPLY_ADDRESS }.into(),
+        CloseReplyDestination { address: REPLY_ADDRESS }.into(),
+        AlterSecurity { changes: vec![security::SecurityChange::CreateAcl(acl())] }.into(),
+        DescribeSecurity {}.into(),
+        SecurityDescription { mode: security::SecurityMode::Audit, principal: acl().principal, is_superuser: true }
+            .into(),
+        ListUsers {}.into(),
+        user_list().into(),
+        ListAcls { filter: security::AclFilter { name: Some("shop.".into()), ..Default::default() } }.into(),
+        AclList { acls: vec![acl()] }.into(),
+        ListQuotas {}.into(),
+        QuotaList {
+            quotas: vec![security::Quota {
+                entity: security::QuotaEntity { user: Some(security::EntityName::Default), client_id: None },
+                kind: security::QuotaKind::Requests,
+                limit: 100,
+            }],
+        }
+        .into(),
+        ExplainAccess {
+            principal: acl().principal,
+            host: "10.0.0.7".parse().unwrap(),
+            operation: acl().operation,
+            resource_type: acl().resource_type,
+            name: "shop.orders".into(),
+        }
+        .into(),
+        AccessExplanation { is_allowed: true, deciding: Some(acl()), ..Default::default() }.into(),
+        LogIn { mechanism: "PLAIN".into(), data: SecretText("\0ada\0pw".into()), client_name: "test".into() }.into(),
+        LoginChallenge { data: SecretText("r=abc,s=AAAA,i=4096".into()) }.into(),
+        LoggedIn { data: SecretText("v=AAAA".into()), lifetime_ms: Some(60_000) }.into(),
+        RefreshToken { token: SecretText("a.b.c".into()) }.into(),
+        ListClients { user: Some("shop".into()), client_id: None }.into(),
+        ClientList {
+            clients: vec![ClientUsage { user: "shop".into(), connections: 2, ..Default::default() }],
+            omitted: 1,
+        }
+        .into(),
+        ReadStatistics {}.into(),
+        Statistics {
+            produce_records: 1,
+            produce_bytes: 2,
+            fetch_bytes: 3,
+            lag_records: 4,
+            produce_latencies: vec![5, 6],
+        }
+        .into(),
+        RegisterMember {
+            group: group(),
+            member: member(),
+            client: GroupClient { id: "host@1".into(), address: "10.0.0.7:4100".into(), details: "{}".into() },
+            topics: vec![name()],
+        }
+        .into(),
+        ReadGroup { group: group(), with_clients: true, partitions: vec![(TOPIC, 1), (TOPIC, 2)] }.into(),
+        GroupRead { settings: "{}".into(), clients: vec!["host@1".into()], offsets: vec![Some(77), None] }.into(),
+        ConfigureGroup { group: group(), settings: "{}".into() }.into(),
+        CommitUnfenced { group: group(), offsets: vec![commit_offset()], is_reset: false }.into(),
+        LockPartitions { group: group(), client: "host@1".into(), partitions: vec![(name(), 1)] }.into(),
+        PartitionsLocked { is_locked: vec![true], grant: 9 }.into(),
+        UnlockPartitions { group: group(), client: "host@1".into(), partitions: vec![(name(), 1)], grant: 9 }.into(),
+        SettleInTransaction {
+            producer: transactional_producer(),
+            settle: Settle {
+                group: group(),
+                partitions: vec![SettlePartition {
+                    topic: TOPIC,
+                    partition: 2,
+                    verdicts: vec![(Lease { first: 5, end: 6, id: 9, attempt: 1 }, Verdict::Accept)],
+                }],
+            },
+        }
+        .into(),
+        InitTransactions { id: transactional_producer().id, timeout_ms: 60_000, current: Some((ProducerId(7), 2)) }
+            .into(),
+        EnlistPartitions { producer: transactional_producer(), partitions: vec![FIRST_PARTITION] }.into(),
+        CommitInTransaction {
+            producer: transactional_producer(),
+            commit: Commit {
+                group: group(),
+                member: Some(member()),
+                generation: Generation(3),
+                sequence: 1,
+                offsets: vec![commit_offset()],
+            },
+        }
+        .into(),
+        EndTransaction {
+            producer: transactional_producer(),
+            outcome: crate::types::TransactionOutcome::Commit,
+            wait: true,
+        }
+        .into(),
+        TransactionEnded { producer: ProducerId(7), epoch: 3, is_complete: true }.into(),
+        ListTransactions { id: Some(transactional_producer().id), includes_idle: true }.into(),
+        TransactionList {
+            transactions: vec![TransactionDescription {
+                id: transactional_producer().id,
+                producer: ProducerId(7),
+                epoch: 2,
+                state: TransactionState::Open,
+                timeout_ms: 60_000,
+                started_ms: Some(1_000),
+                partitions: vec![FIRST_PARTITION],
+                groups: vec![group()],
+            }],
+            is_truncated: true,
+        }
+        .into(),
+        FindBlockingTransaction { partition: FIRST_PARTITION }.into(),
+        BlockingTransaction { first_offset: Some(5), id: Some(transactional_producer().id) }.into(),
+    ]
+}
+
+pub(super) const FIRST_PARTITION: crate::types::TopicPartition =
+    crate::types::TopicPartition { topic: TOPIC, partition: 0 };
+
+pub(super) fn transactional_producer() -> crate::types::TransactionalProducer {
+    crate::types::TransactionalProducer { id: "shop".parse().unwrap(), producer: ProducerId(7), epoch: 2 }
+}
+
+pub(super) fn acl() -> security::Acl {
+    use security::{Acl, Operation, PatternType, ResourceType};
+    Acl::allow("alice".parse().unwrap(), Operation::Read, ResourceType::Topic, PatternType::Prefixed, "shop.")
+}
+
+pub(super) fn user_list() -> UserList {
+    let user: security::UserName = "alice".parse().unwrap();
+    let credentials = vec![(security::ScramMechanism::Sha512, 4_096)];
+    UserList {
+        users: vec![UserInfo { name: user.clone(), disabled: false, credentials }],
+        tokens: vec![TokenInfo { id: security::TokenId(7), user, expires_at_ms: Some(9), description: "ci".into() }],
+        access_keys: Vec::new(),
+    }
+}
+
+pub(super) fn change_plan() -> ChangePlan {
+    let replica_move = ReplicaMove {
+        group: 1_024,
+        topic: "orders".parse().ok(),
+        partition: 2,
+        from: vec![NodeId(1)],
+        to: vec![NodeId(1), NodeId(4)],
+        bytes: 900,
+        ..ReplicaMove::default()
+    };
+    ChangePlan {
+        change: ClusterChange::ReplicationFactor { topic: "orders".parse().unwrap(), replicas: 2 },
+        moves: vec![replica_move],
+        running: Vec::new(),
+        leaderships: 0,
+        warnings: vec!["writes need both of 2 replicas".into()],
+        refused: vec![(1, not_leader_error())],
+    }
+}
+
+pub(super) fn under_replicated_partition() -> RaftGroupHealth {
+    let reason = OutOfSyncReason::Lagging;
+    RaftGroupHealth {
+        group: 1_024,
+        topic: "orders".parse().ok(),
+        partition: 2,
+        state: RaftGroupState::UnderReplicated,
+        leader: Some(NodeId(1)),
+        quorum: 2,
+        in_sync: vec![NodeId(1), NodeId(3)],
+        out_of_sync: vec![OutOfSyncReplica { node: NodeId(2), reason, lag_ms: 9_000, lag_entries: 70 }],
+    }
+}

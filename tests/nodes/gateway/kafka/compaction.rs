@@ -1,0 +1,119 @@
+//! Tests of compacted topics through Kafka's requests.
+
+use super::{codes::*, fixture::*};
+use bytes::Bytes;
+use highwater_gateway::kafka::wire::{
+    self,
+    create_topics_request::{CreatableTopic, CreatableTopicConfig},
+    describe_configs_request::DescribeConfigsResource,
+    message,
+};
+use highwater_protocol::batch::{Builder, Compression};
+
+/// Builds a batch with one record for each character. Its key is the character in lower case, and its timestamp counts
+/// from `first_timestamp`.
+fn keyed(values: &str, first_timestamp: i64) -> Bytes {
+    let mut builder = Builder::new(Compression::None);
+    for (timestamp, value) in (first_timestamp..).zip(values.bytes()) {
+        builder.push(timestamp, Some(&[value.to_ascii_lowercase()]), Some(&[value]), &[]).unwrap();
+    }
+    builder.build().unwrap().into_bytes()
+}
+
+async fn create(kafka: &mut Connection, name: &str, configs: &[(&str, &str)]) -> i16 {
+    let config = |(name, value): &(&str, &str)| {
+        message!(CreatableTopicConfig { name: (*name).into(), value: Some((*value).into()) })
+    };
+    let configs = configs.iter().map(config).collect();
+    let topics =
+        vec![message!(CreatableTopic { name: name.into(), num_partitions: 1, replication_factor: -1, configs })];
+    kafka.request(7, message!(wire::CreateTopicsRequest { topics })).await.topics[0].error_code
+}
+
+async fn described(kafka: &mut Connection, topic: &str, name: &str) -> String {
+    let resources = vec![message!(DescribeConfigsResource { resource_type: 2, resource_name: topic.into() })];
+    let response = kafka.request(4, message!(wire::DescribeConfigsRequest { resources })).await;
+    let config = response.results[0].configs.iter().find(|config| *config.name == *name).unwrap();
+    config.value.as_deref().unwrap().to_owned()
+}
+
+#[test]
+fn topics_are_created_with_the_configs_that_kafkas_applications_send() {
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        let create_time = ("message.timestamp.type", "CreateTime");
+        let topics: [(&str, &[(&str, &str)]); 7] = [
+            ("store-changelog", &[("cleanup.policy", "compact"), create_time]),
+            ("window-changelog", &[("cleanup.policy", "compact,delete"), ("retention.ms", "172800000"), create_time]),
+            ("versioned-changelog", &[("cleanup.policy", "compact"), ("min.compaction.lag.ms", "86460000")]),
+            ("repartition", &[("cleanup.policy", "delete"), ("retention.ms", "-1"), ("segment.bytes", "52428800")]),
+            ("quix", &[("cleanup.policy", "compact"), ("retention.ms", "604800000"), ("retention.bytes", "-1")]),
+            ("faust", &[("cleanup.policy", "delete,compact"), ("delete.retention.ms", "1000")]),
+            ("tuned", &[("max.compaction.lag.ms", "9223372036854775807"), ("min.cleanable.dirty.ratio", "0.01")]),
+        ];
+        for (topic, configs) in topics {
+            assert_eq!(create(&mut kafka, topic, configs).await, 0, "{topic}");
+            for (name, value) in configs {
+                assert_eq!(described(&mut kafka, topic, name).await, *value, "{topic}");
+            }
+        }
+
+        // Nodes of the previous release accept such settings.
+        for name in ["repartition", "tuned"] {
+            let settings = fixture.native.admin().describe_topic(&topic(name)).await.unwrap().settings;
+            assert!(
+                settings.iter().all(|(name, _)| name.starts_with("kafka.") || name == "retention.ms"),
+                "{settings:?}"
+            );
+        }
+
+        for config in
+            [("cleanup.policy", "compress"), ("min.cleanable.dirty.ratio", "2"), ("delete.retention.ms", "-1")]
+        {
+            assert_eq!(create(&mut kafka, "invalid", &[config]).await, INVALID_CONFIG, "{config:?}");
+            assert_eq!(create(&mut kafka, "invalid", &[("cleanup.policy", "compact"), config]).await, INVALID_CONFIG);
+        }
+        for policy in ["delete", "compact"] {
+            let lags = [("cleanup.policy", policy), ("min.compaction.lag.ms", "2"), ("max.compaction.lag.ms", "1")];
+            assert_eq!(create(&mut kafka, "invalid", &lags).await, INVALID_CONFIG, "{policy}");
+        }
+    });
+}
+
+#[test]
+fn kafka_clients_read_a_topic_that_became_compacted_across_its_gaps() {
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        let batches = [keyed("abc", 1_000), keyed("dB", 1_003), records("-"), keyed("AD", 1_006)];
+        for batch in batches {
+            assert_eq!(kafka.produce(&[(ORDERS_0, batch)]).await[0].0, 0);
+        }
+        assert_eq!(kafka.client.alter_config("max.compaction.lag.ms", 0, "1").await, 0);
+        assert_eq!(kafka.client.alter_config("cleanup.policy", 0, "compact").await, 0);
+        assert_eq!(kafka.client.alter_config("min.compaction.lag.ms", 0, "2").await, INVALID_CONFIG);
+        sleep_ms(11_000).await;
+
+        for (offset, expected) in [(0, "cB-AD"), (3, "B-AD"), (7, "AD"), (8, "")] {
+            let request = kafka.fetch_request(12, &[(ORDERS_0, offset)]);
+            assert_eq!(contents(&kafka.send_fetch(12, request).await), [expected], "from {offset}");
+        }
+        let request = kafka.fetch_request(12, &[(ORDERS_0, 0)]);
+        let fetched = fetched_records(&kafka.send_fetch(12, request).await[0]);
+        assert!(fetched.iter().map(|record| record.offset).eq([2, 4, 5, 6, 7]));
+
+        let found = kafka.list_offsets(&[(ORDERS_0, -2)]).await;
+        assert_eq!((found[0].1, kafka.list_offsets(&[(ORDERS_0, -1)]).await[0].1), (0, 8));
+        assert_eq!(kafka.list_offsets(&[(ORDERS_0, 1_003)]).await, [(0, 4, 1_004)]);
+
+        assert_eq!(kafka.produce(&[(ORDERS_0, records("x"))]).await[0].0, INVALID_RECORD);
+        assert_eq!(kafka.delete_records(&[(ORDERS_0, 3)]).await, [(44, -1)], "POLICY_VIOLATION");
+        assert_eq!(kafka.client.alter_config("cleanup.policy", 2, "delete").await, 0);
+        assert_eq!(kafka.delete_records(&[(ORDERS_0, 5)]).await, [(0, 5)]);
+
+        assert_eq!(kafka.client.alter_config("cleanup.policy", 1, "").await, 0);
+        assert_eq!(described(&mut kafka, "orders", "cleanup.policy").await, "delete");
+        assert_eq!(kafka.produce(&[(ORDERS_0, records("x"))]).await, [(0, 8)]);
+        let request = kafka.fetch_request(12, &[(ORDERS_0, 5)]);
+        assert_eq!(contents(&kafka.send_fetch(12, request).await), ["-ADx"], "a fetch continues after a chunk");
+    });
+}

@@ -1,0 +1,188 @@
+//! Simple and push consumers: long polls, receipt handles, order, dead letters, and the end of a session.
+
+use super::client::*;
+use crate::rocketmq::{
+    fixture::{Cluster, run},
+    leases::context,
+};
+use highwater_broker::runtime::Phase;
+use highwater_gateway::rocketmq::{
+    groups,
+    grpc::{proto::*, status::Code},
+};
+use highwater_protocol::clock;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Builds a push consumer's request.
+fn renewed_poll(wait_s: i64) -> ReceiveMessageRequest {
+    ReceiveMessageRequest { auto_renew: true, invisible_duration: None, ..poll(wait_s) }
+}
+
+fn consumer_settings() -> Settings {
+    Settings { subscription: Some(Subscription { group: resource(GROUP), ..Default::default() }), ..Default::default() }
+}
+
+#[test]
+fn simple_consumer_gets_a_message_again_after_its_changed_invisible_duration() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic(TOPIC, 1).await;
+        let client = Client::connect(cluster, 1).await;
+        let tagged = |tag: &str| message(tag, |system| system.tag = Some(tag.into()));
+        client.send(vec![tagged("new"), tagged("paid")]).await;
+
+        let filter_expression = Some(FilterExpression { kind: 1, expression: "paid || sent".into() });
+        let paid = |wait_s| ReceiveMessageRequest { filter_expression: filter_expression.clone(), ..poll(wait_s) };
+        let first = client.receive(paid(5)).await;
+        assert_eq!(attempts(&first), [("paid", 1)]);
+
+        let request = ChangeInvisibleDurationRequest {
+            group: resource(GROUP),
+            topic: resource(TOPIC),
+            receipt_handle: handle(&first[0]),
+            invisible_duration: seconds(18),
+        };
+        let changed: ChangeInvisibleDurationResponse = client.call("ChangeInvisibleDuration", request).await;
+        assert_eq!(code(&changed.status), OK);
+        assert!(client.receive(paid(15)).await.is_empty());
+        let second = client.receive(paid(15)).await;
+        assert_eq!(attempts(&second), [("paid", 2)]);
+
+        let response = client.acknowledge(&[changed.receipt_handle, "?".into()]).await;
+        assert_eq!(code(&response.status), Code::InvalidReceiptHandle as i32);
+        assert!(response.status.unwrap().message.contains("INVALID_RECEIPT_HANDLE"));
+        let response = client.acknowledge(&[handle(&second[0]), "?".into()]).await;
+        assert_eq!([code(&response.status), code(&response.entries[0].status)], [Code::MultipleResults as i32, OK]);
+        assert!(client.receive(paid(15)).await.is_empty());
+    });
+}
+
+#[test]
+fn receive_checks_its_request_and_responds_before_the_deadline() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic(TOPIC, 1).await;
+        let mut client = Client::connect(cluster, 1).await;
+        let filter_expression = Some(FilterExpression { kind: 2, expression: "a >".into() });
+        for (request, expected) in [
+            (ReceiveMessageRequest { batch_size: 0, ..poll(1) }, Code::BadRequest),
+            (ReceiveMessageRequest { invisible_duration: seconds(9), ..poll(1) }, Code::IllegalInvisibleTime),
+            (ReceiveMessageRequest { invisible_duration: seconds(43_201), ..poll(1) }, Code::IllegalInvisibleTime),
+            (ReceiveMessageRequest { filter_expression, ..poll(1) }, Code::IllegalFilterExpression),
+            (ReceiveMessageRequest { group: None, ..poll(1) }, Code::IllegalConsumerGroup),
+        ] {
+            assert_eq!(client.code("ReceiveMessage", request).await, expected as i32, "{expected:?}");
+        }
+        assert!(client.receive(poll(1)).await.is_empty());
+
+        client.metadata.push(("grpc-timeout", "8000m"));
+        for request in [poll(20), ReceiveMessageRequest { long_polling_timeout: None, ..poll(0) }] {
+            let started = clock::now();
+            assert!(client.receive(request).await.is_empty());
+            assert!((5..8).contains(&started.elapsed().as_secs()));
+        }
+    });
+}
+
+#[test]
+fn fifo_consumer_gets_the_next_message_of_a_group_after_dead_lettering_the_first() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic(TOPIC, 3).await;
+        let config = serde_json::json!({ "consumeMessageOrderly": true, "retryMaxTimes": 2 });
+        groups::set_config(&context(cluster, 1), &GROUP.parse().unwrap(), config.as_object().cloned()).await.unwrap();
+
+        let client = Client::connect(cluster, 1).await;
+        let (_telemetry, settings) = client.telemetry(consumer_settings()).await;
+        assert_eq!(settings.subscription.unwrap().fifo, Some(true));
+        let policy = settings.backoff_policy.unwrap();
+        assert_eq!((policy.max_attempts, policy.customized_backoff.unwrap().next.first().cloned()), (3, seconds(1)));
+
+        for id in ["a", "b"] {
+            client.send(vec![message(id, |system| system.message_group = Some("user-1".into()))]).await;
+        }
+        let first = client.receive(ReceiveMessageRequest { batch_size: 1, ..renewed_poll(5) }).await;
+        assert_eq!(attempts(&first), [("a", 1)]);
+        assert!(client.receive(renewed_poll(1)).await.is_empty());
+
+        let receipt_handle = handle(&first[0]);
+        let request =
+            ForwardMessageToDeadLetterQueueRequest { group: resource(GROUP), topic: resource(TOPIC), receipt_handle };
+        assert_eq!(client.code("ForwardMessageToDeadLetterQueue", request).await, OK);
+        assert_eq!(attempts(&client.receive(renewed_poll(10)).await), [("b", 1)]);
+
+        sleep(Duration::from_secs(5)).await;
+        let message_queue = Some(QueueTopic { topic: resource("%DLQ%billing") });
+        let letters =
+            client.receive(ReceiveMessageRequest { group: resource("audit"), message_queue, ..poll(5) }).await;
+        assert_eq!(attempts(&letters), [("a", 1)]);
+    });
+}
+
+#[test]
+fn push_consumer_keeps_its_messages_until_it_terminates() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic(TOPIC, 1).await;
+        let (holder, other) = (Client::connect(cluster, 1).await, Client::connect(cluster, 1).await);
+        let (mut telemetry, _) = holder.telemetry(consumer_settings()).await;
+        holder.send(vec![message("a", |_| {})]).await;
+        assert_eq!(holder.receive(renewed_poll(5)).await.len(), 1);
+        for _ in 0..2 {
+            assert!(other.receive(poll(20)).await.is_empty());
+        }
+
+        let terminate = async {
+            sleep(Duration::from_secs(1)).await;
+            holder.code("NotifyClientTermination", NotifyClientTerminationRequest {}).await
+        };
+        assert_eq!(tokio::join!(holder.receive(renewed_poll(20)), terminate), (Vec::new(), OK));
+        assert_eq!(telemetry.end().await, tonic::Code::Ok);
+        assert_eq!(other.receive(poll(5)).await.len(), 1);
+    });
+}
+
+#[test]
+fn messages_of_a_cancelled_response_return_at_once_and_uncharged() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic(TOPIC, 1).await;
+        let client = Client::connect(cluster, 1).await;
+        let large = |id| Message { body: vec![1; 200 << 10].into(), ..message(id, |_| {}) };
+        client.send(vec![large("a"), large("b"), large("c"), large("d")]).await;
+
+        let request = frame(&prost::Message::encode_to_vec(&renewed_poll(5)));
+        drop(client.start("ReceiveMessage", vec![request], false).await);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(attempts(&client.receive(renewed_poll(5)).await), [("a", 1), ("b", 1), ("c", 1), ("d", 1)]);
+    });
+}
+
+#[test]
+fn disabled_group_receives_nothing() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic(TOPIC, 1).await;
+        let config = serde_json::json!({ "consumeEnable": false });
+        groups::set_config(&context(cluster, 1), &GROUP.parse().unwrap(), config.as_object().cloned()).await.unwrap();
+
+        let client = Client::connect(cluster, 1).await;
+        assert_eq!(client.code("ReceiveMessage", poll(1)).await, Code::Forbidden as i32);
+    });
+}
+
+#[test]
+fn shutdown_ends_long_polls_and_streams_and_then_the_connection() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic(TOPIC, 1).await;
+        let client = Client::connect(cluster, 1).await;
+        let (mut telemetry, _) = client.telemetry(consumer_settings()).await;
+
+        let started = clock::now();
+        let drain = async {
+            sleep(Duration::from_secs(2)).await;
+            cluster.running(1).phases().advance_to(Phase::Draining);
+        };
+        assert!(tokio::join!(client.receive(poll(20)), drain).0.is_empty());
+        assert_eq!(telemetry.end().await, tonic::Code::Unavailable);
+        drop(telemetry);
+
+        client.connection.await.unwrap();
+        assert!(started.elapsed() < Duration::from_secs(5));
+    });
+}

@@ -1,0 +1,105 @@
+//! The mapping between messages and records, and the form of stored messages.
+
+use super::{ORDERS, text_of};
+use bytes::{Buf, Bytes};
+use highwater_client::Record;
+use highwater_gateway::rocketmq::{
+    message::{Message, Properties},
+    remoting::stored::{self, Location, PhysicalOffset, Placement},
+};
+use highwater_protocol::batch::{self, RecordHeader};
+
+const NOW_MS: i64 = 1_700_000_000_000;
+
+fn read_back(record: Record) -> Message {
+    let Record { timestamp, key, value, headers, .. } = record;
+    Message::from_record(&ORDERS, 2, batch::Record { offset: 9, timestamp: timestamp.unwrap(), key, value, headers })
+}
+
+fn encoded(message: &Message, topic: &str, store_host: &str) -> Bytes {
+    let physical = PhysicalOffset { location: Location::Retry, partition: 2, offset: 9 };
+    let placement =
+        Placement { topic, queue_id: 2, queue_offset: 9, physical, store_host: store_host.parse().unwrap() };
+    let mut out = vec![0xFF];
+    stored::encode(message, &placement, &mut out);
+    Bytes::from(out).slice(1..)
+}
+
+#[test]
+fn rocketmq_message_survives_the_trip_through_a_record() {
+    let properties = [("UNIQ_KEY", "ID"), ("KEYS", "a b"), ("__SHARDINGKEY", "cart"), ("TAGS", "red"), ("größe", "1")];
+    for (born_ms, stored_ms) in [(NOW_MS - 5, NOW_MS - 5), (1, NOW_MS), (i64::MAX, NOW_MS), (i64::MIN, NOW_MS)] {
+        let properties = Properties::parse(&text_of(&properties));
+        let message = Message { body: "body".into(), properties, flag: -3, born_ms, stored_ms, reconsume_times: 2 };
+
+        let record = message.clone().into_record(ORDERS, NOW_MS);
+        assert_eq!((record.key.as_deref(), record.timestamp), (Some(&b"cart"[..]), Some(stored_ms)));
+        assert!(record.headers.contains(&RecordHeader::new("TAGS", "red")));
+        assert_eq!(read_back(record), message);
+    }
+}
+
+#[test]
+fn rocketmq_properties_cannot_set_reserved_headers() {
+    let text = text_of(&[("deliver-at-ms", "1"), ("rocketmq-flag", "1"), ("WAIT", "true"), ("", "x"), ("empty", "")]);
+    let message = Message { properties: Properties::parse(&(text + "no value")), ..Message::default() };
+    assert!(message.into_record(ORDERS, 0).headers.is_empty());
+}
+
+#[test]
+fn record_of_another_producer_becomes_a_rocketmq_message_with_keys_and_an_id() {
+    let mut record = Record::new(ORDERS, "").timestamp(NOW_MS).key("k").header("binary", vec![0xFF]).header("a", "b");
+    record.value = None;
+    record.headers.push(RecordHeader { name: "null".into(), value: None });
+
+    let message = read_back(record.clone());
+    let id = message.id();
+    assert_eq!(message.properties.iter().collect::<Vec<_>>(), [("a", "b"), ("KEYS", "k"), ("UNIQ_KEY", id)]);
+    assert_eq!(&id[8..], "000000020000000000000009");
+    assert_eq!(read_back(record.key(vec![0xFF])).properties.get("KEYS"), None);
+}
+
+#[test]
+fn stored_rocketmq_message_has_the_layout_that_clients_decode() {
+    let properties = Properties::parse(&text_of(&[("TAGS", "red")]));
+    let body = "123456789".into();
+    let message = Message { body, properties, flag: 5, born_ms: 10, stored_ms: 11, reconsume_times: 3 };
+    let mut bytes = encoded(&message, "orders", "[::ffff:10.0.0.1]:9876");
+
+    assert_eq!(bytes.len(), bytes.get_u32() as usize);
+    // The checksum is the check value of CRC-32, without its highest bit.
+    assert_eq!([(); 4].map(|()| bytes.get_u32()), [0xDAA3_20A7, 0x4BF4_3926, 2, 5]);
+    assert_eq!(bytes.get_u64(), 9);
+    assert_eq!(PhysicalOffset::unpack(bytes.get_i64()).map(|at| at.location), Ok(Location::Retry));
+    assert_eq!(bytes.get_u32(), 0);
+    for time_ms in [10, 11] {
+        assert_eq!((bytes.get_i64(), bytes.get_u32(), bytes.get_u32()), (time_ms, 0x0A00_0001, 9_876));
+    }
+    assert_eq!((bytes.get_u32(), bytes.get_u64()), (3, 0));
+    assert_eq!(bytes, b"\0\0\0\x09123456789\x06orders\0\x20TAGS\x01red\x02CLUSTER\x01DefaultCluster\x02"[..]);
+
+    let long = encoded(&message, &"t".repeat(128), "[::1]:9876");
+    assert_eq!((long.slice(4..).get_u32(), long.slice(36..).get_u32()), (0xDAA3_20AB, 0x30));
+    assert_eq!(long.len(), encoded(&message, "", "10.0.0.1:1").len() + 2 * 12 + 1 + 128);
+}
+
+#[test]
+fn rocketmq_properties_that_clients_could_not_decode_are_left_out_but_never_the_id() {
+    let record = Record::new(ORDERS, "").timestamp(0).header("large", "x".repeat(32_755)).header("odd", "a\u{2}b");
+    let message = read_back(record.header("small", "1"));
+    let mut out = Vec::new();
+    message.properties.encode(Properties::BYTES_MAX, &mut out);
+    assert_eq!(String::from_utf8(out).unwrap(), text_of(&[("UNIQ_KEY", message.id()), ("small", "1")]));
+}
+
+#[test]
+fn physical_offset_holds_every_location_and_partition() {
+    for location in [Location::Topic, Location::Retry, Location::Half, Location::DeadLetters] {
+        let physical = PhysicalOffset { location, partition: 999, offset: (1 << 51) - 1 };
+        assert_eq!(PhysicalOffset::unpack(physical.pack()), Ok(physical));
+    }
+    assert!(PhysicalOffset::unpack(-1).is_err());
+
+    let physical = PhysicalOffset { location: Location::Topic, partition: 1, offset: 255 };
+    assert_eq!(physical.message_id("127.0.0.1:9876".parse().unwrap()), "7F0000010000269400080000000000FF");
+}

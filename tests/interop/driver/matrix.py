@@ -24,6 +24,7 @@ COLUMNS = [*features.CODECS, *(feature.__name__ for feature in GROUPS_AND_ADMIN)
 LOGIN_COLUMNS = [*security.MECHANISMS, "renewal"]
 # The clients whose logins a run tests unless it is limited to security.
 DEFAULT_LOGIN_CLIENTS = ["java", "confluent-kafka", "kcat"]
+SHORT_CLIENTS = ["confluent-kafka", "kafka-python"]
 # Number of concurrent clients: most of a step is spent waiting, but a starting JVM uses a whole core.
 CONCURRENCY = 3
 
@@ -51,7 +52,7 @@ def kills(cluster, clients):
                 load.finished.set()
 
 
-def run(cluster, clients):
+def run(cluster, clients, is_short):
     stage("codecs")
     cluster.start()
     for codec in features.CODECS:
@@ -61,6 +62,8 @@ def run(cluster, clients):
     run_concurrently(((client.name, step.__name__), step, cluster, client) for step in GROUPS_AND_ADMIN for client in clients)
     with_tools = [(("broker", "reassignment"), features.reassignment, cluster, it) for it in clients if it.name == "kafka-tools"]
     run_concurrently(with_tools + [(("broker", step.__name__), step, cluster) for step in protocol.WITHOUT_FAULTS])
+    if is_short:
+        return
     stage("kills")
     kills(cluster, clients)
     for step in protocol.WITH_RESTARTS:
@@ -107,7 +110,8 @@ def print_matrix(names, columns):
 
 
 def main(work, binary, *names):
-    only_security, names = "security" in names, [name for name in names if name != "security"] or NAMES
+    only_security, is_short = "security" in names, "--short" in names
+    names = [name for name in names if name not in ("security", "--short")] or (SHORT_CLIENTS if is_short else NAMES)
     if unknown := set(names) - set(NAMES):
         sys.exit(f"unknown client {', '.join(unknown)}; choose from {', '.join(NAMES)}")
     logs = Path(work) / "logs"
@@ -121,14 +125,16 @@ def main(work, binary, *names):
         stage("installing clients")
         clients = [client for name in names if (client := attempt((name, "install"), Client, name, Path(work), cluster))]
         if not only_security:
-            run(cluster, clients)
-        run_security(secured, clients, only_security)
+            run(cluster, clients, is_short)
+        if not is_short:
+            run_security(secured, clients, only_security)
         stage("done")
     except BaseException:
         cells["broker", "the run ended early"] = "FAILED", traceback.format_exc()
     if not only_security:
-        print_matrix(names, COLUMNS)
-    print_matrix(login_clients(names, only_security), LOGIN_COLUMNS)
+        print_matrix(names, [column for column in COLUMNS if not (is_short and column == "killed")])
+    if not is_short:
+        print_matrix(login_clients(names, only_security), LOGIN_COLUMNS)
     print_details()
     cluster.stop()
     secured.stop()

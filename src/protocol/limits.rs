@@ -74,8 +74,9 @@ pub const FILTER_SCANS_MAX: usize = 8;
 /// Feature level of this release. Nodes exchange it, so that no log entry is written that replicas of an older release
 /// would reject; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
 /// 2 adds work queues and the replicated commands for Kafka clients; level 3 adds the upgraded state of queues, their
-/// options `timeout`, `priorities` and `filter`, more than 32 queues per topic, and large records.
-pub const FEATURE_LEVEL: u32 = 3;
+/// options `timeout`, `priorities` and `filter`, more than 32 queues per topic, and large records; level 4 adds the
+/// repair of damaged ranges, the scrubber, the catch-up throttle, and format 3 of the data directory.
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// Feature level that the replicated commands for Kafka clients need: deleting committed offsets, storing a consumer
 /// group's members with their assignments, resuming a producer.
@@ -85,9 +86,9 @@ pub const KAFKA_COMMANDS_SINCE: u32 = 2;
 pub const QUEUE_UPGRADE_SINCE: u32 = 3;
 /// Feature level from which batches may exceed [`BATCH_BYTES_MAX`], or [`RECORDS_BYTES_MAX`] before compression.
 pub const LARGE_BATCHES_SINCE: u32 = 3;
-/// Feature level that all nodes must support before a node keeps large batches in shared files, which releases of lower
-/// levels cannot read.
-pub const SHARED_FILES_SINCE: u32 = 3;
+/// Feature level that all nodes must support before a node keeps large batches in shared files, whose reference
+/// tables releases of lower levels cannot read.
+pub const SHARED_FILES_SINCE: u32 = 4;
 /// Feature level from which Raft groups can move to other nodes, and nodes can be drained and removed.
 pub const REASSIGNMENTS_SINCE: u32 = 3;
 /// Feature level from which the cluster stores users, tokens, ACLs and quotas.

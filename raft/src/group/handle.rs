@@ -9,7 +9,7 @@ use crate::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
 };
 use tokio::sync::watch;
 
@@ -58,7 +58,7 @@ impl Group {
     /// Keeps this replica from being [unloaded](super::RaftHost::set_loaded_replicas_max), so that its operations and
     /// elections never wait for those of other groups.
     pub fn keep_loaded(&self) {
-        self.replica.keeps_loaded.store(true, Relaxed);
+        self.replica.keep_loaded();
     }
 
     /// Notes that a client is waiting for this group to get a leader. If the replica is unloaded, its election then

@@ -8,7 +8,8 @@
 //! A follower starts elections when its leader's node is suspected or has restarted, when its leader has
 //! left the group, when no leader is known, or when it is asked to. Live voters campaign by rank: rank k waits k times
 //! `rank_step` after the lease that it granted ends, and retries until a leader is known. In a newly bootstrapped group
-//! one replica campaigns first; the others wait out a lease.
+//! one replica campaigns first; the others wait out a lease. A replica that has just started first asks for a leader,
+//! except that the former leader campaigns at once: any successor has a higher term, and rejects its pre-vote.
 //!
 //! **Invariant:** a group with a live quorum does not stay leaderless: after `Timing::backstop`, openraft's own
 //! election timer is on.
@@ -86,7 +87,10 @@ type LivenessMap = BTreeMap<NodeId, PeerLiveness>;
 
 pub(super) struct ElectionDriver {
     replica: Arc<Replica>,
-    opened_at: Instant,
+    /// The time of the replica's first load.
+    started_at: Instant,
+    /// The term that this replica led before it was opened, until it is first unloaded.
+    led_term: Option<u64>,
     /// The highest term whose leader is treated as dead, because an election was requested.
     deposed_term: Option<u64>,
     /// The term that this replica leads but has given up.
@@ -113,8 +117,8 @@ pub(super) struct ElectionDriver {
     previous_liveness: LivenessMap,
     /// Replicas that sent `FindLeader` since the previous step.
     restarted_replicas: Vec<ReplicaId>,
-    /// The time at which this replica last sent `FindLeader`.
-    leader_requested_at: Option<Instant>,
+    /// The earliest time of this replica's next `FindLeader`.
+    next_leader_request: Option<Instant>,
 }
 
 /// Election state while the group has no leader.
@@ -134,10 +138,11 @@ struct ElectionState {
 }
 
 impl ElectionDriver {
-    pub(super) fn new(replica: Arc<Replica>) -> Self {
+    pub(super) fn new(replica: Arc<Replica>, led_term: Option<u64>) -> Self {
         Self {
             replica,
-            opened_at: clock::now(),
+            started_at: clock::now(),
+            led_term,
             deposed_term: None,
             abandoned_term: None,
             campaigns_first: false,
@@ -152,8 +157,21 @@ impl ElectionDriver {
             heartbeats: HeartbeatHistory::default(),
             previous_liveness: LivenessMap::new(),
             restarted_replicas: Vec::new(),
-            leader_requested_at: None,
+            next_leader_request: None,
         }
+    }
+
+    /// Starts the timers of a replica that has been loaded for the first time.
+    pub(super) fn start(&mut self, is_for_message: bool) {
+        self.started_at = clock::now();
+        // The message is most likely from a leader or a candidate, which makes asking for one unnecessary.
+        let waits = is_for_message && self.led_term.is_none();
+        self.next_leader_request = waits.then(|| self.started_at + self.timing().heartbeat_min);
+    }
+
+    /// Whether this replica campaigns as soon as it is loaded, without waiting for any timer.
+    pub(super) fn campaigns_at_once(&self) -> bool {
+        self.campaigns_first || self.led_term.is_some()
     }
 
     /// Drives an instance. Cancel safe while `Instance::is_driver_idle` is set.
@@ -190,6 +208,7 @@ impl ElectionDriver {
 
     /// Forgets the state that belongs to an instance that is being unloaded.
     pub(super) fn suspend(&mut self) {
+        self.led_term = None;
         self.election = None;
         self.fallback_timer_enabled = false;
         self.warm_permit = None;
@@ -248,6 +267,8 @@ impl ElectionDriver {
             self.step_follower(instance, now, role, &liveness).await
         };
 
+        debug_assert!(self.previous_term <= Some(role.term), "the term must not decrease");
+        debug_assert!(self.election.is_none() || !role.leading, "a leader does not campaign");
         self.previous_term = Some(role.term);
         self.previous_liveness = liveness;
         self.restarted_replicas.clear();

@@ -12,7 +12,7 @@ use super::{
 use crate::{clock, observe};
 use ::openraft::{alias::InstantOf, type_config::TypeConfigExt as _};
 use openraft_rt::{Instant as _, WatchReceiver};
-use std::sync::atomic::Ordering::Relaxed;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use tokio::sync::MutexGuard;
 
 /// Number of leases without progress after which a follower counts as stalled: its disk may be full, or its node may not
@@ -45,7 +45,8 @@ pub(super) async fn detach_when_idle(instance: &Instance) -> (MutexGuard<'_, ()>
     let mut progress = None;
 
     loop {
-        tokio::time::sleep(residency.check_interval(timing)).await;
+        let interval = residency.check_interval(timing);
+        tokio::time::sleep(interval).await;
         let activity = instance.activity();
         if activity.is_none() || activity != seen_activity {
             seen_activity = activity;
@@ -54,7 +55,11 @@ pub(super) async fn detach_when_idle(instance: &Instance) -> (MutexGuard<'_, ()>
             continue;
         }
 
-        let Some(delay) = residency.unload_delay(timing).filter(|_| instance.is_at_rest()) else { continue };
+        // A leader needs two checks of its followers, with a heartbeat in between. Earlier ones would be wasted.
+        let is_near = |delay: &Duration| clock::now() + interval * 2 >= quiet_since + *delay;
+        let Some(delay) = residency.unload_delay(timing).filter(|delay| is_near(delay) && instance.is_at_rest()) else {
+            continue;
+        };
         let is_leading = instance.role.borrow().leading;
         let followers = match is_leading {
             true => instance.check_followers(&mut progress).await,

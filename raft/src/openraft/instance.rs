@@ -8,11 +8,11 @@ use super::{
     replica::{Replica, State},
     runtime, serve,
     store::LogStore,
-    types::{Raft, TypeConfig},
+    types::{Raft, StoredMembership, TypeConfig},
 };
 use crate::{
     NodeId, ReplicaId, clock,
-    group::{Event, HostOptions, Member, Role, Timing},
+    group::{HostOptions, Member, Role, Timing},
 };
 use ::openraft::{Config, ServerState, SnapshotPolicy, alias, errors::Fatal, metrics::RaftServerMetrics};
 use highwater_util::Bug;
@@ -24,7 +24,7 @@ use std::{
     ops::Deref,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -65,6 +65,9 @@ impl Instance {
         resumes_leading: bool,
     ) -> io::Result<Loaded> {
         let shared = &replica.shared;
+        debug_assert!(replica.current_instance().is_none(), "a replica has one instance at a time");
+        debug_assert_eq!(shared.unflushed_appends.load(Relaxed), 0, "openraft takes the whole log as durable");
+
         let config = openraft_config(&shared.options, resumes_leading).validate().map_err(io::Error::other)?;
         let returned = applier.return_on_drop();
         let network = ClientFactory(shared.clone());
@@ -92,7 +95,7 @@ impl Instance {
     /// Starts the helper tasks, and makes this the replica's current instance.
     pub(super) fn serve(self: &Arc<Self>) {
         self.shared.net.residency.record_load(self.shared.group);
-        self.publish_role();
+        self.set_role(self.current_role());
         self.spawn_critical("Raft monitor", monitor_raft(self.clone(), self.panic_report.subscribe()));
         self.spawn_critical("checkpoint task", serve_checkpoint_requests(self.clone()));
         self.spawn_critical("proposer", proposer::run(self.clone()));
@@ -135,37 +138,16 @@ impl Instance {
         *self.heartbeats_paused_until.lock() = None;
     }
 
-    /// Recomputes this replica's `Role` (term, leader, members), and notifies the owner if it changed.
-    fn publish_role(&self) {
-        let role = self.current_role();
-        let changed = self.role.send_if_modified(|current| {
-            let changed = *current != role;
-            current.clone_from(&role);
-            changed
-        });
-        if changed {
-            self.shared.owner.event(Event::Role(role));
-        }
-    }
-
     pub(super) fn current_role(&self) -> Role {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let term = metrics.vote.leader_id.term;
         let leading = metrics.state == ServerState::Leader;
-        let membership = metrics.membership_config.membership();
-        let voters: Vec<ReplicaId> = membership.voter_ids().collect();
-        let member = |(replica, node): (&ReplicaId, &NodeId)| {
-            (*replica, Member { node: *node, voter: voters.contains(replica) })
-        };
-
         Role {
-            term,
             leader: self.current_leader(&metrics, leading),
             leading,
             ready: leading && self.shared.applied.borrow().is_some_and(|applied| applied.term == term),
-            members: membership.nodes().map(member).collect(),
-            members_at: metrics.membership_config.log_id().as_ref().map_or(0, |id| id.index),
+            ..role_with(term, &metrics.membership_config)
         }
     }
 
@@ -179,6 +161,19 @@ impl Instance {
         let contact_node =
             self.shared.leader_contact().filter(|contact| contact.replica == leader).map(|contact| contact.node);
         Some((leader, member_node.or(contact_node)?))
+    }
+}
+
+/// Returns the role of a replica that knows no leader.
+pub(super) fn role_with(term: u64, membership: &StoredMembership) -> Role {
+    let voters: Vec<ReplicaId> = membership.voter_ids().collect();
+    let member =
+        |(replica, node): (&ReplicaId, &NodeId)| (*replica, Member { node: *node, voter: voters.contains(replica) });
+    Role {
+        term,
+        members: membership.nodes().map(member).collect(),
+        members_at: membership.log_id().as_ref().map_or(0, |id| id.index),
+        ..Role::default()
     }
 }
 
@@ -256,7 +251,7 @@ async fn monitor_raft(replica: Arc<Instance>, mut panic_report: watch::Receiver<
         if let Some(delay) = replica.env.injected_delay() {
             tokio::time::sleep(delay).await;
         }
-        replica.publish_role();
+        replica.set_role(replica.current_role());
     }
 
     let panic_report = panic_report.borrow().clone();

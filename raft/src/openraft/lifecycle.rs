@@ -1,7 +1,8 @@
 //! The task that unloads the openraft instance of an idle replica, and loads a new one when there is work.
 //!
 //! openraft preallocates over 1 MB per instance. An unloaded replica keeps its role, its log and its owner's state
-//! machine; neither the owner nor the peers can tell it from an idle one.
+//! machine; neither the owner nor the peers can tell it from an idle one. A replica is opened unloaded, so that a node
+//! answers for all of its replicas long before each has had its turn to find or elect a leader.
 //!
 //! **Invariant:** to Raft, a reload is a restart that loses nothing: the log is flushed and the applier is kept.
 //! **Invariant:** a leader is unloaded only with its whole log applied, so it may resume its term. It has no lease then,
@@ -52,24 +53,29 @@ pub(super) struct Loaded {
 /// What is left of an instance.
 struct Unloaded {
     applier: Applier,
+    /// Whether the replica has had no instance since it was opened.
+    is_new: bool,
     was_leading: bool,
     followers: Followers,
     /// Whether the role or the log changed while the instance was stopping.
     is_outdated: bool,
 }
 
-/// Runs the replica's instances one after another. Returns only after a failure.
-pub(super) async fn run(replica: Arc<Replica>, mut loaded: Loaded) {
-    let mut driver = ElectionDriver::new(replica.clone());
+/// Runs the replica's instances one after another. Returns only after a failure. `led_term` is the replica's saved
+/// term, if it was the leader.
+pub(super) async fn run(replica: Arc<Replica>, applier: Applier, led_term: Option<u64>) {
+    let mut driver = ElectionDriver::new(replica.clone(), led_term);
+    let mut unloaded =
+        Unloaded { applier, is_new: true, was_leading: false, followers: Followers::UpToDate, is_outdated: false };
     let reason = loop {
         // The steps are boxed, so that an unloaded replica has no memory for the others.
-        let unloaded = match Box::pin(run_until_unloaded(&mut driver, loaded)).await {
-            Ok(unloaded) => unloaded,
+        let permit = Box::pin(wait_for_work(&replica, &mut driver, &unloaded)).await;
+        let loaded = match Box::pin(load(&replica, &mut driver, unloaded, permit)).await {
+            Ok(loaded) => loaded,
             Err(reason) => break reason,
         };
-        let permit = Box::pin(wait_for_work(&replica, &mut driver, &unloaded)).await;
-        loaded = match Box::pin(reload(&replica, unloaded, permit)).await {
-            Ok(loaded) => loaded,
+        unloaded = match Box::pin(run_until_unloaded(&mut driver, loaded)).await {
+            Ok(unloaded) => unloaded,
             Err(reason) => break reason,
         };
     };
@@ -114,7 +120,9 @@ async fn run_until_unloaded(driver: &mut ElectionDriver, loaded: Loaded) -> Resu
 
     let is_outdated =
         role != *instance.role.borrow() || applied != *shared.applied.borrow() || last != shared.log.last();
-    Ok(Unloaded { applier, was_leading: role.leading, followers, is_outdated })
+    debug_assert!(is_outdated || !role.leading || applied == last, "an unloaded leader has applied its whole log");
+    debug_assert_eq!(applier.applied_index(), shared.applied.borrow().map(|applied| applied.index));
+    Ok(Unloaded { applier, is_new: false, was_leading: role.leading, followers, is_outdated })
 }
 
 impl Instance {
@@ -130,8 +138,8 @@ impl Instance {
     }
 
     /// Holds the permit of this instance's load until its group has settled and the node has memory for another load,
-    /// or until the instance is unloaded.
-    pub(super) fn hold_until_settled(self: &Arc<Self>, load: LoadPermit) {
+    /// or until the instance is unloaded. The load is late if settling takes longer than `expected`.
+    fn hold_until_settled(self: &Arc<Self>, load: LoadPermit, expected: Duration) {
         let LoadPermit { reason, permit: Some(permit) } = load else { return };
         let this = self.clone();
         self.spawn(async move {
@@ -139,7 +147,7 @@ impl Instance {
             let lease = this.shared.options.timing.election_max;
             let deadline = |leases: u32| this.loaded_at + lease * leases;
             let settle_leases = if reason == LoadReason::Request { SHORT_HOLD_LEASES } else { LONG_HOLD_LEASES };
-            let outcome = this.wait_until_settled(reason, deadline(settle_leases)).await;
+            let outcome = this.wait_until_settled(reason, expected, deadline(settle_leases)).await;
             let _permit = residency.window(reason).adapt(permit, outcome);
 
             let is_urgent = matches!(reason, LoadReason::Request | LoadReason::Election);
@@ -150,7 +158,7 @@ impl Instance {
         });
     }
 
-    async fn wait_until_settled(&self, reason: LoadReason, deadline: Instant) -> LoadOutcome {
+    async fn wait_until_settled(&self, reason: LoadReason, expected: Duration, deadline: Instant) -> LoadOutcome {
         let timing = &self.shared.options.timing;
         let mut has_run_late = false;
         loop {
@@ -163,7 +171,7 @@ impl Instance {
             let is_local = reason == LoadReason::Operation && !self.role.borrow().leading;
             if is_local || now >= deadline || self.has_settled() {
                 return match () {
-                    () if has_run_late || now > self.loaded_at + timing.election_max * 3 / 2 => LoadOutcome::Late,
+                    () if has_run_late || now > self.loaded_at + expected => LoadOutcome::Late,
                     () if self.shared.net.residency.is_exhausted(reason) => LoadOutcome::OutOfMemory,
                     () => LoadOutcome::InTime,
                 };
@@ -200,12 +208,18 @@ impl LoadRequest<'_> {
 async fn wait_for_work(replica: &Replica, driver: &mut ElectionDriver, unloaded: &Unloaded) -> Option<LoadPermit> {
     let mut liveness = replica.shared.net.liveness.clone();
     let residency = &replica.shared.net.residency;
-    let mut requests =
-        [LoadReason::Request, LoadReason::Operation, LoadReason::Election, LoadReason::CatchUp, LoadReason::CatchUp]
-            .map(|reason| LoadRequest { residency, reason, admission: None });
+    let timing = &replica.shared.options.timing;
+    let mut requests = {
+        use LoadReason::{CatchUp, Election, Open, Operation, Request};
+        [Request, Operation, Election, CatchUp, CatchUp, Open, Open].map(|reason| LoadRequest {
+            residency,
+            reason,
+            admission: None,
+        })
+    };
 
     loop {
-        if unloaded.is_outdated || serve::needs_instance(replica) {
+        if unloaded.is_outdated || replica.keeps_loaded.load(Relaxed) || serve::needs_instance(replica) {
             return None;
         }
         while let Some(command) = replica.commands.try_recv() {
@@ -222,16 +236,22 @@ async fn wait_for_work(replica: &Replica, driver: &mut ElectionDriver, unloaded:
         {
             let liveness = liveness.borrow_and_update().clone();
             let now_if = |condition: bool| condition.then_some(Duration::ZERO);
-            let election_delay = driver.election_delay(&liveness);
-            let awaited_election_delay = election_delay.filter(|_| replica.is_leader_awaited.load(Relaxed));
+            let can_start = unloaded.is_new && can_find_leader(replica);
+            let election_delay = if unloaded.is_new { None } else { driver.election_delay(&liveness) };
+            let awaited_election_delay =
+                election_delay.or(now_if(can_start)).filter(|_| replica.is_leader_awaited.load(Relaxed));
             let may_lag = unloaded.followers != Followers::UpToDate;
 
-            let [request, operation, election, catch_up, retry] = &mut requests;
+            let [request, operation, election, catch_up, retry, open_first, open] = &mut requests;
             request.update(now_if(has_proposals).or(awaited_election_delay));
             operation.update(now_if(replica.shared.usage.is_in_use()));
             election.update(election_delay);
             catch_up.update(now_if(driver.has_returned_follower(&liveness, may_lag)));
-            retry.update((unloaded.followers == Followers::Stalled).then_some(replica.shared.options.timing.idle));
+            retry.update((unloaded.followers == Followers::Stalled).then_some(timing.idle));
+            // Each node thus queues first the groups in which it campaigns; their vote requests load the others.
+            open_first
+                .update(now_if(unloaded.is_new && residency.has_few_open() || can_start && driver.campaigns_at_once()));
+            open.update(can_start.then_some(timing.suspicion));
         }
 
         let admitted = poll_fn(|cx| {
@@ -255,7 +275,19 @@ async fn wait_for_work(replica: &Replica, driver: &mut ElectionDriver, unloaded:
     }
 }
 
-async fn reload(replica: &Arc<Replica>, unloaded: Unloaded, permit: Option<LoadPermit>) -> Result<Loaded, String> {
+/// Whether enough voters may be alive for a leader. A joint consensus can have both of its majorities without a
+/// majority of all voters.
+fn can_find_leader(replica: &Replica) -> bool {
+    let (_, membership) = replica.membership();
+    membership.get_joint_config().len() > 1 || replica.shared.net.has_live_majority(&replica.role.borrow())
+}
+
+async fn load(
+    replica: &Arc<Replica>,
+    driver: &mut ElectionDriver,
+    unloaded: Unloaded,
+    permit: Option<LoadPermit>,
+) -> Result<Loaded, String> {
     let transition = replica.transition.lock().await;
     if matches!(*replica.state.borrow(), State::Stopped) {
         // This task is about to be dropped, and must not keep the lock until then.
@@ -270,9 +302,15 @@ async fn reload(replica: &Arc<Replica>, unloaded: Unloaded, permit: Option<LoadP
     let loaded = loaded.map_err(|error| format!("failed to load Raft: {error}"))?;
     // Until openraft's core has run, its metrics show no term and no members.
     let started = loaded.instance.raft.with_raft_state(|_| ()).await;
-    loaded.instance.serve();
     started.map_err(|fatal| fatal.to_string())?;
+    if unloaded.is_new {
+        driver.start(!replica.messages.is_empty());
+    }
+    loaded.instance.serve();
 
-    permit.into_iter().for_each(|permit| loaded.instance.hold_until_settled(permit));
+    // An election that waits for no timer is late long before the other voters would ask for a leader or campaign.
+    let timing = &replica.shared.options.timing;
+    let expected = if driver.campaigns_at_once() { timing.heartbeat_min } else { timing.election_max * 3 / 2 };
+    permit.into_iter().for_each(|permit| loaded.instance.hold_until_settled(permit, expected));
     Ok(loaded)
 }

@@ -52,6 +52,7 @@ impl LoadWindow {
         };
 
         let new_size = *steps / STEPS_PER_LOAD;
+        debug_assert!((SIZE_MIN..=self.size_max).contains(&new_size) && new_size.abs_diff(size) <= 1);
         if new_size < size {
             permit.forget();
             return None;

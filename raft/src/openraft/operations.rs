@@ -257,6 +257,7 @@ impl Instance {
             }
         }
 
+        debug_assert!(*self.shared.applied.borrow() >= Some(upto), "only applied entries are purged");
         self.purge_end.fetch_max(upto.index + 1, Relaxed);
         self.raft.trigger().purge_log(upto.index).await.map_err(io::Error::other)
     }

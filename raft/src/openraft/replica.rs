@@ -9,15 +9,14 @@ use super::{
     apply::Applier,
     completions::CompletionSender,
     driver::{self, Command},
-    instance::Instance,
+    instance::{Instance, role_with},
     lifecycle,
     mailbox::Mailbox,
     node::NodeNetwork,
     proposer::QueuedProposal,
-    residency::LoadReason,
     runtime,
     serve::InboundRequest,
-    store::UnappliedEntries,
+    store::{LogStore, UnappliedEntries},
     types::{StoredMembership, TypeConfig},
 };
 use crate::{
@@ -26,7 +25,10 @@ use crate::{
     group::{Event, HostOptions, Owner, Refusal, Role},
     log, observe,
 };
-use ::openraft::raft::{StreamAppendError, StreamAppendResult};
+use ::openraft::{
+    RaftLogReader as _, StorageHelper,
+    raft::{StreamAppendError, StreamAppendResult},
+};
 use futures_util::future::BoxFuture;
 use openraft_rt::WatchReceiver;
 use parking_lot::Mutex;
@@ -171,7 +173,8 @@ impl Deref for UsageGuard {
 
 impl Drop for UsageGuard {
     fn drop(&mut self) {
-        self.0.usage.finished.fetch_add(1, SeqCst);
+        let finished = self.0.usage.finished.fetch_add(1, SeqCst);
+        debug_assert!(finished < self.0.usage.started.load(SeqCst), "more operations finished than started");
     }
 }
 
@@ -200,8 +203,7 @@ pub(super) enum State {
     Stopped,
 }
 
-/// What the previous instance knew, to answer queries without a load.
-#[derive(Default)]
+/// What the previous instance knew, or the log at first, to answer queries without a load.
 pub(super) struct Summary {
     pub(super) term: u64,
     pub(super) membership: Arc<StoredMembership>,
@@ -217,7 +219,7 @@ pub(crate) struct Replica {
     /// Held while an instance starts or stops.
     pub(super) transition: tokio::sync::Mutex<()>,
     pub(super) load_requested: Notify,
-    pub(crate) keeps_loaded: AtomicBool,
+    pub(super) keeps_loaded: AtomicBool,
     /// Whether a client has waited for a leader since this replica was last unloaded.
     pub(super) is_leader_awaited: AtomicBool,
     pub(super) summary: Mutex<Summary>,
@@ -245,6 +247,7 @@ impl Drop for StopOnDrop {
 }
 
 impl Replica {
+    /// Restores the owner's state from the log, and returns an unloaded replica whose first load is queued.
     #[allow(clippy::too_many_arguments, reason = "has a single caller")]
     pub(super) async fn start(
         group: GroupId,
@@ -257,7 +260,6 @@ impl Replica {
         messages: Arc<Mailbox<InboundRequest>>,
         completions: CompletionSender,
     ) -> io::Result<Arc<Replica>> {
-        let permit = net.residency.admit(LoadReason::Open).await;
         runtime::seed_rng(&env);
         let shared = Arc::new(SharedReplicaState {
             group,
@@ -279,10 +281,17 @@ impl Replica {
             follower_acks: Mutex::default(),
         });
 
-        let applier = Applier::start(shared.clone()).await?;
+        let mut applier = Applier::start(shared.clone()).await?;
         let end = shared.log.last().map_or(0, |last| last.index + 1);
         observe::replica_opened(group, replica, end, applier.applied_index().map_or(0, |index| index + 1));
         shared.unapplied.load(&shared.log, applier.applied_index()).await?;
+
+        let mut store = LogStore(shared.clone());
+        let vote = store.read_vote().await?;
+        let term = vote.as_ref().map_or(0, |vote| vote.leader_id.term);
+        let led_term = vote.is_some_and(|vote| vote.committed && vote.leader_id.voted_for == replica).then_some(term);
+        let memberships = StorageHelper::new(&mut store, &mut applier).get_membership().await;
+        let membership = memberships.map_err(io::Error::other)?.effective().clone();
 
         let this = Arc::new(Replica {
             shared,
@@ -292,7 +301,7 @@ impl Replica {
             load_requested: Notify::new(),
             keeps_loaded: AtomicBool::new(false),
             is_leader_awaited: AtomicBool::new(false),
-            summary: Mutex::default(),
+            summary: Mutex::new(Summary { term, membership: membership.clone(), progress: Vec::new() }),
             commands: Mailbox::default(),
             proposals: Mailbox::default(),
             messages,
@@ -304,14 +313,13 @@ impl Replica {
             env,
         });
 
-        let loaded = Instance::start(this.clone(), applier, false).await?;
+        // The saved vote may name a leader, but that one may have restarted too.
+        this.set_role(role_with(term, &membership));
         let checkpoint_requests = this.checkpoint_requests.clone();
         this.shared.log.set_checkpointer(Box::new(move |reply| drop(checkpoint_requests.send(reply))));
-        loaded.instance.serve();
-        loaded.instance.hold_until_settled(permit);
 
         let guard = StopOnDrop(this.clone());
-        let lifecycle = this.supervise("election driver", lifecycle::run(this.clone(), loaded));
+        let lifecycle = this.supervise("election driver", lifecycle::run(this.clone(), applier, led_term));
         this.env.spawn(async move {
             tokio::select! {
                 biased;
@@ -321,6 +329,22 @@ impl Replica {
             drop(guard);
         });
         Ok(this)
+    }
+
+    /// Publishes this replica's view of its group, and notifies the owner if it changed.
+    pub(super) fn set_role(&self, role: Role) {
+        debug_assert!(role.leading || !role.ready, "only a leader is ready: {role:?}");
+        debug_assert_eq!(role.leading, role.leader.is_some_and(|(leader, _)| leader == self.shared.replica));
+
+        let changed = self.role.send_if_modified(|current| {
+            debug_assert!(role.term >= current.term, "the term must not decrease: {current:?} to {role:?}");
+            let changed = *current != role;
+            current.clone_from(&role);
+            changed
+        });
+        if changed {
+            self.shared.owner.event(Event::Role(role));
+        }
     }
 
     /// Wraps a task that is critical to this replica: a panic in the task fails the replica, which the owner may then
@@ -418,6 +442,11 @@ impl Replica {
         self.proposals.shrink();
         self.messages.shrink();
         self.checkpoint_requests.shrink();
+    }
+
+    pub(crate) fn keep_loaded(&self) {
+        self.keeps_loaded.store(true, Relaxed);
+        self.load_requested.notify_one();
     }
 
     pub(crate) fn propose(&self, proposed: QueuedProposal) {

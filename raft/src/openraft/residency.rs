@@ -27,7 +27,7 @@ const UNLOAD_DELAY_FACTORS: (u32, u32) = (60, 3);
 /// The reason for a load. Each has its own queue, so that a write never waits for thousands of other loads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoadReason {
-    /// The replica is being opened.
+    /// The first load since the replica was opened, in which it finds its leader or elects one.
     Open,
     /// A proposal, or an election that a client waits for.
     Request,
@@ -44,7 +44,7 @@ impl LoadReason {
 
     fn concurrent_loads_max(self) -> usize {
         match self {
-            // After a restart of all nodes, each open lasts for `Timing::suspicion` and an election.
+            // If the former leader does not return, the load lasts for `Timing::suspicion` and an election.
             Self::Open => 256,
             Self::Request | Self::Election => 128,
             Self::Operation | Self::CatchUp => 32,
@@ -52,7 +52,7 @@ impl LoadReason {
     }
 }
 
-/// The permission for one load. It may be empty on a node with few loaded replicas.
+/// The permission for one load. It may be empty on a node with few replicas.
 pub(super) struct LoadPermit {
     pub(super) reason: LoadReason,
     pub(super) permit: Option<OwnedSemaphorePermit>,
@@ -107,12 +107,14 @@ impl Residency {
     }
 
     pub(super) fn record_load(&self, group: GroupId) {
-        self.loaded.lock().insert(group);
+        let is_new = self.loaded.lock().insert(group);
+        debug_assert!(is_new, "Raft group {group} is loaded twice");
     }
 
     pub(super) fn record_unload(&self, group: GroupId) {
         self.unloaded.lock().insert(group);
-        self.loaded.lock().remove(&group);
+        let was_loaded = self.loaded.lock().remove(&group);
+        debug_assert!(was_loaded, "Raft group {group} is unloaded twice");
     }
 
     pub(super) fn record_close(&self, group: GroupId) {
@@ -126,7 +128,7 @@ impl Residency {
     /// Waits for the turn of a load.
     pub(super) async fn admit(&self, reason: LoadReason) -> LoadPermit {
         let permit = match reason {
-            LoadReason::Open if self.has_few_loaded() => None,
+            LoadReason::Open if self.has_few_open() => None,
             _ => self.window(reason).acquire().await,
         };
         LoadPermit { reason, permit }
@@ -158,7 +160,16 @@ impl Residency {
     }
 
     fn has_few_loaded(&self) -> bool {
-        self.loaded() <= RESIDENT_REPLICAS.min(self.loaded_max() / 2)
+        self.loaded() <= self.resident_max()
+    }
+
+    /// Whether so few replicas are open that all of them are loaded at once.
+    pub(super) fn has_few_open(&self) -> bool {
+        self.open.load(Relaxed) <= self.resident_max()
+    }
+
+    fn resident_max(&self) -> usize {
+        RESIDENT_REPLICAS.min(self.loaded_max() / 2)
     }
 
     /// Whether half of the budget is used, and the node's replicas would not all fit into it.

@@ -6,10 +6,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{task::spawn_local, time::timeout};
 
 /// The replicas of one Raft group, by node.
-type Replicas = BTreeMap<u32, (Group, Arc<TestOwner>)>;
+pub(super) type Replicas = BTreeMap<u32, (Group, Arc<TestOwner>)>;
 
-/// Starts three nodes with `count` additional Raft groups that node 1 leads. Below 128 groups, no open has to wait.
-async fn start_groups(seed: u64, count: u64) -> (World, Vec<Replicas>) {
+/// Starts three nodes with `count` additional Raft groups that node 1 leads.
+pub(super) async fn start_groups(seed: u64, count: u64) -> (World, Vec<Replicas>) {
     let world = World::start(seed, 3).await;
     assert_eq!(world.wait_for_leader().await, 1);
 
@@ -35,7 +35,7 @@ async fn start_groups(seed: u64, count: u64) -> (World, Vec<Replicas>) {
     (world, groups)
 }
 
-async fn wait_until(condition: impl Fn() -> bool) {
+pub(super) async fn wait_until(condition: impl Fn() -> bool) {
     let poll = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -8,6 +8,7 @@ mod failures;
 mod load_queues;
 mod move_throttle;
 mod request_counts;
+mod restarts;
 mod restored_disk;
 mod streams;
 mod unknown_peers;

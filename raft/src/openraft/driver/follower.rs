@@ -41,13 +41,7 @@ impl ElectionDriver {
                 return Some(until);
             }
             LeaderStatus::Unknown { until } => {
-                let next =
-                    self.leader_requested_at.map_or(now, |requested_at| requested_at + self.timing().heartbeat_min);
-                if now >= next {
-                    self.leader_requested_at = Some(now);
-                    find_leader(&self.replica, role);
-                }
-                return Some(until.min(next.max(now) + self.timing().heartbeat_min));
+                return Some(until.min(self.look_for_leader(instance, now, role).await));
             }
             LeaderStatus::Dead if self.campaigns_first => Duration::ZERO,
             LeaderStatus::Dead => self.campaign_rank(role, liveness) * self.backoff.scale(self.timing().rank_step),
@@ -55,7 +49,7 @@ impl ElectionDriver {
 
         let lease = self.timing().election_max;
         let yields_to_first = self.is_newly_bootstrapped() && !self.campaigns_first;
-        let default_lease_end = if yields_to_first { self.opened_at + lease } else { self.opened_at };
+        let default_lease_end = if yields_to_first { self.started_at + lease } else { self.started_at };
         let lease_end =
             self.replica.shared.leader_contact().map_or(default_lease_end, |contact| contact.received_at + lease);
 
@@ -126,6 +120,27 @@ impl ElectionDriver {
         Some(if self.fallback_timer_enabled { due } else { due.min(fallback) })
     }
 
+    /// Asks the other voters for a leader, or for a pre-vote if this replica was the last leader that it knows. Returns
+    /// when to ask again.
+    async fn look_for_leader(&mut self, instance: &Instance, now: Instant, role: &Role) -> Instant {
+        if let Some(next) = self.next_leader_request.filter(|next| now < *next) {
+            return next;
+        }
+
+        let shared = &self.replica.shared;
+        let campaigns = self.led_term == Some(role.term)
+            && shared.net.has_live_majority(role)
+            && !shared.log.is_low_on_space()
+            && instance.raft.server_metrics().borrow_watched().state != ServerState::Candidate;
+        if campaigns {
+            let _ = instance.raft.trigger().elect(true).await;
+        }
+        if !campaigns || self.next_leader_request.is_some() {
+            find_leader(&self.replica, role);
+        }
+        *self.next_leader_request.insert(now + self.timing().heartbeat_min)
+    }
+
     /// Whether this replica may campaign: it is a voter in the newest or in the last committed membership. The latter
     /// matters for a leader that removed itself: it may be the only replica left with the entry that removes it, and no
     /// candidate without that entry can win.
@@ -141,7 +156,7 @@ impl ElectionDriver {
             return LeaderStatus::Dead;
         }
 
-        let grace_end = self.opened_at + self.timing().suspicion;
+        let grace_end = self.started_at + self.timing().suspicion;
         let contact_in_term = self.replica.shared.leader_contact().filter(|contact| contact.term == role.term);
         match (role.leader, contact_in_term) {
             // This replica has just started: a live leader will respond to `FindLeader` with a heartbeat.

@@ -1,0 +1,110 @@
+//! The work of a restart, which must not grow faster than the number of Raft groups.
+
+use super::{
+    load_queues::{Replicas, start_groups, wait_until},
+    world::{TestOwner, World, simulate},
+};
+use crate::transport::rpc::{APPEND, ELECT, VOTE};
+use std::sync::Arc;
+
+/// More Raft groups than a node loads at once.
+const GROUPS: u64 = 400;
+
+/// Restarts a crashed node, and opens its replicas.
+async fn restart(world: &mut World, groups: &mut [Replicas], number: u32) {
+    world.restart(number).await;
+    let node = world.node(number);
+    for replicas in groups {
+        let owner = Arc::new(TestOwner::default());
+        let open = node.host.as_ref().unwrap().open(replicas[&number].0.id(), node.replica, owner.clone());
+        replicas.insert(number, (node.tasks.tag(open).await.unwrap(), owner));
+    }
+}
+
+/// Whether all given nodes know the leader of a Raft group, and that leader is ready.
+fn has_leader(replicas: &Replicas, nodes: &[u32]) -> bool {
+    let roles: Vec<_> = nodes.iter().map(|node| replicas[node].1.role()).collect();
+    let leader = roles.iter().find(|role| role.ready);
+    leader.is_some_and(|leader| roles.iter().all(|role| (role.term, role.leader) == (leader.term, leader.leader)))
+}
+
+#[test]
+fn restart_of_all_nodes_reelects_each_leader_with_one_round_of_messages() {
+    simulate(1, async {
+        let (mut world, mut groups) = start_groups(1, GROUPS).await;
+        let terms: Vec<_> = groups.iter().map(|replicas| replicas[&1].1.role().term).collect();
+        (1..=3).for_each(|node| world.crash(node));
+
+        let counts = world.request_counts.clone();
+        let messages = || [VOTE, ELECT, APPEND].map(|service| counts.total_messages(service));
+        let before = messages();
+        for node in [2, 3, 1] {
+            restart(&mut world, &mut groups, node).await;
+        }
+        let t0 = tokio::time::Instant::now();
+        wait_until(|| groups.iter().all(|replicas| has_leader(replicas, &[1, 2, 3]))).await;
+
+        let after = messages();
+        eprintln!("TMP {before:?} {after:?} {:?}", t0.elapsed());
+        for (replicas, term) in groups.iter().zip(terms) {
+            let role = replicas[&1].1.role();
+            assert!(role.leading && role.term == term + 1, "{role:?} after term {term}");
+        }
+        let [votes, leader_requests, appends] = [0, 1, 2].map(|n| (after[n] - before[n]).div_ceil(GROUPS));
+        assert!(votes <= 5 && leader_requests <= 3 && appends <= 6, "{votes}, {leader_requests}, {appends} per group");
+    });
+}
+
+#[test]
+fn node_that_restarts_alone_opens_all_replicas_without_loading_them() {
+    simulate(2, async {
+        let (mut world, mut groups) = start_groups(2, GROUPS).await;
+        let expected = groups[0][&2].0.members();
+        (1..=3).for_each(|node| world.crash(node));
+
+        restart(&mut world, &mut groups, 2).await;
+        world.sleep_ms(5_000).await;
+        assert!(world.loaded_replicas() <= 128, "{} replicas are loaded", world.loaded_replicas());
+        let (group, owner) = &groups.last().unwrap()[&2];
+        assert_eq!(group.members(), expected);
+        assert_eq!((owner.role().term, owner.role().leader), (expected.term, None));
+
+        // The former leader stays down.
+        restart(&mut world, &mut groups, 3).await;
+        wait_until(|| groups.iter().all(|replicas| has_leader(replicas, &[2, 3]))).await;
+    });
+}
+
+#[test]
+fn election_that_a_client_waits_for_after_a_restart_overtakes_the_others() {
+    simulate(3, async {
+        let (mut world, mut groups) = start_groups(3, GROUPS).await;
+        (1..=3).for_each(|node| world.crash(node));
+        for node in [2, 3] {
+            restart(&mut world, &mut groups, node).await;
+        }
+
+        let awaited = groups.last().unwrap();
+        [2, 3].iter().for_each(|node| awaited[node].0.prioritize_election());
+        wait_until(|| has_leader(awaited, &[2, 3])).await;
+        let elected = groups.iter().filter(|replicas| has_leader(replicas, &[2, 3])).count();
+        assert!(elected < groups.len() / 2, "{elected} elections came first");
+    });
+}
+
+#[test]
+fn former_leader_that_restarts_does_not_disturb_its_idle_successors() {
+    simulate(4, async {
+        let (mut world, mut groups) = start_groups(4, GROUPS).await;
+        world.crash(1);
+        wait_until(|| groups.iter().all(|replicas| has_leader(replicas, &[2, 3]))).await;
+        // All leases expire.
+        world.sleep_ms(10_000).await;
+
+        let terms = |groups: &[Replicas]| groups.iter().map(|replicas| replicas[&2].1.role().term).collect::<Vec<_>>();
+        let before = terms(&groups);
+        restart(&mut world, &mut groups, 1).await;
+        wait_until(|| groups.iter().all(|replicas| has_leader(replicas, &[1, 2, 3]))).await;
+        assert_eq!(terms(&groups), before);
+    });
+}

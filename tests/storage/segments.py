@@ -1,0 +1,84 @@
+"""The memory and the start of a node with many segments."""
+
+import os
+import time
+from statistics import median
+
+import kafka
+from cluster import Cluster, Failure
+from plan import Plan, Row, progress
+from restarts import restart
+
+TOPIC = "segments"
+PARTITIONS = range(100)
+SEGMENT_BYTES = 4_096
+STARTS = 3
+SEEKS_BY_TIME = 50
+# The caches of records are full at both sizes, and few entries remain in the WAL.
+SETTINGS = f"""
+    log.segment_bytes = {SEGMENT_BYTES}
+    log.wal_file_bytes = 4_194_304
+    log.cache_bytes = 4_194_304
+    log.tail_bytes = 4_194_304
+"""
+
+
+class Store:
+    """A topic in which each record fills a segment, and is a millisecond newer than the one before."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.first_timestamp_ms = int(time.time() * 1_000)
+        self.end_offset = 0
+        cluster.run("topic", "create", TOPIC, "--partitions", len(PARTITIONS))
+        cluster.wait_until_healthy()
+
+    def count_segments(self) -> int:
+        directories = os.walk(self.cluster.data_directory(1) / "groups")
+        return sum(name.endswith(".seg") for _, _, names in directories for name in names)
+
+    def grow_to(self, segments: int) -> int:
+        """Writes until at least this many segment files exist, and returns their number."""
+        while (count := self.count_segments()) < segments:
+            for _ in range(max(2, (segments - count) // len(PARTITIONS))):
+                records = kafka.batch(bytes(SEGMENT_BYTES), self.first_timestamp_ms + self.end_offset)
+                kafka.write_to_each(self.cluster, {TOPIC: len(PARTITIONS)}, records)
+                self.end_offset += 1
+            # The recycler may be a few WAL files behind.
+            time.sleep(0.2)
+        return count
+
+    def seek_everywhere(self) -> None:
+        """Reads from each segment, and looks up evenly spread times in each partition."""
+        with kafka.Connection(self.cluster, 1) as connection:
+            for offset in range(self.end_offset):
+                sizes = connection.fetch(TOPIC, PARTITIONS, offset, SEGMENT_BYTES * 3 // 2)
+                if sum(size > SEGMENT_BYTES for size in sizes.values()) < len(PARTITIONS):
+                    raise Failure(f"a partition sent no record for offset {offset}")
+            for offset in range(self.end_offset - 1, 0, -max(1, self.end_offset // SEEKS_BY_TIME)):
+                found = connection.list_offsets(TOPIC, PARTITIONS, self.first_timestamp_ms + offset)
+                if found != dict.fromkeys(PARTITIONS, offset):
+                    raise Failure(f"a seek by time did not find offset {offset}")
+
+    def measure(self, segments: int) -> tuple[int, float, float]:
+        """Returns the number of segments, the seconds of a start, and the resident megabytes after the seeks."""
+        self.grow_to(segments)
+        seconds = median(restart(self.cluster, len(PARTITIONS)) for _ in range(STARTS))
+        self.seek_everywhere()
+        count, megabytes = self.count_segments(), self.cluster.resident_bytes(1) / 1e6
+        progress(f"{count:,} segments: started in {seconds:.2f} s, {megabytes:.0f} MB after the seeks")
+        return count, seconds, megabytes
+
+
+def segments(plan: Plan) -> list[Row]:
+    with plan.cluster(1, SETTINGS, plan.segment_directory) as cluster:
+        store = Store(cluster)
+        few, few_seconds, few_megabytes = store.measure(plan.scaled(10_000))
+        many, many_seconds, many_megabytes = store.measure(plan.scaled(100_000))
+
+    sizes = f"{many:,} segments against {few:,}"
+    difference = f"{many_megabytes - few_megabytes:+.0f} MB"
+    return [
+        Row(f"memory after seeks, {sizes}", many_megabytes, few_megabytes, "MB", difference),
+        Row(f"time to start, {sizes}", many_seconds, few_seconds, "s"),
+    ]

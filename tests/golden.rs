@@ -383,6 +383,11 @@ fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fi
 
     let commands = [&commands[..4], &[security_command()]].concat();
     assert_golden_format::<controller::ControllerMachine>("controller-security", 2, "", &level_3_kinds, &commands);
+
+    let raise = C::RaiseFeatureLevel(controller::RaiseFeatureLevel { level: 4 });
+    let throttle = C::SetCatchUpRate(controller::SetCatchUpRate { rate: Some(1_000) });
+    let commands = [&commands[..3], &[raise.encode(), throttle.encode()]].concat();
+    assert_golden_format::<controller::ControllerMachine>("controller-throttle", 2, "", &level_3_kinds, &commands);
 }
 
 /// Returns a command with every kind of change, which leaves one entry of each kind in the state.

@@ -152,6 +152,9 @@ fn scrape_every_metric() -> String {
     for gauges in [&health.replicas_out_of_sync, &health.replica_lag_seconds, &health.replica_lag_entries] {
         gauges.replace([(metrics::ReplicaNodeLabel { replica_node: 1 }, 0)]);
     }
+    registry.storage.background_task_behind.replace([(metrics::TaskLabel { task: "" }, 0)]);
+    let damage = metrics::DamageLabels { raft_group: any(), offsets: any(), state: "" };
+    registry.storage.damaged_offsets.replace([(damage, 0)]);
     let now = highwater_raft::clock::now();
     registry.request.record(metrics::RequestProtocol::Native, metrics::RequestClass::Other, now, Some(""));
     registry.queue.publish(vec![(metrics::QueueLabels { topic: any(), queue: any() }, Default::default())]);

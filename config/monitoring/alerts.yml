@@ -129,7 +129,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} accepts no records for lack of disk space"
+          summary: "{{ $labels.instance }} accepts no records for lack of disk space or inodes"
           description: "Add space, shorten the retention of the largest topics, or delete topics."
 
       - alert: HighwaterDiskFillingUp
@@ -139,6 +139,37 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within 6 hours"
           description: "Add space, or shorten the retention of the largest topics."
+
+      - alert: HighwaterInodesRunningOut
+        expr: predict_linear(highwater_disk_free_inodes[1h], 6 * 3600) < 0 and highwater_disk_free_inodes >= 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The file system of {{ $labels.instance }} will have no free inodes within 6 hours"
+          description: "Remove other files from it, shorten retention, or raise log.segment_bytes."
+
+      - alert: HighwaterRecordsLost
+        expr: highwater_lost_ranges > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} damaged ranges of which no replica has an intact copy"
+          description: "`highwater cluster status` names the offsets, and `highwater repair` drops them."
+
+      - alert: HighwaterDamageFound
+        expr: increase(highwater_damage_found_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged data"
+          description: "`highwater cluster status` shows whether it was repaired. Replace the disk if it happens again."
+
+      - alert: HighwaterBackgroundTaskBehind
+        expr: highwater_background_task_behind == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The task {{ $labels.task }} of {{ $labels.instance }} is behind"
+          description: "`highwater cluster status` names the remedy."
 
       - alert: HighwaterFileDescriptorsLow
         expr: process_open_fds / process_max_fds > 0.8 and on (job, instance) highwater_build_info

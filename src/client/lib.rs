@@ -65,8 +65,8 @@ pub mod worker;
 pub use admin::GroupCoordinator;
 pub use admin::{
     Admin, AdminError, ChangeOutcome, ChangeProgress, ClientListing, CreatedAccessKey, CreatedToken, DeadLetter,
-    DeadLetters, Ensured, GroupDetails, GroupLag, GroupListing, HoldingTransaction, NewTopic, NodeVersions,
-    OffsetBeyondEnd, RecordExplanation, RecordHistory, RecordProgress, RepairOutcome, WithoutSurvivor,
+    DeadLetters, Ensured, GroupDetails, GroupLag, GroupListing, HoldingTransaction, NewTopic, NodeScrub, NodeVersions,
+    OffsetBeyondEnd, RecordExplanation, RecordHistory, RecordProgress, RepairOutcome, ScrubState, WithoutSurvivor,
 };
 pub use backup::{
     BackupError, BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup,
@@ -82,13 +82,13 @@ pub use credentials::read_secret;
 pub use credentials::{Credentials, read_secret_file};
 pub use error::{ConnectError, ConsumeError, LookupError, ProduceError, SendError};
 pub use highwater_protocol::api::{
-    AccessKeyInfo, Blocked, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember,
-    ClusterStatusAnswer as ClusterStatus, Code, ErrorCode, GroupKind, GroupRepair, GroupSummary, HealthReport,
-    Membership, MoveList, NodeState, NodeStatus, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, PartitionTarget,
-    QueueDetails, QueuePartition, RaftGroupHealth, RaftGroupState, RecordDetails, RecordState, Refused, RepairPlan,
-    ReplicaMove, ReplicaState, ReplicaStatus, Risk, RiskCause, SecurityDescription, Stage, StopVerdict, Survivor,
-    TokenInfo, TopicMetadata, TransactionDescription, TransactionList, TransactionState, UserInfo, UserList,
-    WorkerLeases,
+    AccessKeyInfo, BackgroundTask, Blocked, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember,
+    ClusterStatusAnswer as ClusterStatus, Code, DamagedRange, ErrorCode, GroupKind, GroupRepair, GroupSummary,
+    HealthReport, Membership, MoveList, NodeState, NodeStatus, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata,
+    PartitionTarget, QueueDetails, QueuePartition, RaftGroupHealth, RaftGroupState, RecordDetails, RecordState,
+    Refused, RepairPlan, ReplicaMove, ReplicaState, ReplicaStatus, Risk, RiskCause, ScrubStatus, SecurityDescription,
+    Stage, StopVerdict, StorageReport, Survivor, TaskProgress, TokenInfo, TopicMetadata, TransactionDescription,
+    TransactionList, TransactionState, UserInfo, UserList, WorkerLeases,
 };
 pub use highwater_protocol::error::RequestError;
 pub use host::{Host, TokioHost};

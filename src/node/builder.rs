@@ -55,6 +55,7 @@ pub struct Builder {
     certificates: Option<tls::Pem>,
     boot: Option<BootId>,
     accept_older_copies: bool,
+    listens_before_founding: bool,
     /// Whether it is an error if the config has no peers, but the data directory has.
     pub(super) rejects_missing_peers: bool,
 }
@@ -76,6 +77,7 @@ impl Builder {
             certificates: None,
             boot: None,
             accept_older_copies: false,
+            listens_before_founding: false,
             rejects_missing_peers: false,
         }
     }
@@ -127,6 +129,13 @@ impl Builder {
     /// restore from backups; records acknowledged since the backups may be lost.
     pub fn accept_older_copies(mut self, accept: bool) -> Self {
         self.accept_older_copies = accept;
+        self
+    }
+
+    /// Makes a seed with an empty data directory wait briefly for nodes of an existing cluster before it founds one.
+    #[doc(hidden)]
+    pub fn listen_before_founding(mut self, listens: bool) -> Self {
+        self.listens_before_founding = listens;
         self
     }
 
@@ -240,7 +249,8 @@ impl Builder {
             quota::ReplicaMemory::new(&config, &env),
         );
 
-        let discovery = ClusterDiscovery::new(&config, directory.clone(), peer_client.clone(), env.clone());
+        let discovery = ClusterDiscovery::new(&config, directory.clone(), peer_client.clone(), env.clone())
+            .with_network(quic.clone(), self.listens_before_founding);
         if let Some(owner) = discovery.data_directory_owner_if_other_node() {
             let rejection = Rejection::DirectoryMismatch { owner, node };
             return Err(NodeError::Refused { why: format!("{rejection}; {}", rejection.advice()) });

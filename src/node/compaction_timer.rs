@@ -2,7 +2,7 @@
 //!
 //! All partitions are checked at an interval, and those of a topic also when its settings of compaction change.
 
-use super::retention::TrustedClock;
+use super::{monitoring::storage_monitor::BusyTime, retention::TrustedClock};
 use highwater_broker::{
     compaction::{Compactor, RoundError},
     config,
@@ -24,6 +24,7 @@ pub(super) async fn run(
     trusted_clock: TrustedClock,
     mut compactor: Compactor,
     retention: config::Retention,
+    busy: BusyTime,
 ) {
     let interval = Duration::from_millis(retention.check_ms.min(limits::COMPACTION_CHECK_MS_MAX));
     let mut metadata_changes = controller.watch_metadata_version();
@@ -33,11 +34,13 @@ pub(super) async fn run(
     let mut has_backlog = false;
 
     loop {
+        busy.set_busy(has_backlog);
         if !std::mem::take(&mut has_backlog)
             && let Ok(Err(_)) = tokio::time::timeout_at(next_check, metadata_changes.changed()).await
         {
             return;
         }
+        busy.set_busy(true);
         if clock::now() >= next_check {
             checked.clear();
             next_check = clock::now() + interval;

@@ -38,6 +38,7 @@ mod released;
 mod replicas;
 mod restart_backoff;
 mod retention;
+mod scrubber;
 mod startup;
 mod sweep;
 #[cfg(any(test, feature = "testing"))]

@@ -12,7 +12,7 @@ use crate::{
         bootstrap::{ClusterDiscovery, FoundingRecord},
         membership,
     },
-    monitoring::health_monitor::HealthMonitor,
+    monitoring::{catch_up, health_monitor::HealthMonitor, storage_monitor},
     recovery::{rollback_detection, segment_repair},
 };
 use highwater_broker::{
@@ -68,6 +68,17 @@ async fn restart_until_closing<F: Future<Output = ()>>(
     }
 }
 
+/// Applies the cluster's catch-up throttle to this node, whenever it changes.
+async fn follow_throttle(controller: Controller, host: RaftHost) {
+    let mut versions = controller.watch_metadata_version();
+    loop {
+        host.set_catch_up_rate(controller.with_metadata(Metadata::catch_up_throttle));
+        if versions.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 impl Startup {
     /// Starts the node's background tasks on the current arbiter (actor thread).
     pub(super) fn spawn_tasks(self, mut failures: mpsc::UnboundedReceiver<FailedReplica>) {
@@ -75,6 +86,11 @@ impl Startup {
         self.announce_kafka_listener_names();
         let rack = Some(self.config.node.rack.clone()).filter(|rack| !rack.is_empty());
         self.controller.replica_health().set_rack(self.config.node.id, rack);
+        let is_sole_seed = self.config.cluster.is_only(self.config.node.id);
+        self.controller.replica_health().set_sole_seed(self.config.node.id, is_sole_seed);
+
+        let (controller, host) = (self.controller.clone(), self.host.clone());
+        self.spawn_restarting("catch-up throttle", move || follow_throttle(controller.clone(), host.clone()));
 
         let monitor = HealthMonitor {
             manager: self.manager.clone(),
@@ -279,7 +295,8 @@ impl Startup {
         self.spawn_independent("retention", move || {
             retention::run(parts().0, parts().1, parts().2, shared_clock.clone(), startup.config.retention.clone())
         });
-        let startup = self.clone();
+        let backlogs = storage_monitor::Backlogs::default();
+        let (startup, busy) = (self.clone(), backlogs.compaction.clone());
         self.spawn_independent("compaction", move || {
             let compactor = highwater_broker::compaction::Compactor::new(
                 startup.env.clone(),
@@ -293,6 +310,7 @@ impl Startup {
                 clock.clone(),
                 compactor,
                 startup.config.retention.clone(),
+                busy.clone(),
             )
         });
         let startup = self.clone();
@@ -302,6 +320,12 @@ impl Startup {
         });
         let startup = self.clone();
         self.spawn_restarting("disk monitor", move || crate::monitoring::disk_monitor::run(startup.clone()));
+        let startup = self.clone();
+        self.spawn_restarting("catch-up monitor", move || catch_up::run(startup.clone()));
+        let (startup, overdue) = (self.clone(), backlogs.overdue_scrub.clone());
+        self.spawn_independent("scrubber", move || crate::scrubber::run(startup.clone(), overdue.clone()));
+        let startup = self.clone();
+        self.spawn_restarting("damage monitor", move || storage_monitor::run(startup.clone(), backlogs.clone()));
 
         std::future::pending().await
     }

@@ -95,6 +95,8 @@ pub const REASSIGNMENTS_SINCE: u32 = 3;
 pub const SECURITY_SINCE: u32 = 3;
 /// Feature level from which Kafka's consumer protocol, its share groups and the settings of groups can be used.
 pub const KAFKA_GROUPS_SINCE: u32 = 3;
+/// Feature level from which idle producers are forgotten after [`IDLE_PRODUCER_KEPT_MS`].
+pub const FORGET_PRODUCERS_SINCE: u32 = 4;
 
 // ---- topics and consumer groups
 
@@ -132,6 +134,11 @@ pub const REPLICATION_FACTOR_MAX: u32 = 7;
 /// Default throttle of moves, in bytes per second that each node sends and receives: about a quarter of a gigabit link,
 /// which leaves the network and the disks to producers and consumers.
 pub const MOVE_BYTES_PER_S_DEFAULT: u64 = 32 * MIB as u64;
+/// Default catch-up throttle, in bytes per second that each node sends to replicas that lag or are being rebuilt. New
+/// records do not count against it.
+pub const CATCH_UP_BYTES_PER_S_DEFAULT: u64 = 128 * MIB as u64;
+/// Maximum number of damaged ranges whose offsets a node reports. It counts the others, and names their partitions.
+pub const REPORTED_DAMAGE_MAX: usize = 100;
 /// Retention by age, in milliseconds: 7 days, as Kafka's users expect.
 pub const RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
 /// Interval at which a leader checks for records to remove, in milliseconds.
@@ -159,8 +166,11 @@ pub const CLOCK_JUMP_GRACE_MS: u64 = 3_600_000;
 pub const PRODUCERS_PER_PARTITION_MAX: u32 = 10_000;
 /// Idle time after which a partition forgets a producer, in milliseconds: 1 day, longer than any client retries.
 pub const PRODUCER_EXPIRY_MS: u64 = 24 * 3_600_000;
-/// Number of producers up to which a partition expires none: some Kafka clients never recover from being forgotten.
+/// Number of producers up to which a partition keeps idle ones beyond `PRODUCER_EXPIRY_MS`: being forgotten costs a
+/// Kafka client a retry.
 pub const PRODUCERS_KEPT: u32 = 1_000;
+/// Idle time after which a partition or coordinator forgets a producer however few it has, in milliseconds: 30 days.
+pub const IDLE_PRODUCER_KEPT_MS: u64 = 30 * 24 * 3_600_000;
 /// Number of a producer's latest batches whose offsets a partition remembers for responding to retries: as many as
 /// Kafka clients have in flight.
 pub const PRODUCER_BATCHES_REMEMBERED: u32 = 5;
@@ -303,6 +313,8 @@ pub const STAGED_OFFSET_BYTES_MAX: usize = 16 << 20;
 pub const USERS_MAX: usize = 10_000;
 /// Maximum number of tokens, including expired ones.
 pub const TOKENS_MAX: usize = 10_000;
+/// Time for which an expired token stays listed, in milliseconds: 30 days. The next creation of a token then removes it.
+pub const EXPIRED_TOKEN_KEPT_MS: u64 = 30 * 24 * 3_600_000;
 /// Maximum number of access keys.
 pub const ACCESS_KEYS_MAX: usize = 10_000;
 /// Maximum number of ACLs. Even with the longest names, a list of all fits in [`RESPONSE_MESSAGE_BYTES_MAX`].
@@ -454,6 +466,10 @@ pub const CACHE_BYTES_DEFAULT: u64 = 256 * MIB as u64;
 pub const TAIL_BYTES_DEFAULT: u64 = 64 * MIB as u64;
 /// Free bytes of the data directory's file system below which produce is rejected (retriable).
 pub const FREE_BYTES_MIN_DEFAULT: u64 = 1_024 * MIB as u64;
+/// Interval between the starts of two passes of the scrubber, in milliseconds: 7 days.
+pub const SCRUB_INTERVAL_MS_DEFAULT: u64 = 7 * 24 * 60 * 60 * 1_000;
+/// Highest rate of the scrubber, in bytes per second: enough for 10 TB in 7 days.
+pub const SCRUB_BYTES_PER_S_DEFAULT: u64 = 16 * MIB as u64;
 
 // ---- Raft: for one site, a dead leader is replaced within about a second
 

@@ -53,7 +53,7 @@ pub struct HostOptions {
     /// Limit on the entry bytes in one append request.
     pub append_bytes: usize,
     /// This node's limit, in bytes per second, for sending checkpoints and entries that are no longer in memory. Both
-    /// take the bulk lane.
+    /// take the bulk lane. 0 means no limit, and [`RaftHost::set_catch_up_rate`] changes it.
     pub catch_up_bytes_per_s: u64,
     /// Limit on the payload bytes in one [`super::Event::Committed`].
     pub apply_bytes: usize,
@@ -217,6 +217,11 @@ impl RaftHost {
     /// the bulk lane, and `catch_up_bytes_per_s` does not apply to them.
     pub fn set_move_limits(&self, learners: BTreeMap<(GroupId, ReplicaId), super::MoveLimit>) {
         self.node.net.move_throttle.set(learners);
+    }
+
+    /// Changes [`HostOptions::catch_up_bytes_per_s`], also for the followers that are catching up.
+    pub fn set_catch_up_rate(&self, bytes_per_s: u64) {
+        self.node.net.catch_up_limiter.set_rate(bytes_per_s);
     }
 
     /// Sets the number of loaded replicas that this node has memory for, at up to 1.4 MB each; the default is 4,000.

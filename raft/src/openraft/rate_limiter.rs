@@ -12,7 +12,8 @@ use tokio::{sync::watch, time::Instant};
 
 /// A schedule of sends that together keep to a rate.
 pub(crate) struct RateLimiter {
-    bytes_per_s: u64,
+    /// 0 means no limit.
+    bytes_per_s: watch::Sender<u64>,
     available_at: Mutex<Instant>,
     /// Bytes reserved with `reserve` so far.
     #[cfg(test)]
@@ -22,10 +23,18 @@ pub(crate) struct RateLimiter {
 impl RateLimiter {
     pub(super) fn new(bytes_per_s: u64) -> Self {
         Self {
-            bytes_per_s: bytes_per_s.max(1),
+            bytes_per_s: watch::Sender::new(bytes_per_s),
             available_at: Mutex::new(clock::now()),
             #[cfg(test)]
             reserved_bytes: AtomicU64::new(0),
+        }
+    }
+
+    /// Changes the rate, and admits the sends that wait for their turn at the previous one.
+    pub(crate) fn set_rate(&self, bytes_per_s: u64) {
+        let mut available_at = self.available_at.lock();
+        if self.bytes_per_s.send_if_modified(|rate| std::mem::replace(rate, bytes_per_s) != bytes_per_s) {
+            *available_at = clock::now();
         }
     }
 
@@ -38,8 +47,20 @@ impl RateLimiter {
         let now = clock::now();
         let mut available_at = self.available_at.lock();
         let send_at = (*available_at).max(now);
-        *available_at = send_at + Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_s);
+        let micros = bytes.saturating_mul(1_000_000).checked_div(*self.bytes_per_s.borrow());
+        *available_at = send_at + Duration::from_micros(micros.unwrap_or(0));
         send_at - now
+    }
+
+    /// Reserves `bytes`, and returns a future that ends when they may be sent or the rate changes.
+    pub(super) fn admit(&self, bytes: usize) -> impl Future<Output = ()> + Send + use<> {
+        let mut rate = self.bytes_per_s.subscribe();
+        let delay = if bytes == 0 { Duration::ZERO } else { self.reserve(bytes) };
+        async move {
+            if !delay.is_zero() {
+                let _ = tokio::time::timeout(delay, rate.changed()).await;
+            }
+        }
     }
 
     /// Returns the bytes reserved with `reserve` so far.
@@ -97,10 +118,10 @@ impl MoveThrottle {
 
     /// Returns the view that one stream of appends has of the throttle. `appended_bytes` is the current value of the
     /// leader's count of appended bytes.
-    pub(super) fn pacer(&self, learner: Learner, appended_bytes: u64) -> MovePacer {
+    pub(super) fn pacer(&self, learner: Learner, appended_bytes: u64) -> StreamPacer {
         let limits = self.0.subscribe();
         let is_move = limits.borrow().learners.contains_key(&learner);
-        MovePacer { limits, learner, is_move, credit_used: appended_bytes }
+        StreamPacer { limits, learner, is_move, credit_used: appended_bytes }
     }
 }
 
@@ -119,11 +140,11 @@ impl MoveLimits {
     }
 }
 
-/// The throttle as seen by one stream of appends to one follower.
+/// The throttles as seen by one stream of appends to one follower.
 ///
-/// **Invariant:** each byte that the leader appends lets the stream send one byte without charge. The throttle thus
-/// limits how fast a learner's lag shrinks, and a move finishes however fast its group is written.
-pub(super) struct MovePacer {
+/// **Invariant:** each byte that the leader appends lets the stream send one byte without charge. A throttle thus
+/// limits how fast a follower's lag shrinks, and the follower catches up however fast its group is written.
+pub(super) struct StreamPacer {
     limits: watch::Receiver<MoveLimits>,
     learner: Learner,
     is_move: bool,
@@ -131,7 +152,7 @@ pub(super) struct MovePacer {
     credit_used: u64,
 }
 
-impl MovePacer {
+impl StreamPacer {
     /// Whether the follower is a learner that a move adds. Takes no lock unless the limits have changed.
     pub(super) fn is_move(&mut self) -> bool {
         if self.limits.has_changed().unwrap_or(false) {
@@ -140,12 +161,16 @@ impl MovePacer {
         self.is_move
     }
 
-    /// Returns a future that ends when `bytes` may be sent. A change of the rate takes effect at once.
-    pub(super) fn admit(&mut self, bytes: usize, appended_bytes: u64) -> impl Future<Output = ()> + Send + use<> {
+    /// Pays for `bytes` with the stream's credit as far as that goes, and returns the rest.
+    pub(super) fn charge(&mut self, bytes: usize, appended_bytes: u64) -> usize {
         let credit = usize::try_from(appended_bytes.saturating_sub(self.credit_used)).unwrap_or(usize::MAX).min(bytes);
         self.credit_used += credit as u64;
-        let charged = bytes - credit;
+        bytes - credit
+    }
 
+    /// Returns a future that ends when a move may send `bytes`. A change of the rate takes effect at once.
+    pub(super) fn admit(&mut self, bytes: usize, appended_bytes: u64) -> impl Future<Output = ()> + Send + use<> {
+        let charged = self.charge(bytes, appended_bytes);
         let mut limits = self.limits.clone();
         let learner = self.learner;
         async move {

@@ -17,7 +17,7 @@ use super::{
     codec::{Reply, Request},
     commit_hold::CommitHold,
     network::{ReplicaCallError, ReplicaClient},
-    rate_limiter::MovePacer,
+    rate_limiter::StreamPacer,
     types::{Entry, TypeConfig},
 };
 use crate::{
@@ -68,11 +68,12 @@ pub(super) struct AppendPipeline<'c, S> {
     /// The next append, if it needs the other lane (data or bulk) or follows a probe: it is sent once all earlier
     /// appends are acknowledged.
     awaiting_lane_switch: Option<AppendEntriesRequest<TypeConfig>>,
-    /// Delay before the next send: for the bulk rate limit, or while the connection is full.
+    /// Delay before the next send, while the connection is full.
     send_delay: Option<Pin<Box<Sleep>>>,
     /// The next append, if it waits for `throttle_delay`, or for `send_delay` because the send queue was full.
     awaiting_capacity: Option<AppendEntriesRequest<TypeConfig>>,
-    pacer: MovePacer,
+    pacer: StreamPacer,
+    /// Delay before the next send, for the throttle of a move or of catch-up.
     throttle_delay: Option<BoxFuture<'static, ()>>,
     /// Whether the next response is to a probe that this stream added, and that openraft does not know of.
     is_probing: bool,
@@ -149,9 +150,12 @@ impl<'c, S> AppendPipeline<'c, S> {
             Err(error) => Box::pin(std::future::ready(Err(error.into()))),
         };
 
-        if self.lane == Lane::Bulk && !self.pacer.is_move() {
-            let delay = self.client.shared.net.catch_up_limiter.reserve(bytes);
-            self.send_delay = Some(Box::pin(tokio::time::sleep(delay)));
+        if !self.pacer.is_move() {
+            // Entries on the data lane use up credit too, or a follower that is in sync would hoard it.
+            let charged = self.pacer.charge(bytes, self.client.shared.appended_bytes.load(Relaxed));
+            if self.lane == Lane::Bulk {
+                self.throttle_delay = Some(Box::pin(self.client.shared.net.catch_up_limiter.admit(charged)));
+            }
         }
         self.in_flight.push_back(InFlightAppend { response, bytes, sent_at: clock::now() });
         self.in_flight_bytes += bytes;
@@ -179,7 +183,7 @@ impl<'c, S> AppendPipeline<'c, S> {
                 self.awaiting_lane_switch = Some(append);
             } else {
                 self.lane = lane;
-                self.send_delay = self.send_delay.take().filter(|_| lane == Lane::Bulk);
+                self.throttle_delay = self.throttle_delay.take().filter(|_| lane == Lane::Bulk);
                 match (is_move, is_first) {
                     (false, _) => self.send(append),
                     (true, true) => self.send_after_probe(append),

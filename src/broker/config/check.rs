@@ -343,13 +343,12 @@ fn check_sizes(config: &Config, report: &mut ProblemReport<'_>) {
         1_024,
         "one file is written while another is being recycled",
     );
-    check_range(
-        "log.segment_bytes",
-        log.segment_bytes,
-        batch_max,
-        16 * GIB,
-        "a segment must hold a maximum-size batch",
-    );
+    check_range("log.segment_bytes", log.segment_bytes, 4 << 10, 16 * GIB, "each segment takes several files");
+    if log.scrub_interval_ms > 0 {
+        let reason = "the unit is milliseconds (0 turns the scrubber off)";
+        check_range("log.scrub_interval_ms", log.scrub_interval_ms, 1_000, u64::MAX, reason);
+    }
+    check_range("log.scrub_bytes_per_s", log.scrub_bytes_per_s, 64 << 10, u64::MAX, "the unit is bytes per second");
     check_range("log.cache_bytes", log.cache_bytes, 4 * batch_max, u64::MAX, "this cache serves the newest records");
     check_range(
         "log.tail_bytes",

@@ -165,6 +165,10 @@ pub struct Log {
     pub free_bytes_min: u64,
     /// Whether large batches stay in the write-ahead log's files, instead of being copied to segments.
     pub shared_files: bool,
+    /// Interval at which the scrubber verifies all stored data, in milliseconds; 0: only on request.
+    pub scrub_interval_ms: u64,
+    /// Highest rate at which the scrubber reads, in bytes per second.
+    pub scrub_bytes_per_s: u64,
 }
 
 /// `[pools]`: limits on the bytes of requests in flight and on connections. Above a byte limit requests are rejected as
@@ -331,6 +335,8 @@ impl Default for Log {
             tail_bytes: limits::TAIL_BYTES_DEFAULT,
             free_bytes_min: limits::FREE_BYTES_MIN_DEFAULT,
             shared_files: true,
+            scrub_interval_ms: limits::SCRUB_INTERVAL_MS_DEFAULT,
+            scrub_bytes_per_s: limits::SCRUB_BYTES_PER_S_DEFAULT,
         }
     }
 }

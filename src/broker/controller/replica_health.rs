@@ -1,12 +1,13 @@
 //! Replica health as reported by each node, this one included; lost replicas are in the metadata instead. Nodes also
 //! report whether they are shutting down or out of disk space, how many replicas they have memory for, their feature
 //! level (which commands and settings their release knows), their version, their rack, and the addresses of their
-//! listeners. Leaders report their lagging followers. The module `health` draws the conclusions.
+//! listeners, and the state of their storage. Leaders report their lagging followers. The module `health` draws the
+//! conclusions.
 
 use crate::config::Protocol;
 use highwater_protocol::{
-    api::{NodeState, OutOfSyncReplica},
-    limits,
+    api::{DamagedRange, NodeState, OutOfSyncReplica, StorageReport},
+    construct,
     types::NodeId,
 };
 use highwater_raft::GroupId;
@@ -23,7 +24,7 @@ use std::{
 pub enum ReplicaProblem {
     /// The replica failed again soon after it was reopened, and stays closed for a while.
     Failed = 1,
-    /// A damaged segment is being fetched from a peer.
+    /// The replica has damaged ranges. It keeps running and voting.
     Repairing = 2,
     /// The replica's data are damaged, and a replacement is requested.
     Damaged = 3,
@@ -73,8 +74,11 @@ struct NodeReports {
     listeners: BTreeMap<NodeId, Vec<ListenerAddress>>,
     faults: BTreeMap<NodeId, NodeState>,
     started: BTreeSet<NodeId>,
-    /// Whether this node has caught up with its leaders once since it started.
-    caught_up: bool,
+    /// The number of replicas that this node still has to catch up on after its start; `None` until that is known.
+    awaited_replicas: Option<usize>,
+    storage: BTreeMap<NodeId, StorageReport>,
+    damage: BTreeMap<NodeId, Vec<DamagedRange>>,
+    sole_seeds: BTreeSet<NodeId>,
     /// The followers that are out of sync according to the last known leader of each Raft group; no list is empty.
     lagging: BTreeMap<GroupId, Vec<OutOfSyncReplica>>,
     racks: BTreeMap<NodeId, Option<String>>,
@@ -117,7 +121,7 @@ impl ReplicaHealth {
         self.lock().replica_capacities.get(&node).copied().filter(|capacity| *capacity > 0)
     }
 
-    /// Records a node's [`limits::FEATURE_LEVEL`].
+    /// Records a node's [`FEATURE_LEVEL`](highwater_protocol::limits::FEATURE_LEVEL).
     pub fn set_feature_level(&self, node: NodeId, level: u32) {
         self.lock().feature_levels.insert(node, level);
     }
@@ -218,14 +222,56 @@ impl ReplicaHealth {
         self.lock().started.contains(&node)
     }
 
-    /// Records that this node has caught up on what it missed while it was down.
-    pub fn set_caught_up(&self) {
-        self.lock().caught_up = true;
+    /// Records how many replicas this node still has to catch up on after its start.
+    pub fn set_awaited_replicas(&self, count: usize) {
+        self.lock().awaited_replicas = Some(count);
     }
 
-    /// Whether this node has caught up on what it missed while it was down.
-    pub fn has_caught_up(&self) -> bool {
-        self.lock().caught_up
+    /// Returns how many replicas this node still has to catch up on after its start, once that is known.
+    pub fn awaited_replicas(&self) -> Option<usize> {
+        self.lock().awaited_replicas
+    }
+
+    /// Records a node's report on its storage. Releases before 0.1.3 send none.
+    pub fn set_storage(&self, node: NodeId, report: Option<StorageReport>) {
+        let all = &mut self.lock().storage;
+        let _ = match report {
+            Some(report) => all.insert(node, construct!(StorageReport { node, ..report })),
+            None => all.remove(&node),
+        };
+    }
+
+    /// Changes this node's report on its storage. `edit` runs under a lock, and must not use these reports.
+    pub fn edit_storage<T>(&self, node: NodeId, edit: impl FnOnce(&mut StorageReport) -> T) -> T {
+        edit(self.lock().storage.entry(node).or_insert_with(|| construct!(StorageReport { node })))
+    }
+
+    /// Returns a node's report on its storage.
+    pub fn storage_of(&self, node: NodeId) -> Option<StorageReport> {
+        self.lock().storage.get(&node).cloned()
+    }
+
+    /// Records the damaged ranges that a node names. Returns whether they differ from the previous ones.
+    pub fn set_damage(&self, node: NodeId, mut damage: Vec<DamagedRange>) -> bool {
+        damage.truncate(highwater_protocol::limits::REPORTED_DAMAGE_MAX);
+        damage.iter_mut().for_each(|range| range.node = node);
+        self.lock().damage.insert(node, damage.clone()).unwrap_or_default() != damage
+    }
+
+    /// Returns the damaged ranges that a node names, without their topics.
+    pub fn damage_of(&self, node: NodeId) -> Vec<DamagedRange> {
+        self.lock().damage.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Records whether a node's config lists no other seed than the node itself.
+    pub fn set_sole_seed(&self, node: NodeId, is_sole_seed: bool) {
+        let all = &mut self.lock().sole_seeds;
+        let _ = if is_sole_seed { all.insert(node) } else { all.remove(&node) };
+    }
+
+    /// Whether a node's config lists no other seed than the node itself.
+    pub fn is_sole_seed(&self, node: NodeId) -> bool {
+        self.lock().sole_seeds.contains(&node)
     }
 
     /// Records a leader's verdict on its followers. Returns whether it names other nodes than the previous one.
@@ -242,13 +288,6 @@ impl ReplicaHealth {
     /// Returns the followers of a Raft group that its leader reported as out of sync.
     pub fn lagging_followers(&self, group: GroupId) -> Vec<OutOfSyncReplica> {
         self.lock().lagging.get(&group).cloned().unwrap_or_default()
-    }
-
-    /// Counts the partitions whose leader reported the replica on `node` as out of sync.
-    pub fn lagging_partitions_on(&self, node: NodeId) -> usize {
-        let reports = self.lock();
-        let partitions = reports.lagging.range(GroupId(limits::PARTITION_GROUP_MIN)..);
-        partitions.filter(|(_, followers)| followers.iter().any(|follower| follower.node == node)).count()
     }
 
     /// Forgets the verdicts on Raft groups that no longer exist.

@@ -9,6 +9,7 @@
 mod lag;
 mod moves;
 mod risks;
+mod storage;
 #[cfg(test)]
 mod tests;
 
@@ -28,7 +29,10 @@ use highwater_protocol::{
     types::{NodeId, TopicName, TopicPartition, VERSION},
 };
 use highwater_raft::GroupId;
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// The cluster's health as this node sees it. Creating it costs one step per node; Raft groups are assessed on demand.
 pub struct ClusterHealth {
@@ -94,7 +98,8 @@ impl ClusterHealth {
         self.group(self.metadata.group_of(partition)?)
     }
 
-    fn group(&self, group: GroupId) -> Option<RaftGroupHealth> {
+    /// Assesses a Raft group; `None` if it does not exist.
+    pub fn group(&self, group: GroupId) -> Option<RaftGroupHealth> {
         Some(self.assess(group, self.metadata.groups.get(&group)?))
     }
 
@@ -120,8 +125,8 @@ impl ClusterHealth {
         counts
     }
 
-    /// Reports the nodes, and the unhealthy Raft groups of one topic or of the whole cluster. The [risks](Self::risks)
-    /// and the [versions](Self::versions) are left out.
+    /// Reports the nodes, and the unhealthy Raft groups and damaged ranges of one topic or of the whole cluster. The
+    /// [risks](Self::risks) and the [versions](Self::versions) are left out.
     pub fn report(&self, topic: Option<&TopicName>) -> HealthReport {
         let is_unhealthy = |group: &RaftGroupHealth| group.state != RaftGroupState::Ok;
         let groups = match topic {
@@ -132,12 +137,16 @@ impl ClusterHealth {
             }
         };
         let nodes = self.nodes.iter().map(|(node, state)| (*node, *state)).collect();
+        let mut damage = self.damage();
+        damage.retain(|range| topic.is_none() || range.topic.as_ref() == topic);
+
         construct!(HealthReport {
             reporter: self.controller.node(),
             nodes,
             groups,
-            risks: Vec::new(),
-            versions: Vec::new()
+            damage,
+            storage: if topic.is_none() { self.storage() } else { Vec::new() },
+            catch_up_throttle: Some(self.metadata.catch_up_throttle()),
         })
     }
 
@@ -152,12 +161,17 @@ impl ClusterHealth {
 
     /// Decides whether every Raft group in which `node` votes keeps a quorum of in-sync replicas without it. A group
     /// that is moving may change its voters at any moment, so it needs a quorum among its target nodes too.
+    ///
+    /// A replica that still has to fetch a damaged range does not count: `node` may have the only intact copy.
     pub fn safe_to_stop(&self, node: NodeId) -> StopVerdict {
         let reports = self.controller.replica_health();
         // A node that is starting may not have opened its replicas yet, although their logs are complete.
         let is_restarting =
             |other: &NodeId| *other != node && (!reports.has_started(*other) || reports.is_shutting_down(*other));
         let restarting: Vec<NodeId> = self.nodes.keys().copied().filter(is_restarting).collect();
+        let mut repairing = BTreeSet::new();
+        let repairable = self.damage().into_iter().filter(|range| !range.is_lost && range.node != node);
+        repairing.extend(repairable.map(|range| (GroupId(range.group), range.node)));
 
         let blocker = |(group, placement): (&GroupId, &Placement)| {
             let votes = placement.hosted_by(node).is_some_and(|replica| replica.state == ReplicaState::Voter);
@@ -167,8 +181,9 @@ impl ClusterHealth {
             }
 
             let mut health = self.assess(*group, placement);
-            for other in health.in_sync.extract_if(.., |other| restarting.contains(other)) {
-                let reason = OutOfSyncReason::Restarting;
+            let is_repairing = |other: NodeId| repairing.contains(&(*group, other));
+            for other in health.in_sync.extract_if(.., |other| restarting.contains(other) || is_repairing(*other)) {
+                let reason = if is_repairing(other) { OutOfSyncReason::Damaged } else { OutOfSyncReason::Restarting };
                 health.out_of_sync.push(construct!(OutOfSyncReplica {
                     node: other,
                     reason,

@@ -47,7 +47,19 @@ impl ClusterHealth {
                 message: describe(cause, &groups, nodes, racks.len()),
             })
         };
-        exposed.into_iter().map(risk).collect()
+        exposed.into_iter().map(risk).chain(self.sole_seeds()).collect()
+    }
+
+    /// Returns a risk for each node that has peers, but could not find them with an empty data directory.
+    fn sole_seeds(&self) -> impl Iterator<Item = Risk> {
+        let is_exposed = |node: &&NodeId| self.nodes.len() > 1 && self.controller.replica_health().is_sole_seed(**node);
+        self.nodes.keys().filter(is_exposed).map(|node| {
+            let message = format!(
+                "node {node} is the sole seed in its config, so with an empty disk it could found a second cluster; \
+                 add the other nodes to its cluster.seeds, and restart it"
+            );
+            construct!(Risk { cause: RiskCause::SoleSeed, message })
+        })
     }
 
     /// Returns the highest number of `nodes` that share a rack.

@@ -67,7 +67,7 @@ impl HealthMetrics {
 
         gauge("isolated", "1 while this node does not reach a majority of the nodes", &self.isolated);
         gauge("disk_stalled", "1 while a write to this node's disk does not finish", &self.disk_stalled);
-        gauge("disk_full", "1 while this node has too little free space to accept records", &self.disk_full);
+        gauge("disk_full", "1 while this node has too little free space or inodes to accept records", &self.disk_full);
 
         let help = "Replicas that are out of sync, by their node";
         registry.register("replicas_out_of_sync", help, self.replicas_out_of_sync.clone());

@@ -53,8 +53,8 @@ pub const OTHER_TOPICS_LABEL: &str = "(others)";
 /// Metric label that names a memory pool: a budget of bytes for requests in flight, or a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct PoolLabel {
-    /// The pool's name. `produce`, `response` and `control` reject requests when they are full; `tail` and `cache`
-    /// evict their oldest entries.
+    /// The pool's name. `produce`, `response` and `control` reject requests when they are full; `tail`, `cache`
+    /// and `index` evict their oldest entries.
     pub pool: &'static str,
 }
 

@@ -17,6 +17,7 @@ mod process;
 mod queues;
 mod requests;
 mod sampled;
+mod storage;
 
 use highwater_protocol::{limits, types::NodeId};
 use parking_lot::RwLock;
@@ -40,6 +41,7 @@ pub use labels::{
 pub use queues::{QueueLabels, QueueMetrics, QueueSample};
 pub use requests::{RequestClass, RequestMetrics, RequestProtocol};
 pub use sampled::SampledGauges;
+pub use storage::{DamageLabels, StorageMetrics, TaskLabel};
 
 /// Renamed metrics, as current name and released name. Both are exported with the same value, so that existing
 /// dashboards and alerts keep working.
@@ -150,6 +152,8 @@ pub struct MetricFamilies {
     pub shared_file_bytes: Gauge,
     /// Free bytes on the data directory's file system. Written by the node at each scrape.
     pub disk_free_bytes: Gauge,
+    /// Damage, background work, scrubs and rebuilds. Written by the node at each scrape, and by the scrubber.
+    pub storage: StorageMetrics,
 }
 
 impl Metrics {
@@ -316,6 +320,7 @@ impl MetricFamilies {
         registry.register_with_unit("shared_file", help, Unit::Bytes, self.shared_file_bytes.clone());
         let help = "Free space on the data directory's file system";
         registry.register_with_unit("disk_free", help, Unit::Bytes, self.disk_free_bytes.clone());
+        self.storage.register(registry);
     }
 }
 

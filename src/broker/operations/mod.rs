@@ -30,6 +30,7 @@ mod security;
 mod self_assigning;
 mod statistics;
 mod status;
+mod storage;
 mod topics;
 mod transactions;
 
@@ -368,6 +369,9 @@ impl Broker {
             Message::ClusterStatus(_) => self.cluster_status().into(),
             Message::DescribeHealth(describe) => self.describe_health(&describe).into(),
             Message::SafeToStop(request) => self.safe_to_stop(request.node)?.into(),
+            Message::DescribeStorage(_) => self.describe_storage().into(),
+            Message::StartScrub(start) => self.start_scrub(&start).into(),
+            Message::SetThrottle(set) => self.set_throttle(set).await?.into(),
             Message::PlanChange(plan) => self.plan_change(plan).await?.into(),
             Message::ApplyChange(apply) => self.apply_change(apply).await?.into(),
             Message::ListMoves(list) => self.list_moves(list).await?.into(),

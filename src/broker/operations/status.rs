@@ -48,6 +48,7 @@ impl Broker {
         let health = self.health();
         let mut report = health.report(request.topic.as_ref());
         report.groups.retain(|group| self.may_list_partition_of(group.topic.as_ref()));
+        report.damage.retain(|range| self.may_list_partition_of(range.topic.as_ref()));
         if request.topic.is_none() {
             report.versions = health.versions();
         }

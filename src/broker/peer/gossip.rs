@@ -11,7 +11,7 @@ use crate::{
 };
 use bytes::Bytes;
 use highwater_protocol::{
-    api::OutOfSyncReplica,
+    api::{DamagedRange, OutOfSyncReplica, StorageReport},
     limits,
     types::{NodeId, VERSION, decode, encode},
 };
@@ -71,6 +71,15 @@ pub struct GossipMessage {
     /// The version of the sender's release; releases before 0.1.3 send none.
     #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// The state of the sender's storage; releases before 0.1.3 send none.
+    #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
+    pub storage: Option<StorageReport>,
+    /// The sender's damaged ranges, at most [`limits::REPORTED_DAMAGE_MAX`].
+    #[serde(rename = "x", default, skip_serializing_if = "Vec::is_empty")]
+    pub damage: Vec<DamagedRange>,
+    /// Whether the sender's config lists no other seed than the sender.
+    #[serde(rename = "z", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_sole_seed: bool,
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
@@ -112,6 +121,9 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         free_bytes: controller.replica_health().free_bytes_of(controller.node()).map(round_down),
         listeners: controller.replica_health().listeners_of(controller.node()),
         version: Some(VERSION.to_owned()),
+        storage: controller.replica_health().storage_of(controller.node()),
+        damage: controller.replica_health().damage_of(controller.node()),
+        is_sole_seed: controller.replica_health().is_sole_seed(controller.node()),
     })
 }
 
@@ -137,6 +149,9 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         free_bytes,
         listeners,
         version,
+        storage,
+        damage,
+        is_sole_seed,
     }) = decode(message)
     else {
         return;
@@ -155,6 +170,9 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
     controller.replica_health().set_kafka_listener_names(from, kafka_listener_names);
     controller.replica_health().set_listeners(from, listeners);
     controller.replica_health().set_started(from, !starting);
+    controller.replica_health().set_storage(from, storage);
+    controller.replica_health().set_damage(from, damage);
+    controller.replica_health().set_sole_seed(from, is_sole_seed);
 
     let metadata = controller.metadata();
     let mut lagging = BTreeMap::new();
@@ -266,6 +284,18 @@ mod tests {
 
         assert_eq!(version_after(encode_local_state(&controller)), Some(Some(VERSION.to_owned())));
         assert_eq!(version_after(encode(&GossipMessage::default())), Some(None));
+    }
+
+    #[test]
+    fn gossip_carries_a_bounded_number_of_damaged_ranges() {
+        let controller = Controller::new(NodeId(1), crate::replica::Leaders::default(), Arc::new(UnreachablePeers));
+        controller.replica_health().set_damage(NodeId(1), vec![DamagedRange::default(); 10_000]);
+        let message = encode_local_state(&controller);
+        assert!(message.len() < 10_000, "{} bytes", message.len());
+
+        apply_message(&controller, NodeId(2), &message);
+        let damage = controller.replica_health().damage_of(NodeId(2));
+        assert_eq!((damage.len(), damage[0].node), (limits::REPORTED_DAMAGE_MAX, NodeId(2)));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::{
     CommandContext, error_with_advice,
     output::{self, Row, or_dash},
 };
-use highwater_client::{AdminError, Code, HealthReport, RaftGroupHealth};
+use highwater_client::{AdminError, Code, HealthReport, OutOfSyncReason, RaftGroupHealth};
 use highwater_protocol::{limits, types::NodeId};
 use serde::Serialize;
 use std::process::ExitCode;
@@ -151,6 +151,13 @@ pub(super) async fn safe_to_stop(context: CommandContext, node: NodeId) -> anyho
         ),
     })?;
 
+    let is_damaged =
+        |group: &&RaftGroupHealth| group.out_of_sync.iter().any(|it| it.reason == OutOfSyncReason::Damaged);
+    if let Some(group) = verdict.blockers.iter().find(is_damaged) {
+        context.print_hint(|| {
+            format!("a damaged replica of {} may need data from node {node}; wait for its repair", group.name())
+        });
+    }
     if let Some(group) = verdict.blockers.iter().find(|group| group.needs_every_replica()) {
         context.print_hint(|| {
             format!(

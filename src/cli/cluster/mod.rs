@@ -5,7 +5,9 @@ mod export;
 pub(super) mod health;
 pub(super) mod moves;
 mod progress;
+mod scrub;
 mod status;
+pub(super) mod storage;
 
 use super::CommandContext;
 use change::ChangeOptions;
@@ -19,8 +21,8 @@ const TABLE_ROWS_MAX: usize = 20;
 /// Subcommands of `highwater cluster`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Show nodes, leaders, and moves, replicas that lag or are under repair, and what one more failure would stop;
-    /// exits with 1 if the cluster is unhealthy
+    /// Show nodes, leaders, and moves, replicas that lag, are damaged or are being rebuilt, and what one more failure
+    /// would stop; exits with 1 if the cluster is unhealthy
     Status,
     /// Check that all partitions, the controller and the group coordinators keep a quorum if a node stops now; exits
     /// with 1 if not
@@ -56,6 +58,15 @@ pub(super) enum Command {
     Rebalance(ChangeOptions),
     /// List, watch, throttle or cancel the running moves of replicas
     Moves(moves::Args),
+    /// Show or change the limit on what each node sends to replicas that lag or are being rebuilt; moves have their own
+    Throttle {
+        /// New limit in bytes per second and node, as in 50MB or 1GiB; or `unlimited` or `default`
+        #[arg(value_parser = storage::parse_catch_up_throttle)]
+        rate: Option<storage::Throttle>,
+    },
+    /// Verify all stored data now, and repair damage from other replicas; exits with 1 if damage remains or a node did
+    /// not finish
+    Scrub(scrub::Args),
     /// Print all topics with their settings and work queues as TOML
     Export,
     /// Show how the cluster differs from a file in the format of `cluster export`, then create and change topics to
@@ -70,6 +81,8 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         Command::Export => return export::export(&context).await,
         Command::Apply(args) => return export::apply(&context, args).await,
         Command::Moves(args) => return moves::run(context, args).await,
+        Command::Throttle { rate } => return storage::throttle(context, rate).await,
+        Command::Scrub(args) => return scrub::run(context, args).await,
         Command::Drain { node, undo, dry_run, no_wait } => {
             let change = if undo { ClusterChange::Activate } else { ClusterChange::Drain };
             (change(NodeId(node)), ChangeOptions { dry_run, no_wait, throttle: None })

@@ -177,7 +177,7 @@ pub(crate) fn parse_throttle(text: &str) -> Result<u64, String> {
     }
 }
 
-fn format_throttle(rate: u64) -> String {
+pub(super) fn format_throttle(rate: u64) -> String {
     if rate == 0 { "unlimited".into() } else { format!("{}/s", format_bytes(rate)) }
 }
 

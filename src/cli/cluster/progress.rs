@@ -1,4 +1,4 @@
-//! The progress of moves on stderr: a bar on a terminal, and otherwise an occasional line.
+//! The progress of moves and scrubs on stderr: a bar on a terminal, and otherwise an occasional line.
 
 use super::moves::format_bytes;
 use crate::{
@@ -38,13 +38,17 @@ impl ProgressDisplay {
     }
 
     pub(super) fn update(&mut self, progress: &ChangeProgress) {
+        let rate = self.measure_rate(clock::now(), progress.bytes_copied);
+        self.show(progress.bytes_copied, progress.bytes, &describe(progress, rate));
+    }
+
+    pub(super) fn show(&mut self, bytes_done: u64, bytes: u64, text: &str) {
         let now = clock::now();
-        let text = describe(progress, self.measure_rate(now, progress.bytes_copied));
         match &self.bar {
             Some(bar) => {
-                bar.set_length(progress.bytes.max(1));
-                bar.set_position(progress.bytes_copied);
-                bar.set_message(output::escape(&text).into_owned());
+                bar.set_length(bytes.max(1));
+                bar.set_position(bytes_done);
+                bar.set_message(output::escape(text).into_owned());
             }
             None if now >= self.next_line => {
                 output::eprint_line(text);

@@ -4,6 +4,7 @@ use super::{
     TABLE_ROWS_MAX,
     health::{self, RaftGroupRow},
     moves::MoveRow,
+    storage::{self, DamageRow, StorageRow},
 };
 use crate::{
     CommandContext, error_with_advice,
@@ -97,7 +98,7 @@ impl ReplicaRow {
             ReplicaState::Ready => ("learner", "caught up; about to become a voter"),
             ReplicaState::Faulty => ("faulty", "damaged or lost; no longer votes or serves requests"),
             ReplicaState::Failed => ("failed", "will be restarted after a delay; see the node's log for the cause"),
-            ReplicaState::Mending => ("voter", "fetching a damaged segment from a peer"),
+            ReplicaState::Mending => ("voter", "has damaged ranges; serves the rest, and keeps voting"),
             ReplicaState::Other => ("other", "state unknown to this release"),
         };
         Self { raft_group_name, group: status.group, node: status.node.0, replica: status.replica, state, note }
@@ -130,6 +131,8 @@ struct ClusterSummary {
     may_be_stale: bool,
     unhealthy: Vec<RaftGroupRow>,
     under_repair: Vec<ReplicaRow>,
+    damage: Vec<DamageRow>,
+    storage: Vec<StorageRow>,
     moves: Vec<MoveRow>,
     /// They do not count against `healthy`: a cluster of one node is healthy too.
     warnings: Vec<WarningRow>,
@@ -197,12 +200,13 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
     let under_repair = response.replicas.iter().map(|replica| ReplicaRow::new(replica, is_alive(replica))).collect();
     let unhealthy = report.as_ref().map_or(&[][..], |report| &report.groups);
     let under_replicated = unhealthy.iter().filter(|group| group.topic.is_some() && !group.out_of_sync.is_empty());
+    let storage_reports = report.as_ref().map_or(&[][..], |report| &report.storage);
     let risks = report.iter().flat_map(|report| &report.risks);
 
     let status = ClusterSummary {
         healthy: response.leaderless + response.offline == 0
             && response.replicas.is_empty()
-            && unhealthy.is_empty()
+            && report.as_ref().is_none_or(HealthReport::is_healthy)
             && nodes.iter().all(|node| node.state == NodeState::Alive.name()),
         may_be_stale: report.as_ref().is_some_and(HealthReport::may_be_stale),
         under_replicated: report.is_some().then(|| under_replicated.count()),
@@ -215,6 +219,8 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         leaderless: response.leaderless,
         offline: response.offline,
         under_repair,
+        damage: DamageRow::all(report.as_ref()),
+        storage: storage_reports.iter().map(Into::into).collect(),
         moves: moves.moves.iter().map(MoveRow::running).collect(),
         warnings: risks
             .map(|risk| WarningRow {
@@ -243,7 +249,9 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         text += &format!("\n\n{}", NodeRow::table(&status.nodes));
         text += &RaftGroupRow::table(&status.unhealthy);
         text += &ReplicaRow::table(&status.under_repair);
+        text += &DamageRow::table(&status.damage);
         text += &MoveRow::table(&status.moves);
+        text += &report.as_ref().map(storage::describe_nodes).unwrap_or_default();
         text
     })?;
 
@@ -265,10 +273,15 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         context.print_hint(|| format!("a write to the disk of node {} does not finish; check the disk", node.node));
     }
     for node in status.nodes.iter().filter(|node| node.alive && node.full) {
+        let (shortage, remedy) = match storage_reports.iter().any(|it| it.node.0 == node.node && it.is_low_on_inodes) {
+            true => ("inodes", "remove other files from its file system"),
+            false => ("disk space", "free up space"),
+        };
         context.print_hint(|| {
-            format!("node {} is low on disk space and rejects writes; free up space, or shorten retention", node.node)
+            format!("node {} is low on {shortage} and rejects writes; {remedy}, or shorten retention", node.node)
         });
     }
+    DamageRow::print_advice(&context, &status.damage);
     let lacks_quorum = unhealthy.iter().any(|group| group.state == RaftGroupState::NoQuorum);
     if status.leaderless > 0 || lacks_quorum {
         context.print_hint(|| {

@@ -9,6 +9,7 @@ use super::{
         change::{self, ChangeOptions},
         health::{self, OutOfSyncRow},
         moves::MoveRow,
+        storage::DamageRow,
     },
     group::topics_of_group_named_like_queue,
     output::{self, Row, escape, or_dash},
@@ -216,6 +217,7 @@ struct TopicDescription {
     id: String,
     settings: Vec<(String, String)>,
     partitions: Vec<PartitionRow>,
+    damage: Vec<DamageRow>,
     moves: Vec<MoveRow>,
 }
 
@@ -348,6 +350,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 id: described.id.to_string(),
                 settings: described.settings.clone(),
                 partitions: rows,
+                damage: DamageRow::all(report.as_ref()),
                 moves: moves.iter().flat_map(|list| &list.moves).map(MoveRow::running).collect(),
             };
 
@@ -355,10 +358,11 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 let settings = description.settings.iter();
                 let settings = settings.map(|(name, value)| format!("{} = {}\n", escape(name), escape(value)));
                 let table = output::format_table(PartitionRow::COLUMNS, description.partitions.iter().map(Row::cells));
-                let moves = MoveRow::table(&description.moves);
-                format!("topic {topic}, id {}\n{}{table}{moves}", description.id, settings.collect::<String>())
+                let others = DamageRow::table(&description.damage) + &MoveRow::table(&description.moves);
+                format!("topic {topic}, id {}\n{}{table}{others}", description.id, settings.collect::<String>())
             })?;
             health::warn_if_stale(report.as_ref());
+            DamageRow::print_advice(context, &description.damage);
             describe_offline_partitions(&described).for_each(|text| context.print_hint(|| text));
         }
         Command::Alter { topic, settings, unset, partitions, .. } => {

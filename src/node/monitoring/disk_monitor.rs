@@ -5,6 +5,7 @@
 //! | full | transferred to voters with space, if there are any | rejects records; see `highwater_raft`'s `full_nodes` |
 //! | hung | given up at once, unless the replica is the only voter | acknowledges nothing, and is suspected by its peers |
 
+use crate::monitoring::interim::Interim as _;
 use crate::{cluster::leader_balancer, replicas::HostedReplica, startup::Startup, sweep};
 use highwater_broker::{config::Config, controller::machine::ReplicaState};
 use highwater_protocol::{clock, limits};
@@ -95,7 +96,14 @@ fn log_free_space(node: &Startup, is_full: bool) {
     let data_dir = node.config.node.data_dir.display();
     let free_bytes = node.directory.stats().free_bytes;
     let free_bytes_min = node.config.log.free_bytes_min;
+    let stats = node.directory.storage_stats();
     match is_full {
+        true if stats.is_low_on_inodes => tracing::warn!(
+            %data_dir,
+            free_inodes = stats.free_inodes,
+            free_bytes,
+            "low on inodes; rejecting records and handing over leaderships"
+        ),
         true => tracing::warn!(
             %data_dir,
             free_bytes,

@@ -1,12 +1,17 @@
 //! Copies the health model into the metrics.
 
+use crate::monitoring::interim::StorageStats;
 use highwater_broker::{
     controller::Controller,
     health::ClusterHealth,
-    metrics::{HealthMetrics, ReplicaNodeLabel, SampledGauges},
+    metrics::{DamageLabels, HealthMetrics, ReplicaNodeLabel, SampledGauges, StorageMetrics, TaskLabel},
 };
-use highwater_protocol::{api::NodeState, limits, types::NodeId};
-use std::collections::BTreeMap;
+use highwater_protocol::{
+    api::{BackgroundTask, NodeState, TaskProgress},
+    limits,
+    types::NodeId,
+};
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 
 /// The out-of-sync replicas on one node.
 #[derive(Default)]
@@ -65,4 +70,44 @@ pub(crate) fn sample(health: &ClusterHealth, controller: &Controller, metrics: &
     publish(&metrics.replicas_out_of_sync, |lag| lag.replicas);
     publish(&metrics.replica_lag_seconds, |lag| lag.longest_ms / 1_000);
     publish(&metrics.replica_lag_entries, |lag| lag.entries);
+}
+
+/// Samples the metrics of this node's storage.
+pub(crate) fn sample_storage(
+    health: &ClusterHealth,
+    controller: &Controller,
+    stats: &StorageStats,
+    metrics: &StorageMetrics,
+) {
+    let report = controller.replica_health().storage_of(controller.node()).unwrap_or_default();
+    let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+    metrics.disk_free_inodes.set(stats.free_inodes.map_or(-1, gauge));
+
+    use BackgroundTask::{Compaction, Recycler, Retention, Scrub, Wal};
+    let is_behind = |task: BackgroundTask| (TaskLabel { task: task.name() }, report.behind.contains(&task).into());
+    metrics.background_task_behind.replace([Wal, Recycler, Retention, Compaction, Scrub].map(is_behind));
+
+    let mut ranges = BTreeMap::<DamageLabels, u64>::new();
+    for range in health.damage_on(controller.node()).iter().take(limits::REPORTED_DAMAGE_MAX) {
+        let labels =
+            DamageLabels { raft_group: range.name(), offsets: range.offsets_label(), state: range.state_name() };
+        *ranges.entry(labels).or_default() += 1;
+    }
+    metrics.damaged_offsets.replace(ranges);
+    metrics.damaged_ranges.set(gauge(report.damaged_ranges));
+    metrics.lost_ranges.set(gauge(report.lost_ranges));
+    metrics.damage_found.inner().fetch_max(stats.damage_found, Relaxed);
+    metrics.damage_repaired.inner().fetch_max(stats.damage_repaired, Relaxed);
+    metrics.reads_from_peers.inner().fetch_max(stats.reads_from_peers, Relaxed);
+
+    let remaining = |progress: TaskProgress| gauge(progress.bytes.saturating_sub(progress.bytes_done));
+    metrics.scrub_remaining_bytes.set(report.scrub.progress.map_or(0, remaining));
+    metrics.scrub_completed_timestamp_seconds.set(gauge(report.scrub.completed_ms.unwrap_or(0) / 1_000));
+
+    let rebuild = report.rebuild.unwrap_or_default();
+    metrics.rebuild_copied_bytes.set(gauge(rebuild.bytes_done));
+    metrics.rebuild_remaining_bytes.set(remaining(rebuild));
+    metrics.rebuild_bytes_per_second.set(gauge(rebuild.bytes_per_s));
+    metrics.rebuild_remaining_seconds.set(report.rebuild.map_or(0, |it| it.seconds_left.map_or(-1, gauge)));
+    metrics.catch_up_throttle_bytes_per_second.set(gauge(controller.metadata().catch_up_throttle()));
 }

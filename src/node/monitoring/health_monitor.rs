@@ -36,9 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for which a peer must be unreachable, or this node without a majority, before that has consequences here. A busy
 /// node is often suspected for less.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
-/// Time after which a starting node stops waiting to hear from a peer whether it lags. A peer that is alive has dialled
-/// it again by then.
-const PEER_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Lag behind the leaders of an older release at which a starting node counts as caught up.
 const CATCH_UP_LAG_MAX: Duration = Duration::from_millis(500);
 
@@ -267,13 +264,11 @@ impl HealthMonitor {
             )
     }
 
-    /// Marks this node as started once it can take the place of another, and then as caught up once no leader reports
-    /// it as lagging.
+    /// Marks this node as started once it can take the place of another.
     async fn watch_start(&self) {
         let reports = self.controller.replica_health();
         let this_node = self.controller.node();
         self.phases.wait_for(Phase::Serving).await;
-        let reports_due = clock::now() + PEER_REPORT_TIMEOUT;
 
         while !reports.has_started(this_node) {
             if self.has_opened_replicas() && self.keeps_up_with_older_leaders().await {
@@ -282,14 +277,6 @@ impl HealthMonitor {
             } else {
                 tokio::time::sleep(sweep::pause_after(self.manager.hosted_count() / 4, POLL_INTERVAL / 5)).await;
             }
-        }
-
-        while !reports.has_caught_up() {
-            let all_reported = reports.have_all_reported(this_node, self.controller.metadata().nodes.keys().copied());
-            if (all_reported || clock::now() >= reports_due) && reports.lagging_partitions_on(this_node) == 0 {
-                reports.set_caught_up();
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

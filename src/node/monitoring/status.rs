@@ -1,5 +1,7 @@
 //! The content of a node's health and metrics pages.
 
+use super::catch_up::replicas_behind;
+use crate::monitoring::interim::Interim as _;
 use crate::{NodeError, replicas::ReplicaManager};
 use futures_util::FutureExt as _;
 use highwater_broker::{
@@ -21,6 +23,9 @@ use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
+
+/// Maximum number of warnings about storage on the health page.
+const STORAGE_WARNINGS_MAX: usize = 20;
 
 pub(crate) struct NodeHealth {
     pub(crate) controller: Controller,
@@ -55,14 +60,30 @@ impl NodeHealth {
             }
             Some(_) => Err("the node cannot reach a majority of the cluster's nodes".into()),
             // A node with a full disk cannot catch up, and its clients may be the ones that free space.
-            None if reports.has_caught_up() || reports.is_disk_full(this_node) => Ok(()),
-            None if !reports.have_all_reported(this_node, self.controller.metadata().nodes.keys().copied()) => {
-                Err("the node is waiting for the reports of its peers".into())
+            None if reports.is_disk_full(this_node) => Ok(()),
+            None => self.check_caught_up(),
+        }
+    }
+
+    fn check_caught_up(&self) -> Result<(), String> {
+        let reports = self.controller.replica_health();
+        let this_node = self.controller.node();
+        let metadata = self.controller.metadata();
+        let behind = match reports.awaited_replicas() {
+            Some(count) => count,
+            None if !self.controller.has_caught_up(&metadata) => {
+                return Err("the node is waiting for the cluster's metadata".into());
             }
-            None => match reports.lagging_partitions_on(this_node) {
-                0 => Ok(()),
-                lagging => Err(format!("the node is catching up after its start (partitions behind: {lagging})")),
-            },
+            None if !reports.have_all_reported(this_node, metadata.nodes.keys().copied()) => {
+                return Err("the node is waiting for the reports of its peers".into());
+            }
+            None => replicas_behind(&self.manager, &self.controller).len(),
+        };
+
+        match reports.storage_of(this_node).and_then(|storage| storage.rebuild) {
+            _ if behind == 0 => Ok(()),
+            Some(progress) => Err(format!("the node is rebuilding (replicas behind: {behind}): {progress}")),
+            None => Err(format!("the node is catching up after its start (replicas behind: {behind})")),
         }
     }
 
@@ -72,7 +93,10 @@ impl NodeHealth {
         let metadata = self.controller.metadata();
         metrics.retain_topics(|topic| topic.parse().is_ok_and(|name| metadata.topics.contains_key::<TopicName>(&name)));
 
-        super::health_metrics::sample(&self.cluster_health(), &self.controller, &metrics.health);
+        let health = self.cluster_health();
+        let storage = self.directory.storage_stats();
+        super::health_metrics::sample(&health, &self.controller, &metrics.health);
+        super::health_metrics::sample_storage(&health, &self.controller, &storage, &metrics.storage);
 
         let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let partitions: Vec<_> =
@@ -100,7 +124,8 @@ impl NodeHealth {
         let byte_pools = self.gateway.named_pools().map(|(pool, bytes)| (pool, bytes.used(), bytes.limit()));
         let tail = ("tail", self.tail_budget.used(), self.tail_budget.limit());
         let cache = ("cache", stats.cached_bytes as u64, self.cache_bytes);
-        for (pool, used, size) in byte_pools.chain([tail, cache]) {
+        let index = ("index", storage.index_cache_bytes, storage.index_cache_limit);
+        for (pool, used, size) in byte_pools.chain([tail, cache, index]) {
             metrics.pool_used_bytes.get_or_create(&PoolLabel { pool }).set(gauge(used));
             metrics.pool_size_bytes.get_or_create(&PoolLabel { pool }).set(gauge(size));
         }
@@ -151,12 +176,17 @@ impl Health for NodeHealth {
         }
     }
 
-    // These pages need no authentication, so they count partitions and name no topic.
     fn warnings(&self) -> Vec<String> {
         let report = self.cluster_health().report(None);
         let unhealthy_nodes = report.nodes.iter().filter(|(_, state)| *state != NodeState::Alive);
         let mut warnings: Vec<_> =
             unhealthy_nodes.map(|(node, state)| format!("node {node}: {}", state.name())).collect();
+
+        let mut problems = report.storage_problems();
+        warnings.extend(problems.by_ref().take(STORAGE_WARNINGS_MAX));
+        if let more @ 1.. = problems.count() {
+            warnings.push(format!("{more} more problems of storage; run `highwater cluster status`"));
+        }
 
         let (degraded, unavailable): (Vec<_>, Vec<_>) = report.groups.into_iter().partition(|it| it.state.can_commit());
         for (condition, groups) in [("without a leader or a quorum", unavailable), ("under-replicated", degraded)] {
@@ -165,6 +195,7 @@ impl Health for NodeHealth {
         warnings
     }
 
+    // This page needs no authentication, so it counts partitions and names no topic.
     fn safe_to_stop(&self) -> Result<(), String> {
         let node = self.controller.node();
         let verdict = self.cluster_health().safe_to_stop(node);

@@ -138,20 +138,25 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
         let declared: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.0.clone()).collect();
         let nonzero: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.1.clone()).collect();
 
-        // The age of the group's first record depends on when the samples are taken. Compaction, transactions and
-        // shared files have tests of their own.
+        // The age of the group's first record depends on when the samples are taken. Compaction, transactions,
+        // shared files, scrubs, rebuilds and inodes have tests of their own.
         let is_checked = |name: &&str| {
             !["group_lag_seconds", "transactions_open", "shared_file_bytes"].contains(name)
-                && !name.starts_with("compaction_")
+                && !["compaction_", "scrub_", "rebuild_", "disk_free_inodes"].iter().any(|it| name.starts_with(it))
         };
         let zero: Vec<_> = declared.difference(&nonzero).map(|name| &name["highwater_".len()..]).collect();
         let zero: Vec<_> = zero.into_iter().filter(is_checked).collect();
         let faults = [
+            "background_task_behind",
             "controller_leaderless",
             "coordinators_leaderless",
+            "damage_found",
+            "damage_repaired",
+            "damaged_ranges",
             "disk_full",
             "disk_stalled",
             "isolated",
+            "lost_ranges",
             "moves_running",
             "moves_stalled",
             "nodes_draining",
@@ -159,6 +164,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "partitions_offline",
             "partitions_under_replicated",
             "raft_groups_at_risk",
+            "reads_from_peers",
             "replica_lag_entries",
             "replica_lag_seconds",
             "replicas_out_of_sync",
@@ -166,7 +172,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "replicas_unwell",
         ];
         assert_eq!(zero, faults);
-        assert_eq!(declared.len(), 55, "{declared:?}");
+        assert_eq!(declared.len(), 70, "{declared:?}");
     })
     .await;
 }

@@ -36,14 +36,17 @@ mod move_throttle;
 mod positions;
 mod producer_expiry;
 mod reassignments;
+mod rebuild;
 mod recovery;
 mod removal;
 mod repair;
 mod retention;
 mod routing;
+mod scrub;
 mod seeds;
 mod segment_files;
 mod storage;
+mod storage_reports;
 mod task_failures;
 
 const EPOCH_MS: u64 = 1_700_000_000_000;

@@ -1,5 +1,6 @@
 //! Messages about the health of nodes and Raft groups.
 
+use super::{DamagedRange, StorageReport};
 use crate::types::{NodeId, TopicName};
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,15 @@ pub struct HealthReport {
     /// 0.1.3.
     #[serde(rename = "v", default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<(NodeId, Option<String>)>,
+    /// Damaged ranges of replicas, the lost ones first. Each node names the offsets of at most 100.
+    #[serde(rename = "d", default, skip_serializing_if = "Vec::is_empty")]
+    pub damage: Vec<DamagedRange>,
+    /// Storage of each reachable node that runs 0.1.3 or later. A report on one topic has none.
+    #[serde(rename = "s", default, skip_serializing_if = "Vec::is_empty")]
+    pub storage: Vec<StorageReport>,
+    /// Catch-up throttle in bytes per second and node; 0: no limit. Absent if the reporter is older than 0.1.3.
+    #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
+    pub catch_up_throttle: Option<u64>,
 }
 
 /// Raft groups that commit now, but that the failure of one node or one rack would stop, for the same reason.
@@ -68,6 +78,9 @@ pub enum RiskCause {
     /// The cluster has several racks, and the replicas outside one of them are no majority.
     #[serde(rename = "r")]
     SameRack,
+    /// A node of a larger cluster lists only itself as a seed, so it cannot find the others after losing its disk.
+    #[serde(rename = "e")]
+    SoleSeed,
     /// A cause that only later releases know.
     #[default]
     #[serde(other)]
@@ -82,6 +95,7 @@ impl RiskCause {
             Self::TooFewVoters => "too few voters",
             Self::ReplicaOutOfSync => "replica out of sync",
             Self::SameRack => "same rack",
+            Self::SoleSeed => "sole seed",
             Self::Other => "other",
         }
     }
@@ -98,9 +112,22 @@ impl HealthReport {
         !self.node_state(self.reporter).can_serve()
     }
 
-    /// Whether all nodes are alive and all described Raft groups have a leader and all their replicas in sync.
+    /// Whether all nodes are alive, all described Raft groups have a leader and all their replicas in sync, no data is
+    /// damaged, and no background task is behind.
     pub fn is_healthy(&self) -> bool {
-        self.groups.is_empty() && self.nodes.iter().all(|(_, state)| *state == NodeState::Alive)
+        self.groups.is_empty()
+            && self.nodes.iter().all(|(_, state)| *state == NodeState::Alive)
+            && self.storage_problems().next().is_none()
+    }
+
+    /// Describes each shortage of inodes, each background task that is behind, and each damaged range.
+    pub fn storage_problems(&self) -> impl Iterator<Item = String> {
+        let of_nodes = self.storage.iter().flat_map(|storage| {
+            let inodes = storage.is_low_on_inodes.then_some("the file system is low on inodes");
+            let problems = inodes.into_iter().chain(storage.behind.iter().map(|task| task.problem()));
+            problems.map(|problem| format!("node {}: {problem}", storage.node))
+        });
+        of_nodes.chain(self.damage.iter().map(ToString::to_string))
     }
 }
 
@@ -288,7 +315,8 @@ pub enum OutOfSyncReason {
     /// The replica's node accepts no records for lack of disk space.
     #[serde(rename = "f")]
     DiskFull,
-    /// The replica is damaged or lost, or is the replacement of such a replica and does not vote yet.
+    /// The replica is damaged or lost, or is the replacement of such a replica and does not vote yet. In a
+    /// [`StopVerdict`], also a replica with a damaged range that it still has to fetch.
     #[serde(rename = "d")]
     Damaged,
     /// The replica has failed, and waits to be restarted.

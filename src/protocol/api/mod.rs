@@ -20,6 +20,7 @@ mod repair;
 mod replies;
 mod security;
 mod statistics;
+mod storage;
 mod times;
 mod topics;
 mod transactions;
@@ -40,6 +41,7 @@ pub use repair::*;
 pub use replies::*;
 pub use security::*;
 pub use statistics::*;
+pub use storage::*;
 pub use topics::*;
 pub use transactions::*;
 
@@ -97,6 +99,7 @@ impl Kind {
         match self {
             Self::DescribeHealth | Self::SafeToStop => HEALTH_REPORTS_SINCE,
             Self::PlanChange | Self::ApplyChange | Self::ListMoves | Self::AlterMoves => MOVES_SINCE,
+            Self::DescribeStorage | Self::StartScrub | Self::SetThrottle => STORAGE_REPORTS_SINCE,
             Self::ReadClocks => CLOCKS_SINCE,
             Self::ReadStatistics => STATISTICS_SINCE,
             Self::LogIn | Self::RefreshToken => SECURITY_SINCE,
@@ -258,6 +261,14 @@ messages! {
     MoveList = 85,
     /// Cancels running moves, or changes their throttle.
     AlterMoves = 86,
+    /// Requests the state of a node's storage.
+    DescribeStorage = 90,
+    /// Response to `DescribeStorage` and `StartScrub`.
+    StorageReport = 91,
+    /// Makes a node verify all its data now.
+    StartScrub = 92,
+    /// Sets the cluster's catch-up throttle.
+    SetThrottle = 93,
     /// Requests the Raft groups without a reachable majority, and their surviving replicas.
     PlanRepair = 100,
     /// Response to `PlanRepair`.

@@ -138,7 +138,7 @@ pub fn advice_for_code(code: ErrorCode) -> &'static str {
         ErrorCode::OVERLOADED => "reduce the load, or retry later",
         ErrorCode::NO_QUORUM => "restart enough nodes to restore a majority (highwater cluster status)",
         ErrorCode::TIMED_OUT => "check whether the request took effect before retrying",
-        ErrorCode::DISK_FULL => "free up space in the node's data directory, or reduce retention",
+        ErrorCode::DISK_FULL => "free up space or inodes in the node's data directory, or reduce retention",
         ErrorCode::BAD_REQUEST | ErrorCode::INTERNAL => "report this as a bug, and include the node's logs",
         ErrorCode::UNSUPPORTED_VERSION | ErrorCode::UNSUPPORTED => "use compatible client and broker versions",
         ErrorCode::UNKNOWN_TOPIC => "create the topic, or check its name",

@@ -340,6 +340,9 @@ pub fn samples() -> Vec<Message> {
             groups: vec![under_replicated_partition()],
             risks: Vec::new(),
             versions: Vec::new(),
+            damage: Vec::new(),
+            storage: Vec::new(),
+            catch_up_throttle: None,
         }
         .into(),
         SafeToStop { node: NodeId(3) }.into(),
@@ -371,6 +374,22 @@ pub fn samples() -> Vec<Message> {
         }
         .into(),
         AlterMoves { groups: Some(vec![1_024]), action: MoveAction::Throttle(1 << 20) }.into(),
+        DescribeStorage {}.into(),
+        StorageReport {
+            node: NodeId(2),
+            damaged_ranges: 2,
+            lost_ranges: 1,
+            damage_found: 5,
+            damage_repaired: 3,
+            reads_from_peers: 7,
+            behind: vec![BackgroundTask::Wal, BackgroundTask::Scrub],
+            is_low_on_inodes: true,
+            rebuild: Some(TaskProgress { bytes_done: 100, bytes: 900, bytes_per_s: 50, seconds_left: Some(16) }),
+            scrub: ScrubStatus { requested_rate: Some(0), passes: 4, completed_ms: Some(9), ..Default::default() },
+        }
+        .into(),
+        StartScrub { rate: Some(1 << 20) }.into(),
+        SetThrottle { rate: Some(1 << 20) }.into(),
         PlanRepair {}.into(),
         RepairPlan {
             id: 0x5f3a_09c1,

@@ -109,7 +109,7 @@ async fn every_administrative_native_request_is_denied_without_manage() {
         denied.dedup();
         let expected = "AlterMoves AlterSecurity AlterTopic ApplyChange ConfigureGroup CreateTopic DeleteGroup DeleteOffsets \
                         DeleteRecords DeleteTopic PlanChange PlanRepair PurgeQueue Repair ResetGroup RestoreOffsets RestoreQueue \
-                        RestoreRecords TransferLeader ValidateTopic";
+                        RestoreRecords SetThrottle StartScrub TransferLeader ValidateTopic";
         assert_eq!(denied.join(" "), expected);
     })
     .await;

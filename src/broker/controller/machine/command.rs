@@ -33,6 +33,8 @@ pub const VOTERS_CHANGED: u8 = 8;
 pub const ALLOCATE_PRODUCER_IDS: u8 = 9;
 /// Number of the [`RaiseFeatureLevel`] command in the log.
 pub const RAISE_FEATURE_LEVEL: u8 = 10;
+/// Number of the [`SetCatchUpRate`] command in the log.
+pub const SET_CATCH_UP_RATE: u8 = 60;
 
 /// A seed: a founding node of the cluster, as listed in the config.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,6 +184,14 @@ pub struct AllocateProducerIds {
     pub node: NodeId,
 }
 
+/// A command that sets the cluster's catch-up throttle. Needs feature level 4.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetCatchUpRate {
+    /// See [`Metadata::catch_up_rate`](super::Metadata::catch_up_rate).
+    #[serde(rename = "r", default)]
+    pub rate: Option<u64>,
+}
+
 /// Any command of the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
@@ -225,6 +235,8 @@ pub enum Command {
     ChangeSecurity(ChangeSecurity),
     /// See [`AlterGroupSettings`].
     AlterGroupSettings(AlterGroupSettings),
+    /// See [`SetCatchUpRate`].
+    SetCatchUpRate(SetCatchUpRate),
 }
 
 impl Command {
@@ -251,6 +263,7 @@ impl Command {
             Self::SetNodeRates(command) => (SET_NODE_RATES, encode(command)),
             Self::ChangeSecurity(command) => (CHANGE_SECURITY, encode(command)),
             Self::AlterGroupSettings(command) => (ALTER_GROUP_SETTINGS, encode(command)),
+            Self::SetCatchUpRate(command) => (SET_CATCH_UP_RATE, encode(command)),
         };
         RawCommand { kind, body }
     }
@@ -278,6 +291,7 @@ impl Command {
             RECOVER => decode(&raw.body).map(Self::Recover),
             CHANGE_SECURITY => decode(&raw.body).map(Self::ChangeSecurity),
             ALTER_GROUP_SETTINGS => decode(&raw.body).map(Self::AlterGroupSettings),
+            SET_CATCH_UP_RATE => decode(&raw.body).map(Self::SetCatchUpRate),
             _ => return None,
         };
         Some(decoded.map_err(|error| error.to_string()))

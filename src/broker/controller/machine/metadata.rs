@@ -311,12 +311,20 @@ pub struct Metadata {
     /// The settings of consumer groups.
     #[serde(rename = "k", default, skip_serializing_if = "AllGroupSettings::is_empty")]
     pub group_settings: AllGroupSettings,
+    /// The catch-up throttle, in bytes per second and node. `None` selects the default, and 0 means unlimited.
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    pub catch_up_rate: Option<u64>,
     /// Topic names by id, derived from `topics`.
     #[serde(skip)]
     pub(super) names: BTreeMap<TopicId, TopicName>,
 }
 
 impl Metadata {
+    /// Returns the bytes per second that each node may send to replicas that lag or are being rebuilt; 0 is no limit.
+    pub fn catch_up_throttle(&self) -> u64 {
+        self.catch_up_rate.unwrap_or(highwater_protocol::limits::CATCH_UP_BYTES_PER_S_DEFAULT)
+    }
+
     /// Returns the name of the topic with this id.
     pub fn name_of(&self, topic: TopicId) -> Option<&TopicName> {
         self.names.get(&topic)

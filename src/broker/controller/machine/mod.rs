@@ -19,6 +19,7 @@ mod checkpoint;
 mod cluster_command;
 mod command;
 mod group_settings;
+mod invariants;
 mod metadata;
 mod moves;
 mod node_states;
@@ -40,7 +41,8 @@ pub use cluster_command::*;
 pub use command::{
     ALLOCATE_PRODUCER_IDS, ALTER_TOPIC, AllocateProducerIds, AlterTopic, BOOTSTRAP, Bootstrap, CREATE_TOPIC, Command,
     CreateTopic, DELETE_TOPIC, DeleteTopic, RAISE_FEATURE_LEVEL, REGISTER_NODE, REPLICA_CAUGHT_UP, REPLICA_FAULTY,
-    RaiseFeatureLevel, RegisterNode, ReplicaCaughtUp, ReplicaFaulty, Seed, VOTERS_CHANGED, VotersChanged,
+    RaiseFeatureLevel, RegisterNode, ReplicaCaughtUp, ReplicaFaulty, SET_CATCH_UP_RATE, Seed, SetCatchUpRate,
+    VOTERS_CHANGED, VotersChanged,
 };
 pub use group_settings::{ALTER_GROUP_SETTINGS, AllGroupSettings, AlterGroupSettings};
 pub use metadata::{Addresses, AdminState, GroupPurpose, Metadata, Node, Placement, Replica, ReplicaState, Topic};
@@ -54,7 +56,7 @@ pub use settings::{
 
 use super::placement::{NodeLoad, node_loads};
 use bytes::Bytes;
-use highwater_protocol::{limits, types::NodeId};
+use highwater_protocol::{api::STORAGE_REPORTS_SINCE, limits, types::NodeId};
 use highwater_raft::{
     GroupId, ReplicaId,
     machine::{Command as RawCommand, Damaged, EntryContext, Machine},
@@ -134,6 +136,7 @@ impl ControllerMachine {
         let required_level = match raw.kind {
             CHANGE_SECURITY => limits::SECURITY_SINCE,
             ALTER_GROUP_SETTINGS => limits::KAFKA_GROUPS_SINCE,
+            SET_CATCH_UP_RATE => STORAGE_REPORTS_SINCE,
             kind if kind == RECOVER || CLUSTER_COMMANDS.contains(&kind) => limits::REASSIGNMENTS_SINCE,
             _ => 0,
         };
@@ -173,6 +176,10 @@ impl ControllerMachine {
             }
             Command::ChangeSecurity(command) => self.change_security(command),
             Command::AlterGroupSettings(command) => Ok(self.alter_group_settings(command)),
+            Command::SetCatchUpRate(SetCatchUpRate { rate }) => {
+                self.edit_metadata().catch_up_rate = rate;
+                Ok(Reply::Recorded)
+            }
             Command::Recover(command) => Ok(self.recover(command)),
             Command::RaiseFeatureLevel(RaiseFeatureLevel { level }) => {
                 self.feature_level = self.feature_level.max(level);
@@ -187,7 +194,10 @@ impl Machine for ControllerMachine {
     type Effect = Effect;
 
     fn apply(&mut self, _at: EntryContext, command: &RawCommand, _effects: &mut Vec<Effect>) -> Reply {
-        self.apply_command(command).unwrap_or_else(Reply::Rejected)
+        let before = self.summary();
+        let reply = self.apply_command(command).unwrap_or_else(Reply::Rejected);
+        self.assert_invariants(before, &reply);
+        reply
     }
 
     fn checkpoint(&self) -> Bytes {

@@ -149,7 +149,8 @@ impl Broker {
             M::ReadClocks(_) | M::SafeToStop(_) | M::ListUsers(_) | M::ListAcls(_) => cluster(O::Describe),
             M::ExplainAccess(it) if it.principal == self.caller().principal() => self.check_login(),
             M::ExplainAccess(_) => cluster(O::Describe),
-            M::ReadStatistics(_) => cluster(O::Describe),
+            M::ReadStatistics(_) | M::DescribeStorage(_) => cluster(O::Describe),
+            M::StartScrub(_) | M::SetThrottle(_) => cluster(O::Alter),
             M::ListQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
             M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),
             M::PlanRepair(_) | M::Repair(_) => cluster(O::Alter),
@@ -234,6 +235,7 @@ impl Broker {
 fn changes_metadata(kind: Kind) -> bool {
     use Kind as K;
     matches!(kind, K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::ApplyChange | K::AlterMoves | K::AlterSecurity)
+        || kind == K::SetThrottle
 }
 
 /// Guard that logs a request which is cancelled while it runs: it may still take effect.
@@ -315,6 +317,11 @@ pub(crate) fn describe_request(request: &Message) -> Vec<String> {
                 MoveAction::Throttle(rate) => format!("throttle {moves} moves to {rate} bytes per second"),
             }
         }
+        Message::StartScrub(_) => "start a scrub".into(),
+        Message::SetThrottle(it) => match it.rate {
+            Some(rate) => format!("set the catch-up throttle to {rate} bytes per second"),
+            None => "reset the catch-up throttle".into(),
+        },
         Message::Repair(it) => format!("repair with plan {:08x}", it.plan),
         other => format!("{:?}", other.kind()),
     };

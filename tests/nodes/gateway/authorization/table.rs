@@ -188,6 +188,9 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
         }
 
         K::ReadStatistics => (api::ReadStatistics {}.into(), &[(Describe, Cluster)]),
+        K::DescribeStorage => (api::DescribeStorage {}.into(), &[(Describe, Cluster)]),
+        K::StartScrub => (api::StartScrub { rate: None }.into(), &[(Alter, Cluster)]),
+        K::SetThrottle => (api::SetThrottle { rate: None }.into(), &[(Alter, Cluster)]),
         K::ReadClocks => (api::ReadClocks {}.into(), &[(Describe, Cluster)]),
         K::SafeToStop => (api::SafeToStop { node: NODE_1 }.into(), &[(Describe, Cluster)]),
         K::TransferLeader => (api::TransferLeader { topic, partition, target: NODE_1 }.into(), &[(Alter, Cluster)]),

@@ -165,6 +165,8 @@ error_codes! {
         LOGIN_REQUIRED = 28_011, "login_required";
         /// The node that the client is embedded in has failed. No node sends this code: the client reports it.
         NODE_FAILED = 27_001, "node_failed";
+        /// No replica has an intact copy of the records; the error's message has their offsets.
+        RECORDS_LOST = 27_002, "records_lost";
         /// No ACL allows the operation on the topic, which may or may not exist.
         TOPIC_DENIED = 28_001, "topic_denied";
         /// No ACL allows the operation on the consumer group or work queue, which may or may not exist.

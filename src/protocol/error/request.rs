@@ -168,6 +168,9 @@ pub fn advice_for_code(code: ErrorCode) -> &'static str {
             "start one of these nodes with its original data directory, if that was only moved or not mounted; \
              otherwise run `highwater repair` to continue from a surviving replica"
         }
+        ErrorCode::RECORDS_LOST => {
+            "start any node that is down; if no copy is left, drop the lost records with `highwater repair`"
+        }
         ErrorCode::DENIED => "request the permission, or use another principal",
         ErrorCode::REPLY_DESTINATION_GONE => "discard the reply: the requester no longer waits for it",
         ErrorCode::REPLY_NODE_UNREACHABLE => "check that the node is running (highwater cluster status)",

@@ -37,6 +37,15 @@ pub trait Disk: Send + Sync + 'static {
     fn has_journal(&self) -> bool {
         false
     }
+    /// Returns the free and the total number of inodes; `None` if the file system has no such limit.
+    fn inodes(&self) -> Option<(u64, u64)> {
+        None
+    }
+    /// Makes all data and names durable with one call (`syncfs`). Fails with [`io::ErrorKind::Unsupported`] where that
+    /// is not as reliable as a sync of each file.
+    fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
+    }
 }
 
 /// Block size in bytes for aligned writes; at least as large as the unit in which disks write.
@@ -49,6 +58,10 @@ pub trait File: Send + Sync + 'static {
     fn write_at<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>>;
     /// Reads up to `len` bytes; fewer only at the end of the file.
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>>;
+    /// Like `read_at`, but from the medium and without using the page cache, where the file system supports that.
+    fn read_direct<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>> {
+        self.read_at(position, len)
+    }
     /// Makes the file's data durable (`fdatasync`).
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>>;
     /// Returns the file's length in bytes.

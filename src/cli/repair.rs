@@ -1,10 +1,11 @@
-//! `highwater repair`: shows what is left of Raft groups without a majority, and on confirmation continues from it.
+//! `highwater repair`: shows what is left of Raft groups without a majority, and the records without an intact copy.
+//! On confirmation it continues from what is left.
 
 use super::{
     CommandContext, error_with_advice,
     output::{self, Row},
 };
-use highwater_client::{Admin, GroupRepair, RepairOutcome, RepairPlan, WithoutSurvivor};
+use highwater_client::{Admin, GroupRepair, LostRecords, RepairOutcome, RepairPlan, WithoutSurvivor};
 use highwater_protocol::types::NodeId;
 use serde::Serialize;
 use std::process::ExitCode;
@@ -30,6 +31,7 @@ struct Report {
     plan: Option<String>,
     confirmed: bool,
     raft_groups: Vec<GroupRow>,
+    lost_records: Vec<LostRow>,
     lost_nodes: Vec<u32>,
     orphans: Vec<OrphanRow>,
     offsets_beyond_end: Vec<OffsetRow>,
@@ -53,6 +55,43 @@ struct SurvivorRow {
     term: u64,
     last_index: u64,
     end_offset: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct LostRow {
+    name: String,
+    group: u64,
+    node: u32,
+    /// The first and the last offset of each range.
+    offsets: Vec<(u64, u64)>,
+    /// The first lost offset, if the number of records is unknown.
+    uncounted_from: Option<u64>,
+    lost: String,
+    unreachable_nodes: Vec<u32>,
+}
+
+impl LostRow {
+    fn new(it: &LostRecords) -> Self {
+        let offsets: Vec<_> = it.offsets.iter().map(|(first, end)| (*first, end.saturating_sub(1))).collect();
+        let ranges: Vec<_> = offsets.iter().map(|(first, last)| format!("{first} to {last}")).collect();
+        let lost = match (&it.topic, it.uncounted_from) {
+            (None, _) => "some offset commits and changes to groups".into(),
+            (Some(_), Some(first)) => format!("an unknown number of records at offset {first}"),
+            (Some(_), None) if ranges.is_empty() => "no retained records".into(),
+            (Some(_), None) => format!("offsets {}", ranges.join(", ")),
+        };
+        let unreachable_nodes = it.unreachable.iter().map(|node| node.0).collect();
+        let uncounted_from = it.uncounted_from.filter(|_| it.topic.is_some());
+        Self { name: it.name(), group: it.group, node: it.node.0, offsets, uncounted_from, lost, unreachable_nodes }
+    }
+}
+
+impl Row for LostRow {
+    const COLUMNS: &'static [&'static str] = &["RAFT GROUP", "NODE", "LOST", "UNREACHABLE"];
+    fn cells(&self) -> Vec<String> {
+        let unreachable = Some(join(&self.unreachable_nodes)).filter(|nodes| !nodes.is_empty());
+        vec![self.name.clone(), self.node.to_string(), self.lost.clone(), output::or_dash(unreachable)]
+    }
 }
 
 #[derive(Serialize)]
@@ -141,7 +180,8 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
         context.print_hint(|| hint);
     }
 
-    let is_repaired = report.raft_groups.iter().all(|group| group.restarted);
+    let is_repaired =
+        report.raft_groups.iter().all(|group| group.restarted) && (report.confirmed || report.lost_records.is_empty());
     Ok(if is_repaired { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -184,9 +224,10 @@ impl Report {
         let is_given_up = |node: &&NodeId| !confirmed || hosts(node.0, true) || !hosts(node.0, false);
         let lost_nodes = plan.lost_nodes.iter().filter(is_given_up).map(|node| node.0).collect();
         Self {
-            plan: (!plan.groups.is_empty()).then(|| format!("{:08x}", plan.id)),
+            plan: (!plan.is_empty()).then(|| format!("{:08x}", plan.id)),
             confirmed,
             raft_groups,
+            lost_records: plan.lost_records.iter().map(LostRow::new).collect(),
             lost_nodes,
             orphans: plan.orphans.iter().map(|(node, group)| OrphanRow { node: node.0, group: *group }).collect(),
             offsets_beyond_end: offsets.collect(),
@@ -199,6 +240,20 @@ impl Report {
             return "all Raft groups have a reachable majority; there is nothing to repair".into();
         };
 
+        let count = output::pluralize(self.lost_records.len() as u64, "damaged range");
+        let table = output::format_table(LostRow::COLUMNS, self.lost_records.iter().map(Row::cells));
+        let lost = match self.confirmed {
+            true => format!("dropped {count}\n\n{table}"),
+            false => format!("plan {plan}: {count} without an intact copy; nothing was changed\n\n{table}"),
+        };
+        match (self.raft_groups.is_empty(), self.lost_records.is_empty()) {
+            (true, _) => lost,
+            (false, true) => self.raft_groups_text(plan),
+            (false, false) => format!("{}\n\n{lost}", self.raft_groups_text(plan)),
+        }
+    }
+
+    fn raft_groups_text(&self, plan: &str) -> String {
         let count = output::pluralize(self.raft_groups.len() as u64, "Raft group");
         let mut text = match self.confirmed {
             true => format!("repaired {} of {count}", self.raft_groups.iter().filter(|it| it.restarted).count()),
@@ -222,6 +277,22 @@ impl Report {
             hints.push(format!("node {node} keeps a replica of Raft group {group} that the controller has forgotten"));
         }
         let Some(plan) = &self.plan else { return hints };
+
+        for LostRow { name, uncounted_from, .. } in &self.lost_records {
+            hints.extend(uncounted_from.map(|first| {
+                format!(
+                    "later records of {name} may get lower offsets; to miss none, reset its consumer groups to {first}"
+                )
+            }));
+        }
+        if self.raft_groups.is_empty() {
+            if !self.confirmed && self.lost_records.iter().any(|it| !it.unreachable_nodes.is_empty()) {
+                hints.push("an unreachable node may have an intact copy; start it instead, if you can".into());
+            }
+            let confirm = || format!("to continue without these records, run `highwater repair --confirm {plan}`");
+            hints.extend((!self.confirmed).then(confirm));
+            return hints;
+        }
 
         let has_empty = self.raft_groups.iter().any(|group| group.survivors.is_empty() && !group.restarted);
         if !self.confirmed {

@@ -84,11 +84,11 @@ pub use error::{ConnectError, ConsumeError, LookupError, ProduceError, SendError
 pub use highwater_protocol::api::{
     AccessKeyInfo, BackgroundTask, Blocked, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember,
     ClusterStatusAnswer as ClusterStatus, Code, DamagedRange, ErrorCode, GroupKind, GroupRepair, GroupSummary,
-    HealthReport, Membership, MoveList, NodeState, NodeStatus, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata,
-    PartitionTarget, QueueDetails, QueuePartition, RaftGroupHealth, RaftGroupState, RecordDetails, RecordState,
-    Refused, RepairPlan, ReplicaMove, ReplicaState, ReplicaStatus, Risk, RiskCause, ScrubStatus, SecurityDescription,
-    Stage, StopVerdict, StorageReport, Survivor, TaskProgress, TokenInfo, TopicMetadata, TransactionDescription,
-    TransactionList, TransactionState, UserInfo, UserList, WorkerLeases,
+    HealthReport, LostRecords, Membership, MoveList, NodeState, NodeStatus, OutOfSyncReason, OutOfSyncReplica,
+    PartitionMetadata, PartitionTarget, QueueDetails, QueuePartition, RaftGroupHealth, RaftGroupState, RecordDetails,
+    RecordState, Refused, RepairPlan, ReplicaMove, ReplicaState, ReplicaStatus, Risk, RiskCause, ScrubStatus,
+    SecurityDescription, Stage, StopVerdict, StorageReport, Survivor, TaskProgress, TokenInfo, TopicMetadata,
+    TransactionDescription, TransactionList, TransactionState, UserInfo, UserList, WorkerLeases,
 };
 pub use highwater_protocol::error::RequestError;
 pub use host::{Host, TokioHost};

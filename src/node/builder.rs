@@ -6,7 +6,7 @@ use super::{
 use crate::{
     cluster::bootstrap::ClusterDiscovery,
     monitoring::{lag, status::NodeHealth},
-    recovery::{rollback_detection, segment_repair},
+    recovery::{entries_service, rollback_detection},
 };
 use highwater_broker::{
     Broker,
@@ -285,7 +285,7 @@ impl Builder {
             controller: controller.clone(),
             partitions: partitions.clone(),
             seed: Arc::new(move |request| responder.handle_seed_request(request)),
-            entries: segment_repair::entries_handler(manager.clone()),
+            entries: entries_service::handler(directory.clone()),
             usage: crate::cluster::moves::usage_handler(manager.clone(), controller.clone()),
             append: highwater_broker::queue::forwarding::append_handler(partitions.clone(), controller.clone()),
             env: env.clone(),

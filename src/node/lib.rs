@@ -52,7 +52,7 @@ pub(crate) use cluster::bootstrap::{FoundingRecord, SeedStatus};
 pub use error::NodeError;
 pub use highwater_broker::config::source::Source;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) use recovery::segment_repair::{EntriesPage, EntriesRequest, PageEntry};
+pub(crate) use recovery::entries_service::{EntriesPage, EntriesRequest, PageEntry};
 
 use cluster::leader_balancer;
 use failure::FirstFailure;

@@ -41,7 +41,10 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::{
+    sync::{Notify, mpsc, oneshot, watch},
+    time::Instant,
+};
 
 const SEEN_METADATA_VERSION_KEY: &str = "metadata-seen";
 /// Key whose presence says that the cluster has users, ACLs or quotas. After a start, the controller's replica has only
@@ -111,6 +114,8 @@ struct ManagerState {
     reconcile_needed: Notify,
     /// Held while replicas are created or removed, so that the disk cannot change between comparing and acting.
     change_lock: tokio::sync::Mutex<()>,
+    /// The start of the running pass of retention.
+    retention_started: Mutex<Option<Instant>>,
 }
 
 impl ManagerState {
@@ -150,6 +155,7 @@ impl ReplicaManager {
             restarts: Mutex::default(),
             reconcile_needed: Notify::new(),
             change_lock: tokio::sync::Mutex::default(),
+            retention_started: Mutex::default(),
         };
         (Self(Arc::new(state)), failure_receiver)
     }
@@ -173,6 +179,15 @@ impl ReplicaManager {
     /// Returns the node's metrics.
     pub(super) fn metrics(&self) -> &highwater_broker::metrics::Metrics {
         &self.0.context.metrics
+    }
+
+    pub(super) fn set_retention_started(&self, started: Option<Instant>) {
+        *self.0.retention_started.lock() = started;
+    }
+
+    /// Returns the time for which the running pass of retention has lasted; zero between passes.
+    pub(super) fn retention_delay(&self) -> Duration {
+        self.0.retention_started.lock().map_or(Duration::ZERO, |started| clock::now() - started)
     }
 
     /// The coordinators of consumer groups.
@@ -258,8 +273,9 @@ impl ReplicaManager {
         name.or_else(|| Some(self.0.directory.group(group)?.name())).unwrap_or_else(|| group.to_string())
     }
 
-    fn has_damaged_segments(&self, group: GroupId) -> bool {
-        self.0.directory.group(group).is_some_and(|log| !log.damaged().is_empty())
+    /// Whether a replica cannot open without entries that are damaged.
+    fn needs_damaged_entries(&self, group: GroupId) -> bool {
+        self.0.directory.group(group).is_some_and(|log| log.has_damage_after_checkpoint())
     }
 
     /// Subscribes to the liveness of the other nodes.
@@ -336,6 +352,25 @@ impl ReplicaManager {
         Ok(raft)
     }
 
+    /// Opens the controller's replica at the node's start, after the repair of any damaged entries that it needs.
+    pub(super) async fn open_controller_replica(&self, replica: ReplicaId) -> Result<Group, NodeError> {
+        let group = controller::CONTROLLER_GROUP;
+        let must_wait = || self.needs_damaged_entries(group) && self.fault_reason(group).is_none();
+        loop {
+            match self.open(group, replica, GroupPurpose::Controller).await {
+                Err(error) if must_wait() => {
+                    tracing::warn!(%error, "the controller's replica is waiting for damaged entries from a peer");
+                }
+                other => return other,
+            }
+            self.lock_restart_tracker().awaiting_repair.insert(group);
+            while must_wait() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            self.lock_restart_tracker().awaiting_repair.remove(&group);
+        }
+    }
+
     /// Stops the replica's actor and its Raft instance; the data stay on disk.
     pub(super) async fn close(&self, group: GroupId) {
         let hosted = self.0.hosted.lock().remove(&group);
@@ -387,12 +422,12 @@ impl ReplicaManager {
                 if let Some(handle) = hosted.handle {
                     restarts.keep_failed_replica_handle(group, replica, handle);
                 }
-                if self.has_damaged_segments(group) {
+                if self.needs_damaged_entries(group) {
                     restarts.awaiting_repair.insert(group);
                     tracing::warn!(
                         raft_group = %self.name_of(group),
                         reason = reason,
-                        "replica cannot reopen because a log segment is damaged; waiting for repair"
+                        "replica cannot reopen because entries that it needs are damaged; waiting for repair"
                     );
                 } else {
                     let delay = restarts.record_failure(group, clock::now());
@@ -410,7 +445,7 @@ impl ReplicaManager {
     async fn reopen_controller_replica(&self) -> Result<(), NodeError> {
         let group = controller::CONTROLLER_GROUP;
         let must_stay_closed =
-            self.groups_in_backoff().contains(&group) || self.awaits_repair(group) && self.has_damaged_segments(group);
+            self.groups_in_backoff().contains(&group) || self.awaits_repair(group) && self.needs_damaged_entries(group);
         if must_stay_closed || self.is_hosted(group) || self.lock_restart_tracker().closing.contains(&group) {
             return Ok(());
         }
@@ -420,7 +455,9 @@ impl ReplicaManager {
         let Err(error) = self.open(group, replica, GroupPurpose::Controller).await else { return Ok(()) };
         match self.fault_reason(group) {
             Some(reason) => self.report_failure(FailedReplica { group, replica, reason }),
-            None if self.has_damaged_segments(group) => drop(self.lock_restart_tracker().awaiting_repair.insert(group)),
+            None if self.needs_damaged_entries(group) => {
+                drop(self.lock_restart_tracker().awaiting_repair.insert(group))
+            }
             None => return Err(self.record_open_failure(group, error)),
         }
         Ok(())
@@ -583,7 +620,7 @@ impl ReplicaManager {
             if in_backoff.contains(&group) || self.lock_restart_tracker().closing.contains(&group) {
                 continue;
             }
-            if self.awaits_repair(group) && self.fault_reason(group).is_none() && self.has_damaged_segments(group) {
+            if self.awaits_repair(group) && self.fault_reason(group).is_none() && self.needs_damaged_entries(group) {
                 waiting.insert(group);
                 continue;
             }
@@ -595,8 +632,8 @@ impl ReplicaManager {
             let Err(error) = self.start_replica(group, replica, purpose, initial).await else { return Ok(None) };
             match self.fault_reason(group) {
                 Some(reason) => self.report_damage(group, replica, &reason),
-                None if self.has_damaged_segments(group) => {
-                    tracing::warn!(raft_group = %self.name_of(group), %error, "replica is waiting for a segment from a peer");
+                None if self.needs_damaged_entries(group) => {
+                    tracing::warn!(raft_group = %self.name_of(group), %error, "replica is waiting for the repair of damaged entries");
                     return Ok(Some(group));
                 }
                 None => return Err(self.record_open_failure(group, error)),

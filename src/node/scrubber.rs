@@ -6,8 +6,6 @@
 //!
 //! **Invariant:** between passes the scrubber neither reads nor writes.
 
-use crate::monitoring::interim::Interim as _;
-use crate::monitoring::interim::{Pacer, ScrubPosition};
 use crate::{
     monitoring::{
         progress::ProgressMeter,
@@ -20,6 +18,7 @@ use highwater_protocol::{
     clock,
     types::{decode, encode},
 };
+use highwater_raft::log::{Pacer, ScrubPosition};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{

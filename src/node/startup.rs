@@ -13,7 +13,7 @@ use crate::{
         membership,
     },
     monitoring::{catch_up, health_monitor::HealthMonitor, storage_monitor},
-    recovery::{rollback_detection, segment_repair},
+    recovery::rollback_detection,
 };
 use highwater_broker::{
     config::{Config, Protocol},
@@ -219,7 +219,7 @@ impl Startup {
             _ => false,
         };
 
-        let raft = match self.manager.open(controller::CONTROLLER_GROUP, replica, GroupPurpose::Controller).await {
+        let raft = match self.manager.open_controller_replica(replica).await {
             Ok(raft) => raft,
             Err(error) => match self.manager.fault_reason(controller::CONTROLLER_GROUP) {
                 Some(reason) => self.replace_controller_replica(&reason).await?,
@@ -275,8 +275,6 @@ impl Startup {
         self.spawn_restarting("gossip", move || gossip::run(handles().1, handles().2, startup.env.clone()));
         let handles = parts.clone();
         self.spawn_restarting("membership manager", move || membership::run(handles().0, handles().1, handles().2));
-        let handles = parts.clone();
-        self.spawn_restarting("segment repair", move || segment_repair::run(handles().0, handles().1, handles().2));
         let handles = parts.clone();
         self.spawn_restarting("queue sync", move || queues::run(handles().0, handles().1));
         let startup = self.clone();

@@ -34,11 +34,12 @@ fn segment_bytes(data: &Path) -> u64 {
     let files = partitions.flat_map(|entry| fs::read_dir(entry.path()).into_iter().flatten()).filter_map(Result::ok);
     let size = |file: fs::DirEntry| {
         let name = file.file_name().into_string().ok()?;
-        match name.strip_suffix(".refs") {
-            // The name of a reference list ends with the size of its payloads.
-            Some(name) => u64::from_str_radix(name.rsplit('-').next()?, 16).ok(),
-            None => file.metadata().ok().filter(|_| name.ends_with(".seg")).map(|file| file.len()),
+        if !name.ends_with(".refs") {
+            return file.metadata().ok().filter(|_| name.ends_with(".seg")).map(|file| file.len());
         }
+        // Each row of a reference table ends with the size of its payloads.
+        let table = fs::read(file.path()).ok()?;
+        Some(table[8..].chunks_exact(24).map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum())
     };
     files.filter_map(size).sum()
 }

@@ -63,4 +63,10 @@ impl Disk for FdRetryDisk {
     fn has_journal(&self) -> bool {
         self.0.has_journal()
     }
+    fn inodes(&self) -> Option<(u64, u64)> {
+        self.0.inodes()
+    }
+    fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {
+        self.0.sync_all()
+    }
 }

@@ -244,6 +244,33 @@ impl Disk for RealDisk {
     fn has_journal(&self) -> bool {
         ext4_journal_task(&self.root).is_none_or(|task| task.trim() != "<none>")
     }
+    fn inodes(&self) -> Option<(u64, u64)> {
+        let fs = rustix::fs::statvfs(&self.root).ok()?;
+        (fs.f_files > 0).then_some((fs.f_favail, fs.f_files))
+    }
+    #[cfg(target_os = "linux")]
+    fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {
+        ready_future(sync_file_system(&self.lock).map_err(|e| with_path(e, "sync the file system of", &self.root)))
+    }
+}
+
+/// Syncs the file system of `file`, and reports any write error that it has had since `file` was opened.
+#[cfg(target_os = "linux")]
+fn sync_file_system(file: &fs::File) -> io::Result<()> {
+    // Older kernels do not report such errors.
+    static REPORTS_ERRORS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+        let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+        release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok()).ge([5, 8])
+    });
+    // ext4, XFS and btrfs. Network file systems and FUSE may ignore the call.
+    if !*REPORTS_ERRORS || !matches!(rustix::fs::fstatfs(file)?.f_type, 0xef53 | 0x5846_5342 | 0x9123_683e) {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    match rustix::fs::syncfs(file) {
+        Err(rustix::io::Errno::NOSYS | rustix::io::Errno::PERM) => Err(io::ErrorKind::Unsupported.into()),
+        // Without a journal, ext4 writes metadata after it has flushed the device's cache. This flushes it again.
+        other => other.map_err(io::Error::from).and_then(|()| file.sync_all()),
+    }
 }
 
 /// Returns what sysfs reports as the journal's thread, if `path` is on ext4.
@@ -259,7 +286,7 @@ fn ext4_journal_task(path: &Path) -> Option<String> {
 struct RealFile {
     file: fs::File,
     path: PathBuf,
-    /// Handle for direct writes, opened at the first one; `None` where they are unsupported.
+    /// Handle for direct reads and writes, opened at the first one; `None` where they are unsupported.
     direct: OnceLock<Option<fs::File>>,
 }
 
@@ -286,9 +313,13 @@ impl RealFile {
         }
     }
 
-    fn write_direct(&self, position: u64, parts: &[Bytes]) -> io::Result<()> {
+    fn direct(&self) -> io::Result<&fs::File> {
         let direct = self.direct.get_or_init(|| reopen_direct(&self.file).ok());
-        let file = direct.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
+        direct.as_ref().ok_or_else(|| io::ErrorKind::InvalidInput.into())
+    }
+
+    fn write_direct(&self, position: u64, parts: &[Bytes]) -> io::Result<()> {
+        let file = self.direct()?;
         GATHER_BUFFER.with_borrow_mut(|gather| write_gathered(file, gather, position, parts))
     }
 
@@ -320,6 +351,27 @@ impl RealFile {
     }
 }
 
+/// Reads the whole blocks that hold the requested bytes into memory that is aligned to [`BLOCK`].
+fn read_aligned(file: &fs::File, position: u64, len: usize) -> io::Result<Bytes> {
+    let block = usize::try_from(BLOCK).expect("block size fits in usize");
+    let lead = usize::try_from(position % BLOCK).expect("block size fits in usize");
+    let blocks_len = (lead + len).next_multiple_of(block);
+    let mut buffer = vec![0; blocks_len + block];
+    let skip = buffer.as_ptr().align_offset(block);
+
+    let mut filled = 0;
+    while filled < blocks_len {
+        let from = position - lead as u64 + filled as u64;
+        let read =
+            rustix::io::retry_on_intr(|| rustix::io::pread(file, &mut buffer[skip + filled..skip + blocks_len], from))?;
+        filled += read;
+        if read == 0 || !read.is_multiple_of(block) {
+            break;
+        }
+    }
+    Ok(Bytes::from(buffer).slice(skip + lead.min(filled)..skip + (lead + len).min(filled)))
+}
+
 /// Reopens a file with `O_DIRECT`. The flag is not set on the first handle, because readers use that one.
 #[cfg(target_os = "linux")]
 fn reopen_direct(file: &fs::File) -> io::Result<fs::File> {
@@ -327,7 +379,7 @@ fn reopen_direct(file: &fs::File) -> io::Result<fs::File> {
     let direct = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).map_err(io::Error::other)?;
     // Opened through its descriptor, since the file may have been renamed.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    fs::OpenOptions::new().write(true).custom_flags(direct).open(path)
+    fs::OpenOptions::new().read(true).write(true).custom_flags(direct).open(path)
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -411,6 +463,13 @@ impl File for RealFile {
     }
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>> {
         ready_future(self.read_blocking(position, len).map_err(|e| with_path(e, "read", &self.path)))
+    }
+    fn read_direct<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>> {
+        let read = match self.direct().and_then(|file| read_aligned(file, position, len)) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.read_blocking(position, len),
+            other => other,
+        };
+        ready_future(read.map_err(|e| with_path(e, "read", &self.path)))
     }
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         ready_future(self.file.sync_data().map_err(|e| with_path(e, "sync", &self.path)))
@@ -539,6 +598,18 @@ mod tests {
         std::os::unix::fs::FileExt::read_exact_at(&file, &mut written, 4_096).unwrap();
         assert!(written == parts.concat());
         assert_eq!(gather.capacity(), 0);
+    }
+
+    #[test]
+    fn direct_read_returns_the_same_bytes_as_a_buffered_read_at_any_position() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("file");
+        fs::write(&path, Vec::from_iter((0..=250).cycle().take(10_000))).unwrap();
+        let file = RealFile::new_shared(fs::File::open(&path).unwrap(), path);
+        for (position, len) in [(0, 0), (0, 4_096), (5, 9_000), (4_095, 2), (9_990, 100), (10_001, 5), (20_000, 5)] {
+            let read = |read: BoxFuture<'_, _>| futures_util::FutureExt::now_or_never(read).map(io::Result::unwrap);
+            assert_eq!(read(file.read_direct(position, len)), read(file.read_at(position, len)), "{position}+{len}");
+        }
     }
 
     #[test]

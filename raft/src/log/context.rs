@@ -4,13 +4,17 @@
 //! The *recycler* is the thread that empties full files of the write-ahead log (WAL), so that they can be used again.
 
 use super::{
+    core::RecyclerJob,
+    damage::DamageState,
+    gauges::Gauges,
+    index_cache::{INDEX_CACHE_BYTES, IndexCache},
     io::{clone_error, closed_error},
     references::ReferenceIndex,
     state::SharedGroupState,
     wal_files::{LiveWalFiles, SpareFiles},
 };
 use crate::{
-    DirectoryId, GroupId, clock,
+    DirectoryId, GroupId,
     disk::Disk,
     env::{Env, LogLimiter},
 };
@@ -20,11 +24,14 @@ use std::{
     io,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU16, Ordering::Relaxed},
     },
     time::Duration,
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::{mpsc, watch};
+
+/// Free inodes below which a directory is low on space, unless that is more than a tenth of all.
+const FREE_INODES_MIN: u64 = 1_024;
 
 /// Size limits and timing settings of a data directory.
 #[derive(Clone, Debug)]
@@ -78,7 +85,31 @@ pub struct Stats {
     pub cached_bytes: usize,
 }
 
-/// State of a data directory that its threads and handles share. It holds no sender of the threads' queues, since the
+/// Statistics of a data directory's damage, indexes, inodes and background work.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StorageStats {
+    /// Number of damaged ranges and files that were found since the directory was opened.
+    pub damage_found: u64,
+    /// Number of those that were replaced.
+    pub damage_repaired: u64,
+    /// Number of reads of damaged entries that a peer has served.
+    pub reads_from_peers: u64,
+    /// Bytes of the segment indexes in memory.
+    pub index_cache_bytes: u64,
+    /// Limit of `index_cache_bytes`.
+    pub index_cache_limit: u64,
+    /// Free inodes of the file system, as last measured; `None` if it has no such limit.
+    pub free_inodes: Option<u64>,
+    /// Whether so few inodes are free that the directory is [low on space](super::Directory::is_low_on_space).
+    pub is_low_on_inodes: bool,
+    /// Whether more than [`Options::wal_files_max`] full WAL files wait for the recycler.
+    pub is_wal_over_limit: bool,
+    /// Time for which the recycler has had work, without becoming idle or retiring a WAL file.
+    pub recycler_delay: Duration,
+}
+
+/// State of a data directory that its threads and handles share. It keeps none of the threads' queues open, since the
 /// threads exit only when all senders are dropped.
 pub(super) struct DirectoryContext {
     pub(super) id: DirectoryId,
@@ -91,12 +122,22 @@ pub(super) struct DirectoryContext {
     pub(super) space: SpaceState,
     pub(super) sharing: SharingState,
     pub(super) references: ReferenceIndex,
+    pub(super) indexes: IndexCache,
+    pub(super) damage: DamageState,
+    /// The version in the file `directory`.
+    pub(super) format_version: AtomicU16,
+    pub(super) recycler_jobs: OnceLock<mpsc::WeakUnboundedSender<RecyclerJob>>,
     groups: Mutex<BTreeMap<GroupId, Arc<SharedGroupState>>>,
     failure: watch::Sender<Option<Arc<io::Error>>>,
 }
 
 impl DirectoryContext {
-    pub(super) fn new(id: DirectoryId, disk: Arc<dyn Disk>, options: Options, env: Env) -> Self {
+    pub(super) fn new(
+        (id, format_version): (DirectoryId, u16),
+        disk: Arc<dyn Disk>,
+        options: Options,
+        env: Env,
+    ) -> Self {
         let sharing = SharingState { has_journal: AtomicBool::new(disk.has_journal()), ..SharingState::default() };
         Self {
             id,
@@ -109,6 +150,10 @@ impl DirectoryContext {
             space: SpaceState::default(),
             sharing,
             references: ReferenceIndex::default(),
+            indexes: IndexCache::default(),
+            damage: DamageState::default(),
+            format_version: format_version.into(),
+            recycler_jobs: OnceLock::new(),
             groups: Mutex::default(),
             failure: watch::Sender::new(None),
         }
@@ -116,6 +161,13 @@ impl DirectoryContext {
 
     pub(super) fn groups(&self) -> MutexGuard<'_, BTreeMap<GroupId, Arc<SharedGroupState>>> {
         self.groups.lock()
+    }
+
+    /// Queues a job for the recycler, unless the directory is closed.
+    pub(super) fn submit_job(&self, job: RecyclerJob) {
+        if let Some(jobs) = self.recycler_jobs.get().and_then(mpsc::WeakUnboundedSender::upgrade) {
+            let _ = jobs.send(job);
+        }
     }
 
     /// Stops the directory permanently. Only the first storage error is kept.
@@ -144,14 +196,36 @@ impl DirectoryContext {
     }
 
     pub(super) fn is_low_on_space(&self) -> bool {
-        self.gauges.free_bytes.load(Relaxed) < self.options.free_bytes_min
+        self.gauges.free_bytes.load(Relaxed) < self.options.free_bytes_min || self.gauges.is_low_on_inodes.load(Relaxed)
     }
 
-    /// Updates the gauge of free bytes.
+    /// Returns how many full WAL files there are above the limit.
+    pub(super) fn excess_wal_files(&self) -> usize {
+        self.files.totals().0.saturating_sub(self.options.wal_files_max + 1)
+    }
+
+    pub(super) fn storage_stats(&self) -> StorageStats {
+        StorageStats {
+            damage_found: self.damage.found.load(Relaxed),
+            damage_repaired: self.damage.repaired.load(Relaxed),
+            reads_from_peers: self.damage.reads_from_peers.load(Relaxed),
+            index_cache_bytes: self.indexes.bytes(),
+            index_cache_limit: INDEX_CACHE_BYTES,
+            free_inodes: Some(self.gauges.free_inodes.load(Relaxed)).filter(|free| *free < u64::MAX),
+            is_low_on_inodes: self.gauges.is_low_on_inodes.load(Relaxed),
+            is_wal_over_limit: self.excess_wal_files() > 0,
+            recycler_delay: self.gauges.recycler_delay(),
+        }
+    }
+
+    /// Updates the gauges of free bytes and inodes.
     pub(super) fn update_free_bytes(&self) {
         if let Ok(free) = self.disk.free_bytes() {
             self.gauges.free_bytes.store(free, Relaxed);
         }
+        let (free, total) = self.disk.inodes().unwrap_or((u64::MAX, u64::MAX));
+        self.gauges.free_inodes.store(free, Relaxed);
+        self.gauges.is_low_on_inodes.store(free < FREE_INODES_MIN.min(total / 10), Relaxed);
     }
 }
 
@@ -163,6 +237,8 @@ pub(super) struct SpaceState {
     pub(super) has_postponed_job: AtomicBool,
     /// Whether a `RecyclerJob::ManageSpace` is queued.
     pub(super) is_check_queued: AtomicBool,
+    /// Whether the next flush goes to a new WAL file, even if the current one has room.
+    pub(super) is_rotation_requested: AtomicBool,
     pub(super) wait_warnings: LogLimiter,
 }
 
@@ -175,8 +251,6 @@ pub(super) struct SharingState {
     /// Whether this process has tried to punch a hole, and whether the file system has rejected that.
     pub(super) is_probed: AtomicBool,
     pub(super) is_unsupported: AtomicBool,
-    /// Whether this process has stored the format version that references need.
-    pub(super) is_format_upgraded: AtomicBool,
 }
 
 /// Guard that each thread of the log holds. If the thread panics, the guard fails the directory, since no other thread
@@ -187,114 +261,6 @@ impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.fail(&io::Error::other("a storage thread panicked"));
-        }
-    }
-}
-
-/// Gauges that back [`Stats`], and the clock of the flush in progress.
-pub(super) struct Gauges {
-    created_at: Instant,
-    pub(super) sync_seq: AtomicU64,
-    /// Time at which the flush in progress started, in microseconds since `created_at` plus one; 0 when there is none.
-    flush_started_us: AtomicU64,
-    /// The same for the recycler's write in progress.
-    background_write_started_us: AtomicU64,
-    pub(super) free_bytes: AtomicU64,
-    pub(super) stalls: AtomicU64,
-    pub(super) cached_bytes: AtomicU64,
-    /// Callback that is given the duration of each flush.
-    pub(super) flush_observer: OnceLock<Box<dyn Fn(Duration) + Send + Sync>>,
-    flush_durations: Mutex<FlushDurations>,
-}
-
-/// Durations of the last `FLUSH_SAMPLES_MAX` flushes in microseconds, as a ring.
-#[derive(Default)]
-struct FlushDurations {
-    ring: Vec<u64>,
-    next: usize,
-}
-
-const FLUSH_SAMPLES_MAX: usize = 1024;
-/// Age from which a write of the recycler counts like an unfinished flush. No request waits for such a write, so it
-/// may be slow, but the WAL cannot be emptied while it hangs.
-const BACKGROUND_WRITE_AGE_MAX: Duration = Duration::from_secs(5);
-
-impl Gauges {
-    fn new() -> Self {
-        Self {
-            created_at: clock::now(),
-            sync_seq: AtomicU64::new(0),
-            flush_started_us: AtomicU64::new(0),
-            background_write_started_us: AtomicU64::new(0),
-            free_bytes: AtomicU64::new(u64::MAX),
-            stalls: AtomicU64::new(0),
-            cached_bytes: AtomicU64::new(0),
-            flush_observer: OnceLock::new(),
-            flush_durations: Mutex::default(),
-        }
-    }
-
-    fn elapsed_us(&self) -> u64 {
-        u64::try_from(self.created_at.elapsed().as_micros()).unwrap_or(u64::MAX - 1)
-    }
-
-    /// Starts timing a flush, unless the timer runs already. The time includes creating the next WAL file, since the
-    /// disk may hang there too.
-    pub(super) fn start_flush_timer(&self) {
-        let _ = self.flush_started_us.compare_exchange(0, self.elapsed_us() + 1, Relaxed, Relaxed);
-    }
-
-    pub(super) fn record_flush(&self, sync_seq: u64) {
-        let duration_us = (self.elapsed_us() + 1).saturating_sub(self.flush_started_us.swap(0, Relaxed));
-        self.sync_seq.store(sync_seq, Relaxed);
-        if let Some(observer) = self.flush_observer.get() {
-            observer(Duration::from_micros(duration_us));
-        }
-        let mut durations = self.flush_durations.lock();
-        if durations.ring.len() < FLUSH_SAMPLES_MAX {
-            durations.ring.push(duration_us);
-        } else {
-            let oldest = durations.next;
-            durations.ring[oldest] = duration_us;
-        }
-        durations.next = (durations.next + 1) % FLUSH_SAMPLES_MAX;
-    }
-
-    /// Runs a write of the recycler, which counts for [`Gauges::write_age`] if it hangs.
-    pub(super) async fn time_background_write<T>(&self, write: impl Future<Output = T>) -> T {
-        self.background_write_started_us.store(self.elapsed_us() + 1, Relaxed);
-        let result = write.await;
-        self.background_write_started_us.store(0, Relaxed);
-        result
-    }
-
-    /// Returns how long the oldest unfinished write or sync has been running; zero when there is none.
-    pub(super) fn write_age(&self) -> Duration {
-        let age = |started: &AtomicU64| match started.load(Relaxed) {
-            0 => Duration::ZERO,
-            started_us => Duration::from_micros((self.elapsed_us() + 1).saturating_sub(started_us)),
-        };
-        let background = Some(age(&self.background_write_started_us)).filter(|age| *age >= BACKGROUND_WRITE_AGE_MAX);
-        age(&self.flush_started_us).max(background.unwrap_or_default())
-    }
-
-    fn flush_p99_us(&self) -> u64 {
-        let mut sorted = self.flush_durations.lock().ring.clone();
-        sorted.sort_unstable();
-        sorted.get((sorted.len() * 99) / 100).or(sorted.last()).copied().unwrap_or(0)
-    }
-
-    pub(super) fn stats(&self, files: &LiveWalFiles) -> Stats {
-        let (wal_files, wal_bytes) = files.totals();
-        Stats {
-            wal_files,
-            wal_bytes,
-            sync_seq: self.sync_seq.load(Relaxed),
-            flush_age_ms: u64::try_from(self.write_age().as_millis()).unwrap_or(u64::MAX),
-            flush_p99_us: self.flush_p99_us(),
-            free_bytes: self.free_bytes.load(Relaxed),
-            stalls: self.stalls.load(Relaxed),
-            cached_bytes: usize::try_from(self.cached_bytes.load(Relaxed)).unwrap_or(usize::MAX),
         }
     }
 }

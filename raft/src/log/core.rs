@@ -4,13 +4,16 @@
 //! still needed elsewhere, so that the file can be used again. WAL files are identified by a *sequence* number.
 
 use super::{
-    Done, LogId,
+    Applied, Checkpoint, Done, LogId,
     context::DirectoryContext,
     entry::ReplicaKey,
+    index::SparseIndex,
     io::{closed_error, completion_channel},
     reader::ReaderPool,
     record::Record,
+    segment::SegmentRange,
     state::SharedGroupState,
+    verify::SegmentCheck,
 };
 use crate::GroupId;
 use bytes::Bytes;
@@ -73,10 +76,33 @@ pub(super) enum RecyclerJob {
     ManageSpace,
     /// Frees the unused space of shared files, as the recycler also does after any other job.
     Reclaim,
-    /// Ends a group's open segment at its last applied entry.
-    Roll(Arc<SharedGroupState>),
+    /// Ends a group's open segment at its last applied entry, and then drops the sender.
+    Roll(Arc<SharedGroupState>, oneshot::Sender<()>),
+    /// Moves a group's applied entries to segments, and saves its restart checkpoint.
+    SaveCheckpoint(Arc<SharedGroupState>),
+    /// Replaces the index file of a segment.
+    SaveIndex(Arc<SharedGroupState>, SegmentRange, Arc<SparseIndex>),
+    /// Brings the files beside a segment in line with what its verification has found.
+    SaveCheck(Arc<SharedGroupState>, Box<SegmentCheck>),
+    /// Replaces damaged data of a group.
+    Repair(Arc<SharedGroupState>, Replacement, mpsc::Sender<io::Result<()>>),
+    /// Continues in a new WAL file and retires all others, because one of them is damaged.
+    ReplaceWal,
+    /// Writes the file `directory` again.
+    RestoreIdentity,
     /// Signals when all earlier jobs are done.
     Barrier(oneshot::Sender<()>),
+}
+
+/// Intact data that replaces damaged data.
+pub(super) enum Replacement {
+    /// Ascending entries for the segment that begins at this index.
+    Segment(u64, Vec<Applied>),
+    /// Ascending entries that are not in segments yet.
+    Wal(Vec<Applied>),
+    Base(Checkpoint),
+    /// The restart checkpoint in memory.
+    Restart,
 }
 
 impl DirectoryCore {

@@ -1,7 +1,7 @@
 //! Handle of one data directory, with its WAL thread, recycler, readers and groups.
 
 use super::{
-    CreateError, Group, OpenError, Options, Stats,
+    CreateError, Group, OpenError, Options, Stats, StorageStats,
     core::{DirectoryCore, RecyclerJob, WalOpBody},
     entry::ReplicaKey,
     io::completion_channel,
@@ -179,6 +179,11 @@ impl Directory {
         self.inner.core.context.gauges.stats(&self.inner.core.context.files)
     }
 
+    /// Returns the statistics of the directory's damage, indexes, inodes and background work.
+    pub fn storage_stats(&self) -> StorageStats {
+        self.inner.core.context.storage_stats()
+    }
+
     /// Returns how long the oldest unfinished write or sync has been running; zero when there is none. A write to a
     /// segment counts only once it has taken 5 s. Takes no lock.
     pub fn write_age(&self) -> Duration {
@@ -196,7 +201,7 @@ impl Directory {
     }
 
     /// Lets segments refer to large payloads in WAL files instead of copying them, so that they are written only once.
-    /// The first such reference raises the directory's format version, after which release 0.1.1 cannot open it.
+    /// The first such reference raises the directory's format version, after which release 0.1.2 cannot open it.
     /// Lasts until the directory is closed; has no effect on a file system other than ext4, XFS, tmpfs and overlayfs.
     pub fn allow_shared_files(&self) {
         self.inner.core.context.sharing.is_allowed.store(true, Relaxed);
@@ -217,8 +222,8 @@ impl Directory {
         );
     }
 
-    /// Whether free space is below [`Options::free_bytes_min`]. Reads one atomic, so it is cheap enough for every
-    /// produce request.
+    /// Whether free space is below [`Options::free_bytes_min`], or inodes are about to run out. Takes no lock, so it
+    /// is cheap enough for every produce request.
     pub fn is_low_on_space(&self) -> bool {
         self.inner.core.context.is_low_on_space()
     }

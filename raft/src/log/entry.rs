@@ -10,6 +10,7 @@ use super::frame::crc_matches;
 use super::{Entry, LogId};
 use crate::{GroupId, Payload, ReplicaId};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use std::ops::Range;
 
 /// Size in bytes of an entry's header: the fixed fields before its payload.
 pub(super) const ENTRY_HEADER_LEN: usize = 32;
@@ -51,6 +52,11 @@ impl EntryHeader {
             id: LogId { term: entry.term, index: entry.index },
             payload_crc: payload_crc(&entry.payload),
         }
+    }
+
+    /// Returns the header of an entry of which only the id is known. Its checksum is not that of its empty payload.
+    pub(super) fn damaged(id: LogId) -> Self {
+        Self { len: 0, kind: 0, id, payload_crc: u32::MAX }
     }
 
     pub(super) fn encode(&self, owner: ReplicaKey, out: &mut BytesMut) {
@@ -138,6 +144,17 @@ pub(super) fn encode(owner: ReplicaKey, entries: Vec<Entry>) -> EncodedEntries {
     out
 }
 
+/// Encodes a record that keeps the ids of entries whose payloads are damaged. No payload in it verifies.
+pub(super) fn encode_damaged(owner: ReplicaKey, headers: impl Iterator<Item = EntryHeader>) -> EncodedEntries {
+    let mut buffer = BytesMut::new();
+    let mut entries = Vec::new();
+    for header in headers.map(|header| EntryHeader::damaged(header.id)) {
+        entries.push(EncodedEntry { header, payload: Payload::default(), position: buffer.len() as u64 });
+        header.encode(owner, &mut buffer);
+    }
+    EncodedEntries { len: buffer.len() as u64, parts: vec![buffer.freeze()], entries }
+}
+
 fn should_copy_payload(payload: &Payload) -> bool {
     payload.len() < ZERO_COPY_PART_BYTES_MIN * payload.parts().len().max(1)
 }
@@ -168,4 +185,25 @@ pub(super) fn decode(owner: ReplicaKey, record: &Bytes) -> Option<Vec<(EntryHead
         position = end;
     }
     Some(headers)
+}
+
+/// Finds the valid headers of the entries `indexes` in a damaged record. Returns each with its position, and whether
+/// its payload verifies.
+pub(super) fn salvage(owner: ReplicaKey, record: &[u8], mut indexes: Range<u64>) -> Vec<(EntryHeader, u64, bool)> {
+    let mut found = Vec::new();
+    let mut position = 0;
+    while let Some(bytes) = record.get(position..).filter(|rest| rest.len() >= ENTRY_HEADER_LEN) {
+        let is_wanted = indexes.contains(&(&bytes[16..24]).get_u64_le()) && bytes[28..32] != [0; 4];
+        let Some(header) = is_wanted.then(|| EntryHeader::parse(bytes, owner)).flatten() else {
+            position += 1;
+            continue;
+        };
+        let len = ENTRY_HEADER_LEN + header.len as usize;
+        let payload = bytes.get(ENTRY_HEADER_LEN..len);
+        let is_intact = payload.is_some_and(|payload| crc_matches(crc32c::crc32c(payload), header.payload_crc));
+        found.push((header, position as u64, is_intact));
+        indexes.start = header.id.index + 1;
+        position += len;
+    }
+    found
 }

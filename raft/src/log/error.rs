@@ -64,15 +64,31 @@ pub enum ReadError {
         /// Log start: the first offset that retention has kept.
         start: u64,
     },
-    /// A segment is damaged; its entries are to be fetched from a peer.
+    /// The entries are damaged, and no peer has supplied them.
     #[error("entries {first}..{end} are damaged on this disk")]
     Damaged {
-        /// First index of the segment.
+        /// Index of the first damaged entry.
         first: u64,
-        /// Index after the last entry of the segment (exclusive end).
+        /// Index after the last damaged entry.
         end: u64,
     },
     /// A disk operation failed.
     #[error("failed to read the log: {0}")]
     Io(#[from] io::Error),
+}
+
+impl ReadError {
+    pub(super) fn relocated() -> Self {
+        Self::Io(io::Error::other("read retries exhausted: entries were relocated concurrently"))
+    }
+}
+
+impl From<ReadError> for io::Error {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Io(error) => error,
+            ReadError::Damaged { .. } => Self::new(io::ErrorKind::InvalidData, error.to_string()),
+            ReadError::BelowStart { .. } => Self::other(error),
+        }
+    }
 }

@@ -166,6 +166,13 @@ pub(super) fn has_frame_magic(mut bytes: &[u8]) -> bool {
     bytes.len() >= FRAME_HEADER_LEN && bytes.get_u32_le() == MAGIC
 }
 
+/// Whether `bytes` are long enough for [`parse`] to judge the header and directory at their start.
+pub(super) fn has_whole_header(bytes: &[u8]) -> bool {
+    let Some(mut count) = bytes.get(20..24) else { return false };
+    let directory_len = (count.get_u32_le() as usize).saturating_mul(DESCRIPTOR_LEN);
+    !has_frame_magic(bytes) || bytes.len() >= directory_len.saturating_add(FRAME_HEADER_LEN + 4)
+}
+
 /// Result of looking for a frame at a position of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ParsedHeader {

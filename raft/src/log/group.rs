@@ -6,12 +6,13 @@
 //! the state before its first entry.
 
 use super::{
-    Checkpoint, Checkpointer, Done, Entry, LogId, Stamp,
+    Checkpoint, Checkpointer, Done, Entry, LogId, ReadError, Stamp,
     core::{AppendOp, DirectoryCore, RecyclerJob, WalOpBody},
     entry::{self, ReplicaKey},
     io::closed_error,
     reader::{self, ReadPurpose, WalEntryRef},
     record::Record,
+    segment_reader::Query,
     state::{EntryLocation, GroupState, SharedGroupState},
 };
 use crate::{GroupId, ReplicaId};
@@ -64,7 +65,8 @@ impl Group {
     /// Whether the directory's free space is below half of that minimum.
     pub(crate) fn is_very_low_on_space(&self) -> bool {
         let context = &self.core.context;
-        context.gauges.free_bytes.load(Relaxed) < context.options.free_bytes_min / 2
+        let lacks_inodes = context.gauges.is_low_on_inodes.load(Relaxed) && context.is_short_of_space();
+        context.gauges.free_bytes.load(Relaxed) < context.options.free_bytes_min / 2 || lacks_inodes
     }
 
     /// Returns the Raft vote that was saved last, in the owner's encoding.
@@ -114,6 +116,7 @@ impl Group {
             return done(Err(closed_error()));
         }
         state.push(encoded.entries);
+        state.debug_assert_invariants();
 
         let append = AppendOp {
             shared: self.shared.clone(),
@@ -215,6 +218,7 @@ impl Group {
             return done(Err(closed_error()));
         }
         let record = change(&mut state);
+        state.debug_assert_invariants();
         let queued = self.core.try_submit(WalOpBody::Record(Some(self.id()), record), done);
         drop(state);
         if let Err(rejected) = queued {
@@ -223,8 +227,19 @@ impl Group {
     }
 
     /// Reads entries `from..to`: at least one, then as many as fit into `bytes_max`; fewer (or none) at the end of the
-    /// log.
+    /// log, and fewer before damage. Damaged entries come from a peer if one has applied them.
     pub async fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
+        match self.read_local(from, to, bytes_max).await {
+            Err(ReadError::Damaged { first, end }) => {
+                let copies = self.read_from_peers(first..end, &Query::by_index(from..to, bytes_max)).await?;
+                Ok(copies.into_iter().map(|applied| applied.entry).collect())
+            }
+            other => Ok(other?),
+        }
+    }
+
+    /// Like [`read`](Self::read), but only from this replica.
+    pub async fn read_local(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
         loop {
@@ -233,7 +248,10 @@ impl Group {
                 return Ok(entries);
             }
 
-            let more = self.read_contiguous_entries(next, to, bytes_max - bytes).await?;
+            let more = match self.read_contiguous_entries(next, to, bytes_max - bytes).await {
+                Err(ReadError::Damaged { .. }) if !entries.is_empty() => Vec::new(),
+                other => other?,
+            };
             if more.is_empty() {
                 return Ok(entries);
             }
@@ -250,30 +268,37 @@ impl Group {
 
     /// Reads the entry at `from` and the following ones that are in the same kind of storage (memory, WAL file or
     /// segment).
-    async fn read_contiguous_entries(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
+    async fn read_contiguous_entries(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let planned = plan_read(&self.shared.state(), from, to, bytes_max)?;
             match planned {
                 ReadPlan::Ready(entries) => return Ok(entries),
-                ReadPlan::Wal(wal_entries) => match self.read_wal(ReadPurpose::Replication, wal_entries).await {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    other => return other,
-                },
-                ReadPlan::Segment => return self.read_segment(from, to, bytes_max).await,
+                ReadPlan::Wal(wal_entries) => {
+                    if let Some(entries) = self.read_wal(ReadPurpose::Replication, wal_entries).await? {
+                        return Ok(entries);
+                    }
+                }
+                ReadPlan::Segment(first) => {
+                    let query = Query::by_index(from..to, bytes_max);
+                    let applied = self.read_segment(ReadPurpose::Replication, first, query).await?;
+                    return Ok(applied.into_iter().map(|applied| applied.entry).collect());
+                }
             }
         }
-        Err(io::Error::other(format!(
-            "read retries exhausted: entry {from} of Raft group {} was relocated concurrently",
-            self.id()
-        )))
+        Err(ReadError::relocated())
     }
 
-    pub(super) async fn read_wal(&self, purpose: ReadPurpose, wal_entries: Vec<WalEntryRef>) -> io::Result<Vec<Entry>> {
+    /// Reads entries from WAL files. Returns `None` if the read has to be planned again, because they have moved or
+    /// some have turned out to be damaged.
+    pub(super) async fn read_wal(
+        &self,
+        purpose: ReadPurpose,
+        wal_entries: Vec<WalEntryRef>,
+    ) -> io::Result<Option<Vec<Entry>>> {
         let shared = self.shared.clone();
         let context = self.core.context.clone();
         let work = move || async move { reader::read_wal(&context, &shared, &wal_entries).await };
-        let read = self.core.readers.run(purpose, work).await?;
-        read.inspect_err(|error| self.mark_faulty_if_damaged(error))
+        self.core.readers.run(purpose, work).await?
     }
 
     /// Returns why this replica is faulty, if damage was found since the directory was opened. Peers cannot repair a
@@ -286,12 +311,6 @@ impl Group {
     /// is kept.
     pub fn mark_faulty(&self, reason: impl Into<String>) {
         self.shared.mark_faulty(reason.into());
-    }
-
-    pub(super) fn mark_faulty_if_damaged(&self, error: &io::Error) {
-        if error.kind() == io::ErrorKind::InvalidData {
-            self.mark_faulty(error.to_string());
-        }
     }
 
     /// Entries `from..to`, if all of them are in memory.
@@ -354,13 +373,14 @@ impl Group {
 enum ReadPlan {
     Ready(Vec<Entry>),
     Wal(Vec<WalEntryRef>),
-    Segment,
+    /// In the segment that begins at this index.
+    Segment(u64),
 }
 
-fn plan_read(state: &GroupState, from: u64, to: u64, bytes_max: usize) -> io::Result<ReadPlan> {
+fn plan_read(state: &GroupState, from: u64, to: u64, bytes_max: usize) -> Result<ReadPlan, ReadError> {
     if state.purged.is_some_and(|p| from <= p.index) {
         let reason = format!("entry {from} was purged: the log starts after {:?}", state.purged);
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, reason).into());
     }
 
     let to = to.min(state.next_index());
@@ -376,15 +396,22 @@ fn plan_read(state: &GroupState, from: u64, to: u64, bytes_max: usize) -> io::Re
     };
 
     let slots = (from..to).map_while(|index| state.slot(index));
+    let in_segment = || match state.segment_range_of(from) {
+        Some(range) => Ok(ReadPlan::Segment(range.segment.first)),
+        None => Err(io::Error::new(io::ErrorKind::InvalidInput, format!("entry {from} was trimmed")).into()),
+    };
     match state.slot(from) {
-        None => Ok(ReadPlan::Segment),
+        None => in_segment(),
         Some(slot) if slot.payload.is_some() => Ok(ReadPlan::Ready(
             slots.take_while(|s| s.payload.is_some() && fits(s.header.len)).filter_map(|s| s.cached_entry()).collect(),
         )),
-        Some(slot) if slot.location == EntryLocation::Segment => Ok(ReadPlan::Segment),
+        Some(slot) if slot.location == EntryLocation::Segment => in_segment(),
+        Some(slot) if slot.is_damaged => Err(state.damaged_slots_error(from)),
         Some(_) => {
             let wal_entries = slots.map_while(|slot| match slot.location {
-                EntryLocation::Wal { file, position } if slot.payload.is_none() && fits(slot.header.len) => {
+                EntryLocation::Wal { file, position }
+                    if slot.payload.is_none() && !slot.is_damaged && fits(slot.header.len) =>
+                {
                     Some(WalEntryRef { header: slot.header, file, position })
                 }
                 _ => None,

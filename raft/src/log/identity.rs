@@ -5,7 +5,10 @@
 //!  magic u64 | version u16 | id u64 | crc u32
 //! ```
 
-use super::{OpenError, io::write_atomically};
+use super::{
+    OpenError,
+    io::{read_medium, write_atomically},
+};
 use crate::{DirectoryId, disk::Disk};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::io;
@@ -16,13 +19,15 @@ const MAGIC: u64 = 0x5249_445f_5257_4748;
 pub(super) const FIRST_VERSION: u16 = 1;
 /// Version of a directory whose segments may refer to [shared files](super::sharing).
 pub(super) const VERSION_WITH_SHARED_FILES: u16 = 2;
+/// Version of such a directory in which each segment has a [reference table](super::reference_table).
+pub(super) const VERSION_WITH_REFERENCE_TABLES: u16 = 3;
 
-pub(super) async fn read(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
+/// Reads the id and the version; `None` if there is no such file.
+pub(super) async fn read(disk: &dyn Disk) -> Result<Option<(DirectoryId, u16)>, OpenError> {
     if !disk.list("").await?.iter().any(|name| name == PATH) {
         return Ok(None);
     }
-    let (id, _) = decode(&disk.open(PATH, false).await?.read_at(0, 64).await?)?;
-    Ok(Some(id))
+    decode(&read_medium(&*disk.open(PATH, false).await?, 0, 64).await?.bytes).map(Some)
 }
 
 /// Decodes the id and the version.
@@ -38,8 +43,8 @@ pub(super) fn decode(bytes: &Bytes) -> Result<(DirectoryId, u16), OpenError> {
     if reader.get_u32_le() != crc32c::crc32c(&bytes[..18]) || magic != MAGIC {
         return Err(damaged("checksum mismatch"));
     }
-    if !(FIRST_VERSION..=VERSION_WITH_SHARED_FILES).contains(&version) {
-        return Err(OpenError::Version { file: PATH.into(), found: version, known: VERSION_WITH_SHARED_FILES });
+    if !(FIRST_VERSION..=VERSION_WITH_REFERENCE_TABLES).contains(&version) {
+        return Err(OpenError::Version { file: PATH.into(), found: version, known: VERSION_WITH_REFERENCE_TABLES });
     }
     Ok((DirectoryId(id), version))
 }

@@ -4,153 +4,242 @@
 //! checkpoint (a snapshot).
 
 use super::{
-    LogId, checkpoint,
+    Checkpoint, Damage, LogId, checkpoint,
     context::DirectoryContext,
     entry::ReplicaKey,
-    io::is_out_of_space,
+    io::{TEMPORARY_SUFFIX, is_damage, is_out_of_space},
+    purge,
     record::SegmentProgress,
+    reference_table,
     references::ReferenceList,
-    replay::ReplayedGroup,
-    segment::{self, Segment},
+    replay::{ReplayedEntry, ReplayedGroup},
+    segment::{self, DAMAGED_SUFFIX, Segment, SegmentRange},
     state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
-    wal_files, wal_recycler,
+    wal_files,
 };
 use highwater_util::Bug;
 use std::{collections::BTreeSet, io, sync::Arc};
 
-/// Loads a group whose directory has the files `names`; the inner error says why it is faulty. `files` has the
-/// sequences of all WAL files and shared files.
+/// A group that can be opened.
+pub(super) struct LoadedGroup {
+    pub(super) shared: Arc<SharedGroupState>,
+    /// The segments that have to be verified, because the names of the files suggest damage.
+    pub(super) suspects: Vec<SegmentRange>,
+}
+
+/// The files of one replica while it is loaded.
+struct ReplicaFiles<'a> {
+    context: &'a DirectoryContext,
+    owner: ReplicaKey,
+    names: BTreeSet<String>,
+    /// Indexes of entries whose segment has to be verified.
+    suspects: BTreeSet<u64>,
+}
+
+/// Loads a group; the inner error says why it is faulty. `files` has the sequences of all WAL files and shared files.
 pub(super) async fn load_group(
     context: &DirectoryContext,
     owner: ReplicaKey,
     replayed: ReplayedGroup,
-    names: &[String],
     files: &BTreeSet<u64>,
-) -> io::Result<Result<Arc<SharedGroupState>, String>> {
-    // Files from before an install may still be there.
-    let from = replayed.installed.as_ref().map_or(0, |checkpoint| checkpoint.last.index + 1);
-    let mut segments = match load_segments(context, owner, names, replayed.hard_state.moved.as_ref(), from).await? {
+) -> io::Result<Result<LoadedGroup, String>> {
+    let names = context.disk.list(&segment::replica_dir(owner)).await?.into_iter().collect();
+    let mut stored = ReplicaFiles { context, owner, names, suspects: BTreeSet::new() };
+    stored.finish_interrupted_work(replayed.hard_state.moved.as_ref()).await?;
+    let segments = match stored.find_segments(&replayed).await? {
         Ok(segments) => segments,
         Err(reason) => return Ok(Err(reason)),
     };
 
-    // Deletions of segments below the purge point are not synced, so the files may be there again.
-    let first_retained = segments.iter().rposition(|segment| segment.base <= replayed.hard_state.purged);
-    let Some(first_retained) =
-        first_retained.or_else(|| segments.first().filter(|segment| segment.first <= from).map(|_| 0))
-    else {
-        let expected_index = replayed.hard_state.purged.map_or(0, |purged| purged.index + 1);
-        return Ok(Err(format!("the segment with entry {expected_index} is missing")));
-    };
-    wal_recycler::remove_segments(context, owner, segments.drain(..first_retained)).await?;
-    context.release_references(owner, 0..segments[0].first).await?;
-    // Lists of writes that the WAL has not recorded must not reappear once their entries are written again.
-    let unrecorded = replayed.hard_state.moved.as_ref().map_or(0, |moved| moved.upto.index + 1)..u64::MAX;
-    if context.release_references(owner, unrecorded).await? {
-        context.disk.sync_directory(&segment::replica_dir(owner)).await?;
-    }
-    for name in names.iter().filter(|name| ReferenceList::is_incomplete(name)) {
-        context.disk.remove(&format!("{}/{name}", segment::replica_dir(owner))).await?;
-    }
-    if let Err(reason) = mark_segments_without_payloads(&context.references.lists_of(owner), files, &mut segments) {
-        return Ok(Err(reason));
-    }
-
     for entry in replayed.entries.values().filter(|entry| entry.header.len >= context.large_payload_bytes_min()) {
         context.files.add_large_payload_bytes(entry.file, entry.header.len.into());
     }
-
     let mut state = build_state(replayed, segments);
-    if let Err(reason) = load_restart_checkpoint(context, owner, &mut state).await? {
+    stored.remove_obsolete_files(&state).await?;
+    stored.load_references(&state, files).await?;
+    if let Err(reason) = load_restart_checkpoint(context, owner, &stored.names, &mut state).await? {
         return Ok(Err(reason));
     }
+    state.debug_assert_invariants();
 
+    let mut suspects: Vec<_> = stored.suspects.iter().filter_map(|index| state.segment_range_of(*index)).collect();
+    suspects.dedup_by_key(|range| range.segment.first);
     let pending_install = state.installed.as_ref().map(|checkpoint| checkpoint.last);
+    let damage: Vec<Damage> = state.all_damage();
     let shared = SharedGroupState::new(owner, state);
+    damage.iter().for_each(|damage| context.report_damage(&shared, damage));
     if let Some(last) = pending_install {
-        match wal_recycler::persist_installed_checkpoint(context, &shared, last).await {
+        match purge::persist_installed_checkpoint(context, &shared, last).await {
             Err(error) if is_out_of_space(&error) => {}
             other => other?,
         }
     }
-    Ok(Ok(shared))
+    Ok(Ok(LoadedGroup { shared, suspects }))
 }
 
-/// Lists the segments that the WAL has recorded, the open one last. Deletes segment files that are unrecorded, replaced
-/// or below `from`.
-async fn load_segments(
-    context: &DirectoryContext,
-    owner: ReplicaKey,
-    names: &[String],
-    moved: Option<&SegmentProgress>,
-    from: u64,
-) -> io::Result<Result<Vec<Segment>, String>> {
-    let directory = segment::replica_dir(owner);
-    let no_progress = SegmentProgress::default();
-    let has_moved = moved.is_some();
-    let moved = moved.unwrap_or(&no_progress);
-
-    let mut segments = Vec::new();
-    let mut open = None;
-    for (name, parsed) in names.iter().filter_map(|name| Some((name, Segment::parse(name)?))) {
-        if parsed.damaged && names.iter().any(|n| Some(n.as_str()) == name.strip_suffix(segment::DAMAGED_SUFFIX)) {
-            // The damaged segment has been replaced by entries from a peer.
-            context.disk.remove(&format!("{directory}/{name}")).await?;
-        } else if parsed.first < from {
-            context.disk.remove(&format!("{directory}/{name}")).await?;
-        } else if parsed.first < moved.segment_first {
-            segments.push(parsed);
-        } else if parsed.first == moved.segment_first && moved.segment_len > 0 {
-            open = Some(Segment { len: moved.segment_len, ..parsed });
-        } else {
-            context.disk.remove(&format!("{directory}/{name}")).await?;
-        }
-    }
-
-    let open = match open {
-        // A reader renamed it as a damaged sealed segment, but the process exited before the WAL recorded the seal.
-        Some(open) if open.damaged => {
-            return Ok(Err(format!("open segment starting at entry {} is damaged", open.first)));
-        }
-        Some(open) => {
-            let len = context.disk.open(&open.path(owner), false).await?.len().await?;
-            if len < open.len {
-                return Ok(Err(format!("{} is truncated: {len} bytes, expected {}", open.path(owner), open.len)));
-            }
-            open
-        }
-        None if moved.segment_len > 0 => {
-            return Ok(Err(format!("open segment starting at entry {} is missing", moved.segment_first)));
-        }
-        None => Segment::starting_after(
-            has_moved.then_some(moved.upto).filter(|_| moved.segment_first > 0),
-            moved.segment_offset,
-        ),
-    };
-
-    segments.push(open);
-    Ok(Ok(segments))
-}
-
-/// Marks the sealed segments that refer to a missing file as damaged, so that they are fetched from a peer. They keep
-/// their names, and are intact after a start that finds the file again. Fails if the open segment refers to one.
-fn mark_segments_without_payloads(
-    lists: &[ReferenceList],
-    files: &BTreeSet<u64>,
-    segments: &mut [Segment],
-) -> Result<(), String> {
-    for list in lists.iter().filter(|list| !files.contains(&list.file)) {
-        let path = wal_files::shared_path(list.file);
-        let count = segments.partition_point(|segment| segment.first <= list.first);
-        if count == segments.len() {
-            return Err(format!("{path} is missing, and the open segment refers to it"));
-        }
-        if let Some(segment) = segments[..count].last_mut() {
-            tracing::error!(raft_group = %list.owner.group, path, "shared file is missing; repairing from a peer");
-            segment.damaged = true;
-        }
+/// Adds the references of a faulty replica to the index, as far as they can be read: its payloads stay, like its files.
+pub(super) async fn keep_references(context: &DirectoryContext, owner: ReplicaKey) -> io::Result<()> {
+    for name in context.disk.list(&segment::replica_dir(owner)).await? {
+        let lists = match Segment::parse(&name).filter(|_| context.has_reference_tables()) {
+            Some(segment) => reference_table::read(context, owner, &segment, false).await?.unwrap_or_default(),
+            None => Vec::from_iter(ReferenceList::parse(owner, &name)),
+        };
+        lists.into_iter().for_each(|list| context.references.add(list));
     }
     Ok(())
+}
+
+impl ReplicaFiles<'_> {
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", segment::replica_dir(self.owner))
+    }
+
+    async fn remove(&mut self, name: &str) -> io::Result<()> {
+        self.names.remove(name);
+        self.context.disk.remove(&self.path(name)).await
+    }
+
+    async fn rename(&mut self, from: &str, segment: &Segment) -> io::Result<()> {
+        let path = segment.path(self.owner);
+        self.context.disk.rename(&self.path(from), &path).await?;
+        self.names.remove(from);
+        self.names.extend(path.rsplit('/').next().map(String::from));
+        self.context.disk.sync_directory(&segment::replica_dir(self.owner)).await
+    }
+
+    /// Deletes temporary files, and gives repaired and quarantined segments their own names.
+    async fn finish_interrupted_work(&mut self, moved: Option<&SegmentProgress>) -> io::Result<()> {
+        let is_unusual = |name: &&String| !name.ends_with(".seg") && segment::parse_companion(name).is_none();
+        for name in self.names.iter().filter(is_unusual).cloned().collect::<Vec<_>>() {
+            if let Some(repaired) = Segment::parse_repaired(&name) {
+                match moved.is_some_and(|it| (it.segment_first, it.segment_len) == (repaired.first, repaired.len)) {
+                    true => self.rename(&name, &repaired).await?,
+                    false => self.remove(&name).await?,
+                }
+            } else if let Some(original) = name.strip_suffix(DAMAGED_SUFFIX)
+                && let Some(quarantined) = Segment::parse(original)
+            {
+                self.suspects.insert(quarantined.first);
+                match self.names.contains(original) {
+                    true => self.remove(&name).await?,
+                    false => self.rename(&name, &quarantined).await?,
+                }
+            } else if name.ends_with(TEMPORARY_SUFFIX) {
+                self.remove(&name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the retained segments that the WAL has recorded, the open one last. A first or last one whose file is
+    /// missing is listed too; the entries of any other then count as part of the one before it.
+    async fn find_segments(&mut self, replayed: &ReplayedGroup) -> io::Result<Result<Vec<Segment>, String>> {
+        let purged = replayed.hard_state.purged;
+        // Files from before an install may still be there.
+        let from = replayed.installed.as_ref().map_or(0, |checkpoint| checkpoint.last.index + 1);
+        let open = self.open_segment(replayed).await?;
+        let sealed = self.names.iter().filter_map(|name| Segment::parse(name));
+        let mut segments: Vec<_> = sealed.filter(|it| (from..open.first).contains(&it.first)).chain([open]).collect();
+
+        // Deletions of segments below the purge point are not synced, so the files may be there again.
+        if let Some(first_retained) = segments.iter().rposition(|segment| segment.base <= purged) {
+            segments.drain(..first_retained);
+        } else if segments[0].first > from {
+            let mut first = Segment::starting_after(purged, 0);
+            if purged.is_some() {
+                let Ok(Some(base)) = read_checkpoint(self.context, self.owner, &first.base_path(self.owner)).await?
+                else {
+                    return Ok(Err(format!("the segment with entry {} and its checkpoint are missing", first.first)));
+                };
+                first.offset = base.offset;
+            }
+            self.suspects.insert(first.first);
+            segments.insert(0, first);
+        }
+        Ok(Ok(segments))
+    }
+
+    async fn open_segment(&mut self, replayed: &ReplayedGroup) -> io::Result<Segment> {
+        let Some(moved) = &replayed.hard_state.moved else { return Ok(Segment::starting_after(None, 0)) };
+        let first = moved.segment_first;
+        if moved.segment_len == 0 {
+            return Ok(Segment::starting_after(Some(moved.upto).filter(|_| first > 0), moved.segment_offset));
+        }
+
+        let named = self.names.range(format!("{first:016x}")..).find_map(|name| Segment::parse(name));
+        let open = named.filter(|segment| segment.first == first).unwrap_or_else(|| {
+            let term = moved.terms.iter().rfind(|id| id.index < first).map_or(0, |id| id.term);
+            Segment::starting_after(first.checked_sub(1).map(|index| LogId { term, index }), moved.segment_offset)
+        });
+        let len = async { self.context.disk.open(&open.path(self.owner), false).await?.len().await }.await;
+        if !len.is_ok_and(|len| len >= moved.segment_len) {
+            self.suspects.insert(first);
+        }
+        Ok(Segment { len: moved.segment_len, ..open })
+    }
+
+    /// Deletes the files of segments that are purged, or that the WAL has not recorded. The files that remain of a
+    /// segment in between show that it is missing.
+    async fn remove_obsolete_files(&mut self, state: &GroupState) -> io::Result<()> {
+        let (first, open) = (state.segments[0].first, state.segments[state.segments.len() - 1]);
+        let has_tables = self.context.has_reference_tables();
+        let mut obsolete = Vec::new();
+        let mut has_unrecorded_list = false;
+        for name in &self.names {
+            let Some(index) = segment::parse_first_index(name) else { continue };
+            let is_obsolete = if ReferenceList::parse(self.owner, name).is_some() {
+                has_unrecorded_list |= index >= state.moved_end();
+                has_tables || !(first..state.moved_end()).contains(&index)
+            } else if Segment::parse(name).is_some() || segment::parse_companion(name).is_some() {
+                let is_unwritten = index == open.first && open.len == 0 && !name.ends_with(".base");
+                !(first..=open.first).contains(&index)
+                    || is_unwritten
+                    || (reference_table::is_table_name(name) && !has_tables)
+            } else {
+                continue;
+            };
+            if is_obsolete {
+                obsolete.push(name.clone());
+            } else if segment::parse_companion(name).is_some()
+                && (name.ends_with(DAMAGED_SUFFIX) || state.segment_at(index).is_none())
+            {
+                self.suspects.insert(index);
+            }
+        }
+
+        for name in &obsolete {
+            self.remove(name).await?;
+        }
+        // Lists of writes that the WAL has not recorded must not reappear once their entries are written again.
+        if has_unrecorded_list {
+            self.context.disk.sync_directory(&segment::replica_dir(self.owner)).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the replica's reference lists to the index. A segment that refers to a missing file is a suspect.
+    async fn load_references(&mut self, state: &GroupState, files: &BTreeSet<u64>) -> io::Result<()> {
+        let ReplicaFiles { context, owner, .. } = *self;
+        let ranges = (0..state.segments.len()).map(|position| state.segment_range(position));
+        for range in ranges.filter(|range| context.has_reference_tables() && !range.entries().is_empty()) {
+            reference_table::load(context, owner, &range).await?;
+        }
+        for name in &self.names {
+            let lists = match segment::parse_first_index(name) {
+                // The payloads of a missing segment stay, in case its file is restored.
+                Some(first) if reference_table::is_table_name(name) && state.segment_at(first).is_none() => {
+                    let missing = Segment { first, ..state.segments[0] };
+                    reference_table::read(context, owner, &missing, false).await?.unwrap_or_default()
+                }
+                _ => Vec::from_iter(ReferenceList::parse(owner, name)),
+            };
+            lists.into_iter().for_each(|list| context.references.add(list));
+        }
+
+        let lists = context.references.lists_of(owner, 0..u64::MAX);
+        self.suspects.extend(lists.iter().filter(|list| !files.contains(&list.file)).map(|list| list.first));
+        Ok(())
+    }
 }
 
 fn build_state(replayed: ReplayedGroup, segments: Vec<Segment>) -> GroupState {
@@ -184,7 +273,13 @@ fn build_state(replayed: ReplayedGroup, segments: Vec<Segment>) -> GroupState {
     for replayed in entries.into_values() {
         state.last = Some(replayed.header.id);
         let location = EntryLocation::Wal { file: replayed.file, position: replayed.position };
-        state.slots.push_back(EntrySlot { header: replayed.header, epoch: 0, location, payload: None, stamp: None });
+        let ReplayedEntry { header, file, position, is_damaged } = replayed;
+        state.slots.push_back(EntrySlot { header, epoch: 0, location, payload: None, stamp: None, is_damaged });
+        if is_damaged {
+            state
+                .wal_damage
+                .get_or_insert_with(|| format!("{}: entry at byte {position} is corrupt", wal_files::path(file)));
+        }
     }
     state.last = state.last.max(hard.purged);
     state
@@ -201,15 +296,19 @@ fn push_term_if_new(terms: &mut Vec<LogId>, id: LogId) {
 async fn load_restart_checkpoint(
     context: &DirectoryContext,
     owner: ReplicaKey,
+    names: &BTreeSet<String>,
     state: &mut GroupState,
 ) -> io::Result<Result<(), String>> {
-    let mut stored = match read_checkpoint(context, owner, &checkpoint::restart_checkpoint_path(owner)).await? {
-        Ok(stored) => stored,
-        Err(reason) => return Ok(Err(reason)),
-    };
+    let path = checkpoint::restart_checkpoint_path(owner);
+    let read = if names.is_empty() { Ok(None) } else { read_checkpoint(context, owner, &path).await? };
+    if let Err(reason) = &read {
+        context.report_replaced_file(reason);
+        context.disk.remove(&path).await?;
+    }
+    let mut stored = read.unwrap_or_default();
     // The entries between the recorded segments and a later checkpoint get their stamps only by being applied again.
     // Releases 0.1.0 and 0.1.1 could save such a checkpoint while they shut down.
-    let skips_entries = |stored: &mut super::Checkpoint| {
+    let skips_entries = |stored: &mut Checkpoint| {
         state.moved < Some(stored.last) && Some(stored.last) <= state.last && !Bug::CheckpointAhead.is_injected()
     };
     if let Some(ignored) = stored.take_if(skips_entries) {
@@ -219,15 +318,13 @@ async fn load_restart_checkpoint(
     state.restart_checkpoint =
         stored.into_iter().chain(state.installed.clone()).max_by_key(|checkpoint| checkpoint.last);
 
-    let first_retained = state.segments.iter().find(|segment| segment.base >= state.purged);
-    if state.restart_checkpoint.as_ref().map(|c| c.last) < state.purged
-        && let Some(segment) = first_retained
-    {
-        let base = match read_checkpoint(context, owner, &segment.base_path(owner)).await? {
-            Ok(base) => base,
-            Err(reason) => return Ok(Err(reason)),
-        };
-        state.restart_checkpoint = base.or(state.restart_checkpoint.take());
+    for segment in state.segments.iter().filter(|segment| segment.base >= state.purged) {
+        if state.restart_checkpoint.as_ref().map(|c| c.last) >= state.purged {
+            break;
+        }
+        if let Ok(Some(base)) = read_checkpoint(context, owner, &segment.base_path(owner)).await? {
+            state.restart_checkpoint = Some(base);
+        }
     }
 
     let restart = state.restart_checkpoint.as_ref().map(|c| c.last);
@@ -244,9 +341,9 @@ async fn read_checkpoint(
     context: &DirectoryContext,
     owner: ReplicaKey,
     path: &str,
-) -> io::Result<Result<Option<super::Checkpoint>, String>> {
+) -> io::Result<Result<Option<Checkpoint>, String>> {
     match checkpoint::read(&*context.disk, owner, path).await {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(Err(error.to_string())),
+        Err(error) if is_damage(&error) => Ok(Err(error.to_string())),
         other => other.map(Ok),
     }
 }

@@ -16,6 +16,7 @@
 //! * **Invariant:** no page of a synced frame is written again (frames start on 4 KiB boundaries).
 //! * **Invariant:** an entry is in the WAL or in a synced segment, never in neither; segments hold applied entries
 //!   only.
+//! * **Invariant:** bytes that do not verify are never returned, and never skipped without a [`Damage`].
 //! * **Invariant:** recovery writes to no old file, and what it could not prove flushed is in a new, synced file before
 //!   it becomes visible.
 //!
@@ -29,31 +30,44 @@ mod cache;
 mod checkpoint;
 mod context;
 mod core;
+mod damage;
 mod directory;
+mod drain;
 mod entry;
 mod error;
 mod frame;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+mod gauges;
 mod group;
 mod identity;
 mod index;
+mod index_cache;
 mod io;
 mod load;
 mod open;
+mod purge;
 mod reader;
 mod record;
 mod recovery;
+mod reference_table;
 mod references;
+mod repair;
 mod replay;
 mod retention;
 mod scan;
+mod scrub;
 mod segment;
+mod segment_cursor;
+mod segment_reader;
+mod segment_scan;
 mod segment_writer;
 mod shared_reader;
 mod sharing;
 mod space;
+mod staging;
 mod state;
+mod verify;
 mod wal;
 mod wal_files;
 mod wal_recycler;
@@ -61,10 +75,12 @@ mod wal_recycler;
 #[cfg(test)]
 mod tests;
 
-pub use context::{Options, Stats};
+pub use context::{Options, Stats, StorageStats};
+pub use damage::{Damage, PeerCopies};
 pub use directory::{Directory, Health};
 pub use error::{CreateError, OpenError, ReadError};
 pub use group::Group;
+pub use scrub::{Pacer, ScrubPosition};
 
 use crate::Payload;
 use bytes::Bytes;
@@ -80,6 +96,16 @@ pub struct Entry {
     pub kind: u8,
     /// Content, which the log does not interpret.
     pub payload: Payload,
+}
+
+impl Entry {
+    /// Payload of the placeholder for an entry whose content is lost, and that an operator has given up.
+    pub const LOST_PAYLOAD: &[u8] = b"\xff\xff\xff\xfflost entry";
+
+    /// Whether the entry is such a placeholder. It cannot be applied, but keeps the offsets of the lost records.
+    pub fn is_lost(&self) -> bool {
+        self.payload.len() == Self::LOST_PAYLOAD.len() && self.payload.contiguous() == Self::LOST_PAYLOAD
+    }
 }
 
 /// Id of an entry, ordered by term, then index.

@@ -10,13 +10,15 @@ use super::{
     core::{DirectoryCore, RecyclerJob},
     entry::ReplicaKey,
     frame, identity,
-    io::GROUPS_DIR,
-    load::load_group,
-    reader::ReaderPool,
+    io::{GROUPS_DIR, read_medium},
+    load::{keep_references, load_group},
+    reader::{ReadPurpose, ReaderPool},
     recovery::{RecoveredWal, recover},
-    references::ReferenceList,
+    reference_table,
     replay::ReplayedGroup,
-    segment,
+    segment::{self, SegmentRange},
+    state::SharedGroupState,
+    verify::{self, Cause},
     wal::{WalWriter, create_file},
     wal_files,
     wal_recycler::WalRecycler,
@@ -48,15 +50,18 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
     disk.create_directory(GROUPS_DIR).await?;
     disk.sync_directory("").await?;
 
-    let stored_id = identity::read(&*disk).await?;
+    let stored_id = match identity::read(&*disk).await {
+        Err(OpenError::Damaged { .. }) if wal_files::read_newest_file_marker(&*disk).await?.is_some() => None,
+        other => other?,
+    };
     let existing_id = match stored_id {
-        Some(id) => Some(id),
+        Some(stored) => Some(stored),
         None => recover_identity(&*disk).await?,
     };
-    let id = existing_id.unwrap_or_else(|| DirectoryId(env.random_u64()));
+    let (id, version) = existing_id.unwrap_or_else(|| (DirectoryId(env.random_u64()), identity::FIRST_VERSION));
 
     let recovered = recover(&*disk, id, existing_id.is_none(), &env).await?;
-    let context = Arc::new(DirectoryContext::new(id, disk, options, env));
+    let context = Arc::new(DirectoryContext::new((id, version), disk, options, env));
     let (wal, recovered, jobs_rx) = create_first_wal_file(&context, recovered).await?;
     if existing_id.is_some() {
         remove_orphaned_replicas(&*context.disk, &recovered.replay.groups).await?;
@@ -65,10 +70,9 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
     let jobs = wal.recycler_jobs.clone();
     let live_files = context.files.end_positions().into_iter().map(|(sequence, _)| sequence);
     let files = live_files.chain(recovered.obsolete_files.iter().chain(&recovered.shared_files).copied()).collect();
-    let (wal, faulty) = load_groups(&context, wal, recovered.replay.groups, &files).await?;
+    let _ = context.recycler_jobs.set(jobs.downgrade());
+    let (wal, faulty, suspects) = load_groups(&context, wal, recovered.replay.groups, &files).await?;
     if stored_id.is_none() {
-        let version =
-            if context.references.is_empty() { identity::FIRST_VERSION } else { identity::VERSION_WITH_SHARED_FILES };
         identity::store(&*context.disk, id, version).await?;
     }
 
@@ -86,18 +90,23 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
     let metadata = wal.metadata.clone();
     context.update_free_bytes();
     let core = spawn_threads(&context, wal, jobs, jobs_rx)?;
+    for (shared, range) in suspects {
+        let context = context.clone();
+        let work = move || async move { verify::verify_segment(&context, &shared, range, Cause::Suspicion).await };
+        drop(core.readers.run(ReadPurpose::Scrub, work));
+    }
     Ok(OpenedDirectory { core, faulty, metadata })
 }
 
-/// Finds the id of a directory whose identity file is missing. Returns `None` after an interrupted first start, which
-/// leaves no more than the first frame of a WAL file. A directory with more data was in use and has lost the identity
+/// Finds the id and version of a directory without a valid identity file. Returns `None` after an interrupted first
+/// start, which leaves no more than the first frame of a WAL file. A directory with more data was in use and has lost the identity
 /// file since (an incomplete restore, a careless deletion).
-async fn recover_identity(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
+async fn recover_identity(disk: &dyn Disk) -> Result<Option<(DirectoryId, u16)>, OpenError> {
     let mut used = !disk.list(GROUPS_DIR).await?.is_empty();
     for name in disk.list(wal_files::WAL_DIR).await? {
         if let Some(sequence) = wal_files::parse_sequence(&name).filter(|_| !used) {
             let file = disk.open(&wal_files::path(sequence), false).await?;
-            let bytes = file.read_at(0, usize::try_from(file.len().await?).unwrap_or(usize::MAX)).await?;
+            let bytes = read_medium(&*file, 0, usize::try_from(file.len().await?).unwrap_or(usize::MAX)).await?.bytes;
             let blocks = bytes.chunks(usize::try_from(BLOCK).expect("block size fits in usize")).skip(1);
             used = blocks.into_iter().any(frame::has_frame_magic);
         }
@@ -111,8 +120,20 @@ async fn recover_identity(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenEr
                    away to start empty";
         return Err(OpenError::Damaged { file: identity::PATH.into(), why: reason.into() });
     };
-    tracing::warn!(directory = %id, file = identity::PATH, "identity file is missing, recreating it from the WAL");
-    Ok(Some(id))
+    tracing::warn!(directory = %id, file = identity::PATH, "identity file is missing or corrupt, recreating it from the WAL");
+
+    let mut version = identity::FIRST_VERSION;
+    for replica in disk.list(GROUPS_DIR).await? {
+        for name in disk.list(&format!("{GROUPS_DIR}/{replica}")).await.unwrap_or_default() {
+            if reference_table::is_table_name(&name) {
+                return Ok(Some((id, identity::VERSION_WITH_REFERENCE_TABLES)));
+            }
+            if name.ends_with(".refs") {
+                version = identity::VERSION_WITH_SHARED_FILES;
+            }
+        }
+    }
+    Ok(Some((id, version)))
 }
 
 /// Metadata key that counts the starts of the directory. The count is in each WAL file's first frame, so it is durable
@@ -187,30 +208,33 @@ async fn remove_orphaned_replicas(disk: &dyn Disk, replayed: &BTreeMap<GroupId, 
 }
 
 type FaultyGroups = BTreeMap<GroupId, (ReplicaId, String)>;
+/// Segments that have to be verified.
+type Suspects = Vec<(Arc<SharedGroupState>, SegmentRange)>;
 
-/// Opens the groups. A group with damaged files is marked faulty in its hard state, which is written at the start of
+/// Opens the groups. A group that cannot be opened is marked faulty in its hard state, which is written at the start of
 /// the next WAL file. `files` has the sequences of all WAL files and shared files.
 async fn load_groups(
     context: &DirectoryContext,
     mut wal: WalWriter,
     replayed: BTreeMap<GroupId, ReplayedGroup>,
     files: &BTreeSet<u64>,
-) -> io::Result<(WalWriter, FaultyGroups)> {
+) -> io::Result<(WalWriter, FaultyGroups, Suspects)> {
     let mut faulty = FaultyGroups::new();
+    let mut suspects = Suspects::new();
     for (group, replayed_group) in replayed {
         let owner = ReplicaKey { group, replica: replayed_group.hard_state.replica };
-        let names = context.disk.list(&segment::replica_dir(owner)).await?;
-        // The payloads of a faulty replica stay too, like its other files.
-        names.iter().filter_map(|name| ReferenceList::parse(owner, name)).for_each(|list| context.references.add(list));
-
         let loaded = match replayed_group.hard_state.faulty.clone() {
             Some(reason) => Err(reason),
-            None => load_group(context, owner, replayed_group, &names, files).await?,
+            None => load_group(context, owner, replayed_group, files).await?,
         };
 
         match loaded {
-            Ok(shared) => drop(context.groups().insert(group, shared)),
+            Ok(loaded) => {
+                suspects.extend(loaded.suspects.into_iter().map(|range| (loaded.shared.clone(), range)));
+                context.groups().insert(group, loaded.shared);
+            }
             Err(reason) => {
+                keep_references(context, owner).await?;
                 tracing::error!(raft_group = %group, replica = %owner.replica, reason, "Raft group is faulty");
                 observe::replica_faulty(group, owner.replica, &reason);
                 if let Some(hard_state) = wal.groups.get_mut(&group) {
@@ -220,7 +244,7 @@ async fn load_groups(
             }
         }
     }
-    Ok((wal, faulty))
+    Ok((wal, faulty, suspects))
 }
 
 fn spawn_threads(
@@ -233,7 +257,7 @@ fn spawn_threads(
     let readers = ReaderPool::start(context)?;
     let core = Arc::new(DirectoryCore { context: context.clone(), wal_ops: ops, readers, recycler_jobs: jobs });
     context.env.spawn_thread("log-wal", move || -> LocalFuture { Box::pin(wal.run(ops_rx)) })?;
-    let recycler = WalRecycler::new(context.clone(), Arc::downgrade(&core));
-    context.env.spawn_thread("log-recycler", move || -> LocalFuture { Box::pin(recycler.run(jobs_rx)) })?;
+    let recycler = WalRecycler::new(context.clone(), Arc::downgrade(&core), jobs_rx);
+    context.env.spawn_thread("log-recycler", move || -> LocalFuture { Box::pin(recycler.run()) })?;
     Ok(core)
 }

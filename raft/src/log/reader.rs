@@ -1,11 +1,12 @@
 //! Reader threads for cold reads (entries that are not cached), so that no caller blocks its own thread on a disk.
 
 use super::{
-    Entry, LogId,
+    Damage, Entry,
     context::{DirectoryContext, PanicGuard},
     entry::{ENTRY_HEADER_LEN, EntryHeader, ReplicaKey},
-    io::{closed_error, corruption_error},
-    state::{EntryLocation, SharedGroupState},
+    io::{closed_error, read_medium},
+    state::{EntryLocation, EntrySlot, SharedGroupState},
+    wal_files,
 };
 use crate::env::LocalFuture;
 use bytes::Bytes;
@@ -19,10 +20,13 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Number of reader threads that serve consumers, per data directory. Raft's reads have one more thread of their own.
+/// Number of reader threads that serve consumers, per data directory. Raft's reads and the scrubber have one
+/// more each.
 const CONSUMER_READER_THREADS: usize = 2;
 /// Largest read from a WAL file in bytes, unless a single entry is larger.
 const WAL_READ_BYTES_MAX: u64 = 1 << 20;
+/// Largest distance between two entries that one read from a WAL file fetches together.
+const WAL_READ_GAP_BYTES_MAX: u64 = 8 << 10;
 
 type ReadTask = Box<dyn FnOnce() -> BoxFuture<'static, ()> + Send>;
 
@@ -33,6 +37,8 @@ pub(super) enum ReadPurpose {
     /// records.
     Replication,
     Fetch,
+    /// Reads by the scrubber, which pauses between them.
+    Scrub,
 }
 
 /// Pool of reader threads, which exit when it is dropped.
@@ -44,7 +50,7 @@ pub(super) struct ReaderPool {
 impl ReaderPool {
     pub(super) fn start(context: &Arc<DirectoryContext>) -> io::Result<Self> {
         let mut threads = Vec::new();
-        for i in 0..=CONSUMER_READER_THREADS {
+        for i in 0..CONSUMER_READER_THREADS + 2 {
             let (tx, mut rx) = mpsc::unbounded_channel::<ReadTask>();
             let panic_guard = PanicGuard(context.clone());
             context.env.spawn_thread(&format!("log-reader-{i}"), move || -> LocalFuture {
@@ -60,25 +66,27 @@ impl ReaderPool {
         Ok(Self { threads, next_thread: AtomicUsize::new(0) })
     }
 
-    /// Runs `work` on a reader thread and returns its result. Thread 0 serves Raft; the other threads serve consumers
-    /// in turn.
-    pub(super) async fn run<T, F>(
+    /// Runs `work` on a reader thread and returns its result. Thread 0 serves Raft, the last one the scrubber, and the
+    /// others serve consumers in turn. The work is queued at once, and is done even if the future is dropped.
+    pub(super) fn run<T, F, W>(
         &self,
         purpose: ReadPurpose,
-        work: impl FnOnce() -> F + Send + 'static,
-    ) -> io::Result<T>
+        work: W,
+    ) -> impl Future<Output = io::Result<T>> + use<T, F, W>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
+        W: FnOnce() -> F + Send + 'static,
     {
         let (tx, rx) = oneshot::channel();
         let thread = match purpose {
             ReadPurpose::Replication => 0,
             ReadPurpose::Fetch => 1 + self.next_thread.fetch_add(1, Relaxed) % CONSUMER_READER_THREADS,
+            ReadPurpose::Scrub => CONSUMER_READER_THREADS + 1,
         };
         let work: ReadTask = Box::new(move || Box::pin(async move { drop(tx.send(work().await)) }));
-        self.threads[thread].send(work).map_err(|_| closed_error())?;
-        rx.await.map_err(|_| closed_error())
+        let _ = self.threads[thread].send(work);
+        async { rx.await.map_err(|_| closed_error()) }
     }
 }
 
@@ -99,7 +107,7 @@ fn next_read_span(wal_entries: &[WalEntryRef]) -> (usize, u64) {
     for wal_entry in &wal_entries[1..] {
         let next_end = wal_entry.position + wal_entry.header.size();
         let fits_in_read = wal_entry.file == first.file
-            && wal_entry.position >= end
+            && (end..=end + WAL_READ_GAP_BYTES_MAX).contains(&wal_entry.position)
             && next_end - first.position <= WAL_READ_BYTES_MAX;
         if !fits_in_read {
             break;
@@ -110,36 +118,39 @@ fn next_read_span(wal_entries: &[WalEntryRef]) -> (usize, u64) {
     (count, end - first.position)
 }
 
-/// Reads entries from WAL files. The error `NotFound` says that a file was recycled meanwhile: look up the locations
-/// again.
+/// Reads entries from WAL files. Returns `None` if some do not verify: then they have either moved meanwhile, or their
+/// slots are now marked as damaged. So a caller that plans its read again makes progress.
 pub(super) async fn read_wal(
     context: &DirectoryContext,
     shared: &SharedGroupState,
     wal_entries: &[WalEntryRef],
-) -> io::Result<Vec<Entry>> {
+) -> io::Result<Option<Vec<Entry>>> {
     let mut entries = Vec::with_capacity(wal_entries.len());
+    let mut problem = None;
     let mut rest = wal_entries;
     while let Some(first) = rest.first().copied() {
         let (count, len) = next_read_span(rest);
-        let file = context
-            .files
-            .file(first.file)
-            .ok_or_else(|| relocated_or_corrupt_error(shared, &first, "was not found: the file is gone"))?;
         let len = usize::try_from(len).map_err(io::Error::other)?;
-
-        let mut decoded = decode_entries(&file.read_at(first.position, len).await?, shared.owner, &rest[..count]);
-        if decoded.iter().any(Option::is_none) {
-            // The page cache may hold wrong bytes: read again from the disk itself.
-            file.forget().await?;
-            decoded = decode_entries(&file.read_at(first.position, len).await?, shared.owner, &rest[..count]);
+        let mut decoded = vec![None; count];
+        if let Some(file) = context.files.file(first.file) {
+            let bytes = file.read_at(first.position, len).await.unwrap_or_default();
+            decoded = decode_entries(&bytes, shared.owner, &rest[..count]);
+            if decoded.contains(&None) {
+                // The page cache may hold wrong bytes.
+                let read = read_medium(&*file, first.position, len).await?;
+                decoded = decode_entries(&read.bytes, shared.owner, &rest[..count]);
+                problem = problem.or(read.unreadable.map(|(error, _)| error.to_string()));
+            }
         }
-
-        for (entry, wal_entry) in decoded.into_iter().zip(rest) {
-            entries.push(entry.ok_or_else(|| relocated_or_corrupt_error(shared, wal_entry, "is corrupt"))?);
-        }
+        entries.append(&mut decoded);
         rest = &rest[count..];
     }
-    Ok(entries)
+
+    if entries.contains(&None) {
+        let failed = wal_entries.iter().zip(&entries).filter(|(_, entry)| entry.is_none());
+        mark_damaged(context, shared, failed.map(|(wal_entry, _)| wal_entry), problem);
+    }
+    Ok(entries.into_iter().collect())
 }
 
 /// Decodes `wal_entries` from `bytes`, which begin at the first entry's position; `None` for each entry that does
@@ -155,20 +166,31 @@ fn decode_entries(bytes: &Bytes, owner: ReplicaKey, wal_entries: &[WalEntryRef])
     wal_entries.iter().map(entry).collect()
 }
 
-/// Returns the error for an entry that does not verify or whose file is gone: `NotFound` if the entry has moved
-/// meanwhile, else damage. So a caller retries only with a new location, and never for ever.
-fn relocated_or_corrupt_error(shared: &SharedGroupState, wal_entry: &WalEntryRef, problem: &str) -> io::Error {
-    let LogId { term, index } = wal_entry.header.id;
-    let state = shared.state();
-    let location = EntryLocation::Wal { file: wal_entry.file, position: wal_entry.position };
-    let is_unmoved = state.slot(index).is_some_and(|slot| slot.header == wal_entry.header && slot.location == location);
+/// Marks the slots of entries that do not verify, unless they have moved meanwhile.
+fn mark_damaged<'a>(
+    context: &DirectoryContext,
+    shared: &SharedGroupState,
+    failed: impl Iterator<Item = &'a WalEntryRef>,
+    read_error: Option<String>,
+) {
+    let mut found = Vec::new();
+    let mut state = shared.state();
     // No file is kept for a replica that was removed.
-    if is_unmoved && !state.removed {
-        corruption_error(format!(
-            "entry {term}.{index} of Raft group {} in WAL file {:016x} {problem}",
-            shared.owner.group, wal_entry.file
-        ))
-    } else {
-        io::ErrorKind::NotFound.into()
+    let is_removed = state.removed;
+    for &WalEntryRef { header, file, position } in failed.filter(|_| !is_removed) {
+        let index = header.id.index;
+        let is_unmoved =
+            |slot: &&mut EntrySlot| slot.header == header && slot.location == EntryLocation::Wal { file, position };
+        let Some(slot) = state.slot_mut(index).filter(is_unmoved).filter(|slot| !slot.is_damaged) else { continue };
+        slot.is_damaged = true;
+
+        let offsets = slot.stamp.as_ref().map(|stamp| stamp.offset..stamp.offset_end);
+        let mismatch = || format!("{}: entry at byte {position} has a checksum mismatch", wal_files::path(file));
+        let reason = read_error.clone().unwrap_or_else(mismatch);
+        state.wal_damage.get_or_insert_with(|| reason.clone());
+        Damage::push(&mut found, Damage::new(index..index + 1, offsets, reason));
+        context.replace_damaged_wal_file(file);
     }
+    drop(state);
+    found.iter().for_each(|damage| context.report_damage(shared, damage));
 }

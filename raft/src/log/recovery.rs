@@ -19,6 +19,7 @@
 use super::{
     OpenError,
     frame::{self, CrcSeed},
+    io::read_medium,
     record::{NO_GROUP, Record, StateTable, kind},
     replay::{Replay, ReplayedEntry},
     scan::{FileScan, ScanElement, ScannedFrame, scan_frames},
@@ -82,11 +83,16 @@ async fn scan_file(disk: &dyn Disk, id: DirectoryId, sequence: u64) -> Result<(F
     let file = disk.open(&wal_files::path(sequence), false).await?;
     let seed = CrcSeed::new(id, sequence);
     let len = usize::try_from(file.len().await?).unwrap_or(usize::MAX);
-    let mut scanned = scan_frames(seed, sequence, &file.read_at(0, len).await?);
+    let mut scanned = scan_frames(seed, sequence, &file.read_at(0, len).await.unwrap_or_default());
     if !scanned.is_intact() {
         // Torn or damaged, or only wrong in the page cache: read again from the disk itself.
         file.forget().await?;
-        scanned = scan_frames(seed, sequence, &file.read_at(0, len).await?);
+        let read = read_medium(&*file, 0, len).await?;
+        scanned = scan_frames(seed, sequence, &read.bytes);
+        if let Some((error, blocks)) = read.unreadable {
+            tracing::error!(%error, blocks = blocks.len(), "parts of a WAL file cannot be read");
+            scanned.note_unreadable(&blocks);
+        }
     }
     match scanned.unsupported_version {
         Some(found) => Err(OpenError::Version { file: wal_files::path(sequence), found, known: frame::VERSION }),
@@ -167,7 +173,9 @@ async fn find_newest_file(
                     return Ok(Some((scan, file, table)));
                 }
             }
-            _ if scan.elements.len() > 1 => replay.report_directory_damage(*sequence, 0, "first frame is corrupt"),
+            _ if matches!(scan.elements[..], [ScanElement::Gap { .. }] | [_, _, ..]) => {
+                replay.report_directory_damage(*sequence, 0, "first frame is corrupt");
+            }
             _ => {}
         }
     }

@@ -1,15 +1,10 @@
-//! Reference lists, which say what segments use of [shared files](super::sharing), and their index in memory.
+//! The index in memory of what segments use of [shared files](super::sharing), and of the space that those waste.
 //!
-//! ```text
-//!  <first index>-<WAL file>-<payload bytes>.refs, three times 16 hex digits, in groups/<group>-<replica>/
-//!  magic u32 | version u16 | 0 ×2 | ( position u64 | len u32 )… | crc u32 (seeded by the owner and the name)
-//! ```
-//! One list belongs to one write to a segment. Its name holds all that start-up and retention need; its content is read
-//! only to free parts of a shared file.
+//! A *reference list* stands for the references that one write to a segment has made. The segment has their positions,
+//! and the [reference table](super::reference_table) beside it has the lists.
 
-use super::{entry::ReplicaKey, record::FieldReader, segment};
+use super::{entry::ReplicaKey, segment};
 use crate::clock;
-use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,10 +13,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-const MAGIC: u32 = 0x4652_5748;
-pub(super) const VERSION: u16 = 1;
 /// Exclusive upper bound of the payload bytes of one list. No WAL file reaches it, and sums of it do not overflow.
-const LIST_BYTES_UPPER_BOUND: u64 = 1 << 40;
+pub(super) const LIST_BYTES_UPPER_BOUND: u64 = 1 << 40;
 /// Space that shared files may occupy before holes are punched, in per cent of the payloads that segments refer to. It
 /// leaves room below 130 for the segments and lists themselves.
 const OCCUPIED_PERCENT_MAX: i128 = 125;
@@ -29,7 +22,7 @@ const OCCUPIED_PERCENT_MAX: i128 = 125;
 /// most files are deleted before that.
 pub(super) const PUNCH_DELAY: Duration = Duration::from_secs(300);
 
-/// Name of a reference list.
+/// The references of consecutive entries to one WAL file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReferenceList {
     pub(super) owner: ReplicaKey,
@@ -42,6 +35,7 @@ pub(super) struct ReferenceList {
 }
 
 impl ReferenceList {
+    /// Returns the path of the list's own file, which it has in a data directory of version 2. Only the name is used.
     pub(super) fn path(&self) -> String {
         format!("{}/{:016x}-{:016x}-{:016x}.refs", segment::replica_dir(self.owner), self.first, self.file, self.bytes)
     }
@@ -51,45 +45,6 @@ impl ReferenceList {
         let mut parts = name.strip_suffix(".refs")?.split('-').map(|part| u64::from_str_radix(part, 16).ok());
         let list = Self { owner, first: parts.next()??, file: parts.next()??, bytes: parts.next()?? };
         (parts.next().is_none() && list.bytes < LIST_BYTES_UPPER_BOUND).then_some(list)
-    }
-
-    /// Whether `name` is that of a list whose write was interrupted.
-    pub(super) fn is_incomplete(name: &str) -> bool {
-        name.ends_with(".refs.new")
-    }
-
-    /// Encodes the byte ranges of the payloads in the shared file.
-    pub(super) fn encode(&self, payloads: &[Range<u64>]) -> Bytes {
-        let mut out = BytesMut::with_capacity(12 + 12 * payloads.len());
-        out.put_u32_le(MAGIC);
-        out.put_u32_le(VERSION.into());
-        for payload in payloads {
-            out.put_u64_le(payload.start);
-            out.put_u32_le(u32::try_from(payload.end - payload.start).expect("entry length fits in u32"));
-        }
-        let crc = self.crc(&out);
-        out.put_u32_le(crc);
-        out.freeze()
-    }
-
-    /// Decodes the byte ranges of the payloads; `None` when the list is damaged or belongs to another name.
-    pub(super) fn decode(&self, bytes: &Bytes) -> Option<Vec<Range<u64>>> {
-        let (body, crc) = bytes.split_last_chunk()?;
-        let mut reader = FieldReader(bytes.slice(..body.len()));
-        if u32::from_le_bytes(*crc) != self.crc(body) || reader.u32()? != MAGIC || reader.u32()? != VERSION.into() {
-            return None;
-        }
-
-        let mut payloads = Vec::new();
-        while !reader.0.is_empty() {
-            let start = reader.u64().filter(|start| *start < segment::POSITION_UPPER_BOUND)?;
-            payloads.push(start..start + u64::from(reader.u32()?));
-        }
-        Some(payloads)
-    }
-
-    pub(super) fn crc(&self, bytes: &[u8]) -> u32 {
-        crc32c::crc32c_append(crc32c::crc32c(self.path().as_bytes()), bytes)
     }
 }
 
@@ -198,13 +153,20 @@ impl ReferenceIndex {
         self.0.lock().lists_of(owner, indexes).next().is_some()
     }
 
-    /// Returns the lists of a replica.
-    pub(super) fn lists_of(&self, owner: ReplicaKey) -> Vec<ReferenceList> {
-        self.0.lock().lists_of(owner, 0..u64::MAX).copied().collect()
+    /// Returns the lists of a replica that begin within `indexes`.
+    pub(super) fn lists_of(&self, owner: ReplicaKey, indexes: Range<u64>) -> Vec<ReferenceList> {
+        self.0.lock().lists_of(owner, indexes).copied().collect()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().lists.is_empty()
+    pub(super) fn all_lists(&self) -> Vec<ReferenceList> {
+        self.0.lock().lists.iter().copied().collect()
+    }
+
+    /// Replaces the lists of a replica that begin within `indexes`. Only the recycler calls this, so no payload is
+    /// freed in between.
+    pub(super) fn replace(&self, owner: ReplicaKey, indexes: Range<u64>, lists: &[ReferenceList]) {
+        self.remove(owner, indexes);
+        lists.iter().for_each(|list| self.add(*list));
     }
 
     /// Returns the bytes that shared files occupy, as last measured.

@@ -1,9 +1,11 @@
 //! Replay of WAL records into the state of the groups and of the data directory's metadata (small key-value pairs).
 //!
-//! A *frame* is the data of one flush. A *faulty* group has damaged data and is not opened.
+//! A *frame* is the data of one flush. A *faulty* group has lost data that Raft's safety depends on, and is not opened.
+//! A damaged entry does not make its group faulty as long as its term is known.
 
 use super::{
-    entry::EntryHeader,
+    LogId,
+    entry::{self, ENTRY_HEADER_LEN, EntryHeader, ReplicaKey},
     record::{HardState, Record, StateTable, kind},
     scan::{FileScan, ParsedRecord, ScanElement, ScannedFrame, describe_record, group_of},
 };
@@ -43,7 +45,11 @@ pub(super) struct ReplayedEntry {
     pub(super) header: EntryHeader,
     pub(super) file: u64,
     pub(super) position: u64,
+    pub(super) is_damaged: bool,
 }
+
+/// Term of an entry whose header is damaged, until the end of the replay.
+const UNKNOWN_TERM: u64 = u64::MAX;
 
 impl ReplayedEntry {
     /// Whether `next` directly follows this entry, by index and by position in the same file.
@@ -65,7 +71,7 @@ impl Replay {
             }
             match element {
                 ScanElement::Frame(frame) => {
-                    self.replay_frame(scan.sequence, frame);
+                    self.replay_frame(scan.sequence, frame, limit.is_some());
                     end = frame.end;
                 }
                 ScanElement::Gap { position } => {
@@ -81,7 +87,8 @@ impl Replay {
         }
     }
 
-    fn replay_frame(&mut self, file: u64, frame: &ScannedFrame) {
+    /// `is_superseded` says that a later file restates the hard state.
+    fn replay_frame(&mut self, file: u64, frame: &ScannedFrame, is_superseded: bool) {
         if !frame.is_footer_valid {
             tracing::warn!(
                 file,
@@ -89,8 +96,23 @@ impl Replay {
                 "WAL frame has an invalid footer but valid header and records"
             );
         }
-        for i in 0..frame.descriptors.len() {
-            self.replay_record(file, frame, i);
+        for (i, (item, start)) in frame.descriptors.iter().enumerate() {
+            let is_dispensable = match item.kind {
+                // Without the first, a start only lacks a safeguard.
+                kind::APPLIED => true,
+                kind::VOTE | kind::PURGE | kind::MOVED_TO_SEGMENTS | kind::METADATA | kind::WAL_FILES_RETIRED => {
+                    is_superseded
+                }
+                _ => false,
+            };
+            match is_dispensable && frame.invalid_records.contains(&i) {
+                true => tracing::warn!(
+                    file,
+                    position = frame.position + start,
+                    "skipping a corrupt WAL record that is not needed"
+                ),
+                false => self.replay_record(file, frame, i),
+            }
         }
     }
 
@@ -117,6 +139,7 @@ impl Replay {
             (Some(_), None) if item.kind == kind::CREATE => {
                 self.report_directory_damage(file, position, "corrupt create record: replica id unknown");
             }
+            (Some(group), None) if self.salvage_entries(group, file, frame, i) => {}
             (Some(group), None) => {
                 let reason =
                     format!("corrupt record ({}) in WAL file {file:016x} at {position}", describe_record(item));
@@ -130,13 +153,51 @@ impl Replay {
         }
     }
 
+    /// Replays the damaged record `i` of a frame entry by entry. Returns false if it is not a record of entries.
+    fn salvage_entries(&mut self, group: GroupId, file: u64, frame: &ScannedFrame, i: usize) -> bool {
+        let (item, start) = &frame.descriptors[i];
+        let holds_entries = matches!(item.kind, kind::APPEND | kind::CARRIED_FORWARD_ENTRIES);
+        let (Some(replayed), Some(bytes)) =
+            (self.groups.get_mut(&group), frame.damaged_records.get(&i).or(frame.entry_records.get(&i)))
+        else {
+            return false;
+        };
+        let count_max = (bytes.len() / ENTRY_HEADER_LEN) as u64;
+        if !holds_entries
+            || item.first >= item.end
+            || item.end - item.first > count_max
+            || item.end >= entry::INDEX_UPPER_BOUND
+        {
+            return false;
+        }
+
+        let base = frame.position + start;
+        let unknown = |index| {
+            let header = EntryHeader::damaged(LogId { term: UNKNOWN_TERM, index });
+            ReplayedEntry { header, file, position: base, is_damaged: true }
+        };
+        let mut entries: BTreeMap<_, _> = (item.first..item.end).map(|index| (index, unknown(index))).collect();
+        let owner = ReplicaKey { group, replica: replayed.hard_state.replica };
+        for (header, position, is_intact) in entry::salvage(owner, bytes, item.first..item.end) {
+            entries.insert(
+                header.id.index,
+                ReplayedEntry { header, file, position: base + position, is_damaged: !is_intact },
+            );
+        }
+        replayed.add_entries(item.kind == kind::CARRIED_FORWARD_ENTRIES, entries.into_values());
+        true
+    }
+
     fn apply_to_group(&mut self, group: GroupId, parsed: ParsedRecord, file: u64) {
         if let ParsedRecord::Record(Record::Create(_)) = &parsed {
             self.groups.insert(group, ReplayedGroup::default());
         }
         let Some(replayed) = self.groups.get_mut(&group) else { return };
         match parsed {
-            ParsedRecord::Entries { is_carried: carry, entries } => replayed.add_entries(carry, entries, file),
+            ParsedRecord::Entries { is_carried, entries } => {
+                let entry = |(header, position)| ReplayedEntry { header, file, position, is_damaged: false };
+                replayed.add_entries(is_carried, entries.into_iter().map(entry));
+            }
             ParsedRecord::Record(Record::Remove) => drop(self.groups.remove(&group)),
             ParsedRecord::Record(record) => replayed.apply_record(record),
         }
@@ -204,6 +265,9 @@ impl Replay {
                     .hard_state
                     .faulty
                     .get_or_insert_with(|| format!("entry {index} is missing from the write-ahead log"));
+            } else if let Some(index) = replayed.infer_terms() {
+                let reason = || format!("entry {index} is corrupt in the write-ahead log, and its term is unknown");
+                replayed.hard_state.faulty.get_or_insert_with(reason);
             }
         }
     }
@@ -227,14 +291,42 @@ impl Replay {
 }
 
 impl ReplayedGroup {
-    fn add_entries(&mut self, is_carried: bool, entries: Vec<(EntryHeader, u64)>, file: u64) {
-        if !is_carried && let Some((header, _)) = entries.first() {
-            self.entries.split_off(&header.id.index);
+    fn add_entries(&mut self, is_carried: bool, entries: impl Iterator<Item = ReplayedEntry>) {
+        let mut entries = entries.peekable();
+        if !is_carried && let Some(first) = entries.peek() {
+            self.entries.split_off(&first.header.id.index);
         }
-        for (header, position) in entries {
-            self.entries.insert(header.id.index, ReplayedEntry { header, file, position });
+        for entry in entries {
+            // The original of a carried entry is the better copy, for as long as its file is live.
+            if !entry.is_damaged || self.entries.get(&entry.header.id.index).is_none_or(|original| original.is_damaged)
+            {
+                self.entries.insert(entry.header.id.index, entry);
+            }
         }
         self.drop_entries_moved_to_segments();
+    }
+
+    /// Gives each entry whose header is damaged the term of the entries around it. Returns the index of the first for
+    /// which those have different terms.
+    fn infer_terms(&mut self) -> Option<u64> {
+        let mut previous = self.hard_state.moved.as_ref().map_or(0, |moved| moved.upto.term);
+        let applied = self.hard_state.applied;
+        let mut unknown: Vec<&mut LogId> = Vec::new();
+        for id in self.entries.values_mut().map(|entry| &mut entry.header.id) {
+            if let Some(applied) = applied.filter(|applied| applied.index == id.index && id.term == UNKNOWN_TERM) {
+                id.term = applied.term;
+            }
+            if id.term == UNKNOWN_TERM {
+                unknown.push(id);
+                continue;
+            }
+            if let Some(first) = unknown.first().filter(|_| id.term != previous) {
+                return Some(first.index);
+            }
+            previous = id.term;
+            unknown.drain(..).for_each(|id| id.term = previous);
+        }
+        unknown.first().map(|first| first.index)
     }
 
     fn apply_record(&mut self, record: Record) {

@@ -3,13 +3,17 @@
 
 use super::{
     Applied, Entry, Group, ReadError,
+    context::DirectoryContext,
     core::RecyclerJob,
-    io::corruption_error,
     reader::ReadPurpose,
-    segment::Segment,
-    state::{EntryLocation, GroupState},
+    segment::SegmentRange,
+    segment_cursor::{PAYLOAD_PREFIX_LEN, ReadMode, SegmentCursor},
+    segment_reader::{self, Query},
+    shared_reader,
+    state::{GroupState, SharedGroupState},
 };
-use std::io;
+use bytes::Bytes;
+use std::{io, sync::Arc};
 use tokio::sync::oneshot;
 
 impl Group {
@@ -19,17 +23,18 @@ impl Group {
     }
 
     fn open_segment_bytes_in(&self, state: &GroupState) -> u64 {
-        let end = state.moved.map_or(0, |moved| moved.index + 1);
-        let references = &self.core.context.references;
-        state.segments.last().map_or(0, |open| open.len + references.bytes(self.shared.owner, open.first..end))
+        self.bytes_of(&state.segment_range(state.segments.len() - 1))
     }
 
-    /// Returns the segments, and the size in bytes of all entries that are not in a sealed one.
-    fn segments_and_unsealed_bytes(&self) -> (Vec<Segment>, u64) {
+    fn bytes_of(&self, range: &SegmentRange) -> u64 {
+        range.segment.len + self.core.context.references.bytes(self.shared.owner, range.entries())
+    }
+
+    /// Returns the open segment, and the size in bytes of all entries that are not in a sealed one.
+    fn unsealed(&self) -> (SegmentRange, u64) {
         let state = self.shared.state();
-        let unmoved = state.slots.iter().filter(|slot| slot.location != EntryLocation::Segment);
-        let unmoved_bytes: u64 = unmoved.map(|slot| u64::from(slot.header.len)).sum();
-        (state.segments.clone(), unmoved_bytes + self.open_segment_bytes_in(&state))
+        let unmoved_bytes: u64 = state.unmoved_slots().map(|slot| u64::from(slot.header.len)).sum();
+        (state.segment_range(state.segments.len() - 1), unmoved_bytes + self.open_segment_bytes_in(&state))
     }
 
     /// Whether the open segment's file holds records below the log start.
@@ -42,54 +47,97 @@ impl Group {
     /// that entry. The segment stays open if the owner supplies no checkpoint or the disk has no space.
     pub async fn roll(&self) {
         let (done, rolled) = oneshot::channel();
-        for job in [RecyclerJob::Roll(self.shared.clone()), RecyclerJob::Barrier(done)] {
-            let _ = self.core.recycler_jobs.send(job);
-        }
+        self.core.context.submit_job(RecyclerJob::Roll(self.shared.clone(), done));
         let _ = rolled.await;
+    }
+
+    /// Has the applied entries moved to segments and a restart checkpoint saved, in the background. A start then needs
+    /// none of those entries.
+    pub fn request_checkpoint(&self) {
+        let state = self.shared.state();
+        if state.restart_checkpoint.as_ref().map(|checkpoint| checkpoint.last) < state.applied {
+            self.core.context.submit_job(RecyclerJob::SaveCheckpoint(self.shared.clone()));
+        }
     }
 
     /// Returns the offset of the first entry at or above the log start that `keeps` accepts; entries without records
     /// are skipped. `keeps` must accept all entries after an accepted one, because the search reads only a few entries:
-    /// in steps that double, then by bisection.
+    /// in steps that double, then by bisection. It may get only the first 64 bytes of a payload.
+    ///
+    /// Damaged and lost entries are kept unless a later entry is rejected. While the first entry is kept, repeated
+    /// calls read nothing.
     pub async fn first_kept(&self, keeps: impl Fn(&Entry) -> bool) -> io::Result<Option<u64>> {
-        let first = self.read_applied(self.start_offset(), 1).await.map_err(into_io_error)?.into_iter().next();
-        let Some(first) = first else { return Ok(None) };
-        if keeps(&first.entry) {
-            return Ok(Some(first.stamp.offset));
+        let start = self.start_offset();
+        if let Some(oldest) = self.peek_records(start).await.filter(|it| !it.entry.is_lost() && keeps(&it.entry)) {
+            return Ok(Some(oldest.stamp.offset));
         }
 
-        let end = self.applied().map_or(0, |applied| applied.index + 1);
-        // `keeps` rejects entries up to `low`. Entries from `high` on are accepted or have no records.
-        let mut low = first.entry.index;
+        let (end, end_offset) = {
+            let state = self.shared.state();
+            (state.applied.map_or(0, |applied| applied.index + 1), state.next_offset)
+        };
+        // Entries below `low` are rejected, and end at `low_offset`. Entries from `high` on are not.
+        let (mut low, mut low_offset) = match self.read_applied(start, 1).await {
+            Ok(entries) if entries.is_empty() => return Ok(None),
+            Ok(entries) => (entries[0].entry.index, entries[0].stamp.offset),
+            Err(ReadError::Damaged { first, .. }) => (first, start),
+            Err(error) => return Err(error.into()),
+        };
         let mut high = end;
-        let mut first_kept_offset = None;
-        let mut step = 1;
-        while low + 1 < high {
-            let probe = if first_kept_offset.is_none() && high == end { low + step } else { low + (high - low) / 2 };
-            let probe = probe.min(high - 1);
+        let mut step = 0;
+        while low < high {
+            let probe = if high == end { low + step } else { low + (high - low) / 2 }.min(high - 1);
             match self.first_entry_with_records(probe, high).await? {
                 Some(applied) if !keeps(&applied.entry) => {
-                    low = applied.entry.index;
-                    step *= 2;
+                    (low, low_offset) = (applied.entry.index + 1, applied.stamp.offset_end);
+                    step = 2 * step + 1;
                 }
-                applied => {
-                    first_kept_offset = applied.map(|applied| applied.stamp.offset).or(first_kept_offset);
-                    high = probe;
-                }
+                _ => high = probe,
             }
         }
-        Ok(first_kept_offset)
+        Ok((low_offset < end_offset).then_some(low_offset))
     }
 
-    /// Finds the first entry of `from..to` that has records.
+    /// Returns the first entry with records from `offset` on, with the unverified start of its payload.
+    async fn peek_records(&self, offset: u64) -> Option<Applied> {
+        let range = {
+            let state = self.shared.state();
+            if let Some((_, oldest)) = state.oldest_records.as_ref().filter(|(from, _)| *from == offset) {
+                return Some(oldest.clone());
+            }
+            let position = state.segments.partition_point(|segment| segment.offset <= offset).checked_sub(1)?;
+            Some(state.segment_range(position)).filter(|range| offset < range.end_offset)
+        };
+
+        let mut oldest = match range {
+            Some(range) => {
+                let (context, shared) = (self.core.context.clone(), self.shared.clone());
+                let work = move || async move { peek_segment(&context, &shared, &range, offset).await };
+                self.core.readers.run(ReadPurpose::Fetch, work).await.ok()?.ok()??
+            }
+            None => self.read_applied(offset, 1).await.ok()?.into_iter().next()?,
+        };
+        let payload = &oldest.entry.payload;
+        oldest.entry.payload = Bytes::copy_from_slice(&payload.slice(0..payload.len().min(PAYLOAD_PREFIX_LEN))?).into();
+        oldest.stamp.note = Bytes::new();
+        self.shared.state().oldest_records = Some((offset, oldest.clone()));
+        Some(oldest)
+    }
+
+    /// Finds the first entry of `from..to` that has records and can be read.
     async fn first_entry_with_records(&self, mut from: u64, to: u64) -> io::Result<Option<Applied>> {
+        let has_records = |it: &Applied| it.stamp.offset < it.stamp.offset_end && !it.entry.is_lost();
         while from < to {
-            let applied = self.read_range(from, to, 1).await.map_err(into_io_error)?;
+            let applied = match self.read_range(from, to, 1).await {
+                Err(ReadError::Damaged { end, .. }) => {
+                    from = end;
+                    continue;
+                }
+                other => other?,
+            };
             let Some(last) = applied.last() else { return Ok(None) };
             from = last.entry.index + 1;
-            if let Some(with_records) =
-                applied.into_iter().find(|applied| applied.stamp.offset < applied.stamp.offset_end)
-            {
+            if let Some(with_records) = applied.into_iter().find(has_records) {
                 return Ok(Some(with_records));
             }
         }
@@ -99,57 +147,65 @@ impl Group {
     /// Returns the log start offset that keeps at least the newest `bytes` bytes. It is always the start of a segment,
     /// so that trimming to it frees whole files.
     pub async fn offset_within(&self, bytes: u64) -> io::Result<u64> {
-        let (segments, mut retained_bytes) = self.segments_and_unsealed_bytes();
-        let mut start = segments.last().map_or(0, |open| open.offset);
-        for pair in segments.windows(2).rev() {
-            if retained_bytes >= bytes {
-                break;
-            }
-            retained_bytes += self.sealed_segment_bytes(&pair[0], &pair[1]).await?;
-            start = pair[0].offset;
-        }
-        Ok(start)
+        Ok(self.newest_segments(bytes).await?.0)
     }
 
     /// Size of all retained entries in bytes.
     pub async fn bytes(&self) -> io::Result<u64> {
-        let (segments, mut bytes) = self.segments_and_unsealed_bytes();
-        for pair in segments.windows(2) {
-            bytes += self.sealed_segment_bytes(&pair[0], &pair[1]).await?;
-        }
-        Ok(bytes)
+        Ok(self.newest_segments(u64::MAX).await?.1)
     }
 
-    /// Returns the size in bytes of the segment before `next`, with the payloads that it refers to.
-    async fn sealed_segment_bytes(&self, segment: &Segment, next: &Segment) -> io::Result<u64> {
-        let referenced = self.core.context.references.bytes(self.shared.owner, segment.first..next.first);
-        Ok(self.sealed_segment_len(segment).await? + referenced)
+    /// Returns the first offset and the size of the fewest newest segments that hold `bytes` bytes, or else of all.
+    async fn newest_segments(&self, bytes: u64) -> io::Result<(u64, u64)> {
+        let (mut oldest, mut total) = self.unsealed();
+        while total < bytes {
+            let last = oldest.segment.first.checked_sub(1);
+            let Some(older) = last.and_then(|last| self.shared.state().segment_range_of(last)) else { break };
+            oldest = older;
+            if oldest.segment.len == 0 {
+                oldest.segment.len = self.measure_sealed_segment(oldest).await?;
+            }
+            total += self.bytes_of(&oldest);
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok((oldest.segment.offset, total))
     }
 
-    /// Returns the length of a sealed segment's file. It is read from the disk once after a start.
-    async fn sealed_segment_len(&self, segment: &Segment) -> io::Result<u64> {
-        if segment.len > 0 || segment.damaged {
-            return Ok(segment.len);
-        }
+    /// Returns the length of a sealed segment's file, which is read from the disk once after a start.
+    async fn measure_sealed_segment(&self, range: SegmentRange) -> io::Result<u64> {
         let context = self.core.context.clone();
-        let path = segment.path(self.shared.owner);
+        let path = range.segment.path(self.shared.owner);
         let read = move || async move { context.disk.open(&path, false).await?.len().await };
-        let len = match self.core.readers.run(ReadPurpose::Fetch, read).await? {
-            // The file was deleted, or renamed as damaged, meanwhile.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-            other => other?,
-        };
-        if let Some(cached) = self.shared.state().segments.iter_mut().find(|cached| cached.first == segment.first) {
-            cached.len = len;
+        // The file was deleted meanwhile, or is damaged.
+        let Ok(len) = self.core.readers.run(ReadPurpose::Fetch, read).await? else { return Ok(0) };
+        if let Some(segment) = self.shared.state().unchanged_segment(&range) {
+            segment.len = len;
         }
         Ok(len)
     }
 }
 
-fn into_io_error(error: ReadError) -> io::Error {
-    match error {
-        ReadError::Io(error) => error,
-        ReadError::Damaged { .. } => corruption_error(error.to_string()),
-        ReadError::BelowStart { .. } => io::Error::other(error),
+async fn peek_segment(
+    context: &DirectoryContext,
+    shared: &Arc<SharedGroupState>,
+    range: &SegmentRange,
+    offset: u64,
+) -> io::Result<Option<Applied>> {
+    let query = Query::by_offset(offset, 0);
+    let Some((_, position)) = segment_reader::find_start(context, shared, range, &query, false).await? else {
+        return Ok(None);
+    };
+    let segment = (&range.segment, range.is_open);
+    let mut cursor = SegmentCursor::open(&*context.disk, shared.owner, segment, position, ReadMode::Prefixes).await?;
+    while let Some(mut stored) = cursor.next().await? {
+        if !query.matches(&stored.applied.stamp) {
+            continue;
+        }
+        if let Some(reference) = stored.reference {
+            let file = shared_reader::open(context, reference.file).await?;
+            stored.applied.entry.payload = file.read_at(reference.position, PAYLOAD_PREFIX_LEN).await?.into();
+        }
+        return Ok(Some(stored.applied).filter(|applied| applied.stamp.offset <= offset));
     }
+    Ok(None)
 }

@@ -45,6 +45,8 @@ pub(super) struct ScannedFrame {
     pub(super) control_records: BTreeMap<usize, Bytes>,
     /// Bytes of the records that hold entries, by their index in `descriptors`.
     pub(super) entry_records: BTreeMap<usize, Bytes>,
+    /// Bytes of the records that do not verify, by their index in `descriptors`.
+    pub(super) damaged_records: BTreeMap<usize, Bytes>,
 }
 
 impl FileScan {
@@ -52,6 +54,19 @@ impl FileScan {
     pub(super) fn is_intact(&self) -> bool {
         let is_intact = |element: &ScanElement| matches!(element, ScanElement::Frame(frame) if frame.is_intact());
         !self.elements.is_empty() && self.elements.iter().all(is_intact)
+    }
+
+    /// Adds a gap if one of the `unreadable` blocks is where the file seems to end, or to be torn. Synced frames may
+    /// have been there.
+    pub(super) fn note_unreadable(&mut self, unreadable: &[u64]) {
+        let end = match self.elements.last() {
+            Some(ScanElement::Frame(frame)) if frame.is_intact() => frame.end..=frame.end,
+            Some(ScanElement::Frame(frame)) => frame.position..=frame.end,
+            _ => 0..=0,
+        };
+        if unreadable.iter().any(|block| end.contains(block)) {
+            self.elements.push(ScanElement::Gap { position: *end.end() });
+        }
     }
 }
 
@@ -123,6 +138,7 @@ fn read_frame(seed: CrcSeed, position: u64, header: &FrameHeader, frame_bytes: &
         is_footer_valid: header.is_footer_valid(seed, frame_bytes),
         control_records: BTreeMap::new(),
         entry_records: BTreeMap::new(),
+        damaged_records: BTreeMap::new(),
     };
 
     for (i, (item, start)) in frame.descriptors.iter().enumerate() {
@@ -138,7 +154,10 @@ fn read_frame(seed: CrcSeed, position: u64, header: &FrameHeader, frame_bytes: &
                     frame.control_records.insert(i, Bytes::copy_from_slice(&record));
                 }
             }
-            _ => frame.invalid_records.push(i),
+            record => {
+                frame.invalid_records.push(i);
+                frame.damaged_records.insert(i, record.unwrap_or_default());
+            }
         }
     }
     frame

@@ -1,4 +1,5 @@
-//! Moves applied entries from the write-ahead log (WAL) into segments, and records that in the WAL.
+//! Moves applied entries from the write-ahead log (WAL) into segments, and records that in the WAL. Many groups are
+//! moved together, and share their syncs.
 //!
 //! ```text
 //!  applied, not moved ─▶ bytes (memory, else WAL) ─▶ segment file, synced ─▶ slots: Segment ─▶ WAL record, synced
@@ -14,53 +15,75 @@
 //! one begins.
 
 use super::{
-    Applied, Checkpoint, LogId, Stamp, checkpoint,
+    Applied, Checkpoint, Damage, Entry, LogId, Stamp, checkpoint,
     context::DirectoryContext,
-    core::{DirectoryCore, WalOpBody},
-    entry::ENTRY_HEADER_LEN,
-    index::{SEGMENT_HEADER_LEN, SparseIndex},
-    io::{GROUPS_DIR, completion_channel, is_out_of_space, write_atomically},
+    core::DirectoryCore,
+    entry::{ENTRY_HEADER_LEN, ReplicaKey},
+    index::SparseIndex,
+    io::{GROUPS_DIR, is_out_of_space},
     reader::{self, WalEntryRef},
     record::{Record, SegmentProgress},
+    reference_table,
     references::ReferenceList,
-    segment::{self, PayloadRef, Segment},
+    segment::{self, PayloadRef, SEGMENT_HEADER_LEN, Segment, SegmentRange},
+    staging::StagedWrites,
     state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
 };
-use crate::clock;
-use crate::disk::BLOCK;
+use crate::{clock, disk::BLOCK};
 use bytes::Bytes;
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io,
+    sync::Arc,
+};
 
-/// Payload bytes that are written to a segment and synced at once: few enough not to delay the WAL's own syncs. With 64
+/// Payload bytes that are written to segments and synced at once: few enough not to delay the WAL's own syncs. With 64
 /// records in flight the p99 latency is 5 ms at this size with a pause after each write, and 15 ms at 4 MiB without the
 /// pause.
 const WRITE_BATCH_BYTES_MAX: usize = 512 << 10;
+/// The same for the writes of several groups while WAL files are about to run out.
+const URGENT_WRITE_BYTES_MAX: usize = 4 << 20;
 /// Bytes that an entry with a reference counts towards `WRITE_BATCH_BYTES_MAX`.
 const REFERENCE_BYTES: usize = 128;
+/// Size from which a write bypasses the page cache. Smaller ones are left to the sync, which issues many at a time.
+const DIRECT_WRITE_BYTES_MIN: u64 = 64 << 10;
+
+/// A group, and the index below which its applied entries are to be moved.
+pub(super) type Move = (Arc<SharedGroupState>, u64);
 
 /// Applied entries for one write to a segment.
 struct WriteBatch {
-    segment_resets: u32,
-    segment: Segment,
+    range: SegmentRange,
     items: Vec<BatchEntry>,
     /// Base checkpoint of the next segment, when the batch ends at a segment boundary.
     next_base: Option<Checkpoint>,
 }
 
 impl WriteBatch {
-    fn references(&self) -> impl Iterator<Item = PayloadRef> {
-        self.items.iter().filter(|item| item.is_reference).map(BatchEntry::reference)
+    /// Returns the list of the batch's references, which are all to one file.
+    fn references(&self, owner: ReplicaKey) -> Option<ReferenceList> {
+        let references = || self.items.iter().filter(|item| item.form == Form::Reference).map(BatchEntry::reference);
+        let bytes = references().map(|reference| u64::from(reference.len)).sum();
+        Some(ReferenceList { owner, first: self.range.end, file: references().next()?.file, bytes })
     }
 
-    fn referenced_bytes(&self) -> u64 {
-        self.references().map(|reference| u64::from(reference.len)).sum()
+    fn copied_bytes(&self) -> usize {
+        self.items.iter().filter(|item| item.form == Form::Copy).map(|item| item.location.header.len as usize).sum()
     }
+}
+
+/// What the segment gets of an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Copy,
+    Reference,
+    /// Nothing, because the entry is damaged.
+    Omitted,
 }
 
 struct BatchEntry {
     location: WalEntryRef,
-    /// Whether the segment gets a reference instead of the payload. All references of a batch are to one file.
-    is_reference: bool,
+    form: Form,
     /// Whether `applied` has its payload.
     is_cached: bool,
     applied: Applied,
@@ -73,79 +96,90 @@ impl BatchEntry {
     }
 
     fn needs_payload(&self) -> bool {
-        !self.is_reference && !self.is_cached
+        self.form == Form::Copy && !self.is_cached
     }
 }
 
-/// Moves the entries that are applied by now into segments. Durable on return, unless a checkpoint was installed or the
-/// group removed meanwhile.
-pub(super) async fn move_applied_to_segments(
+/// Moves applied entries into segments. Durable on return, unless a checkpoint was installed or the group removed
+/// meanwhile. If space runs out, the entries that were moved until then are durable, and the call can be repeated.
+pub(super) async fn move_to_segments(
     context: &DirectoryContext,
     core: &DirectoryCore,
-    shared: &SharedGroupState,
+    moves: &[Move],
 ) -> io::Result<()> {
-    // Later entries may be in a newer WAL file, which this move does not know to be shareable, and would copy.
-    let end = shared.state().applied.map_or(0, |applied| applied.index + 1);
-    move_applied_below(context, core, shared, end).await
-}
-
-/// Moves the applied entries below the index `end` into segments. If space runs out, the entries that were moved until
-/// then are durable, and the call can be repeated.
-pub(super) async fn move_applied_below(
-    context: &DirectoryContext,
-    core: &DirectoryCore,
-    shared: &SharedGroupState,
-    end: u64,
-) -> io::Result<()> {
-    let written = write_applied_below(context, shared, end).await;
-    let needs_record = match &written {
-        Ok(wrote_any) => *wrote_any,
-        // Moved entries no longer keep their WAL file from being recycled, so the next start must find them.
-        Err(error) => {
-            let state = shared.state();
-            is_out_of_space(error) && state.moved > state.recorded
-        }
-    };
-    if needs_record {
-        record_progress(core, shared).await?;
+    let written = write_to_segments(context, moves).await;
+    // Moved entries no longer keep their WAL file from being recycled, so the next start must find them.
+    if written.as_ref().err().is_none_or(is_out_of_space) {
+        record_progress(core, moves.iter().map(|(shared, _)| &**shared)).await?;
     }
-    written.map(drop)
+    written
 }
 
-/// Writes the applied entries below the index `end` to segments, without recording that in the WAL. Returns whether
-/// there were any.
-pub(super) async fn write_applied_below(
-    context: &DirectoryContext,
-    shared: &SharedGroupState,
-    end: u64,
-) -> io::Result<bool> {
-    let mut wrote_any = false;
+/// Writes applied entries to segments, without recording that in the WAL.
+pub(super) async fn write_to_segments(context: &DirectoryContext, moves: &[Move]) -> io::Result<()> {
     let shareable_files = context.shareable_files().await?;
-    loop {
-        let batch = next_batch(context, &shared.state(), end, &shareable_files);
-        let Some(mut batch) = batch else { break };
-        match load_payloads(context, shared, &mut batch).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            other => other?,
-        }
-        if !batch.items.is_empty() {
-            let copied = batch.items.iter().filter(|item| !item.is_reference);
-            context.check_room_for_segment(copied.map(|item| u64::from(item.location.header.len)).sum())?;
+    let mut remaining: VecDeque<&Move> = moves.iter().collect();
+    while !remaining.is_empty() {
+        let is_urgent = context.files.totals().0 >= context.options.wal_files_max;
+        let bytes_max = if is_urgent { URGENT_WRITE_BYTES_MAX } else { WRITE_BATCH_BYTES_MAX };
+        let started = clock::now();
+
+        // Each group has at most one write that is not durable.
+        let mut staged = StagedWrites::default();
+        let mut writes = Vec::new();
+        let mut bytes = 0;
+        let mut result = Ok(());
+        while bytes < bytes_max
+            && result.is_ok()
+            && let Some(next @ (shared, end)) = remaining.pop_front()
+        {
+            let Some(batch) = load_batch(context, shared, *end, &shareable_files).await? else { continue };
+            bytes += batch.copied_bytes();
+            let write = context.gauges.time_background_write(write_batch(context, shared.owner, &batch)).await;
+            result = write.map(|(write, len)| {
+                staged.append(write);
+                writes.push((next, batch, len));
+            });
         }
 
-        let started = clock::now();
-        context.gauges.time_background_write(write_batch(context, shared, batch)).await?;
-        // Leaves the disk to the WAL for as long as the write took, unless WAL files are about to run out.
-        if context.files.totals().0 < context.options.wal_files_max {
+        staged.commit(context).await?;
+        let has_written = !writes.is_empty();
+        for (written, batch, len) in writes {
+            publish_write(context, &written.0, batch, len);
+            remaining.push_back(written);
+        }
+        result?;
+        // Leaves the disk to the WAL for as long as the writes took, unless WAL files are about to run out.
+        if has_written && !is_urgent {
             tokio::time::sleep(started.elapsed()).await;
         }
-        wrote_any = true;
     }
-    Ok(wrote_any)
+    Ok(())
+}
+
+/// Returns a group's next batch, with the payloads that are to be copied.
+async fn load_batch(
+    context: &DirectoryContext,
+    shared: &SharedGroupState,
+    end: u64,
+    shareable_files: &BTreeMap<u64, u64>,
+) -> io::Result<Option<WriteBatch>> {
+    loop {
+        let batch = next_batch(context, shared.owner, &shared.state(), end, shareable_files);
+        let Some(mut batch) = batch else { return Ok(None) };
+        let uncached: Vec<_> =
+            batch.items.iter().filter(|item| item.needs_payload()).map(|item| item.location).collect();
+        let Some(read) = reader::read_wal(context, shared, &uncached).await? else { continue };
+        for (item, entry) in batch.items.iter_mut().filter(|item| item.needs_payload()).zip(read) {
+            item.applied.entry = entry;
+        }
+        return Ok(Some(batch));
+    }
 }
 
 fn next_batch(
     context: &DirectoryContext,
+    owner: ReplicaKey,
     state: &GroupState,
     end: u64,
     shareable_files: &BTreeMap<u64, u64>,
@@ -154,235 +188,199 @@ fn next_batch(
         return None;
     }
 
-    let from = state.moved.map_or(0, |m| m.index + 1);
-    let applied = state.applied.map_or(0, |a| a.index + 1).min(end);
+    let range = state.segment_range(state.segments.len() - 1);
     let boundary = state.pending_boundaries.front();
-    let end = boundary.map_or(applied, |b| applied.min(b.last.index + 1));
+    let end = boundary.map_or(end, |base| end.min(base.last.index + 1));
 
     let mut items = Vec::new();
     let mut bytes = 0;
     let mut referenced_file = None;
-    let slots = (from..end).map_while(|index| state.slot(index));
-    for slot in slots {
+    for slot in state.unmoved_slots().take_while(|slot| slot.header.id.index < end) {
         let (Some(stamp), EntryLocation::Wal { file, position }) = (slot.stamp.clone(), slot.location) else { break };
-        let is_reference = slot.header.len >= context.large_payload_bytes_min() && shareable_files.contains_key(&file);
-        bytes += if is_reference { REFERENCE_BYTES } else { slot.header.len as usize };
+        let is_large = slot.header.len >= context.large_payload_bytes_min();
+        let (form, len) = match () {
+            () if slot.is_damaged => (Form::Omitted, 0),
+            () if is_large && shareable_files.contains_key(&file) => (Form::Reference, REFERENCE_BYTES),
+            () => (Form::Copy, slot.header.len as usize),
+        };
+        bytes += len;
         if (bytes > WRITE_BATCH_BYTES_MAX && !items.is_empty())
-            || (is_reference && *referenced_file.get_or_insert(file) != file)
+            || (form == Form::Reference && *referenced_file.get_or_insert(file) != file)
         {
             break;
         }
-        items.push(batch_entry(slot, stamp, WalEntryRef { header: slot.header, file, position }, is_reference));
+        items.push(batch_entry(slot, stamp, WalEntryRef { header: slot.header, file, position }, form));
     }
 
-    let upto = from + items.len() as u64;
-    let next_base = boundary.filter(|b| b.last.index + 1 == upto).cloned();
-    let segment = state.segments.last().cloned()?;
-    let mut batch = WriteBatch { segment_resets: state.segment_resets, segment, items, next_base };
-    if referenced_file.is_some_and(|file| batch.referenced_bytes() < shareable_files[&file]) {
-        batch.items.iter_mut().for_each(|item| item.is_reference = false);
+    let next_base = boundary.filter(|base| base.last.index + 1 == range.end + items.len() as u64).cloned();
+    let mut batch = WriteBatch { range, items, next_base };
+    if batch.references(owner).is_some_and(|list| list.bytes < shareable_files[&list.file]) {
+        batch.items.iter_mut().filter(|item| item.form == Form::Reference).for_each(|item| item.form = Form::Copy);
     }
     (!batch.items.is_empty() || batch.next_base.is_some()).then_some(batch)
 }
 
-fn batch_entry(slot: &EntrySlot, stamp: Stamp, location: WalEntryRef, is_reference: bool) -> BatchEntry {
+fn batch_entry(slot: &EntrySlot, stamp: Stamp, location: WalEntryRef, form: Form) -> BatchEntry {
     let LogId { term, index } = slot.header.id;
     let payload = slot.payload.clone().unwrap_or_default();
-    let applied = Applied { entry: super::Entry { index, term, kind: slot.header.kind, payload }, stamp };
-    BatchEntry { location, is_reference, is_cached: slot.payload.is_some(), applied }
+    let applied = Applied { entry: Entry { index, term, kind: slot.header.kind, payload }, stamp };
+    BatchEntry { location, form, is_cached: slot.payload.is_some(), applied }
 }
 
-/// Reads the payloads that are to be copied and not in memory from WAL files.
-async fn load_payloads(
+/// Encodes a batch for the position `start`. Returns its parts, the position after them, and its index points up to the
+/// first omitted entry.
+fn encode_batch(owner: ReplicaKey, batch: &WriteBatch, start: u64) -> (Vec<Bytes>, u64, SparseIndex) {
+    let mut parts = Vec::new();
+    let mut position = start;
+    if start == 0 {
+        parts.push(segment::encode_header(owner, &batch.range.segment));
+        position = SEGMENT_HEADER_LEN;
+    }
+    let mut index = SparseIndex::starting_at(batch.range.end);
+    for item in batch.items.iter().filter(|item| item.form != Form::Omitted) {
+        let (payload, is_reference) = (item.reference(), item.form == Form::Reference);
+        if index.end == item.applied.entry.index {
+            index.add(&item.applied.stamp, position, is_reference);
+        }
+        position += match is_reference {
+            true => segment::encode_reference(owner, &item.applied, payload, &mut parts),
+            false => segment::encode_entry_with_crc(owner, &item.applied, payload.crc, &mut parts),
+        };
+    }
+    (parts, position, index)
+}
+
+/// Writes a batch to its segment, and the files beside it. Returns what remains to be synced, and the segment's length.
+async fn write_batch(
     context: &DirectoryContext,
-    shared: &SharedGroupState,
-    batch: &mut WriteBatch,
-) -> io::Result<()> {
-    let wal_entries: Vec<WalEntryRef> =
-        batch.items.iter().filter(|item| item.needs_payload()).map(|item| item.location).collect();
-    let mut read = reader::read_wal(context, shared, &wal_entries).await?.into_iter();
-    for item in batch.items.iter_mut().filter(|item| item.needs_payload()) {
-        item.applied.entry = read.next().expect("one entry is read per WAL location");
+    owner: ReplicaKey,
+    batch: &WriteBatch,
+) -> io::Result<(StagedWrites, u64)> {
+    if !batch.items.is_empty() {
+        context.check_room_for_segment(batch.copied_bytes() as u64)?;
     }
-    Ok(())
-}
-
-/// Writes a batch to its segment, syncs it, and updates the group's state so that readers find it there.
-async fn write_batch(context: &DirectoryContext, shared: &SharedGroupState, batch: WriteBatch) -> io::Result<()> {
-    let payloads: Vec<_> = batch.references().map(|reference| reference.range()).collect();
-    let list = batch.references().next().map(|PayloadRef { file, .. }| {
-        let first = batch.items[0].applied.entry.index;
-        ReferenceList { owner: shared.owner, first, file, bytes: batch.referenced_bytes() }
-    });
-    if list.is_some() {
-        context.upgrade_format().await?;
-    }
-
-    let WriteBatch { segment_resets, segment, items, next_base } = batch;
-    let path = segment.path(shared.owner);
-    let is_new = segment.len == 0;
-    if is_new {
-        let directory = segment::replica_dir(shared.owner);
-        context.disk.create_directory(&directory).await?;
-        context.disk.sync_directory(GROUPS_DIR).await?;
-    }
-    let file = context.disk.open(&path, true).await?;
+    let segment = &batch.range.segment;
+    let directory = segment::replica_dir(owner);
+    let mut staged = StagedWrites::default();
+    let file = match context.disk.open(&segment.path(owner), false).await {
+        Ok(file) if segment.len > 0 => file,
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        // The segment is new, or its file was lost. Readers report the entries that it then lacks.
+        _ => {
+            context.disk.create_directory(&directory).await?;
+            staged.add_directory(GROUPS_DIR);
+            staged.add_directory(&directory);
+            context.disk.open(&segment.path(owner), true).await?
+        }
+    };
 
     // Synced blocks are never written again: a write that fails half-way would damage the entries in them.
     let start = segment.len.next_multiple_of(BLOCK);
-    let mut parts = Vec::new();
-    let mut position = start;
-    if is_new {
-        parts.push(segment::encode_header(shared.owner, &segment));
-        position = SEGMENT_HEADER_LEN;
-    }
-    let mut added = Vec::with_capacity(items.len());
-    for item in &items {
-        let payload = item.reference();
-        added.push((item.applied.stamp.clone(), position, item.is_reference.then_some(payload)));
-        position += match item.is_reference {
-            true => segment::encode_reference(shared.owner, &item.applied, payload, &mut parts),
-            false => segment::encode_entry_with_crc(shared.owner, &item.applied, payload.crc, &mut parts),
-        };
-    }
-
-    let len = if parts.is_empty() { segment.len } else { position };
+    let (mut parts, end, index) = encode_batch(owner, batch, start);
+    let len = if parts.is_empty() { segment.len } else { end };
     if !parts.is_empty() {
-        // Written with direct I/O: entries that are read soon are in the log's own cache.
-        parts.push(padding(position));
-        file.write_blocks(start, &parts).await?;
+        parts.push(segment::padding(end));
+        // Entries that are read soon are in the log's own cache.
+        match end - start >= DIRECT_WRITE_BYTES_MIN {
+            true => file.write_blocks(start, &parts).await?,
+            false => file.write_at(start, &parts).await?,
+        }
     }
-
     // An earlier process may have written further without recording it. A sealed segment ends with its file, so
     // whole surplus blocks are truncated.
-    let needs_truncation = next_base.is_some() && file.len().await? > len.next_multiple_of(BLOCK);
+    let needs_truncation = batch.next_base.is_some() && file.len().await? > len.next_multiple_of(BLOCK);
     if needs_truncation {
         file.set_len(len.next_multiple_of(BLOCK)).await?;
     }
     if needs_truncation || !parts.is_empty() {
-        file.sync().await?;
+        staged.add_file(file);
     }
 
-    if is_new {
-        context.disk.sync_directory(&segment::replica_dir(shared.owner)).await?;
+    if !index.points.is_empty() {
+        context.append_to_index(owner, segment, &index).await?;
     }
-    if let Some(list) = list {
-        context.add_references(list, &payloads).await?;
+    let list = batch.references(owner);
+    if list.is_some() || (start == 0 && context.has_reference_tables()) {
+        reference_table::stage(context, owner, &batch.range, list, &mut staged).await?;
     }
-
-    publish_write(shared, segment_resets, len, &added);
-    match next_base {
-        Some(base) => seal_open_segment(context, shared, segment_resets, base, file.len().await?).await,
-        None => Ok(()),
+    if batch.items.iter().any(|item| item.form == Form::Omitted) {
+        context.disk.open(&segment.damage_marker_path(owner), true).await?;
+        staged.add_directory(&directory);
     }
+    if let Some(base) = &batch.next_base {
+        let path = Segment::starting_after(Some(base.last), base.offset).base_path(owner);
+        staged.replace(context, path, checkpoint::encode(owner, base)).await?;
+    }
+    Ok((staged, len))
 }
 
-/// Returns the zeros that pad a write from `position` to the end of its disk block.
-fn padding(position: u64) -> Bytes {
-    let len = position.next_multiple_of(BLOCK) - position;
-    vec![0; usize::try_from(len).expect("padding is shorter than a block")].into()
-}
-
-fn publish_write(shared: &SharedGroupState, segment_resets: u32, len: u64, added: &[(Stamp, u64, Option<PayloadRef>)]) {
-    let mut state = shared.state();
-    if state.segment_resets != segment_resets {
-        return;
-    }
-    let open = state.segments.last_mut().expect("a log always has an open segment");
+/// Updates the group's state after a write is durable, so that readers find its entries in the segment.
+fn publish_write(context: &DirectoryContext, shared: &SharedGroupState, batch: WriteBatch, len: u64) {
+    batch.references(shared.owner).into_iter().for_each(|list| context.references.add(list));
+    let mut guard = shared.state();
+    let state = &mut *guard;
+    let Some(open) = state.unchanged_segment(&batch.range) else { return };
     open.len = len;
-    if let Some(index) = &mut open.index {
-        let index: &mut SparseIndex = Arc::make_mut(index);
-        added.iter().for_each(|(stamp, position, reference)| index.add(stamp, *position, reference.is_some()));
-    }
 
-    for (stamp, ..) in added {
-        if let Some(slot) = state.slot_mut(stamp.index) {
-            slot.location = EntryLocation::Segment;
-            let id = slot.header.id;
-            state.moved = Some(id);
-            state.moved_offset = stamp.offset_end;
+    let earlier = state.damage.partition_point(|damage| damage.entries.start < batch.range.segment.first);
+    let mut damage = state.damage.split_off(earlier);
+    for BatchEntry { form, applied: Applied { stamp, .. }, .. } in &batch.items {
+        let slot = state.slot_mut(stamp.index).expect("applied entries stay in the log until they are moved");
+        (slot.location, slot.is_damaged) = (EntryLocation::Segment, false);
+        (state.moved, state.moved_offset) = (Some(slot.header.id), stamp.offset_end);
+        if *form == Form::Omitted {
+            let reason = state.wal_damage.clone().unwrap_or_default();
+            let omitted = Damage::new(stamp.index..stamp.index + 1, Some(stamp.offset..stamp.offset_end), reason);
+            Damage::push(&mut damage, omitted);
         }
     }
+    state.damage.append(&mut damage);
     state.drop_entries_moved_to_segments();
-}
 
-/// Seals the open segment, whose file has `bytes` bytes: writes the next segment's base checkpoint, then the sealed
-/// segment's index.
-async fn seal_open_segment(
-    context: &DirectoryContext,
-    shared: &SharedGroupState,
-    segment_resets: u32,
-    base: Checkpoint,
-    bytes: u64,
-) -> io::Result<()> {
-    let next = Segment::starting_after(Some(base.last), base.offset);
-    checkpoint::write(&*context.disk, shared.owner, &next.base_path(shared.owner), &base).await?;
-
-    let sealed = {
-        let state = shared.state();
-        if state.segment_resets != segment_resets {
-            return Ok(());
-        }
-        state.segments.last().cloned().expect("a log always has an open segment")
-    };
-
-    let directory = segment::replica_dir(shared.owner);
-    let path = sealed.index_path(shared.owner);
-    match &sealed.index {
-        // Derived data: after a crash the file may be missing, but never incomplete.
-        Some(index) => write_atomically(&*context.disk, &directory, &path, index.encode(sealed.first, bytes)).await?,
-        // An index file from an earlier process has wrong positions, since they depend on how entries were batched.
-        None => {
-            context.disk.remove(&path).await?;
-            context.disk.sync_directory(&directory).await?;
-        }
-    }
-
-    let mut state = shared.state();
-    if state.segment_resets == segment_resets {
+    if let Some(base) = batch.next_base {
+        let next = Segment::starting_after(Some(base.last), base.offset);
         state.pending_boundaries.pop_front();
-        if let Some(sealed) = state.segments.last_mut() {
-            sealed.index = None;
-        }
         // The WAL still names the sealed segment as the open one, so it must not be purged before the next record.
         if state.recorded >= next.base {
-            state.recorded = sealed.base;
+            state.recorded = batch.range.segment.base;
         }
         state.segments.push(next);
     }
-    Ok(())
+    state.debug_assert_invariants();
 }
 
-/// Records in the WAL up to which entry the group's log is in segments, and waits until that record is durable.
-async fn record_progress(core: &DirectoryCore, shared: &SharedGroupState) -> io::Result<()> {
-    let (done, wait) = completion_channel();
-    let recorded;
-    let queued = {
-        let state = shared.state();
-        let (Some(upto), false) = (state.moved, state.removed) else { return Ok(()) };
-        recorded = upto;
-        let open = state.segments.last().expect("a log always has an open segment");
-        let moved = SegmentProgress {
-            upto,
-            offset: state.moved_offset,
-            segment_first: open.first,
-            segment_len: open.len,
-            segment_offset: open.offset,
-            terms: state.term_starts_up_to(upto.index),
-        };
-        core.try_submit(WalOpBody::Record(Some(shared.owner.group), Record::MovedToSegments(moved)), done)
-    };
+/// Returns the WAL record that says which entries are in segments, given the length of the open one.
+pub(super) fn progress_record(state: &GroupState, segment_len: u64) -> Option<Record> {
+    let upto = state.moved.filter(|_| !state.removed)?;
+    let open = state.segments.last().expect("a log always has an open segment");
+    Some(Record::MovedToSegments(SegmentProgress {
+        upto,
+        offset: state.moved_offset,
+        segment_first: open.first,
+        segment_len,
+        segment_offset: open.offset,
+        terms: state.term_starts_up_to(upto.index),
+    }))
+}
 
-    match queued {
-        Ok(()) => {
-            wait.await.unwrap_or_else(|_| Err(super::io::closed_error()))?;
-            let mut state = shared.state();
-            state.recorded = state.recorded.max(Some(recorded));
-            Ok(())
-        }
-        Err(rejected) => {
-            rejected.fail();
-            Err(super::io::closed_error())
+/// Records in the WAL up to which entry each group's log is in segments, and waits until those records are durable.
+pub(super) async fn record_progress(
+    core: &DirectoryCore,
+    groups: impl Iterator<Item = &SharedGroupState>,
+) -> io::Result<()> {
+    let mut records = Vec::new();
+    for shared in groups {
+        let state = shared.state();
+        let len = state.segments.last().map_or(0, |open| open.len);
+        if let Some(record) = progress_record(&state, len).filter(|_| state.moved > state.recorded) {
+            // Queued under the lock, so that it cannot follow the record of an install.
+            records.push((shared, state.moved, core.write_record(Some(shared.owner.group), record)));
         }
     }
+    for (shared, moved, durable) in records {
+        durable.await?;
+        let mut state = shared.state();
+        state.recorded = state.recorded.max(moved);
+    }
+    Ok(())
 }

@@ -4,8 +4,9 @@ use super::{
     Applied,
     context::DirectoryContext,
     frame::crc_matches,
-    io::corruption_error,
-    segment::{PayloadRef, SegmentCursor, StoredEntry},
+    io::{corruption_error, into_damage, open_stored},
+    segment::{PayloadRef, StoredEntry},
+    segment_cursor::SegmentCursor,
     wal_files,
 };
 use crate::disk::{BLOCK, File};
@@ -57,16 +58,13 @@ pub(super) async fn load_payloads(
     Ok(stored.into_iter().map(load).collect())
 }
 
-async fn open(context: &DirectoryContext, sequence: u64) -> io::Result<Arc<dyn File>> {
+/// Opens the shared file, or the WAL file, with this sequence.
+pub(super) async fn open(context: &DirectoryContext, sequence: u64) -> io::Result<Arc<dyn File>> {
     // A file is renamed before it leaves the live files.
     if let Some(file) = context.files.file(sequence) {
         return Ok(file);
     }
-    let path = wal_files::shared_path(sequence);
-    context.disk.open(&path, false).await.map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => corruption_error(format!("{path} is missing")),
-        _ => error,
-    })
+    open_stored(&*context.disk, &wal_files::shared_path(sequence)).await
 }
 
 /// Returns the references that follow `current` in the segment, for prefetching. Returns none if `current`
@@ -106,13 +104,13 @@ fn span_len(span: &[PayloadRef]) -> u64 {
 async fn read_span(file: &dyn File, span: &[PayloadRef]) -> io::Result<Vec<Bytes>> {
     let PayloadRef { file: sequence, position, .. } = span[0];
     let len = usize::try_from(span_len(span)).map_err(io::Error::other)?;
-    if let Some(payloads) = verified_payloads(&file.read_at(position, len).await?, span) {
+    if let Some(payloads) = verified_payloads(&file.read_at(position, len).await.unwrap_or_default(), span) {
         return Ok(payloads);
     }
 
     // The page cache may hold wrong bytes: read again from the disk itself.
-    file.forget().await?;
-    verified_payloads(&file.read_at(position, len).await?, span).ok_or_else(|| {
+    file.forget().await.map_err(into_damage)?;
+    verified_payloads(&file.read_at(position, len).await.map_err(into_damage)?, span).ok_or_else(|| {
         let path = wal_files::shared_path(sequence);
         corruption_error(format!("{path}: a payload in the {len} bytes from byte {position} has a checksum mismatch"))
     })

@@ -2,11 +2,11 @@
 //! instead of holding a copy.
 //!
 //! ```text
-//!  write    references in a segment, synced ─▶ reference list, synced ─▶ `MovedToSegments` record
+//!  write    references in a segment, and its reference table, synced ─▶ `MovedToSegments` record
 //!  retire   `Retired` record ─▶ wal/<sequence>.wal is renamed to wal/<sequence>.shared if a list names it
 //!  free     purge, install or removal, durable ─▶ lists deleted ─▶ file deleted, or holes punched between the payloads
 //! ```
-//! * **Invariant:** every reference that the WAL has recorded is in a durable [list](super::references).
+//! * **Invariant:** every reference that the WAL has recorded is in a [list](super::references) of a durable table.
 //! * **Invariant:** a list is dropped only when no later start reads its references, so neither its deletion nor the
 //!   freeing of its payloads needs a sync.
 //! * **Invariant:** holes are punched only into retired files, which recovery does not read.
@@ -14,10 +14,10 @@
 use super::{
     context::DirectoryContext,
     entry::ReplicaKey,
-    identity,
-    io::{corruption_error, is_out_of_space, write_atomically},
+    io::{corruption_error, is_out_of_space, read_medium, write_atomically},
     references::{ReclaimStep, ReferenceList},
-    segment,
+    segment_cursor::{ReadMode, SegmentCursor},
+    segment_reader::{self, Query},
     wal_files::{self, LiveWalFile},
 };
 use crate::{
@@ -34,7 +34,7 @@ const LARGE_PAYLOAD_BYTES_MIN: u32 = 15 << 10;
 /// padding, so the thresholds are lowered until both sharing and copying take place.
 const SIMULATED_FILE_BYTES_MAX: u64 = 64 << 10;
 const SIMULATED_LARGE_PAYLOAD_BYTES_MIN: u32 = 128;
-/// Payload bytes that always justify a reference list. With less, copying costs no more than the list's two syncs.
+/// Payload bytes that always justify a reference list. With less, copying costs no more than the table's two syncs.
 const LIST_BYTES_MIN: u64 = 1 << 20;
 /// Large payload bytes per flush from which a file is shared on a file system with a journal. A shared file is not
 /// reused, so each flush into its successor also commits the journal, which writes about 20 KiB and takes longer than a
@@ -46,7 +46,7 @@ const CHECKS_PER_JOB: usize = 256;
 const PROBE_PATH: &str = "wal/probe";
 
 impl DirectoryContext {
-    fn has_simulated_sizes(&self) -> bool {
+    pub(super) fn has_simulated_sizes(&self) -> bool {
         self.options.wal_file_bytes <= SIMULATED_FILE_BYTES_MAX
     }
 
@@ -89,16 +89,17 @@ impl DirectoryContext {
     /// is short, those are only the files that cannot be recycled anyway.
     pub(super) async fn shareable_files(&self) -> io::Result<BTreeMap<u64, u64>> {
         let mut shareable = BTreeMap::new();
-        for (sequence, file) in self.files.all() {
-            if self.references.is_referenced(sequence)
+        for (sequence, file) in self.files.all().into_iter().filter(|(_, file)| !file.is_damaged) {
+            if (self.references.is_referenced(sequence) && self.has_reference_tables())
                 || (self.is_worth_sharing(sequence, &file) && !self.is_short_of_space())
             {
                 shareable.insert(sequence, self.list_bytes_min(&file));
             }
         }
-        if !shareable.is_empty() && !self.supports_holes().await? {
-            shareable.clear();
+        if shareable.is_empty() || !self.supports_holes().await? {
+            return Ok(BTreeMap::new());
         }
+        self.upgrade_format().await?;
         Ok(shareable)
     }
 
@@ -121,27 +122,11 @@ impl DirectoryContext {
         Ok(!self.sharing.is_unsupported.load(Relaxed))
     }
 
-    /// Makes releases that cannot read references reject the directory. Must precede the first reference.
-    pub(super) async fn upgrade_format(&self) -> io::Result<()> {
-        if !self.sharing.is_format_upgraded.load(Relaxed) {
-            identity::store(&*self.disk, self.id, identity::VERSION_WITH_SHARED_FILES).await?;
-            self.sharing.is_format_upgraded.store(true, Relaxed);
-        }
-        Ok(())
-    }
-
-    /// Stores a reference list durably.
-    pub(super) async fn add_references(&self, list: ReferenceList, payloads: &[Range<u64>]) -> io::Result<()> {
-        write_atomically(&*self.disk, &segment::replica_dir(list.owner), &list.path(), list.encode(payloads)).await?;
-        self.references.add(list);
-        Ok(())
-    }
-
-    /// Deletes the lists of a replica's entries `indexes`, whose references no start may read any more. Returns whether
+    /// Drops the lists of a replica's entries `indexes`, whose references no start may read any more. Returns whether
     /// there were any.
     pub(super) async fn release_references(&self, owner: ReplicaKey, indexes: Range<u64>) -> io::Result<bool> {
         let lists = self.references.remove(owner, indexes);
-        for list in &lists {
+        for list in lists.iter().filter(|_| !self.has_reference_tables()) {
             self.disk.remove(&list.path()).await?;
         }
         Ok(!lists.is_empty())
@@ -153,7 +138,14 @@ impl DirectoryContext {
         if !self.references.is_referenced(sequence) {
             return Ok(false);
         }
-        self.disk.rename(&wal_files::path(sequence), &wal_files::shared_path(sequence)).await?;
+        let path = wal_files::shared_path(sequence);
+        if !wal_files::rename_if_present(&*self.disk, &wal_files::path(sequence), &path).await?
+            && let Some(file) = self.files.file(sequence)
+        {
+            // The file has lost its name, but is still open.
+            let len = usize::try_from(file.len().await?).map_err(io::Error::other)?;
+            write_atomically(&*self.disk, wal_files::WAL_DIR, &path, read_medium(&*file, 0, len).await?.bytes).await?;
+        }
         self.references.note_shared(sequence);
         observe::reached("write-ahead log file shared");
         Ok(true)
@@ -211,7 +203,13 @@ impl DirectoryContext {
             other => other?,
         };
         if step == ReclaimStep::Punch(sequence) {
-            match punch_between(&*file, self.read_lists(&lists).await?).await {
+            let mut payloads = Vec::new();
+            for list in &lists {
+                // The segments of a faulty replica are not known.
+                let Some(listed) = self.payloads_of(list).await? else { return file.occupied_bytes().await.map(Some) };
+                payloads.extend(listed);
+            }
+            match punch_between(&*file, payloads).await {
                 // The directory was moved to another file system.
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
                 other => other?,
@@ -220,17 +218,30 @@ impl DirectoryContext {
         file.occupied_bytes().await.map(Some)
     }
 
-    /// Returns the byte ranges of all payloads in `lists`.
-    async fn read_lists(&self, lists: &[ReferenceList]) -> io::Result<Vec<Range<u64>>> {
+    /// Reads the byte ranges of a list's payloads from its segment; `None` if that is not open in this process.
+    async fn payloads_of(&self, list: &ReferenceList) -> io::Result<Option<Vec<Range<u64>>>> {
+        let shared = self.groups().get(&list.owner.group).filter(|shared| shared.owner == list.owner).cloned();
+        let Some(shared) = shared else { return Ok(None) };
+        let Some(range) = shared.state().segment_range_of(list.first) else { return Ok(None) };
+        let query = Query::by_index(list.first..range.end, 0);
+        let Some((from, position)) = segment_reader::find_start(self, &shared, &range, &query, false).await? else {
+            return Ok(None);
+        };
+
+        let segment = (&range.segment, range.is_open);
+        let mut cursor = SegmentCursor::open(&*self.disk, list.owner, segment, position, ReadMode::Prefixes).await?;
         let mut payloads = Vec::new();
-        for list in lists {
-            let path = list.path();
-            let file = self.disk.open(&path, false).await?;
-            let len = usize::try_from(file.len().await?).map_err(io::Error::other)?;
-            let listed = list.decode(&file.read_at(0, len).await?);
-            payloads.extend(listed.ok_or_else(|| corruption_error(format!("{path} is corrupt")))?);
+        let mut bytes = 0;
+        for index in from..range.end {
+            let Some(stored) = cursor.next().await?.filter(|stored| stored.applied.entry.index == index) else { break };
+            let listed = stored.reference.filter(|reference| index >= list.first && reference.file == list.file);
+            bytes += listed.map_or(0, |reference| u64::from(reference.len));
+            payloads.extend(listed.map(|reference| reference.range()));
+            if bytes == list.bytes {
+                return Ok(Some(payloads));
+            }
         }
-        Ok(payloads)
+        Err(corruption_error(format!("{} lacks references that its table lists", range.segment.path(list.owner))))
     }
 }
 

@@ -16,6 +16,8 @@ const RESERVE_PATH: &str = "reserve";
 /// Size of the reserve in WAL files. Emptying one file into segments frees it for the next, so this is enough to empty
 /// them all.
 const RESERVE_WAL_FILES: u64 = 2;
+/// Inodes that segments may not use.
+const HEADROOM_INODES: u64 = 8;
 /// Delay before the WAL thread repeats a write that found no space.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -28,7 +30,8 @@ impl DirectoryContext {
     /// Measures whether at least `bytes` are free. Without a reserve, free space limits nothing in advance.
     fn has_free(&self, bytes: u64) -> bool {
         self.update_free_bytes();
-        self.reserve_bytes() == 0 || self.gauges.free_bytes.load(Relaxed) >= bytes
+        let has_inodes = self.gauges.free_inodes.load(Relaxed) >= HEADROOM_INODES;
+        self.reserve_bytes() == 0 || (self.gauges.free_bytes.load(Relaxed) >= bytes && has_inodes)
     }
 
     /// Whether another WAL file would take space that the reserve was released for.

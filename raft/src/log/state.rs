@@ -8,7 +8,7 @@
 //! ```
 //! * **Invariant:** slots have no gaps and end with `last`; every entry after `moved` (the last one in a segment) has a
 //!   slot.
-//! * **Invariant:** a queued slot has its payload; any other slot can be read from disk.
+//! * **Invariant:** a queued slot has its payload; any other slot can be read from disk, or is marked as damaged.
 //! * **Invariant:** slots up to `applied` carry stamps (those up to `moved` have them in segments too).
 //!
 //! A *slot* is an entry's state in memory, and its *stamp* holds the record offsets and the timestamp that apply gave
@@ -17,15 +17,16 @@
 //! thread empties full WAL files, which then *retire*.
 
 use super::{
-    Checkpoint, Checkpointer, Entry, LogId, Stamp,
+    Applied, Checkpoint, Checkpointer, Damage, Entry, LogId, Stamp,
     entry::{EncodedEntry, EntryHeader, ReplicaKey},
-    segment::Segment,
+    segment::{Segment, SegmentRange},
 };
 use crate::{Payload, observe};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
     sync::{Arc, OnceLock},
 };
 use tokio::{sync::Notify, time::Instant};
@@ -83,6 +84,8 @@ pub(super) struct EntrySlot {
     pub(super) location: EntryLocation,
     pub(super) payload: Option<Payload>,
     pub(super) stamp: Option<Stamp>,
+    /// Whether the entry's copy in the WAL does not verify. Only `header.id` is then certain.
+    pub(super) is_damaged: bool,
 }
 
 impl EntrySlot {
@@ -138,6 +141,17 @@ pub(super) struct GroupState {
     pub(super) fault_recorded: bool,
     /// Time until which the owner is not asked for a checkpoint again, because the last request timed out.
     pub(super) skip_checkpoint_until: Option<Instant>,
+    /// Damaged entries in segments, ascending. No range spans two segments.
+    pub(super) damage: Vec<Damage>,
+    /// The reason for the damage to slots, if there may be any.
+    pub(super) wal_damage: Option<String>,
+    /// The reason for each damaged base checkpoint, by the first index of its segment.
+    pub(super) damaged_bases: BTreeMap<u64, String>,
+    /// Entries of which no replica has an intact copy, as the owner has found.
+    pub(super) lost: Vec<Range<u64>>,
+    /// The first entry with records from an offset on, with only the start of its payload; see
+    /// [`Group::first_kept`](super::Group::first_kept).
+    pub(super) oldest_records: Option<(u64, Applied)>,
 }
 
 impl GroupState {
@@ -159,10 +173,101 @@ impl GroupState {
     }
 
     /// Returns the first retained segment: the last one that begins at or below the log start and whose preceding entry
-    /// is not past `recorded`.
+    /// is not past `recorded`. The log is not cut at a damaged checkpoint.
     pub(super) fn first_retained_segment(&self) -> Option<&Segment> {
-        let is_candidate = |segment: &&Segment| segment.offset <= self.start_offset && segment.base <= self.recorded;
-        self.segments.iter().rev().find(is_candidate).or(self.segments.first())
+        let count = self.segments.partition_point(|it| it.offset <= self.start_offset && it.base <= self.recorded);
+        let can_begin = |it: &&Segment| it.base <= self.purged || !self.damaged_bases.contains_key(&it.first);
+        self.segments[..count].iter().rev().find(can_begin).or(self.segments.first())
+    }
+
+    /// Returns the first retained segment and the reason, if its base checkpoint is damaged.
+    pub(super) fn damaged_first_base(&self) -> Option<(&Segment, &String)> {
+        let segment = self.first_retained_segment().filter(|_| !self.damaged_bases.is_empty())?;
+        Some((segment, self.damaged_bases.get(&segment.first)?))
+    }
+
+    /// Returns the segment that begins at the entry `first`.
+    pub(super) fn segment_at(&self, first: u64) -> Option<&Segment> {
+        self.segments.get(self.segments.binary_search_by_key(&first, |segment| segment.first).ok()?)
+    }
+
+    /// Returns the segment at a position of `segments`, with its present extent.
+    pub(super) fn segment_range(&self, position: usize) -> SegmentRange {
+        let next = self.segments.get(position + 1);
+        let (end, end_offset) = next.map_or((self.moved_end(), self.moved_offset), |next| (next.first, next.offset));
+        SegmentRange {
+            segment: self.segments[position],
+            is_open: next.is_none(),
+            end,
+            end_offset,
+            resets: self.segment_resets,
+        }
+    }
+
+    /// Returns the last segment that begins at or below the entry `index`.
+    pub(super) fn segment_range_of(&self, index: u64) -> Option<SegmentRange> {
+        let position = self.segments.partition_point(|segment| segment.first <= index).checked_sub(1)?;
+        Some(self.segment_range(position))
+    }
+
+    /// Returns the segment of `range`, unless it has been deleted or rewritten since. It may have grown.
+    pub(super) fn unchanged_segment(&mut self, range: &SegmentRange) -> Option<&mut Segment> {
+        let position = self.segments.binary_search_by_key(&range.segment.first, |segment| segment.first).ok()?;
+        let is_current = !self.removed && self.segment_resets == range.resets;
+        Some(&mut self.segments[position]).filter(|segment| is_current && segment.rewrites == range.segment.rewrites)
+    }
+
+    /// Removes and returns the first `count` segments.
+    pub(super) fn remove_first_segments(&mut self, count: usize) -> Vec<Segment> {
+        let first = self.segments[count].first;
+        self.damage.retain(|damage| damage.entries.start >= first);
+        self.damaged_bases = self.damaged_bases.split_off(&first);
+        self.segments.drain(..count).collect()
+    }
+
+    /// Replaces the known damage within the entries of one segment. Returns the ranges that were not known.
+    pub(super) fn set_damage(&mut self, entries: Range<u64>, found: Vec<Damage>) -> Vec<Damage> {
+        let is_known = |it: &&Damage| {
+            self.damage
+                .iter()
+                .any(|known| known.entries.start <= it.entries.start && it.entries.end <= known.entries.end)
+        };
+        let new = found.iter().filter(|it| !is_known(it)).cloned().collect();
+        let from = self.damage.partition_point(|damage| damage.entries.start < entries.start);
+        let to = self.damage.partition_point(|damage| damage.entries.start < entries.end);
+        self.damage.splice(from..to, found);
+        new
+    }
+
+    /// Returns the index after the last entry in segments.
+    pub(super) fn moved_end(&self) -> u64 {
+        self.moved.map_or(0, |moved| moved.index + 1)
+    }
+
+    /// Iterates over the slots of the entries that are not in segments.
+    pub(super) fn unmoved_slots(&self) -> impl Iterator<Item = &EntrySlot> {
+        let moved = usize::try_from(self.moved_end().saturating_sub(self.first)).unwrap_or(usize::MAX);
+        self.slots.range(moved.min(self.slots.len())..)
+    }
+
+    /// Asserts the invariants that take constant time to check.
+    pub(super) fn debug_assert_invariants(&self) {
+        let end = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
+        let open = self.segments.last().expect("a log always has an open segment");
+        debug_assert!(
+            self.recorded <= self.moved && self.moved <= self.applied,
+            "only applied entries are in segments"
+        );
+        debug_assert!(end(self.purged) <= end(self.applied), "the purge point is not past the applied entries");
+        debug_assert!(end(self.applied) <= self.next_index(), "applied entries are in the log");
+        debug_assert_eq!(end(self.last), self.next_index(), "the slots end with the last entry");
+        debug_assert!(self.first <= self.moved_end(), "each entry outside the segments has a slot");
+        debug_assert!(
+            open.first <= self.moved_end() && open.offset <= self.moved_offset,
+            "the open segment is the last"
+        );
+        debug_assert!(self.moved_offset <= self.next_offset, "offsets do not decrease");
+        debug_assert!(self.damage.last().is_none_or(|it| it.entries.end <= self.moved_end()), "damage is in segments");
     }
 
     /// Sets a segment boundary after the entry `base.last`; `base` becomes the base checkpoint of the next segment.
@@ -180,7 +285,7 @@ impl GroupState {
     pub(super) fn slots_in_wal_file(&self, file: u64) -> impl Iterator<Item = &EntrySlot> {
         let is_in_file =
             move |slot: &&EntrySlot| matches!(slot.location, EntryLocation::Wal { file: f, .. } if f == file);
-        self.slots.iter().take_while(|_| !self.removed).filter(is_in_file)
+        self.unmoved_slots().take_while(|_| !self.removed).filter(is_in_file)
     }
 
     /// Term of an entry, from its slot or else from the list of terms.
@@ -217,6 +322,7 @@ impl GroupState {
                 location: EntryLocation::Queued,
                 payload,
                 stamp: None,
+                is_damaged: false,
             });
         }
     }
@@ -295,6 +401,9 @@ impl GroupState {
         self.segment_resets += 1;
         self.next_offset = offset;
         self.pending_boundaries.clear();
+        self.damage.clear();
+        self.damaged_bases.clear();
+        self.oldest_records = None;
         self.segments = vec![Segment::starting_after(Some(last), offset)];
     }
 
@@ -362,6 +471,7 @@ impl GroupState {
             slot.stamp = Some(stamp);
             self.applied = Some(id);
         }
+        self.debug_assert_invariants();
     }
 
     /// First entry of each term up to `upto`.

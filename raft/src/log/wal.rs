@@ -190,8 +190,7 @@ impl WalWriter {
 
     /// Delays a flush while too many files wait for the recycler.
     async fn throttle(&self) {
-        let (files, _) = self.context.files.totals();
-        let excess = files.saturating_sub(self.context.options.wal_files_max + 1);
+        let excess = self.context.excess_wal_files();
         if excess > 0 {
             self.context.gauges.stalls.fetch_add(1, Relaxed);
             tokio::time::sleep(THROTTLE_DELAY_PER_FILE * u32::try_from(excess.min(10)).unwrap_or(10)).await;
@@ -225,7 +224,7 @@ impl WalWriter {
         let body_len: u64 = frame_records.iter().map(|p| p.len).sum();
         let full =
             self.position + frame::padded_size(frame_records.len(), body_len) > self.context.options.wal_file_bytes;
-        let rotated = full && self.position > 0;
+        let rotated = (full || self.context.space.is_rotation_requested.swap(false, Relaxed)) && self.position > 0;
         let preamble = if rotated { self.rotate().await? } else { Vec::new() };
         frame_records.splice(0..0, preamble.iter().map(EncodedRecord::as_frame_record));
 

@@ -12,7 +12,7 @@
 //!  magic u32 | version u16 | 0 ×2 | directory id u64 | sequence u64 | crc u32
 //! ```
 
-use super::io::{is_out_of_space, write_atomically};
+use super::io::{is_out_of_space, read_medium, write_atomically};
 use crate::{
     DirectoryId,
     disk::{BLOCK, Disk, File},
@@ -80,6 +80,8 @@ pub(super) struct LiveWalFile {
     pub(super) large_payload_bytes: u64,
     /// Number of frames that this process has written to the file.
     pub(super) flushes: u64,
+    /// Whether some of the file does not verify. Segments then get no further references to it.
+    pub(super) is_damaged: bool,
 }
 
 impl LiveWalFiles {
@@ -87,7 +89,11 @@ impl LiveWalFiles {
         self.0.lock()
     }
     pub(super) fn insert(&self, sequence: u64, file: Arc<dyn File>, end: u64) {
-        self.lock().insert(sequence, LiveWalFile { file, end, large_payload_bytes: 0, flushes: 0 });
+        self.lock().insert(sequence, LiveWalFile { file, end, large_payload_bytes: 0, flushes: 0, is_damaged: false });
+    }
+    /// Marks a file as damaged. Returns whether it is live, and was not marked before.
+    pub(super) fn mark_damaged(&self, sequence: u64) -> bool {
+        self.lock().get_mut(&sequence).is_some_and(|live| !std::mem::replace(&mut live.is_damaged, true))
     }
     pub(super) fn add_flush(&self, sequence: u64, end: u64) {
         if let Some(live) = self.lock().get_mut(&sequence) {
@@ -173,7 +179,7 @@ pub(super) async fn read_newest_file_marker(disk: &dyn Disk) -> io::Result<Optio
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other?,
     };
-    let bytes = file.read_at(0, 64).await?;
+    let bytes = read_medium(&*file, 0, 64).await?.bytes;
     let read_u64 = |position: usize| bytes.get(position..position + 8).map_or(0, |mut part| part.get_u64_le());
     let id = DirectoryId(read_u64(8));
     let sequence = read_u64(16);
@@ -189,7 +195,7 @@ pub(super) async fn create(
 ) -> io::Result<Arc<dyn File>> {
     let path = path(sequence);
     if let Some(spare) = spares.take() {
-        disk.rename(&spare, &path).await?;
+        rename_if_present(disk, &spare, &path).await?;
     }
     let file = disk.open(&path, true).await?;
     disk.sync_directory(WAL_DIR).await?;
@@ -244,7 +250,16 @@ pub(super) async fn recycle(disk: &dyn Disk, spares: &SpareFiles, sequence: u64,
         return disk.remove(&from).await;
     }
     let to = spare_path(sequence);
-    disk.rename(&from, &to).await?;
-    spares.add(to);
+    if rename_if_present(disk, &from, &to).await? {
+        spares.add(to);
+    }
     Ok(())
+}
+
+/// Renames a file. Returns false if it is missing.
+pub(super) async fn rename_if_present(disk: &dyn Disk, from: &str, to: &str) -> io::Result<bool> {
+    match disk.rename(from, to).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        other => other.map(|()| true),
+    }
 }

@@ -1,6 +1,6 @@
 //! The recycler thread: recycles WAL files, and does all other work that no append should wait for.
 //!
-//! A WAL file is retired in these steps: move applied entries to segments (synced) → write restart checkpoints → copy
+//! A WAL file is retired in these [steps](super::drain): move applied entries to segments (synced) → write restart checkpoints → copy
 //! the other entries to the newest file ("carry forward") → sync a `Retired` record → recycle. A crash in between
 //! repeats work but loses none. So does a lack of disk space; see [`space`](super::space). A file that segments refer to
 //! is not recycled, but [shared](super::sharing).
@@ -10,54 +10,58 @@
 //! entry that Raft has dropped.
 
 use super::{
-    Checkpoint, Entry, LogId, checkpoint,
     context::{DirectoryContext, PanicGuard},
-    core::{AppendOp, DirectoryCore, RecyclerJob, WalOpBody},
-    entry::{self, ReplicaKey},
-    io::{closed_error, completion_channel, is_out_of_space},
-    reader::{self, WalEntryRef},
+    core::{DirectoryCore, RecyclerJob, WalOpBody},
+    drain, identity,
+    io::{clone_error, closed_error, is_out_of_space},
+    purge,
     record::Record,
-    segment::{self, Segment},
-    segment_writer::{move_applied_below, move_applied_to_segments},
-    state::{EntryLocation, SharedGroupState},
-    wal_files,
+    repair, segment,
+    state::SharedGroupState,
+    verify, wal_files,
 };
-use crate::{clock, disk::BLOCK, observe};
+use crate::{disk::BLOCK, observe};
 use highwater_util::Bug;
 use std::{
+    collections::VecDeque,
     io,
     sync::{Arc, Weak, atomic::Ordering::Relaxed},
-    time::Duration,
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
-/// Time limit for a group's owner to supply a restart checkpoint. A missing checkpoint only makes the next start
-/// slower.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before an owner whose checkpoint timed out is asked again. Otherwise each WAL file, which all groups share,
-/// would wait for that owner.
-const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Maximum payload bytes that are carried forward in one WAL record, unless a single entry is larger.
-const COPY_FORWARD_BYTES_MAX: usize = 1 << 20;
-/// Number of attempts to move one group's entries out of a WAL file; after them the file stays until the next `Retire`
-/// job.
+/// Number of groups that are moved to segments together. Each keeps up to three files open meanwhile.
+const GROUPS_PER_MOVE: usize = 256;
+/// Number of attempts to carry the entries of a WAL file forward; after them the file stays until the next `Retire` job.
 const FILE_DRAIN_ATTEMPTS_MAX: usize = 4;
 
 pub(super) struct WalRecycler {
     context: Arc<DirectoryContext>,
     core: Weak<DirectoryCore>,
+    jobs: mpsc::UnboundedReceiver<RecyclerJob>,
+    /// Jobs that were taken from `jobs`, and have not been started.
+    waiting: VecDeque<RecyclerJob>,
     spares_created: u64,
 }
 
+/// Whether a job may run between the steps of retiring a file. Retention and new WAL files depend on these.
+fn is_urgent(job: &RecyclerJob) -> bool {
+    use RecyclerJob::{CreateSpare, DeletePurgedSegments, DeleteReplicaFiles, PersistInstall, Roll};
+    matches!(job, CreateSpare | DeletePurgedSegments(..) | DeleteReplicaFiles(_) | PersistInstall(..) | Roll(..))
+}
+
 impl WalRecycler {
-    pub(super) fn new(context: Arc<DirectoryContext>, core: Weak<DirectoryCore>) -> Self {
-        Self { context, core, spares_created: 0 }
+    pub(super) fn new(
+        context: Arc<DirectoryContext>,
+        core: Weak<DirectoryCore>,
+        jobs: mpsc::UnboundedReceiver<RecyclerJob>,
+    ) -> Self {
+        Self { context, core, jobs, waiting: VecDeque::new(), spares_created: 0 }
     }
 
     /// Runs jobs until all senders are dropped.
-    pub(super) async fn run(mut self, mut jobs: mpsc::UnboundedReceiver<RecyclerJob>) {
+    pub(super) async fn run(mut self) {
         let _panic_guard = PanicGuard(self.context.clone());
-        while let Some(job) = jobs.recv().await {
+        while let Some(job) = self.next_job().await {
             if self.context.failure().is_some() {
                 continue;
             }
@@ -65,11 +69,7 @@ impl WalRecycler {
                 let _ = done.send(());
                 continue;
             }
-            let work = async {
-                self.run_or_postpone(&job).await?;
-                self.context.reclaim_space(|| !jobs.is_empty()).await
-            };
-            match work.await {
+            match self.run_and_reclaim(job).await {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
                 Err(error) => self.stop(error),
                 Ok(()) => {}
@@ -77,11 +77,58 @@ impl WalRecycler {
         }
     }
 
-    /// Runs a job. Without space it is given the reserve, and otherwise abandoned: waiting would hold up the deletions
-    /// that are queued after it.
-    async fn run_or_postpone(&mut self, job: &RecyclerJob) -> io::Result<()> {
+    async fn next_job(&mut self) -> Option<RecyclerJob> {
+        self.receive_jobs();
+        if self.waiting.is_empty() {
+            self.context.gauges.set_recycler_busy(false);
+            let job = self.jobs.recv().await?;
+            self.waiting.push_back(job);
+            self.context.gauges.set_recycler_busy(true);
+        }
+        self.waiting.pop_front()
+    }
+
+    fn receive_jobs(&mut self) {
+        self.waiting.extend(std::iter::from_fn(|| self.jobs.try_recv().ok()));
+    }
+
+    /// Removes and returns the waiting jobs that `is_wanted` accepts.
+    fn take_jobs(&mut self, is_wanted: impl FnMut(&RecyclerJob) -> bool) -> VecDeque<RecyclerJob> {
+        self.receive_jobs();
+        let (taken, others) = std::mem::take(&mut self.waiting).into_iter().partition(is_wanted);
+        self.waiting = others;
+        taken
+    }
+
+    /// Runs the urgent jobs that have been queued so far, ahead of the others.
+    async fn run_urgent_jobs(&mut self) -> io::Result<()> {
+        self.receive_jobs();
+        for _ in 0..self.waiting.iter().filter(|job| is_urgent(job)).count() {
+            let Some(job) = self.waiting.iter().position(is_urgent).and_then(|at| self.waiting.remove(at)) else {
+                break;
+            };
+            Box::pin(self.run_and_reclaim(job)).await?;
+        }
+        Ok(())
+    }
+
+    async fn run_and_reclaim(&mut self, job: RecyclerJob) -> io::Result<()> {
+        let mut jobs = vec![job];
+        if let RecyclerJob::Roll(..) = jobs[0] {
+            jobs.extend(self.take_jobs(|job| matches!(job, RecyclerJob::Roll(..))));
+        }
+        for jobs in jobs.chunks(GROUPS_PER_MOVE) {
+            self.run_or_postpone(jobs).await?;
+        }
+        drop(jobs);
+        self.context.reclaim_space(|| !self.jobs.is_empty() || !self.waiting.is_empty()).await
+    }
+
+    /// Runs one job, or several rolls. Without space they are given the reserve, and otherwise abandoned: waiting would
+    /// hold up the deletions that are queued after them.
+    async fn run_or_postpone(&mut self, jobs: &[RecyclerJob]) -> io::Result<()> {
         loop {
-            match self.run_job(job).await {
+            match self.run_jobs(jobs).await {
                 Err(error) if is_out_of_space(&error) => {}
                 other => return other,
             }
@@ -92,6 +139,10 @@ impl WalRecycler {
         }
     }
 
+    fn core(&self) -> io::Result<Arc<DirectoryCore>> {
+        self.core.upgrade().ok_or_else(closed_error)
+    }
+
     /// Stops the directory after a storage error, WAL thread included.
     fn stop(&self, error: io::Error) {
         self.context.fail(&error);
@@ -100,22 +151,67 @@ impl WalRecycler {
         }
     }
 
-    async fn run_job(&mut self, job: &RecyclerJob) -> io::Result<()> {
-        match job {
+    async fn run_jobs(&mut self, jobs: &[RecyclerJob]) -> io::Result<()> {
+        let context = self.context.clone();
+        match &jobs[0] {
             RecyclerJob::Retire(upto) => self.retire(*upto).await,
             RecyclerJob::CreateSpare => self.ensure_spares().await,
             RecyclerJob::PersistInstall(shared, last) => {
-                persist_installed_checkpoint(&self.context, shared, *last).await
+                purge::persist_installed_checkpoint(&context, shared, *last).await
             }
-            RecyclerJob::DeletePurgedSegments(shared, upto) => self.delete_purged_segments(shared, *upto).await,
+            RecyclerJob::DeletePurgedSegments(shared, upto) => {
+                purge::delete_purged_segments(&context, shared, *upto).await
+            }
             RecyclerJob::DeleteReplicaFiles(owner) => {
-                self.context.references.remove(*owner, 0..u64::MAX);
-                self.context.disk.remove(&segment::replica_dir(*owner)).await
+                context.references.remove(*owner, 0..u64::MAX);
+                context.indexes.remove_below(*owner, u64::MAX);
+                context.disk.remove(&segment::replica_dir(*owner)).await
             }
             RecyclerJob::ManageSpace => self.manage_space().await,
-            RecyclerJob::Roll(shared) => self.roll(shared).await,
+            RecyclerJob::Roll(..) => {
+                let group = |job: &RecyclerJob| match job {
+                    RecyclerJob::Roll(shared, done) if !done.is_closed() => Some(shared.clone()),
+                    _ => None,
+                };
+                drain::roll(&context, &*self.core()?, jobs.iter().filter_map(group).collect()).await
+            }
+            RecyclerJob::SaveCheckpoint(shared) => {
+                drain::move_and_checkpoint(&context, &*self.core()?, std::slice::from_ref(shared)).await
+            }
+            RecyclerJob::SaveIndex(shared, range, index) => context.save_index(shared, range, index).await,
+            RecyclerJob::SaveCheck(shared, check) => verify::save_check(&context, shared, check).await,
+            RecyclerJob::Repair(shared, replacement, done) => {
+                let result = repair::replace(&context, &*self.core()?, shared, replacement).await;
+                let _ = done.try_send(result.as_ref().map_err(clone_error).copied());
+                // The caller tries again; neither of these errors is the disk's fault.
+                result.or_else(|it| {
+                    if is_out_of_space(&it) || it.kind() == io::ErrorKind::InvalidInput { Ok(()) } else { Err(it) }
+                })
+            }
+            RecyclerJob::ReplaceWal => self.replace_wal().await,
+            RecyclerJob::RestoreIdentity => {
+                identity::store(&*context.disk, context.id, context.format_version.load(Relaxed)).await
+            }
             RecyclerJob::Reclaim | RecyclerJob::Barrier(_) => Ok(()),
         }
+    }
+
+    /// Makes the WAL continue in a new file, and has all others retired.
+    async fn replace_wal(&mut self) -> io::Result<()> {
+        let files = self.context.files.end_positions();
+        let (Some((oldest, _)), Some((newest, _))) = (files.first(), files.last()) else { return Ok(()) };
+        // Without a spare, the WAL would wait for space. The file is then replaced when it is full.
+        if self.context.spares.count() == 0 && self.context.is_short_of_space() {
+            return Ok(());
+        }
+        self.context.space.is_rotation_requested.store(true, Relaxed);
+        // This record changes nothing, but causes a flush.
+        self.core()?.write_record(None, Record::Retired { next: *oldest }).await?;
+        if self.context.files.end_positions().last().is_some_and(|(current, _)| current > newest) {
+            // Queued, so that it runs after the `PersistInstall` jobs of the records in these files.
+            self.context.submit_job(RecyclerJob::Retire(*newest));
+        }
+        Ok(())
     }
 
     /// Restores the reserve and a spare, which a start needs if the disk is full by then. If a job was postponed or there
@@ -130,24 +226,9 @@ impl WalRecycler {
         let needs_files = self.context.space.has_postponed_job.swap(false, Relaxed) || self.context.spares.count() == 0;
         if let (true, [.., (newest_full, _), _]) = (needs_files, &self.context.files.end_positions()[..]) {
             // Queued, so that it runs after the `PersistInstall` jobs of the records in these files.
-            let core = self.core.upgrade().ok_or_else(closed_error)?;
-            let _ = core.recycler_jobs.send(RecyclerJob::Retire(*newest_full));
+            self.context.submit_job(RecyclerJob::Retire(*newest_full));
         }
         Ok(())
-    }
-
-    /// Ends a group's open segment at its last applied entry.
-    async fn roll(&self, shared: &SharedGroupState) -> io::Result<()> {
-        if !is_usable(shared) {
-            return Ok(());
-        }
-        persist_postponed_install(&self.context, shared).await?;
-
-        let core = self.core.upgrade().ok_or_else(closed_error)?;
-        let Some(base) = request_checkpoint(shared).await else { return Ok(()) };
-        let end = base.last.index + 1;
-        shared.state().add_boundary(base);
-        confine_damage(shared, move_applied_below(&self.context, &core, shared, end).await)
     }
 
     async fn ensure_spares(&mut self) -> io::Result<()> {
@@ -177,7 +258,7 @@ impl WalRecycler {
     async fn retire(&mut self, upto: u64) -> io::Result<()> {
         let files = self.context.files.end_positions();
         for (file, end) in files.iter().filter(|(file, _)| *file <= upto) {
-            let core = self.core.upgrade().ok_or_else(closed_error)?;
+            let core = self.core()?;
             let Some(carried) = self.drain_file(&core, *file).await? else {
                 tracing::warn!(file, "WAL file still has live entries, postponing recycling");
                 return Ok(());
@@ -185,11 +266,15 @@ impl WalRecycler {
 
             core.write_record(None, Record::Retired { next: file + 1 }).await?;
             let is_shared = self.context.keep_if_referenced(*file).await?;
+            let is_damaged =
+                self.context.files.all().iter().any(|(sequence, live)| sequence == file && live.is_damaged);
             self.context.files.remove(*file);
             if !is_shared {
-                self.recycle(*file, *end).await?;
+                self.recycle(*file, *end, is_damaged).await?;
             }
-            if carried > self.context.options.wal_file_bytes / 4 {
+            self.context.gauges.set_recycler_busy(true);
+            let has_damaged_file = self.context.files.all().iter().any(|(_, live)| live.is_damaged);
+            if carried > self.context.options.wal_file_bytes / 4 && !has_damaged_file {
                 return Ok(());
             }
         }
@@ -197,11 +282,13 @@ impl WalRecycler {
     }
 
     /// Turns a retired file of `end` bytes into a spare, or deletes it.
-    async fn recycle(&self, file: u64, end: u64) -> io::Result<()> {
+    async fn recycle(&self, file: u64, end: u64, is_damaged: bool) -> io::Result<()> {
         let is_short = self.context.is_short_of_space();
         let spares_max = match () {
             // A file that a large record made longer would never shrink, and each start reads WAL files whole.
             () if end > self.context.options.wal_file_bytes.next_multiple_of(BLOCK) => 0,
+            // Bad sectors would stay until the WAL reaches them again.
+            () if is_damaged => 0,
             () if is_short => 1,
             () => wal_files::SPARES_MAX,
         };
@@ -216,388 +303,39 @@ impl WalRecycler {
 
     /// Moves the live entries of all groups out of a WAL file. Returns the bytes carried forward; `None` when the file
     /// is still needed.
-    async fn drain_file(&self, core: &DirectoryCore, file: u64) -> io::Result<Option<u64>> {
-        let groups: Vec<_> = self.context.groups().values().cloned().collect();
-        for shared in &groups {
-            persist_postponed_install(&self.context, shared).await?;
+    async fn drain_file(&mut self, core: &DirectoryCore, file: u64) -> io::Result<Option<u64>> {
+        let context = self.context.clone();
+        let all: Vec<_> = context.groups().values().cloned().collect();
+        let mut groups = Vec::new();
+        for shared in all {
+            purge::persist_postponed_install(&context, &shared).await?;
+            // The WAL's files do not wait for a faulty replica's replacement, which may never come.
+            if !drain::record_fault(core, &shared).await? && needs_wal_file(&shared, file) {
+                groups.push(shared);
+            }
         }
-        let is_short = self.context.is_short_of_space();
-        if is_short {
-            self.move_file_to_segments(core, &groups, file).await?;
+
+        if context.is_short_of_space() {
+            drain::move_within_scarce_space(&context, core, &groups, file).await?;
+        } else {
+            for groups in drain::groups_to_move(&context, &groups, file).chunks(GROUPS_PER_MOVE) {
+                drain::move_and_checkpoint(&context, core, groups).await?;
+                self.run_urgent_jobs().await?;
+            }
         }
 
         let mut carried = 0;
-        for shared in groups {
-            match self.drain_group(core, &shared, file, !is_short).await {
-                Ok(Some(bytes)) => carried += bytes,
-                Ok(None) => return Ok(None),
-                // Only this replica is damaged. The WAL's files do not wait for its replacement, which may never come.
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    shared.mark_faulty(error.to_string());
-                    record_fault(core, &shared).await?;
-                }
-                Err(error) => return Err(error),
+        for _ in 0..FILE_DRAIN_ATTEMPTS_MAX {
+            groups.retain(|shared| needs_wal_file(shared, file) && !Bug::RecycledEarly.is_injected());
+            if groups.is_empty() {
+                return Ok(Some(carried));
             }
+            carried += drain::carry_forward(&context, core, &groups, file).await?;
         }
-        Ok(Some(carried))
-    }
-
-    /// Uses scarce space to empty one WAL file: moves the applied entries up to those in `file` to segments, as far as
-    /// they fit. Fails like a full disk unless the rest can be carried forward in half of the room that is left in the
-    /// WAL; deletions need the other half for their records.
-    async fn move_file_to_segments(
-        &self,
-        core: &DirectoryCore,
-        groups: &[Arc<SharedGroupState>],
-        file: u64,
-    ) -> io::Result<()> {
-        let groups: Vec<_> = groups.iter().filter(|shared| is_usable(shared)).collect();
-        for shared in &groups {
-            let end = shared.state().slots_in_wal_file(file).last().map(|slot| slot.header.id.index + 1);
-            let Some(end) = end else { continue };
-            match confine_damage(shared, move_applied_below(&self.context, core, shared, end).await) {
-                Err(error) if is_out_of_space(&error) => break,
-                other => other?,
-            }
-        }
-
-        let mut remaining = 0;
-        for shared in groups.into_iter().filter(|shared| is_usable(shared)) {
-            let bytes: u64 = shared.state().slots_in_wal_file(file).map(|slot| slot.header.size()).sum();
-            remaining += bytes.next_multiple_of(BLOCK);
-        }
-        let file_bytes = self.context.options.wal_file_bytes;
-        let written = self.context.files.end_positions().last().map_or(0, |(_, end)| *end);
-        let room = file_bytes.saturating_sub(written) + file_bytes * self.context.spares.count() as u64;
-        if remaining <= room / 2 { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
-    }
-
-    /// Moves one group's live entries out of a WAL file: with `use_segments` the applied ones to segments, and the rest
-    /// to the newest file. Returns the bytes carried forward; `None` when the group still needs the file.
-    async fn drain_group(
-        &self,
-        core: &DirectoryCore,
-        shared: &Arc<SharedGroupState>,
-        file: u64,
-        use_segments: bool,
-    ) -> io::Result<Option<u64>> {
-        if record_fault(core, shared).await? {
-            return Ok(Some(0));
-        }
-
-        let mut carried = 0;
-        let mut rounds = 0;
-        while group_needs_wal_file(shared, file) {
-            rounds += 1;
-            if rounds > FILE_DRAIN_ATTEMPTS_MAX {
-                return Ok(None);
-            }
-            if rounds == 1 && use_segments {
-                self.move_to_segments_and_checkpoint(core, shared).await?;
-            }
-            if Bug::RecycledEarly.is_injected() {
-                break;
-            }
-            carried += self.copy_entries_to_newest_file(core, shared, file).await?;
-        }
-        Ok(Some(carried))
-    }
-
-    /// Moves applied entries to segments. Then saves the state machine's checkpoint as the restart checkpoint, if it is
-    /// newer than the saved one and the WAL has recorded that all entries that it covers are in segments.
-    async fn move_to_segments_and_checkpoint(&self, core: &DirectoryCore, shared: &SharedGroupState) -> io::Result<()> {
-        let candidate = request_checkpoint(shared).await;
-        inject_early_checkpoint_bug(&self.context, shared.owner, candidate.as_ref()).await?;
-        move_applied_to_segments(&self.context, core, shared).await?;
-
-        let Some(candidate) = candidate else { return Ok(()) };
-        let should_save = {
-            let state = shared.state();
-            let newer = state.restart_checkpoint.as_ref().is_none_or(|saved| saved.last < candidate.last);
-            newer && state.installed.is_none() && !state.removed && state.recorded >= Some(candidate.last)
-        };
-
-        if should_save {
-            let path = checkpoint::restart_checkpoint_path(shared.owner);
-            let write = checkpoint::write(&*self.context.disk, shared.owner, &path, &candidate);
-            self.context.gauges.time_background_write(write).await?;
-            let mut state = shared.state();
-            if state.restart_checkpoint.as_ref().is_none_or(|saved| saved.last < candidate.last) {
-                state.restart_checkpoint = Some(candidate);
-            }
-        }
-        Ok(())
-    }
-
-    /// Carries a group's entries in the WAL file `file` forward to the newest file. Returns their size in bytes.
-    async fn copy_entries_to_newest_file(
-        &self,
-        core: &DirectoryCore,
-        shared: &Arc<SharedGroupState>,
-        file: u64,
-    ) -> io::Result<u64> {
-        let mut bytes = 0;
-        while let Some(wal_entries) = next_entries_to_copy_forward(shared, file) {
-            let cached = wal_entries
-                .iter()
-                .map(|c| shared.state().slot(c.header.id.index)?.cached_entry())
-                .collect::<Option<Vec<_>>>();
-            let entries = match cached {
-                Some(entries) => entries,
-                None => match reader::read_wal(&self.context, shared, &wal_entries).await {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(bytes),
-                    other => other?,
-                },
-            };
-            bytes += wal_entries.iter().map(|wal_entry| wal_entry.header.size()).sum::<u64>();
-            observe::reached("tail carried forward");
-            enqueue_copy_forward(core, shared, file, &wal_entries, entries).await?;
-        }
-        Ok(bytes)
-    }
-
-    /// Deletes whole segments that are below both the log start and `upto`, the purge point that the next start would
-    /// find.
-    async fn delete_purged_segments(&self, shared: &SharedGroupState, upto: LogId) -> io::Result<()> {
-        let (purged, released_end) = {
-            let mut state = shared.state();
-            let start = state.start_offset;
-            let keep = state.segments.iter().rposition(|s| s.offset <= start && s.base <= Some(upto)).unwrap_or(0);
-            let purged: Vec<Segment> = state.segments.drain(..keep).collect();
-            // A first segment past `upto` comes from a later install or purge, which may not be durable yet.
-            let first = state.segments.first().filter(|segment| segment.base <= Some(upto));
-            (purged, first.map_or(0, |segment| segment.first))
-        };
-        remove_segments(&self.context, shared.owner, purged).await?;
-        self.context.release_references(shared.owner, 0..released_end).await.map(drop)
+        Ok(None)
     }
 }
 
-/// With the injected bug `CheckpointAhead`, saves the restart checkpoint before the entries that it covers are durable.
-async fn inject_early_checkpoint_bug(
-    context: &DirectoryContext,
-    owner: ReplicaKey,
-    candidate: Option<&Checkpoint>,
-) -> io::Result<()> {
-    let (true, Some(candidate)) = (Bug::CheckpointAhead.is_injected(), candidate) else { return Ok(()) };
-    context.disk.create_directory(&segment::replica_dir(owner)).await?;
-    context.disk.sync_directory(super::io::GROUPS_DIR).await?;
-    checkpoint::write(&*context.disk, owner, &checkpoint::restart_checkpoint_path(owner), candidate).await
-}
-
-/// Returns whether a replica is faulty. If so, records that in the WAL, so that the next start knows it without the
-/// damaged file.
-async fn record_fault(core: &DirectoryCore, shared: &SharedGroupState) -> io::Result<bool> {
-    let written = {
-        let state = shared.state();
-        let Some(reason) = state.fault.clone() else { return Ok(false) };
-        // Queued under the lock: after the replica's removal, the record would mark its successor.
-        (!state.fault_recorded && !state.removed)
-            .then(|| core.write_record(Some(shared.owner.group), Record::Faulty(reason)))
-    };
-    if let Some(written) = written {
-        written.await?;
-        shared.state().fault_recorded = true;
-    }
-    Ok(true)
-}
-
-/// Deletes the files of segments. Not synced: files that reappear after a crash are deleted at the next start.
-pub(super) async fn remove_segments(
-    context: &DirectoryContext,
-    owner: ReplicaKey,
-    segments: impl IntoIterator<Item = Segment>,
-) -> io::Result<()> {
-    for segment in segments {
-        let path = segment.path(owner);
-        // A damaged segment keeps its name if only its shared file is missing.
-        let quarantined = segment.damaged.then(|| format!("{path}{}", segment::DAMAGED_SUFFIX));
-        for path in quarantined.into_iter().chain([path, segment.index_path(owner), segment.base_path(owner)]) {
-            context.disk.remove(&path).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Whether a group still needs a WAL file.
-fn group_needs_wal_file(shared: &SharedGroupState, file: u64) -> bool {
+fn needs_wal_file(shared: &SharedGroupState, file: u64) -> bool {
     shared.state().slots_in_wal_file(file).next().is_some()
-}
-
-/// Whether a replica is neither removed nor faulty.
-fn is_usable(shared: &SharedGroupState) -> bool {
-    let state = shared.state();
-    !state.removed && state.fault.is_none()
-}
-
-/// Turns an error about damaged data into a fault of this replica alone.
-fn confine_damage(shared: &SharedGroupState, result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            shared.mark_faulty(error.to_string());
-            Ok(())
-        }
-        other => other,
-    }
-}
-
-/// Asks the owner for a restart checkpoint, and waits until the log knows that the entries covered by it are applied.
-/// Returns `None` if the owner supplies none in time.
-async fn request_checkpoint(shared: &SharedGroupState) -> Option<Checkpoint> {
-    let checkpointer = {
-        let state = shared.state();
-        if state.skip_checkpoint_until.is_some_and(|until| clock::now() < until) {
-            return None;
-        }
-        state.checkpointer.clone()?
-    };
-
-    let (tx, rx) = oneshot::channel();
-    checkpointer(tx);
-    let wait = async {
-        let checkpoint = rx.await.ok()?;
-        loop {
-            let advanced = shared.applied_advanced.notified();
-            if shared.state().applied >= Some(checkpoint.last) {
-                return Some(checkpoint);
-            }
-            advanced.await;
-        }
-    };
-
-    let result = tokio::time::timeout(CHECKPOINT_TIMEOUT, wait).await;
-    shared.state().skip_checkpoint_until = result.is_err().then(|| clock::now() + CHECKPOINT_RETRY_DELAY);
-    result.ok().flatten()
-}
-
-/// Returns the next consecutive entries that are still stored in `file`, up to `COPY_FORWARD_BYTES_MAX` of payload but
-/// at least one.
-fn next_entries_to_copy_forward(shared: &SharedGroupState, file: u64) -> Option<Vec<WalEntryRef>> {
-    let state = shared.state();
-    let mut run: Vec<WalEntryRef> = Vec::new();
-    let mut bytes = 0;
-    for slot in &state.slots {
-        match slot.location {
-            EntryLocation::Wal { file: f, position } if f == file => {
-                bytes += slot.header.len as usize;
-                if bytes > COPY_FORWARD_BYTES_MAX && !run.is_empty() {
-                    break;
-                }
-                run.push(WalEntryRef { header: slot.header, file, position });
-            }
-            _ if run.is_empty() => {}
-            _ => break,
-        }
-    }
-    (!run.is_empty() && !state.removed).then_some(run)
-}
-
-async fn enqueue_copy_forward(
-    core: &DirectoryCore,
-    shared: &Arc<SharedGroupState>,
-    file: u64,
-    wal_entries: &[WalEntryRef],
-    entries: Vec<Entry>,
-) -> io::Result<()> {
-    let first = wal_entries[0].header.id.index;
-    let end = first + wal_entries.len() as u64;
-    let encoded = entry::encode(shared.owner, entries);
-    let (done, wait) = completion_channel();
-
-    let queued = {
-        let state = shared.state();
-        let is_unchanged = |wal_entry: &WalEntryRef| {
-            state.slot(wal_entry.header.id.index).is_some_and(|s| {
-                s.header == wal_entry.header && s.location == EntryLocation::Wal { file, position: wal_entry.position }
-            })
-        };
-        if state.removed || !wal_entries.iter().all(is_unchanged) {
-            return Ok(());
-        }
-
-        let append = AppendOp {
-            shared: shared.clone(),
-            first,
-            end,
-            epoch: state.epoch,
-            carried_from: Some(file),
-            entry_positions: encoded.entries.iter().map(|e| e.position).collect(),
-            parts: encoded.parts,
-            len: encoded.len,
-        };
-        // Queued under the lock, so that no truncation comes between the check and the record.
-        core.try_submit(WalOpBody::Append(append), done)
-    };
-
-    if let Err(rejected) = queued {
-        rejected.fail();
-    }
-    wait.await.unwrap_or_else(|_| Err(closed_error()))
-}
-
-/// Writes the checkpoint that was installed at `last` to checkpoint files, so that the WAL file with the install record
-/// can retire, and deletes the segments that the checkpoint replaced. A later install, which may not be durable yet,
-/// has a job of its own.
-pub(super) async fn persist_installed_checkpoint(
-    context: &DirectoryContext,
-    shared: &SharedGroupState,
-    last: LogId,
-) -> io::Result<()> {
-    let result = write_installed_checkpoint(context, shared, last).await;
-    shared.state().postponed_install = result.is_err().then_some(last);
-    result
-}
-
-/// Repeats [`persist_installed_checkpoint`] if it found no space.
-async fn persist_postponed_install(context: &DirectoryContext, shared: &SharedGroupState) -> io::Result<()> {
-    let Some(last) = shared.state().postponed_install else { return Ok(()) };
-    persist_installed_checkpoint(context, shared, last).await
-}
-
-async fn write_installed_checkpoint(
-    context: &DirectoryContext,
-    shared: &SharedGroupState,
-    last: LogId,
-) -> io::Result<()> {
-    let (checkpoint, has_newer_restart) = {
-        let state = shared.state();
-        let Some(checkpoint) = state.installed.clone().filter(|checkpoint| checkpoint.last == last) else {
-            return Ok(());
-        };
-        (checkpoint, state.restart_checkpoint.as_ref().is_some_and(|restart| restart.last > last))
-    };
-
-    let owner = shared.owner;
-    let directory = segment::replica_dir(owner);
-    context.disk.create_directory(&directory).await?;
-    context.disk.sync_directory(super::io::GROUPS_DIR).await?;
-
-    // Deleting comes first, to make room. Until the files are written, the checkpoint is in the WAL.
-    let first = Segment::starting_after(Some(checkpoint.last), checkpoint.offset);
-    remove_segments_below(context, owner, first.first).await?;
-    checkpoint::write(&*context.disk, owner, &first.base_path(owner), &checkpoint).await?;
-    if !has_newer_restart {
-        checkpoint::write(&*context.disk, owner, &checkpoint::restart_checkpoint_path(owner), &checkpoint).await?;
-    }
-
-    let mut state = shared.state();
-    if state.installed.as_ref() == Some(&checkpoint) {
-        state.installed = None;
-    }
-    Ok(())
-}
-
-/// Deletes the files of segments that begin below the index `first`, durably.
-async fn remove_segments_below(context: &DirectoryContext, owner: ReplicaKey, first: u64) -> io::Result<()> {
-    context.release_references(owner, 0..first).await?;
-    let directory = segment::replica_dir(owner);
-    for name in context.disk.list(&directory).await? {
-        let first_index = name.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
-        if first_index.is_some_and(|index| index < first) {
-            context.disk.remove(&format!("{directory}/{name}")).await?;
-        }
-    }
-    // Synced here: once the WAL file with the install record is gone, nothing else distinguishes old files from new
-    // ones.
-    context.disk.sync_directory(&directory).await
 }

@@ -6,6 +6,9 @@
 //! with the entry that brings the payload bytes since the last boundary to the log's limit.
 //! **Invariant:** a checkpoint is taken between two applies, so machine, membership and applied id belong together.
 //!
+//! A [lost entry](log::Entry::is_lost) cannot be applied. The applier skips it and the entries after it up to a
+//! checkpoint of a replica that has applied the original, and takes their stamps from such a replica.
+//!
 //! The owner holds the application's state machine. A stamp holds the record offsets and the highest timestamp that
 //! applying gave to one entry. A checkpoint is the serialized state at one log index, and serves as Raft's snapshot.
 
@@ -27,14 +30,22 @@ use ::openraft::{
     storage::{EntryResponder, RaftStateMachine},
 };
 use futures_util::{Stream, TryStreamExt};
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
+
+/// Attempts to get a checkpoint or stamps from a peer, and the delay between them, before the replica fails.
+const PEER_ATTEMPTS_MAX: u32 = 20;
+const PEER_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The offset in a snapshot that stands in for a damaged checkpoint. It satisfies openraft, and is never sent.
+pub(super) const DAMAGED_SNAPSHOT_OFFSET: u64 = u64::MAX;
 
 /// The state machine of one replica as openraft sees it.
 pub(crate) struct Applier {
     shared: Arc<SharedReplicaState>,
     applied: Option<LogId>,
     metadata: CheckpointMetadata,
+    /// The checkpoint up to which entries are being skipped, because one of them is lost.
+    skipping_to: Option<log::Checkpoint>,
     /// Where the applier goes when openraft drops it. Taken while it applies, so that a failed one never returns.
     return_to: Option<oneshot::Sender<Applier>>,
 }
@@ -43,7 +54,8 @@ impl Drop for Applier {
     fn drop(&mut self) {
         if let Some(return_to) = self.return_to.take() {
             let metadata = std::mem::take(&mut self.metadata);
-            let applier = Applier { shared: self.shared.clone(), applied: self.applied, metadata, return_to: None };
+            let (shared, skipping_to) = (self.shared.clone(), self.skipping_to.take());
+            let applier = Applier { shared, applied: self.applied, metadata, skipping_to, return_to: None };
             let _ = return_to.send(applier);
         }
     }
@@ -53,7 +65,13 @@ impl Applier {
     /// Creates the applier, and restores the owner's state from the log's newest checkpoint if there is one.
     pub(super) async fn start(shared: Arc<SharedReplicaState>) -> io::Result<Self> {
         let newest = shared.log.newest_checkpoint().await?;
-        let mut applier = Applier { shared, applied: None, metadata: CheckpointMetadata::default(), return_to: None };
+        let mut applier = Applier {
+            shared,
+            applied: None,
+            metadata: CheckpointMetadata::default(),
+            skipping_to: None,
+            return_to: None,
+        };
         if let Some(checkpoint) = newest {
             applier.restore(checkpoint).await?;
         }
@@ -87,6 +105,7 @@ impl Applier {
         }
 
         self.metadata = metadata;
+        self.skipping_to = None;
         self.set_applied(last);
         Ok(())
     }
@@ -94,7 +113,7 @@ impl Applier {
     /// Takes a checkpoint at the last applied entry; `None` if no entry is applied yet, or if the owner does not
     /// respond.
     pub(super) async fn take_checkpoint(&self) -> Option<log::Checkpoint> {
-        let last = from_openraft_log_id(self.applied.as_ref()?);
+        let last = from_openraft_log_id(self.applied.as_ref().filter(|_| self.skipping_to.is_none())?);
         let (reply, state) = oneshot::channel();
         self.shared.owner.event(Event::Checkpoint { reply });
         let state = state.await.ok()?;
@@ -102,6 +121,8 @@ impl Applier {
     }
 
     fn set_applied(&mut self, last: log::LogId) {
+        debug_assert!(self.applied_index() <= Some(last.index), "the applied index does not go back");
+        debug_assert!(self.shared.log.applied() >= Some(last), "the log has the stamps of all applied entries");
         self.applied = Some(to_openraft_log_id(last));
         self.shared.unapplied.remove_applied(last.index);
         let previous = self.shared.applied.send_replace(Some(last));
@@ -113,10 +134,15 @@ impl Applier {
     /// Applies entries `from..end`, in chunks bounded by bytes and cut at segment boundaries.
     async fn apply_range(&mut self, mut from: u64, end: u64) -> io::Result<()> {
         while from < end {
-            let entries = self.shared.log.read(from, end, self.shared.options.apply_bytes).await?;
+            let mut entries = self.shared.log.read(from, end, self.shared.options.apply_bytes).await?;
             if entries.first().is_none_or(|entry| entry.index != from) {
                 return Err(io::Error::other(format!("failed to read committed entry {from}")));
             }
+            if self.skipping_to.is_some() || entries[0].is_lost() {
+                from = Box::pin(self.skip(entries)).await?;
+                continue;
+            }
+            entries.truncate(entries.iter().position(log::Entry::is_lost).unwrap_or(entries.len()));
             let mut remaining = entries.into_iter().peekable();
             while remaining.peek().is_some() {
                 let (chunk, boundary) = self.next_chunk(&mut remaining)?;
@@ -125,6 +151,52 @@ impl Applier {
             }
         }
         Ok(())
+    }
+
+    /// Skips entries up to the checkpoint after a lost one, and restores that once it is reached. Returns the index of
+    /// the next entry.
+    async fn skip(&mut self, mut entries: Vec<log::Entry>) -> io::Result<u64> {
+        let (log, group, first) = (self.shared.log.clone(), self.shared.group, entries[0].index);
+        let checkpoint = match self.skipping_to.clone() {
+            Some(checkpoint) => checkpoint,
+            None => match log.checkpoint_after(first).await? {
+                Some(checkpoint) => checkpoint,
+                None => {
+                    let request = || async { log.peer_copies()?.checkpoint_after(group, first).await };
+                    retry_with_peers("a checkpoint after a lost entry", request).await?
+                }
+            },
+        };
+        entries.retain(|entry| entry.index <= checkpoint.last.index);
+        let last = entries.last().ok_or_else(|| io::Error::other("the checkpoint precedes the lost entry"))?;
+        let last = log::LogId { term: last.term, index: last.index };
+
+        while let Some(from) = Some(log.applied().map_or(0, |it| it.index + 1)).filter(|from| *from <= last.index) {
+            let request = || async {
+                let copies = log.peer_copies()?.entries(group, from..last.index + 1, None).await;
+                let stamp = |(entry, copy): (&log::Entry, log::Applied)| {
+                    let is_same = (entry.index, entry.term) == (copy.entry.index, copy.entry.term);
+                    let note = if entry.is_lost() { Default::default() } else { copy.stamp.note };
+                    (is_same && (entry.is_lost() || !copy.entry.is_lost())).then_some(log::Stamp { note, ..copy.stamp })
+                };
+                let unstamped = entries.iter().filter(|entry| entry.index >= from);
+                Some(unstamped.zip(copies).map_while(stamp).collect::<Vec<_>>()).filter(|stamps| !stamps.is_empty())
+            };
+            log.note_applied(retry_with_peers("the offsets after a lost entry", request).await?);
+        }
+
+        if last.index == checkpoint.last.index {
+            log.seal(checkpoint.clone());
+            self.restore(checkpoint).await?;
+        } else {
+            let mut remaining = entries.into_iter().peekable();
+            while remaining.peek().is_some() {
+                self.next_chunk(&mut remaining)?;
+            }
+            self.skipping_to = Some(checkpoint);
+            self.set_applied(last);
+        }
+        Ok(last.index + 1)
     }
 
     /// Takes entries up to and including the next segment boundary, and records their bytes and memberships in
@@ -198,6 +270,27 @@ impl Applier {
     }
 }
 
+async fn retry_with_peers<T, F: Future<Output = Option<T>>>(wanted: &str, request: impl Fn() -> F) -> io::Result<T> {
+    for _ in 0..PEER_ATTEMPTS_MAX {
+        if let Some(response) = request().await {
+            return Ok(response);
+        }
+        tokio::time::sleep(PEER_RETRY_DELAY).await;
+    }
+    Err(io::Error::other(format!("no other replica has supplied {wanted}")))
+}
+
+/// Returns the checkpoint at the start of the log's first retained segment, or a stand-in if that is damaged.
+async fn current_snapshot(log: &log::Group) -> io::Result<Option<Snapshot>> {
+    if let Some(base) = log.base_checkpoint().await? {
+        return to_snapshot(base).map(Some);
+    }
+    let Some(last) = log.purged().filter(|_| log.has_damaged_base()) else { return Ok(None) };
+    let Some(newest) = log.newest_checkpoint().await? else { return Ok(None) };
+    to_snapshot(log::Checkpoint { last, offset: DAMAGED_SNAPSHOT_OFFSET, machine: Default::default(), ..newest })
+        .map(Some)
+}
+
 impl RaftStateMachine<TypeConfig> for Applier {
     type SnapshotData = log::Checkpoint;
     type SnapshotBuilder = SnapshotBuilder;
@@ -255,7 +348,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        self.shared.log.base_checkpoint().await?.map(to_snapshot).transpose()
+        current_snapshot(&self.shared.log).await
     }
 }
 
@@ -267,8 +360,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = log::Checkpoint;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let base = self.0.log.base_checkpoint().await?;
-        to_snapshot(base.ok_or_else(|| io::Error::other("purged log is missing its base checkpoint"))?)
+        current_snapshot(&self.0.log)
+            .await?
+            .ok_or_else(|| io::Error::other("purged log is missing its base checkpoint"))
     }
 }
 

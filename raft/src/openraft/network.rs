@@ -6,6 +6,7 @@
 //! it to.
 
 use super::{
+    apply::DAMAGED_SNAPSHOT_OFFSET,
     codec::{DecodeError, Reply, Request, Route},
     replica::SharedReplicaState,
     stream::AppendPipeline,
@@ -85,7 +86,7 @@ pub(super) enum ReplicaCallError {
     Malformed(#[from] DecodeError),
     #[error("replica {target} lost entries that it had acknowledged")]
     LogRegressed { target: ReplicaId },
-    #[error("entry {index} cannot be sent until a damaged segment is repaired")]
+    #[error("entry {index} cannot be sent until damage is repaired")]
     Unreadable { index: u64 },
     #[error("response type does not match the request")]
     UnexpectedReply,
@@ -248,11 +249,14 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
                 return Err(ReplicaCallError::Suspected { node: self.node });
             }
             let checkpoint = snapshot.snapshot;
+            if checkpoint.offset == DAMAGED_SNAPSHOT_OFFSET {
+                return Err(ReplicaCallError::Unreadable { index: checkpoint.last.index });
+            }
             let bytes = checkpoint.machine.len() + checkpoint.membership.len();
             // A leader that resumes its term without any entry left sends its checkpoint also to followers that have
             // everything, and its first write waits for that.
             if !self.shared.has_acknowledged(self.target, vote.leader_id.term, checkpoint.last.index) {
-                tokio::time::sleep(net.catch_up_limiter.reserve(bytes)).await;
+                net.catch_up_limiter.admit(bytes).await;
             }
             self.call(Lane::Bulk, SNAPSHOT, Request::Snapshot { vote, checkpoint }, checkpoint_timeout(bytes)).await
         };

@@ -192,8 +192,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 Err(error) => error,
             };
 
-            // This replica may have the only copy of the other segments, so it must go on. The append without entries
-            // ends the follower's stream, which is retried until the segment is repaired or deleted by retention.
+            // This replica may have the only copy of the other entries, so it must go on. The append without entries
+            // ends the follower's stream, which is retried until the damage is repaired or deleted by retention.
             let is_needed = |(first, after): &(u64, u64)| *first < end && start < *after;
             if self.0.log.fault().is_none() && self.0.log.damaged().iter().any(is_needed) {
                 self.0.unreadable_index.store(start, Relaxed);
@@ -201,7 +201,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             }
 
             attempts += 1;
-            if error.kind() == io::ErrorKind::InvalidData || attempts == READ_ATTEMPTS_MAX {
+            if self.0.log.fault().is_some() || attempts == READ_ATTEMPTS_MAX {
                 return Err(error);
             }
             tracing::warn!(raft_group = %self.0.log.name(), %error, "failed to read entries for a follower; retrying");

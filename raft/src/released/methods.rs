@@ -107,6 +107,11 @@ impl log::Group {
     }
 
     #[doc(hidden)]
+    pub async fn replace_segment(&self, entries: Vec<log::Applied>) -> io::Result<()> {
+        self.repair(entries).await
+    }
+
+    #[doc(hidden)]
     pub fn may_cut(&self, next: u64) -> io::Result<()> {
         self.check_truncation(next)
     }

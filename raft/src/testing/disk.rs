@@ -9,6 +9,7 @@
 //! A *boot* is one run of the node's process, from its start to its crash. The *medium* is the storage that survives a
 //! power loss.
 
+mod decay;
 mod names;
 #[cfg(test)]
 mod tests;
@@ -124,6 +125,9 @@ struct DiskState {
     lost_bytes: u64,
     torn_writes: u64,
     failures: Failures,
+    free_inodes: Option<u64>,
+    bytes_read: u64,
+    syncs: u64,
 }
 
 /// Counts of injected failures, over all boots.
@@ -155,6 +159,8 @@ struct Inode {
     pending: Vec<FileChange>,
     /// Numbers of the blocks that were freed. A crash may bring their content back, but not their cost.
     holes: BTreeSet<u64>,
+    /// Numbers of the sectors that cannot be read until they are written again.
+    bad_sectors: BTreeSet<u64>,
 }
 
 impl Inode {
@@ -164,6 +170,16 @@ impl Inode {
 
     fn occupied_bytes(&self) -> u64 {
         (self.current.len() as u64).saturating_sub(self.holes.len() as u64 * BLOCK)
+    }
+
+    /// Makes the oldest `count` unsynced changes durable.
+    fn sync_changes(&mut self, count: usize) {
+        for change in self.pending.drain(..count) {
+            match change {
+                FileChange::Write(position, bytes) => write_into(&mut self.synced, position, &bytes),
+                FileChange::Length(len) => set_length(&mut self.synced, len),
+            }
+        }
     }
 }
 
@@ -179,6 +195,16 @@ impl DiskState {
 
     fn inode(&mut self, id: u64) -> &mut Inode {
         self.inodes.get_mut(&id).expect("an open file must have an inode")
+    }
+
+    fn sync_names(&mut self, directory: &str) {
+        let (synced, remaining): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.pending_names).into_iter().partition(|change| change.is_in(directory));
+        self.pending_names = remaining;
+        for change in &synced {
+            self.durable_names.apply(change);
+        }
+        self.append_to_journal(|| Step::FolderSynced(directory.into()));
     }
 
     fn append_to_journal(&mut self, step: impl FnOnce() -> Step) {
@@ -320,27 +346,6 @@ impl SimDisk {
         next
     }
 
-    /// Flips one bit of a file in the page cache only, as when the cache is not coherent with direct writes.
-    pub fn flip_cached_bit(&self, path: &str, byte: u64, bit: u8) {
-        let mut state = self.state();
-        let id = *state.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
-        let position = usize::try_from(byte).expect("the position fits in usize");
-        state.inode(id).current[position] ^= 1 << bit;
-    }
-
-    /// Flips one bit of a file, both on the medium and in the page cache.
-    pub fn flip_bit(&self, path: &str, byte: u64, bit: u8) {
-        let mut state = self.state();
-        let id = *state.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
-        let position = usize::try_from(byte).expect("the position fits in usize");
-        let inode = state.inode(id);
-        for bytes in [&mut inode.current, &mut inode.synced] {
-            if let Some(b) = bytes.get_mut(position) {
-                *b ^= 1 << bit;
-            }
-        }
-    }
-
     /// Makes the next sync of any file fail; the writes that it covered never become durable.
     pub fn fail_next_sync(&self) {
         self.state().syncs_to_fail += 1;
@@ -401,6 +406,21 @@ impl SimDisk {
         self.state().torn_writes
     }
 
+    /// Bytes read, over all boots.
+    pub fn bytes_read(&self) -> u64 {
+        self.state().bytes_read
+    }
+
+    /// Syncs of files, directories and the whole disk, over all boots.
+    pub fn syncs(&self) -> u64 {
+        self.state().syncs
+    }
+
+    /// Sets the number of free inodes that the disk reports. With 0, no file can be created.
+    pub fn set_free_inodes(&self, inodes: Option<u64>) {
+        self.state().free_inodes = inodes;
+    }
+
     /// Returns the counts of injected failures so far.
     pub fn failures(&self) -> Failures {
         self.state().failures
@@ -441,6 +461,7 @@ impl SimDisk {
     }
 
     async fn simulate_sync_latency(&self, path: &str) {
+        self.state().syncs += 1;
         let spike = if self.env.random_below(64) == 0 { 10 } else { 1 };
         let slowdown = self
             .state()
@@ -534,6 +555,9 @@ impl Disk for SimDisk {
                         return Err(not_found(parent_directory(path)));
                     }
                     let mut state = self.state();
+                    if state.free_inodes == Some(0) {
+                        return Err(io::Error::new(io::ErrorKind::StorageFull, "simulated disk has no free inodes"));
+                    }
                     state.last_inode += 1;
                     let id = state.last_inode;
                     state.inodes.insert(id, Inode::default());
@@ -583,16 +607,32 @@ impl Disk for SimDisk {
         Box::pin(async move {
             self.simulate_sync_latency(path).await;
             self.check_descriptor_available()?;
-            let mut state = self.state();
-            let (synced, remaining): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut state.pending_names).into_iter().partition(|change| change.is_in(path));
-            state.pending_names = remaining;
-            for change in &synced {
-                state.durable_names.apply(change);
-            }
-            state.append_to_journal(|| Step::FolderSynced(path.into()));
+            self.state().sync_names(path);
             Ok(())
         })
+    }
+
+    fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            self.simulate_sync_latency("").await;
+            let mut state = self.state();
+            let unsynced = state.inodes.iter().map(|(id, inode)| (*id, inode.pending.len()));
+            let unsynced: Vec<_> = unsynced.filter(|(_, changes)| *changes > 0).collect();
+            for (inode, changes) in unsynced {
+                state.append_to_journal(|| Step::Synced { inode, changes });
+                state.inode(inode).sync_changes(changes);
+            }
+            for directory in std::iter::once(String::new()).chain(state.names.directories.clone()) {
+                if state.pending_names.iter().any(|change| change.is_in(&directory)) {
+                    state.sync_names(&directory);
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn inodes(&self) -> Option<(u64, u64)> {
+        self.state().free_inodes.map(|free| (free, 1 << 20))
     }
 
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>> {
@@ -640,6 +680,23 @@ struct SimFile {
 }
 
 impl SimFile {
+    async fn read(&self, position: u64, len: usize, is_direct: bool) -> io::Result<Bytes> {
+        self.disk.simulate_latency(self.disk.limits.access_max).await;
+        let mut state = self.disk.state();
+        let is_unreadable = state.inode(self.inode).has_bad_sector(position..position.saturating_add(len as u64));
+        if is_unreadable || std::mem::take(&mut state.reads_to_fail) > 0 {
+            state.failures.reads += u64::from(!is_unreadable);
+            return Err(io::Error::other(format!("simulated read failure on {}", self.path)));
+        }
+
+        let inode = state.inode(self.inode);
+        let content = if is_direct && inode.pending.is_empty() { &inode.synced } else { &inode.current };
+        let start = usize::try_from(position).unwrap_or(usize::MAX).min(content.len());
+        let bytes = Bytes::copy_from_slice(&content[start..start.saturating_add(len).min(content.len())]);
+        state.bytes_read += bytes.len() as u64;
+        Ok(bytes)
+    }
+
     fn check_capacity(&self, new_len: u64) -> io::Result<()> {
         let mut state = self.disk.state();
         let len = state.inode(self.inode).current.len() as u64;
@@ -708,6 +765,7 @@ impl File for SimFile {
                 state.append_to_journal(|| Step::Wrote { inode: self.inode, position, bytes: bytes.clone().into() });
                 let inode = state.inode(self.inode);
                 write_into(&mut inode.current, position, &bytes);
+                inode.note_written(position..position + bytes.len() as u64);
                 inode.pending.push(FileChange::Write(position, bytes));
             }
 
@@ -723,20 +781,11 @@ impl File for SimFile {
     }
 
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>> {
-        Box::pin(async move {
-            self.disk.simulate_latency(self.disk.limits.access_max).await;
-            let mut state = self.disk.state();
-            if state.reads_to_fail > 0 {
-                state.reads_to_fail = 0;
-                state.failures.reads += 1;
-                return Err(io::Error::other(format!("simulated read failure on {}", self.path)));
-            }
+        Box::pin(self.read(position, len, false))
+    }
 
-            let current = &state.inode(self.inode).current;
-            let start = usize::try_from(position).unwrap_or(usize::MAX).min(current.len());
-            let end = start.saturating_add(len).min(current.len());
-            Ok(Bytes::copy_from_slice(&current[start..end]))
-        })
+    fn read_direct<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>> {
+        Box::pin(self.read(position, len, true))
     }
 
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
@@ -755,13 +804,7 @@ impl File for SimFile {
             }
 
             state.append_to_journal(|| Step::Synced { inode: self.inode, changes: change_count });
-            let inode = state.inode(self.inode);
-            for change in inode.pending.drain(..change_count) {
-                match change {
-                    FileChange::Write(position, bytes) => write_into(&mut inode.synced, position, &bytes),
-                    FileChange::Length(len) => set_length(&mut inode.synced, len),
-                }
-            }
+            state.inode(self.inode).sync_changes(change_count);
             Ok(())
         })
     }

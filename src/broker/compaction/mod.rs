@@ -8,6 +8,7 @@
 //! - Below the compacted end, no two records have the same key. Each chunk preserves this, so a round may stop anywhere.
 //! - The last batch below the last stable offset keeps its last offset, so every read finds a batch.
 
+mod age;
 mod key_map;
 mod plan;
 mod read;
@@ -16,5 +17,6 @@ mod round;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use age::AgeSearches;
 pub(crate) use read::Inspection;
 pub use round::{Compactor, RoundError};

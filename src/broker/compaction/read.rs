@@ -14,7 +14,7 @@ use crate::{
 };
 use highwater_protocol::batch::{Batch, PREFIX_LEN};
 use highwater_raft::{
-    log::{Applied, Entry, Group, ReadError},
+    log::{Applied, Group, ReadError},
     machine::{decode, stamp_ms},
 };
 use std::{sync::atomic::Ordering::Acquire, time::Duration};
@@ -35,7 +35,7 @@ impl std::fmt::Debug for Inspection {
 
 /// The first chunk that a search accepts, with the offset from which it serves; or else the offset from which the search
 /// continues among the records that are not compacted.
-enum Location {
+pub(super) enum Location {
     Chunk(u64, Chunk),
     Dirty(u64),
 }
@@ -71,7 +71,7 @@ impl Handle {
     }
 
     /// Returns the log start, and the first chunk with records from `offset` on that `accepts`.
-    async fn locate(
+    pub(super) async fn locate(
         &self,
         offset: u64,
         accepts: impl Fn(&Chunk) -> bool + Send + 'static,
@@ -133,9 +133,9 @@ impl Handle {
                 return Err(FetchError::OutOfRange { offset, log_start });
             }
 
-            let read = match location {
-                Location::Chunk(start, chunk) => read_chunk(&log, start, chunk).await,
-                Location::Dirty(start) => read_dirty(&log, start, bytes_max).await,
+            let (read, chunk) = match location {
+                Location::Chunk(start, chunk) => (read_chunk(&log, start, chunk).await, Some(start..chunk.end)),
+                Location::Dirty(start) => (read_dirty(&log, start, bytes_max).await, None),
             };
             match read {
                 Ok((batches, end)) if batches.is_empty() && end > offset => offset = end,
@@ -144,8 +144,7 @@ impl Handle {
                     attempts += 1;
                     tokio::time::sleep(READ_RETRY_DELAY * attempts).await;
                 }
-                Err(ReadError::Io(error)) => return Err(FetchError::Io { reason: error.to_string() }),
-                Err(error) => return Err(FetchError::Corrupt { offset, reason: error.to_string() }),
+                Err(error) => return Err(FetchError::from_log(&log, error, offset, chunk)),
             }
         }
         Err(self.not_ready())
@@ -165,48 +164,15 @@ impl Handle {
             }
         }
     }
-
-    /// Returns the offset of the first record that was appended at or after `cutoff_ms`.
-    pub async fn first_appended_since(&self, cutoff_ms: u64) -> Result<Option<u64>, FetchError> {
-        let log = self.log()?;
-        let is_recent = |entry: &Entry| stamp_ms(&entry.payload).is_none_or(|ms| ms >= cutoff_ms);
-        if self.compacted_end() == 0 {
-            return log.first_kept(is_recent).await.map_err(|error| FetchError::Io { reason: error.to_string() });
-        }
-
-        let start = match self.locate(0, move |chunk| chunk.appended_ms >= cutoff_ms).await?.1 {
-            Location::Chunk(start, _) => {
-                let batches = self.read_timed(start, 0).await?;
-                let first = batches.iter().find(|timed| timed.appended_ms >= cutoff_ms);
-                return Ok(Some(first.map_or(start, |timed| timed.offsets().start)));
-            }
-            Location::Dirty(start) => start,
-        };
-
-        // A search by index would read all chunks that lie between the records.
-        let mut unknown = start..self.watermarks().high_watermark;
-        let mut found = None;
-        while !unknown.is_empty() {
-            let probe = unknown.start.midpoint(unknown.end - 1);
-            let entries =
-                log.read_applied(probe, 1).await.map_err(|error| FetchError::Io { reason: error.to_string() })?;
-            match entries.first() {
-                Some(Applied { entry, stamp }) if !is_recent(entry) => unknown.start = stamp.offset_end,
-                // An entry that the log does not know as applied yet is recent too.
-                recent => {
-                    unknown.end = recent.map_or(probe, |applied| applied.stamp.offset.clamp(start, probe));
-                    found = Some(unknown.end);
-                }
-            }
-        }
-        Ok(found)
-    }
 }
 
 /// Returns the batches of a chunk that end after `start`, and the chunk's end.
 async fn read_chunk(log: &Group, start: u64, chunk: Chunk) -> Result<(Vec<TimedBatch>, u64), ReadError> {
     let entries = log.read_range(chunk.index, chunk.index + 1, 1).await?;
     let Some(Applied { entry, .. }) = entries.first() else { return Err(ReadError::BelowStart { start }) };
+    if entry.is_lost() {
+        return Ok((Vec::new(), chunk.end));
+    }
 
     let (envelope, commands) = decode(&entry.payload).map_err(|_| malformed(entry.index))?;
     let commands = commands.into_iter().filter(|command| command.kind == COMPACTED_CHUNK);

@@ -7,6 +7,8 @@ use highwater_protocol::{
     api::{Code, ErrorCode, Refused},
     types::NodeId,
 };
+use highwater_raft::log::{Group, ReadError};
+use std::ops::Range;
 
 fn describe_leader(leader: &Option<NodeId>) -> String {
     leader.map_or_else(|| "unknown".into(), |node| format!("node {node}"))
@@ -150,12 +152,12 @@ pub enum FetchError {
         /// The leader's epoch.
         epoch: u64,
     },
-    /// The bytes on disk fail verification.
+    /// The records are damaged on this node's disk, and no other replica has supplied them.
     #[error("the log is corrupt at offset {offset}: {reason}")]
     Corrupt {
         /// The offset that could not be read.
         offset: u64,
-        /// A description of the check that failed.
+        /// The damaged offsets, or a description of the check that failed.
         reason: String,
     },
     /// Reading from the disk failed.
@@ -167,6 +169,24 @@ pub enum FetchError {
 }
 
 impl FetchError {
+    /// Converts the error of a read from `offset`. A damaged entry has the offsets in its stamp, or else `chunk`.
+    pub(crate) fn from_log(log: &Group, error: ReadError, offset: u64, chunk: Option<Range<u64>>) -> Self {
+        let first = match error {
+            ReadError::BelowStart { start } => return Self::OutOfRange { offset, log_start: start },
+            ReadError::Io(error) => return Self::Io { reason: error.to_string() },
+            ReadError::Damaged { first, .. } => first,
+        };
+        let Some(damage) = log.damage().into_iter().find(|damage| damage.entries.contains(&first)) else {
+            return Self::Corrupt { offset, reason: error.to_string() };
+        };
+        let Range { start, end } = chunk.or(damage.offsets).filter(|it| !it.is_empty()).unwrap_or(offset..offset + 1);
+        let state = match damage.is_lost {
+            true => "lost: no replica has an intact copy",
+            false => "damaged, and no other replica has supplied an intact copy",
+        };
+        Self::Corrupt { offset, reason: format!("offsets {start} to {} of {} are {state}", end - 1, log.name()) }
+    }
+
     /// Converts the error to an error response of the native protocol.
     pub fn to_error_response(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
@@ -196,7 +216,9 @@ impl Advice for FetchError {
             }
             Self::AboveHighWatermark { .. } | Self::NotReady { .. } => "retry in a few milliseconds".into(),
             Self::NotLeader { .. } => "refresh metadata and read from the current leader".into(),
-            Self::Corrupt { .. } => "read from another replica; this one will be repaired from its peers".into(),
+            Self::Corrupt { .. } => {
+                "start the nodes that are down; if no copy is left, `highwater repair` drops the damaged records".into()
+            }
             Self::Io { .. } => "read from another replica and check this node's disk".into(),
         }
     }

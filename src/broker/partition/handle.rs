@@ -31,12 +31,7 @@ use highwater_protocol::{
     batch::{Batch, Producer},
     types::{AckLevel, Position, ProducerId, TopicPartition},
 };
-use highwater_raft::{
-    GroupId, ReplicaId,
-    group::TransferError,
-    log::{Directory, ReadError},
-    machine::Command,
-};
+use highwater_raft::{GroupId, ReplicaId, group::TransferError, log::Directory, machine::Command};
 use std::{
     ops::Range,
     sync::{
@@ -86,6 +81,7 @@ pub(crate) struct SharedPartitionState {
     pub(super) has_open_transactions: AtomicBool,
     /// The offset below which reads are served from compacted chunks; published before the index of aborted transactions.
     pub(crate) compacted_end: AtomicU64,
+    pub(crate) age_searches: crate::compaction::AgeSearches,
     /// Whether the topic is known not to be in the middle of a restore.
     is_open_to_clients: AtomicBool,
 }
@@ -480,6 +476,7 @@ impl Handle {
             aborted: ArcSwap::default(),
             searched: Default::default(),
             compacted_end: AtomicU64::new(0),
+            age_searches: Default::default(),
             has_open_transactions: AtomicBool::new(false),
             is_open_to_clients: AtomicBool::new(false),
             pending_forwards: AtomicU64::new(0),
@@ -558,11 +555,8 @@ pub(crate) async fn read_from_disk(
 
     let mut position = offset;
     while position < end {
-        let entries = log.read_applied(position, bytes_max).await.map_err(|error| match error {
-            ReadError::BelowStart { start } => FetchError::OutOfRange { offset, log_start: start },
-            ReadError::Io(error) => FetchError::Io { reason: error.to_string() },
-            other => FetchError::Corrupt { offset, reason: other.to_string() },
-        })?;
+        let read = log.read_applied(position, bytes_max).await;
+        let entries = read.map_err(|error| FetchError::from_log(&log, error, offset, None))?;
         // The high watermark covers an entry a moment before the log knows that the entry is applied.
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { break };
         if first.stamp.offset > position {

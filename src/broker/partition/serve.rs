@@ -50,6 +50,15 @@ pub(super) fn prepare_batch(item: BatchIndexItem, batch: &Bytes, epoch: u64) -> 
     }
 }
 
+/// Returns the batch without records that takes the last offset of lost ones, so that a reader can pass them even at the
+/// end of the log.
+fn gap_marker(offset: u64, epoch: u64) -> ServedBatch {
+    let marker = batch::Batch::gap_marker(offset);
+    let item =
+        BatchIndexItem { position: 0, len: marker.bytes_len(), base_offset: offset, records: 1, max_timestamp: -1 };
+    prepare_batch(item, marker.bytes(), epoch)
+}
+
 /// Returns the entries' batches that end after `offset` and no later than `end`: at least one, then as many as fit into
 /// `bytes_max`. `Err` is the index of an entry with a malformed batch index.
 pub(crate) fn read_batches(
@@ -61,6 +70,9 @@ pub(crate) fn read_batches(
     let mut out = Vec::new();
     let mut bytes = 0;
     for Applied { entry, stamp } in entries {
+        if entry.is_lost() && (offset.max(stamp.offset) + 1..=end).contains(&stamp.offset_end) {
+            out.push(gap_marker(stamp.offset_end - 1, entry.term));
+        }
         let mut note = stamp.note.clone();
         if !note.len().is_multiple_of(INDEX_ITEM_BYTES) {
             return Err(entry.index);
@@ -102,7 +114,7 @@ pub fn fuzz(entries: &[Applied]) {
     let is_valid = |applied: &&Applied| {
         applied.entry.term <= highwater_protocol::limits::TERM_MAX && max_offset(applied) < 1 << 62
     };
-    let entries: Vec<_> = entries.iter().take_while(is_valid).cloned().collect();
+    let entries: Vec<_> = entries.iter().take_while(is_valid).filter(|it| !it.entry.is_lost()).cloned().collect();
 
     let Ok(served) = read_batches(&entries, 0, u64::MAX, usize::MAX) else { return };
     for ServedBatch { base_offset, end_offset, prefix, rest, .. } in served {

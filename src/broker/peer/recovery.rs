@@ -28,6 +28,10 @@ pub enum Request {
     /// `Result<RepairPlan, Refused>`.
     #[serde(rename = "r")]
     Repair(Option<api::Repair>, u8),
+    /// Has the node give up the damaged entries of a Raft group within these ascending ranges. The response is a
+    /// `Result<(), String>`.
+    #[serde(rename = "d")]
+    DropEntries(GroupId, Vec<(u64, u64)>),
 }
 
 /// Asks node `to` for the plan of a repair, and to carry it out if `confirmation` names it.
@@ -52,5 +56,7 @@ mod tests {
         let repair = Request::Repair(Some(api::Repair { plan: 0x1234, allow_empty: true }), 1);
         let requests = [Request::Fenced, Request::Survey, Request::EndOffsets(vec![GroupId(1_024)]), repair];
         highwater_raft::testing::golden("peers/recovery.hex", &encode(&requests));
+        let drop_entries = Request::DropEntries(GroupId(1_024), vec![(5, 9)]);
+        highwater_raft::testing::golden("peers/recovery-drop-entries.hex", &encode(&drop_entries));
     }
 }

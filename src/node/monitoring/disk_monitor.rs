@@ -5,7 +5,6 @@
 //! | full | transferred to voters with space, if there are any | rejects records; see `highwater_raft`'s `full_nodes` |
 //! | hung | given up at once, unless the replica is the only voter | acknowledges nothing, and is suspected by its peers |
 
-use crate::monitoring::interim::Interim as _;
 use crate::{cluster::leader_balancer, replicas::HostedReplica, startup::Startup, sweep};
 use highwater_broker::{config::Config, controller::machine::ReplicaState};
 use highwater_protocol::{clock, limits};

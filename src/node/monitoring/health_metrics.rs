@@ -1,6 +1,5 @@
 //! Copies the health model into the metrics.
 
-use crate::monitoring::interim::StorageStats;
 use highwater_broker::{
     controller::Controller,
     health::ClusterHealth,
@@ -11,6 +10,7 @@ use highwater_protocol::{
     limits,
     types::NodeId,
 };
+use highwater_raft::log::StorageStats;
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 
 /// The out-of-sync replicas on one node.

@@ -4,7 +4,6 @@ pub(crate) mod catch_up;
 pub(crate) mod disk_monitor;
 pub(crate) mod health_metrics;
 pub(crate) mod health_monitor;
-pub(crate) mod interim;
 pub(crate) mod lag;
 pub(crate) mod progress;
 pub(crate) mod queue_metrics;

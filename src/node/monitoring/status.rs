@@ -1,7 +1,6 @@
 //! The content of a node's health and metrics pages.
 
 use super::catch_up::replicas_behind;
-use crate::monitoring::interim::Interim as _;
 use crate::{NodeError, replicas::ReplicaManager};
 use futures_util::FutureExt as _;
 use highwater_broker::{

@@ -1,6 +1,5 @@
 //! The task that reports this node's damaged ranges, and the background tasks that have fallen behind.
 
-use crate::monitoring::interim::Interim as _;
 use crate::startup::Startup;
 use highwater_protocol::{
     api::{BackgroundTask, DamagedRange},

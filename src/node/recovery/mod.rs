@@ -1,4 +1,4 @@
-//! Recovery after a lost majority (`highwater repair`).
+//! Recovery from damage ([`segment_repair`]), and after lost records or a lost majority (`highwater repair`).
 //!
 //! ```text
 //!  any node ─▶ the node with the most recent controller log ─▶ survey of all nodes ─▶ plan ─▶ Recover command
@@ -11,10 +11,13 @@
 //!
 //! **Invariant:** nothing here starts without a [`Repair`](api::Repair) request that names the current plan.
 
+pub(crate) mod entries_service;
 mod follow;
+mod lost_records;
+mod peer_copies;
 mod plan;
 pub(crate) mod rollback_detection;
-pub(crate) mod segment_repair;
+mod segment_repair;
 mod survey;
 
 pub(super) use follow::check_not_fenced;
@@ -25,18 +28,21 @@ use futures_util::{StreamExt as _, stream};
 use highwater_broker::{
     controller::{
         CONTROLLER_GROUP,
-        machine::{Command, RaiseFeatureLevel, Recover},
+        machine::{Command, Metadata, RaiseFeatureLevel, Recover},
     },
     peer::{
         ServiceHandler,
         recovery::{Request, request_repair},
     },
+    runtime::Service,
 };
 use highwater_protocol::{
-    api::{self, Code, ErrorCode, REPAIR_SINCE, Refused, RepairPlan},
+    api::{self, Code, ErrorCode, LOST_RECORDS_SINCE, LostRecords, REPAIR_SINCE, Refused, RepairPlan},
     limits,
-    types::{decode, encode},
+    types::{NodeId, decode, encode},
 };
+use highwater_raft::log::PeerCopies;
+use peer_copies::PeerReader;
 use plan::Plan;
 use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -45,6 +51,8 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 const CONCURRENT_REQUESTS_MAX: usize = 64;
 /// Number of times that an operator's request is passed on to a node with a more recent controller log.
 const FORWARDS_MAX: u8 = 2;
+/// Time for a node to write its segments again without the lost entries. It goes on after that.
+const DROP_TIMEOUT: Duration = Duration::from_secs(12);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The requests that wait for [`spawn`].
@@ -69,6 +77,14 @@ pub(super) fn spawn(startup: &Startup, inbox: Inbox) {
     let node = startup.clone();
     startup.spawn_restarting("recovery follower", move || follow::run(node.clone()));
 
+    let (manager, directory) = (startup.manager.clone(), startup.directory.clone());
+    let peers =
+        Arc::new(PeerReader { controller: startup.controller.clone(), peer_client: startup.peer_client.clone() });
+    directory.set_peer_copies(&(peers.clone() as Arc<dyn PeerCopies>));
+    startup.spawn_restarting("segment repair", move || {
+        segment_repair::run(manager.clone(), directory.clone(), peers.clone())
+    });
+
     let node = startup.clone();
     let inbox = Rc::new(Mutex::new(inbox));
     startup.spawn_restarting("recovery server", move || serve(node.clone(), inbox.clone()));
@@ -83,6 +99,9 @@ async fn serve(node: Startup, inbox: Rc<Mutex<Inbox>>) {
             Ok(Request::Survey) => encode(&survey::local_report(&node).await),
             Ok(Request::EndOffsets(groups)) => encode(&survey::local_end_offsets(&node, &groups).await),
             Ok(Request::Repair(confirmation, forwards)) => encode(&repair(&node, confirmation, forwards).await),
+            Ok(Request::DropEntries(group, ranges)) => {
+                encode(&lost_records::drop_entries(&node, group, &ranges).await.map_err(|error| error.to_string()))
+            }
             Err(_) => Bytes::new(),
         });
     };
@@ -121,15 +140,19 @@ async fn repair(node: &Startup, confirmation: Option<api::Repair>, forwards: u8)
     let has_empty_groups = description.groups.iter().any(|group| group.survivors.is_empty());
     match confirmation {
         None => survey::add_end_offsets(node, &mut description).await,
-        Some(api::Repair { plan: id, allow_empty }) if id == description.id && !description.groups.is_empty() => {
-            execute(node, plan.to_command(id, allow_empty)).await?;
+        Some(api::Repair { plan: id, allow_empty }) if id == description.id && !description.is_empty() => {
+            drop_lost_records(node, &metadata, &description.lost_records).await?;
+            let recover = plan.to_command(id, allow_empty);
+            if !recover.restarts.is_empty() || description.lost_records.is_empty() {
+                execute(node, recover).await?;
+            }
         }
         // A repeated request finds its work done, unless it also asks for the groups that the first one skipped.
         Some(api::Repair { plan: id, allow_empty })
             if !(allow_empty && has_empty_groups)
                 && survey::latest_metadata(node).await?.recoveries.plan == Some(id) => {}
         Some(api::Repair { plan: id, .. }) => {
-            let message = match description.groups.is_empty() {
+            let message = match description.is_empty() {
                 true => "all Raft groups have a reachable majority; there is nothing to repair".into(),
                 false => format!("plan {id:08x} is not the current plan; run `highwater repair` to see that"),
             };
@@ -137,6 +160,34 @@ async fn repair(node: &Startup, confirmation: Option<api::Repair>, forwards: u8)
         }
     }
     Ok(description)
+}
+
+/// Has the planned replicas replace their lost entries by placeholders.
+async fn drop_lost_records(node: &Startup, metadata: &Metadata, planned: &[LostRecords]) -> Result<(), Refused> {
+    let health = node.controller.replica_health();
+    let is_older = |peer: &&NodeId| health.feature_level_of(**peer).is_some_and(|level| level < LOST_RECORDS_SINCE);
+    if let Some(older) = metadata.nodes.keys().find(is_older).filter(|_| !planned.is_empty()) {
+        return Err(Refused::new(
+            Code::Unsupported,
+            format!("node {older} cannot skip lost records; upgrade it first"),
+        ));
+    }
+
+    let drop_entries = |(host, group, ranges)| async move {
+        let request = encode(&Request::DropEntries(group, ranges));
+        let response = node.peer_client.send_request(host, Service::Recovery, request, DROP_TIMEOUT).await;
+        let result = response.map_err(|error| error.to_string()).and_then(|response| {
+            decode::<Result<(), String>>(&response).unwrap_or_else(|_| Err("the node is shutting down".into()))
+        });
+        result.map_err(|reason| {
+            let name = node.manager.name_of(group);
+            Refused::new(
+                Code::NotReady,
+                format!("failed to drop the lost records of {name} on node {host}: {reason}; try again"),
+            )
+        })
+    };
+    futures_util::future::try_join_all(lost_records::by_replica(planned).map(drop_entries)).await.map(drop)
 }
 
 /// Gets the command into the controller's log, and waits until this node has applied it.

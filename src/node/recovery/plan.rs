@@ -3,7 +3,10 @@
 //! **Invariant:** a Raft group whose reachable replicas can elect a leader is never in the plan. That is judged by the
 //! membership in the most recent log, since the metadata lags behind it while replicas are replaced or moved.
 
-use super::survey::{NodeReport, ReplicaReport};
+use super::{
+    lost_records,
+    survey::{NodeReport, ReplicaReport},
+};
 use highwater_broker::controller::{
     CONTROLLER_GROUP,
     machine::{GroupPurpose, Metadata, Placement, Recover, ReplicaState, Restart},
@@ -14,7 +17,7 @@ use highwater_protocol::{
     types::{NodeId, encode},
 };
 use highwater_raft::{DirectoryId, GroupId, ReplicaId, group::TERMS_PER_ERA};
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 /// The Raft groups without a reachable majority, ordered by id.
 pub(super) struct Plan<'a>(Vec<LostGroup<'a>>);
@@ -63,12 +66,22 @@ impl<'a> Plan<'a> {
             orphans.extend(forgotten.map(|replica| (report.node, replica.group.0)));
         }
 
+        // A restart changes which replicas there are, so the lost records of its group are left to the next plan.
+        let is_restarted = |group: &GroupId| self.0.iter().any(|lost| lost.restart.group == *group);
+        let damaged = reports.iter().flat_map(|report| &report.replicas).filter(|replica| !replica.damage.is_empty());
+        let damaged: BTreeSet<_> = damaged.map(|replica| replica.group).filter(|group| !is_restarted(group)).collect();
+        let lost_records = lost_records::plan(metadata, reports, damaged.into_iter());
+
         let id = crc32c::crc32c(&encode(&(metadata.cluster_id, &command, &lost_nodes)));
+        let id = lost_records
+            .iter()
+            .fold(id, |id, it| crc32c::crc32c_append(id, &encode(&(it.group, it.entries, &it.unreachable))));
         construct!(RepairPlan {
             id,
             groups: self.0.iter().map(|lost| lost.describe(metadata)).collect(),
             lost_nodes,
-            orphans
+            orphans,
+            lost_records
         })
     }
 }

@@ -1,399 +1,181 @@
-//! Repair of damage found while the node runs: a damaged segment is fetched from a peer; any other damage makes the
-//! replica faulty, so that a new replica replaces it. A peer sends the entries of a segment in *pages*, one page per
-//! request.
+//! The task that repairs this node's replicas from their peers. It runs from the node's start, since the controller's
+//! replica may need it before it can open.
 //!
 //! ```text
-//!  read ─▶ fails to verify ─┬─ sealed segment: set aside; all its entries from a peer ─▶ replaced, served again
-//!                           └─ anything else: replica is faulty ─▶ ReplicaManager::handle_failure ─▶ new replica id
+//!  damaged entries ─┬─ a peer has them ─▶ replaced; each entry may come from another peer
+//!                   └─ none has ─▶ lost, until a node returns or an operator drops them (`lost_records`)
+//!  faulty replica ─▶ ReplicaManager::handle_failure ─▶ new replica id
 //! ```
-//! A replica that cannot be opened without such a segment stays closed until the repair. The replica becomes faulty if
-//! all other nodes of the Raft group report that they no longer retain those entries, or if a peer retains
-//! only a part of them: replicas may end their segments at different entries.
-//!
-//! **Invariant:** a peer's entries replace a segment only as a whole, and the log itself checks their index range,
-//! offsets and checksums.
+//! **Invariant:** this task makes a replica faulty only if it cannot work as it is, and all others are healthy.
 
+use super::{
+    entries_service::EntriesRequest,
+    peer_copies::{Fetched, PeerReader},
+};
 use crate::{
     replicas::{FailedReplica, ReplicaManager},
     sweep,
 };
-use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt};
-use highwater_broker::{
-    controller::{Controller, ReplicaProblem},
-    runtime::{PeerClient, Service},
+use highwater_broker::controller::{
+    CONTROLLER_GROUP, Controller, ReplicaProblem,
+    machine::{GroupPurpose, ReplicaState},
 };
-use highwater_protocol::types::{NodeId, decode, encode};
+use highwater_protocol::clock;
 use highwater_raft::{
     GroupId,
-    log::{self, Applied, Entry, Stamp},
+    log::{self, Applied, Directory},
 };
-use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use highwater_util::Backoff;
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The timeout for fetching one page of entries from a peer.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit on a page's payload bytes, unless a single entry is larger.
-const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Delays between the attempts for one replica, whose damage may return at once, or have no intact copy.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+/// Time without an attempt after which a replica's backoff is forgotten.
+const BACKOFF_RESET_PERIOD: Duration = Duration::from_secs(30);
+/// Limit on the payload bytes that are fetched before they are written.
+const FETCHED_BYTES_MAX: usize = 32 << 20;
 
-/// A request for the log entries of a Raft group with the indexes `from..to`.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct EntriesRequest {
-    #[serde(rename = "g")]
-    pub(crate) group: u64,
-    #[serde(rename = "f")]
-    pub(crate) from: u64,
-    #[serde(rename = "t")]
-    pub(crate) to: u64,
+/// Repairs this node's replicas, for as long as the node runs.
+pub(super) async fn run(manager: ReplicaManager, directory: Directory, peers: Arc<PeerReader>) {
+    tokio::join!(
+        report_problems(&manager, &directory, &peers.controller),
+        repair_replicas(&manager, &directory, &peers)
+    );
 }
 
-/// The response to a request for entries: a prefix of them, or none if the responding node does not have them.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct EntriesPage {
-    #[serde(rename = "e", default)]
-    pub(crate) entries: Vec<PageEntry>,
-    /// The index of the first entry that the responding node keeps; absent if it has no open replica of the group, or
-    /// cannot read the log.
-    #[serde(rename = "b", default)]
-    pub(crate) first_retained_index: Option<u64>,
-}
-
-impl EntriesPage {
-    /// Whether the page matches the request: consecutive entries from `from`, at least one, all below `to`.
-    pub(crate) fn matches_range(&self, from: u64, to: u64) -> bool {
-        !self.entries.is_empty()
-            && (from..to).zip(&self.entries).filter(|(index, page_entry)| page_entry.index == *index).count()
-                == self.entries.len()
-    }
-}
-
-/// An applied log entry with the offsets and timestamp that the log keeps beside it, as sent in a page.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PageEntry {
-    #[serde(rename = "i")]
-    index: u64,
-    #[serde(rename = "t")]
-    term: u64,
-    #[serde(rename = "k")]
-    kind: u8,
-    #[serde(rename = "o")]
-    offset: u64,
-    #[serde(rename = "e")]
-    offset_end: u64,
-    #[serde(rename = "m")]
-    max_timestamp: i64,
-    #[serde(rename = "n", with = "raw")]
-    pub(crate) note: Bytes,
-    #[serde(rename = "p", with = "raw")]
-    pub(crate) payload: Bytes,
-}
-
-/// Serialization of bytes as MessagePack's binary type instead of a list of numbers.
-mod raw {
-    use bytes::Bytes;
-    use serde::{Deserializer, Serializer, de::Visitor};
-
-    pub(super) fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(bytes)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
-        struct BytesVisitor;
-        impl Visitor<'_> for BytesVisitor {
-            type Value = Bytes;
-            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("bytes")
-            }
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Bytes, E> {
-                Ok(Bytes::copy_from_slice(bytes))
-            }
-        }
-        deserializer.deserialize_bytes(BytesVisitor)
-    }
-}
-
-impl From<Applied> for PageEntry {
-    fn from(Applied { entry, stamp }: Applied) -> Self {
-        let Entry { index, term, kind, payload } = entry;
-        let Stamp { offset, offset_end, max_timestamp, note, .. } = stamp;
-        Self { index, term, kind, offset, offset_end, max_timestamp, note, payload: payload.contiguous() }
-    }
-}
-
-impl From<PageEntry> for Applied {
-    fn from(page_entry: PageEntry) -> Self {
-        let PageEntry { index, term, kind, offset, offset_end, max_timestamp, note, payload } = page_entry;
-        let entry = Entry { index, term, kind, payload: payload.into() };
-        Self { entry, stamp: Stamp { index, offset, offset_end, max_timestamp, note } }
-    }
-}
-
-/// Serves [`Service::Entries`]: responds to a peer's request for log entries with one page of them.
-pub(crate) fn entries_handler(manager: ReplicaManager) -> highwater_broker::peer::ServiceHandler {
-    Arc::new(move |request| -> BoxFuture<'static, Bytes> {
-        let manager = manager.clone();
-        async move {
-            let page = read_page(&manager, &request).await.unwrap_or_default();
-            encode(&page)
-        }
-        .boxed()
-    })
-}
-
-async fn read_page(manager: &ReplicaManager, request: &Bytes) -> Option<EntriesPage> {
-    let EntriesRequest { group, from, to } = decode(request).ok()?;
-    let hosted = manager.hosted_replica(GroupId(group))?;
-    let log = hosted.raft.log();
-    let entries = log.read_range(from, to, PAGE_BYTES_MAX).await.ok()?;
-    let first_retained = log.purged().map_or(0, |purged| purged.index + 1);
-    Some(EntriesPage {
-        entries: entries.into_iter().map(PageEntry::from).collect(),
-        first_retained_index: Some(first_retained),
-    })
-}
-
-/// Handles damage in this node's replicas, for as long as the node runs.
-pub(crate) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
+async fn report_problems(manager: &ReplicaManager, directory: &Directory, controller: &Controller) {
     loop {
         tokio::time::sleep(sweep::pause_after(manager.hosted_count(), POLL_INTERVAL)).await;
-
-        let mut repairing = BTreeMap::new();
         for (group, log) in manager.logs() {
             tokio::task::coop::consume_budget().await;
             if let Some(reason) = log.fault() {
                 manager.report_failure(FailedReplica { group, replica: log.replica(), reason });
-                continue;
-            }
-            let damaged = log.damaged();
-            if !damaged.is_empty() {
-                repairing.insert(group, (log, damaged));
             }
         }
-        publish_replica_health(&manager, &controller, repairing.keys().copied());
 
-        for (group, (log, ranges)) in repairing {
-            for range in ranges {
-                match repair_segment(&controller, &*peer_client, group, &log, range).await {
-                    RepairOutcome::Repaired => {}
-                    RepairOutcome::RetryLater => continue,
-                    RepairOutcome::NotRetained if manager.awaits_repair(group) => {
-                        log.mark_faulty(format!(
-                            "entries {}..{} are damaged, and no other node has them",
-                            range.0, range.1
-                        ));
-                    }
-                    RepairOutcome::PartlyRetained
-                        if manager.awaits_repair(group) || has_spare_voter(&controller, group) =>
-                    {
-                        log.mark_faulty(format!(
-                            "entries {}..{} are damaged, and no other node has all of them",
-                            range.0, range.1
-                        ));
-                    }
-                    // The peers no longer retain these entries, and retention will remove them here too.
-                    RepairOutcome::NotRetained | RepairOutcome::PartlyRetained => continue,
-                }
-                manager.request_reconcile();
-            }
+        let mut problems = BTreeMap::new();
+        problems.extend(directory.damage().into_iter().map(|(group, _)| (group, ReplicaProblem::Repairing)));
+        problems.extend(manager.damaged_groups().into_iter().map(|group| (group, ReplicaProblem::Damaged)));
+        problems.extend(manager.groups_in_backoff().into_iter().map(|group| (group, ReplicaProblem::Failed)));
+        if controller.replica_health().set_problems(controller.node(), problems) {
+            controller.leaders().notify_subscribers();
         }
     }
 }
 
-/// Whether a Raft group keeps its majority if one more replica becomes faulty.
-fn has_spare_voter(controller: &Controller, group: GroupId) -> bool {
-    controller.metadata().groups.get(&group).is_some_and(|placement| placement.voter_count() > placement.quorum())
-}
-
-fn publish_replica_health(manager: &ReplicaManager, controller: &Controller, repairing: impl Iterator<Item = GroupId>) {
-    let mut replica_health: BTreeMap<GroupId, ReplicaProblem> =
-        repairing.map(|group| (group, ReplicaProblem::Repairing)).collect();
-    replica_health.extend(manager.damaged_groups().into_iter().map(|group| (group, ReplicaProblem::Damaged)));
-    replica_health.extend(manager.groups_in_backoff().into_iter().map(|group| (group, ReplicaProblem::Failed)));
-    if controller.replica_health().set_problems(controller.node(), replica_health) {
-        controller.leaders().notify_subscribers();
-    }
-}
-
-/// The outcome of an attempt to repair a segment.
-enum RepairOutcome {
-    Repaired,
-    /// Some peer has not responded, or cannot read the segment either.
-    RetryLater,
-    /// No other node retains the segment's entries.
-    NotRetained,
-    /// No other node retains all of the segment's entries, but some retain its later ones.
-    PartlyRetained,
-}
-
-async fn repair_segment(
-    controller: &Controller,
-    peer_client: &dyn PeerClient,
-    group: GroupId,
-    log: &log::Group,
-    (first, end): (u64, u64),
-) -> RepairOutcome {
-    let metadata = controller.metadata();
-    let Some(placement) = metadata.groups.get(&group) else { return RepairOutcome::RetryLater };
-    let mut peers = placement.nodes();
-    peers.retain(|node| *node != controller.node());
-
-    let alive = peer_client.live_peers();
-    let mut not_retained = 0;
-    let mut is_partly_retained = false;
-    for peer in peers.iter().filter(|node| alive.contains(node)) {
-        let entries = match fetch_entries(peer_client, *peer, group, (first, end)).await {
-            FetchOutcome::Complete(entries) => entries,
-            FetchOutcome::Unavailable => continue,
-            outcome @ (FetchOutcome::NotRetained | FetchOutcome::PartlyRetained) => {
-                not_retained += 1;
-                is_partly_retained |= matches!(outcome, FetchOutcome::PartlyRetained);
-                continue;
-            }
-        };
-
-        match log.replace_segment(entries).await {
-            Ok(()) => {
-                tracing::info!(raft_group = %log.name(), first, end, peer = peer.0, "a damaged segment was replaced");
-                return RepairOutcome::Repaired;
-            }
-            Err(error) => {
-                tracing::warn!(raft_group = %log.name(), first, end, peer = peer.0, %error, "failed to replace segment");
-            }
-        }
-    }
-
-    match (not_retained == peers.len(), is_partly_retained) {
-        (false, _) => RepairOutcome::RetryLater,
-        (true, false) => RepairOutcome::NotRetained,
-        (true, true) => RepairOutcome::PartlyRetained,
-    }
-}
-
-/// The result of fetching a range of entries from a peer.
-enum FetchOutcome {
-    Complete(Vec<Applied>),
-    Unavailable,
-    NotRetained,
-    PartlyRetained,
-}
-
-async fn fetch_entries(
-    peer_client: &dyn PeerClient,
-    peer: NodeId,
-    group: GroupId,
-    (first, end): (u64, u64),
-) -> FetchOutcome {
-    let mut entries: Vec<Applied> = Vec::new();
+async fn repair_replicas(manager: &ReplicaManager, directory: &Directory, peers: &PeerReader) {
+    // The backoff of each replica that had damage lately, and the time of its next attempt.
+    let mut attempts = BTreeMap::<GroupId, (Backoff, Instant)>::new();
     loop {
-        let from = entries.last().map_or(first, |last| last.entry.index + 1);
-        if from >= end {
-            return FetchOutcome::Complete(entries);
+        tokio::time::sleep(POLL_INTERVAL).await;
+        attempts.retain(|_, (_, next)| clock::now() < *next + BACKOFF_RESET_PERIOD);
+        for log in directory.damaged_groups() {
+            let (backoff, next) = attempts.entry(log.id()).or_insert((RETRY_BACKOFF, clock::now()));
+            if clock::now() >= *next {
+                repair_replica(manager, peers, &log).await;
+                *next = clock::now() + backoff.next_delay();
+            }
         }
-
-        let request = EntriesRequest { group: group.0, from, to: end };
-        let page = match peer_client.send_request(peer, Service::Entries, encode(&request), FETCH_TIMEOUT).await {
-            Ok(response) => decode::<EntriesPage>(&response).unwrap_or_default(),
-            Err(_) => return FetchOutcome::Unavailable,
-        };
-        if !page.matches_range(from, end) {
-            return match page.first_retained_index {
-                Some(first_retained) if first_retained >= end => FetchOutcome::NotRetained,
-                Some(first_retained) if first_retained > first => FetchOutcome::PartlyRetained,
-                _ => FetchOutcome::Unavailable,
-            };
-        }
-        entries.extend(page.entries.into_iter().map(Applied::from));
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use highwater_broker::runtime::PeerClientError;
-    use highwater_raft::testing::golden;
-
-    /// A mock peer that responds to every request with the same page.
-    struct FixedPagePeer(Bytes);
-
-    impl PeerClient for FixedPagePeer {
-        fn send_request(
-            &self,
-            _: NodeId,
-            _: Service,
-            _: Bytes,
-            _: Duration,
-        ) -> BoxFuture<'static, Result<Bytes, PeerClientError>> {
-            std::future::ready(Ok(self.0.clone())).boxed()
-        }
-
-        fn live_peers(&self) -> Vec<NodeId> {
-            Vec::new()
+async fn repair_replica(manager: &ReplicaManager, peers: &PeerReader, log: &log::Group) {
+    let (group, raft_group) = (log.id(), manager.name_of(log.id()));
+    for last in log.damaged_checkpoints() {
+        let Some(checkpoint) = peers.fetch_checkpoint(group, last.index, |it| it.last == last).await else { continue };
+        match log.repair_checkpoint(checkpoint).await {
+            Ok(()) => tracing::info!(raft_group, index = last.index, "replaced a damaged checkpoint from a peer"),
+            Err(error) => tracing::warn!(raft_group, %error, "failed to replace a damaged checkpoint"),
         }
     }
 
-    /// A page that does not continue the requested range is rejected, or the fetch loop would make no progress.
-    #[test]
-    fn segment_repair_rejects_peer_response_whose_entries_do_not_match_the_requested_range() {
-        let fetched = |indexes: &[u64]| {
-            let page_entry = |index: &u64| {
-                let note = Bytes::new();
-                let payload = Bytes::new();
-                PageEntry {
-                    index: *index,
-                    term: 2,
-                    kind: 1,
-                    offset: 0,
-                    offset_end: 0,
-                    max_timestamp: -1,
-                    note,
-                    payload,
+    let lost = repair_entries(peers, log, &raft_group).await;
+    let is_awaited = manager.awaits_repair(group);
+    if is_awaited && !log.has_damage_after_checkpoint() {
+        manager.request_reconcile();
+    }
+
+    let purpose = peers.controller.metadata().groups.get(&group).map(|placement| placement.purpose);
+    let cannot_work = log.has_damaged_base() || (is_awaited && !lost.is_empty() && log.has_damage_after_checkpoint());
+    if cannot_work && can_be_replaced(peers, group) {
+        log.mark_faulty("the replica needs damaged data that no other replica has in the same form");
+        manager.request_reconcile();
+    } else if !lost.is_empty() && !is_awaited && !matches!(purpose, Some(GroupPurpose::Partition(_))) {
+        // Only the state matters, and retention deletes the entries before a checkpoint.
+        log.roll().await;
+    } else if log.set_lost(lost.clone()) && !lost.is_empty() {
+        let offsets: Vec<_> = log.damage().into_iter().filter(|it| it.is_lost).filter_map(|it| it.offsets).collect();
+        tracing::error!(raft_group, entries = ?lost, ?offsets, "no replica has an intact copy; run `highwater repair`");
+    }
+}
+
+/// Replaces the damaged entries that peers have. Returns the entries that none has.
+async fn repair_entries(peers: &PeerReader, log: &log::Group, raft_group: &str) -> Vec<Range<u64>> {
+    let mut lost = Vec::new();
+    let mut fetched: Vec<Applied> = Vec::new();
+    let mut bytes = 0;
+    for damage in log.damage() {
+        let Range { start: from, end: to } = damage.entries;
+        let accepts_unapplied = damage.offsets.is_none();
+        let mut request =
+            EntriesRequest { group: log.id().0, from, to, accepts_unapplied, ..EntriesRequest::default() };
+        while request.from < to {
+            request.from = match peers.fetch(&request).await {
+                Fetched::Missing { end, is_certain } => {
+                    lost.extend(is_certain.then_some(request.from..end));
+                    end
+                }
+                Fetched::Entries(mut entries) => {
+                    // An entry of another term shows that this replica's own was never committed. Raft removes it once
+                    // the replica is open, which it cannot be without the entry.
+                    entries
+                        .truncate(entries.iter().take_while(|it| log.has_terms_of(std::slice::from_ref(it))).count());
+                    lost.extend(entries.is_empty().then_some(request.from..to));
+                    let end = entries.last().map_or(to, |last| last.entry.index + 1);
+                    bytes += entries.iter().map(|applied| applied.entry.payload.len()).sum::<usize>();
+                    fetched.append(&mut entries);
+                    end
                 }
             };
-            let page = EntriesPage { entries: indexes.iter().map(page_entry).collect(), first_retained_index: Some(3) };
-            let peer_client = FixedPagePeer(rmp_serde::to_vec_named(&page).unwrap().into());
-            match fetch_entries(&peer_client, NodeId(2), GroupId(1_024), (5, 8))
-                .now_or_never()
-                .expect("mock peer is ready")
-            {
-                FetchOutcome::Complete(entries) => Some(entries.len()),
-                FetchOutcome::Unavailable => None,
-                FetchOutcome::NotRetained | FetchOutcome::PartlyRetained => {
-                    unreachable!("the peer retains entries from index 3")
+            if bytes >= FETCHED_BYTES_MAX {
+                bytes = 0;
+                if !write_entries(log, raft_group, std::mem::take(&mut fetched)).await {
+                    return lost;
                 }
             }
-        };
-
-        assert_eq!(fetched(&[5, 6, 7]), Some(3));
-        for indexes in [&[][..], &[6], &[5, 4], &[5, 5], &[5, 7], &[5, u64::MAX], &[5, 6, 7, 8]] {
-            assert_eq!(fetched(indexes), None, "{indexes:?}");
         }
     }
+    write_entries(log, raft_group, fetched).await;
+    lost
+}
 
-    #[test]
-    fn encodings_of_segment_repair_request_and_response_match_golden_files() {
-        let note = Bytes::from_static(b"note");
-        let payload = Bytes::from_static(b"payload");
-        let page_entry =
-            PageEntry { index: 5, term: 2, kind: 1, offset: 40, offset_end: 43, max_timestamp: -1, note, payload };
-        let request = EntriesRequest { group: 1_024, from: 5, to: 9 };
-        golden("peers/entries-wanted.hex", &rmp_serde::to_vec_named(&request).unwrap());
-        golden(
-            "peers/entries-page.hex",
-            &rmp_serde::to_vec_named(&EntriesPage { entries: vec![page_entry], first_retained_index: Some(3) })
-                .unwrap(),
-        );
+/// Returns whether the entries were written.
+async fn write_entries(log: &log::Group, raft_group: &str, entries: Vec<Applied>) -> bool {
+    let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return true };
+    let range = first.entry.index..last.entry.index + 1;
+    let result = log.repair(entries).await;
+    match &result {
+        Ok(()) => tracing::info!(raft_group, entries = ?range, "replaced damaged entries from a peer"),
+        Err(error) => {
+            tracing::warn!(raft_group, entries = ?range, %error, "failed to replace damaged entries; retrying")
+        }
     }
+    result.is_ok()
+}
 
-    #[test]
-    fn peer_that_has_deleted_the_start_of_a_segment_is_told_from_one_that_has_deleted_all_of_it() {
-        let fetch = |first_retained| {
-            let page = EntriesPage { entries: Vec::new(), first_retained_index: Some(first_retained) };
-            let peer_client = FixedPagePeer(rmp_serde::to_vec_named(&page).unwrap().into());
-            fetch_entries(&peer_client, NodeId(2), GroupId(1_024), (5, 8)).now_or_never().expect("mock peer is ready")
-        };
-        assert!(matches!(fetch(5), FetchOutcome::Unavailable));
-        assert!(matches!(fetch(7), FetchOutcome::PartlyRetained));
-        assert!(matches!(fetch(8), FetchOutcome::NotRetained));
-    }
+/// Whether a group keeps its majority and all its data without this node's replica.
+fn can_be_replaced(peers: &PeerReader, group: GroupId) -> bool {
+    let (metadata, live) = (peers.controller.metadata(), peers.peer_client.live_peers());
+    let Some(placement) = metadata.groups.get(&group) else {
+        // A controller replica that cannot open has no metadata. Its replacement waits for a majority.
+        return group == CONTROLLER_GROUP && live.len() > 1;
+    };
+    let health = peers.controller.replica_health();
+    let others = || placement.replicas.iter().filter(|replica| replica.node != peers.controller.node());
+    let voters = || others().filter(|replica| replica.state == ReplicaState::Voter);
+    voters().count() >= placement.quorum()
+        && voters().all(|replica| live.contains(&replica.node))
+        && others().all(|replica| health.problem_of(replica.node, group).is_none())
 }

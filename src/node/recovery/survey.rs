@@ -3,6 +3,7 @@
 //! Without a majority, a restarted replica applies nothing beyond its checkpoint. The state at the end of a log is
 //! therefore found by replaying the log into a scratch state machine.
 
+use super::lost_records::DamageReport;
 use crate::startup::Startup;
 use futures_util::{StreamExt as _, future::join_all, stream};
 use highwater_broker::{
@@ -21,7 +22,8 @@ use highwater_protocol::{
     types::{NodeId, decode, encode},
 };
 use highwater_raft::{
-    DirectoryId, GroupId, ReplicaId, log,
+    DirectoryId, GroupId, ReplicaId,
+    log::{self, Damage},
     machine::{self, EntryContext, Machine},
 };
 use serde::{Deserialize, Serialize};
@@ -74,6 +76,14 @@ pub(super) struct ReplicaReport {
     /// The voters of the log's newest membership: two sets during a change.
     #[serde(rename = "v", default)]
     pub(super) voter_sets: Vec<Vec<ReplicaId>>,
+    /// The index of the first retained entry.
+    #[serde(rename = "f", default)]
+    pub(super) first_index: u64,
+    #[serde(rename = "o", default)]
+    pub(super) is_open: bool,
+    /// Ascending.
+    #[serde(rename = "x", default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) damage: Vec<DamageReport>,
 }
 
 pub(super) async fn local_report(node: &Startup) -> NodeReport {
@@ -92,7 +102,30 @@ async fn replica_report(node: &Startup, group: GroupId, id: ReplicaId) -> Replic
         report.has_damaged_segments = !log.damaged().is_empty();
         report.term = node.host.term(&log);
         report.last = log.last().map(|last| (last.term, last.index));
+        report.first_index = log.purged().map_or(0, |purged| purged.index + 1);
+        report.is_open = node.manager.is_hosted(group);
+        for damage in log.damage().into_iter().filter(|damage| !damage.entries.is_empty()) {
+            report.damage.push(damage_report(node, &log, damage).await);
+        }
     }
+    report
+}
+
+async fn damage_report(node: &Startup, log: &log::Group, Damage { entries, offsets, .. }: Damage) -> DamageReport {
+    let mut report = DamageReport { entries: (entries.start, entries.end), ..DamageReport::default() };
+    let Some(mut offsets) = offsets else {
+        let before = replay::<PartitionMachine>(log, entries.start).await;
+        report.uncounted_from = Some(before.map_or(log.start_offset(), |machine| machine.next_offset()));
+        return report;
+    };
+
+    if let Some(handle) = node.manager.hosted_replica(log.id()).and_then(|hosted| hosted.handle) {
+        let chunks = handle.inspect(move |machine| machine.offsets_in_chunks(entries)).await.unwrap_or_default();
+        report.offsets.extend(chunks.into_iter().map(|offsets| (offsets.start, offsets.end)));
+        // Older records are deleted, or served from chunks.
+        offsets.start = offsets.start.max(handle.watermarks().log_start).max(handle.compacted_end());
+    }
+    report.offsets.extend((!offsets.is_empty()).then_some((offsets.start, offsets.end)));
     report
 }
 
@@ -132,7 +165,7 @@ async fn request_report(node: &Startup, peer: NodeId) -> Result<Option<NodeRepor
 /// Returns the metadata at the end of this node's controller log; empty if the node has none.
 pub(super) async fn latest_metadata(node: &Startup) -> Result<Arc<Metadata>, Refused> {
     let Some(log) = intact_log(node, CONTROLLER_GROUP) else { return Ok(Arc::default()) };
-    match replay::<ControllerMachine>(&log).await {
+    match replay::<ControllerMachine>(&log, u64::MAX).await {
         Ok(machine) => Ok(machine.metadata()),
         Err(error) => Err(Refused::new(Code::NotReady, format!("failed to read the controller's log: {error}"))),
     }
@@ -140,7 +173,7 @@ pub(super) async fn latest_metadata(node: &Startup) -> Result<Arc<Metadata>, Ref
 
 pub(super) async fn local_end_offsets(node: &Startup, groups: &[GroupId]) -> Vec<Option<u64>> {
     let end_offset = |group: GroupId| async move {
-        let machine = replay::<PartitionMachine>(&intact_log(node, group)?).await.ok()?;
+        let machine = replay::<PartitionMachine>(&intact_log(node, group)?, u64::MAX).await.ok()?;
         Some(machine.next_offset())
     };
     stream::iter(groups.iter().copied()).map(end_offset).buffered(CONCURRENT_READS_MAX).collect().await
@@ -171,8 +204,8 @@ fn intact_log(node: &Startup, group: GroupId) -> Option<log::Group> {
     node.directory.group(group).filter(|log| log.fault().is_none())
 }
 
-/// Returns the state that a replica would have if its whole log were committed.
-async fn replay<M: Machine + Default>(log: &log::Group) -> io::Result<M> {
+/// Returns the state that a replica would have if its log were committed up to the index `end`.
+async fn replay<M: Machine + Default>(log: &log::Group, end: u64) -> io::Result<M> {
     let mut state = M::default();
     let mut sequence = ProposalSequence::default();
     let mut next = 0;
@@ -185,7 +218,7 @@ async fn replay<M: Machine + Default>(log: &log::Group) -> io::Result<M> {
         }
     }
 
-    let end = log.last().map_or(0, |last| last.index + 1);
+    let end = log.last().map_or(0, |last| last.index + 1).min(end);
     loop {
         let entries = log.read(next, end, 1 << 20).await?;
         let Some(last) = entries.last() else { return Ok(state) };

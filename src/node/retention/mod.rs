@@ -20,9 +20,10 @@ mod clock_check;
 
 use super::replicas::{HostedReplica, ReplicaManager};
 use clock_check::ClockMonitor;
+use futures_util::{StreamExt as _, stream};
 use highwater_broker::{
     config,
-    controller::{Controller, machine::Metadata},
+    controller::{CONTROLLER_GROUP, Controller, machine::Metadata},
     partition::{
         Handle, Partitions, Role,
         machine::{ExpireProducers, Trim},
@@ -35,6 +36,9 @@ use highwater_protocol::{clock, limits, types::TopicPartition};
 use highwater_raft::GroupId;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+/// Number of replicas that retention works on at a time, so that they share syncs, and a slow one holds up no others.
+const CONCURRENT_REPLICAS_MAX: usize = 128;
 
 /// The wall clock, as far as it can be trusted. Clones share their earlier readings.
 #[derive(Clone)]
@@ -70,22 +74,34 @@ pub(super) async fn run(
     loop {
         tokio::time::sleep(Duration::from_millis(retention.check_ms)).await;
         let now_ms = clock.read().await;
+        let started = clock::now();
+        manager.set_retention_started(Some(started));
 
         let metadata = controller.metadata();
         let leader_starts = match controller.replica_health().is_disk_full(controller.node()) {
             true => fetch_leaders_log_starts(&manager, &controller, &*peer_client).await,
             false => BTreeMap::new(),
         };
-        for hosted in manager.hosted_replicas().into_values() {
-            let advanced = advance_log_start(&hosted, &metadata, &retention, now_ms).await;
-            if let Err(error) = advanced.and(delete_segments(&hosted, &leader_starts).await) {
+        let (metadata, retention, leader_starts) = (&metadata, &retention, &leader_starts);
+        let apply = |hosted: HostedReplica| async move {
+            let advanced = advance_log_start(&hosted, metadata, retention, now_ms).await;
+            if let Err(error) = advanced.and(delete_segments(&hosted, leader_starts).await) {
                 let raft_group = hosted.raft.log().name();
                 tracing::warn!(%raft_group, %error, "failed to apply retention; old records are kept for now");
             }
-        }
+            tokio::task::coop::consume_budget().await;
+        };
+        stream::iter(manager.hosted_replicas().into_values()).for_each_concurrent(CONCURRENT_REPLICAS_MAX, apply).await;
+        manager.set_retention_started(None);
 
+        // Without a copy on another node, the controller could not start if a damaged entry followed its checkpoint.
+        if let Some(hosted) = manager.hosted_replica(CONTROLLER_GROUP) {
+            hosted.raft.log().request_checkpoint();
+        }
         if let Some(now_ms) = now_ms {
             manager.groups().delete_idle_groups(now_ms);
+            // Records that were appended during the pass are not from the future.
+            let now_ms = now_ms.saturating_add(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
             let previous = std::mem::replace(&mut future_stamp, find_future_timestamp(&manager, now_ms));
             if let Some((group, until_ms)) = future_stamp.filter(|_| future_stamp != previous) {
                 tracing::warn!(

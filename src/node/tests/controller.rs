@@ -2,7 +2,7 @@
 //! for a while. A replica's *successor* is the new replica that replaces it.
 
 use super::{
-    repair::{flip_wal_bit, replicas_of, restart_with_empty_disk, wait_until_healthy, wait_until_sealed},
+    repair::{crash_with_damaged_votes, replicas_of, restart_with_empty_disk, wait_until_healthy, wait_until_sealed},
     *,
 };
 use highwater_broker::controller::{
@@ -21,14 +21,9 @@ async fn damaged_controller_replica_on_seed_node_is_replaced() {
     run_local(async {
         for n in [0, 1] {
             let mut world = World::new(3, 61).await;
-            // The retention value marks the place to damage: unlike the topic's name, it appears only in the
-            // controller's log.
-            world.create_topic_with_settings("alpha", 1, 3, &[("retention.ms", "123456789")]).await;
-            wait_until_sealed().await;
-
+            world.create_topic("alpha", 1, 3).await;
             let before = replicas_of(&world, n)[&CONTROLLER_GROUP];
-            world.crash(n);
-            flip_wal_bit(&world, n, b"123456789");
+            crash_with_damaged_votes(&mut world, &[n], CONTROLLER_GROUP).await;
             world.start(n).await;
             let node = world.node(n);
             tokio::select! {

@@ -25,6 +25,7 @@ use tokio::{task::LocalSet, time::Instant};
 mod clocks;
 mod compaction;
 mod controller;
+mod damage;
 mod embedding;
 mod fetching;
 mod groups;

@@ -3,7 +3,8 @@
 use super::{
     groups::{Dialer, connect, connect_to, readers_group, register_nodes},
     repair::{
-        flip_wal_bit, produce_padded, replicas_of, restart_with_empty_disk, wait_until_healthy, wait_until_sealed,
+        crash_with_damaged_votes, group_of, produce_padded, replicas_of, restart_with_empty_disk, wait_until_healthy,
+        wait_until_sealed,
     },
     *,
 };
@@ -44,12 +45,12 @@ async fn lose(world: &mut World, nodes: &[usize]) {
     tokio::time::sleep(secs(2)).await;
 }
 
-async fn plan_at(world: &World, n: usize) -> RepairPlan {
+pub(super) async fn plan_at(world: &World, n: usize) -> RepairPlan {
     let node = world.node(n);
     request_repair(&*node.0.peer_client, node.id(), None, 0).await.unwrap()
 }
 
-async fn confirm_at(world: &World, n: usize, plan: u32, allow_empty: bool) -> Result<(), Refused> {
+pub(super) async fn confirm_at(world: &World, n: usize, plan: u32, allow_empty: bool) -> Result<(), Refused> {
     let node = world.node(n);
     request_repair(&*node.0.peer_client, node.id(), Some(api::Repair { plan, allow_empty }), 0).await.map(drop)
 }
@@ -280,10 +281,9 @@ async fn partition_with_two_damaged_replicas_continues_from_the_third_and_offset
         assert_eq!(commits, 1);
         wait_until_sealed().await;
 
-        lose(&mut world, &[1, 2]).await;
-        for n in [1, 2] {
-            flip_wal_bit(&world, n, b"value 000007");
-        }
+        let group = group_of(&world, partition);
+        crash_with_damaged_votes(&mut world, &[1, 2], group).await;
+        tokio::time::sleep(secs(2)).await;
         for n in 0..3 {
             world.start(n).await;
         }

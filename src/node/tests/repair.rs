@@ -1,5 +1,5 @@
-//! Tests of damaged disks and failed replicas. Damage is reported and repaired from peers; damaged data is never
-//! served, and a damaged replica never votes.
+//! Tests of faulty and failed replicas. A replica that has lost data on which Raft's safety depends never votes, and is
+//! replaced.
 
 use super::*;
 use highwater_broker::controller::machine::{ReplicaCaughtUp, ReplicaFaulty, ReplicaState, VotersChanged};
@@ -54,12 +54,18 @@ async fn wait_until_replaced(world: &World, group: GroupId, replica: ReplicaId) 
 }
 
 /// Waits until a node's replica serves all `expected` records.
-async fn wait_until_served(world: &World, n: usize, partition: TopicPartition, expected: &[String]) {
+pub(super) async fn wait_until_served(world: &World, n: usize, partition: TopicPartition, expected: &[String]) {
     wait_until_served_from(world, n, partition, 0, expected).await;
 }
 
 /// Waits until a node's replica, whose log starts at `start`, serves the `expected` records from there on.
-async fn wait_until_served_from(world: &World, n: usize, partition: TopicPartition, start: usize, expected: &[String]) {
+pub(super) async fn wait_until_served_from(
+    world: &World,
+    n: usize,
+    partition: TopicPartition,
+    start: usize,
+    expected: &[String],
+) {
     within_secs(60, async {
         loop {
             let handle = world.node(n).partitions().find(partition);
@@ -83,7 +89,7 @@ async fn wait_until_served_from(world: &World, n: usize, partition: TopicPartiti
     .await;
 }
 
-async fn try_read(handle: &Handle, offset: u64) -> Option<Vec<String>> {
+pub(super) async fn try_read(handle: &Handle, offset: u64) -> Option<Vec<String>> {
     match handle.read(offset, 1 << 20) {
         ReadResult::Cached(served) => Some(values(&served)),
         ReadResult::FromDisk(served) => Some(values(&within_secs(5, served).await.ok()?)),
@@ -119,7 +125,20 @@ pub(super) fn flip_wal_bit(world: &World, n: usize, bytes: &[u8]) {
     disk.flip_bit(&path, position, 2);
 }
 
-async fn start_cluster_with_partition(seed: u64) -> (World, TopicPartition) {
+/// Crashes nodes, and damages their last vote in a Raft group, which makes their replicas faulty.
+pub(super) async fn crash_with_damaged_votes(world: &mut World, nodes: &[usize], group: GroupId) {
+    const VOTE: &[u8] = b"the last vote";
+    for n in nodes {
+        world.node(*n).directory().group(group).unwrap().save_vote(VOTE.into(), Box::new(drop));
+    }
+    wait_until_sealed().await;
+    for n in nodes {
+        world.crash(*n);
+        flip_wal_bit(world, *n, VOTE);
+    }
+}
+
+pub(super) async fn start_cluster_with_partition(seed: u64) -> (World, TopicPartition) {
     let world = World::new(3, seed).await;
     let topic = world.create_topic("alpha", 1, 3).await;
     let partition = TopicPartition { topic, partition: 0 };
@@ -127,7 +146,7 @@ async fn start_cluster_with_partition(seed: u64) -> (World, TopicPartition) {
     (world, partition)
 }
 
-fn group_of(world: &World, partition: TopicPartition) -> GroupId {
+pub(super) fn group_of(world: &World, partition: TopicPartition) -> GroupId {
     world.node(0).controller().metadata().group_of(partition).unwrap()
 }
 
@@ -157,19 +176,18 @@ async fn wiped_node_rejoins_with_new_replica_ids() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupt_record_in_wal_causes_only_the_affected_replica_to_be_replaced() {
+async fn corrupt_vote_in_wal_causes_only_the_affected_replica_to_be_replaced() {
     run_local(async {
         let (mut world, partition) = start_cluster_with_partition(22).await;
         let expected = produce_padded(&world, partition, 0, 20, 10).await;
         wait_until_sealed().await;
         let before = replicas_of(&world, 1);
 
-        world.crash(1);
-        flip_wal_bit(&world, 1, b"value 000007");
+        let group = group_of(&world, partition);
+        crash_with_damaged_votes(&mut world, &[1], group).await;
         world.start(1).await;
         within_secs(60, world.node(1).serving()).await;
 
-        let group = group_of(&world, partition);
         let started = Instant::now();
         wait_until_replaced(&world, group, before[&group]).await;
         wait_until_healthy(&world).await;
@@ -249,205 +267,6 @@ async fn missing_newest_wal_file_causes_all_local_replicas_to_be_replaced() {
     .await;
 }
 
-/// The start of a value of `fill_segments` that is in the middle of the first segment.
-const VALUE_IN_FIRST_SEGMENT: &str = "value 000007 ";
-
-/// Produces until every node has several segments and retired write-ahead log files, and returns the values.
-async fn fill_segments(world: &World, partition: TopicPartition) -> Vec<String> {
-    let expected = produce_padded(world, partition, 0, 120, 64 << 10).await;
-    within_secs(60, async {
-        while world.servers.iter().any(|server| {
-            let group_dir = format!("groups/{:016x}", group_of(world, partition).0);
-            server
-                .disk
-                .files()
-                .iter()
-                .filter(|(path, _)| path.starts_with(&group_dir) && path.ends_with(".seg"))
-                .count()
-                < 3
-        }) {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    })
-    .await;
-    wait_until_sealed().await;
-    expected
-}
-
-/// Returns the path and length of the partition's first file on node `n` whose name ends with `suffix`.
-fn find_partition_file(world: &World, n: usize, partition: TopicPartition, suffix: &str) -> (String, u64) {
-    let group_dir = format!("groups/{:016x}", group_of(world, partition).0);
-    let files = world.servers[n].disk.files();
-    files.into_iter().find(|(path, _)| path.starts_with(&group_dir) && path.ends_with(suffix)).unwrap()
-}
-
-#[tokio::test(start_paused = true)]
-async fn damaged_segment_is_repaired_from_a_peer_without_replacing_the_replica() {
-    run_local(async {
-        let (mut world, partition) = start_cluster_with_partition(25).await;
-        let expected = fill_segments(&world, partition).await;
-        let before = replicas_of(&world, 2);
-
-        // After the restart the node has none of the segment in memory.
-        world.crash(2);
-        segment_files::damage(&world.servers[2].disk, VALUE_IN_FIRST_SEGMENT);
-        world.start(2).await;
-        within_secs(60, world.node(2).serving()).await;
-
-        let end = expected.len() as u64;
-        let find_caught_up =
-            || world.node(2).partitions().find(partition).filter(|h| h.watermarks().high_watermark >= end);
-        let handle = within_secs(60, async {
-            loop {
-                match find_caught_up() {
-                    Some(handle) => return handle,
-                    None => tokio::time::sleep(Duration::from_millis(50)).await,
-                }
-            }
-        })
-        .await;
-
-        let mut rejected = false;
-        for offset in 0..30 {
-            match handle.read(offset, 1) {
-                ReadResult::FromDisk(served) => match within_secs(5, served).await {
-                    Ok(served) => assert_eq!(values(&served)[0], expected[usize::try_from(offset).unwrap()]),
-                    Err(error) => rejected |= error.to_string().contains("damaged"),
-                },
-                ReadResult::Cached(served) => panic!("offset {offset} is in memory: {} batches", served.len()),
-                ReadResult::Empty => panic!("offset {offset} is at the log end"),
-                ReadResult::Rejected(error) => panic!("offset {offset}: {error}"),
-            }
-        }
-        assert!(rejected, "damaged data must not be served");
-
-        wait_until_served(&world, 2, partition, &expected).await;
-        wait_until_healthy(&world).await;
-        assert_eq!(replicas_of(&world, 2), before);
-        assert!(world.servers[2].disk.files().iter().all(|(path, _)| !path.ends_with(".damaged")));
-    })
-    .await;
-}
-
-/// Replacing the replica would leave the partition without a majority, for the sake of records that are being removed.
-#[tokio::test(start_paused = true)]
-async fn one_of_two_replicas_keeps_voting_when_its_peer_retains_only_part_of_a_damaged_segment() {
-    run_local(async {
-        let mut world = World::new(2, 26).await;
-        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 2).await, partition: 0 };
-        let group = group_of(&world, partition);
-
-        // The first node ends its first segment early and then deletes it, as retention does.
-        produce_padded(&world, partition, 0, 5, 64 << 10).await;
-        wait_until_sealed().await;
-        let source = world.node(0).0.host.group(group).unwrap();
-        source.log().roll().await;
-        fill_segments(&world, partition).await;
-        source.compact(5).await.unwrap();
-
-        let before = replicas_of(&world, 1);
-        wait_until_sealed().await;
-        let first_retained = source.log().purged().unwrap().index + 1;
-
-        // After a restart neither node has the segment's entries in memory.
-        (0..2).for_each(|n| world.crash(n));
-        segment_files::damage(&world.servers[1].disk, VALUE_IN_FIRST_SEGMENT);
-        for n in 0..2 {
-            world.start(n).await;
-        }
-        produce_with_retry(&world, partition, "restarted").await;
-
-        let log = world.node(1).directory().group(group).unwrap();
-        assert!(log.read_applied(0, 2 << 20).await.is_err(), "damaged data must not be served");
-        let [(first, end)] = log.damaged()[..] else { panic!("{:?}", log.damaged()) };
-        assert!((first + 1..end).contains(&first_retained));
-
-        tokio::time::sleep(secs(20)).await;
-        assert_eq!((log.fault(), log.damaged()), (None, vec![(first, end)]));
-        assert_eq!(replicas_of(&world, 1), before);
-        assert_eq!(produce_with_retry(&world, partition, "later").await.base_offset, Some(126));
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn only_replica_keeps_serving_when_a_move_finds_a_damaged_segment() {
-    use super::reassignments::{move_obstacle, reassign, wait_for_target};
-
-    run_local(async {
-        let mut world = World::new(2, 27).await;
-        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 2).await, partition: 0 };
-        let group = group_of(&world, partition);
-        fill_segments(&world, partition).await;
-        reassign(&world, &[1]).await;
-        wait_for_target(&world, &[1]).await;
-
-        // After a restart the node has none of the segment in memory.
-        world.crash(0);
-        segment_files::damage(&world.servers[0].disk, VALUE_IN_FIRST_SEGMENT);
-        world.start(0).await;
-        produce_with_retry(&world, partition, "restarted").await;
-
-        reassign(&world, &[1, 2]).await;
-        tokio::time::sleep(secs(10)).await;
-        let log = world.node(0).directory().group(group).unwrap();
-        assert_eq!((log.fault(), log.damaged().len()), (None, 1));
-        assert_eq!(produce_with_retry(&world, partition, "later").await.base_offset, Some(121));
-        assert_eq!(move_obstacle(&world, 1).unwrap(), "the repair or expiry of a damaged segment on node 1");
-
-        world.node(0).0.host.group(group).unwrap().compact(100).await.unwrap();
-        wait_for_target(&world, &[1, 2]).await;
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn replica_with_damaged_checkpoint_is_replaced() {
-    const TRIMMED: usize = 60;
-    for suffix in ["/restart", ".base"] {
-        run_local(async {
-            let (mut world, partition) = start_cluster_with_partition(26).await;
-            let expected = fill_segments(&world, partition).await;
-            let group = group_of(&world, partition);
-            let before = replicas_of(&world, 1);
-
-            let (path, len) = find_partition_file(&world, 1, partition, suffix);
-            if suffix == ".base" {
-                // The base checkpoint is needed only once the segments before it are removed.
-                let handle = world.wait_for_leader(partition).await.1;
-                handle.propose(highwater_broker::partition::machine::Trim { offset: TRIMMED as u64 }.command());
-                for n in 0..3 {
-                    let raft = || world.node(n).0.manager.hosted_replicas()[&group].raft.clone();
-                    within_secs(20, async {
-                        while world.node(n).partitions().find(partition).unwrap().watermarks().log_start
-                            < TRIMMED as u64
-                        {
-                            tokio::time::sleep(Duration::from_millis(50)).await;
-                        }
-                    })
-                    .await;
-                    raft().compact(TRIMMED as u64).await.unwrap();
-                }
-                wait_until_sealed().await;
-            }
-            let (path, len) =
-                if suffix == ".base" { find_partition_file(&world, 1, partition, suffix) } else { (path, len) };
-
-            world.crash(1);
-            world.servers[1].disk.flip_bit(&path, len / 2, 3);
-            world.start(1).await;
-            within_secs(60, world.node(1).serving()).await;
-
-            wait_until_replaced(&world, group, before[&group]).await;
-            wait_until_healthy(&world).await;
-            let after = replicas_of(&world, 1);
-            assert_ne!(after[&group], before[&group], "{suffix}");
-            wait_until_served_from(&world, 1, partition, if suffix == ".base" { TRIMMED } else { 0 }, &expected).await;
-        })
-        .await;
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn partition_with_majority_of_replicas_damaged_is_reported_offline() {
     run_local(async {
@@ -456,11 +275,8 @@ async fn partition_with_majority_of_replicas_damaged_is_reported_offline() {
         wait_until_sealed().await;
         let group = group_of(&world, partition);
 
+        crash_with_damaged_votes(&mut world, &[1, 2], group).await;
         for n in [1, 2] {
-            world.crash(n);
-        }
-        for n in [1, 2] {
-            flip_wal_bit(&world, n, b"value 000007");
             world.start(n).await;
         }
         for n in [1, 2] {

@@ -4,11 +4,14 @@ use highwater_raft::testing::disk::SimDisk;
 
 /// Returns the size of the segments whose path starts with `prefix`, with the payloads that they refer to.
 pub(super) fn bytes(disk: &SimDisk, prefix: &str) -> u64 {
-    let size = |(path, len): (String, u64)| match path.strip_suffix(".refs") {
-        // The name of a reference list ends with the size of its payloads.
-        Some(name) => u64::from_str_radix(&name[name.len() - 16..], 16).unwrap(),
-        None if path.ends_with(".seg") => len,
-        None => 0,
+    let size = |(path, len): (String, u64)| match path.rsplit('.').next() {
+        // Each row of a reference table ends with the size of its payloads.
+        Some("refs") => {
+            let table = disk.content(&path).unwrap();
+            table[8..].chunks_exact(24).map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum()
+        }
+        Some("seg") => len,
+        _ => 0,
     };
     disk.files().into_iter().filter(|(path, _)| path.starts_with(prefix)).map(size).sum()
 }

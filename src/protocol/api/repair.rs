@@ -1,4 +1,4 @@
-//! Messages that recover Raft groups after the loss of a majority of their replicas.
+//! Messages that recover Raft groups after the loss of a majority of their replicas, or of all copies of some records.
 //!
 //! A repair takes two requests. [`PlanRepair`] changes nothing; [`Repair`] carries out exactly that plan, or nothing.
 //! Any node serves them, even one that has not joined its cluster, and both may be repeated.
@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// Feature level from which nodes respond to the requests of this module.
 pub const REPAIR_SINCE: u32 = 3;
+/// Feature level from which nodes can give up [`LostRecords`].
+pub const LOST_RECORDS_SINCE: u32 = 4;
 
 /// Requests the Raft groups that have no reachable majority, and what is left of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +23,7 @@ pub struct RepairPlan {
     /// Checksum of the plan's decisions, with which it is confirmed.
     #[serde(rename = "i", default)]
     pub id: u32,
-    /// Raft groups without a reachable majority; empty if there is nothing to repair.
+    /// Raft groups without a reachable majority.
     #[serde(rename = "g", default)]
     pub groups: Vec<GroupRepair>,
     /// Unreachable nodes with replicas of these groups. After the repair they can rejoin only with empty data
@@ -32,6 +34,53 @@ pub struct RepairPlan {
     /// disk.
     #[serde(rename = "o", default)]
     pub orphans: Vec<(NodeId, u64)>,
+    /// Damaged records of which no reachable replica has an intact copy. The repair leaves gaps in their place.
+    #[serde(rename = "r", default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_records: Vec<LostRecords>,
+}
+
+impl RepairPlan {
+    /// Whether there is nothing to repair.
+    pub fn is_empty(&self) -> bool {
+        self.groups.is_empty() && self.lost_records.is_empty()
+    }
+}
+
+/// Consecutive entries of a Raft group's log of which no reachable replica has an intact copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LostRecords {
+    /// Id of the Raft group.
+    #[serde(rename = "g", default)]
+    pub group: u64,
+    /// Name of the topic, if the group is a partition.
+    #[serde(rename = "t", default)]
+    pub topic: Option<TopicName>,
+    /// Number of the partition.
+    #[serde(rename = "p", default)]
+    pub partition: u32,
+    /// Node whose replica gives the entries up. The other replicas follow it.
+    #[serde(rename = "n")]
+    pub node: NodeId,
+    /// Index of the first entry, and the index after the last.
+    #[serde(rename = "e", default)]
+    pub entries: (u64, u64),
+    /// The first offset, and the offset after the last, of each range of records that the entries hold.
+    #[serde(rename = "o", default)]
+    pub offsets: Vec<(u64, u64)>,
+    /// The first lost offset, if the number of lost records is unknown. Later records may then move to lower offsets.
+    #[serde(rename = "c", default)]
+    pub uncounted_from: Option<u64>,
+    /// Nodes of the Raft group that did not respond, and may have an intact copy.
+    #[serde(rename = "u", default)]
+    pub unreachable: Vec<NodeId>,
+}
+
+impl LostRecords {
+    /// Returns the name of the Raft group, such as `orders/2`.
+    pub fn name(&self) -> String {
+        raft_group_name(self.group, self.topic.as_ref(), self.partition)
+    }
 }
 
 /// A Raft group without a reachable majority.
@@ -88,8 +137,8 @@ pub struct Survivor {
     pub end_offset: Option<u64>,
 }
 
-/// Confirms a plan: each of its Raft groups continues from its best survivor. Fails with `plan_outdated` if a new plan
-/// would differ.
+/// Confirms a plan: each of its Raft groups continues from its best survivor, and its lost records become gaps. Fails
+/// with `plan_outdated` if a new plan would differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
     /// Id of the plan.

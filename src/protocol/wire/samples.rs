@@ -408,6 +408,7 @@ pub fn samples() -> Vec<Message> {
             }],
             lost_nodes: vec![NodeId(2)],
             orphans: vec![(NodeId(1), 1_030)],
+            lost_records: Vec::new(),
         }
         .into(),
         Repair { plan: 0x5f3a_09c1, allow_empty: true }.into(),

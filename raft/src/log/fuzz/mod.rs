@@ -6,16 +6,18 @@ mod recovery;
 pub(crate) use recovery::{recovery, seeds as recovery_seeds};
 
 use super::{
-    Applied, Checkpoint, Entry, LogId, Stamp, checkpoint as files,
+    Applied, Checkpoint, Damage, Entry, LogId, Stamp, checkpoint as files,
     entry::{self, ENTRY_HEADER_LEN, EntryHeader, INDEX_UPPER_BOUND, ReplicaKey},
     frame::{self, CrcSeed, DESCRIPTOR_LEN, FRAME_ALIGN, FRAME_HEADER_LEN, FrameRecord, ParsedHeader},
     identity,
-    index::{self, SparseIndex},
+    index::SparseIndex,
     record::{HardState, Record, SegmentProgress, StateTable, kind},
+    reference_table,
     references::ReferenceList,
     replay::Replay,
     scan::{ParsedRecord, ScanElement, ScannedFrame, scan_frames},
-    segment::{self, PayloadRef, Segment, SegmentCursor, StoredEntry},
+    segment::{self, PayloadRef, Segment, StoredEntry},
+    segment_cursor::{ReadMode, SegmentCursor},
     wal_files,
 };
 use crate::{
@@ -27,12 +29,11 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 pub(super) const DIRECTORY: DirectoryId = DirectoryId(0x1234);
 pub(super) const OWNER: ReplicaKey = ReplicaKey { group: GroupId(1024), replica: ReplicaId(65_536) };
 pub(super) const SAMPLE_LIST: ReferenceList = ReferenceList { owner: OWNER, first: 7, file: 3, bytes: 50_000 };
-pub(super) const SAMPLE_PAYLOADS: [Range<u64>; 2] = [4_204..24_204, 24_684..54_684];
 pub(super) const SAMPLE_REFERENCE: PayloadRef = PayloadRef { file: 3, position: 4_204, len: 20_000, crc: 0xabcd };
 
 /// Fuzzes a file of the write-ahead log. Checks that frames do not overlap, records lie within their frame and match
@@ -231,8 +232,8 @@ pub(crate) fn wal_record_seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Fuzzes a segment, its index and its reference lists. Checks that the entries read do not overlap and survive encoding
-/// and reading again, and that a decoded index or list encodes to the same bytes.
+/// Fuzzes a segment, its index and its reference table. Checks that the entries read do not overlap and survive encoding
+/// and reading again, and that a decoded table encodes to the same bytes.
 pub(crate) fn segment(data: &[u8]) {
     let mut input = Input::new(data);
     let mode = input.u8();
@@ -240,16 +241,24 @@ pub(crate) fn segment(data: &[u8]) {
 
     if mode % 4 == 3 {
         let bytes = with_optional_crc(input.rest(), mode & 4 != 0);
-        if let Some(index) = SparseIndex::decode(&bytes, 7, 152) {
-            assert_eq!(index.encode(7, 152), bytes);
-            let _ = (index.position_of_index(9), index.position_of_offset(50), index.position_of_time(0));
+        if let Some(index) = SparseIndex::decode_v1(&bytes, 7..10, 152) {
+            let _ = (index.find(9, None, None), index.find(0, Some(50), Some(0)));
         }
-        let _ = std::str::from_utf8(&bytes).map(|name| (Segment::parse(name), ReferenceList::parse(OWNER, name)));
+        let mut index = SparseIndex::starting_at(7);
+        index.extend_from_file(OWNER, &bytes, 10);
+        assert!(index.points.is_sorted_by(|a, b| a.index < b.index) && (7..=10).contains(&index.end));
+        let _ = std::str::from_utf8(&bytes).map(|name| {
+            (
+                Segment::parse(name),
+                Segment::parse_repaired(name),
+                segment::parse_companion(name),
+                ReferenceList::parse(OWNER, name),
+            )
+        });
 
-        let body = &bytes[..bytes.len().saturating_sub(4)];
-        let list = Bytes::from([body, &SAMPLE_LIST.crc(body).to_le_bytes()].concat());
-        if let Some(payloads) = SAMPLE_LIST.decode(&list) {
-            assert_eq!(SAMPLE_LIST.encode(&payloads), list);
+        // With an empty path, the checksum is that of the other small files.
+        if let Some(lists) = reference_table::decode(OWNER, "", &bytes) {
+            assert_eq!(reference_table::encode("", &lists), bytes);
         }
         return;
     }
@@ -261,7 +270,7 @@ pub(crate) fn segment(data: &[u8]) {
     let bytes = if mode % 4 == 2 { body } else { [&segment::encode_header(OWNER, &segment)[..], &body].concat() };
 
     let decoded = read_segment(&segment, bytes.clone());
-    let mut end = index::SEGMENT_HEADER_LEN;
+    let mut end = segment::SEGMENT_HEADER_LEN;
     let mut parts = vec![segment::encode_header(OWNER, &segment)];
     for StoredEntry { applied, reference, position } in &decoded {
         assert!(end <= *position, "entries must not overlap");
@@ -282,11 +291,16 @@ pub(crate) fn segment(data: &[u8]) {
 fn read_segment(segment: &Segment, bytes: Vec<u8>) -> Vec<StoredEntry> {
     run_on_sim_disk([(segment.path(OWNER), bytes)].into(), |disk, _| async move {
         let mut entries = Vec::new();
-        let Ok(mut cursor) = SegmentCursor::open(&*disk, OWNER, segment, false, 0).await else { return entries };
-        while let Ok(Some(entry)) = cursor.next().await {
-            entries.push(entry);
+        let Ok(mut cursor) = SegmentCursor::open(&*disk, OWNER, (segment, false), 0, ReadMode::Cached).await else {
+            return entries;
+        };
+        loop {
+            match cursor.next().await {
+                Ok(Some(entry)) => entries.push(entry),
+                Ok(None) => return entries,
+                Err(_) => cursor.skip_damage(0..u64::MAX).await.expect("no disk faults are injected"),
+            }
         }
-        entries
     })
 }
 
@@ -298,7 +312,8 @@ pub(crate) fn segment_replacement(entries: &[Applied]) -> bool {
     let Some(last) = entries.last().filter(|last| last.entry.index < INDEX_UPPER_BOUND) else { return false };
     let id = LogId { term: last.entry.term, index: last.entry.index };
     let next = Segment::starting_after(Some(id), last.stamp.offset_end);
-    if !segment.consists_of_entries(&next, entries) {
+    let damage = Damage::new(segment.first..next.first, Some(segment.offset..next.offset), String::new());
+    if entries[0].entry.index != segment.first || !damage.fits(entries) {
         return false;
     }
 
@@ -342,7 +357,7 @@ fn fix_segment_crcs(mut bytes: &mut [u8]) {
 
 pub(crate) fn segment_seeds() -> Vec<Vec<u8>> {
     let mut parts = Vec::new();
-    let mut index = SparseIndex::default();
+    let mut index = SparseIndex::starting_at(7);
     for entry_index in 7..10 {
         let note = Bytes::from_static(b"note");
         let stamp = Stamp {
@@ -359,16 +374,15 @@ pub(crate) fn segment_seeds() -> Vec<Vec<u8>> {
     let entries = parts.concat();
     let applied = Applied { entry: sample_entry(10, 2, 0), stamp: Stamp::default() };
     segment::encode_reference(OWNER, &applied, SAMPLE_REFERENCE, &mut parts);
-    let index = index.encode(7, 152);
+    let table = reference_table::encode("", &[SAMPLE_LIST]);
     let name = b"0000000000000007-0000000000000028-0000000000000002.seg";
-    let without_crc = &index[..index.len() - 4];
     vec![
         [&[1], &entries[..]].concat(),
         [&[0], &entries[..]].concat(),
-        [&[7], without_crc].concat(),
+        [&[3], &index.encode(OWNER)[..]].concat(),
         [&[3], &name[..]].concat(),
         [&[1], &parts.concat()[..]].concat(),
-        [&[3], &SAMPLE_LIST.encode(&SAMPLE_PAYLOADS)[..]].concat(),
+        [&[7], &table[..table.len() - 4]].concat(),
     ]
 }
 

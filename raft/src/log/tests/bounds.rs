@@ -6,7 +6,8 @@ use super::super::{
     frame::{self, CrcSeed, DESCRIPTOR_LEN, FRAME_ALIGN, FRAME_HEADER_LEN, FrameRecord, ParsedHeader},
     fuzz::{DIRECTORY, OWNER, run_on_sim_disk},
     record::kind,
-    segment::{self, Segment, SegmentCursor},
+    segment::{self, Segment},
+    segment_cursor::{ReadMode, SegmentCursor},
     wal_files,
 };
 use super::*;
@@ -78,9 +79,9 @@ fn stored_log_entry_with_out_of_range_index_is_rejected() {
         let stamp = Stamp { index, offset: 40, offset_end: 43, max_timestamp: -1, note: Bytes::new() };
         let mut parts = vec![segment::encode_header(OWNER, &segment)];
         segment::encode_entry(OWNER, &Applied { entry: entry_at(index), stamp }, &mut parts);
-        run_on_sim_disk([(segment.path(OWNER), parts.concat())].into(), |disk, _| {
-            let segment = segment.clone();
-            async move { SegmentCursor::open(&*disk, OWNER, &segment, false, 0).await.unwrap().next().await.map(|_| ()) }
+        run_on_sim_disk([(segment.path(OWNER), parts.concat())].into(), |disk, _| async move {
+            let cursor = SegmentCursor::open(&*disk, OWNER, (&segment, false), 0, ReadMode::Cached).await;
+            cursor.unwrap().next().await.map(drop)
         })
     };
 

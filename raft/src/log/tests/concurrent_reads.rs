@@ -4,7 +4,7 @@
 //! A *sealed* segment is one that is complete and no longer written.
 
 use super::{
-    super::{io::completion_channel, reader::ReadPurpose, segment_writer::move_applied_to_segments},
+    super::{io::completion_channel, reader::ReadPurpose},
     *,
 };
 use crate::disk::Disk;
@@ -45,7 +45,7 @@ fn apply(group: &Group, indexes: std::ops::Range<u64>) {
 
 /// Moves applied entries to segments and out of memory.
 async fn move_to_segments(group: &Group) {
-    move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
+    move_applied(group).await;
     group.shared.state().evict(0, 40, 0);
 }
 
@@ -152,15 +152,14 @@ async fn closed_segment_truncated_to_its_header_is_reported_as_damaged() {
 
         let group = node.open().await.group(GROUP_A).unwrap();
         let found = group.read_applied(0, 10).await;
-        assert!(matches!(found, Err(ReadError::Damaged { first: 0, end: ENTRIES_PER_SEGMENT })), "{found:?}");
+        assert!(matches!(found, Err(ReadError::Damaged { first: 0, end: 1 })), "{found:?}");
     })
     .await;
 }
 
-/// A segment is renamed as damaged before the WAL has durably recorded that it is sealed: later starts find only that
-/// replica faulty.
+/// A segment is found damaged before the WAL has durably recorded that it is sealed.
 #[tokio::test(start_paused = true)]
-async fn segment_damaged_while_being_closed_makes_only_its_own_replica_faulty() {
+async fn segment_damaged_while_being_sealed_loses_only_the_damaged_entry() {
     let mut node = TestNode::new(25);
     run_local(async {
         let (directory, group) = group_with_segments(&node, 5).await;
@@ -189,7 +188,9 @@ async fn segment_damaged_while_being_closed_makes_only_its_own_replica_faulty() 
 
         for _ in 0..2 {
             let directory = node.open().await;
-            assert!(matches!(health(&directory, GROUP_A), Health::Faulty(reason) if reason.contains("is damaged")));
+            let group = directory.group(GROUP_A).unwrap();
+            assert!(group.read(0, 1, 1).await.is_err());
+            assert_eq!(group.read(1, 40, usize::MAX).await.unwrap().len(), 39);
             assert_eq!(health(&directory, GROUP_B), Health::Good);
             node.kill();
         }

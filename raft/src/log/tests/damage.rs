@@ -24,13 +24,49 @@ fn payload_of(term: u64, len: usize) -> Vec<u8> {
     entry(0, term, len).payload.contiguous().to_vec()
 }
 
+fn damaged_entries(directory: &Directory, group: GroupId) -> Vec<(u64, u64)> {
+    directory.group(group).expect("the replica must not be faulty").damaged()
+}
+
 #[tokio::test(start_paused = true)]
-async fn replica_with_a_corrupt_wal_record_stays_faulty_across_restarts() {
+async fn corrupt_wal_entry_stays_damaged_across_restarts_until_it_is_replaced() {
     run_local(async {
         let mut node = node_with_two_groups(true).await;
         let file = node.wal_files().pop().unwrap();
         let position = node.find_in_file(&file, &payload_of(2, 900)).unwrap();
         node.disk.flip_bit(&file, position + 500, 3);
+
+        for _ in 0..3 {
+            let directory = node.open().await;
+            assert_eq!(damaged_entries(&directory, GROUP_B), [(0, 1)]);
+            assert_eq!(directory.group(GROUP_B).unwrap().last(), Some(LogId { term: 2, index: 0 }));
+            assert_eq!(directory.group(GROUP_A).unwrap().read(0, 1, 1).await.unwrap(), [entry(0, 1, 700)]);
+            wait_for_seal().await;
+            node.kill();
+        }
+
+        let directory = node.open().await;
+        let copy = |term| vec![Applied { entry: entry(0, term, 900), stamp: Stamp::default() }];
+        directory.group(GROUP_B).unwrap().repair(copy(3)).await.unwrap_err();
+        directory.group(GROUP_B).unwrap().repair(copy(2)).await.unwrap();
+        node.power_loss();
+        let directory = node.open().await;
+        assert_eq!(directory.damage(), []);
+        assert_eq!(directory.group(GROUP_B).unwrap().read(0, 1, 1).await.unwrap(), [entry(0, 2, 900)]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_with_a_corrupt_vote_stays_faulty_across_restarts() {
+    run_local(async {
+        let mut node = node_with_two_groups(true).await;
+        let directory = node.open().await;
+        save_vote(&directory.group(GROUP_B).unwrap(), b"the last vote").await.unwrap();
+        wait_for_seal().await;
+        node.kill();
+        let file = node.wal_files().pop().unwrap();
+        node.disk.flip_bit(&file, node.find_in_file(&file, b"the last vote").unwrap(), 3);
 
         for _ in 0..3 {
             let directory = node.open().await;
@@ -66,7 +102,7 @@ async fn corrupt_last_wal_frame_counts_as_torn_write_only_if_no_sync_marker_foll
             let directory = node.open().await;
             assert_eq!(health(&directory, GROUP_B), Health::Good);
             if seal {
-                assert!(matches!(health(&directory, GROUP_A), Health::Faulty(_)));
+                assert_eq!(damaged_entries(&directory, GROUP_A), [(0, 1)]);
             } else {
                 assert_eq!(
                     directory.group(GROUP_A).unwrap().last(),
@@ -128,7 +164,7 @@ async fn flipping_a_bit_in_synced_wal_data_never_causes_silent_data_loss() {
             }
 
             for (group, term, len) in [(GROUP_A, 1, 700), (GROUP_B, 2, 900)] {
-                if health(&directory, group) == Health::Good {
+                if health(&directory, group) == Health::Good && damaged_entries(&directory, group).is_empty() {
                     let found = directory.group(group).unwrap().read(0, 9, usize::MAX).await.unwrap();
                     assert_eq!(
                         found,
@@ -243,7 +279,7 @@ async fn corruption_of_entry_rewritten_by_wal_recovery_is_not_mistaken_for_a_tor
         let position =
             node.find_in_file(&file, &payload_of(1, 700)).expect("recovery must copy the entry to the new file");
         node.disk.flip_bit(&file, position, 0);
-        assert!(matches!(health(&node.open().await, GROUP_A), Health::Faulty(_)));
+        assert_eq!(damaged_entries(&node.open().await, GROUP_A), [(0, 1)]);
     })
     .await;
 }
@@ -271,17 +307,14 @@ async fn wal_recovery_detects_new_corruption_in_a_frame_already_known_to_be_dama
 
             node.disk.flip_bit(&file, position, 3);
             let directory = node.open().await;
-            assert!(matches!(health(&directory, GROUP_B), Health::Faulty(_)));
-            assert_eq!(health(&directory, GROUP_A), Health::Good);
-            wait_for_seal().await;
+            assert_eq!([GROUP_A, GROUP_B].map(|group| damaged_entries(&directory, group).len()), [0, 1]);
 
             node.kill();
             node.disk.flip_bit(&file, if in_header { position / 4096 * 4096 + 20 } else { other_position }, 3);
             let directory = node.open().await;
-            assert!(
-                matches!(health(&directory, GROUP_A), Health::Faulty(_)),
-                "damage in the frame header: {in_header}"
-            );
+            let is_reported = directory.group(GROUP_A).is_none_or(|group| !group.damaged().is_empty());
+            let read = async || directory.group(GROUP_A).unwrap().read(0, 1, 1).await.unwrap();
+            assert!(is_reported || read().await == [entry(0, 1, 700)], "damage in the frame header: {in_header}");
         }
     })
     .await;

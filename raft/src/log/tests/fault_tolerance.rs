@@ -1,9 +1,6 @@
 //! Transient failures, and damage to one replica, neither stop a data directory nor stall it.
 
-use super::{
-    super::{reader::ReadPurpose, segment_writer},
-    *,
-};
+use super::{super::reader::ReadPurpose, *};
 use crate::testing::disk::{Failures, NameChange, Step};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,15 +114,18 @@ async fn wal_files_are_still_recycled_while_the_node_holds_a_damaged_replica() {
             wait_for_seal().await;
         }
 
-        assert!(group_b.fault().is_some());
+        assert_eq!(group_b.damaged(), [(0, 1)]);
+        group_b.mark_faulty("a test");
         let stats = directory.stats();
         assert!(stats.wal_files <= small_options().wal_files_max && stats.stalls == 0, "{stats:?}");
         assert!(!node.wal_files().contains(&file), "the damaged file must have been recycled");
+        append_large_entries(&group_a, 14 * 5).await;
+        wait_for_seal().await;
 
         for _ in 0..2 {
             node.kill();
             let directory = node.open().await;
-            assert!(matches!(health(&directory, GROUP_B), Health::Faulty(reason) if reason.contains("is corrupt")));
+            assert!(matches!(health(&directory, GROUP_B), Health::Faulty(reason) if reason == "a test"));
             assert_eq!(health(&directory, GROUP_A), Health::Good);
         }
     })
@@ -198,7 +198,7 @@ async fn page_cache_corruption_does_not_mark_replica_faulty() {
         let group = directory.group(GROUP_A).unwrap();
 
         group.note_applied(vec![stamp(0)]);
-        segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
+        move_applied(&group).await;
         corrupt_cache(&node, ".seg");
         assert_eq!(group.read_applied(0, 1).await.unwrap()[0].entry, entry(0, 1, 900));
         assert_eq!((group.fault(), group.damaged()), (None, vec![]));
@@ -269,9 +269,7 @@ async fn synced_segment_blocks_are_never_rewritten() {
                     let machine = Bytes::new();
                     group.seal(Checkpoint { last, offset: last.index + 1, membership, machine });
                 }
-                segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared)
-                    .await
-                    .unwrap();
+                move_applied(&group).await;
             }
 
             let read = group.read(0, 999, usize::MAX).await.unwrap();

@@ -4,13 +4,16 @@
 
 use super::super::{
     checkpoint, entry, frame,
-    fuzz::{OWNER, SAMPLE_LIST, SAMPLE_PAYLOADS, SAMPLE_REFERENCE, sample_records},
+    fuzz::{OWNER, SAMPLE_LIST, SAMPLE_REFERENCE, sample_records},
     identity,
-    index::{self, SparseIndex},
+    index::SparseIndex,
     record::{self, Record, kind},
-    references::{self, ReferenceList},
+    reference_table,
+    references::ReferenceList,
     replay::Replay,
-    segment, wal_files,
+    segment,
+    segment_cursor::{ReadMode, SegmentCursor},
+    wal_files,
 };
 use super::*;
 use crate::DirectoryId;
@@ -28,7 +31,7 @@ fn sample_checkpoint() -> Checkpoint {
 
 #[test]
 fn encodings_of_data_directory_id_file_match_golden_files() {
-    for version in [identity::FIRST_VERSION, identity::VERSION_WITH_SHARED_FILES] {
+    for version in identity::FIRST_VERSION..=identity::VERSION_WITH_REFERENCE_TABLES {
         let encoded = identity::encode(DirectoryId(0x1234), version);
         assert_golden(&format!("identity-v{version}.hex"), &encoded);
         assert_eq!(identity::decode(&encoded).unwrap(), (DirectoryId(0x1234), version));
@@ -36,18 +39,25 @@ fn encodings_of_data_directory_id_file_match_golden_files() {
 }
 
 #[test]
-fn encodings_of_reference_and_reference_list_v1_match_golden_files() {
+fn encodings_of_reference_and_reference_table_v2_match_golden_files() {
     let stamp =
         Stamp { index: 7, offset: 40, offset_end: 43, max_timestamp: 1_700_000, note: Bytes::from_static(b"note") };
     let mut parts = Vec::new();
     segment::encode_reference(OWNER, &Applied { entry: entry(7, 2, 0), stamp }, SAMPLE_REFERENCE, &mut parts);
     assert_golden("segment-reference-v1.hex", &parts.concat());
-    assert_golden("reference-list-v1.hex", &SAMPLE_LIST.encode(&SAMPLE_PAYLOADS));
 
+    let path = segment::Segment::starting_after(Some(LogId { term: 2, index: 6 }), 40).table_path(OWNER);
+    assert_eq!(path, "groups/0000000000000400-0000000000010000/0000000000000007.refs");
+    assert_golden("reference-table-v2.hex", &reference_table::encode(&path, &[SAMPLE_LIST]));
+    assert_eq!((reference_table::VERSION, wal_files::shared_path(3)), (2, "wal/0000000000000003.shared".into()));
+}
+
+/// All that is needed of a reference list of version 1 is in its name.
+#[test]
+fn name_of_reference_list_v1_is_still_readable() {
     let name = "0000000000000007-0000000000000003-000000000000c350.refs";
     assert_eq!(SAMPLE_LIST.path(), format!("groups/0000000000000400-0000000000010000/{name}"));
     assert_eq!(ReferenceList::parse(OWNER, name), Some(SAMPLE_LIST));
-    assert_eq!((references::VERSION, wal_files::shared_path(3)), (1, "wal/0000000000000003.shared".into()));
 }
 
 #[test]
@@ -168,7 +178,7 @@ fn metadata_that_marks_a_data_directory_as_damaged_matches_golden_file() {
 }
 
 #[test]
-fn encodings_of_segment_v2_and_segment_index_v1_match_golden_files() {
+fn encodings_of_segment_v2_and_segment_index_v2_match_golden_files() {
     let segment = segment::Segment::starting_after(Some(LogId { term: 2, index: 6 }), 40);
     let mut parts = vec![segment::encode_header(OWNER, &segment)];
     let stamp =
@@ -176,9 +186,11 @@ fn encodings_of_segment_v2_and_segment_index_v1_match_golden_files() {
     segment::encode_entry(OWNER, &Applied { entry: entry(7, 2, 20), stamp: stamp.clone() }, &mut parts);
     assert_golden("segment-v2.hex", &parts.concat());
 
-    let mut index = SparseIndex::default();
+    let mut index = SparseIndex::starting_at(7);
     index.add(&stamp, 64, false);
-    assert_golden("segment-index-v1.hex", &index.encode(7, 152));
+    assert_golden("segment-index-v2.hex", &index.encode(OWNER));
+    let v1 = crate::testing::golden_bytes("log/segment-index-v1.hex");
+    assert_eq!(SparseIndex::decode_v1(&v1, 7..8, 152), Some(index), "version 1 must still be readable");
 
     assert_eq!(segment::VERSION, 2);
     let path = "groups/0000000000000400-0000000000010000/0000000000000007-0000000000000028-0000000000000002.seg";
@@ -196,11 +208,11 @@ async fn segment_file_in_format_v1_is_still_readable() {
     for name in ["segment-v1.hex", "segment-v2.hex"] {
         let files = [(segment.path(OWNER), crate::testing::golden_bytes(&format!("log/{name}")))].into();
         let disk = SimDisk::with_files(Env::simulated(1, 0, TaskSet::default()), SimLimits::default(), files);
-        let mut cursor = segment::SegmentCursor::open(&*disk, OWNER, &segment, false, 0).await.unwrap();
+        let mut cursor = SegmentCursor::open(&*disk, OWNER, (&segment, false), 0, ReadMode::Cached).await.unwrap();
         entries.push(cursor.next().await.unwrap().unwrap());
         assert_eq!(cursor.next().await.unwrap(), None);
     }
 
-    assert_eq!((entries[0].applied.entry.clone(), entries[0].position), (entry(7, 2, 20), index::SEGMENT_HEADER_LEN));
+    assert_eq!((entries[0].applied.entry.clone(), entries[0].position), (entry(7, 2, 20), segment::SEGMENT_HEADER_LEN));
     assert_eq!(entries[0], entries[1]);
 }

@@ -5,9 +5,12 @@ mod concurrent_reads;
 mod conformance;
 mod crash;
 mod damage;
+mod decay;
 mod fault_tolerance;
+mod fixture;
 mod full_disk;
 mod golden;
+mod many_groups;
 mod model;
 mod recycling;
 mod restarts;
@@ -122,6 +125,12 @@ pub(super) async fn truncate(group: &Group, index: u64) -> io::Result<()> {
     let (done, wait) = completion_channel();
     group.truncate_after(index, done);
     wait.await.expect("the completion callback was dropped")
+}
+
+/// Moves all applied entries to segments, as the recycler does.
+pub(super) async fn move_applied(group: &Group) {
+    let moves = [(group.shared.clone(), u64::MAX)];
+    segment_writer::move_to_segments(&group.core.context, &group.core, &moves).await.unwrap();
 }
 
 /// Sleeps long enough for an idle WAL to seal its last flush.

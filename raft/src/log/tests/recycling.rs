@@ -2,7 +2,7 @@
 //! comes, the next start needs no file that the recycler removed.
 
 use super::{
-    super::{io::completion_channel, record::Record, segment_writer},
+    super::{io::completion_channel, record::Record},
     *,
 };
 use crate::disk::Disk;
@@ -47,9 +47,8 @@ async fn wal_recovery_succeeds_without_a_file_that_was_recorded_as_no_longer_nee
     .await;
 }
 
-/// If an entry that the recycler copies is damaged, only that entry's replica becomes faulty.
 #[tokio::test(start_paused = true)]
-async fn corrupt_entry_found_during_wal_recycling_makes_only_its_own_replica_faulty() {
+async fn corrupt_entry_found_during_wal_recycling_is_the_only_damage() {
     run_local(async {
         let mut node = TestNode::new(4);
         let directory = node.open_with(Options { cache_bytes: 0, ..small_options() }).await;
@@ -65,26 +64,21 @@ async fn corrupt_entry_found_during_wal_recycling_makes_only_its_own_replica_fau
             append(&group_a, vec![entry(i, 1, 9000)]).await.unwrap();
         }
         wait_for_seal().await;
-        assert!(group_b.fault().is_some_and(|reason| reason.contains("is corrupt")), "{:?}", group_b.fault());
-        assert_eq!(group_a.fault(), None);
+        assert_eq!((group_a.damaged(), group_b.damaged()), (vec![], vec![(0, 1)]));
         append(&group_a, vec![entry(60, 1, 9000)]).await.unwrap();
 
         node.kill();
         let directory = node.open().await;
-        assert!(
-            matches!(health(&directory, GROUP_B), Health::Faulty(_)),
-            "the replica must still be faulty after a restart"
-        );
+        assert_eq!(directory.group(GROUP_B).unwrap().damaged(), [(0, 1)]);
         let found = directory.group(GROUP_A).unwrap().read(0, 99, usize::MAX).await.unwrap();
         assert_eq!(found, (0..=60).map(|i| entry(i, 1, 9000)).collect::<Vec<_>>());
     })
     .await;
 }
 
-/// An entry's WAL file is missing, as if it had been recycled too early: reads fail instead of retrying forever, and
-/// only that entry's replica becomes faulty.
+/// An entry's WAL file is missing, as if it had been recycled too early: reads fail instead of retrying forever.
 #[tokio::test(start_paused = true)]
-async fn reading_an_entry_whose_wal_file_is_missing_makes_only_its_own_replica_faulty() {
+async fn entry_whose_wal_file_is_missing_is_damaged() {
     run_local(async {
         let node = TestNode::new(5);
         let directory = node.open_with(Options { cache_bytes: 0, ..small_options() }).await;
@@ -109,17 +103,11 @@ async fn reading_an_entry_whose_wal_file_is_missing_makes_only_its_own_replica_f
 
         let read_error = group_b.read(0, 1, 1).await.unwrap_err();
         assert_eq!(read_error.kind(), io::ErrorKind::InvalidData, "{read_error}");
-        let move_error =
-            segment_writer::move_applied_to_segments(&core.context, core, &group_b.shared).await.unwrap_err();
-        assert_eq!(move_error.kind(), io::ErrorKind::InvalidData, "{move_error}");
-        assert!(group_b.fault().is_some_and(|reason| reason.contains("is gone")), "{:?}", group_b.fault());
+        move_applied(&group_b).await;
+        assert_eq!((group_b.fault(), group_b.damaged()), (None, vec![(0, 1)]));
 
         removed.read(0, 1, 1).await.unwrap_err();
-        assert_eq!(
-            [group_a.fault(), removed.fault()],
-            [None, None],
-            "neither an unaffected replica nor a removed one, whose files are not kept, may become faulty"
-        );
+        assert_eq!([group_a.damage(), removed.damage()], [[], []], "the files of a removed replica are not kept");
     })
     .await;
 }

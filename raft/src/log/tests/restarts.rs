@@ -9,7 +9,6 @@ use super::{
         fuzz::{DIRECTORY, wal_frame_seeds},
         replay::Replay,
         scan::scan_frames,
-        segment_writer::move_applied_to_segments,
     },
     *,
 };
@@ -110,7 +109,7 @@ async fn wal_recovery_keeps_the_newer_of_two_state_machine_checkpoints() {
         group.note_applied(
             (11..16).map(|index| Stamp { index, offset: 40, offset_end: 40, ..Stamp::default() }).collect(),
         );
-        move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
+        move_applied(&group).await;
         wait_for_seal().await;
         node.kill();
 

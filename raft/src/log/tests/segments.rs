@@ -4,6 +4,7 @@
 use super::{
     super::{
         segment::{self, Segment},
+        segment_cursor::{ReadMode, SegmentCursor},
         segment_writer,
     },
     *,
@@ -22,7 +23,7 @@ fn final_checkpoint() -> Checkpoint {
 }
 
 fn first_segment(group: &Group) -> Segment {
-    group.shared.state().segments[0].clone()
+    group.shared.state().segments[0]
 }
 
 /// Writes applied entries to a segment in batches of `batch_sizes` entries, records only the first batch in the WAL,
@@ -38,9 +39,7 @@ async fn crash_during_move(node: &mut TestNode, batch_sizes: &[u64]) {
         }
     };
 
-    let common = &group.core.context;
-    let core = &group.core;
-    let shared = &group.shared;
+    let moves = [(group.shared.clone(), u64::MAX)];
     for (batch, size) in batch_sizes.iter().enumerate() {
         let from = group.applied().map_or(0, |last| last.index + 1);
         group.note_applied((from..from + size).map(stamp).collect());
@@ -48,8 +47,8 @@ async fn crash_during_move(node: &mut TestNode, batch_sizes: &[u64]) {
             group.seal(final_checkpoint());
         }
         match batch {
-            0 => segment_writer::move_applied_to_segments(common, core, shared).await.unwrap(),
-            _ => assert!(segment_writer::write_applied_below(common, shared, u64::MAX).await.unwrap()),
+            0 => move_applied(&group).await,
+            _ => segment_writer::write_to_segments(&group.core.context, &moves).await.unwrap(),
         }
     }
 
@@ -64,7 +63,7 @@ async fn reopen_and_move_all(node: &TestNode) -> (Directory, Group) {
     let from = group.applied().map_or(0, |last| last.index + 1);
     group.note_applied((from..ENTRIES).map(stamp).collect());
     group.seal(final_checkpoint());
-    segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
+    move_applied(&group).await;
     (directory, group)
 }
 
@@ -91,7 +90,7 @@ async fn all_entries_stay_readable_after_a_crash_while_moving_them_from_wal_to_a
 }
 
 #[tokio::test(start_paused = true)]
-async fn stored_segment_index_equals_index_rebuilt_from_the_segment_after_power_loss() {
+async fn stored_segment_index_points_at_its_entries_after_power_loss() {
     run_local(async {
         for crashes in [false, true] {
             let mut node = TestNode::new(42);
@@ -112,18 +111,22 @@ async fn stored_segment_index_equals_index_rebuilt_from_the_segment_after_power_
 
             let directory = node.open().await;
             let group = directory.group(GROUP_A).unwrap();
-            let owner = group.shared.owner;
-            let sealed = first_segment(&group);
-            let stored = segment::read_index(&*node.disk, owner, &sealed).await;
+            let (context, sealed) = (&group.core.context, group.shared.state().segment_range(0));
+            let stored = context.read_index_file(group.shared.owner, &sealed, &ReadMode::Cached).await;
+            assert_all_readable(&group).await;
 
-            let path = sealed.index_path(owner);
-            node.disk.remove(&path).await.unwrap();
-            let rebuilt = segment::load_index(&*node.disk, owner, &sealed, false).await.unwrap();
+            node.disk.remove(&sealed.segment.index_path(group.shared.owner)).await.unwrap();
+            context.indexes.remove_below(group.shared.owner, u64::MAX);
+            let rebuilt = context.load_index(&group.shared, &sealed).await.unwrap();
             assert!(rebuilt.points.len() > 2);
-            match stored {
-                Some(stored) => assert_eq!(stored, *rebuilt),
-                None => assert!(crashes, "without an interrupted move, the stored index must exist and be valid"),
+            // The file is not synced, so it may lack any number of points.
+            for point in &stored.points {
+                let segment = (&sealed.segment, false);
+                let cursor =
+                    SegmentCursor::open(&*node.disk, group.shared.owner, segment, point.position, ReadMode::Cached);
+                assert_eq!(cursor.await.unwrap().next().await.unwrap().unwrap().applied.entry.index, point.index);
             }
+            assert_eq!(group.damage(), []);
         }
     })
     .await;
@@ -143,7 +146,7 @@ async fn log_returns_each_entry_once_when_v1_segment_has_leftover_entries_from_a
             let group = create_group(&directory, GROUP_A).await;
             append(&group, (0..ENTRIES).map(entry).collect()).await.unwrap();
             group.note_applied((0..6).map(stamp).collect());
-            segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
+            move_applied(&group).await;
 
             let owner = group.shared.owner;
             let open_segment = first_segment(&group);

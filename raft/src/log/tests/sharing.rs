@@ -1,7 +1,8 @@
 //! Shared files with the thresholds of production: bytes written, space after retention, damage and full disks.
 
 use super::{
-    super::{identity, references::PUNCH_DELAY},
+    super::{identity, references::PUNCH_DELAY, segment},
+    fixture::{BATCH_BYTES, ENTRIES_PER_SEGMENT, FILE_BYTES, Fixture, options, stamp},
     startup_reads::CountingDisk,
     *,
 };
@@ -9,146 +10,6 @@ use crate::{
     disk::Disk as _,
     testing::disk::{NameChange, Step},
 };
-
-/// A batch of 16 records of 1 KiB, with their headers.
-const BATCH_BYTES: usize = (16 << 10) + 300;
-const FILE_BYTES: u64 = 1 << 20;
-const ENTRIES_PER_SEGMENT: u64 = 64;
-
-fn options() -> Options {
-    Options { wal_file_bytes: FILE_BYTES, free_bytes_min: 4 * FILE_BYTES, ..small_options() }
-}
-
-fn stamp(index: u64) -> Stamp {
-    Stamp { index, offset: index, offset_end: index + 1, max_timestamp: -1, note: Bytes::new() }
-}
-
-fn checkpoint(index: u64) -> Checkpoint {
-    Checkpoint { last: LogId { term: 1, index }, offset: index + 1, membership: Bytes::new(), machine: Bytes::new() }
-}
-
-/// Groups that are written together: each flush has one entry of each.
-struct Fixture {
-    node: TestNode,
-    directory: Directory,
-    groups: Vec<Group>,
-    payload_len: usize,
-    entries_per_segment: u64,
-    end: u64,
-}
-
-impl Fixture {
-    async fn new(groups: u64, payload_len: usize) -> Self {
-        Self::with_disk_bytes(groups, payload_len, 64 * FILE_BYTES).await
-    }
-
-    async fn with_disk_bytes(groups: u64, payload_len: usize, bytes: u64) -> Self {
-        let mut node = TestNode::new(groups);
-        node.disk = SimDisk::new(node.env.clone(), SimLimits { bytes, ..SimLimits::default() });
-        let directory = node.open_with(options()).await;
-        directory.allow_shared_files();
-        let mut fixture =
-            Self { node, directory, groups: Vec::new(), payload_len, entries_per_segment: ENTRIES_PER_SEGMENT, end: 0 };
-        for group in 0..groups {
-            fixture.groups.push(create_group(&fixture.directory, GroupId(GROUP_A.0 + group)).await);
-        }
-        fixture
-    }
-
-    fn entry(&self, group: &Group, index: u64) -> Entry {
-        let mut payload = vec![b'x'; self.payload_len];
-        let label = format!("<{} {index}>", group.id());
-        payload[..label.len()].copy_from_slice(label.as_bytes());
-        Entry { index, term: 1, kind: 0, payload: Bytes::from(payload).into() }
-    }
-
-    async fn write(&mut self, count: u64) {
-        for index in self.end..self.end + count {
-            let appends = self.groups.iter().map(|group| append(group, vec![self.entry(group, index)]));
-            futures_util::future::try_join_all(appends).await.unwrap();
-            for group in &self.groups {
-                group.note_applied(vec![stamp(index)]);
-                if (index + 1).is_multiple_of(self.entries_per_segment) {
-                    group.seal(checkpoint(index));
-                }
-            }
-            // The recycler keeps up, and the log is never idle for long enough to seal a flush.
-            tokio::time::sleep(Duration::from_millis(40)).await;
-        }
-        self.end += count;
-        self.settle().await;
-    }
-
-    async fn settle(&self) {
-        self.directory.refresh_free_space();
-        tokio::time::sleep(Duration::from_secs(5)).await;
-    }
-
-    async fn restart(&mut self) {
-        self.node.power_loss();
-        self.directory = self.node.open_with(options()).await;
-        self.directory.allow_shared_files();
-        for group in &mut self.groups {
-            *group = self.directory.group(group.id()).expect("the group must be healthy");
-            let from = group.applied().map_or(0, |applied| applied.index + 1);
-            group.note_applied((from..self.end).map(stamp).collect());
-        }
-    }
-
-    async fn rename(&self, from: &str, to: &str) {
-        self.node.disk.rename(from, to).await.unwrap();
-        for path in [from, to] {
-            self.node.disk.sync_directory(path.rsplit_once('/').map_or("", |(directory, _)| directory)).await.unwrap();
-        }
-    }
-
-    /// Takes all but `bytes` of the free space, as another program would.
-    async fn leave_free(&self, bytes: u64) {
-        let disk = &self.node.disk;
-        let ballast = disk.open("ballast", true).await.unwrap();
-        ballast.set_len(ballast.len().await.unwrap() + disk.free_bytes().unwrap() - bytes).await.unwrap();
-        ballast.sync().await.unwrap();
-        disk.sync_directory("").await.unwrap();
-    }
-
-    async fn trim(&self, group: &Group, offset: u64) {
-        let (done, wait) = completion_channel();
-        group.purge(group.trim(offset).unwrap(), done);
-        wait.await.unwrap().unwrap();
-    }
-
-    async fn assert_readable(&self, group: &Group) {
-        let mut next = group.start_offset();
-        while next < self.end {
-            for applied in group.read_applied(next, 100_000).await.unwrap() {
-                assert!(applied == Applied { entry: self.entry(group, next), stamp: stamp(next) }, "entry {next}");
-                next += 1;
-            }
-        }
-    }
-
-    /// Returns the bytes that shared files and the files of groups occupy.
-    async fn stored_bytes(&self) -> u64 {
-        let mut bytes = 0;
-        for (path, _) in self.node.disk.files() {
-            if path.ends_with(".shared") || path.starts_with("groups/") {
-                bytes += self.node.disk.open(&path, false).await.unwrap().occupied_bytes().await.unwrap();
-            }
-        }
-        bytes
-    }
-
-    fn format_version(&self) -> u16 {
-        identity::decode(&self.node.disk.content(identity::PATH).unwrap().into()).unwrap().1
-    }
-
-    /// Returns the shared file and the position of an entry's payload.
-    fn locate(&self, group: &Group, index: u64) -> (String, u64) {
-        let label = format!("<{} {index}>", group.id());
-        let locate = |path: String| self.node.find_in_file(&path, label.as_bytes()).map(|position| (path, position));
-        self.node.files_ending_with(".shared").into_iter().find_map(locate).expect("the entry must be shared")
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn large_batches_are_written_once() {
@@ -163,7 +24,7 @@ async fn large_batches_are_written_once() {
             let len = |step: &Step| if let Step::Wrote { bytes, .. } = step { bytes.len() } else { 0 };
             let written: usize = fixture.node.disk.journal().iter().map(len).sum();
             assert!(written * 100 <= 600 * BATCH_BYTES * percent_max, "{groups} groups: {written} bytes");
-            assert_eq!(fixture.format_version(), identity::VERSION_WITH_SHARED_FILES);
+            assert_eq!(fixture.format_version(), identity::VERSION_WITH_REFERENCE_TABLES);
         }
     })
     .await;
@@ -208,7 +69,7 @@ async fn directory_keeps_its_format_until_sharing_is_allowed_and_then_continues_
 
         fixture.restart().await;
         fixture.write(100).await;
-        assert_eq!(fixture.format_version(), identity::VERSION_WITH_SHARED_FILES);
+        assert_eq!(fixture.format_version(), identity::VERSION_WITH_REFERENCE_TABLES);
         fixture.restart().await;
         fixture.assert_readable(&fixture.groups[0]).await;
     })
@@ -290,7 +151,7 @@ async fn space_follows_the_retained_data_when_groups_that_were_written_together_
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_shared_payload_quarantines_only_its_segment_until_a_peer_replaces_it() {
+async fn damaged_shared_payload_costs_only_its_entry_until_a_peer_replaces_it() {
     run_local(async {
         let mut fixture = Fixture::new(2, BATCH_BYTES).await;
         fixture.write(200).await;
@@ -304,11 +165,10 @@ async fn damaged_shared_payload_quarantines_only_its_segment_until_a_peer_replac
 
         fixture.node.disk.flip_bit(&path, position, 0);
         let read = group.read_applied(70, 1).await;
-        assert!(matches!(read, Err(ReadError::Damaged { first: 64, end: 128 })), "{read:?}");
+        assert!(matches!(read, Err(ReadError::Damaged { first: 70, end: 71 })), "{read:?}");
         fixture.assert_readable(&fixture.groups[1]).await;
 
-        let entries = (64..128).map(|index| Applied { entry: fixture.entry(&group, index), stamp: stamp(index) });
-        group.replace_segment(entries.collect()).await.unwrap();
+        group.repair(vec![Applied { entry: fixture.entry(&group, 70), stamp: stamp(70) }]).await.unwrap();
         assert!(group.bytes().await.unwrap().abs_diff(bytes_before) < BATCH_BYTES as u64);
         fixture.settle().await;
         fixture.restart().await;
@@ -321,16 +181,17 @@ async fn damaged_shared_payload_quarantines_only_its_segment_until_a_peer_replac
 }
 
 #[tokio::test(start_paused = true)]
-async fn start_reports_the_segments_of_a_missing_shared_file_as_damaged_until_it_is_back() {
+async fn start_reports_the_entries_of_a_missing_shared_file_as_damaged_until_it_is_back() {
     run_local(async {
         let mut fixture = Fixture::new(1, BATCH_BYTES).await;
         fixture.write(250).await;
         let (path, _) = fixture.locate(&fixture.groups[0], 3);
         fixture.rename(&path, "wal/moved").await;
         fixture.restart().await;
-        assert_eq!(fixture.groups[0].damaged(), [(0, 64)]);
+        fixture.settle().await;
+        let [(0, end)] = fixture.groups[0].damaged()[..] else { panic!("{:?}", fixture.groups[0].damage()) };
         let read = fixture.groups[0].read_applied(3, 1).await;
-        assert!(matches!(read, Err(ReadError::Damaged { first: 0, end: 64 })), "{read:?}");
+        assert!(end < 64 && matches!(read, Err(ReadError::Damaged { first: 0, .. })), "{read:?}");
 
         fixture.rename("wal/moved", &path).await;
         fixture.restart().await;
@@ -341,19 +202,6 @@ async fn start_reports_the_segments_of_a_missing_shared_file_as_damaged_until_it
         fixture.trim(&fixture.groups[0], 64).await;
         fixture.settle().await;
         assert!(!fixture.node.files_ending_with(".seg").iter().any(|path| path.contains("/0000000000000000-")));
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn replica_is_faulty_if_its_open_segment_refers_to_a_missing_shared_file() {
-    run_local(async {
-        let mut fixture = Fixture::new(1, BATCH_BYTES).await;
-        fixture.entries_per_segment = u64::MAX;
-        fixture.write(250).await;
-        fixture.rename(&fixture.locate(&fixture.groups[0], 3).0, "wal/moved").await;
-        fixture.node.power_loss();
-        assert!(fixture.node.open_with(options()).await.group(GROUP_A).is_none());
     })
     .await;
 }
@@ -395,21 +243,6 @@ async fn small_share_of_a_removed_group_is_freed_after_a_delay_or_when_space_is_
 }
 
 #[tokio::test(start_paused = true)]
-async fn unreadable_reference_list_does_not_stop_the_directory() {
-    run_local(async {
-        let mut fixture = Fixture::new(2, BATCH_BYTES).await;
-        fixture.write(150).await;
-        fixture.node.disk.fail_next_read();
-        fixture.directory.remove(fixture.groups.pop().unwrap().id()).await.unwrap();
-        fixture.settle().await;
-        assert_eq!(fixture.node.disk.failures().reads, 1);
-        fixture.write(10).await;
-        fixture.assert_readable(&fixture.groups[0]).await;
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn holes_are_punched_although_other_jobs_always_wait() {
     run_local(async {
         let mut fixture = Fixture::new(2, BATCH_BYTES).await;
@@ -424,7 +257,7 @@ async fn holes_are_punched_although_other_jobs_always_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn start_deletes_incomplete_lists_and_recreates_the_format_version_from_the_others() {
+async fn start_deletes_incomplete_tables_and_recreates_the_format_version_from_the_others() {
     run_local(async {
         let mut fixture = Fixture::new(1, BATCH_BYTES).await;
         fixture.write(150).await;
@@ -432,22 +265,49 @@ async fn start_deletes_incomplete_lists_and_recreates_the_format_version_from_th
         fixture.rename(identity::PATH, &format!("{list}.new")).await;
         fixture.restart().await;
         assert_eq!(fixture.node.files_ending_with(".new"), [""; 0]);
-        assert_eq!(fixture.format_version(), identity::VERSION_WITH_SHARED_FILES);
+        assert_eq!(fixture.format_version(), identity::VERSION_WITH_REFERENCE_TABLES);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_reference_list_frees_none_of_its_payloads() {
+async fn damaged_reference_table_frees_none_of_its_payloads() {
     run_local(async {
         let mut fixture = Fixture::new(2, BATCH_BYTES).await;
         fixture.write(150).await;
         for path in fixture.node.files_ending_with(".refs") {
             fixture.node.disk.flip_bit(&path, 10, 0);
         }
+        fixture.restart().await;
         fixture.directory.remove(fixture.groups.pop().unwrap().id()).await.unwrap();
         fixture.settle().await;
         fixture.assert_readable(&fixture.groups[0]).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn reference_lists_of_format_version_2_become_one_table_for_each_segment() {
+    run_local(async {
+        let mut fixture = Fixture::new(2, BATCH_BYTES).await;
+        fixture.write(300).await;
+        let (disk, context) = (&fixture.node.disk, &fixture.groups[0].core.context);
+        fixture.node.files_ending_with(".refs").iter().for_each(|table| disk.lose_file(table));
+        for list in context.references.all_lists() {
+            disk.open(&list.path(), true).await.unwrap();
+            disk.sync_directory(&segment::replica_dir(list.owner)).await.unwrap();
+        }
+        identity::store(&**disk, context.id, identity::VERSION_WITH_SHARED_FILES).await.unwrap();
+
+        let count = |fixture: &Fixture| [".refs", ".seg"].map(|suffix| fixture.node.files_ending_with(suffix).len());
+        assert!(count(&fixture)[0] > 2 * count(&fixture)[1]);
+        for version in [identity::VERSION_WITH_SHARED_FILES, identity::VERSION_WITH_REFERENCE_TABLES] {
+            fixture.restart().await;
+            fixture.assert_readable(&fixture.groups[0]).await;
+            assert_eq!(fixture.format_version(), version);
+            fixture.write(150).await;
+            assert_eq!(count(&fixture)[0], count(&fixture)[1]);
+        }
     })
     .await;
 }

@@ -1,6 +1,6 @@
 //! Cost of sealed segments (those that are no longer written) at a start: only the names of their files are read.
 
-use super::*;
+use super::{fixture::Fixture, *};
 use crate::disk::{Disk, File};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -118,9 +118,7 @@ async fn measure_startup_reads(segments: u64) -> (ReadCounts, u64) {
         }
     }
 
-    super::super::segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared)
-        .await
-        .unwrap();
+    move_applied(&group).await;
     wait_for_seal().await;
     directory.close().await;
     node.kill();
@@ -151,6 +149,28 @@ async fn bytes_read_at_startup_do_not_grow_with_the_number_of_closed_segments() 
         assert!(large_size > 15 * small_size);
         assert_eq!(two, fifty);
         assert!(fifty.bytes < 4_096 && fifty.opens <= 3, "{fifty:?}");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_checks_of_retention_read_nothing_from_an_idle_log() {
+    run_local(async {
+        for payload_len in [700, 20_000] {
+            let mut fixture = Fixture::new(1, payload_len).await;
+            fixture.write(300).await;
+            move_applied(&fixture.groups[0]).await;
+            fixture.restart().await;
+
+            let mut read = vec![fixture.node.disk.bytes_read()];
+            for _ in 0..2 {
+                assert_eq!(fixture.groups[0].first_kept(|_| true).await.unwrap(), Some(0));
+                assert_eq!(fixture.groups[0].offset_within(u64::MAX).await.unwrap(), 0);
+                fixture.settle().await;
+                read.push(fixture.node.disk.bytes_read());
+            }
+            assert!(read[1] - read[0] < 5_000 && read[2] == read[1], "{read:?}");
+        }
     })
     .await;
 }

@@ -2,7 +2,7 @@
 //! equal bytes.
 
 use super::{
-    PartitionMachine,
+    PartitionMachine, RecordsLost,
     compaction::Compaction,
     epochs::EpochHistory,
     producers::{AppendedBatch, ProducerState, ProducerTable},
@@ -48,6 +48,8 @@ struct StoredPartition {
     transactions: Transactions,
     #[serde(rename = "c", default, skip_serializing_if = "Compaction::is_unused")]
     compaction: Compaction,
+    #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
+    loss: Option<RecordsLost>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -79,6 +81,7 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
         has_upgraded_queues: needs_level_3 && machine.queues.is_upgraded(),
         transactions: machine.transactions.clone(),
         compaction: machine.compaction.clone(),
+        loss: machine.loss,
     };
 
     let version = match (machine.queues.is_upgraded(), stored.queues.is_empty()) {
@@ -157,6 +160,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
 
     Ok(PartitionMachine {
         compaction,
+        loss: stored.loss,
         transactions,
         log_start,
         next_offset,

@@ -201,6 +201,12 @@ impl PartitionMachine {
         chunks.fold(self.compaction.end(), u64::min).max(self.log_start)
     }
 
+    /// Returns the offsets that are served from the chunks in the log entries `entries`.
+    pub fn offsets_in_chunks(&self, entries: Range<u64>) -> Vec<Range<u64>> {
+        let chunks = self.compaction.chunks_from(self.log_start).filter(|(_, chunk)| entries.contains(&chunk.index));
+        chunks.map(|(start, chunk)| start..chunk.end).collect()
+    }
+
     /// Returns the offset from which records must stay as they are.
     pub(crate) fn compaction_limit(&self) -> u64 {
         self.queues().values().map(|cursor| cursor.start()).fold(self.last_stable(), u64::min)

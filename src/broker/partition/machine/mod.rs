@@ -8,7 +8,7 @@
 //! ```
 //! **Invariants**
 //! * Offsets are dense: a batch takes `next_offset .. next_offset + records`; rejected batches, duplicates and other
-//!   commands take none. Only a restore begins at an offset above 0, or skips offsets.
+//!   commands take none. Only a restore begins at an offset above 0; it and a repair may skip offsets.
 //! * `log_start ≤ next_offset`; neither ever goes back.
 //! * Each batch of an idempotent producer is appended once, and in order (`producers`).
 //! * The states of a work queue's records are decided by `queue::machine`, which is part of this machine.
@@ -22,6 +22,7 @@ mod command;
 pub mod compaction;
 mod epochs;
 mod injected_bugs;
+mod loss;
 mod producers;
 mod reply;
 pub mod restore;
@@ -34,6 +35,7 @@ pub use checkpoint::{
 };
 pub use command::{EXPIRE_PRODUCERS, ExpireProducers, PRODUCE, TRIM, Trim, produce};
 pub use compaction::COMPACTED_CHUNK;
+pub use loss::{RECORDS_LOST, RecordsLost};
 pub use producers::{
     PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER, produce_after_gap, produce_allowing_unknown_producer,
 };
@@ -67,6 +69,8 @@ pub struct PartitionMachine {
     queues: Queues,
     transactions: Transactions,
     compaction: Compaction,
+    /// The last loss, while entries from before its repair may follow.
+    loss: Option<RecordsLost>,
 }
 
 impl PartitionMachine {
@@ -159,6 +163,7 @@ impl PartitionMachine {
             Some(producer) if command.kind == PRODUCE_AFTER_GAP && self.producers.can_skip_to(producer) => {
                 SequenceCheck::Next
             }
+            Some(producer) if self.skip_lost_records(at, producer) => SequenceCheck::Next,
             Some(producer) => self.producers.check_sequence(producer, records)?,
             None => SequenceCheck::Next,
         };
@@ -230,6 +235,7 @@ impl PartitionMachine {
             COMPACTED_CHUNK => self.apply_chunk(at, &command.body),
             RESTORE_BATCH => self.append_restored(at, &command.body),
             SKIP_OFFSETS => Ok(self.skip_offsets(decode(&command.body).map_err(malformed)?)),
+            RECORDS_LOST => Ok(self.note_loss(decode(&command.body).map_err(malformed)?)),
             START_AT => Ok(self.start_at(decode(&command.body).map_err(malformed)?, effects)),
             BEGIN_TRANSACTION => self.begin_transaction(decode(&command.body).map_err(malformed)?),
             STAGE_VERDICTS => self.stage_verdicts(&decode(&command.body).map_err(malformed)?, effects),

@@ -141,6 +141,17 @@ impl ProducerTable {
         })
     }
 
+    /// Returns how many sequence numbers a batch leaves out; `None` if it is fenced, or repeats some.
+    pub(super) fn skipped_sequences(&self, producer: Producer) -> Option<u64> {
+        let expected = match self.states.get(&producer.id) {
+            Some(state) if state.epoch >= producer.epoch => {
+                self.can_skip_to(producer).then(|| state.next_sequence())?
+            }
+            _ => 0,
+        };
+        Some(u64::from(producer.sequence.wrapping_sub(expected)) % SEQUENCE_MODULUS)
+    }
+
     pub(super) fn check_sequence(&self, producer: Producer, records: u32) -> Result<SequenceCheck, CommandRejection> {
         self.check_epoch(producer)?;
         let Producer { id, epoch, sequence: found } = producer;

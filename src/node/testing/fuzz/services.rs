@@ -331,8 +331,11 @@ fn seeds() -> Vec<Vec<u8>> {
         let stamp = Stamp { index, offset, offset_end: offset + 3, max_timestamp: -1, note: Bytes::from_static(b"n") };
         PageEntry::from(Applied { entry: Entry { index, term: 2 + n / 2, kind: 1, payload }, stamp })
     };
-    let pages =
-        [0, 1, 3].map(|len| EntriesPage { entries: (0..len).map(page_entry).collect(), first_retained_index: Some(3) });
+    let pages = [0, 1, 3].map(|len| EntriesPage {
+        entries: (0..len).map(page_entry).collect(),
+        first_retained_index: Some(3),
+        ..EntriesPage::default()
+    });
 
     let mut seeds = vec![
         [&[0, Service::Execute as u8, kind], &body[..]].concat(),
@@ -342,7 +345,7 @@ fn seeds() -> Vec<Vec<u8>> {
         encode_seed(&[0, Service::Transaction as u8], &Ok::<_, Refused>(TransactionResponse::Unfinished(true))),
         encode_seed(&[1], &gossip),
         encode_seed(&[2], &SeedStatus { digest: 7, directory: DirectoryId(0x11), cluster, ..Default::default() }),
-        encode_seed(&[4], &EntriesRequest { group: 1_024, from: 5, to: 9 }),
+        encode_seed(&[4], &EntriesRequest { group: 1_024, from: 5, to: 9, ..EntriesRequest::default() }),
     ];
     seeds.extend(responses.iter().map(|response| encode_seed(&[3], response)));
     seeds.extend(pages.iter().map(|page| encode_seed(&[5, 2], page)));
@@ -362,7 +365,11 @@ fn seeds() -> Vec<Vec<u8>> {
             Stamp { index: FIRST_REPAIR_INDEX_AND_OFFSET.0, offset, offset_end, max_timestamp: 7, note: words.into() };
         encode_seed(
             &[5, 2],
-            &EntriesPage { entries: vec![PageEntry::from(Applied { entry, stamp })], first_retained_index: Some(3) },
+            &EntriesPage {
+                entries: vec![PageEntry::from(Applied { entry, stamp })],
+                first_retained_index: Some(3),
+                ..EntriesPage::default()
+            },
         )
     }));
     seeds

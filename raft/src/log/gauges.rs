@@ -1,0 +1,142 @@
+//! Measurements of a data directory that its threads update, and that metrics and health checks read.
+
+use super::{Stats, wal_files::LiveWalFiles};
+use crate::clock;
+use parking_lot::Mutex;
+use std::{
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Gauges that back [`Stats`], and the clock of the flush in progress.
+pub(super) struct Gauges {
+    created_at: Instant,
+    pub(super) sync_seq: AtomicU64,
+    /// Time at which the flush in progress started, in microseconds since `created_at` plus one; 0 when there is none.
+    flush_started_us: AtomicU64,
+    /// The same for the recycler's write in progress.
+    background_write_started_us: AtomicU64,
+    /// The same for the time since which the recycler has been neither idle nor able to retire a file.
+    recycler_busy_since_us: AtomicU64,
+    pub(super) free_bytes: AtomicU64,
+    /// `u64::MAX` without a limit.
+    pub(super) free_inodes: AtomicU64,
+    pub(super) is_low_on_inodes: AtomicBool,
+    pub(super) stalls: AtomicU64,
+    pub(super) cached_bytes: AtomicU64,
+    /// Callback that is given the duration of each flush.
+    pub(super) flush_observer: OnceLock<Box<dyn Fn(Duration) + Send + Sync>>,
+    flush_durations: Mutex<FlushDurations>,
+}
+
+/// Durations of the last `FLUSH_SAMPLES_MAX` flushes in microseconds, as a ring.
+#[derive(Default)]
+struct FlushDurations {
+    ring: Vec<u64>,
+    next: usize,
+}
+
+const FLUSH_SAMPLES_MAX: usize = 1024;
+/// Age from which a write of the recycler counts like an unfinished flush. No request waits for such a write, so it
+/// may be slow, but the WAL cannot be emptied while it hangs.
+const BACKGROUND_WRITE_AGE_MAX: Duration = Duration::from_secs(5);
+
+impl Gauges {
+    pub(super) fn new() -> Self {
+        Self {
+            created_at: clock::now(),
+            sync_seq: AtomicU64::new(0),
+            flush_started_us: AtomicU64::new(0),
+            background_write_started_us: AtomicU64::new(0),
+            recycler_busy_since_us: AtomicU64::new(0),
+            free_bytes: AtomicU64::new(u64::MAX),
+            free_inodes: AtomicU64::new(u64::MAX),
+            is_low_on_inodes: AtomicBool::new(false),
+            stalls: AtomicU64::new(0),
+            cached_bytes: AtomicU64::new(0),
+            flush_observer: OnceLock::new(),
+            flush_durations: Mutex::default(),
+        }
+    }
+
+    fn elapsed_us(&self) -> u64 {
+        u64::try_from(self.created_at.elapsed().as_micros()).unwrap_or(u64::MAX - 1)
+    }
+
+    /// Starts timing a flush, unless the timer runs already. The time includes creating the next WAL file, since the
+    /// disk may hang there too.
+    pub(super) fn start_flush_timer(&self) {
+        let _ = self.flush_started_us.compare_exchange(0, self.elapsed_us() + 1, Relaxed, Relaxed);
+    }
+
+    pub(super) fn record_flush(&self, sync_seq: u64) {
+        let duration_us = (self.elapsed_us() + 1).saturating_sub(self.flush_started_us.swap(0, Relaxed));
+        self.sync_seq.store(sync_seq, Relaxed);
+        if let Some(observer) = self.flush_observer.get() {
+            observer(Duration::from_micros(duration_us));
+        }
+        let mut durations = self.flush_durations.lock();
+        if durations.ring.len() < FLUSH_SAMPLES_MAX {
+            durations.ring.push(duration_us);
+        } else {
+            let oldest = durations.next;
+            durations.ring[oldest] = duration_us;
+        }
+        durations.next = (durations.next + 1) % FLUSH_SAMPLES_MAX;
+    }
+
+    /// Runs a write of the recycler, which counts for [`Gauges::write_age`] if it hangs.
+    pub(super) async fn time_background_write<T>(&self, write: impl Future<Output = T>) -> T {
+        self.background_write_started_us.store(self.elapsed_us() + 1, Relaxed);
+        let result = write.await;
+        self.background_write_started_us.store(0, Relaxed);
+        result
+    }
+
+    /// Starts the time of [`recycler_delay`](Self::recycler_delay) again, or stops it.
+    pub(super) fn set_recycler_busy(&self, is_busy: bool) {
+        self.recycler_busy_since_us.store(if is_busy { self.elapsed_us() + 1 } else { 0 }, Relaxed);
+    }
+
+    pub(super) fn recycler_delay(&self) -> Duration {
+        self.age_of(&self.recycler_busy_since_us)
+    }
+
+    fn age_of(&self, started: &AtomicU64) -> Duration {
+        match started.load(Relaxed) {
+            0 => Duration::ZERO,
+            started_us => Duration::from_micros((self.elapsed_us() + 1).saturating_sub(started_us)),
+        }
+    }
+
+    /// Returns how long the oldest unfinished write or sync has been running; zero when there is none.
+    pub(super) fn write_age(&self) -> Duration {
+        let background =
+            Some(self.age_of(&self.background_write_started_us)).filter(|age| *age >= BACKGROUND_WRITE_AGE_MAX);
+        self.age_of(&self.flush_started_us).max(background.unwrap_or_default())
+    }
+
+    fn flush_p99_us(&self) -> u64 {
+        let mut sorted = self.flush_durations.lock().ring.clone();
+        sorted.sort_unstable();
+        sorted.get((sorted.len() * 99) / 100).or(sorted.last()).copied().unwrap_or(0)
+    }
+
+    pub(super) fn stats(&self, files: &LiveWalFiles) -> Stats {
+        let (wal_files, wal_bytes) = files.totals();
+        Stats {
+            wal_files,
+            wal_bytes,
+            sync_seq: self.sync_seq.load(Relaxed),
+            flush_age_ms: u64::try_from(self.write_age().as_millis()).unwrap_or(u64::MAX),
+            flush_p99_us: self.flush_p99_us(),
+            free_bytes: self.free_bytes.load(Relaxed),
+            stalls: self.stalls.load(Relaxed),
+            cached_bytes: usize::try_from(self.cached_bytes.load(Relaxed)).unwrap_or(usize::MAX),
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Writes of many groups that become durable together, so that the groups share syncs.
+
+use super::{
+    context::DirectoryContext,
+    io::{TEMPORARY_SUFFIX, write_temporary},
+};
+use crate::{disk::File, observe};
+use bytes::Bytes;
+use std::{collections::BTreeSet, io, sync::Arc};
+
+/// Number of files from which the whole file system is synced instead. That also writes the data of other programs, so
+/// it pays only for many files.
+const SHARED_SYNC_FILES_MIN: usize = 32;
+const SIMULATED_SHARED_SYNC_FILES_MIN: usize = 4;
+
+/// Writes that are not durable yet.
+#[derive(Default)]
+pub(super) struct StagedWrites {
+    files: Vec<Arc<dyn File>>,
+    /// Paths that their temporary file replaces once it is synced.
+    replaced: Vec<String>,
+    directories: BTreeSet<String>,
+}
+
+impl StagedWrites {
+    pub(super) fn add_file(&mut self, file: Arc<dyn File>) {
+        self.files.push(file);
+    }
+
+    pub(super) fn add_directory(&mut self, path: &str) {
+        self.directories.insert(path.into());
+    }
+
+    /// Writes a file that replaces the one at `path` atomically.
+    pub(super) async fn replace(&mut self, context: &DirectoryContext, path: String, bytes: Bytes) -> io::Result<()> {
+        self.files.push(write_temporary(&*context.disk, &path, bytes).await?);
+        self.add_directory(path.rsplit_once('/').map_or("", |(directory, _)| directory));
+        self.replaced.push(path);
+        Ok(())
+    }
+
+    pub(super) fn append(&mut self, mut other: Self) {
+        self.files.append(&mut other.files);
+        self.replaced.append(&mut other.replaced);
+        self.directories.append(&mut other.directories);
+    }
+
+    /// Makes all writes durable.
+    pub(super) async fn commit(self, context: &DirectoryContext) -> io::Result<()> {
+        let DirectoryContext { disk, gauges, .. } = context;
+        let is_synced = sync_all_if_cheaper(context, self.files.len()).await?;
+        for file in self.files.into_iter().filter(|_| !is_synced) {
+            gauges.time_background_write(file.sync()).await?;
+        }
+        for path in &self.replaced {
+            disk.rename(&format!("{path}{TEMPORARY_SUFFIX}"), path).await?;
+        }
+        if (is_synced && self.replaced.is_empty()) || sync_all_if_cheaper(context, self.directories.len()).await? {
+            return Ok(());
+        }
+        for directory in &self.directories {
+            gauges.time_background_write(disk.sync_directory(directory)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Syncs the file system in place of `count` single syncs, if that is possible and cheaper. Returns whether it did. Its
+/// duration depends on other programs, so it does not count as a sign of a stalled disk.
+async fn sync_all_if_cheaper(context: &DirectoryContext, count: usize) -> io::Result<bool> {
+    if count < if context.has_simulated_sizes() { SIMULATED_SHARED_SYNC_FILES_MIN } else { SHARED_SYNC_FILES_MIN } {
+        return Ok(false);
+    }
+    match context.disk.sync_all().await {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),
+        other => other.map(|()| true).inspect(|_| observe::reached("groups shared a sync")),
+    }
+}

@@ -1,0 +1,166 @@
+//! The part of a repair that gives up damaged entries of which no reachable replica has an intact copy.
+//!
+//! One replica replaces them by placeholders, and the others [fetch those](super::segment_repair) like any entry.
+//!
+//! | the replica | placeholder | effect on the state machine |
+//! |---|---|---|
+//! | has a checkpoint after the entries | [`Entry::LOST_PAYLOAD`] | None. A replica that replays the log continues from such a checkpoint. |
+//! | cannot open without them | a proposal that replaces the entry | The entries are skipped, on every replica alike. |
+
+use super::survey::{NodeReport, ReplicaReport};
+use crate::startup::Startup;
+use bytes::Bytes;
+use highwater_broker::{
+    controller::{
+        CONTROLLER_GROUP,
+        machine::{GroupPurpose, Metadata},
+    },
+    partition::machine::RecordsLost,
+    replica::ProposalSequence,
+};
+use highwater_protocol::{api::LostRecords, construct, types::NodeId};
+use highwater_raft::{
+    GroupId, Payload,
+    log::{self, Applied, Damage, Entry, Stamp},
+    machine,
+};
+use serde::{Deserialize, Serialize};
+use std::{io, ops::Range};
+
+/// The kind of a log entry that holds a proposal.
+const PROPOSAL_KIND: u8 = 1;
+
+/// Damaged entries of a replica, as a survey reports them.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct DamageReport {
+    #[serde(rename = "e")]
+    pub(super) entries: (u64, u64),
+    /// The ranges of offsets whose records the entries hold.
+    #[serde(rename = "o", default)]
+    pub(super) offsets: Vec<(u64, u64)>,
+    /// The offset at which the entries begin, if the number of their records is unknown.
+    #[serde(rename = "u", default)]
+    pub(super) uncounted_from: Option<u64>,
+}
+
+/// Returns the damaged entries of each group in `groups` that none of its reachable replicas can supply.
+pub(super) fn plan(
+    metadata: &Metadata,
+    reports: &[NodeReport],
+    groups: impl Iterator<Item = GroupId>,
+) -> Vec<LostRecords> {
+    let mut planned = Vec::new();
+    for (group, placement) in groups.filter_map(|group| Some((group, metadata.groups.get(&group)?))) {
+        let replicas = reports.iter().filter_map(|report| Some((report.node, report.replica_of(group)?)));
+        let mut replicas: Vec<_> = replicas.filter(|(_, replica)| replica.intact).collect();
+        // An open replica still has the effect of the entries on its state.
+        replicas.sort_by_key(|(_, replica)| !replica.is_open);
+        let (topic, partition) = match placement.purpose {
+            GroupPurpose::Partition(it) => (metadata.name_of(it.topic).cloned(), it.partition),
+            // Its later entries depend on the ids that each one has assigned.
+            _ if group == CONTROLLER_GROUP => continue,
+            _ => (None, 0),
+        };
+
+        let first = planned.len();
+        for (node, damage) in
+            replicas.iter().flat_map(|(node, replica)| replica.damage.iter().map(move |it| (*node, it)))
+        {
+            let entries = damage.entries.0..damage.entries.1;
+            let overlaps = |other: &LostRecords| other.entries.0 < entries.end && entries.start < other.entries.1;
+            if planned[first..].iter().any(overlaps)
+                || !replicas.iter().all(|(_, replica)| lacks(replica, entries.clone()))
+            {
+                continue;
+            }
+            let mut unreachable = placement.nodes();
+            unreachable.retain(|node| reports.iter().all(|report| report.node != *node));
+            planned.push(construct!(LostRecords {
+                group: group.0,
+                topic: topic.clone(),
+                partition,
+                node,
+                entries: damage.entries,
+                offsets: damage.offsets.clone(),
+                uncounted_from: damage.uncounted_from,
+                unreachable,
+            }));
+        }
+    }
+    planned
+}
+
+/// Whether a replica has an intact copy of none of the entries.
+fn lacks(replica: &ReplicaReport, entries: Range<u64>) -> bool {
+    let end = entries.end.min(replica.last.map_or(0, |(_, last)| last + 1));
+    covers(replica.damage.iter().map(|damage| damage.entries), entries.start.max(replica.first_index)..end)
+}
+
+/// Whether ascending `ranges` together contain all of `entries`.
+fn covers(ranges: impl Iterator<Item = (u64, u64)>, entries: Range<u64>) -> bool {
+    ranges.fold(entries.start, |next, (first, end)| if first <= next { next.max(end) } else { next }) >= entries.end
+}
+
+/// Returns the ranges of each node and Raft group in a plan.
+pub(super) fn by_replica(planned: &[LostRecords]) -> impl Iterator<Item = (NodeId, GroupId, Vec<(u64, u64)>)> {
+    let replicas = planned.chunk_by(|a, b| (a.node, a.group) == (b.node, b.group));
+    replicas.map(|lost| (lost[0].node, GroupId(lost[0].group), lost.iter().map(|it| it.entries).collect()))
+}
+
+/// Replaces this node's damaged entries within the ascending `ranges` by placeholders.
+pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64, u64)]) -> io::Result<()> {
+    let log = node.directory.group(group).ok_or_else(|| io::Error::other("the replica has been removed"))?;
+    let is_open = node.manager.is_hosted(group);
+    if is_open {
+        log.roll().await;
+    }
+    let is_partition =
+        matches!(node.controller.metadata().groups.get(&group).map(|it| it.purpose), Some(GroupPurpose::Partition(_)));
+
+    let mut placeholders = Vec::new();
+    let is_planned =
+        |damage: &Damage| !damage.entries.is_empty() && covers(ranges.iter().copied(), damage.entries.clone());
+    for damage in log.damage().into_iter().filter(is_planned) {
+        let has_checkpoint = log.newest_checkpoint().await?.is_some_and(|it| it.last.index + 1 >= damage.entries.end);
+        if is_open && !has_checkpoint {
+            return Err(io::Error::other("no checkpoint could be written after the entries"));
+        }
+        tracing::warn!(raft_group = %node.manager.name_of(group), entries = ?damage.entries, offsets = ?damage.offsets, "dropping lost entries, as confirmed by an operator");
+        placeholders.extend(placeholders_for(&log, &damage, |term| match has_checkpoint {
+            true => Bytes::from_static(Entry::LOST_PAYLOAD).into(),
+            false => replacing_proposal(&log, &damage, term, is_partition),
+        }));
+    }
+
+    log.repair(placeholders).await?;
+    highwater_raft::observe::reached("lost entries dropped");
+    node.manager.request_reconcile();
+    Ok(())
+}
+
+/// Returns a placeholder for each damaged entry. The first has the offsets of all.
+fn placeholders_for(log: &log::Group, damage: &Damage, payload: impl Fn(u64) -> Payload) -> Vec<Applied> {
+    let terms = log.terms();
+    let Range { start: mut offset, end: offset_end } = damage.offsets.clone().unwrap_or_default();
+    let placeholder = |index| {
+        let term = terms.iter().rfind(|first| first.index <= index).or(terms.first()).map_or(0, |first| first.term);
+        let stamp = Stamp {
+            index,
+            offset: std::mem::replace(&mut offset, offset_end),
+            offset_end,
+            max_timestamp: -1,
+            note: Bytes::new(),
+        };
+        Applied { entry: Entry { index, term, kind: PROPOSAL_KIND, payload: payload(term) }, stamp }
+    };
+    damage.entries.clone().map(placeholder).collect()
+}
+
+/// Returns a proposal that tells the state machine of the loss, so that it accepts the entries that were written after it.
+fn replacing_proposal(log: &log::Group, damage: &Damage, term: u64, is_partition: bool) -> Payload {
+    let lost = RecordsLost {
+        last_index: log.last().map_or(0, |last| last.index),
+        next_offset: damage.offsets.as_ref().map(|offsets| offsets.end),
+    };
+    machine::encode(term, ProposalSequence::AFTER_LOSS, 0, &Vec::from_iter(is_partition.then(|| lost.command())))
+}

@@ -12,6 +12,7 @@ use highwater_protocol::{
     batch::Producer,
     types::{NodeId, TopicId, TopicName, TopicPartition, cleanup::CleanupPolicy, security::Operation},
 };
+use highwater_raft::GroupId;
 use std::{collections::BTreeMap, time::Duration};
 
 impl Broker {
@@ -76,9 +77,7 @@ impl Broker {
             && watermarks.ready
             && watermarks.leader.is_some_and(|node| self.is_alive(node))
             && self.node_fault().is_none()
-            && !self.controller.replica_health().is_disk_full(self.node())
-            && !self.is_lagging(partition)
-            && !self.is_compacted(partition);
+            && self.readable_replicas(partition).contains(&self.node());
         if is_connected_follower { Ok(watermarks) } else { self.leader_watermarks(partition) }
     }
 
@@ -94,23 +93,27 @@ impl Broker {
         policy.unwrap_or(CleanupPolicy::DELETE)
     }
 
-    /// Whether the partition's leader reports this node's replica as out of sync.
-    fn is_lagging(&self, partition: TopicPartition) -> bool {
-        let group = self.controller.metadata().group_of(partition);
-        let lagging = group.map(|group| self.controller.replica_health().lagging_followers(group));
-        lagging.is_some_and(|lagging| lagging.iter().any(|follower| follower.node == self.node()))
+    /// Returns the nodes whose replicas of a partition may serve consumers as followers. The leader chooses among them,
+    /// and a follower checks that it is one of them.
+    fn readable_replicas(&self, partition: TopicPartition) -> Vec<NodeId> {
+        let health = self.health().partition(partition).filter(|_| !self.is_compacted(partition));
+        let Some(mut health) = health else { return Vec::new() };
+
+        let reports = self.controller.replica_health();
+        let group = GroupId(health.group);
+        health.in_sync.retain(|node| {
+            reports.has_started(*node) && !reports.is_shutting_down(*node) && reports.problem_of(*node, group).is_none()
+        });
+        health.in_sync
     }
 
-    /// Finds a node in `rack` with an in-sync replica of a partition. Returns `None` if this node is in that rack itself.
+    /// Finds a node in `rack` that can serve a partition's consumers. Returns `None` if this node is in that rack itself.
     pub fn replica_in_rack(&self, partition: TopicPartition, rack: &str) -> Option<NodeId> {
         let is_in_rack = |node| self.rack_of(node).as_deref() == Some(rack);
-        if is_in_rack(self.node()) || self.is_compacted(partition) {
+        if is_in_rack(self.node()) {
             return None;
         }
-
-        let is_staying = |node| !self.controller.replica_health().is_shutting_down(node);
-        let in_sync = self.health().partition(partition)?.in_sync;
-        in_sync.into_iter().find(|node| is_in_rack(*node) && is_staying(*node))
+        self.readable_replicas(partition).into_iter().find(|node| is_in_rack(*node))
     }
 
     /// Returns the rack that a node has announced.

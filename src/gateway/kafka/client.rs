@@ -3,6 +3,7 @@
 use super::{
     apis,
     error::{ApiError, ErrorCode, ErrorScope},
+    fetch::follower::FollowerRedirects,
     group_id,
     handler::CloseReason,
     produce::sequences::SequenceTracker,
@@ -48,6 +49,7 @@ pub(super) struct Client {
     pub(super) share_sessions: Rc<RefCell<Vec<Arc<ShareSession>>>>,
     pub(super) sequences: Rc<RefCell<SequenceTracker>>,
     pub(super) redirector: Redirector,
+    pub(super) follower_redirects: FollowerRedirects,
     /// The index of the Kafka listener that the client connected to. For other nodes, the client is given the listener
     /// with the same name.
     listener_index: usize,
@@ -71,6 +73,7 @@ impl Client {
             share_sessions: Rc::default(),
             sequences: Rc::default(),
             redirector: Redirector::default(),
+            follower_redirects: FollowerRedirects::default(),
             listener_index,
             session: OnceCell::new(),
         }

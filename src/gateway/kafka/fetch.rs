@@ -2,6 +2,7 @@
 
 mod aborted;
 pub(super) mod encode;
+pub(super) mod follower;
 
 use super::{
     client::{Client, to_broker_id, to_kafka_epoch, to_kafka_offset},
@@ -135,6 +136,7 @@ async fn handle_fetch(
     for data in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
         let entry = data.request.clone();
         fill_partition_data(client, version, data, &mut results);
+        follower::send_back(client, data);
         if let Some(entry) = entry.filter(|_| reads_committed && data.error == ErrorCode::None) {
             let partition = TopicPartition { topic: entry.topic, partition: entry.partition };
             aborted::add_aborted_transactions(client, partition, entry.offset, data).await;
@@ -191,6 +193,7 @@ async fn validate_partition(
     let watermarks = if rack.is_empty() {
         client.broker.leader_watermarks(topic_partition)
     } else {
+        data.rack_fetch = Some((topic_partition, partition.current_leader_epoch));
         client.broker.replica_watermarks(topic_partition)
     }?;
     check_epoch(partition.current_leader_epoch, watermarks.epoch)?;
@@ -204,8 +207,9 @@ async fn validate_partition(
     let from_follower = !rack.is_empty() && watermarks.leader != Some(client.broker.node());
     if !from_follower {
         check_position(client, topic_partition, (partition.last_fetched_epoch, offset)).await?;
-        let rack_replica = (!rack.is_empty()).then(|| client.broker.replica_in_rack(topic_partition, rack)).flatten();
-        if let Some(node) = rack_replica.filter(|node| client.live_brokers().contains_key(node)) {
+        if !rack.is_empty()
+            && let Some(node) = follower::choose(client, topic_partition, offset, rack)
+        {
             return Err(SkipReason::PreferredReplica(node));
         }
     }

@@ -23,6 +23,8 @@ pub(super) struct FetchPartitionData {
     pub(super) partition: i32,
     /// Partition and offset to read; absent if the partition was rejected before anything was read.
     pub(super) request: Option<FetchPartition>,
+    /// The partition and the leader epoch that the client knows, if the client names a rack and so may read followers.
+    pub(super) rack_fetch: Option<(highwater_protocol::types::TopicPartition, i32)>,
     pub(super) error: ErrorCode,
     pub(super) high_watermark: i64,
     pub(super) last_stable: i64,
@@ -41,6 +43,7 @@ impl Default for FetchPartitionData {
         Self {
             partition: 0,
             request: None,
+            rack_fetch: None,
             error: ErrorCode::None,
             high_watermark: -1,
             last_stable: -1,

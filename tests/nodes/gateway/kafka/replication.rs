@@ -269,18 +269,12 @@ fn kafka_consumer_reads_from_the_replica_in_its_rack() {
         assert_eq!(fixture.connect_to(leader).produce(&[(ORDERS_0, records("ab"))]).await, [(0, 0)]);
         fixture.announce_listeners().await;
 
-        let fetch = async |node, rack: NodeId, offset| {
-            let mut kafka = fixture.connect_to(node);
-            let mut request = kafka.fetch_request(12, &[(ORDERS_0, offset)]);
-            request.rack_id = format!("rack-{rack}").into();
-            let fetched = kafka.send_fetch(12, request).await;
-            (fetched[0].preferred_read_replica, contents(&fetched).remove(0))
-        };
+        let fetch = async |node, rack, offset| fetch_in_rack(&mut fixture.connect_to(node), rack, offset).await;
         for &follower in &followers {
             assert_eq!(fetch(leader, follower, 0).await, (broker_id(follower), String::new()));
             assert_eq!(fetch(follower, follower, 0).await, (-1, "ab".into()));
             assert_eq!(fetch(follower, follower, 2).await, (-1, String::new()));
-            assert_eq!(fetch(follower, follower, 3).await, (-1, error(NOT_LEADER_OR_FOLLOWER)));
+            assert_eq!(fetch(follower, follower, 3).await, (broker_id(leader), String::new()));
         }
         assert_eq!(fetch(leader, leader, 0).await, (-1, "ab".into()));
         assert_eq!(fetch(leader, NodeId(9), 0).await, (-1, "ab".into()), "a rack without a replica");
@@ -288,6 +282,69 @@ fn kafka_consumer_reads_from_the_replica_in_its_rack() {
         fixture.cluster.kill(followers[0]);
         sleep_ms(3_000).await;
         assert_eq!(fetch(leader, followers[0], 0).await, (-1, "ab".into()), "a rack whose replica is down");
+    });
+}
+
+/// Fetches as a consumer in the rack of node `rack`. Returns the preferred replica, and the values or the error.
+async fn fetch_in_rack(kafka: &mut Connection, rack: NodeId, offset: i64) -> (i32, String) {
+    let mut request = kafka.fetch_request(12, &[(ORDERS_0, offset)]);
+    request.rack_id = format!("rack-{rack}").into();
+    let fetched = kafka.send_fetch(12, request).await;
+    (fetched[0].preferred_read_replica, contents(&fetched).remove(0))
+}
+
+#[test]
+fn follower_that_cannot_serve_names_the_leader_and_the_leader_keeps_the_consumer() {
+    fn set_shutting_down(fixture: &Fixture, node: NodeId) {
+        fixture.cluster.node(node).unwrap().controller().replica_health().set_shutting_down(node, true);
+    }
+    let faults: [(&str, fn(&Fixture, NodeId)); 4] = [
+        ("full", |fixture, node| fixture.cluster.disk(node).fill_up(true)),
+        ("stalled", |fixture, node| fixture.cluster.disk(node).stall(std::time::Duration::from_secs(60))),
+        ("isolated", |fixture, node| fixture.cluster.isolate(node)),
+        ("shutting down", set_shutting_down),
+    ];
+
+    for (fault, inject) in faults {
+        on_cluster(3, use_own_rack, async move |fixture| {
+            let leader = fixture.leader(ORDERS_0).await;
+            let follower = fixture.other_nodes(leader)[0];
+            fixture.announce_listeners().await;
+            let mut at_leader = fixture.connect_to(leader);
+            let mut at_follower = fixture.connect_to(follower);
+            assert_eq!(at_leader.produce(&[(ORDERS_0, records("a"))]).await, [(0, 0)]);
+            assert_eq!(fetch_in_rack(&mut at_leader, follower, 0).await.0, broker_id(follower));
+            while fetch_in_rack(&mut at_follower, follower, 0).await != (-1, "a".into()) {
+                sleep_ms(10).await;
+            }
+
+            inject(&fixture, follower);
+            assert_eq!(at_leader.produce(&[(ORDERS_0, records("b"))]).await, [(0, 1)]);
+            sleep_ms(5_000).await;
+            let sent_back = (broker_id(leader), String::new());
+            assert_eq!(fetch_in_rack(&mut at_follower, follower, 1).await, sent_back, "{fault}");
+            assert_eq!(fetch_in_rack(&mut at_leader, follower, 1).await, (-1, "b".into()), "{fault}");
+        });
+    }
+}
+
+#[test]
+fn leader_serves_a_consumer_that_returns_from_a_follower_without_records_and_later_redirects_it_again() {
+    on_cluster(3, use_own_rack, async |fixture| {
+        let leader = fixture.leader(ORDERS_0).await;
+        let follower = fixture.other_nodes(leader)[0];
+        fixture.announce_listeners().await;
+        let mut kafka = fixture.connect_to(leader);
+        assert_eq!(kafka.produce(&[(ORDERS_0, records("ab"))]).await, [(0, 0)]);
+
+        let redirected = (broker_id(follower), String::new());
+        assert_eq!(fetch_in_rack(&mut kafka, follower, 0).await, redirected);
+        assert_eq!(fetch_in_rack(&mut kafka, follower, 1).await, redirected, "the follower has served a record");
+        assert_eq!(fetch_in_rack(&mut kafka, follower, 1).await, (-1, "ab".into()));
+        assert_eq!(fetch_in_rack(&mut kafka, follower, 2).await, (-1, String::new()));
+
+        sleep_ms(121_000).await;
+        assert_eq!(fetch_in_rack(&mut kafka, follower, 2).await, redirected);
     });
 }
 

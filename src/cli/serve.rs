@@ -123,6 +123,8 @@ fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
         let supervisor_pipe = args.supervised.then(open_supervisor_pipe).transpose()?;
         let node = Node::builder(config)
             .accept_older_copies(args.accept_older_copies)
+            // `dev` starts all nodes of its cluster together.
+            .listen_before_founding(!args.supervised)
             .start()
             .await
             .map_err(super::error_with_advice)?;

@@ -60,6 +60,18 @@ fn collect_warnings(file: &Path, config: &Config, earlier: &[(PathBuf, Config)])
     missing_id.into_iter().chain(config.warnings()).chain(mismatches).chain(find_conflicts(config, earlier)).collect()
 }
 
+/// Returns a warning if the config lists a single seed, although the cluster has several nodes.
+pub(super) fn sole_seed_warning(config: &Config, has_other_nodes: bool) -> Option<String> {
+    let [seed] = &config.cluster.seeds[..] else { return None };
+    (has_other_nodes || seed.id != config.node.id).then(|| {
+        format!(
+            "node {} is the only seed of a cluster of several nodes, and may found a second cluster if it loses its \
+             disk; list three nodes in cluster.seeds on every node",
+            seed.id
+        )
+    })
+}
+
 /// Finds the listeners in this TLS mode whose certificate is not valid for their advertised host. Certificates that
 /// cannot be read are skipped: the file may be meant for another machine.
 fn certificate_mismatches(config: &Config, mode: TlsMode) -> Vec<String> {
@@ -142,6 +154,12 @@ fn check(output: OutputFormat, files: &[PathBuf], shows_effective: bool) -> anyh
             Err(problems) => result.problems = problems.to_string().lines().map(str::to_owned).collect(),
         }
         results.push(result);
+    }
+
+    for (result, (_, config)) in results.iter_mut().filter(|result| result.node.is_some()).zip(&valid) {
+        let is_other_node =
+            |other: &Config| other.cluster.name == config.cluster.name && other.node.id != config.node.id;
+        result.warnings.extend(sole_seed_warning(config, valid.iter().any(|(_, other)| is_other_node(other))));
     }
 
     match output {

@@ -1,7 +1,10 @@
 //! Checks of the disk that holds, or will hold, the data directory.
 
 use super::{Check, Finding, Status};
-use crate::bench::probe::{self, DiskLatency};
+use crate::{
+    bench::probe::{self, DiskLatency},
+    output::format_count,
+};
 use highwater_broker::config::Config;
 use indicatif::HumanBytes;
 use std::path::{Path, PathBuf};
@@ -11,12 +14,21 @@ const SYNC_BYTES: usize = 4_096;
 const SYNC_P99_MS_MAX: f64 = 10.0;
 /// Size of the log's reserve of disk space, in write-ahead log files.
 const RESERVE_WAL_FILES: u64 = 2;
+/// The most files that belong to one segment.
+const FILES_PER_SEGMENT: u64 = 4;
+/// Free inodes that a node should have even on a small volume: each replica needs several.
+const FREE_INODES_WANTED_MIN: u64 = 10_000;
+/// Free inodes below which a node cannot work.
+const FREE_INODES_MIN: u64 = 1_024;
 
 pub(super) fn check(config: &Config) -> Vec<Finding> {
     let directory = nearest_existing(&config.node.data_dir);
     let latency = probe::run(&directory, SYNC_BYTES);
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let free_bytes = rustix::fs::statvfs(&directory).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
+    let stat = rustix::fs::statvfs(&directory).ok();
+    let free_bytes = stat.as_ref().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
+    // A file system that allocates inodes on demand reports none.
+    let inodes = stat.filter(|stat| stat.f_files > 0).map(|stat| stat.f_favail);
 
     let check = Check::new("data directory", "writable");
     let access = match &latency {
@@ -30,7 +42,8 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
     };
 
     let mut findings = vec![access, file_system(file_system_type(&mounts, &directory))];
-    findings.push(free_space(free_bytes.ok(), config));
+    findings.push(free_space(free_bytes, config));
+    findings.extend(inodes.zip(free_bytes).map(|(inodes, bytes)| free_inodes(inodes, bytes, config)));
     findings.extend(latency.ok().as_ref().map(sync_time));
     findings
 }
@@ -83,6 +96,18 @@ fn free_space(free_bytes: Option<u64>, config: &Config) -> Finding {
     )
 }
 
+/// Checks that the inodes last until the free space is full of segments.
+fn free_inodes(free: u64, free_bytes: u64, config: &Config) -> Finding {
+    let segments = free_bytes / config.log.segment_bytes.max(1);
+    let wanted = segments.saturating_mul(FILES_PER_SEGMENT).max(FREE_INODES_WANTED_MIN);
+    Check::new("free inodes", format!("at least {}", format_count(wanted))).result(
+        Status::from_conditions(free < FREE_INODES_MIN, free < wanted),
+        format_count(free),
+        "delete files, raise log.segment_bytes, or use a file system with more inodes; without them the node stores \
+         no records",
+    )
+}
+
 fn sync_time(&DiskLatency { p50_ms, p99_ms, .. }: &DiskLatency) -> Finding {
     Check::new("disk sync", format!("p99 at most {SYNC_P99_MS_MAX} ms")).result(
         Status::from_conditions(false, p99_ms > SYNC_P99_MS_MAX),
@@ -101,7 +126,7 @@ mod tests {
         let mut config = Config::default();
         config.node.data_dir = dir.path().join("a/b");
         let findings = check(&config);
-        assert_eq!((findings[0].status, findings[3].check.as_str()), (Status::Ok, "disk sync"));
+        assert_eq!((findings[0].status, findings.last().unwrap().check.as_str()), (Status::Ok, "disk sync"));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 
         std::fs::write(dir.path().join("a"), "not a directory").unwrap();
@@ -121,6 +146,13 @@ mod tests {
     fn doctor_reports_low_free_space() {
         let statuses = [2_000, 1_100, 1_000].map(|mib: u64| free_space(Some(mib << 20), &Config::default()).status);
         assert_eq!(statuses, [Status::Ok, Status::Warning, Status::Failed]);
+    }
+
+    #[test]
+    fn doctor_reports_too_few_inodes_for_the_free_space() {
+        let status = |(inodes, gib): (u64, u64)| free_inodes(inodes, gib << 30, &Config::default()).status;
+        let statuses = [(20_000, 1), (20_000, 10_000), (5_000, 1), (100, 1)].map(status);
+        assert_eq!(statuses, [Status::Ok, Status::Warning, Status::Warning, Status::Failed]);
     }
 
     #[test]

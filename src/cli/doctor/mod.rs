@@ -118,6 +118,7 @@ async fn examine(context: &CommandContext, config: &Config) -> Vec<Finding> {
     let clocks = clocks::read(context, config, is_running).await;
     let members = clocks.as_ref().ok().map(clocks::NodeClocks::nodes);
     findings.extend(network::check(config, credentials.ok().as_ref(), is_running, members.as_deref()).await);
+    findings.extend(network::seeds(config, members.as_deref()));
     findings.extend(clocks::check(clocks));
     findings
 }

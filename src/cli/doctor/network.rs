@@ -81,6 +81,12 @@ pub(super) async fn check(
     findings
 }
 
+/// Checks that no seed can found a second cluster by itself. `members` are the cluster's nodes, if known.
+pub(super) fn seeds(config: &Config, members: Option<&[NodeId]>) -> Option<Finding> {
+    let warning = crate::config::sole_seed_warning(config, members.is_some_and(|members| members.len() > 1))?;
+    Some(Check::new("seeds", "3 in a cluster of several nodes").result(Status::Warning, "1", warning))
+}
+
 /// Checks that the node can bind all of its addresses.
 fn free_ports(config: &Config) -> Finding {
     let (udp, tcp) = listen_addresses(config);

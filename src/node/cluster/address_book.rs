@@ -63,6 +63,7 @@ pub(crate) async fn run(node: &Startup) -> NodeError {
     tokio::select! {
         biased;
         error = apply_changes(node) => error,
+        error = super::former_cluster::watch(node) => error,
         never = follow_metadata(node) => match never {},
         never = exchange_with_peers(node) => match never {},
     }
@@ -72,7 +73,7 @@ pub(crate) async fn run(node: &Startup) -> NodeError {
 /// book, so that an operator can tell a stopped cluster its new addresses.
 pub(crate) fn set_peers(node: &Startup) {
     let book = node.discovery.address_book().borrow().clone();
-    let mut peers = book.nodes;
+    let mut peers = book.nodes.clone();
     let is_serving = node.phases.current() >= Phase::Serving;
     for seed in &node.config.cluster.seeds {
         if !is_serving || !peers.contains_key(&seed.id) {
@@ -80,6 +81,11 @@ pub(crate) fn set_peers(node: &Startup) {
         }
     }
     peers.retain(|id, _| *id != node.config.node.id && !book.removed.contains(id));
+
+    if let Some(quic) = &node.quic {
+        let unconfirmed = peers.iter().filter(|(id, addresses)| book.nodes.get(id) != Some(addresses));
+        quic.set_unconfirmed_peers(unconfirmed.map(|(id, _)| (*id).into()).collect());
+    }
 
     let peer = |(id, (address, control_address)): (NodeId, (String, String))| Peer {
         node: id.into(),
@@ -97,6 +103,11 @@ async fn apply_changes(node: &Startup) -> NodeError {
         let was_serving = node.phases.current() >= Phase::Serving;
         set_peers(node);
 
+        let (id, cluster) = (node.config.node.id, &node.config.cluster);
+        let is_alone = cluster.is_only(id) && book.cluster_id.is_some() && book.nodes.keys().all(|other| *other == id);
+        if let Err(error) = node.directory.set_only_copy(is_alone).await {
+            return NodeError::Storage(error);
+        }
         if stored.replace(book.clone())
             && let Err(error) = node.directory.set_metadata(ADDRESS_BOOK_KEY, encode(&book)).await
         {

@@ -11,13 +11,17 @@
 //!  else ─▶ register with the cluster: a new replica id
 //! ```
 //! Once the cluster exists, the seeds are merely its first contacts: any member's response names all the others.
+//! [`former_cluster`] handles seeds that are all empty although their cluster exists.
 //!
 //! **Invariant:** a seed takes its first replica id in the controller group (its node id) only with the directory that
 //! the founding record names, and only until it has joined. A wiped seed has another directory, so it registers like a
 //! new node. So does a seed that stopped between the removal of its first replica and the creation of the replica that
 //! replaces it.
 
-use super::address_book::{ADDRESS_BOOK_KEY, AddressBook};
+use super::{
+    address_book::{ADDRESS_BOOK_KEY, AddressBook},
+    former_cluster,
+};
 use crate::error::NodeError;
 use bytes::Bytes;
 use highwater_broker::{
@@ -25,11 +29,15 @@ use highwater_broker::{
     controller::{CommandOutput, ExecuteError, ExecuteResponse, machine},
     runtime::{Env, PeerClient, Service},
 };
-use highwater_protocol::types::{NodeId, decode, encode};
+use highwater_protocol::{
+    clock,
+    types::{NodeId, decode, encode},
+};
 use highwater_raft::{
     DirectoryId, ReplicaId,
     log::{Directory, Health},
     machine::Command as Raw,
+    transport::quic::{ClusterClaim, QuicNetwork},
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -50,6 +58,9 @@ pub(crate) struct FoundingRecord {
     pub(crate) cluster_id: u64,
     #[serde(rename = "f", default)]
     pub(crate) founders: BTreeMap<NodeId, DirectoryId>,
+    /// When a sole seed founded the cluster, in milliseconds since 1970. Older releases did not record it.
+    #[serde(rename = "t", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) founded_ms: Option<u64>,
 }
 
 /// The request and the response of [`Service::Seed`]: the sender's config digest, its data directory, and its cluster
@@ -77,6 +88,9 @@ pub(crate) struct ClusterDiscovery {
     peer_client: Arc<dyn PeerClient>,
     record: Arc<Mutex<Option<FoundingRecord>>>,
     address_book: watch::Sender<AddressBook>,
+    claims: Option<watch::Receiver<Option<ClusterClaim>>>,
+    /// Time for which this node listens for an existing cluster before it founds one.
+    listen_time: Duration,
     env: Env,
 }
 
@@ -95,7 +109,33 @@ impl ClusterDiscovery {
         let record = Arc::new(Mutex::new(record));
         let address_book = directory.metadata(ADDRESS_BOOK_KEY).and_then(|bytes| decode(&bytes).ok());
         let address_book = watch::Sender::new(address_book.unwrap_or_default());
-        Self { node, cluster, config_digest: digest, directory, peer_client, record, address_book, env }
+        Self {
+            node,
+            cluster,
+            config_digest: digest,
+            directory,
+            peer_client,
+            record,
+            address_book,
+            claims: None,
+            listen_time: Duration::ZERO,
+            env,
+        }
+    }
+
+    /// Lets the handshakes of `quic` show that a cluster exists. With `listens`, founding waits briefly for one.
+    pub(crate) fn with_network(mut self, quic: Option<Arc<QuicNetwork>>, listens: bool) -> Self {
+        self.claims = quic.map(|quic| quic.cluster_claims());
+        if listens && self.claims.is_some() {
+            self.listen_time = former_cluster::LISTEN_TIME;
+        }
+        self
+    }
+
+    /// Returns a node of an existing cluster that has dialled this one, while this one has no cluster.
+    fn caller_with_cluster(&self) -> Option<NodeId> {
+        let claim = (*self.claims.as_ref()?.borrow())?;
+        self.record.lock().is_none().then(|| claim.node.into())
     }
 
     /// Returns the newest address book that this node knows.
@@ -159,6 +199,7 @@ impl ClusterDiscovery {
         &self,
         registration: machine::RegisterNode,
     ) -> Result<ReplicaId, NodeError> {
+        former_cluster::wait_if_stopped_before(&self.directory).await?;
         let local_replica = self
             .directory
             .groups()
@@ -180,6 +221,8 @@ impl ClusterDiscovery {
             return self.register(registration).await;
         }
 
+        let listen_until = clock::now() + self.listen_time;
+        let mut has_logged_caller = false;
         loop {
             if self.founding_record_if_not_joined().is_some() {
                 return Ok(self.first_replica_id());
@@ -197,7 +240,14 @@ impl ClusterDiscovery {
                 self.store_record(FOUNDING_RECORD_KEY, founding).await?;
             } else if known_cluster.is_some() || responses.values().any(|status| status.cluster.is_some()) {
                 return self.register(registration).await;
-            } else if responses.len() + 1 == self.cluster.seeds.len() && responses.keys().all(|seed| *seed > self.node)
+            } else if let Some(caller) = self.caller_with_cluster() {
+                if !std::mem::replace(&mut has_logged_caller, true) {
+                    tracing::info!(node = caller.0, "a node of an existing cluster has dialled; waiting to join it");
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            } else if responses.len() + 1 == self.cluster.seeds.len()
+                && responses.keys().all(|seed| *seed > self.node)
+                && clock::now() >= listen_until
             {
                 let me = (self.node, self.directory.id());
                 let founders = responses.iter().map(|(node, status)| (*node, status.directory)).chain([me]).collect();
@@ -206,7 +256,8 @@ impl ClusterDiscovery {
                     cluster_id = format!("{cluster_id:016x}"),
                     "no seed node has cluster data; creating a new cluster"
                 );
-                self.store_record(FOUNDING_RECORD_KEY, FoundingRecord { cluster_id, founders }).await?;
+                let founded_ms = responses.is_empty().then(|| self.env.now_ms());
+                self.store_record(FOUNDING_RECORD_KEY, FoundingRecord { cluster_id, founders, founded_ms }).await?;
             } else {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -239,7 +290,7 @@ impl ClusterDiscovery {
                 Err(NodeError::OtherCluster { stored: known.cluster_id, found: cluster_id })
             }
             _ if self.has_joined() => Ok(()),
-            _ => self.store_record(CLUSTER_ID_KEY, FoundingRecord { cluster_id, founders: BTreeMap::new() }).await,
+            _ => self.store_record(CLUSTER_ID_KEY, FoundingRecord { cluster_id, ..FoundingRecord::default() }).await,
         }
     }
 
@@ -257,11 +308,13 @@ impl ClusterDiscovery {
         Ok(())
     }
 
-    /// Returns the other seeds, followed by the other nodes of the address book.
+    /// Returns the other seeds, followed by the other nodes of the address book and one that has dialled this node.
     fn contacts(&self) -> Vec<NodeId> {
-        let book = self.address_book.borrow();
+        let book = self.address_book.borrow().clone();
         let mut contacts: Vec<_> = self.cluster.seeds.iter().map(|seed| seed.id).collect();
         contacts.extend(book.nodes.keys().filter(|id| self.cluster.seeds.iter().all(|seed| seed.id != **id)));
+        let caller = self.caller_with_cluster().filter(|caller| !contacts.contains(caller));
+        contacts.extend(caller);
         contacts.retain(|id| *id != self.node && !book.removed.contains(id));
         contacts
     }
@@ -354,7 +407,7 @@ mod tests {
     #[test]
     fn encodings_of_cluster_bootstrap_record_and_seed_node_status_match_golden_files() {
         let founders = [(NodeId(1), DirectoryId(0x11)), (NodeId(2), DirectoryId(0x22))].into();
-        let founding = FoundingRecord { cluster_id: 0x1234, founders };
+        let founding = FoundingRecord { cluster_id: 0x1234, founders, founded_ms: None };
         golden("log/founding-note.hex", &rmp_serde::to_vec_named(&founding).unwrap());
         let status =
             SeedStatus { digest: 7, directory: DirectoryId(0x11), cluster: Some(founding), address_book: None };

@@ -3,6 +3,7 @@
 pub(crate) mod address_book;
 pub(crate) mod bootstrap;
 pub(crate) mod cluster_upkeep;
+mod former_cluster;
 pub(crate) mod leader_balancer;
 pub(crate) mod member_changes;
 pub(crate) mod membership;

@@ -4,7 +4,7 @@
 //! incoming messages.
 
 use super::{
-    NetworkState,
+    ClusterClaim, NetworkState,
     hello::{self, CloseReason, Hello, HelloResponse, VERSION, describe_error, lane_from_number},
     link::{LaneLink, PeerLink},
     outbox::Framer,
@@ -154,6 +154,10 @@ async fn accept_hello(
     }
     if request.node == ours.node {
         return Err(CloseReason::OwnNodeId { node: request.node });
+    }
+    if let Some(cluster_id) = request.cluster_id.filter(|id| shared.cluster_id() != Some(*id)) {
+        let claim = ClusterClaim { node: request.node, cluster_id, lists_this_node: !request.is_address_unconfirmed };
+        shared.cluster_claims.send_replace(Some(claim));
     }
     shared.check_cluster_id(request.cluster_id)?;
     let lane = lane_from_number(request.lane).ok_or(hello_failed)?;

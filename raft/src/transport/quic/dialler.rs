@@ -12,7 +12,10 @@ use super::{
 };
 use crate::clock;
 use crate::transport::{Lane, tls::dns_name};
-use futures_util::future::{join_all, select_ok};
+use futures_util::{
+    future::{join_all, select_ok},
+    stream::{FuturesUnordered, StreamExt as _},
+};
 use highwater_util::Backoff;
 use quinn::{Connection, Endpoint, VarInt};
 use std::{
@@ -34,6 +37,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(250);
 /// Delay between dialling one address of a host name and dialling the next (Happy Eyeballs, RFC 8305, section 5).
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which the control lane adds a handshake to those without a response. QUIC doubles its pauses between
+/// retransmissions, and a peer with an empty disk listens only briefly for its cluster.
+const CONTROL_HANDSHAKE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Dials the peer, sends HELLO and writes messages; reconnects until the link is stopped.
 pub(super) async fn run(
@@ -159,7 +165,7 @@ impl Dialler {
                 if position > 0 {
                     sleep(CONNECTION_ATTEMPT_DELAY * position).await;
                 }
-                self.handshake(remote).await.map_err(|error| {
+                self.handshake_until_response(remote).await.map_err(|error| {
                     first_error.get_or_init(|| match count {
                         1 => format!("{address}: {error}"),
                         _ => format!("{address} ({remote}): {error}"),
@@ -173,6 +179,19 @@ impl Dialler {
         };
         self.failed_attempts.fetch_sub(1, Relaxed);
         Ok(connection)
+    }
+
+    async fn handshake_until_response(&self, remote: SocketAddr) -> Result<Connection, String> {
+        if self.lane != Lane::Control {
+            return self.handshake(remote).await;
+        }
+        let mut handshakes = FuturesUnordered::new();
+        loop {
+            handshakes.push(self.handshake(remote));
+            if let Ok(Some(result)) = timeout(CONTROL_HANDSHAKE_INTERVAL, handshakes.next()).await {
+                return result;
+            }
+        }
     }
 
     async fn handshake(&self, remote: SocketAddr) -> Result<Connection, String> {
@@ -254,6 +273,8 @@ impl Dialler {
             directory: shared.options.directory,
             boots: shared.options.boots.clone(),
             lineages: shared.lineages().clone(),
+            is_address_unconfirmed: self.link.unlisted.load(Relaxed)
+                || shared.unconfirmed_peers.lock().contains(&self.link.node),
         }
     }
 

@@ -53,6 +53,9 @@ pub(super) struct Hello {
     /// The starts of other nodes' data directories that the dialler knows.
     #[serde(rename = "w", default, skip_serializing_if = "Lineages::is_empty")]
     pub(super) lineages: Lineages,
+    /// Whether the dialler has the acceptor's address only from a config file or a HELLO, and not from its cluster.
+    #[serde(rename = "u", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_address_unconfirmed: bool,
 }
 
 /// The acceptor's response to a `Hello` that it admits.
@@ -236,6 +239,7 @@ mod tests {
             directory: None,
             boots: Boots::new(),
             lineages: Lineages::default(),
+            is_address_unconfirmed: false,
         };
 
         golden("peers/hello-v1.hex", &encode(&hello).unwrap());

@@ -54,7 +54,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quinn::{Endpoint, ServerConfig, VarInt};
 use runtimes::Runtimes;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
     pin::pin,
@@ -192,6 +192,19 @@ pub struct ConnectionProblem {
     pub why: String,
 }
 
+/// A peer's statement, in its HELLO, that it belongs to a cluster which this node is not known to belong to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterClaim {
+    /// The peer, as its certificate proves.
+    pub node: NodeId,
+    /// The id of the peer's cluster.
+    pub cluster_id: [u8; 16],
+    /// Whether that cluster has this node as a member, at the address that the peer dialled. Peers of older releases
+    /// always say so.
+    pub lists_this_node: bool,
+}
+
 /// A node's QUIC endpoints. Dropping it stops them without waiting; see [`QuicNetwork::shutdown`].
 pub struct QuicNetwork {
     shared: Arc<NetworkState>,
@@ -209,6 +222,8 @@ struct NetworkState {
     rejected_as_older_copy: Notify,
     /// Signal that a peer rejected this node because another process runs with the same node id.
     rejected_as_duplicate: Notify,
+    cluster_claims: watch::Sender<Option<ClusterClaim>>,
+    unconfirmed_peers: Mutex<BTreeSet<NodeId>>,
     peer_starts: Mutex<PeerStarts>,
     lineages: Mutex<Lineages>,
     starts_changed: Notify,
@@ -263,6 +278,8 @@ impl QuicNetwork {
             rejections: acceptor::RejectionLog::default(),
             rejected_as_older_copy: Notify::new(),
             rejected_as_duplicate: Notify::new(),
+            cluster_claims: watch::Sender::new(None),
+            unconfirmed_peers: Mutex::default(),
             env: env.clone(),
             advertised,
             cluster_id,
@@ -328,6 +345,17 @@ impl QuicNetwork {
         for link in self.shared.links.load().values().filter(|link| link.unlisted.load(Relaxed)) {
             Lane::ALL.into_iter().for_each(|lane| link.lane(lane).close(&CloseReason::Replaced));
         }
+    }
+
+    /// Watches the latest claim of a peer whose cluster id differs from this node's, or came before this node had one.
+    pub fn cluster_claims(&self) -> watch::Receiver<Option<ClusterClaim>> {
+        self.shared.cluster_claims.subscribe()
+    }
+
+    /// Names the peers that this node dials at addresses which its cluster does not list for them. They are told so:
+    /// see [`ClusterClaim::lists_this_node`].
+    pub fn set_unconfirmed_peers(&self, peers: BTreeSet<NodeId>) {
+        *self.shared.unconfirmed_peers.lock() = peers;
     }
 
     /// Replaces the certificate and trusted CAs for new connections; existing ones continue. So certificates are
@@ -671,6 +699,7 @@ pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
         directory: Some((DirectoryId(7), 3)),
         boots: [(3, BootId(99))].into(),
         lineages: Lineages::default(),
+        is_address_unconfirmed: false,
     };
 
     let response = hello::HelloResponse { version: hello::VERSION, cluster_id: None, node: NodeId(1), boot: BootId(5) };

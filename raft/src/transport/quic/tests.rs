@@ -446,6 +446,7 @@ async fn send_hello_until_closed(
         directory: None,
         boots: super::Boots::new(),
         lineages: super::Lineages::default(),
+        is_address_unconfirmed: false,
     };
     tamper(&mut request);
 

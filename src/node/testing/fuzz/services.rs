@@ -311,7 +311,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let register = RegisterNode { node: PEER, directory: DirectoryId(0x22), addresses: Addresses::default() };
     let Raw { kind, body } = Command::RegisterNode(register).encode();
     let founders = [(LOCAL_NODE, DirectoryId(0x11)), (PEER, DirectoryId(0x22))].into();
-    let cluster = Some(FoundingRecord { cluster_id: 0x1234, founders });
+    let cluster = Some(FoundingRecord { cluster_id: 0x1234, founders, founded_ms: None });
 
     let rejection = ExecuteError::Rejected(Refused::new(Code::TopicExists, "it is there"));
     let responses: [Result<CommandOutput, ExecuteError>; 5] = [

@@ -50,7 +50,9 @@ pub(super) async fn backup(context: &CommandContext, args: BackupArgs) -> anyhow
 
     print_summary(context, &summary, &format!("backed up {} to {}", args.topic, args.directory.display()))?;
     for topic in &summary.skipped_topics {
-        output::eprint_line(format!("note: dead-letter topic {topic} may be shared, and needs a backup of its own"));
+        output::eprint_line(format!(
+            "note: topic {topic} holds failed records and may be shared, so it needs a backup of its own"
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -5,7 +5,7 @@ use super::{
     output::{self, OutputFormat, Row},
 };
 use highwater_client::{Admin, Client, Delivery};
-use highwater_protocol::types::{Position, SCHEDULE_HEADER, TopicName};
+use highwater_protocol::types::{Position, SCHEDULE_HEADER, TopicName, settings::TopicSettings as _};
 use jiff::Timestamp;
 use serde::Serialize;
 use std::process::ExitCode;
@@ -100,11 +100,15 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
 async fn find_schedule_topic(admin: &Admin, topic: &TopicName) -> anyhow::Result<Option<TopicName>> {
     admin.describe_topic(topic).await.map_err(super::error_with_advice)?;
     let Ok(name) = topic.scheduled_records_topic() else { return Ok(None) };
-    if admin.topics().await.map_err(super::error_with_advice)?.iter().all(|known| known.name != name) {
+    let topics = admin.topics().await.map_err(super::error_with_advice)?;
+    let Some(found) = topics.iter().find(|known| known.name == name) else {
         admin.ensure_not_hidden(&name).await.map_err(super::error_with_advice)?;
         return Ok(None);
-    }
-    admin.ensure_schedule(topic).await.map(Some).map_err(super::error_with_advice)
+    };
+
+    // An ordinary topic may have the name of a schedule.
+    let queue = found.settings.queue(&Admin::schedule_group());
+    Ok(queue.is_some_and(|queue| queue.is_schedule() && queue.spec.dead_letter.as_ref() == Some(topic)).then_some(name))
 }
 
 async fn execute(context: &CommandContext, client: &Client, command: Command) -> anyhow::Result<ExitCode> {

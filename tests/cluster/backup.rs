@@ -40,6 +40,64 @@ fn cli_restores_a_deleted_topic_and_its_definition_and_rejects_a_truncated_backu
 }
 
 #[test]
+fn topic_restored_under_another_name_has_its_dead_letters_schedule_and_half_messages_in_every_command() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
+    let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
+    let fail_all = |topic: &str, queue: &str| {
+        run(&format!("work {topic} -g {queue} --drain -- false"));
+        let list = format!("dlq list {topic} -g {queue}");
+        support::wait_until("both letters have arrived", || (run(&list).lines().count() == 3).then_some(()));
+    };
+    fs::write(cluster.dir.path().join("lines"), "a\nb\n").unwrap();
+    run("topic create jobs --queue w --attempts 1 --set queue.idle=dead=jobs.idle.dead");
+    run("produce jobs --file lines");
+    run("produce jobs --file lines --delay 1h");
+    fail_all("jobs", "w");
+    run("topic alter jobs.w.dead --set queue.audit=attempts=1");
+    fail_all("jobs.w.dead", "audit");
+    run("topic create jobs.rmq-half --set queue.schedule=mode=schedule,due=commit,dead=jobs");
+    run("produce jobs.rmq-half --file lines");
+
+    run("topic backup jobs first");
+    run("topic restore first --as copy");
+    run("topic backup copy second");
+    run("topic restore second --as a-longer-name");
+    for line in [
+        "dlq list jobs -g w",
+        "dlq show jobs -g w -o json",
+        "dlq list jobs.w.dead -g audit",
+        "schedule list jobs",
+        "consume jobs.rmq-half --from earliest",
+    ] {
+        let words = |text: String| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        for name in ["copy", "a-longer-name"] {
+            assert_eq!(words(run(&line.replace("jobs", name))), words(run(line).replace("jobs", name)), "{line}");
+        }
+    }
+    assert!(run("why copy/0:1").contains("see `highwater dlq list copy -g w`"));
+    assert!(run("topic describe copy").contains("dead=copy.idle.dead"));
+    assert!(run("topic describe copy.rmq-half").contains("dead=copy "));
+
+    run("dlq replay copy -g w 1");
+    assert_eq!(run("consume copy --from earliest"), "a\nb\nb\n");
+    assert_eq!(run("consume jobs --from earliest"), "a\nb\n");
+
+    // A dead-letter topic with a backup of its own can be given to another topic.
+    run("topic create other --queue w");
+    run("topic backup jobs.w.dead letters");
+    run("topic restore letters --as other.w.dead");
+    assert_eq!(run("dlq show other"), "a\nb\n");
+
+    fs::write(cluster.dir.path().join("topics.toml"), run("cluster export")).unwrap();
+    run("topic delete copy");
+    assert!(run("cluster apply topics.toml").contains("copy.rmq-half"));
+
+    run("topic restore first --as other.later");
+    assert_eq!(run("schedule list other"), "");
+}
+
+#[test]
 fn cli_finishes_its_work_and_keeps_its_exit_code_if_stdout_is_closed() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");

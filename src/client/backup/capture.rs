@@ -35,49 +35,45 @@ pub(super) struct CapturedSchedule {
 }
 
 impl Admin {
-    /// Captures a topic with its schedule and its dead-letter topics. Also returns the dead-letter topics that are left
-    /// out because they are not named after the topic.
+    /// Captures a topic with its schedules and its dead-letter topics. Also returns the dead-letter and retry topics that
+    /// are left out because they are not named after the topic.
     pub(super) async fn capture(&self, name: &TopicName) -> Result<(Vec<CapturedTopic>, Vec<TopicName>), BackupError> {
         let main = self.capture_topic(name).await?;
         if let Some(destination) = main.saved.schedule_destination()
-            && destination.scheduled_records_topic().as_ref() == Ok(name)
+            && schedules_of(&destination).contains(name)
         {
             return Err(BackupError::Schedule { topic: name.clone(), destination });
         }
 
-        // Listed after the queues' positions were read: a queue creates its dead-letter topic when it first needs it.
-        let mut existing = BTreeSet::new();
-        existing.extend(self.topics().await?.into_iter().map(|topic| topic.name));
-        let queues = main.saved.queue_configs().into_iter();
-        let dead_letter_topics = queues.filter_map(|(group, config)| {
-            config.spec.dead_letter_of(name, &group).ok().filter(|it| it.as_str() == format!("{name}.{group}.dead"))
-        });
-        let mut absent: Vec<_> = dead_letter_topics.chain(name.scheduled_records_topic().ok()).collect();
-        absent.retain(|it| !existing.contains(it));
-        for topic in &absent {
-            self.ensure_not_hidden(topic).await?;
-        }
-
-        let mut related = Vec::new();
-        if let Some(schedule) = name.scheduled_records_topic().ok().filter(|it| existing.contains(it)) {
-            let schedule = self.capture_topic(&schedule).await?;
-            related.extend((schedule.saved.schedule_destination().as_ref() == Some(name)).then_some(schedule));
-        }
-
-        let mut shared = Vec::new();
-        for (group, config) in main.saved.queue_configs() {
-            match config.spec.dead_letter_of(name, &group).ok().filter(|it| existing.contains(it)) {
-                Some(own) if own.as_str() == format!("{name}.{group}.dead") => {
-                    related.push(self.capture_topic(&own).await?);
-                }
-                Some(other) if !shared.contains(&other) => shared.push(other),
-                _ => {}
+        let mut topics = vec![main];
+        let mut existing = self.topic_names().await?;
+        for schedule in schedules_of(name) {
+            if existing.contains(&schedule) {
+                let schedule = self.capture_topic(&schedule).await?;
+                topics.extend((schedule.saved.schedule_destination().as_ref() == Some(name)).then_some(schedule));
+            } else if name.scheduled_records_topic().as_ref() == Ok(&schedule) {
+                // Half messages are hidden from every user who may only read, and such a user may take backups.
+                self.ensure_not_hidden(&schedule).await?;
             }
         }
 
-        let mut topics = vec![main];
-        topics.append(&mut related);
-        shared.retain(|name| topics.iter().all(|topic| topic.saved.name != *name));
+        // A dead-letter topic may have queues, and so dead letters, of its own.
+        let mut next = 0;
+        while let Some(owned) = topics.get(next).map(|topic| topic.saved.own_dead_letter_topics()) {
+            // Listed after the queues' positions were read: a queue creates its dead-letter topic when it needs it.
+            if next > 0 && !owned.is_empty() {
+                existing = self.topic_names().await?;
+            }
+            for dead in owned {
+                if !existing.contains(&dead) {
+                    self.ensure_not_hidden(&dead).await?;
+                } else if topics.iter().all(|topic| topic.saved.name != dead) {
+                    topics.push(self.capture_topic(&dead).await?);
+                }
+            }
+            next += 1;
+        }
+
         let groups = self.describe_all_groups().await?;
         for topic in &mut topics {
             // A schedule moves waiting records to its end, so it must end where it did when its queue was read.
@@ -93,7 +89,21 @@ impl Admin {
             let saved = groups.iter().filter_map(|(name, group)| offsets_in(topic, name, group)).collect();
             topic.saved.groups = saved;
         }
-        Ok((topics, shared))
+
+        let mut shared = BTreeSet::new();
+        for CapturedTopic { saved, .. } in &topics {
+            shared.extend(saved.dead_letter_topics());
+            let of_groups = saved.groups.iter().flat_map(|it| [it.name.retry_topic(), it.name.dead_letter_topic()]);
+            shared.extend(of_groups.flatten());
+        }
+        shared.retain(|name| existing.contains(name) && topics.iter().all(|topic| topic.saved.name != *name));
+        Ok((topics, shared.into_iter().collect()))
+    }
+
+    async fn topic_names(&self) -> Result<BTreeSet<TopicName>, AdminError> {
+        let mut names = BTreeSet::new();
+        names.extend(self.topics().await?.into_iter().map(|topic| topic.name));
+        Ok(names)
     }
 
     /// Reads a topic's settings, its log starts, and the positions of its queues.
@@ -193,6 +203,11 @@ impl Admin {
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
+}
+
+/// Returns the names of the topics in which a topic's scheduled records and half messages wait.
+fn schedules_of(topic: &TopicName) -> Vec<TopicName> {
+    [topic.scheduled_records_topic(), topic.half_messages_topic()].into_iter().flatten().collect()
 }
 
 fn settings_of(metadata: &TopicMetadata) -> SavedTopic {

@@ -147,6 +147,22 @@ impl SavedTopic {
         self.settings.queues().collect()
     }
 
+    /// Returns the topics to which the queues send their dead letters.
+    pub(super) fn dead_letter_topics(&self) -> Vec<TopicName> {
+        let queues = self.settings.queues().filter(|(_, config)| !config.is_schedule());
+        queues.filter_map(|(group, config)| config.spec.dead_letter_of(&self.name, &group).ok()).collect()
+    }
+
+    /// Returns the dead-letter topics that are named after this topic and one of its queues.
+    pub(super) fn own_dead_letter_topics(&self) -> Vec<TopicName> {
+        let is_own = |dead: &TopicName| {
+            let queue = dead.as_str().strip_prefix(self.name.as_str()).and_then(|rest| rest.strip_prefix('.'));
+            let queue = queue.and_then(|rest| rest.strip_suffix(".dead")?.parse::<GroupName>().ok());
+            queue.is_some_and(|queue| self.settings.has_queue(&queue))
+        };
+        self.dead_letter_topics().into_iter().filter(is_own).collect()
+    }
+
     /// Returns the topic to which this topic delivers, if it is a schedule.
     pub(super) fn schedule_destination(&self) -> Option<TopicName> {
         let schedule = self.settings.queues().find(|(_, config)| config.is_schedule());

@@ -12,6 +12,7 @@
 mod capture;
 mod error;
 mod leader;
+mod letters;
 mod manifest;
 mod reader;
 mod restore;
@@ -42,8 +43,8 @@ pub struct BackupSummary {
     pub created_ms: i64,
     /// The topic, followed by its schedule and its dead-letter topics.
     pub topics: Vec<TopicSummary>,
-    /// Dead-letter topics that were left out: by a backup because other topics may share them, by a restore because
-    /// they exist.
+    /// Dead-letter and retry topics that were left out: by a backup because other topics may share them, by a restore
+    /// because they exist.
     pub skipped_topics: Vec<TopicName>,
     /// Number of records that the backup lacks because they were deleted, usually by retention, while it was taken.
     pub deleted_records: u64,

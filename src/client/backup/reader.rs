@@ -150,6 +150,10 @@ pub(super) struct PartitionReader {
 }
 
 impl PartitionReader {
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Returns the next batches; `None` at the end of a file that matches its checksum.
     pub(super) async fn next_chunk(&mut self) -> Result<Option<Chunk>, BackupError> {
         self.fill_buffer(CHUNK_BYTES).await?;

@@ -8,7 +8,8 @@
 
 use super::{
     BackupError, BackupProgress, BackupStage, BackupSummary, OnProgress, PARTITIONS_AT_ONCE, ProgressCounter,
-    REQUESTS_AT_ONCE, TopicSummary, leader::Leader, manifest::SavedTopic, reader::Backup, run_all, upload::upload,
+    REQUESTS_AT_ONCE, TopicSummary, leader::Leader, letters::LetterRenaming, manifest::SavedTopic, reader::Backup,
+    run_all, upload::upload,
 };
 use crate::{Admin, AdminError, NewTopic, RequestError, consumer::coordinator::Coordinator};
 use futures_util::FutureExt as _;
@@ -20,7 +21,7 @@ use highwater_protocol::{
         settings::{RETENTION_BYTES, RETENTION_MS, Setting, TopicSettings as _, is_queue_setting, unset},
     },
 };
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 /// The settings that are `unlimited` during a restore, so that no record is deleted before the queues hold it.
 const RETENTION_SETTINGS: [&str; 2] = [RETENTION_MS, RETENTION_BYTES];
@@ -55,13 +56,13 @@ impl RestoreOptions {
         self
     }
 
-    /// Returns the name under which a topic of the backup is restored.
+    /// Returns the name that a topic has after the restore. Topics that do not belong to the backup keep theirs.
     fn rename(&self, backup: &Backup, name: &TopicName) -> Result<TopicName, BackupError> {
         let topics = &backup.manifest.topics;
+        // A dead-letter topic exists only once it has had a letter.
+        let owns = |topic: &SavedTopic| topic.name == *name || topic.own_dead_letter_topics().contains(name);
         match (&self.name, name.as_str().strip_prefix(topics[0].name.as_str())) {
-            (Some(new), Some(suffix)) if topics.iter().any(|topic| topic.name == *name) => {
-                Ok(format!("{new}{suffix}").parse()?)
-            }
+            (Some(new), Some(suffix)) if topics.iter().any(owns) => Ok(format!("{new}{suffix}").parse()?),
             _ => Ok(name.clone()),
         }
     }
@@ -76,6 +77,7 @@ struct Target<'a> {
     replication_factor: u32,
     /// The definitions of the queues, with their dead-letter topics renamed.
     queues: Vec<(GroupName, QueueConfig)>,
+    letter_renaming: Option<LetterRenaming>,
     /// The topic's id, if an earlier attempt has created it.
     existing: Option<TopicId>,
 }
@@ -167,17 +169,22 @@ impl Admin {
         options: &RestoreOptions,
     ) -> Result<(Vec<Target<'a>>, Vec<TopicName>), BackupError> {
         let existing = self.topics().await?;
+        let mut names = BTreeMap::new();
+        for saved in &backup.manifest.topics {
+            names.insert(saved.name.clone(), options.rename(backup, &saved.name)?);
+        }
 
         let mut targets: Vec<Target<'a>> = Vec::new();
         let mut skipped = Vec::new();
         for (index, saved) in backup.manifest.topics.iter().enumerate() {
-            let name = options.rename(backup, &saved.name)?;
+            let name = names[&saved.name].clone();
             let mut queues = saved.queue_configs();
             for dead_letter in queues.iter_mut().filter_map(|(_, config)| config.spec.dead_letter.as_mut()) {
                 *dead_letter = options.rename(backup, dead_letter)?;
             }
             let replication_factor = options.replication_factor.unwrap_or(saved.replication_factor);
-            let mut target = Target { index, saved, name, replication_factor, queues, existing: None };
+            let letter_renaming = LetterRenaming::new(&saved.name, &names);
+            let mut target = Target { index, saved, name, replication_factor, queues, letter_renaming, existing: None };
 
             let is_repeated = targets.first().is_some_and(|main| main.existing.is_some());
             match existing
@@ -298,7 +305,8 @@ impl Admin {
         for (partition, saved) in (0..).zip(&target.saved.partitions) {
             let leader = Leader::new(self, &target.name, TopicPartition { topic: id, partition });
             let restore = async move {
-                upload(leader, *saved, backup.read_partition(target.index, partition).await?, progress).await
+                let reader = backup.read_partition(target.index, partition).await?;
+                upload(leader, *saved, reader, target.letter_renaming.as_ref(), progress).await
             };
             uploads.push(restore.boxed());
         }

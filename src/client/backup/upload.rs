@@ -6,6 +6,7 @@
 use super::{
     BackupError, ProgressCounter,
     leader::{Leader, check_response},
+    letters::LetterRenaming,
     manifest::SavedPartition,
     reader::{CHUNK_BYTES, Chunk, PartitionReader},
 };
@@ -31,6 +32,7 @@ pub(super) async fn upload(
     mut leader: Leader<'_>,
     saved: SavedPartition,
     mut reader: PartitionReader,
+    renaming: Option<&LetterRenaming>,
     progress: &ProgressCounter<'_>,
 ) -> Result<(), BackupError> {
     let stored_end = set_log_start(&mut leader, saved.first_offset).await?;
@@ -42,7 +44,12 @@ pub(super) async fn upload(
         while window.iter().map(|chunk| chunk.bytes.len()).sum::<usize>() < WINDOW_BYTES {
             match reader.next_chunk().await? {
                 Some(chunk) if chunk.offsets.end <= stored_end => chunk.count_in(progress),
-                Some(chunk) => window.push_back(chunk),
+                Some(mut chunk) => {
+                    if let Some(renaming) = renaming {
+                        chunk.bytes = renaming.apply(chunk.bytes.clone(), reader.path())?;
+                    }
+                    window.push_back(chunk);
+                }
                 None => break,
             }
         }

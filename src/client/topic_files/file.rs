@@ -236,7 +236,8 @@ impl Parser {
     fn queue(&mut self, queue: &Item<'_, '_>) -> Option<Entry<Vec<Entry<String>>>> {
         let mut options = Vec::new();
         for item in self.table(queue) {
-            match QUEUE_OPTIONS.contains(&item.name.as_str()) {
+            // An export has `due` for the topics of RocketMQ's half messages. It is not suggested to users.
+            match item.name == "due" || QUEUE_OPTIONS.contains(&item.name.as_str()) {
                 true => options.extend(self.convert(&item, to_option(&item.name, item.value))),
                 false => self.unknown_key(&item, &QUEUE_OPTIONS),
             }

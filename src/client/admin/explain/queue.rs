@@ -29,15 +29,20 @@ impl QueuedRecord<'_> {
     /// Returns the record's history, with its dead letter if it has one.
     pub(super) async fn explain(&self, client: &Client) -> RecordHistory {
         let mut history = self.history();
-        // If this queue has dead-lettered nothing, a dead letter that names this record is from an earlier topic or
-        // queue of the same name.
-        if self.state().stage != Stage::Settled || self.queue.dead == 0 || self.is_schedule() {
+        // A restored queue counts the records that it had dead-lettered as purged.
+        if self.state().stage != Stage::Settled || self.queue.dead + self.queue.purged == 0 || self.is_schedule() {
             return history;
         }
+        // A dead letter that names this record may also be from an earlier topic or queue of the same name.
+        let is_own = |letter: &Delivery| {
+            self.queue.dead > 0 || self.record.is_some_and(|record| record.timestamp == letter.timestamp)
+        };
 
         match self.find_dead_letter(client).await {
-            Ok(Some(letter)) => explain_dead_letter(client, &self.location.topic, letter.into(), &mut history).await,
-            Ok(None) => {}
+            Ok(Some(letter)) if is_own(&letter) => {
+                explain_dead_letter(client, &self.location.topic, letter.into(), &mut history).await;
+            }
+            Ok(_) => {}
             Err(error) => history.details = format!("its dead letter, if it has one, could not be read: {error}"),
         }
         history
@@ -193,7 +198,7 @@ impl QueuedRecord<'_> {
         let outcomes = [
             (queue.accepted > 0, "completed by a worker"),
             (queue.expired > 0, "expired"),
-            (queue.purged > 0, "purged"),
+            (queue.purged > 0, "purged, or settled before a restore"),
             (details.filtered > 0 || self.config.filter.is_some(), "filtered out"),
         ];
         let outcomes: Vec<_> = outcomes.into_iter().filter_map(|(is_possible, it)| is_possible.then_some(it)).collect();

@@ -407,7 +407,9 @@ impl Advice for ConsumeError {
         match self {
             Self::Lookup(error) => error.advice(),
             Self::Request(error) => error.advice(),
-            Self::Refused { refused: rejection, .. } if rejection.code == Code::Internal => {
+            Self::Refused { refused: rejection, .. }
+                if rejection.code == Code::Internal && !self.is_for_lost_records() =>
+            {
                 "start the nodes with the partition's other replicas so that the damaged data is repaired from them; \
                  if there are none, seek past the damaged data"
                     .into()

@@ -5,6 +5,7 @@
 
 mod amqp;
 mod gateway;
+mod lost_records;
 mod native;
 mod rocketmq;
 mod sessions;

@@ -327,6 +327,11 @@ async fn read_partition(
             summary.is_truncated = true;
             return Ok(progress.finish(None));
         }
+        // Clients discard records that come with an error. The next fetch gets it.
+        Read::Rejected(_) if progress.offset > request.offset => {
+            summary.is_truncated = true;
+            return Ok(progress.finish(None));
+        }
         Read::Rejected(rejection) => return Ok(progress.finish(Some(rejection))),
     };
     summary.is_truncated |= is_truncated;

@@ -424,7 +424,16 @@ impl Consumer {
 
     /// Moves the position from which a partition is read, and drops the partition's records that were fetched ahead.
     pub fn seek(&self, topic: &TopicName, partition: u32, to: Position) -> Result<(), ConsumeError> {
-        self.update_cursor(topic, partition, |cursors, key| cursors.seek(key, to))
+        self.update_cursor(topic, partition, |cursors, key| cursors.seek(key, to))?;
+
+        // A loss is reported again when the consumer reaches it.
+        lock(&self.shared.errors).retain(|error| match error {
+            ConsumeError::Refused { topic: its_topic, partition: its_partition, .. } if error.is_for_lost_records() => {
+                (its_topic, *its_partition) != (topic, partition)
+            }
+            _ => true,
+        });
+        Ok(())
     }
 
     fn update_cursor(

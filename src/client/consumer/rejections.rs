@@ -8,7 +8,7 @@ use crate::{
     stats::Counters,
 };
 use highwater_protocol::{
-    api::{Code, FetchedPartition, Refused},
+    api::{Code, ErrorCode, FetchedPartition, Refused},
     clock,
     types::{TopicName, TopicPartition},
 };
@@ -40,6 +40,12 @@ impl ConsumeError {
     /// all others meanwhile. Such an error is reported once.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Refused { refused: rejection, .. } if matches!(rejection.code, Code::Offline | Code::Internal))
+    }
+
+    /// Whether the partition's next records are lost. The consumer passes them only after `highwater repair`.
+    #[doc(hidden)]
+    pub fn is_for_lost_records(&self) -> bool {
+        matches!(self, Self::Refused { refused, .. } if refused.error_code() == ErrorCode::RECORDS_LOST)
     }
 }
 
@@ -96,6 +102,11 @@ impl ConsumerState {
                 cursors.postpone(target.partition, target.version, now + RETRY_DELAY);
                 drop(cursors);
                 self.inner.cluster.request_refresh();
+            }
+            Code::Internal if rejection.error_code() == ErrorCode::RECORDS_LOST => {
+                let topic_to_report = cursors.record_loss(target, now + OUT_OF_RANGE_RETRY_DELAY);
+                drop(cursors);
+                self.report_rejection(target, topic_to_report, rejection);
             }
             // The leader cannot read its log, most often because of damage, which is repaired from another replica if
             // there is one.

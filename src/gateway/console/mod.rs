@@ -15,6 +15,8 @@ mod dev;
 mod error;
 mod guards;
 mod history;
+#[cfg(any(test, feature = "testing"))]
+mod in_process;
 mod login;
 mod model;
 mod operations;

@@ -116,7 +116,7 @@ impl axum::serve::Listener for BoundedListener {
 pub(crate) struct Peer {
     pub(crate) address: SocketAddr,
     /// Set by the handshake, and so before the first request.
-    security: Arc<OnceLock<Security>>,
+    pub(crate) security: Arc<OnceLock<Security>>,
     /// Set while a request that has logged in is handled. Such connections are the last to make room for new ones.
     pub(crate) is_being_served: Arc<AtomicBool>,
 }

@@ -215,6 +215,8 @@ impl ErrorCode {
             // The client refreshes its metadata, finds no leader there, and waits.
             Code::Offline => Self::NotLeaderOrFollower,
             Code::DiskFull => Self::KafkaStorageError,
+            // Consumers retry the other codes of a fetch without telling their application.
+            Code::Internal if error.error_code() == api::ErrorCode::RECORDS_LOST => Self::CorruptMessage,
             Code::Internal => Self::UnknownServerError,
             Code::Denied if error.error_code() == api::ErrorCode::TOPIC_DENIED => Self::TopicAuthorizationFailed,
             Code::Denied if error.error_code() == api::ErrorCode::GROUP_DENIED => Self::GroupAuthorizationFailed,

@@ -66,6 +66,7 @@ impl PartitionResult {
             // The group's queue is being created.
             Code::UnknownGroup | Code::Offline => ErrorCode::NotLeaderOrFollower,
             code if code.is_retriable() => ErrorCode::NotLeaderOrFollower,
+            Code::Internal => ErrorCode::from_broker(&error, super::error::ErrorScope::Partition),
             _ => ErrorCode::UnknownServerError,
         };
         ApiError(code, error.message)

@@ -370,3 +370,23 @@ fn rocketmq_pull_of_a_disabled_consumer_group_is_denied_until_it_is_enabled() {
         }
     });
 }
+
+#[test]
+fn pull_names_lost_records_and_passes_them_after_a_repair() {
+    use crate::lost_records::{FIRST_LOSS, repair, without_caches, write_and_lose};
+    let builder = highwater_node::testing::TestCluster::builder().nodes(1).configure(without_caches);
+    super::fixture::run_with(builder, async |cluster| {
+        cluster.create_topic("orders", 1).await;
+        write_and_lose(cluster, &cluster.client(1)).await;
+        let consumer = cluster.connect(1);
+        let pull = async |offset| Pull { offset, ..PULL }.send(&consumer).await;
+
+        assert_eq!(summary(&pull(0).await), found(0..1));
+        let remark = pull(1).await.remark;
+        assert!(remark.contains(FIRST_LOSS), "{remark}");
+
+        repair(&cluster.client(1)).await;
+        assert_eq!(summary(&pull(1).await).1, [2]);
+        assert_eq!(summary(&pull(3).await).2, 4);
+    });
+}

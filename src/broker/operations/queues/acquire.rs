@@ -348,7 +348,8 @@ impl Acquisition {
         self.connection.track_partition(handle);
         self.rules.queue_filter = parse_filter(queue.config.filter.as_deref().unwrap_or_default())?;
         self.rules.reads_uncommitted = queue.config.reads_uncommitted;
-        let scan_end = handle.watermarks().high_watermark;
+        let mut scan_end = handle.watermarks().high_watermark;
+        let mut read_error = None;
         let is_pushing = self.holder.consumer.is_some() && self.records_left > 0;
 
         for round in 0..ROUNDS_MAX {
@@ -366,8 +367,15 @@ impl Acquisition {
             let grant = handle.acquire(queue.id(), request).await;
             let grant = grant.map_err(|error| self.broker.unavailable_error(queue, &error))?;
             if let Some(from) = grant.scan_from {
-                self.scan(queue, from).await?;
+                match self.scan(queue, from).await {
+                    // A queue with priorities scans ahead. The records before unreadable ones are still delivered.
+                    Err(error) if error.code == Code::Internal => (scan_end, read_error) = (from, Some(error)),
+                    scanned => scanned?,
+                }
                 continue;
+            }
+            if let Some(error) = read_error.take_if(|_| grant.leases.is_empty() && !grant.is_available) {
+                return Err(error);
             }
             if grant.leases.is_empty() && is_cut_short {
                 break;

@@ -61,6 +61,10 @@ impl<'a> Packer<'a> {
         !self.is_full && !self.remaining.is_empty()
     }
 
+    pub(super) fn has_records(&self) -> bool {
+        !self.packed.leased.is_empty()
+    }
+
     /// Iterates over the offsets that are not packed yet.
     pub(super) fn remaining(&self) -> impl Iterator<Item = Range<u64>> {
         self.remaining.iter().map(|lease| lease.first..lease.end)

@@ -129,7 +129,11 @@ impl RecordTableCache {
             self.reader(handle, &Purpose::Delivery(&rules.group), env).reading_uncommitted(rules.reads_uncommitted);
         let mut packer = Packer::new(granted, bytes_max, Classifier::new(rules, env.now_ms()).without_worker_filter());
         while packer.wants_more() {
-            let window = reader.seek_ranges(packer.remaining()).await?;
+            let window = match reader.seek_ranges(packer.remaining()).await {
+                // The records before unreadable ones are delivered, and the next request gets the error.
+                Err(_) if packer.has_records() => break,
+                window => window?,
+            };
             let used = packer.pack(&window);
             reader.finish(&window, used);
         }

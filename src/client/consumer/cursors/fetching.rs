@@ -166,6 +166,19 @@ impl PartitionCursors {
         }
     }
 
+    /// Postpones a partition whose next records are lost. Returns the topic's name, once, for an error to the
+    /// application when that has taken the earlier records.
+    pub(in crate::consumer) fn record_loss(&mut self, target: FetchTarget, retry_at: Instant) -> Option<TopicName> {
+        let cursor = self.cursor_at_version(target.partition, target.version)?;
+        if cursor.position < cursor.fetch_from {
+            cursor.retry_at = Some(retry_at);
+            return None;
+        }
+        // An earlier report of mere damage does not count.
+        cursor.offline_reported &= cursor.read_failure_span.take().is_none();
+        self.mark_offline(target.partition, target.version, retry_at)
+    }
+
     /// Stops fetching a partition until the application seeks. Returns the topic's name, for an error to the
     /// application, unless the partition was stopped already.
     pub(in crate::consumer) fn mark_failed(&mut self, partition: TopicPartition, version: u64) -> Option<TopicName> {

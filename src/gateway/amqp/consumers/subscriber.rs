@@ -187,7 +187,7 @@ impl Subscriber {
         };
         let mut records = match polled {
             Ok(records) => records,
-            Err(error) if error.is_transient() => return Ok(()),
+            Err(error) if error.is_transient() && !error.is_for_lost_records() => return Ok(()),
             Err(error) => return Err(highwater_protocol::Error::from(error).into()),
         };
 

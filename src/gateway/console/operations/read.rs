@@ -80,7 +80,9 @@ impl Operations {
             }
 
             let records = match consumer.poll(POLL_INTERVAL).await {
-                Err(error) if error.is_transient() => continue,
+                // The page ends before the lost records, and the next one gets the error.
+                Err(error) if error.is_for_lost_records() && !scan.is_newest && !scan.found.is_empty() => break,
+                Err(error) if error.is_transient() && !error.is_for_lost_records() => continue,
                 records => records?,
             };
             scan.is_slow |= !records.is_empty() && clock::now() - started >= scan.timeout / 2;

@@ -141,6 +141,35 @@ impl Connection {
 }
 
 #[test]
+fn consumers_and_share_consumers_get_corrupt_message_at_lost_records_and_pass_them_after_a_repair() {
+    use crate::lost_records::{FIRST_LOSS, repair, without_caches, write_and_lose};
+    on_cluster(1, without_caches, async |fixture| {
+        let mut kafka = fixture.connect();
+        assert_eq!(kafka.set_group_configs(&[EARLIEST]).await, 0);
+        write_and_lose(&fixture.cluster, &fixture.native).await;
+
+        // Returns the error code, and the offset at which a client continues.
+        let mut fetch = async |offset| {
+            let request = kafka.fetch_request(12, &[(ORDERS_0, offset)]);
+            let data = kafka.send_fetch(12, request).await.remove(0);
+            let last = batch::split_trusted(data.records.unwrap_or_default()).last().map(Result::unwrap);
+            (data.error_code, last.map_or(offset, |last| last.header().base_offset + i64::from(last.count())))
+        };
+        assert_eq!((fetch(0).await, fetch(1).await), ((0, 1), (CORRUPT_MESSAGE, 1)));
+
+        let mut shared = Consumer::new(fixture.connect(), "a");
+        assert_eq!(shared.fetch(10, &[]).await, "a1");
+        let data = shared.send_fetch(10, &[0]).await.responses.remove(0).partitions.remove(0);
+        assert_eq!(data.error_code, CORRUPT_MESSAGE);
+        assert!(data.error_message.is_some_and(|message| message.contains(FIRST_LOSS)));
+
+        repair(&fixture.native).await;
+        assert_eq!((fetch(1).await, fetch(3).await), ((0, 4), (0, 4)));
+        assert_eq!(shared.fetch(10, &[]).await, "b1");
+    });
+}
+
+#[test]
 fn share_consumers_divide_records_and_a_record_that_keeps_failing_becomes_a_dead_letter() {
     on_one_node(async |fixture| {
         let kafka = &mut fixture.connect();

@@ -184,17 +184,17 @@ impl<'c, S> AppendPipeline<'c, S> {
             } else {
                 self.lane = lane;
                 self.throttle_delay = self.throttle_delay.take().filter(|_| lane == Lane::Bulk);
-                match (is_move, is_first) {
-                    (false, _) => self.send(append),
-                    (true, true) => self.send_after_probe(append),
+                match (is_move, is_first && lane == Lane::Bulk) {
+                    (_, true) => self.send_after_probe(append),
                     (true, false) => self.send_after_throttle(append),
+                    (false, false) => self.send(append),
                 }
             }
         }
     }
 
     /// Sends an append without its entries first. openraft looks for the end of a new learner's log by bisection, with
-    /// full appends that the learner rejects; for a small log, they would add up to several times its size.
+    /// full appends that the learner rejects; they would use up the throttle, and for a small log exceed its size.
     fn send_after_probe(&mut self, append: AppendEntriesRequest<TypeConfig>) {
         let AppendEntriesRequest { vote, prev_log_id, leader_commit, .. } = append;
         self.is_probing = true;

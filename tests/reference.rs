@@ -99,12 +99,11 @@ fn reference_page_for_topic_settings_lists_every_setting() {
 #[cfg_attr(not(target_os = "linux"), ignore = "some of the process metrics exist only on Linux")]
 fn metrics_reference_page_lists_every_exported_metric() {
     let scrape = scrape_every_metric();
-    for (path, families) in
-        [("src/broker/metrics/mod.rs", "MetricFamilies"), ("src/broker/metrics/health.rs", "HealthMetrics")]
-    {
-        for field in between(&read(path), &format!("pub struct {families} {{"), "\n}").lines() {
+    for (file, families) in [("mod", "MetricFamilies"), ("health", "HealthMetrics"), ("storage", "StorageMetrics")] {
+        let path = format!("src/broker/metrics/{file}.rs");
+        for field in between(&read(&path), &format!("pub struct {families} {{"), "\n}").lines() {
             let name = field.trim().strip_prefix("pub ").and_then(|field| Some(field.split_once(':')?.0));
-            if let Some(name) = name.filter(|name| *name != "health") {
+            if let Some(name) = name.filter(|name| !["health", "storage"].contains(name)) {
                 assert!(scrape.contains(&format!("highwater_{name}")), "give {name} a sample in scrape_every_metric");
             }
         }

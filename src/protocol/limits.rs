@@ -97,6 +97,8 @@ pub const SECURITY_SINCE: u32 = 3;
 pub const KAFKA_GROUPS_SINCE: u32 = 3;
 /// Feature level from which idle producers are forgotten after [`IDLE_PRODUCER_KEPT_MS`].
 pub const FORGET_PRODUCERS_SINCE: u32 = 4;
+/// Feature level from which the cluster stores a catch-up throttle.
+pub const CATCH_UP_RATE_SINCE: u32 = 4;
 
 // ---- topics and consumer groups
 

@@ -99,7 +99,7 @@ fn unknown_config_keys_are_rejected_with_suggestions() {
     x.toml:1: unknown key `nodes` at the top level; did you mean `node`?
     x.toml:3: unknown key `wal_fle_bytes` in [log]; did you mean `wal_file_bytes`?
     x.toml:4: unknown key `heartbeat_ms` in [log]; it belongs in [raft]
-    x.toml:5: unknown key `zebra` in [log]; expected one of cache_bytes, free_bytes_min, segment_bytes, shared_files, tail_bytes, wal_file_bytes, wal_files_max
+    x.toml:5: unknown key `zebra` in [log]; expected one of cache_bytes, free_bytes_min, scrub_bytes_per_s, scrub_interval_ms, segment_bytes, shared_files, tail_bytes, wal_file_bytes, wal_files_max
     x.toml:6: unknown key `rafts` at the top level; did you mean `raft`?
     x.toml:10: unknown key `adress` in [cluster.seeds]; expected one of control, id, peer
     x.toml:15: unknown key `advertized` in [listener]; did you mean `advertised`?
@@ -164,7 +164,7 @@ bytes = 1
     x.toml:18: 192.168.1.1:7423 is exposed to the network without authentication: bind to 127.0.0.1, set require_login = true, set client_certificates = true, or set anonymous = true to allow all clients
     x.toml:24: TCP port 7423 is already used by listener.1.bind
     x.toml:25: anonymous and client_certificates are mutually exclusive; choose one
-    x.toml:28: log.segment_bytes must be between 1048576 and 17179869184, but is 5: a segment must hold a maximum-size batch
+    x.toml:28: log.segment_bytes must be between 4096 and 17179869184, but is 5: each segment takes several files
     x.toml:29: suspicion_ms must be at least twice heartbeat_ms (400), or one lost packet marks a node as dead
     x.toml:32: retention.bytes must be between 5 and 18446744073709551615, but is 1: retention removes whole segments (log.segment_bytes)
     "#);

@@ -1,10 +1,7 @@
 //! The health of changes to the cluster's shape: what a drain or a move waits for.
 
 use super::{ClusterHealth, locate};
-use crate::controller::{
-    ReplicaProblem,
-    machine::{AdminState, Metadata, ReplicaState},
-};
+use crate::controller::machine::{AdminState, Metadata, ReplicaState};
 use highwater_protocol::{
     api::{ClusterMember, Membership, NodeState, OutOfSyncReason, RaftGroupHealth, RaftGroupState, ReplicaMove},
     construct,
@@ -69,11 +66,10 @@ impl ClusterHealth {
             _ => {}
         }
 
-        let is_repairing = |node: &NodeId| {
-            self.controller.replica_health().problem_of(*node, group) == Some(ReplicaProblem::Repairing)
-        };
-        if let Some(leader) = self.controller.leaders().get(group).and_then(|leader| leader.node).filter(is_repairing) {
-            return Some(format!("the repair or expiry of a damaged segment on node {leader}"));
+        // A leader reads other damaged ranges from its peers.
+        let damage = health.leader.map(|leader| self.controller.replica_health().damage_of(leader)).unwrap_or_default();
+        if damage.iter().any(|range| range.group == group.0 && range.is_lost) {
+            return Some("`highwater repair` to drop damaged records of which no copy is left".into());
         }
 
         // A voter that stays may be down, as long as a majority of the target is up.

@@ -5,7 +5,10 @@ use crate::{
     Broker,
     controller::machine::{Command, SetCatchUpRate},
 };
-use highwater_protocol::api::{Done, Refused, STORAGE_REPORTS_SINCE, SetThrottle, StartScrub, StorageReport};
+use highwater_protocol::{
+    api::{Done, Refused, SetThrottle, StartScrub, StorageReport},
+    limits,
+};
 
 impl Broker {
     pub(super) fn describe_storage(&self) -> StorageReport {
@@ -22,7 +25,7 @@ impl Broker {
     }
 
     pub(super) async fn set_throttle(&self, SetThrottle { rate }: SetThrottle) -> Result<Done, Refused> {
-        self.controller.ensure_feature_level(STORAGE_REPORTS_SINCE, COMMAND_TIMEOUT).await?;
+        self.controller.ensure_feature_level(limits::CATCH_UP_RATE_SINCE, COMMAND_TIMEOUT).await?;
         self.execute_command(Command::SetCatchUpRate(SetCatchUpRate { rate })).await?;
         Ok(Done {})
     }

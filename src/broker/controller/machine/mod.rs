@@ -56,7 +56,7 @@ pub use settings::{
 
 use super::placement::{NodeLoad, node_loads};
 use bytes::Bytes;
-use highwater_protocol::{api::STORAGE_REPORTS_SINCE, limits, types::NodeId};
+use highwater_protocol::{limits, types::NodeId};
 use highwater_raft::{
     GroupId, ReplicaId,
     machine::{Command as RawCommand, Damaged, EntryContext, Machine},
@@ -136,7 +136,7 @@ impl ControllerMachine {
         let required_level = match raw.kind {
             CHANGE_SECURITY => limits::SECURITY_SINCE,
             ALTER_GROUP_SETTINGS => limits::KAFKA_GROUPS_SINCE,
-            SET_CATCH_UP_RATE => STORAGE_REPORTS_SINCE,
+            SET_CATCH_UP_RATE => limits::CATCH_UP_RATE_SINCE,
             kind if kind == RECOVER || CLUSTER_COMMANDS.contains(&kind) => limits::REASSIGNMENTS_SINCE,
             _ => 0,
         };

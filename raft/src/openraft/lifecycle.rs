@@ -249,8 +249,8 @@ async fn wait_for_work(replica: &Replica, driver: &mut ElectionDriver, unloaded:
             catch_up.update(now_if(driver.has_returned_follower(&liveness, may_lag)));
             retry.update((unloaded.followers == Followers::Stalled).then_some(timing.idle));
             // Each node thus queues first the groups in which it campaigns; their vote requests load the others.
-            open_first
-                .update(now_if(unloaded.is_new && residency.has_few_open() || can_start && driver.campaigns_at_once()));
+            let is_first = residency.has_few_replicas() || (can_start && driver.campaigns_at_once());
+            open_first.update(now_if(unloaded.is_new && is_first));
             open.update(can_start.then_some(timing.suspicion));
         }
 

@@ -167,7 +167,7 @@ impl RaftNode {
             heartbeat_epoch: clock::now(),
             warm_leaders: Arc::new(Semaphore::new(super::driver::WARM_LEADERS_MAX)),
             commit_holds: CommitHolds::default(),
-            residency: Residency::default(),
+            residency: Residency::new(directory.groups().len()),
         });
         let options = Arc::new(options);
         Ok(Arc::new(RaftNode {

@@ -65,10 +65,9 @@ pub(crate) struct SharedReplicaState {
     pub(super) unapplied: UnappliedEntries,
     /// Bytes that were appended to the log since the replica was opened, counted as replication counts them.
     pub(super) appended_bytes: AtomicU64,
-    /// The index from which replication last failed to read because of a damaged segment; `u64::MAX` if it never has.
-    pub(super) unreadable_index: AtomicU64,
-    /// The end of the log when this replica was last unloaded as leader; 0 once a follower turns out to lack entries.
-    /// Below it, replication only searches for the ends of the followers' logs, for which single entries suffice.
+    /// The end of the log when this replica was last elected, or unloaded as leader; 0 once a follower turns out to
+    /// lack entries. Below it, replication only searches for the ends of the followers' logs, for which single entries
+    /// suffice.
     pub(super) replicated_end: AtomicU64,
     /// Channel for the log's flush completions.
     pub(super) completions: CompletionSender,
@@ -78,6 +77,8 @@ pub(crate) struct SharedReplicaState {
     pub(super) usage: Usage,
     /// The number of appends that the log has not flushed yet.
     pub(super) unflushed_appends: AtomicUsize,
+    /// The voters, as last published in the role.
+    pub(super) voters: Mutex<Vec<ReplicaId>>,
     leader_contact: Mutex<Option<LeaderContact>>,
     /// Per follower, the term and the highest index that it acknowledged to this replica as leader.
     follower_acks: Mutex<BTreeMap<ReplicaId, (u64, u64)>>,
@@ -271,8 +272,8 @@ impl Replica {
             net,
             unapplied: UnappliedEntries::default(),
             appended_bytes: 0.into(),
-            unreadable_index: u64::MAX.into(),
             replicated_end: 0.into(),
+            voters: Mutex::default(),
             completions,
             term_applied: Notify::new(),
             usage: Usage::default(),
@@ -336,6 +337,7 @@ impl Replica {
         debug_assert!(role.leading || !role.ready, "only a leader is ready: {role:?}");
         debug_assert_eq!(role.leading, role.leader.is_some_and(|(leader, _)| leader == self.shared.replica));
 
+        *self.shared.voters.lock() = role.members.iter().filter(|(_, it)| it.voter).map(|(id, _)| *id).collect();
         let changed = self.role.send_if_modified(|current| {
             debug_assert!(role.term >= current.term, "the term must not decrease: {current:?} to {role:?}");
             let changed = *current != role;

@@ -60,6 +60,8 @@ pub(super) struct LoadPermit {
 
 /// The counts and limits of a node's loaded replicas.
 pub(crate) struct Residency {
+    /// The number of replicas that were on disk when the node started.
+    stored: usize,
     open: AtomicUsize,
     loaded: Mutex<BTreeSet<GroupId>>,
     /// The open groups that were unloaded since `take_unloaded_groups` was last called.
@@ -69,9 +71,10 @@ pub(crate) struct Residency {
     windows: [LoadWindow; LoadReason::ALL.len()],
 }
 
-impl Default for Residency {
-    fn default() -> Self {
+impl Residency {
+    pub(super) fn new(stored: usize) -> Self {
         Self {
+            stored,
             open: 0.into(),
             loaded: Mutex::default(),
             unloaded: Mutex::default(),
@@ -79,9 +82,7 @@ impl Default for Residency {
             windows: LoadReason::ALL.map(|reason| LoadWindow::new(reason.concurrent_loads_max())),
         }
     }
-}
 
-impl Residency {
     pub(crate) fn set_loaded_max(&self, replicas: usize) {
         self.loaded_max.store(replicas, Relaxed);
     }
@@ -128,7 +129,7 @@ impl Residency {
     /// Waits for the turn of a load.
     pub(super) async fn admit(&self, reason: LoadReason) -> LoadPermit {
         let permit = match reason {
-            LoadReason::Open if self.has_few_open() => None,
+            LoadReason::Open if self.has_few_replicas() => None,
             _ => self.window(reason).acquire().await,
         };
         LoadPermit { reason, permit }
@@ -163,9 +164,9 @@ impl Residency {
         self.loaded() <= self.resident_max()
     }
 
-    /// Whether so few replicas are open that all of them are loaded at once.
-    pub(super) fn has_few_open(&self) -> bool {
-        self.open.load(Relaxed) <= self.resident_max()
+    /// Whether the node has so few replicas that each is loaded as soon as it is opened.
+    pub(super) fn has_few_replicas(&self) -> bool {
+        self.open.load(Relaxed).max(self.stored) <= self.resident_max()
     }
 
     fn resident_max(&self) -> usize {

@@ -41,17 +41,32 @@ fn restart_of_all_nodes_reelects_each_leader_with_one_round_of_messages() {
         for node in [2, 3, 1] {
             restart(&mut world, &mut groups, node).await;
         }
-        let t0 = tokio::time::Instant::now();
         wait_until(|| groups.iter().all(|replicas| has_leader(replicas, &[1, 2, 3]))).await;
 
         let after = messages();
-        eprintln!("TMP {before:?} {after:?} {:?}", t0.elapsed());
         for (replicas, term) in groups.iter().zip(terms) {
             let role = replicas[&1].1.role();
             assert!(role.leading && role.term == term + 1, "{role:?} after term {term}");
         }
         let [votes, leader_requests, appends] = [0, 1, 2].map(|n| (after[n] - before[n]).div_ceil(GROUPS));
-        assert!(votes <= 5 && leader_requests <= 3 && appends <= 6, "{votes}, {leader_requests}, {appends} per group");
+        assert!(votes <= 6 && leader_requests <= 4 && appends <= 9, "{votes}, {leader_requests}, {appends} per group");
+    });
+}
+
+#[test]
+fn leader_that_is_elected_after_a_restart_does_not_resend_its_log() {
+    simulate(5, async {
+        let mut world = World::start(5, 3).await;
+        world.propose(world.wait_for_leader().await, 0..2_000);
+        world.wait_all_applied(2_000).await;
+
+        let counts = world.request_counts.clone();
+        let sent_bytes = || counts.stats(1, 2, APPEND).bytes;
+        let before = sent_bytes();
+        world.restart_all().await;
+        assert_eq!(world.wait_for_leader().await, 1);
+        world.wait_all_applied(2_000).await;
+        assert!(sent_bytes() - before < before / 20, "{} bytes after {before}", sent_bytes() - before);
     });
 }
 
@@ -64,7 +79,7 @@ fn node_that_restarts_alone_opens_all_replicas_without_loading_them() {
 
         restart(&mut world, &mut groups, 2).await;
         world.sleep_ms(5_000).await;
-        assert!(world.loaded_replicas() <= 128, "{} replicas are loaded", world.loaded_replicas());
+        assert_eq!(world.loaded_replicas(), 0);
         let (group, owner) = &groups.last().unwrap()[&2];
         assert_eq!(group.members(), expected);
         assert_eq!((owner.role().term, owner.role().leader), (expected.term, None));

@@ -100,7 +100,8 @@ impl World {
             seed,
             hub,
             nodes: BTreeMap::new(),
-            log_options,
+            // A simulated disk is no larger than the default minimum.
+            log_options: log::Options { free_bytes_min: 0, ..log_options },
             started,
             boot_count: 0,
             peers: (1..=node_count).collect(),

@@ -1,6 +1,5 @@
-//! Durability checks: entries that a replica reported as synced are there when it restarts, its state machine is not
-//! ahead of its log, and a power loss damages no file. Also checks that a node whose disk has not failed does not stop
-//! unexpectedly.
+//! Durability checks: entries that a replica reported as synced are there when it restarts, and its state machine is
+//! not ahead of its log. Also checks that a node whose disk has not failed does not stop unexpectedly.
 
 use super::{Anomaly, anomaly, raft_group_as_partition};
 use crate::history::{Event, EventKind, NodeEvent};
@@ -64,13 +63,6 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
                     );
                     anomalies.push(anomaly("state ahead of its log", raft_group_as_partition(*group), text));
                 }
-            }
-            NodeEvent::Faulty { group, replica, reason } if !tampered.contains(&node) => {
-                let text = format!(
-                    "replica {replica} of Raft group {group} on node {node} is damaged, \
-                     although no fault modified its files: {reason}"
-                );
-                anomalies.push(anomaly("damaged by itself", raft_group_as_partition(*group), text));
             }
             _ => {}
         }

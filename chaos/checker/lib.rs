@@ -50,8 +50,11 @@
 //! | | voters differ | at the end a Raft group's committed voters are not those in the metadata |
 //! | `durability` | durable entries lost | a replica started with fewer entries than it had reported durable |
 //! | | state ahead of its log | a replica started with a state that includes entries missing from its log |
-//! | | damaged by itself | a node found its files damaged, although no fault modified them |
 //! | | stopped by itself | a node stopped, although its disk was healthy |
+//! | `storage` | damaged by itself | a node found its files damaged, although no fault modified them since their last repair |
+//! | | replica given up | a replica became faulty through damage that its peers could have repaired |
+//! | | intact copy ignored | a node reported entries as lost, although another replica has them |
+//! | | damage not repaired | at the end, after a scrub, an entry or a file on a node does not verify, or differs from another replica's |
 //! | `groups` | group lost | a consumer group never received a record of the final read |
 //! | | group unmarked | a consumer group received an offset twice and the later delivery was not marked as redelivered |
 //! | | ownership overlaps | a member was assigned a partition that another member had not released |
@@ -115,6 +118,7 @@ mod queues;
 mod quorums;
 mod replicas;
 mod retention;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -196,6 +200,7 @@ pub fn check(history: &History) -> Verdict {
     quorums::check(events, &mut anomalies);
     membership::check(events, &mut anomalies);
     durability::check(events, &mut anomalies);
+    storage::check(events, &mut anomalies);
     groups::check(events, &index, &mut anomalies);
     commits::check(events, &mut anomalies);
     topics::check(events, &mut anomalies);

@@ -10,7 +10,7 @@
 
 use crate::sim::{self, LIVELOCK_MESSAGE_PREFIX, Options, Script};
 use anyhow::Context as _;
-use highwater_util::Bug;
+use highwater_util::{Bug, StorageBug};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -151,19 +151,24 @@ pub fn inject(name: &str) -> anyhow::Result<()> {
 }
 
 #[cfg(feature = "injected-bugs")]
-fn set_bug_injected(bug: Bug, on: bool) {
-    bug.set_injected(on);
+fn set_bug_injected(name: &str, on: bool) {
+    Bug::ALL.iter().filter(|bug| bug.name() == name).for_each(|bug| bug.set_injected(on));
+    StorageBug::ALL.iter().filter(|bug| bug.name() == name).for_each(|bug| bug.set_injected(on));
 }
 
 #[cfg(not(feature = "injected-bugs"))]
-fn set_bug_injected(bug: Bug, _: bool) {
-    unreachable!("cannot inject {}: built without the feature `injected-bugs`", bug.name());
+fn set_bug_injected(name: &str, _: bool) {
+    unreachable!("cannot inject {name}: built without the feature `injected-bugs`");
 }
 
-fn find_bug(name: &str) -> anyhow::Result<Bug> {
-    let names = || Bug::ALL.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ");
-    let bug = Bug::ALL.iter().find(|bug| bug.name() == name).copied();
-    bug.with_context(|| format!("unknown bug {name}: expected one of {}", names()))
+/// Returns the names of all bugs.
+fn all_bugs() -> impl Iterator<Item = &'static str> {
+    Bug::ALL.iter().map(|bug| bug.name()).chain(StorageBug::ALL.iter().map(|bug| bug.name()))
+}
+
+fn find_bug(name: &str) -> anyhow::Result<&'static str> {
+    let names = || all_bugs().collect::<Vec<_>>().join(", ");
+    all_bugs().find(|bug| *bug == name).with_context(|| format!("unknown bug {name}: expected one of {}", names()))
 }
 
 /// Tests one bug in this process: tries up to `runs` seeds until a history shows the bug, then reruns that seed
@@ -172,7 +177,6 @@ fn find_bug(name: &str) -> anyhow::Result<Bug> {
 /// # Errors
 /// When the bug or its script does not exist, or this build cannot run a seed deterministically.
 pub fn test_one(args: &SingleBugArgs, mut print: impl FnMut(String)) -> anyhow::Result<bool> {
-    reject_debug_assertions(cfg!(debug_assertions))?;
     let bug = find_bug(&args.name)?;
     let script = read_script(&args.folder, bug)?;
     let first = args.seed.unwrap_or(script.seed);
@@ -236,19 +240,8 @@ pub fn test_one(args: &SingleBugArgs, mut print: impl FnMut(String)) -> anyhow::
     Ok(test_status.problems.is_empty() && (args.clean || test_status.seed.is_some()))
 }
 
-/// Rejects builds with debug assertions: an assertion would stop an injected bug before the history shows it.
-fn reject_debug_assertions(debug_assertions: bool) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        !debug_assertions,
-        "debug assertions are enabled and would panic on injected bugs before the checker can detect them: \
-         run without debug assertions \
-         (cargo run --release -p highwater-chaos --features injected-bugs -- injected-bugs)"
-    );
-    Ok(())
-}
-
-fn read_script(dir: &Path, bug: Bug) -> anyhow::Result<Script> {
-    let path = dir.join(format!("{}.json", bug.name()));
+fn read_script(dir: &Path, bug: &str) -> anyhow::Result<Script> {
+    let path = dir.join(format!("{bug}.json"));
     let script = Script::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
     anyhow::ensure!(
         script.seconds <= FAULT_PHASE_SECONDS_MAX,
@@ -264,16 +257,15 @@ fn read_script(dir: &Path, bug: Bug) -> anyhow::Result<Script> {
 /// # Errors
 /// When a process cannot be started or prints no result.
 pub fn test_all(args: &Args, mut print: impl FnMut(String)) -> anyhow::Result<bool> {
-    reject_debug_assertions(cfg!(debug_assertions))?;
     let started = tokio::time::Instant::now();
     args.only.iter().try_for_each(|name| find_bug(name).map(drop))?;
-    let named = |bug: &&Bug| args.only.is_empty() || args.only.iter().any(|name| name == bug.name());
-    let selected: Vec<Bug> = Bug::ALL.iter().filter(named).copied().collect();
+    let named = |bug: &&str| args.only.is_empty() || args.only.iter().any(|name| name == bug);
+    let selected: Vec<&str> = all_bugs().filter(named).collect();
 
     let program = std::env::current_exe()?;
-    let start = |bug: Bug| {
+    let start = |bug: &str| {
         let mut command = Command::new(&program);
-        command.args(["injected-bug", bug.name(), "--directory"]).arg(&args.folder);
+        command.args(["injected-bug", bug, "--directory"]).arg(&args.folder);
         match args.search.or(args.clean) {
             Some(runs) => command.args(["--seed", "1", "--runs", &runs.to_string()]),
             None => command.args(["--runs", &SEEDS_PER_BUG_MAX.to_string()]),
@@ -286,14 +278,14 @@ pub fn test_all(args: &Args, mut print: impl FnMut(String)) -> anyhow::Result<bo
 
     let mut seeds_needed = Vec::new();
     let mut passed = 0;
-    let waiting = Mutex::new(selected.iter());
+    let waiting = Mutex::new(selected.iter().copied());
     let (done, results) = mpsc::channel();
     let next = || waiting.lock().next();
     std::thread::scope(|scope| {
         for done in std::iter::repeat_n(done, args.jobs.max(1)) {
             scope.spawn(move || {
                 while let Some(bug) = next()
-                    && done.send((bug, start(*bug).and_then(|child| read_last_line(child, RUN_TIMEOUT)))).is_ok()
+                    && done.send((bug, start(bug).and_then(|child| read_last_line(child, RUN_TIMEOUT)))).is_ok()
                 {
                 }
             });
@@ -301,8 +293,8 @@ pub fn test_all(args: &Args, mut print: impl FnMut(String)) -> anyhow::Result<bo
 
         for (bug, result) in results {
             let (last_line, status) = result?;
-            let test_status = TestStatus::from_output(&last_line, status).with_context(|| bug.name())?;
-            print(format_result(*bug, &test_status, args.clean.is_some()));
+            let test_status = TestStatus::from_output(&last_line, status).context(bug)?;
+            print(format_result(bug, &test_status, args.clean.is_some()));
             test_status.problems.iter().for_each(|problems| print(format!("  {problems}")));
             seeds_needed.extend(test_status.seed.map(|_| test_status.runs));
             passed +=
@@ -349,23 +341,19 @@ fn read_last_line(mut child: Child, idle_timeout: Duration) -> io::Result<(Strin
     })
 }
 
-fn format_result(bug: Bug, test_status: &TestStatus, clean: bool) -> String {
+fn format_result(name: &str, test_status: &TestStatus, clean: bool) -> String {
     let TestStatus { seed, runs, evidence, other_failures, problems, seconds, .. } = test_status;
     match seed {
         Some(seed) => {
             let first = evidence.first().map_or("", String::as_str);
-            let name = bug.name();
             let kinds = evidence.len();
             format!("caught  {name:22} seed {seed:3}, run {runs:3}, {seconds:4.1} s, {kinds} anomaly kinds: {first}")
         }
         None if clean => {
             let label = if problems.is_empty() { "clean" } else { "WRONG" };
-            format!("{label}   {:22} {runs} seeds without the bug, {seconds:.1} s", bug.name())
+            format!("{label}   {name:22} {runs} seeds without the bug, {seconds:.1} s")
         }
-        None => format!(
-            "MISSED  {:22} in {runs} runs, {seconds:.1} s ({other_failures} panics or other failures)",
-            bug.name()
-        ),
+        None => format!("MISSED  {name:22} in {runs} runs, {seconds:.1} s ({other_failures} panics or other failures)"),
     }
 }
 
@@ -377,22 +365,12 @@ mod tests {
     fn every_injectable_bug_has_exactly_one_fault_script_file() {
         let files = std::fs::read_dir(SCRIPTS_DIR).unwrap().map(|file| file.unwrap().path());
         let mut files = files.filter(|path| path.extension().is_some_and(|kind| kind == "json")).count();
-        for bug in Bug::ALL {
-            let script = read_script(Path::new(SCRIPTS_DIR), *bug).unwrap();
-            assert!(!script.about.is_empty(), "the script of {} has no description", bug.name());
+        for bug in all_bugs() {
+            let script = read_script(Path::new(SCRIPTS_DIR), bug).unwrap();
+            assert!(!script.about.is_empty(), "the script of {bug} has no description");
             files -= 1;
         }
         assert_eq!(files, 0, "every script must belong to a bug");
-    }
-
-    #[test]
-    fn bug_injection_tool_rejects_debug_build_and_suggests_release_build() {
-        let error = reject_debug_assertions(true).unwrap_err().to_string();
-        assert!(error.contains("run without debug assertions (cargo run --release"), "{error}");
-        reject_debug_assertions(false).unwrap();
-        if cfg!(debug_assertions) {
-            test_all(&Args::default(), |line| panic!("{line}")).unwrap_err();
-        }
     }
 
     fn spawn_shell(script: &str) -> Child {

@@ -78,6 +78,23 @@ fn simulator_counts_only_injected_faults_that_had_an_effect() {
 }
 
 #[test]
+fn faults_spare_the_last_intact_copy_of_an_entry_and_the_other_replicas_are_repaired_from_it() {
+    // Nodes 1 and 2 lose the same segment. Node 3 may then lose neither that segment nor its disk.
+    let text = r#"{"about": "last copy", "nodes": 3, "partitions": 1, "seconds": 2,
+        "storm": {"topics": false, "members": 1, "wal_file_bytes": 131072, "segment_bytes": 4194304}, "faults": [
+        {"pause_ms": 3000, "do": "damage", "node": 1, "file": "open_segment", "how": "lost_file", "draw": 1},
+        {"pause_ms": 0, "do": "damage", "node": 2, "file": "open_segment", "how": "lost_file", "near": true, "draw": 1},
+        {"pause_ms": 0, "do": "damage", "node": 3, "file": "open_segment", "how": "lost_file", "near": true, "draw": 1},
+        {"pause_ms": 0, "do": "wipe", "node": 3, "down_ms": 10},
+        {"pause_ms": 0, "do": "blackout", "down_ms": 10}]}"#;
+    let outcome = sim::run(&serde_json::from_str::<Script>(text).unwrap().options()).unwrap();
+
+    assert!(outcome.passed(), "{:?} {:?} {:?}", outcome.stuck, outcome.failures, outcome.verdict);
+    assert_eq!(["damage", "wipe"].map(|fault| outcome.coverage.count(fault)), [2, 0]);
+    assert!(outcome.coverage.count("damaged segment replaced") >= 2);
+}
+
+#[test]
 fn cluster_grows_from_one_node_and_moves_replicas_while_nodes_crash_at_the_steps_of_moves() {
     let text = r#"{"about": "membership changes", "seed": 1, "nodes": 1, "partitions": 1, "seconds": 5,
         "storm": {"deck": {"break": 1}, "topics": false, "members": 1, "membership":

@@ -5,7 +5,7 @@
 //! texts; `fact` names the kind. The subscriber identifies the node by the current task.
 
 use crate::{GroupId, ReplicaId, log::LogId};
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 /// The `tracing` target of the events that this module emits.
 pub const TARGET: &str = "highwater::observe";
@@ -88,6 +88,20 @@ pub(crate) fn replica_opened(group: GroupId, replica: ReplicaId, end: u64, state
 #[inline]
 pub(crate) fn replica_faulty(group: GroupId, replica: ReplicaId, why: &str) {
     tracing::trace!(target: TARGET, fact = "faulty", group = group.0, replica = replica.0, why);
+}
+
+/// Reports that a node has found damaged entries.
+#[inline]
+pub(crate) fn entries_damaged(group: GroupId, entries: &Range<u64>, reason: &str) {
+    let Range { start: first, end } = *entries;
+    tracing::trace!(target: TARGET, fact = "entries_damaged", group = group.0, first, end, reason);
+}
+
+/// Reports that a node has found no intact copy of damaged entries on any replica.
+#[inline]
+pub(crate) fn entries_lost(group: GroupId, entries: &Range<u64>) {
+    let Range { start: first, end } = *entries;
+    tracing::trace!(target: TARGET, fact = "entries_lost", group = group.0, first, end);
 }
 
 /// Reports that a node closes a failed replica, and reopens it after `delay`.

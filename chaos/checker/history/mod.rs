@@ -13,6 +13,7 @@ mod membership;
 mod node_event;
 mod operation;
 mod queue_event;
+mod storage;
 mod transaction;
 
 pub use compaction::{CompactionEvent, FoundWrite};
@@ -21,6 +22,7 @@ pub use membership::{ClusterLayout, GroupLayout, MembershipChange};
 pub use node_event::NodeEvent;
 pub use operation::{FailureReason, Operation};
 pub use queue_event::{JobDetails, QueueEvent};
+pub use storage::StorageEvent;
 pub use transaction::{TransactionEvent, TransactionTopic};
 
 use serde::{Deserialize, Serialize};
@@ -268,6 +270,8 @@ pub enum EventKind {
     /// A node's files were changed by a fault, so the node may lack data that it had reported as synced. `process` is
     /// the node.
     Tampered,
+    /// A node's files were damaged or repaired. `process` is the node.
+    Storage(StorageEvent),
     /// The run's topic was created.
     #[serde(rename = "topic")]
     TopicCreated {
@@ -498,6 +502,7 @@ mod tests {
         let mut history = History::default();
         history.push(5, 2, EventKind::Node { incarnation: 3, node_event: parked });
         history.push(6, 2, EventKind::RealTime);
+        history.push(6, 2, EventKind::Storage(StorageEvent::NotRepaired { text: "entry 4".into() }));
         history.push(7, 71, EventKind::Queue(QueueEvent::Sent { job: 1, digest: u64::MAX, delay_ms: Some(5) }));
         history.push(8, 98, EventKind::Queue(QueueEvent::Audited));
         history.push(9, 0, EventKind::Outages(Outages { blocked_links: [(1, 2)].into(), ..Outages::default() }));

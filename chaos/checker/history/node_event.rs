@@ -144,6 +144,26 @@ pub enum NodeEvent {
         #[serde(rename = "why")]
         reason: String,
     },
+    /// A node found entries damaged, which it will fetch from a peer.
+    EntriesDamaged {
+        /// The Raft group.
+        group: u64,
+        /// Index of the first entry.
+        first: u64,
+        /// Index after the last entry.
+        end: u64,
+        /// Description of the damage.
+        reason: String,
+    },
+    /// A node concluded that no replica has an intact copy of damaged entries.
+    EntriesLost {
+        /// The Raft group.
+        group: u64,
+        /// Index of the first entry.
+        first: u64,
+        /// Index after the last entry.
+        end: u64,
+    },
     /// A node closed a failed replica, and will reopen it.
     Failed {
         /// The Raft group.

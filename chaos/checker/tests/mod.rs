@@ -9,6 +9,7 @@ mod membership;
 mod nodes;
 mod queues;
 mod scale;
+mod storage;
 mod transactions;
 
 use super::*;

@@ -1,12 +1,12 @@
 //! Coverage of simulations. A run whose faults did little proves little: a run below the minima is flagged, and so is a
 //! set of runs that never reached one of the coverage points, which are named rare states such as a split vote.
 
-use super::{Fault, FaultPattern, Options, membership};
+use super::{Fault, FaultPattern, Options, membership, storage};
 use std::{collections::BTreeMap, fmt::Write as _};
 
 /// States that a set of runs must reach. The string literals are reported by the product's `observe::reached`; the
 /// simulator itself counts the states that are named by constants.
-const COVERAGE_POINTS: [&str; 30] = [
+const COVERAGE_POINTS: [&str; 35] = [
     UNSYNCED_BYTES_LOST,
     TORN_WRITE,
     SEND_FAILED,
@@ -29,6 +29,11 @@ const COVERAGE_POINTS: [&str; 30] = [
     "write-ahead log file shared",
     "holes punched into a shared file",
     "tail carried forward",
+    "groups shared a sync",
+    "damaged range found",
+    "damaged range read from a peer",
+    "damaged segment replaced",
+    "damaged WAL entry replaced",
     "duplicate answered with its original offset",
     "trim past a follower",
     "group handed to a new coordinator",
@@ -51,6 +56,10 @@ pub(super) const UNAVAILABLE_REPORTED: &str = "unavailable partition reported";
 pub(super) const UNDER_REPLICATED_REPORTED: &str = "under-replicated partition reported";
 pub(super) const TORN_WRITE: &str = "write of which a loss of power left a part";
 const UNSYNCED_BYTES_LOST: &str = "unsynced bytes really lost";
+
+fn required_points() -> impl Iterator<Item = &'static str> {
+    COVERAGE_POINTS.into_iter().chain(storage::coverage_points())
+}
 
 /// Coverage counters of a run or a set of runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -162,7 +171,7 @@ impl Coverage {
     /// Returns the coverage points that the runs must reach: with membership changes, only the points of those.
     fn points(&self) -> Vec<String> {
         match self.membership_runs {
-            0 => COVERAGE_POINTS.map(String::from).into(),
+            0 => required_points().map(String::from).collect(),
             _ => membership::coverage_points(),
         }
     }
@@ -188,7 +197,7 @@ mod tests {
         /// Returns counters in which each coverage point was reached once.
         pub(in crate::sim) fn complete() -> Self {
             let once = |point: &str| (point.to_owned(), 1);
-            let reached = COVERAGE_POINTS.into_iter().filter(|point| *point != UNSYNCED_BYTES_LOST).map(once).collect();
+            let reached = required_points().filter(|point| *point != UNSYNCED_BYTES_LOST).map(once).collect();
             Self {
                 lossy_crashes: 1,
                 effective_faults: Fault::REQUIRED_KINDS.map(once).into(),
@@ -201,7 +210,7 @@ mod tests {
     #[test]
     fn simulation_coverage_lists_every_scenario_and_fault_kind_that_never_occurred() {
         assert_eq!(Coverage::complete().unreached(), [""; 0]);
-        for point in COVERAGE_POINTS.into_iter().chain(Fault::REQUIRED_KINDS) {
+        for point in required_points().chain(Fault::REQUIRED_KINDS) {
             let mut coverage = Coverage::complete();
             if point == UNSYNCED_BYTES_LOST {
                 coverage.lossy_crashes = 0;
@@ -213,7 +222,7 @@ mod tests {
             }
             assert_eq!(coverage.unreached(), [point]);
         }
-        assert_eq!(Coverage::default().unreached().len(), COVERAGE_POINTS.len() + Fault::REQUIRED_KINDS.len());
+        assert_eq!(Coverage::default().unreached().len(), required_points().count() + Fault::REQUIRED_KINDS.len());
 
         let with_membership = Coverage { membership_runs: 1, ..Coverage::complete() };
         assert_eq!(with_membership.unreached(), membership::coverage_points());

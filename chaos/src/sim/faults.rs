@@ -3,6 +3,7 @@
 //! In frames mode the simulated network carries whole messages in memory; in full mode it carries datagrams, with QUIC
 //! and TLS on top.
 
+use super::storage::{DamageKind, FileKind};
 use highwater::types::TopicName;
 use serde::{Deserialize, Serialize};
 
@@ -197,7 +198,23 @@ pub enum Fault {
         /// Size of the jump in milliseconds; negative: backwards.
         by_ms: i64,
     },
-    /// A bit of a file flips; then the node loses power, so that it reads its files again.
+    /// A file is damaged, whether or not the node runs. Skipped if that would destroy the last intact copy of an entry,
+    /// or endanger a majority.
+    Damage {
+        /// The target node.
+        node: NodeRef,
+        /// The kind of file.
+        file: FileKind,
+        /// The kind of damage.
+        how: DamageKind,
+        /// Whether to aim at the entry that the previous damage hit, or at one of its neighbours.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        near: bool,
+        /// Random number that selects the file and the place in it.
+        #[serde(rename = "draw")]
+        random: u64,
+    },
+    /// A bit of a file flips, as by [`Fault::Damage`]; then the node loses power, so that it reads its files again.
     #[serde(rename = "flip")]
     BitFlip {
         /// The target node.
@@ -377,7 +394,7 @@ pub enum Fault {
 impl Fault {
     /// Names of the kinds of fault that must each have an effect at least once in a set of runs, if coverage is
     /// required.
-    pub const REQUIRED_KINDS: [&str; 23] = [
+    pub const REQUIRED_KINDS: [&str; 24] = [
         "crash",
         "kill",
         "crash_leader",
@@ -396,6 +413,7 @@ impl Fault {
         "sync_error",
         "write_error",
         "jump",
+        "damage",
         "flip",
         "wipe",
         "wipe_next",
@@ -428,6 +446,7 @@ impl Fault {
             Fault::WriteError { .. } => "write_error",
             Fault::ReadError { .. } => "read_error",
             Fault::ClockJump { .. } => "jump",
+            Fault::Damage { .. } => "damage",
             Fault::BitFlip { .. } => "flip",
             Fault::Wipe { .. } => "wipe",
             Fault::WipeNext { .. } => "wipe_next",

@@ -5,6 +5,7 @@ use super::{
     jobs,
     net::{ClientTransport, NetworkQuality},
     nodes::SHUTDOWN_TIMEOUT,
+    storage::{DamageKind, Target},
     world::World,
 };
 use highwater::types::TopicName;
@@ -15,9 +16,9 @@ use std::{rc::Rc, time::Duration};
 const QUIC_CONNECTION_OUTAGE_MS: u64 = 700;
 /// Period of `Fault::CpuThrottle` in milliseconds: the node is paused once per period, as under a CPU quota.
 const THROTTLE_PERIOD_MS: u64 = 100;
-/// Time for which a node counts as impaired after a read error or a flipped bit, so that a damaged replica can be
-/// replaced.
-const RECOVERY_TIME: Duration = Duration::from_secs(20);
+/// Time for which a node counts as impaired after a read error or damage that may make a replica faulty, so that the
+/// replica can be reopened or replaced.
+pub(super) const RECOVERY_TIME: Duration = Duration::from_secs(20);
 
 /// The nodes that `Fault::AssignRoles` gave the roles in a partition: leader, first and second follower.
 #[derive(Default)]
@@ -87,7 +88,7 @@ pub(super) async fn inject_fault(world: &Rc<World>, roles: &mut RoleAssignment, 
 
 async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault) -> bool {
     let damaged_node = match fault {
-        Fault::Wipe { node, .. } | Fault::BitFlip { node, .. } => Some(node),
+        Fault::Wipe { node, .. } => Some(node),
         Fault::Down { node, loses: OutageKind::Disk | OutageKind::SinceBackup } => roles.resolve(node),
         _ => None,
     };
@@ -243,9 +244,13 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
             false
         }
         Fault::ClockJump { node, by_ms } => world.jump_clock(node, by_ms),
+        Fault::Damage { node, file, how, near, random } => {
+            let target = if near { Target::NearPrevious(file) } else { Target::Kind(file) };
+            roles.resolve(node).is_some_and(|node| world.damage_file(node, target, how, random))
+        }
         Fault::BitFlip { node, path_contains, random, down_ms } => {
-            let had_effect = world.flip_bit(node, &path_contains, random);
-            world.impair_for(node, RECOVERY_TIME);
+            let had_effect =
+                world.damage_file(node, Target::PathContaining(&path_contains), DamageKind::BitError, random);
             world.crash(node);
             sleep_ms(down_ms).await;
             world.start(node).await;

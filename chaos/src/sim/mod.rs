@@ -37,6 +37,7 @@ mod reachability;
 mod schedule;
 mod script;
 mod seed_set;
+mod storage;
 mod transactions;
 mod world;
 
@@ -48,6 +49,7 @@ pub use protocols::Protocol;
 pub use schedule::{FaultKind, FaultSchedule};
 pub use script::Script;
 pub use seed_set::{SeedBudget, SeedSet, Totals, run_seeds};
+pub use storage::{DamageKind, FileKind};
 
 use crate::{
     QueueWorkload,
@@ -117,7 +119,7 @@ const ADDED_NODES_MAX: u32 = 9;
 impl Options {
     /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third a retention
     /// time short enough to delete records, and every seventh runs in full mode; every fifth and every seventh use the
-    /// extended fault pattern.
+    /// extended fault pattern. In every second, nodes scrub every few seconds.
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -125,7 +127,10 @@ impl Options {
             partitions: 2,
             seconds: 60,
             retention_ms: seed.is_multiple_of(3).then_some(8_000),
-            schedule: Arc::default(),
+            schedule: Arc::new(FaultSchedule {
+                scrub_ms: schedule::scrub_interval_ms(seed),
+                ..FaultSchedule::default()
+            }),
             script: None,
             full_mode: seed.is_multiple_of(FULL_MODE_SEED_INTERVAL),
             pattern: if seed.is_multiple_of(7) || seed.is_multiple_of(5) {
@@ -190,6 +195,16 @@ impl Options {
     /// Returns these options with replicas that are unloaded as soon as they are idle.
     pub fn with_unloading(self) -> Self {
         Self { schedule: Arc::new(FaultSchedule { unloading: true, ..FaultSchedule::clone(&self.schedule) }), ..self }
+    }
+
+    /// Returns these options with damage as half of the faults, and with small files, some of which are shared. Half
+    /// of the seeds also get small caches.
+    pub fn with_damage(self) -> Self {
+        let mut schedule =
+            FaultSchedule { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..FaultSchedule::clone(&self.schedule) };
+        schedule.cache_bytes = (self.seed % 4 >= 2).then_some(8 << 10);
+        schedule.weights.insert(FaultKind::Damage, schedule.weights.values().sum());
+        Self { schedule: Arc::new(schedule), ..self }
     }
 
     /// Returns these options with JMS clients.

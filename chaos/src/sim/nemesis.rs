@@ -10,6 +10,7 @@ use super::{
     inject::{self, RoleAssignment},
     net::NetworkQuality,
     schedule::{FaultKind, FaultSchedule},
+    storage::draw_damage,
     world::World,
 };
 use std::rc::Rc;
@@ -124,11 +125,10 @@ async fn inject_short_fault_burst(world: &Rc<World>, roles: &mut RoleAssignment)
         let draw_any = || draw_fault(world, random_choice(world, &pool));
         let fault = match world.env.random_below(4) {
             0 => {
-                // Three replicas cannot survive damage to two disks at once.
-                let damages_disk = |fault: &Fault| matches!(fault, Fault::Wipe { .. } | Fault::BitFlip { .. });
+                // Three replicas cannot survive the loss of two disks at once.
                 let first = draw_any();
                 let second =
-                    std::iter::repeat_with(draw_any).find(|second| !(damages_disk(&first) && damages_disk(second)));
+                    std::iter::repeat_with(draw_any).find(|second| !(wipes_disk(&first) && wipes_disk(second)));
                 Fault::Concurrent { faults: [Some(first), second].into_iter().flatten().collect() }
             }
             _ => draw_any(),
@@ -139,6 +139,13 @@ async fn inject_short_fault_burst(world: &Rc<World>, roles: &mut RoleAssignment)
             vec![Step { pause_ms: random_choice(world, &[0, 30, 150, 500, 1_500]), fault }],
         )
         .await;
+    }
+}
+
+fn wipes_disk(fault: &Fault) -> bool {
+    match fault {
+        Fault::Concurrent { faults } => faults.iter().any(wipes_disk),
+        fault => matches!(fault, Fault::Wipe { .. }),
     }
 }
 
@@ -246,8 +253,9 @@ fn draw_fault(world: &World, kind: FaultKind) -> Fault {
         FaultKind::BitFlip => match world.env.random_below(6) {
             0 | 1 => draw_bit_flip(world, ".seg"),
             2 => draw_bit_flip(world, ".shared"),
-            _ => draw_bit_flip(world, "wal/"),
+            _ => draw_bit_flip(world, ".wal"),
         },
+        FaultKind::Damage => draw_damage(world),
         FaultKind::Wipe => match world.pick_node_to_damage() {
             Some(node) => Fault::Wipe { node, down_ms: random_between(world, 100, 2_000) },
             None => Fault::BreakConnections { from: 2, to: 1 },
@@ -327,13 +335,9 @@ fn draw_combinable_fault(world: &World) -> Fault {
 }
 
 fn draw_bit_flip(world: &World, path_contains: &str) -> Fault {
-    match world.pick_node_to_damage() {
-        Some(node) => {
-            let random = world.env.random_u64() >> 1;
-            Fault::BitFlip { node, path_contains: path_contains.to_owned(), random, down_ms: random_downtime_ms(world) }
-        }
-        None => Fault::BreakConnections { from: 1, to: 2 },
-    }
+    let node = random_node(world);
+    let random = world.env.random_u64() >> 1;
+    Fault::BitFlip { node, path_contains: path_contains.to_owned(), random, down_ms: random_downtime_ms(world) }
 }
 
 fn draw_rare_fault(world: &World) -> Fault {
@@ -350,7 +354,7 @@ fn draw_rare_fault(world: &World) -> Fault {
         5 => Fault::TransferLeader { partition: random_partition(world), unreachable: false },
         6 | 7 => Fault::TransferLeader { partition: random_partition(world), unreachable: true },
         8 | 9 => draw_fault(world, FaultKind::IsolateClient),
-        10 => draw_bit_flip(world, "wal/"),
+        10 => draw_bit_flip(world, ".wal"),
         _ => draw_fault(world, FaultKind::Wipe),
     }
 }
@@ -364,7 +368,7 @@ pub(super) fn random_between(world: &World, min: u64, max: u64) -> u64 {
 }
 
 /// Draws a node's downtime in milliseconds, now and then too short for its peers to suspect a failure.
-fn random_downtime_ms(world: &World) -> u64 {
+pub(super) fn random_downtime_ms(world: &World) -> u64 {
     let max = if world.env.random_below(3) == 0 { 300 } else { 2_500 };
     random_between(world, 20, max)
 }

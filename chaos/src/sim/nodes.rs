@@ -293,6 +293,7 @@ impl World {
         self.last_damage.set(Some(LatestDiskDamage { node: id, at: Instant::now(), whole_disk: true }));
         self.record(id, EventKind::DiskWiped);
         self.voters.borrow_mut().on_disk_lost(id);
+        self.forget_disk(id);
         self.disk_error_counts.borrow_mut().remove(&id);
         self.count_disk_failures(id);
 
@@ -321,41 +322,6 @@ impl World {
         self.last_damage.set(Some(LatestDiskDamage { node: id, at: Instant::now(), whole_disk: false }));
         self.record(id, EventKind::Tampered);
         self.set_impaired(id, true);
-    }
-
-    /// Flips a bit, chosen by the random number `random`, in one of the node's files whose path contains
-    /// `path_contains`. Returns whether there was such a file.
-    pub(super) fn flip_bit(&self, id: u32, path_contains: &str, random: u64) -> bool {
-        let mut flipped = false;
-        self.with_disk(id, |disk| {
-            // Shared files are in `wal/` too, but their content belongs to segments.
-            let is_wanted = |path: &str| {
-                path.contains(path_contains) && !(path_contains.contains("wal") && path.ends_with(".shared"))
-            };
-            let files: Vec<_> = disk.files().into_iter().filter(|(path, len)| *len > 0 && is_wanted(path)).collect();
-            let Some((path, len)) =
-                usize::try_from(random).ok().and_then(|random| files.get(random % files.len().max(1)))
-            else {
-                return;
-            };
-
-            let byte = (random >> 8) % len;
-            disk.flip_bit(path, byte, u8::try_from(random >> 40 & 7).unwrap_or(0));
-            self.record(id, EventKind::Tampered);
-            self.record_fault(format!("a bit of {path} turns at byte {byte}"));
-            flipped = true;
-        });
-
-        if flipped {
-            // Damage in a segment stays unnoticed until it is read, so no other node's files may be damaged for the
-            // rest of the run.
-            let undetected_for =
-                if path_contains.contains("wal") { Duration::ZERO } else { Duration::from_secs(86_400) };
-            let now = Instant::now() + undetected_for;
-            let at = self.last_damage.get().filter(|damage| damage.node == id).map_or(now, |damage| damage.at.max(now));
-            self.last_damage.set(Some(LatestDiskDamage { node: id, at, whole_disk: false }));
-        }
-        flipped
     }
 
     pub(super) fn unsynced_bytes(&self, node: u32) -> u64 {
@@ -425,6 +391,11 @@ fn node_config(options: &Options, net: &Net, id: u32, seeds: &[u32]) -> Config {
     config.log.wal_file_bytes = options.schedule.wal_file_bytes;
     config.log.segment_bytes = options.schedule.segment_bytes;
     config.log.free_bytes_min = 1 << 20;
+    if let Some(bytes) = options.schedule.cache_bytes {
+        (config.log.cache_bytes, config.log.tail_bytes) = (bytes, bytes);
+    }
+    config.log.scrub_interval_ms = options.schedule.scrub_ms.unwrap_or(0);
+    config.log.scrub_bytes_per_s = 1 << 30;
     config.retention.check_ms = 1_000;
     config.retention.compaction_bytes = super::compaction::MEMORY_BYTES;
     config.topics.loaded_replicas_max = u32::from(options.schedule.unloading);

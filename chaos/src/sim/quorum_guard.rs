@@ -1,20 +1,17 @@
-//! The quorum guard: decides whose files may be damaged next, so that no majority of a Raft group's voters ever loses
-//! its disks.
+//! The quorum guard: decides which node may lose its replicas next, with its disk or through damage that makes them
+//! faulty, so that no Raft group ever loses a majority of its voters.
 
-use super::{nemesis::random_node, world::World};
-use crate::history::NodeEvent;
+use super::{inject::RECOVERY_TIME, nemesis::random_node, world::World};
+use crate::history::{EventKind, NodeEvent};
 use highwater::controller::machine::{Metadata, ReplicaState};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    rc::Rc,
     sync::Arc,
-    time::Duration,
 };
 use tokio::time::Instant;
 
-/// Time after a bit flip during which no other node's files are damaged.
-const BIT_FLIP_RECOVERY_TIME: Duration = Duration::from_secs(20);
-
-/// The most recent damage to any node's files.
+/// The most recent damage that may cost a node its replicas.
 #[derive(Clone, Copy)]
 pub(super) struct LatestDiskDamage {
     pub(super) node: u32,
@@ -90,14 +87,42 @@ impl World {
         match damage.whole_disk {
             // The lost voters must have been replaced, but the nodes need not know that yet.
             true => self.lost_voters_replaced(),
-            // A flipped bit takes a while to be noticed.
-            false => damage.at.elapsed() >= BIT_FLIP_RECOVERY_TIME && self.is_fully_replicated(),
+            // Damage to the WAL takes a while to be noticed, or to vanish with its file.
+            false => damage.at.elapsed() >= RECOVERY_TIME && self.is_fully_replicated(),
         }
     }
 
-    /// Whether a node's files may be damaged right now. With membership changes, faults have several sources, so one
-    /// that was safe when it was drawn may no longer be. Other runs do as their schedule or script says.
+    /// Whether damage may make a node's replicas faulty, or has done so and they are not replaced yet.
+    pub(super) fn may_become_faulty(&self, node: u32) -> bool {
+        self.last_damage
+            .get()
+            .is_some_and(|damage| damage.node == node && !damage.whole_disk && !self.is_repaired(damage))
+    }
+
+    /// Whether a fault may now do damage that makes a node's replicas faulty.
+    pub(super) fn may_make_faulty(&self, node: u32) -> bool {
+        let others_are_intact = match self.last_damage.get() {
+            Some(damage) => damage.node == node || self.is_repaired(damage),
+            None => self.is_fully_replicated(),
+        };
+        others_are_intact && self.options.nodes >= 3 && self.may_damage(node)
+    }
+
+    /// Records damage that may make a node's replicas faulty.
+    pub(super) fn note_vital_damage(self: &Rc<Self>, node: u32) {
+        self.last_damage.set(Some(LatestDiskDamage { node, at: Instant::now(), whole_disk: false }));
+        self.record(node, EventKind::Tampered);
+        self.impair_for(node, RECOVERY_TIME);
+    }
+
+    /// Whether a node may lose its replicas right now, which it may not while it has the last copy of an entry. With
+    /// membership changes, faults have several sources, so one that was safe when it was drawn may no longer be. Other
+    /// runs do as their schedule or script says.
     pub(super) fn may_damage(&self, node: u32) -> bool {
+        if !self.has_no_last_copy(node) {
+            return false;
+        }
+
         let Some(membership) = &self.options.schedule.membership else { return true };
         let is_only_damage = self
             .last_damage
@@ -129,7 +154,7 @@ impl World {
 
     /// Whether any node may lose its disk: all are up, no replica is being replaced, and there is no recent damage.
     pub(super) fn can_lose_any_disk(&self) -> bool {
-        let healed = self.last_damage.get().is_none_or(|damage| damage.at.elapsed() >= BIT_FLIP_RECOVERY_TIME);
+        let healed = self.last_damage.get().is_none_or(|damage| damage.at.elapsed() >= RECOVERY_TIME);
         healed && self.all_running() && self.is_fully_replicated()
     }
 

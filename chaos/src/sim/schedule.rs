@@ -37,9 +37,11 @@ pub enum FaultKind {
     /// A consumer group member is cut off from all nodes.
     #[serde(rename = "deaf")]
     IsolateClient,
-    /// A bit of a file flips.
+    /// A bit of a file flips, and the node restarts.
     #[serde(rename = "flip")]
     BitFlip,
+    /// Files on several nodes get bit errors or bad sectors, or are lost.
+    Damage,
     /// A disk is lost.
     Wipe,
     /// A node is paused again and again for part of every 100 ms.
@@ -89,6 +91,12 @@ pub struct FaultSchedule {
     pub wal_file_bytes: u64,
     /// Size of a log segment in bytes.
     pub segment_bytes: u64,
+    /// Size of the caches of the newest entries, if not the default: the smaller, the more a running node reads its files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cache_bytes: Option<u64>,
+    /// Time in which nodes scrub their disks once, in milliseconds. If absent, they scrub only at the end of the run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scrub_ms: Option<u64>,
     /// Maximum random extra delay of each message between nodes, milliseconds.
     pub jitter_ms: u64,
     /// Whether other topics are created and deleted throughout the fault phase, so that the metadata keeps changing.
@@ -128,6 +136,7 @@ impl Default for FaultSchedule {
             (FaultKind::DiskStall, 1),
             (FaultKind::ClockJump, 1),
             (FaultKind::Rare, 4),
+            (FaultKind::Damage, 2),
         ];
 
         Self {
@@ -138,6 +147,8 @@ impl Default for FaultSchedule {
             sync_us: 8_000,
             wal_file_bytes: 256 << 10,
             segment_bytes: 64 << 10,
+            cache_bytes: None,
+            scrub_ms: None,
             jitter_ms: 0,
             churn_topics: true,
             members: 2,
@@ -149,6 +160,11 @@ impl Default for FaultSchedule {
             unloading: false,
         }
     }
+}
+
+/// Returns a short scrub interval for every second seed.
+pub(super) fn scrub_interval_ms(seed: u64) -> Option<u64> {
+    seed.is_multiple_of(2).then_some(5_000)
 }
 
 impl FaultSchedule {
@@ -169,6 +185,7 @@ impl FaultSchedule {
             jitter_ms: one_of(&[0, 0, 5, 40]),
             members: u32::try_from(one_of(&[1, 2, 2, 4])).unwrap_or(2),
             member_polls: one_of(&[3, 20]),
+            scrub_ms: scrub_interval_ms(seed),
             ..Self::default()
         }
     }

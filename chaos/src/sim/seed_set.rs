@@ -138,6 +138,10 @@ pub fn run_seeds(
     options: impl Fn(u64) -> Options + Sync,
     mut print: impl FnMut(String),
 ) -> anyhow::Result<(bool, Option<(Options, Outcome)>)> {
+    if !cfg!(debug_assertions) {
+        print("warning: this build does not assert invariants or check for overflows; use `--profile quick`".into());
+    }
+
     let started = Instant::now();
     let budget = SeedBudget::new(set.seed + set.runs, set.minutes);
     let queue = SeedQueue { budget, next: Mutex::new(set.seed) };
@@ -365,6 +369,7 @@ mod tests {
                 transactions: false,
                 amqp: false,
                 unloading: false,
+                damage: false,
                 full_every: super::super::FULL_MODE_SEED_INTERVAL,
             };
             let mut full = (0, 0);

@@ -15,6 +15,7 @@ use super::{
     pipeline, protocols,
     quorum_guard::{LatestDiskDamage, VoterTracker},
     reachability::Reachability,
+    storage::{self, Atlas},
 };
 use crate::{
     history::{EventKind, FailureReason, History, NodeEvent, Operation, Outages},
@@ -71,6 +72,7 @@ pub(super) struct World {
     /// The highest metadata version that any node had when it stopped.
     pub(super) metadata_version_max: Cell<u64>,
     pub(super) voters: RefCell<VoterTracker>,
+    pub(super) atlas: RefCell<Atlas>,
     /// Number of injected I/O errors on each node's disk, as of the last call of `record_disk_failures`.
     pub(super) disk_error_counts: RefCell<BTreeMap<u32, u64>>,
     /// Channel for nodes that stopped by themselves: node, incarnation and reason.
@@ -117,6 +119,7 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
         last_damage: Cell::new(None),
         metadata_version_max: Cell::new(0),
         voters: RefCell::default(),
+        atlas: RefCell::default(),
         disk_error_counts: RefCell::default(),
         stop_sender: stopped,
         leaders: RefCell::default(),
@@ -219,6 +222,7 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
     }
 
     let mut observers = tokio::task::JoinSet::new();
+    observers.spawn_local(storage::watch_repairs(world.clone()));
     for node in world.possible_node_ids().filter(|_| world.options.checks_health) {
         observers.spawn_local(workload.tag(health::watch(world.clone(), node)));
     }
@@ -304,6 +308,7 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
     waiting?;
     with_timeout("consumer group members to leave", async { while members.join_next().await.is_some() {} }).await?;
 
+    with_timeout("the scrubs", storage::verify_disks(world)).await?;
     let compared = with_timeout("replicas to converge", final_checks::compare_replicas(world, &logs)).await;
     compared?;
     with_timeout("replica replacements to finish", async {
@@ -408,8 +413,9 @@ impl World {
     /// the incarnation and the node id.
     fn on_node_event(&self, label: u64, event: NodeEvent) {
         self.voters.borrow_mut().on_event(node_id_from_label(label), &event);
+        self.atlas.borrow_mut().on_event(node_id_from_label(label), &event);
         self.aim_at_move_step(node_id_from_label(label), &event);
-        if matches!(event, NodeEvent::Faulty { .. }) {
+        if matches!(event, NodeEvent::Faulty { .. } | NodeEvent::EntriesDamaged { .. }) {
             self.record_disk_failures(node_id_from_label(label));
         }
 

@@ -5,4 +5,4 @@ mod backoff;
 mod bugs;
 
 pub use backoff::Backoff;
-pub use bugs::Bug;
+pub use bugs::{Bug, StorageBug};

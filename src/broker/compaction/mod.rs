@@ -18,5 +18,6 @@ mod round;
 mod tests;
 
 pub(crate) use age::AgeSearches;
+pub(crate) use plan::Checks;
 pub(crate) use read::Inspection;
 pub use round::{Compactor, RoundError};

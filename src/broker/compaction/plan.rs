@@ -8,6 +8,8 @@ use std::ops::Range;
 /// The size of the dirty records is estimated from this many reads, of this many bytes each.
 const SAMPLES: u64 = 4;
 const SAMPLE_BYTES: usize = 32 << 10;
+/// The number of ranges that the checks of one partition sample: for a round, for a queue, and for retention.
+const SAMPLED_RANGES: usize = 3;
 /// The size of unsettled records below which their queue is not reported, in bytes.
 const HELD_BYTES_REPORTED_MIN: u64 = 64 << 20;
 
@@ -26,7 +28,17 @@ struct Extent {
     chunks_after: Option<u64>,
 }
 
+/// What a replica keeps between checks, so that those of an idle partition read nothing and log nothing.
+#[derive(Default)]
+pub(crate) struct Checks {
+    /// The latest samples of ranges of offsets, oldest first. Dirty records never change.
+    samples: Vec<(Range<u64>, Sample)>,
+    /// Whether a queue held compaction back at the last check.
+    pub(super) was_held_back: bool,
+}
+
 /// What a few reads tell about dirty records.
+#[derive(Clone, Copy)]
 struct Sample {
     bytes: u64,
     /// Their size if all were like those of the read with the smallest ones.
@@ -107,6 +119,23 @@ impl Handle {
     }
 
     async fn sample(&self, offsets: Range<u64>) -> Result<Sample, FetchError> {
+        let checks = &self.shared().compaction_checks;
+        let known = checks.lock().samples.iter().find(|(range, _)| *range == offsets).map(|(_, sample)| *sample);
+        let sample = match known {
+            Some(sample) => sample,
+            None => self.read_sample(offsets.clone()).await?,
+        };
+
+        if sample.oldest_ms.is_some() {
+            let samples = &mut checks.lock().samples;
+            samples.retain(|(range, _)| *range != offsets);
+            samples.drain(..samples.len().saturating_sub(SAMPLED_RANGES - 1));
+            samples.push((offsets, sample));
+        }
+        Ok(sample)
+    }
+
+    async fn read_sample(&self, offsets: Range<u64>) -> Result<Sample, FetchError> {
         let stride = (offsets.end - offsets.start).div_ceil(SAMPLES);
         let mut total_bytes = 0_u64;
         let mut bytes_min = u64::MAX;

@@ -119,6 +119,11 @@ impl Handle {
                 rest,
             });
         }
+        // A repair has dropped the last chunks.
+        let compacted_end = self.compacted_end();
+        if served.is_empty() && (offset + 1..=end).contains(&compacted_end) {
+            served.push(serve::gap_marker(compacted_end - 1, epoch));
+        }
         if served.is_empty() { Err(self.not_ready()) } else { Ok(served) }
     }
 

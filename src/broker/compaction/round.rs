@@ -16,7 +16,7 @@ use crate::{
 };
 use highwater_protocol::{
     clock, limits,
-    types::{ProducerId, TopicPartition, cleanup::CompactionSettings},
+    types::{ProducerId, cleanup::CompactionSettings},
 };
 use highwater_raft::machine::Command;
 use std::{collections::BTreeMap, ops::Range, time::Duration};
@@ -68,20 +68,12 @@ pub struct Compactor {
     memory_bytes: usize,
     /// The node's count of produced batches, and when it was last seen to change.
     produced: (u64, Option<Instant>),
-    /// The partitions for which it has warned of a queue.
-    held_back: Vec<TopicPartition>,
 }
 
 impl Compactor {
     /// Creates a compactor whose key map takes at most `memory_bytes`.
     pub fn new(env: Env, metrics: Metrics, memory_bytes: u64) -> Self {
-        Self {
-            env,
-            metrics,
-            memory_bytes: usize::try_from(memory_bytes).unwrap_or(usize::MAX),
-            produced: (0, None),
-            held_back: Vec::new(),
-        }
+        Self { env, metrics, memory_bytes: usize::try_from(memory_bytes).unwrap_or(usize::MAX), produced: (0, None) }
     }
 
     /// Runs a round if this replica leads and one is due. Returns whether it left dirty records for lack of memory.
@@ -93,10 +85,10 @@ impl Compactor {
         now_ms: Option<u64>,
     ) -> Result<bool, RoundError> {
         let epoch = handle.watermarks().epoch;
-        if !handle.is_held_back_by_queue().await? {
-            self.held_back.retain(|partition| *partition != handle.partition());
-        } else if !self.held_back.contains(&handle.partition()) {
-            self.held_back.push(handle.partition());
+        let is_held_back = handle.is_held_back_by_queue().await?;
+        let was_held_back =
+            std::mem::replace(&mut handle.shared().compaction_checks.lock().was_held_back, is_held_back);
+        if is_held_back && !was_held_back {
             tracing::warn!(partition = %handle.name(), "compaction is held back by a work queue or share group");
         }
 

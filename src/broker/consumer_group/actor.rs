@@ -244,6 +244,7 @@ impl ReplicaLogic for CoordinatorLogic {
             Request::DeleteIdleGroups { now_ms, before_ms, renew_before_ms } => {
                 Self::delete_idle_groups(term, machine, now_ms, before_ms, renew_before_ms, outbox)
             }
+            Request::ForgetProducers { before_ms } => self.forget_producers(machine, before_ms, outbox),
             Request::Join(join, slot) => {
                 outbox.propose(Command::Join(convert::to_join_command(join)).encode(), PendingRequest::Join(slot))
             }

@@ -88,7 +88,7 @@ pub(super) fn reject(request: Request, error: &Refused) {
         Request::SelfAssigning(request) => request.reject(error.clone()),
         Request::Transaction(request) => request.reject(error.clone()),
         Request::Authenticated(_, request) => reject(*request, error),
-        Request::TopicsChanged | Request::DeleteIdleGroups { .. } => {}
+        Request::TopicsChanged | Request::DeleteIdleGroups { .. } | Request::ForgetProducers { .. } => {}
     }
 }
 

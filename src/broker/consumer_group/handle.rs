@@ -183,6 +183,12 @@ impl Groups {
         }
     }
 
+    /// Makes the coordinators that this node leads forget the producers that have sent no offsets since `before_ms`, in
+    /// milliseconds since 1970.
+    pub fn forget_producers(&self, before_ms: u64) {
+        self.registry.coordinators.load().values().for_each(|it| it.send(Request::ForgetProducers { before_ms }));
+    }
+
     /// Starts this node's replica of a coordinator on the current actor thread.
     pub fn start_replica(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
         let address = ActorAddress::default();

@@ -15,7 +15,9 @@ use crate::{
 use highwater_protocol::{
     api::{self, Done, Refused},
     limits,
-    types::security::{CLUSTER_NAME, Effect, Operation, Principal, ResourceType, SecurityMode, Verifier},
+    types::security::{
+        CLUSTER_NAME, Effect, Operation, Principal, ResourceType, SecurityChange, SecurityMode, TokenId, Verifier,
+    },
 };
 use ring::rand::{SecureRandom as _, SystemRandom};
 use std::time::Duration;
@@ -31,8 +33,14 @@ impl Broker {
         self.controller.metadata().security.clone()
     }
 
-    pub(super) async fn alter_security(&self, request: api::AlterSecurity) -> Result<Done, Refused> {
+    pub(super) async fn alter_security(&self, mut request: api::AlterSecurity) -> Result<Done, Refused> {
         let before = self.newest_security().await;
+        if request.changes.iter().any(|change| matches!(change, SecurityChange::CreateToken(_))) {
+            let room = limits::SECURITY_CHANGES_MAX.saturating_sub(request.changes.len());
+            let removals = self.long_expired_tokens(&before).await.into_iter().map(SecurityChange::RevokeToken);
+            request.changes.splice(..0, removals.take(room));
+        }
+
         let after = before.with_changes(&request.changes).map_err(|rejection| rejection_to_api_error(&rejection))?;
         self.check_no_lockout(&before, &after)?;
         self.check_all_nodes_can_enforce(&before, &after)?;
@@ -44,6 +52,22 @@ impl Broker {
         let seed = if before.is_unused() { self.secret_seed() } else { Verifier::default() };
         self.execute_command(Command::ChangeSecurity(ChangeSecurity { changes: request.changes, seed })).await?;
         Ok(Done {})
+    }
+
+    /// Returns the tokens that have been expired for [`limits::EXPIRED_TOKEN_KEPT_MS`], by the clock of every node that
+    /// responds.
+    async fn long_expired_tokens(&self, security: &Security) -> Vec<TokenId> {
+        let expired_by = |now_ms: u64| -> Vec<_> {
+            let is_old = |at_ms: u64| at_ms.saturating_add(limits::EXPIRED_TOKEN_KEPT_MS) < now_ms;
+            security.tokens().filter(|token| token.expires_at_ms.is_some_and(is_old)).map(|token| token.id).collect()
+        };
+        if expired_by(self.env.now_ms()).is_empty() {
+            return Vec::new();
+        }
+
+        let clocks = self.read_clocks().await;
+        let slowest_ms = clocks.offsets_ms.iter().filter_map(|(_, offset_ms)| *offset_ms).min().unwrap_or(0);
+        expired_by(clocks.now_ms.saturating_add_signed(slowest_ms))
     }
 
     /// Rejects a change after which its own caller could not undo it.

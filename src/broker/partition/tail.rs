@@ -63,8 +63,11 @@ impl TailBudget {
 
     fn add_to_eviction_order(&self, tail: &Arc<TailState>, chunk: &Arc<Chunk>) {
         let mut order = self.lock_eviction_order();
-        while order.front().is_some_and(|(_, chunk)| chunk.strong_count() == 0) {
-            order.pop_front();
+        // An idle partition's chunk may stay at the front for ever, so dropped chunks are searched for everywhere.
+        if order.len() == order.capacity() {
+            order.retain(|(_, chunk)| chunk.strong_count() > 0);
+            let live = order.len();
+            order.reserve(live);
         }
         order.push_back((Arc::downgrade(tail), Arc::downgrade(chunk)));
     }
@@ -331,5 +334,16 @@ mod tests {
             end.store(n + 1, Ordering::Release);
         }
         readers.into_iter().for_each(|reader| reader.join().unwrap());
+    }
+
+    #[test]
+    fn dropped_tails_are_forgotten_while_an_idle_tail_has_the_oldest_chunk() {
+        let (idle, budget) = tail(1 << 20);
+        idle.push(batch(0, 1, 100));
+        for _ in 0..1_000 {
+            TailCache::new(budget.clone()).push(batch(0, 1, 100));
+        }
+        assert!(budget.lock_eviction_order().len() < 10);
+        assert!(idle.read(0, 1, 1).is_some());
     }
 }

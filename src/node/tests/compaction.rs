@@ -398,3 +398,21 @@ async fn neither_tombstones_nor_a_minimum_lag_cause_a_round_at_every_check() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn checks_of_an_idle_partition_with_dirty_records_read_nothing() {
+    run_local(async {
+        let mut fixture = Fixture::new(1, 77, &[("cleanup.policy", "compact")]).await;
+        fixture.fill(20, 8).await;
+        // After a restart, no cache has the records.
+        fixture.world.crash(0);
+        fixture.world.start(0).await;
+        tokio::time::sleep(secs(10)).await;
+
+        let disk = fixture.world.servers[0].disk.clone();
+        let bytes_read = disk.bytes_read();
+        tokio::time::sleep(secs(10)).await;
+        assert_eq!((disk.bytes_read(), fixture.leader().await.compacted_end()), (bytes_read, 0));
+    })
+    .await;
+}

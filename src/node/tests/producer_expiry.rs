@@ -103,3 +103,26 @@ async fn follower_replaying_its_log_hours_later_does_not_expire_producers_that_t
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn partition_with_few_producers_forgets_those_that_were_idle_for_a_month() {
+    run_local(async {
+        let world = World::with_config(3, 55, |config| config.retention.check_ms = 1_000).await;
+        let topic = world.create_topic("alpha", 1, 3).await;
+        let partition = TopicPartition { topic, partition: 0 };
+        let (_, leader) = world.wait_for_leader(partition).await;
+        let month = i64::try_from(limits::IDLE_PRODUCER_KEPT_MS).unwrap();
+
+        for (id, remembered) in [(1, vec![1]), (2, vec![2])] {
+            produce_sequenced(&leader, id, 0).await.unwrap();
+            world.jump_clocks(month * 2 / 3);
+            tokio::time::sleep(secs(10)).await;
+
+            for node in world.running_nodes() {
+                let producers = node.partitions().find(partition).unwrap().inspect(|it| it.producers()).await.unwrap();
+                assert_eq!(producers.iter().map(|(producer, _)| producer.id.0).collect::<Vec<_>>(), remembered);
+            }
+        }
+    })
+    .await;
+}

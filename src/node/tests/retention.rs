@@ -181,3 +181,34 @@ async fn group_coordinator_deletes_old_segments_of_its_log_after_many_offset_com
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn log_of_the_controller_is_cut_long_before_a_segment_is_full() {
+    use highwater_broker::controller::machine::AlterTopic;
+    run_local(async {
+        let mut world = World::with_config(1, 91, |config| {
+            config.cluster.home_groups = 1;
+            config.retention.check_ms = 100;
+        })
+        .await;
+        world.create_topic("alpha", 1, 1).await;
+
+        // Each change takes a block of the segment.
+        let mut largest = 0;
+        for change in 0..400 {
+            let settings = vec![("retention.ms".into(), Some((1_000_000 + change).to_string()))];
+            let alter =
+                AlterTopic { name: "alpha".parse().unwrap(), partitions: 0, settings, avoid: Default::default() };
+            reassignments::execute(&world, Command::AlterTopic(alter)).await;
+            tokio::time::sleep(Duration::from_millis(110)).await;
+            largest = largest.max(segment_files::bytes(&world.servers[0].disk, "groups/0000000000000000-"));
+        }
+        assert!((1 << 19..5 << 18).contains(&largest), "the controller's segments reached {largest} bytes");
+
+        world.crash(0);
+        world.start(0).await;
+        within_secs(30, world.node(0).serving()).await;
+        world.create_topic("beta", 1, 1).await;
+    })
+    .await;
+}

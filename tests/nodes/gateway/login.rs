@@ -429,3 +429,23 @@ impl Dialer for InProcess {
         Box::pin(std::future::ready(Ok(Arc::new(self.0.connect()) as Arc<dyn Connection>)))
     }
 }
+
+#[test]
+fn creation_of_a_token_removes_those_that_expired_long_ago() {
+    use highwater_protocol::limits::EXPIRED_TOKEN_KEPT_MS;
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let admin = cluster.client().await.admin();
+        let day = Duration::from_secs(86_400);
+        for (lifetime, description) in [(Some(day), "old"), (Some(3 * day), "recent"), (None, "lasting")] {
+            admin.create_token(&ada(), lifetime, description).await.unwrap();
+        }
+
+        let node = cluster.node(NodeId(1)).unwrap();
+        node.gateway().env().jump_clock((EXPIRED_TOKEN_KEPT_MS + 2 * 86_400_000).cast_signed());
+        admin.create_token(&ada(), None, "new").await.unwrap();
+
+        let mut listed: Vec<_> = admin.users().await.unwrap().tokens.into_iter().map(|it| it.description).collect();
+        listed.sort();
+        assert_eq!(listed, ["lasting", "new", "recent"]);
+    });
+}

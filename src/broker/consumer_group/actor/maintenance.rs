@@ -1,10 +1,12 @@
-//! The proposals that a leader makes on its own: deleting idle groups, and following the cluster's topics.
+//! The proposals that a leader makes on its own: deleting idle groups, forgetting idle producers, and following
+//! the cluster's topics.
 
 use super::{CoordinatorLogic, LeaderState, PendingRequest};
 use crate::{
-    consumer_group::machine::{self, Command, CoordinatorMachine},
+    consumer_group::machine::{self, Command, CoordinatorMachine, TransactionCommand},
     replica::Outbox,
 };
+use highwater_protocol::limits;
 
 impl CoordinatorLogic {
     /// Proposes to delete groups unused since `before_ms`. Records a use now for groups that have no recorded use, and
@@ -34,6 +36,12 @@ impl CoordinatorLogic {
                 _ => continue,
             };
             outbox.propose(command.encode(), PendingRequest::Internal);
+        }
+    }
+
+    pub(super) fn forget_producers(&self, machine: &CoordinatorMachine, before_ms: u64, outbox: &mut Outbox<Self>) {
+        if self.view.feature_level() >= limits::FORGET_PRODUCERS_SINCE && machine.has_idle_producers(before_ms) {
+            outbox.propose(TransactionCommand::ForgetProducers(before_ms).encode(), PendingRequest::Internal);
         }
     }
 

@@ -43,6 +43,10 @@ pub(in crate::consumer_group) enum Request {
         /// entries for long, so their group gets an entry that records its use if the last such entry is older.
         renew_before_ms: u64,
     },
+    /// Forgets the producers that have been idle since `before_ms`, in milliseconds since 1970.
+    ForgetProducers {
+        before_ms: u64,
+    },
 }
 
 /// A request waiting for a command or a barrier of this coordinator.

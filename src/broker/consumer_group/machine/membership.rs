@@ -188,6 +188,11 @@ impl CoordinatorMachine {
         if let Some(group) = self.groups.get_mut(name) {
             let members_before = group.member_count();
             group.remove_member(member, departure);
+            if departure == Departure::Expired {
+                // A Kafka member may still have owned partitions of a deleted topic. Replicas of older releases keep
+                // their progress, which has no offset and is never read.
+                group.progress.retain(|at, it| it.committed.is_some() || self.topics.contains_key(&at.topic));
+            }
             effects.push(Effect::MemberRemoved { group: name.clone(), member: member.clone() });
             if group.is_self_assigning() && group.member_count() < members_before {
                 group.notify_members(name, effects);

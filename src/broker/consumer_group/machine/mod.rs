@@ -21,6 +21,7 @@
 mod assign;
 mod checkpoint;
 mod command;
+mod invariants;
 mod kafka;
 mod membership;
 mod offsets;
@@ -179,7 +180,13 @@ impl Machine for CoordinatorMachine {
     type Effect = Effect;
 
     fn apply(&mut self, at: EntryContext, command: &Raw, effects: &mut Vec<Effect>) -> Reply {
-        self.apply_command(at, command, effects).unwrap_or_else(Reply::Rejected)
+        // A checkpoint is not validated against every invariant.
+        let is_checked = cfg!(debug_assertions) && self.is_small() && self.check_invariants().is_ok();
+        let reply = self.apply_command(at, command, effects).unwrap_or_else(Reply::Rejected);
+        if is_checked {
+            debug_assert_eq!(self.check_invariants(), Ok(()), "after entry {} of kind {}", at.index, command.kind);
+        }
+        reply
     }
 
     fn checkpoint(&self) -> Bytes {

@@ -39,6 +39,10 @@ pub enum TransactionCommand {
     /// Commits or discards the offsets that a transaction has staged here.
     #[serde(rename = "m")]
     Resolve(Marker),
+    /// Forgets the last markers of the producers that have been idle since this time, in milliseconds since 1970. It
+    /// needs [`limits::FORGET_PRODUCERS_SINCE`].
+    #[serde(rename = "f")]
+    ForgetProducers(u64),
 }
 
 impl TransactionCommand {
@@ -158,6 +162,21 @@ impl Transactions {
         is_committed.then_some(removed.offset)
     }
 
+    /// Returns the number of partitions with staged offsets.
+    pub(super) fn staged_count(&self) -> usize {
+        self.staged.len()
+    }
+
+    /// Whether each staged offset belongs to an open transaction, and the derived fields agree with them.
+    pub(super) fn is_consistent(&self) -> bool {
+        let staged = || self.staged.iter().flat_map(|(key, offsets)| offsets.iter().map(move |offset| (key, offset)));
+        let is_owned = |(key, offset): (&OffsetKey, &StagedOffset)| {
+            self.participant.open().contains_key(&offset.producer)
+                && self.keys.get(&offset.producer).is_some_and(|keys| keys.contains(key))
+        };
+        staged().all(is_owned) && staged().map(|(_, offset)| offset.bytes()).sum::<usize>() == self.staged_bytes
+    }
+
     /// Records that an offset was committed outside a transaction, which overrides the staged ones up to `offset_max`.
     pub(super) fn supersede(&mut self, group: &GroupName, partition: TopicPartition, offset_max: u64) {
         if !self.staged.is_empty() {
@@ -176,6 +195,11 @@ impl CoordinatorMachine {
     /// Returns the transactions that have sent offsets to this coordinator, and whose marker has not arrived.
     pub fn staging_transactions(&self) -> impl Iterator<Item = &Ticket> {
         self.transactions.participant.open().values().map(|open| &open.ticket)
+    }
+
+    /// Whether [`TransactionCommand::ForgetProducers`] would forget any.
+    pub fn has_idle_producers(&self, before_ms: u64) -> bool {
+        self.transactions.participant.has_idle(before_ms)
     }
 
     /// Whether an open transaction may still change a group's offset in a partition.
@@ -199,6 +223,10 @@ impl CoordinatorMachine {
             }
             TransactionCommand::Stage(stage) => self.stage_offsets(stage, at.stamp_ms),
             TransactionCommand::Resolve(marker) => Ok(Reply::Resolved { committed: self.resolve_offsets(&marker) }),
+            TransactionCommand::ForgetProducers(before_ms) => {
+                self.transactions.participant.forget_idle(before_ms);
+                Ok(Reply::Transaction(Ok(transaction::Reply::Done)))
+            }
         }
     }
 

@@ -51,7 +51,12 @@ impl Leaseholder {
 
     fn track_partition(&self, handle: &Handle) {
         let mut partitions = self.0.partitions.lock();
-        partitions.insert(handle.partition(), handle.clone());
+        let is_new = partitions.insert(handle.partition(), handle.clone()).is_none();
+
+        // A connection may outlive any number of topics, and a handle keeps its replica's memory.
+        if is_new && partitions.len().is_power_of_two() {
+            partitions.retain(|_, handle| handle.watermarks().role != Role::Gone);
+        }
     }
 
     /// Releases all leases of the connection, which has closed.

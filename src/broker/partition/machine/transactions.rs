@@ -92,6 +92,10 @@ impl Transactions {
         }
     }
 
+    pub(super) fn forget_idle_producers(&mut self, before_ms: u64) {
+        self.participant.forget_idle(before_ms);
+    }
+
     /// Forgets aborted transactions below an offset that retention or compaction has reached.
     pub(super) fn trim(&mut self, offset: u64) {
         self.aborted.trim(offset);
@@ -107,6 +111,12 @@ impl PartitionMachine {
     /// Returns the open transactions by producer.
     pub fn open_transactions(&self) -> &BTreeMap<ProducerId, OpenTransaction> {
         self.transactions.participant.open()
+    }
+
+    /// Whether [`forget_producers`](super::forget_producers) would forget any.
+    pub fn has_idle_producers(&self, before_ms: u64) -> bool {
+        self.oldest_producer_timestamp_ms().is_some_and(|oldest_ms| oldest_ms < before_ms)
+            || self.transactions.participant.has_idle(before_ms)
     }
 
     /// Returns the newest aborted transactions.

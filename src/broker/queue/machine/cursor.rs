@@ -339,9 +339,11 @@ impl QueueCursor {
     pub(super) fn apply_update(&mut self, update: &RangeUpdate, log: LogPosition) -> Vec<(u64, u64, NewState)> {
         let context = self.transition_context(log);
         let end = update.end.min(log.next_offset);
-        self.transition_range(update.first, end, log.timestamp_ms, |counts, records| {
+        let changed = self.transition_range(update.first, end, log.timestamp_ms, |counts, records| {
             state::transition(records, &update.change, counts, &context)
-        })
+        });
+        debug_assert!(self.start <= log.next_offset, "records beyond the log are settled");
+        changed
     }
 
     pub(super) fn transition_context(&self, log: LogPosition) -> TransitionContext {
@@ -367,6 +369,7 @@ impl QueueCursor {
             Some(DeliveryState::Settled)
         });
         self.trim_schedule(log_start);
+        debug_assert!(self.start >= log_start, "a removed record is unsettled");
         changed
     }
 
@@ -412,8 +415,20 @@ impl QueueCursor {
             if let Some(state) = new {
                 self.set_state(first, until, state, timestamp_ms);
             }
+            debug_assert_eq!(changed.last().map(|it| it.2), Some(NewState::of(self.state(first))), "offset {first}");
         }
+
+        self.assert_invariants();
         changed
+    }
+
+    /// Checks, with debug assertions, the invariants that take no pass over all runs.
+    fn assert_invariants(&self) {
+        debug_assert!(self.state(self.start) != Some(&DeliveryState::Settled), "the start is settled");
+        debug_assert!(self.runs.range(..self.start).next().is_none(), "a settled record has a state");
+        debug_assert!(self.settled.within(0, self.start).next().is_none(), "a range is left below the start");
+        debug_assert!(self.pending_runs.len().max(self.staged_runs.len()) <= self.runs.len(), "a run is not indexed");
+        debug_assert!(self.pending_count >= self.pending_runs.len() as u64, "pending records are not counted");
     }
 
     /// Removes the state of records that are in one run, or in the index of retries.

@@ -100,7 +100,7 @@ pub fn routed_pool_bytes(configured_bytes: u64) -> u64 {
 
 /// Returns the size of the work queues' cache of records, in bytes. It shrinks with the log's cache.
 pub fn queue_cache_bytes(config: &Config) -> usize {
-    let bytes = usize::try_from(config.log.cache_bytes.max(SIZE_BYTES_MIN) / 8).unwrap_or(usize::MAX);
+    let bytes = usize::try_from(config.log.cache_bytes / 8).unwrap_or(usize::MAX);
     bytes.min(limits::QUEUE_CACHE_BYTES_MAX)
 }
 

@@ -162,6 +162,7 @@ impl ProducerRecord {
     fn decide(&mut self, outcome: TransactionOutcome) {
         self.last_outcome = Some(outcome);
         if let Some(Open { number, participants }) = self.open.take() {
+            debug_assert!(self.ending.is_none(), "the marker of the previous transaction would be lost");
             let marker = Marker { producer: self.producer, epoch: self.epoch, number, outcome };
             self.ending = Some(Ending { marker, participants });
         }
@@ -317,6 +318,7 @@ impl Coordinator {
         let record = self.records.get_mut(&id).ok_or(Rejection::UnknownProducer)?;
         let idle_entry = record.idle_entry(&id);
         let participants = record.participant_count();
+        let decided = record.ending.as_ref().map(|ending| (ending.marker, ending.participants.len()));
         let reply = match command {
             Command::Init(init) => record.init(&init),
             Command::Enlist(enlist) => record.enlist(enlist, room, stamp_ms),
@@ -332,7 +334,22 @@ impl Coordinator {
             idle.remove(&idle_entry);
         }
         idle.extend(record.idle_entry(&id));
+
+        debug_assert!(
+            decided.zip(record.ending.as_ref()).is_none_or(|(was, is)| was == (is.marker, is.participants.len())),
+            "an ending transaction of {id} has changed"
+        );
+        debug_assert!(self.is_indexed(&id), "transactional id {id} is indexed wrongly");
         Ok(reply)
+    }
+
+    /// Whether the derived fields agree with an id's record. They decide which ids are forgotten.
+    fn is_indexed(&self, id: &TransactionalId) -> bool {
+        let record = &self.records[id];
+        let is_listed = self.idle[usize::from(id.is_generated())].contains(&(record.updated_ms, id.clone()));
+        is_listed == record.idle_entry(id).is_some()
+            && self.idle[0].len() + self.idle[1].len() <= self.records.len()
+            && self.participants >= record.participant_count()
     }
 
     /// Forgets some expired ids, and the least recently used one if there is no room for another.
@@ -375,6 +392,7 @@ impl Coordinator {
         let reply = record.ready();
         self.idle[usize::from(init.id.is_generated())].extend(record.idle_entry(&init.id));
         self.records.insert(init.id.clone(), record);
+        debug_assert!(self.is_indexed(&init.id), "transactional id {} is indexed wrongly", init.id);
         Ok(reply)
     }
 }

@@ -97,7 +97,7 @@ pub struct Participant {
 impl Participant {
     /// Whether no transaction has ever involved this participant.
     pub fn is_unused(&self) -> bool {
-        self.open.is_empty() && self.last_markers.is_empty()
+        self.open.is_empty() && self.last_markers.is_empty() && self.markers == 0
     }
 
     /// Returns the open transactions by producer.
@@ -118,6 +118,17 @@ impl Participant {
     /// Returns the epoch of a producer's last marker, which fences lower ones.
     pub fn marker_epoch(&self, producer: ProducerId) -> Option<u16> {
         self.last_markers.get(&producer).map(|last| last.epoch)
+    }
+
+    /// Whether [`forget_idle`](Self::forget_idle) would forget a producer.
+    pub fn has_idle(&self, before_ms: u64) -> bool {
+        self.last_markers.values().any(|last| last.number < before_ms)
+    }
+
+    /// Forgets the producers whose last ended transaction began before this time, in milliseconds since 1970. A
+    /// transaction's number is at least the time at which it began.
+    pub fn forget_idle(&mut self, before_ms: u64) {
+        self.last_markers.retain(|_, last| last.number >= before_ms);
     }
 
     /// Opens a transaction, and returns whether it is open. It is not if it has ended, if another one of its producer is
@@ -144,6 +155,7 @@ impl Participant {
         if is_new {
             self.remember(producer, number, epoch);
         }
+        debug_assert!(self.last_markers[&producer].number >= number, "an ended transaction must not open again");
 
         let is_ended = |open: &OpenTransaction| {
             let takes_outcome = open.ticket.producer.epoch == epoch || marker.outcome == TransactionOutcome::Abort;

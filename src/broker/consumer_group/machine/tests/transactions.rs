@@ -146,3 +146,32 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn coordinator_forgets_the_markers_of_idle_producers_and_keeps_the_others() {
+    let mut machine = new_machine();
+    for ticket in [ticket(7, 1_000), ticket(8, 2_000)] {
+        apply(&mut machine, &TransactionCommand::Resolve(ticket.abort_marker()).encode());
+    }
+    assert!(machine.has_idle_producers(2_000) && !machine.has_idle_producers(1_000));
+    let size = machine.checkpoint().len();
+
+    let forget = TransactionCommand::ForgetProducers(2_000).encode();
+    golden("machines/group-forget-producers.hex", &[&[forget.kind], &forget.body[..]].concat());
+    apply(&mut machine, &forget);
+
+    assert!(!machine.has_idle_producers(2_000) && machine.checkpoint().len() < size);
+    let late = apply(&mut machine, &stage(ticket(8, 2_000), 9));
+    assert_eq!(late, Reply::Transaction(Err(transaction::Rejection::NotEnlisted)));
+}
+
+#[test]
+fn invariants_of_a_coordinator_detect_an_offset_of_a_deleted_topic() {
+    let mut machine = new_machine();
+    let commit = Commit { group: GROUP, member: None, generation: Generation(0), sequence: 0, offsets: offsets(1) };
+    apply(&mut machine, &Command::Commit(commit).encode());
+    assert_eq!(machine.check_invariants(), Ok(()));
+
+    machine.topics.clear();
+    assert_eq!(machine.check_invariants(), Err("a deleted topic leaves no offsets"));
+}

@@ -137,3 +137,21 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn forgetting_idle_producers_drops_their_markers_and_keeps_the_aborted_index() {
+    let mut machine = PartitionMachine::default();
+    for command in [begin(7, 1), record(7, 1, 0, true), end(7, 1, TransactionOutcome::Abort)] {
+        apply(&mut machine, &command);
+    }
+    assert!(machine.has_idle_producers(2));
+
+    let forget = machine::forget_producers(2);
+    golden("machines/partition-forget-producers.hex", &[&[forget.kind], &forget.body[..]].concat());
+    assert_eq!(apply(&mut machine, &forget), Reply::Expired { producers: 1 });
+    assert!(!machine.has_idle_producers(u64::MAX));
+
+    let mut restored = PartitionMachine::default();
+    restored.restore(&machine.checkpoint()).unwrap();
+    assert_eq!(restored.aborted_index().overlapping(&(0..2)).len(), 1);
+}

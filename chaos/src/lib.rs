@@ -5,6 +5,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by panicking"))]
 #![forbid(unsafe_code)]
 
+pub mod age;
 // The tests of `injected_bugs` inject no bug, so they also run without the feature.
 #[cfg(any(test, feature = "injected-bugs"))]
 pub mod injected_bugs;

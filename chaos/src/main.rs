@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand};
 #[cfg(feature = "injected-bugs")]
 use highwater_chaos::injected_bugs;
 use highwater_chaos::{
-    checker,
+    age, checker,
     history::History,
     observe,
     sim::{self, Script, SeedSet},
@@ -40,6 +40,8 @@ enum Command {
     Sim(SimArgs),
     /// Simulate many seeds, eight per process, and report those that fail
     Soak(soak::Args),
+    /// Simulate years of use, and fail if memory, files or work grow while the live data stays the same
+    Age(age::Args),
     /// Rerun saved simulations: scripts of a seed and its faults
     Replay {
         /// Script files, as `sim --save-script` writes them
@@ -125,6 +127,7 @@ fn main() -> ExitCode {
         Command::Serve(args) => return args.run("serve"),
         Command::Sim(sim) => simulate(&sim),
         Command::Soak(args) => soak::run(&args, print_line),
+        Command::Age(args) => age::run(&args, print_line),
         Command::Check { history } => check_history(&history),
         Command::Replay { scripts } => replay(&scripts),
         #[cfg(feature = "injected-bugs")]

@@ -366,6 +366,11 @@ impl TaskSet {
         }
     }
 
+    /// Frees what the set keeps of its finished tasks, so that a measurement of memory does not count it.
+    pub fn forget_finished(&self) {
+        self.tasks().handles.retain(|handle| !handle.is_finished());
+    }
+
     /// Aborts all tasks of the set, and any task that is spawned into it later.
     pub fn crash(&self) {
         let (handles, waiting) = {

@@ -1,0 +1,67 @@
+//! JMS clients, over AMQP 1.0.
+
+use super::{Life, topic};
+use anyhow::Result;
+use highwater::{NewTopic, TopicName};
+use highwater_gateway::amqp::{
+    message::TestMessage,
+    protocol::{Durability, Outcome, Source},
+    test_client::{Handle, TestClient},
+};
+
+const QUEUE: TopicName = topic("jms-queue");
+const NEWS: TopicName = topic("jms-news");
+
+/// Receives one message, and returns its delivery id.
+async fn receive(client: &TestClient, link: Handle) -> Result<u32> {
+    client.grant(link, 1).await;
+    Ok(client.receive(link).await?.id)
+}
+
+/// Queues with retries, dead letters, delays and transactions; subscriptions; and temporary destinations.
+pub(super) async fn messages(mut life: Life) -> Result<()> {
+    life.create_topics([NewTopic::new(QUEUE), NewTopic::new(NEWS)]).await?.close();
+    let lasting = TestClient::connect(life.cluster.node(3).local_amqp(), "lasting").await?;
+    let to_queue = lasting.sender(QUEUE.as_str(), "queue").await?;
+    let to_news = lasting.sender(NEWS.as_str(), "topic").await?;
+    let from_queue = lasting.receiver(QUEUE.as_str(), "queue").await?;
+    let text = TestMessage::text("message");
+
+    while let Some(generation) = life.next().await {
+        let delayed = TestMessage { delivery_time_ms: Some(life.cluster.now_ms() + 200), ..TestMessage::text("late") };
+        lasting.send(to_queue, &delayed, None).await?;
+        for outcome in [Outcome::Modified { delivery_failed: true, undeliverable_here: false }, Outcome::Rejected(None)]
+        {
+            lasting.settle(receive(&lasting, from_queue).await?, outcome, None).await;
+        }
+
+        let stream = life.cluster.node(generation.node()).local_amqp();
+        let visitor = TestClient::connect(stream, &generation.text("visitor")).await?;
+        let durable = Source {
+            address: Some(NEWS.to_string()),
+            capabilities: vec!["topic".into()],
+            durability: Durability::UnsettledState,
+            ..Source::default()
+        };
+        let (durable, _) = visitor.attach_receiver("subscription", Some(durable)).await?;
+        let non_durable = visitor.receiver(NEWS.as_str(), "topic").await?;
+
+        lasting.send(to_queue, &text, None).await?;
+        let transaction = lasting.declare().await?;
+        lasting.settle(receive(&lasting, from_queue).await?, Outcome::Accepted, Some(&transaction)).await;
+        lasting.send(to_news, &text, Some(&transaction)).await?;
+        lasting.commit(&transaction).await?;
+        for link in [durable, non_durable] {
+            visitor.settle(receive(&visitor, link).await?, Outcome::Accepted, None).await;
+        }
+        // Closing the link removes the subscription.
+        visitor.detach(durable, true).await?;
+
+        let (_, address) = visitor.create_temporary("temporary-queue").await?;
+        let replies = visitor.receiver(&address, "temporary-queue").await?;
+        visitor.send(visitor.sender(&address, "temporary-queue").await?, &text, None).await?;
+        receive(&visitor, replies).await?;
+        visitor.close().await?;
+    }
+    Ok(())
+}

@@ -105,7 +105,7 @@ fn partition_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fil
         "partition",
         partition::CHECKPOINT_VERSION,
         "",
-        &[&QUEUE_COMMAND_KINDS[..], &LEVEL_3_COMMAND_KINDS, &[partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER]].concat(),
+        &[&QUEUE_COMMAND_KINDS[..], &LATER_COMMAND_KINDS, &[partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER]].concat(),
         &commands,
     );
 
@@ -149,7 +149,7 @@ fn partition_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fil
     ];
 
     let other_kinds = [partition::TRIM, partition::EXPIRE_PRODUCERS, partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER];
-    let other_kinds = [&other_kinds[..], &LEVEL_3_COMMAND_KINDS].concat();
+    let other_kinds = [&other_kinds[..], &LATER_COMMAND_KINDS].concat();
     let version = partition::CHECKPOINT_VERSION_QUEUES;
     assert_golden_format::<partition::PartitionMachine>("partition-queues", version, "", &other_kinds, &commands);
 
@@ -243,8 +243,10 @@ fn schedule_commands() -> Vec<Command> {
     ]
 }
 
-/// Command kinds of feature level 3 that a partition knows before its queues are upgraded.
-const LEVEL_3_COMMAND_KINDS: [u8; 9] = [
+/// Command kinds of feature level 3 or higher that a partition knows before its queues are upgraded.
+const LATER_COMMAND_KINDS: [u8; 11] = [
+    partition::FORGET_PRODUCERS,
+    partition::RECORDS_LOST,
     queue::UPGRADE_QUEUES,
     queue::STAGE_VERDICTS,
     partition::PRODUCE_AFTER_GAP,

@@ -281,7 +281,8 @@ impl Report {
         for LostRow { name, uncounted_from, .. } in &self.lost_records {
             hints.extend(uncounted_from.map(|first| {
                 format!(
-                    "later records of {name} may get lower offsets; to miss none, reset its consumer groups to {first}"
+                    "later records of {name} may get lower offsets; to miss none, reset its consumer groups to {first}; \
+                     a transaction that was open there may get another outcome"
                 )
             }));
         }

@@ -456,7 +456,7 @@ impl ReplicaManager {
         match self.fault_reason(group) {
             Some(reason) => self.report_failure(FailedReplica { group, replica, reason }),
             None if self.needs_damaged_entries(group) => {
-                drop(self.lock_restart_tracker().awaiting_repair.insert(group))
+                self.lock_restart_tracker().awaiting_repair.insert(group);
             }
             None => return Err(self.record_open_failure(group, error)),
         }

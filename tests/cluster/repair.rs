@@ -171,8 +171,8 @@ fn node_reports_and_repairs_a_wal_that_has_a_flipped_bit_or_a_missing_file() {
     let mut fixture = Fixture::new("", (1_500, 0));
     // A record of a frame that was synced long ago; one of the last frame, which is sealed; a frame's directory.
     for (case, needle, in_directory, expected) in [
-        ("a record", "before 000300", false, "Raft group is faulty"),
-        ("a record of the last flush", "and after 000299", false, "Raft group is faulty"),
+        ("a record", "before 000300", false, "replaced damaged entries from a peer"),
+        ("a record of the last flush", "and after 000299", false, "replaced damaged entries from a peer"),
         ("a frame's directory", "before 000600", true, "WAL is damaged"),
     ] {
         fixture.cluster.kill(3);
@@ -260,7 +260,7 @@ fn node_reports_and_repairs_a_flipped_bit_in_a_checkpoint_or_a_log_segment() {
 
     let log = support::wait_until("the segment is replaced", || {
         let log = fixture.cluster.read_log(3);
-        log.contains("a damaged segment was replaced").then_some(log)
+        log.contains("replaced damaged entries from a peer").then_some(log)
     });
     for line in log.lines().filter(|line| line.contains("damaged")) {
         eprintln!("a segment: {line}");

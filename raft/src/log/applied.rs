@@ -5,12 +5,12 @@
 
 use super::{
     Applied, Group, ReadError, Stamp,
-    group::READ_ATTEMPTS_MAX,
-    reader::{ReadPurpose, WalEntryRef},
-    segment_reader::Query,
+    reader::{READ_ATTEMPTS_MAX, ReadPurpose, WalEntryRef},
+    segment_reader::{self, Query},
     state::{EntryLocation, GroupState},
 };
 use crate::observe;
+use highwater_util::StorageBug;
 use std::{io, ops::Range, sync::atomic::Ordering::Relaxed};
 
 /// Result of planning a read of applied entries: the entries themselves if they are cached, else where on disk to find
@@ -58,6 +58,9 @@ impl Group {
 
     async fn read_here_or_from_peers(&self, query: Query) -> Result<Vec<Applied>, ReadError> {
         match self.read_here(&query).await {
+            Err(ReadError::Damaged { end, .. }) if StorageBug::DamageSkipped.is_injected() => {
+                self.read_here(&Query { entries: end..query.entries.end, ..query }).await
+            }
             Err(ReadError::Damaged { first, end }) => self.read_from_peers(first..end, &query).await,
             other => other,
         }
@@ -82,6 +85,18 @@ impl Group {
             }
         }
         Err(ReadError::relocated())
+    }
+
+    /// Reads from the segment that begins at the entry `first`.
+    pub(super) async fn read_segment(
+        &self,
+        purpose: ReadPurpose,
+        first: u64,
+        query: Query,
+    ) -> Result<Vec<Applied>, ReadError> {
+        let (context, shared) = (self.core.context.clone(), self.shared.clone());
+        let work = move || async move { segment_reader::read_or_verify(&context, &shared, first, &query).await };
+        self.core.readers.run(purpose, work).await?
     }
 
     /// Serves a read that begins within the `damaged` entries from a peer's copy of them.

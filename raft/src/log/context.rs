@@ -4,11 +4,11 @@
 //! The *recycler* is the thread that empties full files of the write-ahead log (WAL), so that they can be used again.
 
 use super::{
-    core::RecyclerJob,
     damage::DamageState,
     gauges::Gauges,
     index_cache::{INDEX_CACHE_BYTES, IndexCache},
     io::{clone_error, closed_error},
+    jobs::RecyclerJob,
     references::ReferenceIndex,
     state::SharedGroupState,
     wal_files::{LiveWalFiles, SpareFiles},
@@ -61,28 +61,6 @@ impl Default for Options {
             free_bytes_min: 1 << 30,
         }
     }
-}
-
-/// Statistics of a data directory, for metrics and health checks.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
-    /// Number of WAL files that hold records which are still needed.
-    pub wal_files: usize,
-    /// Bytes written to the WAL files that `wal_files` counts.
-    pub wal_bytes: u64,
-    /// Number of flushes since the directory was created.
-    pub sync_seq: u64,
-    /// Age of the flush in progress in milliseconds; 0 when there is none. A write to a segment counts too once it has
-    /// taken 5 s.
-    pub flush_age_ms: u64,
-    /// 99th percentile of the durations of the last 1,024 flushes, in microseconds.
-    pub flush_p99_us: u64,
-    /// Free bytes of the file system, as last measured.
-    pub free_bytes: u64,
-    /// Number of flushes that were slowed because the recycler was behind.
-    pub stalls: u64,
-    /// Bytes in the cache: payloads plus a fixed overhead per entry.
-    pub cached_bytes: usize,
 }
 
 /// Statistics of a data directory's damage, indexes, inodes and background work.

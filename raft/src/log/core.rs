@@ -4,21 +4,18 @@
 //! still needed elsewhere, so that the file can be used again. WAL files are identified by a *sequence* number.
 
 use super::{
-    Applied, Checkpoint, Done, LogId,
+    Done,
     context::DirectoryContext,
-    entry::ReplicaKey,
-    index::SparseIndex,
     io::{closed_error, completion_channel},
+    jobs::RecyclerJob,
     reader::ReaderPool,
     record::Record,
-    segment::SegmentRange,
     state::SharedGroupState,
-    verify::SegmentCheck,
 };
 use crate::GroupId;
 use bytes::Bytes;
 use std::{io, sync::Arc};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 /// Senders to the threads of a data directory, shared by its handles. The threads exit when the last handle is dropped.
 pub(super) struct DirectoryCore {
@@ -56,53 +53,6 @@ pub(super) struct AppendOp {
     pub(super) len: u64,
     /// Position of each entry within the record, in bytes.
     pub(super) entry_positions: Vec<u64>,
-}
-
-/// Job of the recycler thread.
-pub(super) enum RecyclerJob {
-    /// Retires WAL files up to and including this sequence.
-    Retire(u64),
-    /// Writes the checkpoint (snapshot) that was installed at this entry to checkpoint files. The WAL record of that
-    /// install is durable; a later install may already be queued.
-    PersistInstall(Arc<SharedGroupState>, LogId),
-    /// Deletes segments below both the log start and this purge point (the last entry that Raft has dropped). The purge
-    /// is durable.
-    DeletePurgedSegments(Arc<SharedGroupState>, LogId),
-    /// Deletes the files of a replica whose removal or replacement is durable.
-    DeleteReplicaFiles(ReplicaKey),
-    /// Creates spare files for the WAL to continue in, unless enough are ready.
-    CreateSpare,
-    /// Restores the reserve, or retires WAL files to make room; see [`space`](super::space).
-    ManageSpace,
-    /// Frees the unused space of shared files, as the recycler also does after any other job.
-    Reclaim,
-    /// Ends a group's open segment at its last applied entry, and then drops the sender.
-    Roll(Arc<SharedGroupState>, oneshot::Sender<()>),
-    /// Moves a group's applied entries to segments, and saves its restart checkpoint.
-    SaveCheckpoint(Arc<SharedGroupState>),
-    /// Replaces the index file of a segment.
-    SaveIndex(Arc<SharedGroupState>, SegmentRange, Arc<SparseIndex>),
-    /// Brings the files beside a segment in line with what its verification has found.
-    SaveCheck(Arc<SharedGroupState>, Box<SegmentCheck>),
-    /// Replaces damaged data of a group.
-    Repair(Arc<SharedGroupState>, Replacement, mpsc::Sender<io::Result<()>>),
-    /// Continues in a new WAL file and retires all others, because one of them is damaged.
-    ReplaceWal,
-    /// Writes the file `directory` again.
-    RestoreIdentity,
-    /// Signals when all earlier jobs are done.
-    Barrier(oneshot::Sender<()>),
-}
-
-/// Intact data that replaces damaged data.
-pub(super) enum Replacement {
-    /// Ascending entries for the segment that begins at this index.
-    Segment(u64, Vec<Applied>),
-    /// Ascending entries that are not in segments yet.
-    Wal(Vec<Applied>),
-    Base(Checkpoint),
-    /// The restart checkpoint in memory.
-    Restart,
 }
 
 impl DirectoryCore {

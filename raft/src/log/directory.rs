@@ -2,9 +2,10 @@
 
 use super::{
     CreateError, Group, OpenError, Options, Stats, StorageStats,
-    core::{DirectoryCore, RecyclerJob, WalOpBody},
+    core::{DirectoryCore, WalOpBody},
     entry::ReplicaKey,
     io::completion_channel,
+    jobs::RecyclerJob,
     open::{self, OpenedDirectory},
     record::Record,
     replay::{DAMAGE_REASON_KEY, REASSIGNED_DIRECTORY_ID_KEY},

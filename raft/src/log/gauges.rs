@@ -1,6 +1,6 @@
 //! Measurements of a data directory that its threads update, and that metrics and health checks read.
 
-use super::{Stats, wal_files::LiveWalFiles};
+use super::wal_files::LiveWalFiles;
 use crate::clock;
 use parking_lot::Mutex;
 use std::{
@@ -11,6 +11,28 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
+
+/// Statistics of a data directory, for metrics and health checks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    /// Number of WAL files that hold records which are still needed.
+    pub wal_files: usize,
+    /// Bytes written to the WAL files that `wal_files` counts.
+    pub wal_bytes: u64,
+    /// Number of flushes since the directory was created.
+    pub sync_seq: u64,
+    /// Age of the flush in progress in milliseconds; 0 when there is none. A write to a segment counts too once it has
+    /// taken 5 s.
+    pub flush_age_ms: u64,
+    /// 99th percentile of the durations of the last 1,024 flushes, in microseconds.
+    pub flush_p99_us: u64,
+    /// Free bytes of the file system, as last measured.
+    pub free_bytes: u64,
+    /// Number of flushes that were slowed because the recycler was behind.
+    pub stalls: u64,
+    /// Bytes in the cache: payloads plus a fixed overhead per entry.
+    pub cached_bytes: usize,
+}
 
 /// Gauges that back [`Stats`], and the clock of the flush in progress.
 pub(super) struct Gauges {

@@ -7,10 +7,11 @@
 
 use super::{
     Checkpoint, Checkpointer, Done, Entry, LogId, ReadError, Stamp,
-    core::{AppendOp, DirectoryCore, RecyclerJob, WalOpBody},
+    core::{AppendOp, DirectoryCore, WalOpBody},
     entry::{self, ReplicaKey},
     io::closed_error,
-    reader::{self, ReadPurpose, WalEntryRef},
+    jobs::RecyclerJob,
+    reader::{self, READ_ATTEMPTS_MAX, ReadPurpose, WalEntryRef},
     record::Record,
     segment_reader::Query,
     state::{EntryLocation, GroupState, SharedGroupState},
@@ -28,9 +29,6 @@ pub struct Group {
     pub(super) shared: Arc<SharedGroupState>,
     pub(super) core: Arc<DirectoryCore>,
 }
-
-/// Maximum number of attempts of a read. A read looks up its entries again when their WAL file was recycled meanwhile.
-pub(super) const READ_ATTEMPTS_MAX: usize = 8;
 
 impl Group {
     pub(super) fn new(shared: Arc<SharedGroupState>, core: Arc<DirectoryCore>) -> Self {

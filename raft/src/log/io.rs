@@ -3,6 +3,7 @@
 use super::Done;
 use crate::disk::{BLOCK, Disk, File};
 use bytes::Bytes;
+use highwater_util::StorageBug;
 use std::{io, sync::Arc};
 use tokio::sync::oneshot;
 
@@ -123,6 +124,7 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
 pub(super) fn into_damage(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::OutOfMemory | io::ErrorKind::PermissionDenied => error,
+        _ if StorageBug::ReadErrorIgnored.is_injected() => error,
         _ => corruption_error(error.to_string()),
     }
 }

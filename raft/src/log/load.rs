@@ -7,12 +7,12 @@ use super::{
     Checkpoint, Damage, LogId, checkpoint,
     context::DirectoryContext,
     entry::ReplicaKey,
-    io::{TEMPORARY_SUFFIX, is_damage, is_out_of_space},
+    io::{TEMPORARY_SUFFIX, into_damage, is_damage, is_out_of_space},
     purge,
     record::SegmentProgress,
     reference_table,
     references::ReferenceList,
-    replay::{ReplayedEntry, ReplayedGroup},
+    replay::{NO_FILE, ReplayedEntry, ReplayedGroup},
     segment::{self, DAMAGED_SUFFIX, Segment, SegmentRange},
     state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
     wal_files,
@@ -34,6 +34,8 @@ struct ReplicaFiles<'a> {
     names: BTreeSet<String>,
     /// Indexes of entries whose segment has to be verified.
     suspects: BTreeSet<u64>,
+    /// The first index of the first segment, if that is missing together with its base checkpoint.
+    lost_base: Option<u64>,
 }
 
 /// Loads a group; the inner error says why it is faulty. `files` has the sequences of all WAL files and shared files.
@@ -43,18 +45,19 @@ pub(super) async fn load_group(
     replayed: ReplayedGroup,
     files: &BTreeSet<u64>,
 ) -> io::Result<Result<LoadedGroup, String>> {
-    let names = context.disk.list(&segment::replica_dir(owner)).await?.into_iter().collect();
-    let mut stored = ReplicaFiles { context, owner, names, suspects: BTreeSet::new() };
-    stored.finish_interrupted_work(replayed.hard_state.moved.as_ref()).await?;
-    let segments = match stored.find_segments(&replayed).await? {
-        Ok(segments) => segments,
-        Err(reason) => return Ok(Err(reason)),
+    let names = match context.disk.list(&segment::replica_dir(owner)).await.map_err(into_damage) {
+        Err(error) if is_damage(&error) => return Ok(Err(format!("{}: {error}", segment::replica_dir(owner)))),
+        other => other?.into_iter().collect(),
     };
+    let mut stored = ReplicaFiles { context, owner, names, suspects: BTreeSet::new(), lost_base: None };
+    stored.finish_interrupted_work(replayed.hard_state.moved.as_ref()).await?;
+    let segments = stored.find_segments(&replayed).await?;
 
     for entry in replayed.entries.values().filter(|entry| entry.header.len >= context.large_payload_bytes_min()) {
         context.files.add_large_payload_bytes(entry.file, entry.header.len.into());
     }
     let mut state = build_state(replayed, segments);
+    state.damaged_bases.extend(stored.lost_base.map(|first| (first, "the oldest checkpoint is missing".into())));
     stored.remove_obsolete_files(&state).await?;
     stored.load_references(&state, files).await?;
     if let Err(reason) = load_restart_checkpoint(context, owner, &stored.names, &mut state).await? {
@@ -79,7 +82,7 @@ pub(super) async fn load_group(
 
 /// Adds the references of a faulty replica to the index, as far as they can be read: its payloads stay, like its files.
 pub(super) async fn keep_references(context: &DirectoryContext, owner: ReplicaKey) -> io::Result<()> {
-    for name in context.disk.list(&segment::replica_dir(owner)).await? {
+    for name in context.disk.list(&segment::replica_dir(owner)).await.unwrap_or_default() {
         let lists = match Segment::parse(&name).filter(|_| context.has_reference_tables()) {
             Some(segment) => reference_table::read(context, owner, &segment, false).await?.unwrap_or_default(),
             None => Vec::from_iter(ReferenceList::parse(owner, &name)),
@@ -133,7 +136,7 @@ impl ReplicaFiles<'_> {
 
     /// Lists the retained segments that the WAL has recorded, the open one last. A first or last one whose file is
     /// missing is listed too; the entries of any other then count as part of the one before it.
-    async fn find_segments(&mut self, replayed: &ReplayedGroup) -> io::Result<Result<Vec<Segment>, String>> {
+    async fn find_segments(&mut self, replayed: &ReplayedGroup) -> io::Result<Vec<Segment>> {
         let purged = replayed.hard_state.purged;
         // Files from before an install may still be there.
         let from = replayed.installed.as_ref().map_or(0, |checkpoint| checkpoint.last.index + 1);
@@ -147,16 +150,16 @@ impl ReplicaFiles<'_> {
         } else if segments[0].first > from {
             let mut first = Segment::starting_after(purged, 0);
             if purged.is_some() {
-                let Ok(Some(base)) = read_checkpoint(self.context, self.owner, &first.base_path(self.owner)).await?
-                else {
-                    return Ok(Err(format!("the segment with entry {} and its checkpoint are missing", first.first)));
-                };
-                first.offset = base.offset;
+                match read_checkpoint(self.context, self.owner, &first.base_path(self.owner)).await? {
+                    Ok(Some(base)) => first.offset = base.offset,
+                    // All offsets before the next segment then count as damaged.
+                    _ => self.lost_base = Some(first.first),
+                }
             }
             self.suspects.insert(first.first);
             segments.insert(0, first);
         }
-        Ok(Ok(segments))
+        Ok(segments)
     }
 
     async fn open_segment(&mut self, replayed: &ReplayedGroup) -> io::Result<Segment> {
@@ -243,7 +246,7 @@ impl ReplicaFiles<'_> {
 }
 
 fn build_state(replayed: ReplayedGroup, segments: Vec<Segment>) -> GroupState {
-    let ReplayedGroup { hard_state: hard, entries, installed } = replayed;
+    let ReplayedGroup { hard_state: hard, entries, installed, .. } = replayed;
     let mut state = GroupState { segments, installed, ..GroupState::default() };
     let first_retained = state.segments.iter().find(|segment| segment.base >= hard.purged);
     state.start_offset = first_retained.unwrap_or(&state.segments[0]).offset;
@@ -276,9 +279,10 @@ fn build_state(replayed: ReplayedGroup, segments: Vec<Segment>) -> GroupState {
         let ReplayedEntry { header, file, position, is_damaged } = replayed;
         state.slots.push_back(EntrySlot { header, epoch: 0, location, payload: None, stamp: None, is_damaged });
         if is_damaged {
-            state
-                .wal_damage
-                .get_or_insert_with(|| format!("{}: entry at byte {position} is corrupt", wal_files::path(file)));
+            state.wal_damage.get_or_insert_with(|| match file {
+                NO_FILE => "the entries are missing from the write-ahead log".into(),
+                _ => format!("{}: entry at byte {position} is corrupt", wal_files::path(file)),
+            });
         }
     }
     state.last = state.last.max(hard.purged);

@@ -7,10 +7,11 @@ use super::{
     OpenError, Options,
     cache::PayloadCache,
     context::DirectoryContext,
-    core::{DirectoryCore, RecyclerJob},
+    core::DirectoryCore,
     entry::ReplicaKey,
     frame, identity,
     io::{GROUPS_DIR, read_medium},
+    jobs::RecyclerJob,
     load::{keep_references, load_group},
     reader::{ReadPurpose, ReaderPool},
     recovery::{RecoveredWal, recover},
@@ -33,7 +34,7 @@ use bytes::Bytes;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 use tokio::sync::mpsc;
 
@@ -62,6 +63,11 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
 
     let recovered = recover(&*disk, id, existing_id.is_none(), &env).await?;
     let context = Arc::new(DirectoryContext::new((id, version), disk, options, env));
+    context.damage.is_only_copy.store(recovered.replay.is_only_copy(), Relaxed);
+    for reason in &recovered.replay.salvaged {
+        context.report_replaced_file(reason);
+        tracing::error!(reason, "no other node has a copy; continuing without the damaged part of the WAL");
+    }
     let (wal, recovered, jobs_rx) = create_first_wal_file(&context, recovered).await?;
     if existing_id.is_some() {
         remove_orphaned_replicas(&*context.disk, &recovered.replay.groups).await?;
@@ -162,7 +168,7 @@ async fn create_first_wal_file(
     if context.spares.count() == 0 && !context.is_short_of_space() {
         wal_files::create_spare(&*context.disk, &context.spares, sequence, context.options.wal_file_bytes).await?;
     }
-    let file = create_file(context, sequence).await?;
+    let file = create_file(context, sequence, &mut recovered.replay.metadata).await?;
     context.files.insert(sequence, file.clone(), 0);
 
     let (jobs, jobs_rx) = mpsc::unbounded_channel();

@@ -27,6 +27,8 @@ const CONSUMER_READER_THREADS: usize = 2;
 const WAL_READ_BYTES_MAX: u64 = 1 << 20;
 /// Largest distance between two entries that one read from a WAL file fetches together.
 const WAL_READ_GAP_BYTES_MAX: u64 = 8 << 10;
+/// Maximum number of attempts of a read. A read looks up its entries again when their WAL file was recycled meanwhile.
+pub(super) const READ_ATTEMPTS_MAX: usize = 8;
 
 type ReadTask = Box<dyn FnOnce() -> BoxFuture<'static, ()> + Send>;
 
@@ -137,6 +139,7 @@ pub(super) async fn read_wal(
             decoded = decode_entries(&bytes, shared.owner, &rest[..count]);
             if decoded.contains(&None) {
                 // The page cache may hold wrong bytes.
+                let _ = file.forget().await;
                 let read = read_medium(&*file, first.position, len).await?;
                 decoded = decode_entries(&read.bytes, shared.owner, &rest[..count]);
                 problem = problem.or(read.unreadable.map(|(error, _)| error.to_string()));

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     DirectoryId, GroupId,
-    disk::{Disk, File},
+    disk::{BLOCK, Disk, File},
     env::Env,
 };
 use std::{
@@ -130,6 +130,11 @@ pub(super) async fn recover(
         let why = format!("none of its {} files starts with a valid state table", sequences.len());
         return Err(OpenError::Damaged { file: "the write-ahead log".into(), why });
     };
+    // A file that has lost its end looks like one whose last write was torn. The first frame has synced its length.
+    let len = file.len().await?;
+    if len < wal_files::initial_len(&table.metadata, scan.sequence) && scan.elements.len() > 1 {
+        scan.note_unreadable(&[len / BLOCK * BLOCK]);
+    }
     recovered.replay_older_files(disk, id, &sequences, &scan, &table).await?;
     recovered.replay_newest_file(&mut scan, file);
 
@@ -139,7 +144,7 @@ pub(super) async fn recover(
     if let Some(missing) =
         (scan.sequence + 1..=highest_sequence).find(|sequence| sequences.binary_search(sequence).is_err())
     {
-        recovered.replay.report_directory_damage(missing, 0, "the newest file is missing");
+        recovered.replay.report_lost_state(missing, 0, "the newest file is missing");
     }
     recovered.next_sequence = highest_sequence + 1;
 
@@ -174,7 +179,7 @@ async fn find_newest_file(
                 }
             }
             _ if matches!(scan.elements[..], [ScanElement::Gap { .. }] | [_, _, ..]) => {
-                replay.report_directory_damage(*sequence, 0, "first frame is corrupt");
+                replay.report_lost_state(*sequence, 0, "first frame is corrupt");
             }
             _ => {}
         }
@@ -220,9 +225,14 @@ impl RecoveredWal {
         }
 
         self.replay.replay_file(scan, None);
-        let Some(ScanElement::Frame(last)) = scan.elements.last() else { return };
+        let mut frames =
+            scan.elements.iter().filter_map(|it| if let ScanElement::Frame(it) = it { Some(it) } else { None });
+        let Some(last) = frames.next_back() else { return };
         self.sync_seq = self.sync_seq.max(last.sync_seq);
         self.digest = last.digest;
+        if let Some(ScanElement::Gap { .. }) = scan.elements.last() {
+            return self.files.push((scan.sequence, file, last.end));
+        }
 
         // Even an empty last frame is left out: if a power loss took it later, the file would look truncated.
         let end = synced_end.unwrap_or(last.position);

@@ -12,11 +12,12 @@
 use super::{
     Applied, Checkpoint, Damage, Group, checkpoint,
     context::DirectoryContext,
-    core::{DirectoryCore, RecyclerJob, Replacement},
+    core::DirectoryCore,
     drain,
     entry::{self, EntryHeader, ReplicaKey},
     index::SparseIndex,
     io::{GROUPS_DIR, TEMPORARY_SUFFIX, closed_error},
+    jobs::{RecyclerJob, Replacement, SegmentCheck},
     reader::WalEntryRef,
     segment::{self, SEGMENT_HEADER_LEN, SegmentRange},
     segment_cursor::ReadMode,
@@ -24,13 +25,14 @@ use super::{
     segment_writer,
     staging::StagedWrites,
     state::{EntryLocation, GroupState, SharedGroupState},
-    verify::{self, SegmentCheck},
+    verify,
 };
 use crate::{
     disk::{BLOCK, File},
     observe,
 };
 use bytes::{Bytes, BytesMut};
+use highwater_util::StorageBug;
 use std::{
     io,
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -196,7 +198,8 @@ async fn rewrite_segment(
     let recorded = {
         let mut state = shared.state();
         let is_open = range.is_open && state.unchanged_segment(&range).is_some();
-        let record = segment_writer::progress_record(&state, len).filter(|_| is_open);
+        let is_recorded = is_open && !StorageBug::RewriteNotRecorded.is_injected();
+        let record = segment_writer::progress_record(&state, len).filter(|_| is_recorded);
         record.map(|record| core.write_record(Some(owner.group), record))
     };
     futures_util::future::OptionFuture::from(recorded).await.transpose()?;

@@ -29,6 +29,10 @@ pub(super) struct Replay {
     pub(super) new_damage: Vec<(u64, u64)>,
     /// Reason why no group of the directory can be trusted, if such damage was found.
     pub(super) directory_fault: Option<String>,
+    /// Whether that damage may have taken the hard state of whole groups.
+    pub(super) lacks_state: bool,
+    /// The faults that were [taken back](super::salvage).
+    pub(super) salvaged: Vec<String>,
 }
 
 #[derive(Default)]
@@ -37,6 +41,10 @@ pub(super) struct ReplayedGroup {
     pub(super) entries: BTreeMap<u64, ReplayedEntry>,
     /// The checkpoint (snapshot) that was installed last, if the record of that install is still in the WAL.
     pub(super) installed: Option<super::Checkpoint>,
+    /// Whether the record that created the group is damaged.
+    pub(super) is_unknown: bool,
+    /// Whether this replay has made the group faulty.
+    pub(super) is_newly_faulty: bool,
 }
 
 /// Header and location of an entry that the replay found in a WAL file.
@@ -48,8 +56,10 @@ pub(super) struct ReplayedEntry {
     pub(super) is_damaged: bool,
 }
 
+/// The WAL file of an entry that is in none. Sequences begin at 1.
+pub(super) const NO_FILE: u64 = 0;
 /// Term of an entry whose header is damaged, until the end of the replay.
-const UNKNOWN_TERM: u64 = u64::MAX;
+pub(super) const UNKNOWN_TERM: u64 = u64::MAX;
 
 impl ReplayedEntry {
     /// Whether `next` directly follows this entry, by index and by position in the same file.
@@ -128,7 +138,7 @@ impl Replay {
 
         if let (Some(group), None, Some(_)) = (group, replica, &self.directory_fault) {
             // The record that created the group may be in the damaged frame.
-            self.groups.entry(group).or_default();
+            self.groups.entry(group).or_default().is_unknown = true;
         }
 
         match (group, parsed) {
@@ -137,7 +147,7 @@ impl Replay {
             // The group was removed since, so a later table does not have it.
             (Some(_), None) if replica.is_none() && item.kind != kind::CREATE => {}
             (Some(_), None) if item.kind == kind::CREATE => {
-                self.report_directory_damage(file, position, "corrupt create record: replica id unknown");
+                self.report_lost_state(file, position, "corrupt create record: replica id unknown");
             }
             (Some(group), None) if self.salvage_entries(group, file, frame, i) => {}
             (Some(group), None) => {
@@ -235,16 +245,22 @@ impl Replay {
         if self.known_damage.contains(&location) {
             return;
         }
-        tracing::error!(raft_group = %group, reason, "Raft group is faulty");
         self.new_damage.push(location);
         let replayed = self.groups.entry(group).or_default();
+        replayed.is_newly_faulty |= replayed.hard_state.faulty.is_none();
         replayed.hard_state.faulty.get_or_insert(reason);
+    }
+
+    /// Reports damage that may have taken the hard state of whole groups.
+    pub(super) fn report_lost_state(&mut self, file: u64, position: u64, reason: &str) {
+        self.lacks_state |= !self.known_damage.contains(&(file, position));
+        self.report_directory_damage(file, position, reason);
     }
 
     /// Reports damage after which no group of the directory can be trusted.
     pub(super) fn report_directory_damage(&mut self, file: u64, position: u64, reason: &str) {
         if !self.known_damage.contains(&(file, position)) {
-            tracing::error!(file, position, reason, "WAL is damaged: all Raft groups in the data directory are faulty");
+            tracing::error!(file, position, reason, "WAL is damaged");
             self.new_damage.push((file, position));
             self.directory_fault.get_or_insert_with(|| format!("WAL file {file:016x} at {position}: {reason}"));
         }
@@ -253,6 +269,7 @@ impl Replay {
     /// Finishes the replay and marks groups that must not be opened as faulty. After damage to the directory as a whole
     /// it is unknown which replicas were created in it, so the directory gets a new id, which `new_id` returns.
     pub(super) fn finish(&mut self, new_id: impl FnOnce() -> DirectoryId) {
+        self.salvage();
         if let Some(reason) = &self.directory_fault {
             self.metadata.insert(DAMAGE_REASON_KEY.into(), reason.clone().into());
             self.metadata.insert(REASSIGNED_DIRECTORY_ID_KEY.into(), Bytes::copy_from_slice(&new_id().0.to_be_bytes()));

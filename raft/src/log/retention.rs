@@ -4,7 +4,7 @@
 use super::{
     Applied, Entry, Group, ReadError,
     context::DirectoryContext,
-    core::RecyclerJob,
+    jobs::RecyclerJob,
     reader::ReadPurpose,
     segment::SegmentRange,
     segment_cursor::{PAYLOAD_PREFIX_LEN, ReadMode, SegmentCursor},

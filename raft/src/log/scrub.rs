@@ -2,12 +2,12 @@
 //! still have the data. It covers the WAL first, and then the segments and checkpoints of each group.
 
 use super::{
-    Directory, checkpoint,
+    Directory, Pacer, checkpoint,
     context::DirectoryContext,
-    core::{RecyclerJob, Replacement},
     frame::{self, CrcSeed, ParsedHeader},
     identity,
     io::{closed_error, is_damage, read_small_file},
+    jobs::{RecyclerJob, Replacement},
     reader::ReadPurpose,
     scan::scan_frames,
     segment::SegmentRange,
@@ -18,7 +18,6 @@ use super::{
 };
 use crate::GroupId;
 use bytes::{Buf, Bytes};
-use futures_util::future::BoxFuture;
 use std::{io, sync::Arc};
 use tokio::sync::{mpsc, oneshot};
 
@@ -33,10 +32,6 @@ pub struct ScrubPosition {
     /// One more than the index of its next entry; 0 at the start of a pass.
     pub index: u64,
 }
-
-/// A callback that is given the bytes of each read of the scrubber, on the scrubber's thread. The next read waits for
-/// the future.
-pub type Pacer = Arc<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>;
 
 impl Directory {
     /// Verifies the WAL, or one segment with its payloads, index and checkpoints, without using the page cache. Damage

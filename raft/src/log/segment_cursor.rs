@@ -1,7 +1,7 @@
 //! Decoding of a [segment](super::segment)'s entries, in the order of its file.
 
 use super::{
-    Applied, Entry, Pacer, Stamp,
+    Applied, Entry, Stamp,
     entry::{INDEX_UPPER_BOUND, ReplicaKey, payload_crc},
     frame::crc_matches,
     io::{corruption_error, into_damage, is_damage, open_stored, read_medium},
@@ -12,6 +12,7 @@ use super::{
 };
 use crate::disk::{BLOCK, Disk, File};
 use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
 use std::{io, ops::Range, sync::Arc};
 
 /// Size of one read from a segment in bytes.
@@ -22,6 +23,10 @@ const REFERENCES_CHUNK_BYTES: usize = 16 << 10;
 const PREFIX_CHUNK_BYTES: usize = 4 << 10;
 /// Length of the payloads that [`ReadMode::Prefixes`] returns.
 pub(super) const PAYLOAD_PREFIX_LEN: usize = 64;
+
+/// A callback that is given the bytes of each read of the scrubber, on the scrubber's thread. The next read waits for
+/// the future.
+pub type Pacer = Arc<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// How stored entries are read.
 #[derive(Clone)]
@@ -118,7 +123,13 @@ impl SegmentCursor {
         }
         if self.buffer.len() < needed {
             let len = needed.max(self.chunk_bytes).min(remaining);
-            (self.buffer, self.read_error) = self.mode.read(&*self.file, self.position, len).await?;
+            let mut read = self.mode.read(&*self.file, self.position, len).await;
+            if read.is_err() && len > needed {
+                // A bad sector may lie after the needed bytes, so this cursor stops reading ahead.
+                self.chunk_bytes = 0;
+                read = self.mode.read(&*self.file, self.position, needed).await;
+            }
+            (self.buffer, self.read_error) = read?;
             if !matches!(self.mode, ReadMode::Prefixes) {
                 self.chunk_bytes = READ_CHUNK_BYTES.min(4 * self.chunk_bytes);
             }

@@ -2,11 +2,10 @@
 //! before the damage, or reports it if there is nothing to return before it.
 
 use super::{
-    Applied, Damage, Group, ReadError, Stamp,
+    Applied, Damage, ReadError, Stamp,
     context::DirectoryContext,
-    group::READ_ATTEMPTS_MAX,
     io::{corruption_error, is_damage},
-    reader::ReadPurpose,
+    reader::READ_ATTEMPTS_MAX,
     segment::{SegmentRange, StoredEntry},
     segment_cursor::{ReadMode, SegmentCursor},
     shared_reader,
@@ -49,21 +48,8 @@ impl Query {
     }
 }
 
-impl Group {
-    /// Reads from the segment that begins at the entry `first`.
-    pub(super) async fn read_segment(
-        &self,
-        purpose: ReadPurpose,
-        first: u64,
-        query: Query,
-    ) -> Result<Vec<Applied>, ReadError> {
-        let (context, shared) = (self.core.context.clone(), self.shared.clone());
-        let work = move || async move { read_or_verify(&context, &shared, first, &query).await };
-        self.core.readers.run(purpose, work).await?
-    }
-}
-
-async fn read_or_verify(
+/// Reads from the segment that begins at the entry `first`.
+pub(super) async fn read_or_verify(
     context: &DirectoryContext,
     shared: &Arc<SharedGroupState>,
     first: u64,

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::disk::File;
 use bytes::Bytes;
+use highwater_util::StorageBug;
 use std::{io, sync::Arc};
 
 /// The next part of a segment. The parts cover its entries without gaps.
@@ -139,7 +140,8 @@ impl<'a> SegmentScan<'a> {
         self.shared_file = Some((sequence, file.clone()));
 
         let (payload, read_error) = self.mode.read(&*file, position, len as usize).await?;
-        if payload.len() == len as usize && crc_matches(crc32c::crc32c(&payload), crc) {
+        let is_trusted = StorageBug::RepairUnverified.is_injected() && matches!(self.mode, ReadMode::Medium(None));
+        if payload.len() == len as usize && (is_trusted || crc_matches(crc32c::crc32c(&payload), crc)) {
             return Ok(payload);
         }
         let path = wal_files::shared_path(sequence);

@@ -44,7 +44,15 @@ pub(super) async fn load_payloads(
             spans(&wanted).for_each(|span| file.prefetch(span[0].position, span_len(span)));
         }
         for span in spans(in_file) {
-            payloads.extend(read_span(&*file, span).await?);
+            match read_span(&*file, span).await {
+                // A bad sector may lie between the payloads.
+                Err(_) if span.len() > 1 => {
+                    for single in span.chunks(1) {
+                        payloads.extend(read_span(&*file, single).await?);
+                    }
+                }
+                read => payloads.extend(read?),
+            }
         }
     }
 

@@ -14,10 +14,13 @@
 use super::{
     context::DirectoryContext,
     entry::ReplicaKey,
-    io::{corruption_error, is_out_of_space, read_medium, write_atomically},
+    io::{corruption_error, is_damage, is_out_of_space, read_medium, write_atomically},
     references::{ReclaimStep, ReferenceList},
+    segment::SegmentRange,
     segment_cursor::{ReadMode, SegmentCursor},
     segment_reader::{self, Query},
+    state::SharedGroupState,
+    verify::{self, Cause},
     wal_files::{self, LiveWalFile},
 };
 use crate::{
@@ -25,7 +28,12 @@ use crate::{
     observe,
 };
 use highwater_util::Bug;
-use std::{collections::BTreeMap, io, ops::Range, sync::atomic::Ordering::Relaxed};
+use std::{
+    collections::BTreeMap,
+    io,
+    ops::Range,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 /// Length from which a payload is large. Alone between two holes, such a payload occupies 1.27 times its length on
 /// average.
@@ -223,8 +231,22 @@ impl DirectoryContext {
         let shared = self.groups().get(&list.owner.group).filter(|shared| shared.owner == list.owner).cloned();
         let Some(shared) = shared else { return Ok(None) };
         let Some(range) = shared.state().segment_range_of(list.first) else { return Ok(None) };
+        let payloads = self.read_references(&shared, &range, list).await;
+        let is_known = shared.state().damage.iter().any(|damage| range.entries().contains(&damage.entries.start));
+        if payloads.as_ref().is_err_and(is_damage) && !is_known {
+            verify::verify_segment(self, &shared, range, Cause::FailedRead).await?;
+        }
+        payloads
+    }
+
+    async fn read_references(
+        &self,
+        shared: &Arc<SharedGroupState>,
+        range: &SegmentRange,
+        list: &ReferenceList,
+    ) -> io::Result<Option<Vec<Range<u64>>>> {
         let query = Query::by_index(list.first..range.end, 0);
-        let Some((from, position)) = segment_reader::find_start(self, &shared, &range, &query, false).await? else {
+        let Some((from, position)) = segment_reader::find_start(self, shared, range, &query, false).await? else {
             return Ok(None);
         };
 

@@ -6,6 +6,7 @@ use super::{
 };
 use crate::{disk::File, observe};
 use bytes::Bytes;
+use highwater_util::StorageBug;
 use std::{collections::BTreeSet, io, sync::Arc};
 
 /// Number of files from which the whole file system is synced instead. That also writes the data of other programs, so
@@ -70,6 +71,9 @@ impl StagedWrites {
 async fn sync_all_if_cheaper(context: &DirectoryContext, count: usize) -> io::Result<bool> {
     if count < if context.has_simulated_sizes() { SIMULATED_SHARED_SYNC_FILES_MIN } else { SHARED_SYNC_FILES_MIN } {
         return Ok(false);
+    }
+    if StorageBug::SharedSyncSkipped.is_injected() {
+        return Ok(true);
     }
     match context.disk.sync_all().await {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),

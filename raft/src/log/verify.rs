@@ -3,8 +3,8 @@
 use super::{
     Pacer,
     context::DirectoryContext,
-    core::{RecyclerJob, Replacement},
     index::SparseIndex,
+    jobs::{RecyclerJob, Replacement, SegmentCheck},
     reference_table,
     references::ReferenceList,
     segment::{self, SegmentRange},
@@ -13,6 +13,7 @@ use super::{
     staging::StagedWrites,
     state::SharedGroupState,
 };
+use highwater_util::StorageBug;
 use std::{collections::BTreeSet, io, sync::Arc};
 use tokio::sync::mpsc;
 
@@ -23,17 +24,6 @@ pub(super) enum Cause {
     /// A start has found a sign of damage among the names of the files.
     Suspicion,
     Scrub(Pacer),
-}
-
-/// What has to change in the files beside a segment.
-pub(super) struct SegmentCheck {
-    pub(super) range: SegmentRange,
-    /// The index, if its file is not usable.
-    pub(super) index: Option<Arc<SparseIndex>>,
-    /// The reference lists, if the reference table is damaged or names other files.
-    pub(super) lists: Option<Vec<ReferenceList>>,
-    /// Whether files of a lost segment may remain, whose entries now belong to this one.
-    pub(super) has_stray_files: bool,
 }
 
 /// Verifies the entries of `range`, and records and reports their damage. Does nothing if the segment is deleted or
@@ -52,7 +42,8 @@ pub(super) async fn verify_segment(
     let is_scrub = pacer.is_some();
     let mode = ReadMode::Medium(pacer);
 
-    let mut scan = SegmentScan::open(context, owner, range, mode.clone(), true).await?;
+    let follows_references = !(is_scrub && StorageBug::ScrubSkipsShared.is_injected());
+    let mut scan = SegmentScan::open(context, owner, range, mode.clone(), follows_references).await?;
     let has_damaged_header = scan.has_damaged_header().await?;
     let mut index = SparseIndex::starting_at(range.segment.first);
     let mut damage = Vec::new();
@@ -67,6 +58,9 @@ pub(super) async fn verify_segment(
     }
 
     let has_damage = !damage.is_empty();
+    if StorageBug::OpenSegmentGivenUp.is_injected() && has_damage && range.is_open {
+        shared.mark_faulty("the open segment is damaged".into());
+    }
     let is_index_incomplete = is_scrub && context.read_index_file(owner, &range, &mode).await.end < range.end;
     let lists = reference_table::lists_of(owner, &scan.references);
     let table_problem = check_table(context, shared, &range, &lists, has_damage).await?;

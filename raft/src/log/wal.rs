@@ -15,10 +15,11 @@ use super::{
     Done, LogId,
     cache::PayloadCache,
     context::{DirectoryContext, PanicGuard},
-    core::{AppendOp, RecyclerJob, WalOp, WalOpBody},
+    core::{AppendOp, WalOp, WalOpBody},
     entry::ENTRY_HEADER_LEN,
     frame::{self, CrcSeed, FrameRecord},
     io::{clone_error, closed_error},
+    jobs::RecyclerJob,
     record::{HardState, NO_GROUP, Record, StateTable, kind},
     state::{EntrySlot, SharedGroupState},
     wal_files,
@@ -326,7 +327,7 @@ impl WalWriter {
     /// the new file.
     async fn rotate(&mut self) -> io::Result<Vec<EncodedRecord>> {
         let next = self.sequence + 1;
-        let file = create_file(&self.context, next).await?;
+        let file = create_file(&self.context, next, &mut self.metadata).await?;
         let preamble = self.file_preamble();
         self.context.files.insert(next, file.clone(), 0);
         self.sequence = next;
@@ -444,9 +445,17 @@ impl WalWriter {
     }
 }
 
-/// Creates the WAL file with the number `sequence`, waiting for space if necessary.
-pub(super) async fn create_file(context: &DirectoryContext, sequence: u64) -> io::Result<Arc<dyn File>> {
-    context.retry_while_full(|| wal_files::create(&*context.disk, context.id, &context.spares, sequence)).await
+/// Creates the WAL file with the number `sequence`, waiting for space if necessary. Notes its length in `metadata`, for
+/// its first frame.
+pub(super) async fn create_file(
+    context: &DirectoryContext,
+    sequence: u64,
+    metadata: &mut BTreeMap<String, Bytes>,
+) -> io::Result<Arc<dyn File>> {
+    let create = || wal_files::create(&*context.disk, context.id, &context.spares, sequence);
+    let file = context.retry_while_full(create).await?;
+    wal_files::note_initial_len(metadata, sequence, file.len().await?);
+    Ok(file)
 }
 
 fn to_frame_record<'a>(body: &'a WalOpBody, encoded: Option<&'a Bytes>) -> Option<FrameRecord<'a>> {

@@ -203,6 +203,19 @@ pub(super) async fn create(
     Ok(file)
 }
 
+/// Metadata key of the newest file's sequence, and of the length that it was created with.
+const INITIAL_LEN_KEY: &str = "log.file";
+
+pub(super) fn note_initial_len(metadata: &mut BTreeMap<String, Bytes>, sequence: u64, len: u64) {
+    metadata.insert(INITIAL_LEN_KEY.into(), [sequence.to_be_bytes(), len.to_be_bytes()].concat().into());
+}
+
+/// Returns the length that a file was created with; 0 if it is unknown.
+pub(super) fn initial_len(metadata: &BTreeMap<String, Bytes>, sequence: u64) -> u64 {
+    let len = metadata.get(INITIAL_LEN_KEY).and_then(|note| note.strip_prefix(&sequence.to_be_bytes()));
+    len.and_then(|len| len.try_into().ok()).map_or(0, u64::from_be_bytes)
+}
+
 /// Replaces `wal/newest`. Without space for a second file it is overwritten in place: it fits into one sector, and a
 /// damaged one is ignored.
 async fn write_newest_file_marker(disk: &dyn Disk, marker: Bytes) -> io::Result<()> {

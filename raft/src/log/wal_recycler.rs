@@ -11,9 +11,10 @@
 
 use super::{
     context::{DirectoryContext, PanicGuard},
-    core::{DirectoryCore, RecyclerJob, WalOpBody},
+    core::{DirectoryCore, WalOpBody},
     drain, identity,
     io::{clone_error, closed_error, is_out_of_space},
+    jobs::RecyclerJob,
     purge,
     record::Record,
     repair, segment,

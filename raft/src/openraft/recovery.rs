@@ -10,7 +10,7 @@ use super::{
     node::append_and_flush,
     types::{Entry, EntryContent, Membership, Proposal, Vote, to_openraft_log_id},
 };
-use crate::{GroupId, Payload, ReplicaId, group::RaftHost, log};
+use crate::{GroupId, NodeId, Payload, ReplicaId, group::RaftHost, log};
 use futures_util::future::BoxFuture;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,6 +34,11 @@ impl Request {
 }
 
 impl RaftHost {
+    /// Returns an entry that makes these replicas the voters, to take the place of a group's lost first entry.
+    pub fn membership_entry(id: log::LogId, voters: BTreeMap<ReplicaId, NodeId>) -> log::Entry {
+        to_log_entry(Entry { log_id: to_openraft_log_id(id), payload: EntryContent::Membership(voters.into()) })
+    }
+
     /// Returns the highest term that a replica, open or closed, has seen.
     pub fn term(&self, log: &log::Group) -> u64 {
         let vote = log.vote().and_then(|vote| codec::decode_vote(vote).ok());

@@ -33,6 +33,9 @@ const READ_ATTEMPTS_MAX: u32 = 10;
 /// Delay between read attempts: the system may be out of files or memory.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// Number of entries below which openraft stops bisecting a follower's log, and sends the rest in order.
+const BISECTION_ENTRIES_MIN: u64 = 16;
+
 /// The log of one replica as openraft sees it. Clones refer to the same log.
 #[derive(Clone)]
 pub(super) struct LogStore(pub(super) Arc<SharedReplicaState>);
@@ -175,14 +178,19 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        self.0.log.vote().map(codec::decode_vote).transpose().map_err(io::Error::other)
+        let vote = self.0.log.vote().map(codec::decode_vote).transpose().map_err(io::Error::other)?;
+        // A replica without peers continues after the loss of its vote, and must not begin an earlier term.
+        let last_term = self.0.log.last().map_or(0, |last| last.term);
+        let is_lost = last_term > vote.as_ref().map_or(0, |vote| vote.leader_id.term) && self.0.log.is_only_copy();
+        Ok(if is_lost { Some(Vote::new(last_term, self.0.log.replica())) } else { vote })
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         // openraft treats an error as fatal for this replica, although only one follower is waiting: transient errors
         // are retried.
         let mut attempts = 0;
-        let end = if start < self.0.replicated_end.load(Relaxed) { end.min(start + 1) } else { end };
+        let is_bisecting = start + BISECTION_ENTRIES_MIN < self.0.replicated_end.load(Relaxed);
+        let end = if is_bisecting { end.min(start + 1) } else { end };
         let entries = loop {
             let read = self.0.log.read(start, end, self.0.options.append_bytes).await;
             let error = match read {
@@ -192,12 +200,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 Err(error) => error,
             };
 
-            // This replica may have the only copy of the other entries, so it must go on. The append without entries
-            // ends the follower's stream, which is retried until the damage is repaired or deleted by retention.
+            // This replica may have the only copy of the other entries, so it must go on.
             let is_needed = |(first, after): &(u64, u64)| *first < end && start < *after;
             if self.0.log.fault().is_none() && self.0.log.damaged().iter().any(is_needed) {
-                self.0.unreadable_index.store(start, Relaxed);
-                return Ok(Vec::new());
+                let term = self.0.log.terms().iter().rfind(|first| first.index <= start).map_or(0, |first| first.term);
+                return Ok(vec![damaged_entry(log::LogId { term, index: start })]);
             }
 
             attempts += 1;
@@ -218,6 +225,20 @@ impl RaftLogReader<TypeConfig> for LogStore {
             from_openraft_log_id(range.end()),
         ))
     }
+}
+
+/// Payload of the stand-in for a damaged entry. No proposal begins with these bytes.
+const DAMAGED_PAYLOAD: &[u8] = b"\xff\xff\xff\xffdamaged entry";
+
+/// Returns the stand-in for an entry that cannot be read. [Replication](super::stream) never sends it.
+fn damaged_entry(id: log::LogId) -> Entry {
+    let payload = bytes::Bytes::from_static(DAMAGED_PAYLOAD).into();
+    Entry { log_id: to_openraft_log_id(id), payload: EntryContent::Normal(Proposal { payload, id: None }) }
+}
+
+pub(super) fn is_damaged_entry(entry: &Entry) -> bool {
+    let EntryContent::Normal(Proposal { payload, .. }) = &entry.payload else { return false };
+    payload.len() == DAMAGED_PAYLOAD.len() && payload.contiguous() == DAMAGED_PAYLOAD
 }
 
 /// Returns the id of the last entry of each term within `first..=last`. `terms` lists the first entry of each term.
@@ -248,6 +269,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        if vote.leader_id.voted_for == self.0.replica {
+            self.0.replicated_end.store(self.0.log.last().map_or(0, |last| last.index + 1), Relaxed);
+        }
+
         let (done, saved) = oneshot::channel();
         self.0.log.save_vote(codec::encode_vote(vote), self.0.completions.wrap(move |result| drop(done.send(result))));
 

@@ -18,6 +18,7 @@ use super::{
     commit_hold::CommitHold,
     network::{ReplicaCallError, ReplicaClient},
     rate_limiter::StreamPacer,
+    store::is_damaged_entry,
     types::{Entry, TypeConfig},
 };
 use crate::{
@@ -30,7 +31,7 @@ use crate::{
 use ::openraft::{
     EntryPayload,
     errors::RPCError,
-    raft::{AppendEntriesRequest, StreamAppendResult},
+    raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult},
 };
 use futures_util::{Stream, StreamExt, future::BoxFuture};
 use std::{
@@ -49,6 +50,8 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between retries while a connection's send queue is full. Either the queue drains, or the connection and this
 /// stream end.
 const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
+/// Number of entries before the commit index that are sent to a voter without regard to the throttle.
+const UNTHROTTLED_ENTRIES: u64 = 32;
 
 /// A stream that sends the appends of `input` and yields their responses.
 pub(super) struct AppendPipeline<'c, S> {
@@ -77,6 +80,7 @@ pub(super) struct AppendPipeline<'c, S> {
     throttle_delay: Option<BoxFuture<'static, ()>>,
     /// Whether the next response is to a probe that this stream added, and that openraft does not know of.
     is_probing: bool,
+    has_sent_entries: bool,
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Payload, CallError>> + Send>>;
@@ -85,6 +89,8 @@ struct InFlightAppend {
     response: ResponseFuture,
     bytes: usize,
     sent_at: Instant,
+    /// The index of the damaged entry that the append asks about.
+    damaged_index: Option<u64>,
 }
 
 impl<'c, S> AppendPipeline<'c, S> {
@@ -110,6 +116,7 @@ impl<'c, S> AppendPipeline<'c, S> {
             pacer,
             throttle_delay: None,
             is_probing: false,
+            has_sent_entries: false,
         }
     }
 
@@ -133,16 +140,32 @@ impl<'c, S> AppendPipeline<'c, S> {
         }
     }
 
+    /// Whether an append is for a voter that may be in sync, so that commits may wait for it. A new leader sends such a
+    /// voter a few old entries, each in a new stream, to find the end of its log, and then the last ones in order.
+    fn may_hold_up_commits(&self, append: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let (shared, target) = (&self.client.shared, self.client.target);
+        let [previous, commit] = [append.prev_log_id, append.leader_commit].map(|id| id.map_or(0, |id| id.index));
+        (!self.has_sent_entries || previous + UNTHROTTLED_ENTRIES >= commit) && shared.voters.lock().contains(&target)
+    }
+
     fn send(&mut self, append: AppendEntriesRequest<TypeConfig>) {
         let bytes = append.entries.iter().map(entry_bytes).sum::<usize>();
         self.term = append.vote.leader_id.term;
+        let is_throttled = self.lane == Lane::Bulk && !self.may_hold_up_commits(&append);
+
+        // In place of a damaged entry, the follower is asked whether it has that entry already.
+        let damaged = append.entries.first().filter(|entry| is_damaged_entry(entry)).map(|entry| entry.log_id);
+        let (append, original) = match damaged {
+            Some(_) => (AppendEntriesRequest { prev_log_id: damaged, entries: Vec::new(), ..append }, Some(append)),
+            None => (append, None),
+        };
 
         let request = Request::Append { stream_id: self.stream_id, append };
         let response: ResponseFuture = match self.client.send(self.lane, APPEND, &request, APPEND_TIMEOUT) {
             Ok(response) => Box::pin(response),
             Err(SendError::Full { .. }) => {
                 if let Request::Append { append, .. } = request {
-                    self.awaiting_capacity = Some(append);
+                    self.awaiting_capacity = original.or(Some(append));
                     self.send_delay = Some(Box::pin(tokio::time::sleep(QUEUE_FULL_RETRY_DELAY)));
                 }
                 return;
@@ -153,12 +176,18 @@ impl<'c, S> AppendPipeline<'c, S> {
         if !self.pacer.is_move() {
             // Entries on the data lane use up credit too, or a follower that is in sync would hoard it.
             let charged = self.pacer.charge(bytes, self.client.shared.appended_bytes.load(Relaxed));
-            if self.lane == Lane::Bulk {
+            if is_throttled {
                 self.throttle_delay = Some(Box::pin(self.client.shared.net.catch_up_limiter.admit(charged)));
             }
         }
-        self.in_flight.push_back(InFlightAppend { response, bytes, sent_at: clock::now() });
+        self.in_flight.push_back(InFlightAppend {
+            response,
+            bytes,
+            sent_at: clock::now(),
+            damaged_index: damaged.map(|id| id.index),
+        });
         self.in_flight_bytes += bytes;
+        self.has_sent_entries |= bytes > 0;
     }
 
     /// Sends an append, or holds it back if it has no entries, is not the stream's first and `commit_hold` is not zero.
@@ -220,12 +249,19 @@ impl<'c, S> AppendPipeline<'c, S> {
     fn handle_response(
         &mut self,
         response: Result<Payload, CallError>,
+        damaged_index: Option<u64>,
     ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let reply = response.map_err(ReplicaCallError::from).and_then(|response| self.client.decode_reply(&response));
-        let result = match reply {
-            Ok(Reply::Append(result)) => self.client.validate_append_result(self.term, result).map_err(RPCError::from),
-            Ok(_) => Err(ReplicaCallError::UnexpectedReply.into()),
-            Err(error) => Err(error.into()),
+        let result = match (reply, damaged_index) {
+            // An error makes openraft back off, and lets it purge the entries that it was sending.
+            (Ok(Reply::Append(Err(StreamAppendError::Conflict(_)))), Some(index)) => {
+                Err(ReplicaCallError::Unreadable { index }.into())
+            }
+            (Ok(Reply::Append(result)), _) => {
+                self.client.validate_append_result(self.term, result).map_err(RPCError::from)
+            }
+            (Ok(_), _) => Err(ReplicaCallError::UnexpectedReply.into()),
+            (Err(error), _) => Err(error.into()),
         };
 
         if !matches!(result, Ok(Ok(_))) {
@@ -247,8 +283,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
             {
                 this.in_flight_bytes -= first.bytes;
                 this.round_trip = clock::now() - first.sent_at;
-                this.in_flight.pop_front();
-                let result = this.handle_response(response);
+                let damaged_index = this.in_flight.pop_front().and_then(|append| append.damaged_index);
+                let result = this.handle_response(response, damaged_index);
                 if std::mem::take(&mut this.is_probing) && matches!(result, Ok(Ok(_))) {
                     continue;
                 }
@@ -295,13 +331,6 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
                     if this.client.shared.net.is_suspected(this.client.node) {
                         this.close();
                         return Poll::Ready(Some(Err(ReplicaCallError::Suspected { node: this.client.node }.into())));
-                    }
-
-                    // An error makes openraft back off, and lets it purge the entries that it was sending.
-                    let index = append.prev_log_id.as_ref().map_or(0, |previous| previous.index + 1);
-                    if append.entries.is_empty() && index == this.client.shared.unreadable_index.load(Relaxed) {
-                        this.close();
-                        return Poll::Ready(Some(Err(ReplicaCallError::Unreadable { index }.into())));
                     }
                     this.send_or_defer_append(append);
                 }

@@ -161,6 +161,8 @@ struct Inode {
     holes: BTreeSet<u64>,
     /// Numbers of the sectors that cannot be read until they are written again.
     bad_sectors: BTreeSet<u64>,
+    /// Shared with each open file.
+    handles: Arc<()>,
 }
 
 impl Inode {
@@ -195,6 +197,15 @@ impl DiskState {
 
     fn inode(&mut self, id: u64) -> &mut Inode {
         self.inodes.get_mut(&id).expect("an open file must have an inode")
+    }
+
+    /// Frees the memory of deleted files that no handle and no power loss can bring back.
+    fn free_deleted_inodes(&mut self) {
+        let pending =
+            self.pending_names.iter().filter_map(|it| if let NameChange::Link(_, id) = it { Some(id) } else { None });
+        let named: BTreeSet<_> =
+            self.names.files.values().chain(self.durable_names.files.values()).chain(pending).collect();
+        self.inodes.retain(|id, it| named.contains(id) || !it.pending.is_empty() || Arc::strong_count(&it.handles) > 1);
     }
 
     fn sync_names(&mut self, directory: &str) {
@@ -558,6 +569,9 @@ impl Disk for SimDisk {
                     if state.free_inodes == Some(0) {
                         return Err(io::Error::new(io::ErrorKind::StorageFull, "simulated disk has no free inodes"));
                     }
+                    if state.last_inode % 1_024 == 1_023 {
+                        state.free_deleted_inodes();
+                    }
                     state.last_inode += 1;
                     let id = state.last_inode;
                     state.inodes.insert(id, Inode::default());
@@ -567,7 +581,8 @@ impl Disk for SimDisk {
                 }
             };
 
-            Ok(Arc::new(SimFile { disk: self.clone(), inode, path: path.into() }) as Arc<dyn File>)
+            let _handle = self.state().inode(inode).handles.clone();
+            Ok(Arc::new(SimFile { disk: self.clone(), inode, path: path.into(), _handle }) as Arc<dyn File>)
         })
     }
 
@@ -677,6 +692,7 @@ struct SimFile {
     disk: SimDisk,
     inode: u64,
     path: String,
+    _handle: Arc<()>,
 }
 
 impl SimFile {

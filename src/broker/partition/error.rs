@@ -168,6 +168,9 @@ pub enum FetchError {
     },
 }
 
+/// The end of the reason of a [`FetchError::Corrupt`] for lost records. The released enum can get no variant for them.
+const LOST: &str = "lost: no replica has an intact copy";
+
 impl FetchError {
     /// Converts the error of a read from `offset`. A damaged entry has the offsets in its stamp, or else `chunk`.
     pub(crate) fn from_log(log: &Group, error: ReadError, offset: u64, chunk: Option<Range<u64>>) -> Self {
@@ -181,7 +184,7 @@ impl FetchError {
         };
         let Range { start, end } = chunk.or(damage.offsets).filter(|it| !it.is_empty()).unwrap_or(offset..offset + 1);
         let state = match damage.is_lost {
-            true => "lost: no replica has an intact copy",
+            true => LOST,
             false => "damaged, and no other replica has supplied an intact copy",
         };
         Self::Corrupt { offset, reason: format!("offsets {start} to {} of {} are {state}", end - 1, log.name()) }
@@ -194,6 +197,9 @@ impl FetchError {
             Self::AboveHighWatermark { .. } => (Code::NotReady, None, 0),
             Self::NotReady { epoch } => (Code::NotReady, None, *epoch),
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
+            Self::Corrupt { reason, .. } if reason.ends_with(LOST) => {
+                return Refused::with_error_code(ErrorCode::RECORDS_LOST, self.to_string());
+            }
             Self::Corrupt { .. } | Self::Io { .. } => (Code::Internal, None, 0),
         };
         Refused { leader, leader_epoch, ..Refused::new(code, self.to_string()) }

@@ -65,6 +65,8 @@ pub(crate) struct SharedPartitionState {
     pub(super) replica: ReplicaId,
     pub(super) watermarks: AtomicWatermarks,
     pub(super) tail: TailCache,
+    /// What the periodic checks of compaction have learnt.
+    pub(crate) compaction_checks: parking_lot::Mutex<crate::compaction::Checks>,
     pub(super) address: ActorAddress<Request>,
     pub(crate) raft: OnceLock<highwater_raft::group::Group>,
     /// The lowest offset that some work queue of the partition has not settled; [`NO_QUEUE`] without queues.
@@ -476,6 +478,7 @@ impl Handle {
             aborted: ArcSwap::default(),
             searched: Default::default(),
             compacted_end: AtomicU64::new(0),
+            compaction_checks: Default::default(),
             age_searches: Default::default(),
             has_open_transactions: AtomicBool::new(false),
             is_open_to_clients: AtomicBool::new(false),
@@ -559,7 +562,7 @@ pub(crate) async fn read_from_disk(
         let entries = read.map_err(|error| FetchError::from_log(&log, error, offset, None))?;
         // The high watermark covers an entry a moment before the log knows that the entry is applied.
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { break };
-        if first.stamp.offset > position {
+        if first.stamp.offset > position && !highwater_util::StorageBug::DamageSkipped.is_injected() {
             return Err(FetchError::Corrupt { offset, reason: "no log entry contains this offset".into() });
         }
 

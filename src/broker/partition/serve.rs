@@ -52,7 +52,7 @@ pub(super) fn prepare_batch(item: BatchIndexItem, batch: &Bytes, epoch: u64) -> 
 
 /// Returns the batch without records that takes the last offset of lost ones, so that a reader can pass them even at the
 /// end of the log.
-fn gap_marker(offset: u64, epoch: u64) -> ServedBatch {
+pub(crate) fn gap_marker(offset: u64, epoch: u64) -> ServedBatch {
     let marker = batch::Batch::gap_marker(offset);
     let item =
         BatchIndexItem { position: 0, len: marker.bytes_len(), base_offset: offset, records: 1, max_timestamp: -1 };

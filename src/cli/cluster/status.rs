@@ -98,7 +98,7 @@ impl ReplicaRow {
             ReplicaState::Ready => ("learner", "caught up; about to become a voter"),
             ReplicaState::Faulty => ("faulty", "damaged or lost; no longer votes or serves requests"),
             ReplicaState::Failed => ("failed", "will be restarted after a delay; see the node's log for the cause"),
-            ReplicaState::Mending => ("voter", "has damaged ranges; serves the rest, and keeps voting"),
+            ReplicaState::Mending => ("voter", "has damaged ranges"),
             ReplicaState::Other => ("other", "state unknown to this release"),
         };
         Self { raft_group_name, group: status.group, node: status.node.0, replica: status.replica, state, note }

@@ -95,6 +95,25 @@ const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a group member may take to process polled records: a person may be reading them in a pager.
 const PROCESSING_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 
+/// Resolves with an error once a partition to be read has no leader, and has lost records.
+async fn closed_by_lost_records(admin: Admin, args: &Args) -> anyhow::Error {
+    loop {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let (Ok(topic), Ok(report)) = (admin.describe_topic(&args.topic).await, admin.topic_health(&args.topic).await)
+        else {
+            continue;
+        };
+        let is_closed = |partition: u32| topic.partitions.get(partition as usize).is_some_and(|it| it.leader.is_none());
+        if let Some(lost) = report.damage.iter().find(|it| it.is_lost && it.topic.is_some() && is_closed(it.partition))
+        {
+            return anyhow::anyhow!(
+                "{} has lost records, and cannot start without them; `highwater repair` names them and keeps the rest",
+                lost.name()
+            );
+        }
+    }
+}
+
 pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
     super::filter::print_warning(args.filter.as_ref());
     let mut signals = ShutdownSignals::install()?;
@@ -105,7 +124,11 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
     let startup = async {
         let client = context.connect().await?;
         let notice = || Some(format!("waiting for metadata of topic {}", args.topic));
-        let reader = with_wait_notice(notice, TopicReader::start(&context, &client, &args)).await?;
+        let reader = tokio::select! {
+            biased;
+            reader = with_wait_notice(notice, TopicReader::start(&context, &client, &args)) => reader?,
+            error = closed_by_lost_records(client.admin(), &args) => return Err(error),
+        };
         Ok::<_, anyhow::Error>((client, reader))
     };
     let (client, mut reader) = tokio::select! {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use highwater_broker::{
     controller::{
         CONTROLLER_GROUP,
-        machine::{GroupPurpose, Metadata},
+        machine::{GroupPurpose, Metadata, ReplicaState},
     },
     partition::machine::RecordsLost,
     replica::ProposalSequence,
@@ -21,6 +21,7 @@ use highwater_broker::{
 use highwater_protocol::{api::LostRecords, construct, types::NodeId};
 use highwater_raft::{
     GroupId, Payload,
+    group::RaftHost,
     log::{self, Applied, Damage, Entry, Stamp},
     machine,
 };
@@ -120,12 +121,16 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
     let mut placeholders = Vec::new();
     let is_planned =
         |damage: &Damage| !damage.entries.is_empty() && covers(ranges.iter().copied(), damage.entries.clone());
-    for damage in log.damage().into_iter().filter(is_planned) {
+    for mut damage in log.damage().into_iter().filter(is_planned) {
         let has_checkpoint = log.newest_checkpoint().await?.is_some_and(|it| it.last.index + 1 >= damage.entries.end);
         if is_open && !has_checkpoint {
             return Err(io::Error::other("no checkpoint could be written after the entries"));
         }
         tracing::warn!(raft_group = %node.manager.name_of(group), entries = ?damage.entries, offsets = ?damage.offsets, "dropping lost entries, as confirmed by an operator");
+        if damage.entries.start == 0 && !has_checkpoint {
+            placeholders.push(first_entry(node, &log));
+            damage.entries.start = 1;
+        }
         placeholders.extend(placeholders_for(&log, &damage, |term| match has_checkpoint {
             true => Bytes::from_static(Entry::LOST_PAYLOAD).into(),
             false => replacing_proposal(&log, &damage, term, is_partition),
@@ -136,6 +141,15 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
     highwater_raft::observe::reached("lost entries dropped");
     node.manager.request_reconcile();
     Ok(())
+}
+
+/// Returns a replacement for the first entry of a log, which names the group's voters.
+fn first_entry(node: &Startup, log: &log::Group) -> Applied {
+    let metadata = node.controller.metadata();
+    let replicas = metadata.groups.get(&log.id()).into_iter().flat_map(|placement| &placement.replicas);
+    let voters = replicas.filter(|it| it.state == ReplicaState::Voter).map(|it| (it.id, it.node.into())).collect();
+    let entry = RaftHost::membership_entry(log.terms().first().copied().unwrap_or_default(), voters);
+    Applied { entry, stamp: Stamp { max_timestamp: -1, ..Stamp::default() } }
 }
 
 /// Returns a placeholder for each damaged entry. The first has the offsets of all.

@@ -11,6 +11,7 @@ use highwater_raft::{
     GroupId,
     log::{Applied, Checkpoint, PeerCopies},
 };
+use highwater_util::StorageBug;
 use std::{ops::Range, sync::Arc, time::Duration};
 
 /// The timeout for fetching one page from a peer.
@@ -46,6 +47,17 @@ impl PeerReader {
                 entries => entries,
             },
         }
+    }
+
+    /// Returns the index below which a peer has purged a group's entries. Retention has removed their records, so this
+    /// replica will purge them too.
+    pub(super) async fn purged_end(&self, group: GroupId) -> u64 {
+        let request = EntriesRequest { group: group.0, ..Default::default() };
+        let mut end = 0;
+        for peer in self.peers_of(group).unwrap_or_default() {
+            end = end.max(request_page(&*self.peer_client, peer, &request).await.first_retained_index.unwrap_or(0));
+        }
+        end
     }
 
     /// Returns the first checkpoint from a peer that includes the entry `index`, and that `accepts` takes.
@@ -99,6 +111,7 @@ async fn fetch_from(peer_client: &dyn PeerClient, peers: &[NodeId], request: &En
             return Fetched::Entries(page.entries.into_iter().map(Applied::from).collect());
         }
         match page.lacks_until.or(page.first_retained_index).filter(|until| *until > request.from) {
+            Some(end) if StorageBug::LostTooEarly.is_injected() => return Fetched::Missing { end, is_certain },
             Some(until) => end = end.min(until),
             None => is_certain = false,
         }

@@ -91,13 +91,17 @@ async fn repair_replica(manager: &ReplicaManager, peers: &PeerReader, log: &log:
         }
     }
 
-    let lost = repair_entries(peers, log, &raft_group).await;
+    let mut lost = repair_entries(peers, log, &raft_group).await;
     let is_awaited = manager.awaits_repair(group);
     if is_awaited && !log.has_damage_after_checkpoint() {
         manager.request_reconcile();
     }
 
     let purpose = peers.controller.metadata().groups.get(&group).map(|placement| placement.purpose);
+    if !lost.is_empty() && !is_awaited && matches!(purpose, Some(GroupPurpose::Partition(_))) {
+        let purged_end = peers.purged_end(group).await;
+        lost.retain(|entries| entries.end > purged_end);
+    }
     let cannot_work = log.has_damaged_base() || (is_awaited && !lost.is_empty() && log.has_damage_after_checkpoint());
     if cannot_work && can_be_replaced(peers, group) {
         log.mark_faulty("the replica needs damaged data that no other replica has in the same form");

@@ -17,6 +17,7 @@
 //! of the cluster can confirm, or that has just jumped.
 
 mod clock_check;
+mod idle_producers;
 
 use super::replicas::{HostedReplica, ReplicaManager};
 use clock_check::ClockMonitor;
@@ -39,6 +40,10 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 /// Number of replicas that retention works on at a time, so that they share syncs, and a slow one holds up no others.
 const CONCURRENT_REPLICAS_MAX: usize = 128;
+/// The open segment of the controller or of a coordinator is sealed at this size, and at this many times the size of the
+/// checkpoint that then replaces it.
+const METADATA_SEGMENT_BYTES: u64 = 1 << 20;
+const METADATA_SEGMENT_CHECKPOINTS: u64 = 8;
 
 /// The wall clock, as far as it can be trusted. Clones share their earlier readings.
 #[derive(Clone)]
@@ -71,6 +76,7 @@ pub(super) async fn run(
     retention: config::Retention,
 ) {
     let mut future_stamp = None;
+    let mut idle_producers = idle_producers::IdleProducers::default();
     loop {
         tokio::time::sleep(Duration::from_millis(retention.check_ms)).await;
         let now_ms = clock.read().await;
@@ -100,6 +106,7 @@ pub(super) async fn run(
         }
         if let Some(now_ms) = now_ms {
             manager.groups().delete_idle_groups(now_ms);
+            idle_producers.forget(&manager, &controller, now_ms).await;
             // Records that were appended during the pass are not from the future.
             let now_ms = now_ms.saturating_add(u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
             let previous = std::mem::replace(&mut future_stamp, find_future_timestamp(&manager, now_ms));
@@ -175,7 +182,7 @@ async fn advance_log_start(
 
 /// Deletes the segments that a replica no longer needs, and those below its leader's log start if `leader_starts` has that.
 async fn delete_segments(hosted: &HostedReplica, leader_starts: &BTreeMap<TopicPartition, u64>) -> io::Result<()> {
-    let Some(handle) = &hosted.handle else { return hosted.raft.compact(0).await };
+    let Some(handle) = &hosted.handle else { return cut_metadata_log(hosted).await };
     let watermarks = handle.watermarks();
     let leader_start = leader_starts.get(&handle.partition()).copied().unwrap_or(0);
     let Ok(floor) = handle.floor().await else { return Ok(()) };
@@ -193,6 +200,16 @@ async fn delete_segments(hosted: &HostedReplica, leader_starts: &BTreeMap<TopicP
         hosted.raft.compact(start).await?;
     }
     Ok(())
+}
+
+/// Cuts the log of the controller or of a coordinator, whose entries are not needed once a checkpoint covers them.
+async fn cut_metadata_log(hosted: &HostedReplica) -> io::Result<()> {
+    let log = hosted.raft.log();
+    let checkpoint_bytes = log.restart_checkpoint().map_or(0, |checkpoint| checkpoint.machine.len() as u64);
+    if log.open_segment_bytes() > METADATA_SEGMENT_BYTES.max(METADATA_SEGMENT_CHECKPOINTS * checkpoint_bytes) {
+        log.roll().await;
+    }
+    hosted.raft.compact(0).await
 }
 
 /// Expires records that have exceeded their queue's time to live.

@@ -2,7 +2,7 @@
 //! for a while. A replica's *successor* is the new replica that replaces it.
 
 use super::{
-    repair::{crash_with_damaged_votes, replicas_of, restart_with_empty_disk, wait_until_healthy, wait_until_sealed},
+    repair::{crash_with_damaged_votes, replicas_of, restart_with_empty_disk, wait_until_healthy},
     *,
 };
 use highwater_broker::controller::{

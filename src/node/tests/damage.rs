@@ -5,8 +5,9 @@ use super::{
     reassignments::{move_obstacle, reassign, wait_for_target},
     recovery::{confirm_at, plan_at},
     repair::{
-        flip_wal_bit, group_of, produce_padded, replicas_of, restart_with_empty_disk, start_cluster_with_partition,
-        try_read, wait_until_healthy, wait_until_sealed, wait_until_served, wait_until_served_from,
+        crash_with_damaged_votes, find_in_wal, flip_wal_bit, group_of, produce_padded, replicas_of,
+        restart_with_empty_disk, start_cluster_with_partition, try_read, wait_until_healthy, wait_until_sealed,
+        wait_until_served, wait_until_served_from,
     },
     *,
 };
@@ -219,29 +220,56 @@ async fn record_without_an_intact_copy_is_named_to_readers_and_is_all_that_a_rep
             expected.extend(produce_padded(&world, partition, 121, 1, 10).await);
             assert_eq!(missing_offsets(&world, last, partition, &expected).await, [7]);
             let after_gap = try_read(&world.node(last).partitions().find(partition).unwrap(), 7).await;
-            assert_eq!(after_gap.unwrap()[0], expected[8]);
+            assert!(after_gap.unwrap().contains(&expected[8]), "a read from the gap must continue after it");
         })
         .await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_replica_with_a_damaged_wal_entry_keeps_its_other_records_after_a_repair() {
-    run_local(async {
-        let mut world = World::new(1, 31).await;
-        let topic = world.create_topic("alpha", 2, 1).await;
-        let [partition, other] = [0, 1].map(|partition| TopicPartition { topic, partition });
-        let mut expected = produce_padded(&world, partition, 0, 20, 10).await;
-        wait_until_sealed().await;
-        world.crash(0);
-        flip_wal_bit(&world, 0, b"value 000007");
-        world.start(0).await;
-        within_secs(60, world.node(0).serving()).await;
-        produce_with_retry(&world, other, "unaffected").await;
+async fn single_node_with_a_damaged_wal_keeps_its_other_records_after_a_repair() {
+    // A bad sector takes the whole frame, with its list of records. The last record is only known to be applied.
+    for (lost, is_bad_sector) in [(7, false), (7, true), (19, true)] {
+        run_local(async {
+            let mut world = World::new(1, 31).await;
+            let topic = world.create_topic("alpha", 2, 1).await;
+            let [partition, other] = [0, 1].map(|partition| TopicPartition { topic, partition });
+            let mut expected = produce_padded(&world, partition, 0, 20, 10).await;
+            wait_until_sealed().await;
+            world.crash(0);
+            let (path, position) = find_in_wal(&world, 0, expected.remove(lost).as_bytes());
+            match is_bad_sector {
+                true => world.servers[0].disk.fail_reads(&path, position..position + 1),
+                false => world.servers[0].disk.flip_bit(&path, position, 0),
+            }
 
-        drop_lost_record(&world, 0, 7).await;
-        expected.remove(7);
-        assert_eq!(values(&read(&world.wait_for_leader(partition).await.1, 0).await), expected);
+            for _ in 0..2 {
+                world.start(0).await;
+                within_secs(60, world.node(0).serving()).await;
+                produce_with_retry(&world, other, "unaffected").await;
+                world.crash(0);
+            }
+            world.start(0).await;
+            drop_lost_record(&world, 0, lost as u64).await;
+            world.crash(0);
+            world.start(0).await;
+            assert_eq!(values(&read(&world.wait_for_leader(partition).await.1, 0).await), expected);
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn single_node_continues_after_the_loss_of_a_vote() {
+    run_local(async {
+        let mut world = World::new(1, 32).await;
+        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 1).await, partition: 0 };
+        let expected = produce_padded(&world, partition, 0, 3, 10).await;
+        let group = group_of(&world, partition);
+        crash_with_damaged_votes(&mut world, &[0], group).await;
+        world.start(0).await;
+        wait_until_served(&world, 0, partition, &expected).await;
+        assert_eq!(produce_with_retry(&world, partition, "later").await.base_offset, Some(3));
     })
     .await;
 }
@@ -260,11 +288,77 @@ async fn move_of_an_only_replica_waits_for_its_lost_record_to_be_dropped() {
         reassign(&world, &[1, 2]).await;
         tokio::time::sleep(secs(10)).await;
         assert_eq!(produce_with_retry(&world, partition, "later").await.base_offset, Some(121));
-        assert!(move_obstacle(&world, 1).unwrap().contains("damaged"), "{:?}", move_obstacle(&world, 1));
+        assert!(move_obstacle(&world, 1).unwrap().contains("lost records"), "{:?}", move_obstacle(&world, 1));
 
         drop_lost_record(&world, 0, 7).await;
         wait_for_target(&world, &[1, 2]).await;
         assert_eq!(missing_offsets(&world, 1, partition, &expected).await, [7]);
+    })
+    .await;
+}
+
+/// A new leader finds the end of each follower's log by sending it entries.
+#[tokio::test(start_paused = true)]
+async fn lost_entries_at_the_end_of_the_log_do_not_keep_a_leader_from_its_followers() {
+    run_local(async {
+        let (mut world, partition) = start_cluster_with_partition(33).await;
+        let expected = produce_padded(&world, partition, 0, 30, 10).await;
+        wait_until_sealed().await;
+        for node in world.running_nodes() {
+            node.directory().group(group_of(&world, partition)).unwrap().request_checkpoint();
+        }
+        wait_until_sealed().await;
+
+        for n in 0..3 {
+            world.crash(n);
+            for lost in [26, 29] {
+                segment_files::damage(&world.servers[n].disk, &expected[lost]);
+            }
+        }
+        for n in 0..3 {
+            world.start(n).await;
+        }
+        assert_eq!(produce_with_retry(&world, partition, "later").await.base_offset, Some(30));
+        assert_eq!(missing_offsets(&world, 0, partition, &expected).await, [26, 29]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn partition_that_has_lost_all_its_files_continues_at_its_next_offset_after_a_repair() {
+    run_local(async {
+        let mut world = World::new(1, 34).await;
+        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 1).await, partition: 0 };
+        produce_padded(&world, partition, 0, 5, 10).await;
+        let group = group_of(&world, partition);
+        world.node(0).directory().group(group).unwrap().request_checkpoint();
+        wait_until_sealed().await;
+
+        world.crash(0);
+        let disk = &world.servers[0].disk;
+        let is_of_group = |(path, _): &(String, u64)| path.starts_with(&format!("groups/{:016x}", group.0));
+        disk.files().into_iter().filter(is_of_group).for_each(|(path, _)| disk.lose_file(&path));
+        world.start(0).await;
+        tokio::time::sleep(secs(10)).await;
+
+        confirm_at(&world, 0, plan_at(&world, 0).await.id, false).await.unwrap();
+        assert_eq!(produce_with_retry(&world, partition, "later").await.base_offset, Some(5));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn throttled_rebuild_does_not_delay_the_voter_that_a_new_leader_needs() {
+    run_local(async {
+        let (mut world, partition) = start_cluster_with_partition(35).await;
+        fill_segments(&world, partition).await;
+        super::storage_reports::admin_of(world.node(0)).await.set_catch_up_throttle(Some(100_000)).await.unwrap();
+        (0..2).for_each(|n| world.crash(n));
+        for n in 0..2 {
+            world.start(n).await;
+        }
+        restart_with_empty_disk(&mut world, 2).await;
+        within_secs(8, produce_with_retry(&world, partition, "later")).await;
     })
     .await;
 }

@@ -114,6 +114,12 @@ pub(super) async fn produce_padded(
 
 /// Flips a bit in the last occurrence of `bytes` in the write-ahead log of node `n`.
 pub(super) fn flip_wal_bit(world: &World, n: usize, bytes: &[u8]) {
+    let (path, position) = find_in_wal(world, n, bytes);
+    world.servers[n].disk.flip_bit(&path, position, 2);
+}
+
+/// Returns the file and the position of the last occurrence of `bytes` in the write-ahead log of node `n`.
+pub(super) fn find_in_wal(world: &World, n: usize, bytes: &[u8]) -> (String, u64) {
     let disk = &world.servers[n].disk;
     let is_wal = |path: &String| path.starts_with("wal/") && path.ends_with(".wal");
     let files = disk.files().into_iter().map(|(path, _)| path).filter(is_wal);
@@ -121,8 +127,7 @@ pub(super) fn flip_wal_bit(world: &World, n: usize, bytes: &[u8]) {
         let content = disk.content(&path)?;
         Some((path, content.windows(bytes.len()).rposition(|window| window == bytes)? as u64))
     };
-    let (path, position) = files.filter_map(locate).next_back().expect("the bytes are in the write-ahead log");
-    disk.flip_bit(&path, position, 2);
+    files.filter_map(locate).next_back().expect("the bytes are in the write-ahead log")
 }
 
 /// Crashes nodes, and damages their last vote in a Raft group, which makes their replicas faulty.
@@ -147,7 +152,7 @@ pub(super) async fn start_cluster_with_partition(seed: u64) -> (World, TopicPart
 }
 
 pub(super) fn group_of(world: &World, partition: TopicPartition) -> GroupId {
-    world.node(0).controller().metadata().group_of(partition).unwrap()
+    world.running_nodes().next().unwrap().controller().metadata().group_of(partition).unwrap()
 }
 
 #[tokio::test(start_paused = true)]

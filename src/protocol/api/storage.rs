@@ -168,7 +168,7 @@ impl fmt::Display for TaskProgress {
     }
 }
 
-/// A part of a replica's log that its node cannot read. The replica serves the rest, and keeps voting.
+/// A part of a replica's log that its node cannot read. The replica serves the rest, unless it needs that part to start.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DamagedRange {

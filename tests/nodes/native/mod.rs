@@ -297,12 +297,18 @@ fn assert_offline_partition_is_reported(seed: u64, leader_survives: bool) {
         let followers = cluster.nodes().filter(|node| *node != leader);
         let damaged: Vec<_> =
             if leader_survives { followers.collect() } else { followers.take(1).chain([leader]).collect() };
+        // A replica that has lost its vote is faulty.
+        for node in damaged.iter().map(|node| cluster.node(*node).unwrap()) {
+            let group = *node.controller().metadata().groups.keys().next_back().unwrap();
+            node.directory().group(group).unwrap().save_vote(b"the last vote"[..].into(), Box::new(drop));
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
         for node in &damaged {
             cluster.kill(*node);
         }
         let in_flight = producer.send(Record::new(orders(), "in flight")).await.unwrap();
         for node in &damaged {
-            corrupt_record(&cluster, *node, b"value 1");
+            corrupt_record(&cluster, *node, b"the last vote");
             cluster.start(*node).await;
         }
 

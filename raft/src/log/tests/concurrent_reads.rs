@@ -152,7 +152,7 @@ async fn closed_segment_truncated_to_its_header_is_reported_as_damaged() {
 
         let group = node.open().await.group(GROUP_A).unwrap();
         let found = group.read_applied(0, 10).await;
-        assert!(matches!(found, Err(ReadError::Damaged { first: 0, end: 1 })), "{found:?}");
+        assert!(matches!(found, Err(ReadError::Damaged { first: 0, end: ENTRIES_PER_SEGMENT })), "{found:?}");
     })
     .await;
 }
@@ -180,7 +180,7 @@ async fn segment_damaged_while_being_sealed_loses_only_the_damaged_entry() {
         let segments = node.disk.files().into_iter().map(|(path, _)| path).filter(|path| path.ends_with(".seg"));
         node.disk.flip_bit(&segments.min().unwrap(), 200, 1);
         let found = group.read_applied(0, 10).await;
-        assert!(matches!(found, Err(ReadError::Damaged { first: 0, end: ENTRIES_PER_SEGMENT })), "{found:?}");
+        assert!(matches!(found, Err(ReadError::Damaged { first: 0, end: 1 })), "{found:?}");
 
         node.disk.slow_down_syncs("", 1);
         drop((directory, group));

@@ -319,3 +319,35 @@ async fn wal_recovery_detects_new_corruption_in_a_frame_already_known_to_be_dama
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn truncated_wal_file_is_not_mistaken_for_a_torn_write() {
+    for (is_only_copy, is_within_frame) in [(false, false), (false, true), (true, false), (true, true)] {
+        run_local(async {
+            let mut node = TestNode::new(12);
+            let directory = node.open().await;
+            directory.set_only_copy(is_only_copy).await.unwrap();
+            let group = create_group(&directory, GROUP_A).await;
+            for index in 0..4 {
+                append(&group, vec![entry(index, 1, 700)]).await.unwrap();
+            }
+            wait_for_seal().await;
+            node.kill();
+
+            let path = node.wal_files().pop().unwrap();
+            let position = node.find_in_file(&path, &entry(2, 1, 700).payload.contiguous()).unwrap();
+            let file = crate::disk::Disk::open(&*node.disk, &path, false).await.unwrap();
+            file.set_len(if is_within_frame { position } else { position / 4096 * 4096 }).await.unwrap();
+            for start in 0..2 {
+                let directory = node.open().await;
+                assert_eq!(health(&directory, GROUP_A) == Health::Good, is_only_copy);
+                if let Some(group) = directory.group(GROUP_A) {
+                    assert!(start > 0 || directory.storage_stats().damage_found > 0);
+                    assert_eq!(group.read(0, 2, usize::MAX).await.unwrap(), [entry(0, 1, 700), entry(1, 1, 700)]);
+                }
+                node.kill();
+            }
+        })
+        .await;
+    }
+}

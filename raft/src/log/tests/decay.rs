@@ -262,3 +262,23 @@ async fn power_loss_at_any_time_of_the_repair_of_an_open_segment_keeps_the_intac
         assert!(is_finished);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn loss_of_all_files_of_the_oldest_retained_segment_leaves_the_later_ones_readable() {
+    run_local(async {
+        let mut fixture = stored_log(SMALL_BYTES).await;
+        fixture.trim(&fixture.groups[0], 64).await;
+        fixture.settle().await;
+        let files = fixture.node.files_ending_with("");
+        files
+            .iter()
+            .filter(|path| path.contains("/0000000000000040"))
+            .for_each(|path| fixture.node.disk.lose_file(path));
+
+        fixture.restart().await;
+        fixture.settle().await;
+        assert_eq!(fixture.groups[0].damaged(), [(64, 128)]);
+        assert_eq!(fixture.groups[0].read_applied(128, 1).await.unwrap(), copies(&fixture, 128..129));
+    })
+    .await;
+}

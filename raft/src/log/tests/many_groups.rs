@@ -18,7 +18,7 @@ async fn wal_stays_within_its_limit_with_ten_thousand_slow_groups_beside_a_fast_
     run_local(async {
         let node = TestNode::new(51);
         let options = Options { wal_file_bytes: 4 * FILE_BYTES, segment_bytes: u64::MAX, ..options() };
-        let directory = node.open_with(options.clone()).await;
+        let directory = node.open_with(options).await;
         let slow = join_all((1..=GROUPS).map(|n| create_group(&directory, GroupId(GROUP_A.0 + n)))).await;
         let fast = create_group(&directory, GROUP_A).await;
 
@@ -29,12 +29,11 @@ async fn wal_stays_within_its_limit_with_ten_thousand_slow_groups_beside_a_fast_
             try_join_all(small.chain([append(&fast, vec![entry(index, 1, 256 << 10)])])).await.unwrap();
             groups.iter().chain([&fast]).for_each(|group| group.note_applied(vec![stamp(next(group) - 1)]));
             tokio::time::sleep(Duration::from_millis(250)).await;
-            assert!(directory.stats().wal_files <= options.wal_files_max, "{:?}", directory.stats());
+            assert!(!directory.storage_stats().is_wal_over_limit, "{:?}", directory.stats());
         }
 
         let syncs = node.disk.syncs() - syncs_before;
         assert!(directory.stats().stalls == 0 && syncs < GROUPS / 4, "{syncs} syncs, {:?}", directory.stats());
-        assert!(!directory.storage_stats().is_wal_over_limit);
         for group in slow.iter().step_by(97) {
             assert_eq!(group.read(0, 9, usize::MAX).await.unwrap(), [0, 1, 2].map(|index| entry(index, 1, 100)));
         }

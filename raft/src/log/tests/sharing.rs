@@ -87,8 +87,8 @@ async fn read_of_one_shared_payload_fetches_few_of_the_segments_references() {
         let disk = Arc::new(CountingDisk { disk: fixture.node.disk.clone(), count: Arc::default() });
         let directory = Directory::open(disk.clone(), options(), fixture.node.env.clone()).await.unwrap();
         let group = directory.group(GROUP_A).unwrap();
-        // The first read builds the index.
-        group.read_applied(0, 1).await.unwrap();
+        // The first read loads the index.
+        group.read_applied(100, 1).await.unwrap();
         for offset in [1, 200, 380] {
             let before = disk.count.lock().bytes;
             assert_eq!(group.read_applied(offset, 1).await.unwrap()[0].stamp.offset, offset);

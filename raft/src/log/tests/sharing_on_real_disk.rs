@@ -1,7 +1,7 @@
 //! Shared files on the file system of the temporary directory, which must be able to punch holes.
 #![cfg(target_os = "linux")]
 
-use super::{super::core::RecyclerJob, *};
+use super::{super::jobs::RecyclerJob, *};
 use crate::{clock, disk::RealDisk};
 use std::{
     fs,

@@ -12,6 +12,8 @@ pub const PRODUCE: u8 = 1;
 pub const TRIM: u8 = 2;
 /// Number that identifies the [`ExpireProducers`] command in the log.
 pub const EXPIRE_PRODUCERS: u8 = 3;
+/// Number that identifies the [`forget_producers`] command in the log.
+pub const FORGET_PRODUCERS: u8 = 24;
 
 /// Returns the command that appends one record batch. The caller has checked `batch` with `Batch::parse` and
 /// `check_produced`.
@@ -47,5 +49,22 @@ impl ExpireProducers {
     /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: EXPIRE_PRODUCERS, body: encode(self) }
+    }
+}
+
+/// Returns the command that expires producers as [`ExpireProducers`] does, and also forgets the last markers of their
+/// transactions. It needs feature level 4.
+pub fn forget_producers(before_ms: u64) -> Command {
+    Command { kind: FORGET_PRODUCERS, body: encode(&ExpireProducers { before_ms }) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_that_forgets_producers_matches_golden_file() {
+        let Command { kind, body } = forget_producers(1_700_000);
+        highwater_raft::testing::golden("machines/partition-forget-producers.hex", &[&[kind], &body[..]].concat());
     }
 }

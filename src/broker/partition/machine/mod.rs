@@ -22,6 +22,7 @@ mod command;
 pub mod compaction;
 mod epochs;
 mod injected_bugs;
+mod invariants;
 mod loss;
 mod producers;
 mod reply;
@@ -33,7 +34,9 @@ mod transactions;
 pub use checkpoint::{
     CHECKPOINT_VERSION, CHECKPOINT_VERSION_LEVEL_3, CHECKPOINT_VERSION_QUEUES, CHECKPOINT_VERSION_UPGRADED_QUEUES,
 };
-pub use command::{EXPIRE_PRODUCERS, ExpireProducers, PRODUCE, TRIM, Trim, produce};
+pub use command::{
+    EXPIRE_PRODUCERS, ExpireProducers, FORGET_PRODUCERS, PRODUCE, TRIM, Trim, forget_producers, produce,
+};
 pub use compaction::COMPACTED_CHUNK;
 pub use loss::{RECORDS_LOST, RecordsLost};
 pub use producers::{
@@ -240,8 +243,11 @@ impl PartitionMachine {
             BEGIN_TRANSACTION => self.begin_transaction(decode(&command.body).map_err(malformed)?),
             STAGE_VERDICTS => self.stage_verdicts(&decode(&command.body).map_err(malformed)?, effects),
             END_TRANSACTION => self.end_transaction(at, &command.body, effects),
-            EXPIRE_PRODUCERS => {
+            EXPIRE_PRODUCERS | FORGET_PRODUCERS => {
                 let ExpireProducers { before_ms } = decode(&command.body).map_err(malformed)?;
+                if command.kind == FORGET_PRODUCERS {
+                    self.transactions.forget_idle_producers(before_ms);
+                }
                 Ok(Reply::Expired { producers: self.producers.expire(before_ms) })
             }
             REWRITE_SCHEDULED if self.queues.is_upgraded() => self.rewrite_scheduled(at, command, effects),
@@ -269,7 +275,10 @@ impl Machine for PartitionMachine {
     type Effect = QueueEffect;
 
     fn apply(&mut self, at: EntryContext, command: &Command, effects: &mut Vec<QueueEffect>) -> Reply {
-        self.try_apply(at, command, effects).unwrap_or_else(Reply::Rejected)
+        let before = self.log_position();
+        let reply = self.try_apply(at, command, effects).unwrap_or_else(Reply::Rejected);
+        self.assert_invariants(before, &reply);
+        reply
     }
 
     fn checkpoint(&self) -> Bytes {

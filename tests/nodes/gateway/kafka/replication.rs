@@ -298,7 +298,8 @@ fn follower_that_cannot_serve_names_the_leader_and_the_leader_keeps_the_consumer
     fn set_shutting_down(fixture: &Fixture, node: NodeId) {
         fixture.cluster.node(node).unwrap().controller().replica_health().set_shutting_down(node, true);
     }
-    let faults: [(&str, fn(&Fixture, NodeId)); 4] = [
+    type Fault = fn(&Fixture, NodeId);
+    let faults: [(&str, Fault); 4] = [
         ("full", |fixture, node| fixture.cluster.disk(node).fill_up(true)),
         ("stalled", |fixture, node| fixture.cluster.disk(node).stall(std::time::Duration::from_secs(60))),
         ("isolated", |fixture, node| fixture.cluster.isolate(node)),

@@ -27,7 +27,7 @@ use workloads::{Generation, Running, Workload};
 /// The jump of the wall clock in each generation. It exceeds every default expiry.
 const GENERATION_TIME: Duration = Duration::from_secs(32 * 86_400);
 /// Virtual time after a jump in which the cluster deletes what has expired.
-const CLEANUP_TIME: Duration = Duration::from_secs(6);
+const CLEANUP_TIME: Duration = Duration::from_secs(13);
 /// Virtual time for which the idle cluster is observed.
 const IDLE_TIME: Duration = Duration::from_secs(2);
 /// Virtual time after which a step counts as stuck.

@@ -57,6 +57,10 @@ pub(super) async fn load_group(
         context.files.add_large_payload_bytes(entry.file, entry.header.len.into());
     }
     let mut state = build_state(replayed, segments);
+    let [applied, purged, last] = [state.applied, state.purged, state.last].map(|id| id.map_or(0, |id| id.index + 1));
+    if purged > applied || last != state.next_index() {
+        return Ok(Err(format!("the purge point {:?} does not fit the stored entries", state.purged)));
+    }
     state.damaged_bases.extend(stored.lost_base.map(|first| (first, "the oldest checkpoint is missing".into())));
     stored.remove_obsolete_files(&state).await?;
     stored.load_references(&state, files).await?;

@@ -65,9 +65,8 @@ pub(crate) struct SharedReplicaState {
     pub(super) unapplied: UnappliedEntries,
     /// Bytes that were appended to the log since the replica was opened, counted as replication counts them.
     pub(super) appended_bytes: AtomicU64,
-    /// The end of the log when this replica was last elected, or unloaded as leader; 0 once a follower turns out to
-    /// lack entries. Below it, replication only searches for the ends of the followers' logs, for which single entries
-    /// suffice.
+    /// The end of the log when this replica was last unloaded as leader; 0 once a follower turns out to lack entries.
+    /// Below it, replication only searches for the ends of the followers' logs, for which single entries suffice.
     pub(super) replicated_end: AtomicU64,
     /// Channel for the log's flush completions.
     pub(super) completions: CompletionSender,

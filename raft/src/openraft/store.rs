@@ -269,10 +269,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        if vote.leader_id.voted_for == self.0.replica {
-            self.0.replicated_end.store(self.0.log.last().map_or(0, |last| last.index + 1), Relaxed);
-        }
-
         let (done, saved) = oneshot::channel();
         self.0.log.save_vote(codec::encode_vote(vote), self.0.completions.wrap(move |result| drop(done.send(result))));
 

@@ -43,7 +43,8 @@ impl Replicas {
         change(Arc::make_mut(&mut ordered));
         let mut shard = HandleMap::clone(&self.shard(partition).load());
         change(&mut shard);
-        self.shard(partition).store(Arc::new(shard));
+        // An emptied map keeps its root node.
+        self.shard(partition).store(Arc::new(if shard.is_empty() { HandleMap::new() } else { shard }));
     }
 }
 

@@ -288,7 +288,7 @@ async fn move_of_an_only_replica_waits_for_its_lost_record_to_be_dropped() {
         reassign(&world, &[1, 2]).await;
         tokio::time::sleep(secs(10)).await;
         assert_eq!(produce_with_retry(&world, partition, "later").await.base_offset, Some(121));
-        assert!(move_obstacle(&world, 1).unwrap().contains("lost records"), "{:?}", move_obstacle(&world, 1));
+        assert!(move_obstacle(&world, 1).unwrap().contains("highwater repair"), "{:?}", move_obstacle(&world, 1));
 
         drop_lost_record(&world, 0, 7).await;
         wait_for_target(&world, &[1, 2]).await;

@@ -16,7 +16,9 @@ use futures_util::future::{join_all, try_join_all};
 async fn wal_stays_within_its_limit_with_ten_thousand_slow_groups_beside_a_fast_one() {
     const GROUPS: u64 = 10_000;
     run_local(async {
-        let node = TestNode::new(51);
+        // Virtual time passes in whole milliseconds, which would be the cost of each file operation.
+        let mut node = TestNode::new(51);
+        node.disk = SimDisk::new(node.env.clone(), SimLimits::instant());
         let options = Options { wal_file_bytes: 4 * FILE_BYTES, segment_bytes: u64::MAX, ..options() };
         let directory = node.open_with(options).await;
         let slow = join_all((1..=GROUPS).map(|n| create_group(&directory, GroupId(GROUP_A.0 + n)))).await;

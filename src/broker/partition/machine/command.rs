@@ -57,14 +57,3 @@ impl ExpireProducers {
 pub fn forget_producers(before_ms: u64) -> Command {
     Command { kind: FORGET_PRODUCERS, body: encode(&ExpireProducers { before_ms }) }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn command_that_forgets_producers_matches_golden_file() {
-        let Command { kind, body } = forget_producers(1_700_000);
-        highwater_raft::testing::golden("machines/partition-forget-producers.hex", &[&[kind], &body[..]].concat());
-    }
-}

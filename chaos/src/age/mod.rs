@@ -188,7 +188,7 @@ mod tests {
     async fn keep_memory(mut life: Life) -> anyhow::Result<()> {
         let mut kept = Vec::new();
         while life.next().await.is_some() {
-            kept.extend((0..100).map(|_| vec![0_u8; 300]));
+            kept.extend((0..2_000).map(|_| vec![0_u8; 300]));
         }
         Ok(())
     }

@@ -9,6 +9,7 @@
 //! **Invariant:** entries that are no longer in memory go over the rate-limited bulk connection, so that they block no
 //! other traffic. So do all entries for a learner that a move adds, at the pace of the move's throttle. The stream
 //! switches connections only with nothing in flight, which preserves order.
+//! **Invariant:** a voter that may be in sync is not throttled, since commits may wait for it.
 //!
 //! The timeout of an append is very long, because openraft reacts to an error by resending from an earlier entry.
 //! Instead, the failure detector ends the calls to a node that it suspects.

@@ -31,13 +31,18 @@ const FETCH_BYTES_MAX: i32 = 256 << 10;
 impl Gateway {
     /// Opens an in-memory connection to the first Kafka listener. A node that is shutting down closes it at once.
     pub fn connect_kafka(&self) -> DuplexStream {
+        self.connect_kafka_as(Caller::in_process())
+    }
+
+    /// Like [`Self::connect_kafka`], with the rights of any caller.
+    pub fn connect_kafka_as(&self, caller: Caller) -> DuplexStream {
         let (client, server) = tokio::io::duplex(BUFFER_BYTES);
         if self.0.phases.current() < Phase::Draining
             && let Ok(slot) = self.0.clients.admit(None)
         {
             let gateway = self.clone();
             self.spawn_on_arbiter(move || {
-                let sasl = Sasl::new(gateway.0.broker.clone(), Caller::in_process(), Channel::Encrypted, false);
+                let sasl = Sasl::new(gateway.0.broker.clone(), caller, Channel::Encrypted, false);
                 gateway.serve_kafka(server, slot, sasl, 0)
             });
         }
@@ -134,20 +139,32 @@ impl KafkaConnection {
     }
 
     async fn request<R: RequestResponsePair>(&mut self, version: i16, request: R) -> io::Result<R::Response> {
-        let frame = encode_frame(R::API_KEY.value(), version, &request);
-        self.stream.write_u32(u32::try_from(frame.len()).map_err(io::Error::other)?).await?;
-        self.stream.write_all(&frame).await?;
-
-        let mut response = vec![0; self.stream.read_u32().await? as usize];
-        self.stream.read_exact(&mut response).await?;
-
-        // The header is the correlation id and, in flexible versions, an empty list of tagged fields.
-        let version = ApiVersion::new(version);
-        let body = Bytes::from(response).slice(4 + usize::from(R::is_flexible(version))..);
-        let decoded = Decoder::new(body, DecodeLimits::default())
-            .and_then(|mut decoder| R::Response::decode(&mut decoder, version));
-        Ok(decoded.unwrap_or_else(|error| panic!("malformed response to {}: {error}", R::NAME)))
+        exchange(&mut self.stream, version, &request).await
     }
+}
+
+/// Sends a request, and reads its response.
+///
+/// # Panics
+/// If the response is malformed.
+pub async fn exchange<R: RequestResponsePair>(
+    stream: &mut DuplexStream,
+    version: i16,
+    request: &R,
+) -> io::Result<R::Response> {
+    let frame = encode_frame(R::API_KEY.value(), version, request);
+    stream.write_u32(u32::try_from(frame.len()).map_err(io::Error::other)?).await?;
+    stream.write_all(&frame).await?;
+
+    let mut response = vec![0; stream.read_u32().await? as usize];
+    stream.read_exact(&mut response).await?;
+
+    // The header is the correlation id and, in flexible versions, an empty list of tagged fields.
+    let version = ApiVersion::new(version);
+    let body = Bytes::from(response).slice(4 + usize::from(R::is_flexible(version))..);
+    let decoded =
+        Decoder::new(body, DecodeLimits::default()).and_then(|mut decoder| R::Response::decode(&mut decoder, version));
+    Ok(decoded.unwrap_or_else(|error| panic!("malformed response to {}: {error}", R::NAME)))
 }
 
 fn check_code(code: i16) -> Result<(), KafkaError> {

@@ -8,10 +8,15 @@ use std::sync::Arc;
 impl Gateway {
     /// Opens an in-process connection to this node.
     pub fn connect(&self) -> MemoryConnection {
+        self.connect_as(Caller::in_process())
+    }
+
+    /// Like [`Self::connect`], with the rights of any caller.
+    pub fn connect_as(&self, caller: Caller) -> MemoryConnection {
         let (server, client) = memory_connection();
         let gateway = self.clone();
         let slot = self.0.clients.admit(None).expect("in-process clients are exempt from the connection limit");
-        self.spawn_on_arbiter(move || gateway.serve_native(Arc::new(server), slot, Caller::in_process()));
+        self.spawn_on_arbiter(move || gateway.serve_native(Arc::new(server), slot, caller));
         client
     }
 }

@@ -21,7 +21,7 @@ use std::{
     sync::{self, Arc},
     time::Duration,
 };
-use tokio::{sync::oneshot, time::Instant};
+use tokio::sync::oneshot;
 
 /// Wall-clock time at which clusters start, in milliseconds since 1970: 2026-01-01.
 const START_TIME_UNIX_MS: u64 = 1_767_225_600_000;
@@ -145,7 +145,6 @@ impl fmt::Debug for TestCluster {
 struct ClusterState {
     env: Env,
     hub: Hub,
-    started: Instant,
     config: Builder,
     slots: RefCell<BTreeMap<NodeId, NodeSlot>>,
     /// Dialers of the live clients, kept so that a fault can break or delay the connections of all clients.
@@ -183,13 +182,19 @@ impl TestCluster {
     #[doc(hidden)]
     pub async fn client_named(&self, name: &str) -> Client {
         let dialer = self.0.create_dialer();
-        let host = Arc::new(ClientHost { env: self.0.env.clone() });
+        let host = self.client_host();
         wait_for("a node to accept a client", async || {
             let builder = Client::builder().dialer(dialer.clone()).host(host.clone()).name(name);
             let builder = self.nodes().fold(builder, |builder, node| builder.bootstrap(format!("node-{node}")));
             builder.connect().await.ok()
         })
         .await
+    }
+
+    /// Returns the clock, randomness and task spawner for a client that has its own dialer.
+    #[doc(hidden)]
+    pub fn client_host(&self) -> Arc<dyn Host> {
+        Arc::new(ClientHost { env: self.0.env.clone() })
     }
 
     /// Returns the node, if it is up.
@@ -271,6 +276,14 @@ impl TestCluster {
         self.0.env.now_ms()
     }
 
+    /// Sets the wall clocks of all nodes and clients forward, at no cost. Retention, schedules and expiry follow; leases
+    /// and timeouts do not.
+    pub fn advance_wall_clock(&self, time: Duration) {
+        let ms = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
+        self.0.env.jump_clock(ms);
+        self.0.slots.borrow().values().for_each(|slot| slot.server.env.jump_clock(ms));
+    }
+
     /// Returns a node's disk, which a test can fill up, stall, fail or corrupt.
     pub fn disk(&self, node: NodeId) -> Arc<SimDisk> {
         self.0.slots.borrow()[&node].server.disk.clone()
@@ -293,7 +306,7 @@ impl ClusterState {
             (NodeId(node), NodeSlot { server, start_guard: None, stop_reason: None })
         };
         let slots = RefCell::new((1..=u32::from(config.nodes)).map(new_slot).collect());
-        Self { env, hub, started: Instant::now(), config, slots, dialers: RefCell::default() }
+        Self { env, hub, config, slots, dialers: RefCell::default() }
     }
 
     fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
@@ -302,8 +315,7 @@ impl ClusterState {
 
     async fn start(self: &Rc<Self>, id: NodeId) -> Result<(), String> {
         let tasks = TaskSet::default();
-        let now_ms = START_TIME_UNIX_MS + u64::try_from(self.started.elapsed().as_millis()).unwrap_or(0);
-        let env = Env::simulated(self.env.random_u64(), now_ms, tasks.clone());
+        let env = Env::simulated(self.env.random_u64(), self.env.now_ms(), tasks.clone());
         let (start_guard, cancelled) = oneshot::channel();
 
         let builder = {

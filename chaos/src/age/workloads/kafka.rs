@@ -9,14 +9,11 @@ use highwater::{
     types::ProducerId,
 };
 use highwater_gateway::kafka::{
-    fuzz::encode_frame,
-    wire::{self, ApiVersion, DecodeLimits, Decoder, KafkaDecode as _, RequestResponsePair, StrBytes, Uuid, message},
+    in_process::exchange,
+    wire::{self, RequestResponsePair, StrBytes, Uuid, message},
 };
 use std::time::Duration;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
-    time::sleep,
-};
+use tokio::{io::DuplexStream, time::sleep};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: u32 = 200;
@@ -43,7 +40,7 @@ impl Kafka {
     ) -> Result<R::Response> {
         let mut code = 0;
         for attempt in 1..=ATTEMPTS_MAX {
-            let response = self.exchange(version, &request).await?;
+            let response = exchange(&mut self.streams[self.current], version, &request).await?;
             code = error_code(&response);
             if code == 0 {
                 return Ok(response);
@@ -54,20 +51,6 @@ impl Kafka {
             }
         }
         anyhow::bail!("{} keeps failing, last with error code {code}", R::NAME)
-    }
-
-    async fn exchange<R: RequestResponsePair>(&mut self, version: i16, request: &R) -> Result<R::Response> {
-        let stream = &mut self.streams[self.current];
-        let frame = encode_frame(R::API_KEY.value(), version, request);
-        stream.write_u32(frame.len().try_into()?).await?;
-        stream.write_all(&frame).await?;
-
-        let mut response = vec![0; stream.read_u32().await? as usize];
-        stream.read_exact(&mut response).await?;
-        // The header is the correlation id and, in flexible versions, an empty list of tagged fields.
-        let version = ApiVersion::new(version);
-        let body = Bytes::from(response).slice(4 + usize::from(R::is_flexible(version))..);
-        Ok(R::Response::decode(&mut Decoder::new(body, DecodeLimits::default())?, version)?)
     }
 
     async fn init_producer(&mut self, transactional_id: Option<StrBytes>) -> Result<Producer> {

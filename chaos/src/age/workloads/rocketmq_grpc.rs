@@ -27,13 +27,7 @@ struct Grpc(SendRequest<axum::body::Body>);
 
 impl Grpc {
     async fn connect(node: &Node) -> Result<Self> {
-        let gateway = node.gateway().clone();
-        let (client, server) = tokio::io::duplex(16 << 10);
-        let channel = highwater::auth::Channel::Encrypted;
-        let sasl = highwater_gateway::tcp::Sasl::new(gateway.broker().clone(), Caller::in_process(), channel, false);
-        let slot = gateway.clients().admit(None).ok().context("the node accepts no connection")?;
-        tokio::task::spawn_local(gateway.serve_rocketmq_grpc(Box::new(server), sasl, slot));
-
+        let client = node.gateway().connect_rocketmq_grpc_as(Caller::in_process(), false);
         let (sender, connection) = http2::handshake(Spawner, hyper_util::rt::TokioIo::new(client)).await?;
         tokio::task::spawn_local(async { drop(connection.await) });
         Ok(Self(sender))

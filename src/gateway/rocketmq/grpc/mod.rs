@@ -15,6 +15,8 @@ mod connection;
 mod convert;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
+#[cfg(any(test, feature = "testing"))]
+pub mod in_process;
 #[doc(hidden)]
 pub mod proto;
 mod receive;

@@ -43,6 +43,11 @@ impl Gateway {
     }
 }
 
+/// Returns the codes of the requests that are served.
+pub fn served_requests() -> impl Iterator<Item = i32> {
+    (0..=i32::from(i16::MAX)).filter(|code| super::dispatch::find(*code).is_some())
+}
+
 /// Reads a frame of the node.
 ///
 /// # Panics

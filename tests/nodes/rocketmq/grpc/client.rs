@@ -2,11 +2,8 @@
 
 use crate::rocketmq::fixture::Cluster;
 use bytes::{Buf as _, Bytes, BytesMut};
-use highwater_broker::security::auth::{Caller, Channel};
-use highwater_gateway::{
-    rocketmq::grpc::{proto::*, status::Code},
-    tcp::Sasl,
-};
+use highwater_broker::security::auth::Caller;
+use highwater_gateway::rocketmq::grpc::{proto::*, status::Code};
 use hyper::{
     HeaderMap,
     body::{Body, Frame, Incoming},
@@ -29,12 +26,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// Opens a connection of a client with all rights.
 pub(in crate::rocketmq) fn open_stream(cluster: &Cluster, node: u32, requires_login: bool) -> DuplexStream {
-    let gateway = cluster.gateway(node);
-    let (client, server) = tokio::io::duplex(16 << 10);
-    let sasl = Sasl::new(gateway.broker().clone(), Caller::in_process(), Channel::Encrypted, requires_login);
-    let slot = gateway.clients().admit(None).unwrap();
-    tokio::task::spawn_local(gateway.serve_rocketmq_grpc(Box::new(server), sasl, slot));
-    client
+    cluster.gateway(node).connect_rocketmq_grpc_as(Caller::in_process(), requires_login)
 }
 
 pub(in crate::rocketmq) struct Client {

@@ -234,6 +234,10 @@ impl LeaseTable {
             Some(lease) if lease.id == claimed.id => SettleResult::Applied,
             Some(_) => SettleResult::LeaseLost,
             None if cursor.is_settled(offset, offset + 1) => SettleResult::AlreadySettled,
+            // A pending dead letter is not delivered again either.
+            None if matches!(cursor.state(offset), Some(DeliveryState::PendingDeadLetter { .. })) => {
+                SettleResult::AlreadySettled
+            }
             None if claimed.id >> 32 < term && may_be_unlogged(cursor, offset, claimed.attempt) => {
                 SettleResult::Applied
             }

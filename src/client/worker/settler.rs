@@ -206,9 +206,13 @@ impl Settler {
         let topic_name =
             || self.shared.topic(topic).expect("job should belong to one of the worker's topics").name.clone();
 
+        // A verdict that returns a record ends its lease, so a second copy of it finds none.
+        let returns_record =
+            matches!(settlement.verdict, Verdict::Release { .. } | Verdict::Return | Verdict::Interrupt { .. });
         let _ = result_tx.send(match result {
             Ok(SettleResult::Applied) => Ok(()),
             Ok(SettleResult::AlreadySettled) if settlement.is_retry => Ok(()),
+            Ok(SettleResult::LeaseLost) if settlement.is_retry && returns_record => Ok(()),
             Ok(SettleResult::LeaseLost | SettleResult::AlreadySettled) => {
                 Err(WorkError::Lost { topic: topic_name(), partition, offset: settlement.lease.first })
             }

@@ -264,7 +264,7 @@ pub enum SettleResult {
     /// The verdict or renewal took effect.
     #[serde(rename = "d")]
     Applied,
-    /// The record was already settled: a repeated verdict has no further effect.
+    /// The record was already settled, or is a pending dead letter: a repeated verdict has no further effect.
     #[serde(rename = "b")]
     AlreadySettled,
     /// The lease has expired: another worker has the record, or will have it.

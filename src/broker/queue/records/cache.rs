@@ -3,7 +3,7 @@
 //! **Invariants**
 //! - The windows use at most the capacity.
 //! - No window contains another. So of all windows that start at or before an offset, the last reaches furthest.
-//! - Committed batches never change, so no window becomes stale.
+//! - Only compaction changes committed records. A window that it has reached since is not returned.
 
 use super::window::{EXTRACTED_BYTES_MAX, Window};
 use highwater_protocol::types::TopicPartition;
@@ -74,10 +74,15 @@ impl WindowCache {
         (self.capacity_bytes / (readers * WINDOWS_PER_READER)).clamp(SHARE_BYTES_MIN, EXTRACTED_BYTES_MAX)
     }
 
-    /// Returns a window that holds the record at `offset`.
-    pub(super) fn find(&self, partition: TopicPartition, offset: u64) -> Option<Arc<Window>> {
-        let (_, (window, _)) = self.windows.range((partition, 0)..=(partition, offset)).next_back()?;
-        window.offsets.contains(&offset).then(|| window.clone())
+    /// Returns a window that holds the record at `offset`, in a log that is compacted up to `compacted_end`.
+    pub(super) fn find(&mut self, partition: TopicPartition, offset: u64, compacted_end: u64) -> Option<Arc<Window>> {
+        loop {
+            let (&key, (window, _)) = self.windows.range((partition, 0)..=(partition, offset)).next_back()?;
+            if window.compacted_end.max(window.offsets.start) >= compacted_end {
+                return window.offsets.contains(&offset).then(|| window.clone());
+            }
+            self.remove(key);
+        }
     }
 
     /// Records that a window was read up to the offset `read_end`.
@@ -93,7 +98,7 @@ impl WindowCache {
     /// Adds a window that was read up to the offset `read_end`.
     pub(super) fn insert(&mut self, partition: TopicPartition, window: Window, read_end: u64) {
         let Range { start, end } = window.offsets;
-        if self.find(partition, start).is_some_and(|cached| cached.offsets.end >= end) {
+        if self.find(partition, start, window.compacted_end).is_some_and(|cached| cached.offsets.end >= end) {
             return;
         }
         while let Some((&key, (cached, _))) = self.windows.range((partition, start)..(partition, end)).next()

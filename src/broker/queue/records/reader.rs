@@ -28,6 +28,11 @@ const DECODE_STEP_BYTES: usize = 1 << 20;
 pub trait Log {
     fn partition(&self) -> TopicPartition;
 
+    /// Returns the offset below which the log is compacted.
+    fn compacted_end(&self) -> u64 {
+        0
+    }
+
     /// Reads batches from the one that holds `offset` on: at least one, and otherwise at most `bytes_max`.
     fn read(&self, offset: u64, bytes_max: usize) -> ReadResult;
 
@@ -46,6 +51,10 @@ impl Log for Handle {
         Handle::partition(self)
     }
 
+    fn compacted_end(&self) -> u64 {
+        Handle::compacted_end(self)
+    }
+
     fn read(&self, offset: u64, bytes_max: usize) -> ReadResult {
         Handle::read(self, offset, bytes_max)
     }
@@ -61,6 +70,8 @@ pub(super) struct Reader<'a, L> {
     env: &'a Env,
     /// The size of the windows that this reader may cache, in bytes.
     share_bytes: usize,
+    /// The end of the compacted part of the log when this pass began.
+    compacted_end: u64,
     /// Whether the reader also gets the records of open and aborted transactions.
     reads_uncommitted: bool,
     /// Batches of the last read from the log that were not used yet; the decoded ones come first.
@@ -77,6 +88,7 @@ impl<'a, L: Log> Reader<'a, L> {
             log,
             env,
             share_bytes,
+            compacted_end: log.compacted_end(),
             reads_uncommitted: false,
             decoded: VecDeque::new(),
             undecoded: VecDeque::new(),
@@ -128,7 +140,7 @@ impl<'a, L: Log> Reader<'a, L> {
         if window.stored.is_none() {
             self.tables.windows.lock().touch(partition, &window.offsets, used.end);
         } else if let Some(offsets) = self.offsets_to_cache(window, &used) {
-            let copy = window.copy(offsets);
+            let copy = Window { compacted_end: self.compacted_end, ..window.copy(offsets) };
             self.tables.windows.lock().insert(partition, copy, used.end);
         }
         self.decode_guard = None;
@@ -158,7 +170,7 @@ impl<'a, L: Log> Reader<'a, L> {
                 return Some(Arc::new(window));
             }
         }
-        self.tables.windows.lock().find(self.log.partition(), offset)
+        self.tables.windows.lock().find(self.log.partition(), offset, self.compacted_end)
     }
 
     async fn load(&mut self, wanted: Range<u64>, bytes_hint: usize) -> Result<Option<Arc<Window>>, Refused> {

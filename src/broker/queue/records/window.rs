@@ -15,23 +15,37 @@ pub(super) const EXTRACTED_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize -
 pub(super) struct Window {
     pub(super) offsets: Range<u64>,
     /// The readable records, which come first. `None` if there is none.
-    records: Option<EncodedRecords>,
+    pub(super) records: Option<EncodedRecords>,
     /// The batch as it is stored, if the window was just decoded from it and so covers all of it.
     pub(super) stored: Option<ServedBatch>,
     /// Whether the offsets have no records for this reader. Such a window is never cached.
     pub(super) is_gap: bool,
+    /// In the cache, the end of the compacted part of the log before the window was read.
+    pub(super) compacted_end: u64,
 }
 
 impl Window {
     /// Decompresses and indexes a batch.
     pub(super) fn decode(stored: ServedBatch) -> Self {
         if stored.is_gap() {
-            return Self { offsets: stored.base_offset..stored.end_offset, records: None, stored: None, is_gap: true };
+            return Self {
+                offsets: stored.base_offset..stored.end_offset,
+                records: None,
+                stored: None,
+                is_gap: true,
+                compacted_end: 0,
+            };
         }
 
         let body = || stored.rest.slice(HEADER_LEN - PREFIX_LEN..);
         let records = stored.header().map(|header| EncodedRecords::index(header, &body()));
-        Self { offsets: stored.base_offset..stored.end_offset, records, stored: Some(stored), is_gap: false }
+        Self {
+            offsets: stored.base_offset..stored.end_offset,
+            records,
+            stored: Some(stored),
+            is_gap: false,
+            compacted_end: 0,
+        }
     }
 
     /// Returns the readable records, if the one at `offset` is among them.
@@ -56,7 +70,7 @@ impl Window {
     pub(super) fn copy(&self, offsets: Range<u64>) -> Self {
         let records = self.records_at(offsets.start);
         let records = records.map(|records| records.copy(offsets.start..offsets.end.min(records.offsets().end)));
-        Self { offsets, records, stored: None, is_gap: self.is_gap }
+        Self { offsets, records, stored: None, ..*self }
     }
 
     /// Returns the memory that the window uses beside the stored batch, in bytes.

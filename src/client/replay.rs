@@ -262,8 +262,13 @@ impl Replay {
 
     /// Returns the topic to which the letters' records are produced.
     async fn destination(&self, letters: &[Delivery]) -> Result<Arc<Topic>, ReplayError> {
+        // Since the client cached the topic, it may have been created again, or have got the queue.
+        let described = self.client.admin().describe_topic(&self.topic).await;
         let topic = self.client.topic(&self.topic).await?;
-        let lacks_queue = |group: &&GroupName| !topic.settings.has_queue(group);
+        let lacks_queue = |group: &&GroupName| match &described {
+            Ok(described) => !described.settings.has_queue(group),
+            Err(_) => !topic.settings.has_queue(group),
+        };
         let Some(group) = self.only_queue.as_ref().filter(lacks_queue) else { return Ok(topic) };
 
         let is_own = |letter: &Delivery| {

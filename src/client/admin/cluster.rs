@@ -30,7 +30,7 @@ impl Admin {
     /// - [`AdminError::Request`] if the leader rejects the request, or the request times out; after a timeout the
     ///   transfer may still take effect.
     pub async fn transfer_leader(&self, name: &TopicName, partition: u32, to: NodeId) -> Result<(), AdminError> {
-        let topic = self.client.cluster.topic(name).await?;
+        let topic = self.describe_topic(name).await?;
         let transfer = TransferLeader { topic: topic.id, partition, target: to };
         let frame = self.call_leader(name, TopicPartition { topic: topic.id, partition }, transfer.into()).await?;
         self.client.cluster.request_refresh();

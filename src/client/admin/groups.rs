@@ -208,6 +208,15 @@ impl Admin {
         let listed: BTreeSet<_> = description.partitions.iter().map(|p| (p.topic, p.partition)).collect();
         let names: BTreeSet<_> =
             description.partitions.iter().filter_map(|p| p.name.parse::<TopicName>().ok()).collect();
+        let cluster = &self.client.cluster;
+        let is_outdated = |p: &GroupPartition| {
+            let cached = p.name.parse().ok().and_then(|name| cluster.cached_topic(&name));
+            cached.is_some_and(|cached| cached.id != p.topic || cached.partitions <= p.partition)
+        };
+        if description.partitions.iter().any(is_outdated) {
+            // If this fails, the lag of these partitions is unknown.
+            let _ = cluster.refresh().await;
+        }
 
         for name in names {
             // A topic that was deleted meanwhile has no lag.
@@ -259,8 +268,8 @@ impl Admin {
 
         let mut targets = Vec::new();
         for name in topics {
-            let partitions = self.client.cluster.topic(&name).await?.partitions;
-            targets.extend((0..partitions).map(|partition| (name.clone(), partition)));
+            let partitions = self.describe_topic(&name).await?.partitions;
+            targets.extend((0..).zip(partitions).map(|(partition, _)| (name.clone(), partition)));
         }
 
         self.reset_partitions(group, &targets, to).await
@@ -281,6 +290,11 @@ impl Admin {
         targets: &[(TopicName, u32)],
         to: Position,
     ) -> Result<Vec<(TopicName, u32, u64)>, AdminError> {
+        // A description renews a cached topic that was created again.
+        for name in targets.iter().map(|(name, _)| name).collect::<BTreeSet<_>>() {
+            self.describe_topic(name).await?;
+        }
+
         let mut queries = Vec::new();
         for (name, partition) in targets {
             let topic = self.client.cluster.topic_with_partition(name, *partition).await?;

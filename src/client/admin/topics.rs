@@ -218,9 +218,15 @@ impl Admin {
     /// - [`AdminError::Request`] if the metadata request fails.
     pub async fn describe_topic(&self, name: &TopicName) -> Result<TopicMetadata, AdminError> {
         // A node that lags behind may not know the topic: the client's own lookup also tries other nodes.
-        self.client.cluster.topic(name).await?;
+        let cached = self.client.cluster.topic(name).await?;
         let found = self.fetch_metadata(Some(vec![name.clone()])).await?.into_iter().next();
-        found.ok_or_else(|| LookupError::UnknownTopic { topic: name.clone() }.into())
+        let found = found.ok_or_else(|| LookupError::UnknownTopic { topic: name.clone() })?;
+        if found.id != cached.id || found.partitions.len() > cached.partitions as usize {
+            // The topic was created again or has grown, and the next requests need its leaders. They repeat a refresh
+            // that fails.
+            let _ = self.client.cluster.refresh().await;
+        }
+        Ok(found)
     }
 
     /// Fails if the ACLs hide topics of this name from the client. Call it before concluding that a topic does not

@@ -18,11 +18,9 @@ impl Operations {
             records.push((record.delay_ms, decode(&topic, record)?));
         }
 
-        if let Some(highest) = records.iter().filter_map(|(_, record)| record.partition).max()
-            && highest >= self.client.topic(&topic).await?.partitions
-        {
-            // Partitions may have been added since the client cached the topic.
-            let partitions = self.admin.describe_topic(&topic).await?.partitions.len();
+        // Since the client cached the topic, it may have got more partitions, or have been created again.
+        let partitions = self.admin.describe_topic(&topic).await?.partitions.len();
+        if let Some(highest) = records.iter().filter_map(|(_, record)| record.partition).max() {
             bounded("partition", highest as usize, 0, partitions.saturating_sub(1))?;
         }
 

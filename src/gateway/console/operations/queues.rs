@@ -119,11 +119,7 @@ impl Operations {
 
     /// Fails unless a queue exists. Leaders report an unknown queue as a transient error, which requests would retry.
     pub(super) async fn check_queue_exists(&self, topic: &TopicName, queue: &GroupName) -> Result<()> {
-        let cached = self.client.topic(topic).await?;
-        if !queues_of(&cached.settings).iter().any(|(name, _)| name == queue) {
-            self.find_queue(topic.as_str(), queue.as_str()).await?;
-        }
-        Ok(())
+        self.find_queue(topic.as_str(), queue.as_str()).await.map(drop)
     }
 
     /// Returns the topics that have a queue of this name, and the number of records that have not left those queues.
@@ -154,7 +150,9 @@ impl Operations {
 
     async fn inspect(&self, topic: &TopicMetadata, queue: &GroupName) -> Result<Partitions> {
         // The client knows the leaders only of topics that it has looked up.
-        self.client.topic(&topic.name).await?;
+        if self.client.topic(&topic.name).await?.id != topic.id {
+            self.producer.current_topic(&topic.name).await?;
+        }
         let request = self.admin.inspect_queue_in(queue, std::slice::from_ref(topic), client::QueueQuery::default());
         await_detail(request, || format!("a partition of {} has no leader that responds", topic.name)).await
     }

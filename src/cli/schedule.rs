@@ -98,17 +98,22 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
 
 /// Returns the topic that holds this topic's scheduled records, if it exists; never creates it.
 async fn find_schedule_topic(admin: &Admin, topic: &TopicName) -> anyhow::Result<Option<TopicName>> {
-    admin.describe_topic(topic).await.map_err(super::error_with_advice)?;
-    let Ok(name) = topic.scheduled_records_topic() else { return Ok(None) };
+    let name = topic.scheduled_records_topic().ok();
     let topics = admin.topics().await.map_err(super::error_with_advice)?;
-    let Some(found) = topics.iter().find(|known| known.name == name) else {
-        admin.ensure_not_hidden(&name).await.map_err(super::error_with_advice)?;
+    let Some(found) = topics.iter().find(|known| Some(&known.name) == name.as_ref()) else {
+        // A user of the schedule need not see its topic, so that is looked up only now.
+        admin.describe_topic(topic).await.map_err(super::error_with_advice)?;
+        if let Some(name) = name {
+            admin.ensure_not_hidden(&name).await.map_err(super::error_with_advice)?;
+        }
+
         return Ok(None);
     };
 
     // An ordinary topic may have the name of a schedule.
     let queue = found.settings.queue(&Admin::schedule_group());
-    Ok(queue.is_some_and(|queue| queue.is_schedule() && queue.spec.dead_letter.as_ref() == Some(topic)).then_some(name))
+    Ok(name
+        .filter(|_| queue.is_some_and(|queue| queue.is_schedule() && queue.spec.dead_letter.as_ref() == Some(topic))))
 }
 
 async fn execute(context: &CommandContext, client: &Client, command: Command) -> anyhow::Result<ExitCode> {

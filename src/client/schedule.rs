@@ -1,7 +1,7 @@
 //! Scheduled records: they wait in a topic of their own, `TOPIC.later` (called the schedule), and are moved to their
 //! destination topic when they are due. A work queue on the schedule tracks which records still wait.
 
-use super::{Admin, AdminError, NewTopic, RequestError, Stage};
+use super::{Admin, AdminError, NewTopic, QueueState, RequestError};
 use crate::Record;
 use highwater_protocol::{
     api::Code,
@@ -94,6 +94,10 @@ impl Admin {
             Some(existing) => existing,
             None => match self.create_topic(new_topic).await {
                 Err(error) if error.code() == Some(Code::TopicExists) => self.describe_topic(&schedule).await?,
+                // A client that may not create the schedule can use one that exists.
+                Err(error) if error.code() == Some(Code::Denied) => {
+                    self.describe_topic(&schedule).await.or(Err(error))?
+                }
                 result => return result.map(|_| schedule),
             },
         };
@@ -133,17 +137,19 @@ impl Admin {
         }
 
         // Nothing was cancelled: that is `false` for a record that exists, and an error for an offset without a record.
-        let states = self.describe_queue(&group, std::slice::from_ref(schedule), Some(offset)).await?;
-        let state = states.into_iter().find(|state| state.partition == partition).and_then(|state| state.state.record);
-        match state.map(|state| state.stage) {
-            Some(Stage::Unborn) => Err(AdminError::Partition {
-                topic: schedule.to_string(),
-                partition,
-                refused: highwater_protocol::api::Refused::new(
-                    Code::OffsetOutOfRange,
-                    format!("no record at offset {offset}"),
-                ),
-            }),
+        // A description of that one record would need the right to read it.
+        let states = self.describe_queue(&group, std::slice::from_ref(schedule), None).await?;
+        match states.into_iter().find(|state| state.partition == partition) {
+            Some(QueueState { state, .. }) if state.refused.is_none() && offset >= state.end => {
+                Err(AdminError::Partition {
+                    topic: schedule.to_string(),
+                    partition,
+                    refused: highwater_protocol::api::Refused::new(
+                        Code::OffsetOutOfRange,
+                        format!("no record at offset {offset}"),
+                    ),
+                })
+            }
             _ => Ok(false),
         }
     }

@@ -10,7 +10,7 @@ mod receipt;
 mod renewer;
 
 pub use queue::apply_settings;
-pub(super) use queue::remove_queues;
+pub(super) use queue::{find_queues, remove_queues};
 pub use receipt::Receipt;
 pub use renewer::Renewer;
 

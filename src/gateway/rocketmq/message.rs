@@ -70,10 +70,15 @@ pub struct Message {
 }
 
 impl Message {
+    /// Returns the key of the message's record: its message group, or else its keys.
+    pub(super) fn key(&self) -> Option<&Bytes> {
+        self.properties.bytes(property::MESSAGE_GROUP).or_else(|| self.properties.bytes(property::KEYS))
+    }
+
     /// Converts the message to a record without a partition. `now_ms` is the node's time.
     pub fn into_record(self, topic: TopicName, now_ms: i64) -> Record {
+        let key = self.key().cloned();
         let Self { body, mut properties, flag, born_ms, reconsume_times, .. } = self;
-        let key = properties.bytes(property::MESSAGE_GROUP).or_else(|| properties.bytes(property::KEYS)).cloned();
 
         if properties.reply_address().is_some() {
             properties.rename(property::REPLY_TO, REPLY_TO_HEADER);

@@ -18,7 +18,7 @@ use crate::rocketmq::{
     transactions::{self, Decision, TransactionId},
 };
 use highwater_client::Topic;
-use highwater_protocol::types::settings::TopicSettings as _;
+use highwater_protocol::{batch::partition_of_key, types::settings::TopicSettings as _};
 use std::{sync::Arc, time::Duration};
 
 /// The number of partitions of a topic that a send creates, as for the Remoting protocol.
@@ -155,8 +155,9 @@ async fn prepare(
 ) -> Result<Vec<SendResultEntry>, Failure> {
     let env = call.context.env();
     let message_id = message.id().to_owned();
+    let any_partition = || u32::try_from(env.random_below(topic.partitions.into())).unwrap_or(0);
+    let partition = message.key().map_or_else(any_partition, |key| partition_of_key(key, topic.partitions));
     let record = message.into_record(topic.name.clone(), env.now_ms().cast_signed());
-    let partition = u32::try_from(env.random_below(topic.partitions.into())).unwrap_or(0);
 
     // This protocol has no producer groups: any producer of the topic is asked about the transaction.
     let id =

@@ -1,14 +1,17 @@
 //! The work queue that a consumer group has on each topic from which it receives, and its settings.
 
 use crate::rocketmq::{
-    Context, Error, access,
+    Context, Error, ErrorKind, access,
     groups::{self, GroupSettings},
 };
 use highwater_client::{Admin, Topic};
-use highwater_protocol::types::{
-    GroupName, Position, QUEUE_ATTEMPTS_MAX, QueueConfig, QueueMode, TopicName,
-    security::Operation,
-    settings::{Setting, TopicSettings as _, unset_queue},
+use highwater_protocol::{
+    api::TopicMetadata,
+    types::{
+        GroupName, Position, QUEUE_ATTEMPTS_MAX, QueueConfig, QueueMode, TopicName,
+        security::Operation,
+        settings::{Setting, TopicSettings as _, unset_queue},
+    },
 };
 use std::sync::Arc;
 
@@ -32,18 +35,19 @@ pub(super) async fn find(context: &Context, group: &GroupName, name: &TopicName)
             config.spec.dead_letter = group.dead_letter_topic().ok().filter(|dead_letters| dead_letters != name);
             admin.alter_topic(name, vec![Setting::Queue(group, &config).change()], 0).await?;
         }
-        Ok(context.client().topic(name).await?)
+        Ok(context.producer().current_topic(name).await?)
     })
     .await
 }
 
 /// Gives the group's queues its new settings. Queues that RocketMQ's consumers did not create stay as they are.
 pub async fn apply_settings(context: &Context, group: &GroupName, settings: &GroupSettings) -> Result<(), Error> {
-    for (topic, before) in queues_of(context, group) {
+    context.broker().check(Operation::AlterConfigs, group.into())?;
+    let admin = context.node_client().admin();
+    for (topic, before) in find_queues(context, group).await? {
         let mut config = before.clone();
         configure(&mut config, settings);
         if config != before {
-            let admin = access::node_client_for_group(context, group, None)?.admin();
             admin.alter_topic(&topic, vec![Setting::Queue(group, &config).change()], 0).await?;
         }
     }
@@ -53,16 +57,32 @@ pub async fn apply_settings(context: &Context, group: &GroupName, settings: &Gro
 /// Removes the queues that RocketMQ's consumers of a group have created.
 pub(in crate::rocketmq) async fn remove_queues(context: &Context, group: &GroupName) -> Result<(), Error> {
     context.broker().check(Operation::Delete, group.into())?;
-    for (topic, _) in queues_of(context, group) {
-        context.node_client().admin().alter_topic(&topic, vec![unset_queue(group)], 0).await?;
+    let admin = context.node_client().admin();
+    for (topic, _) in find_queues(context, group).await? {
+        admin.alter_topic(&topic, vec![unset_queue(group)], 0).await?;
     }
     Ok(())
 }
 
-/// Lists the group's queues that have RocketMQ's dead-letter topic or are on it, in the topics that the caller may see.
-fn queues_of(context: &Context, group: &GroupName) -> Vec<(TopicName, QueueConfig)> {
+/// Lists the queues that RocketMQ's consumers of a group have created. Fails if the caller may not describe one of their
+/// topics: a change of the group must neither skip a queue nor reach into a hidden topic.
+pub(in crate::rocketmq) async fn find_queues(
+    context: &Context,
+    group: &GroupName,
+) -> Result<Vec<(TopicName, QueueConfig)>, Error> {
+    let queues = queues_of(group, context.node_client().admin().topics().await?);
+    if queues.iter().all(|(topic, _)| context.broker().may(Operation::Describe, topic.into())) {
+        return Ok(queues);
+    }
+    let problem =
+        format!("consumer group {group} receives from a topic that this user may not describe; ask for an ACL");
+    Err(Error::new(ErrorKind::Denied, problem))
+}
+
+/// Lists the group's queues that have RocketMQ's dead-letter topic or are on it.
+fn queues_of(group: &GroupName, topics: Vec<TopicMetadata>) -> Vec<(TopicName, QueueConfig)> {
     let Ok(dead_letters) = group.dead_letter_topic() else { return Vec::new() };
-    let queues = context.broker().describe_topics(None).into_iter().filter_map(|topic| {
+    let queues = topics.into_iter().filter_map(|topic| {
         let config = topic.settings.queue(group)?;
         (*config.spec.dead_letter.as_ref().unwrap_or(&topic.name) == dead_letters).then_some((topic.name, config))
     });

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use highwater_client::{Admin, TopicMetadata};
 use highwater_protocol::{
     api::{Code, GroupDescription, GroupSummary},
-    types::{GroupName, Position, TopicName, TopicPartition, settings::TopicSettings as _},
+    types::{GroupName, Position, TopicName, TopicPartition, security::Operation, settings::TopicSettings as _},
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -46,6 +46,8 @@ async fn store(context: &Context, mut config: GroupConfig) -> Result<(), Error> 
     let group = names::group(name.as_str().unwrap_or_default())?;
     let settings = GroupSettings::parse(&config)?;
 
+    context.broker().check(Operation::AlterConfigs, (&group).into())?;
+    leases::find_queues(context, &group).await?;
     groups::set_config(context, &group, Some(config)).await?;
     leases::apply_settings(context, &group, &settings).await
 }
@@ -102,6 +104,8 @@ pub(super) async fn delete(connection: Rc<Connection>, request: Command) -> Resu
         return Ok(Response::ok());
     }
 
+    context.broker().check(Operation::Delete, (&group).into())?;
+    leases::find_queues(&context, &group).await?;
     match context.client().admin().delete_group(&group).await {
         Err(error) if error.code() != Some(Code::UnknownGroup) => return Err(error.into()),
         _ => leases::remove_queues(&context, &group).await?,
@@ -257,7 +261,7 @@ async fn reset_clients(
         return Err(Error::new(ErrorKind::Conflict, problem));
     }
 
-    let topic = context.client().topic(name).await?;
+    let topic = context.producer().current_topic(name).await?;
     let moved = match partition {
         Some(partition) => [(partition, admin.offset_at(&topic, partition, position).await?)].into(),
         None => admin.list_offsets(name, position).await?,

@@ -21,6 +21,8 @@ pub struct TestMessage {
     pub priority: Option<u8>,
     pub ttl_ms: Option<u32>,
     pub delivery_time_ms: Option<u64>,
+    /// Whether `to` is a JMS topic or a queue, if the message says so.
+    pub is_to_topic: Option<bool>,
     pub delivery_count: u32,
     pub properties: Fields,
     pub body: Bytes,
@@ -39,9 +41,12 @@ impl TestMessage {
     pub fn to_bytes(&self) -> Bytes {
         let mut writer = Writer::default();
         Header { durable: true, priority: self.priority, ttl_ms: self.ttl_ms }.write(self.delivery_count, &mut writer);
-        if let Some(time_ms) = self.delivery_time_ms {
+        let time = self.delivery_time_ms.map(|ms| (annotation::DELIVERY_TIME, Value::Long(ms.cast_signed())));
+        let kind = self.is_to_topic.map(|is_topic| (annotation::DESTINATION_KIND, Value::Byte(is_topic.into())));
+        if time.is_some() || kind.is_some() {
             writer.descriptor(descriptor::MESSAGE_ANNOTATIONS);
-            writer.put(&Fields::default().with(annotation::DELIVERY_TIME, Value::Long(time_ms.cast_signed())));
+            writer
+                .put(&time.into_iter().chain(kind).fold(Fields::default(), |all, (name, value)| all.with(name, value)));
         }
 
         let standard = Standard {
@@ -76,6 +81,7 @@ impl TestMessage {
             priority: header.priority,
             ttl_ms: header.ttl_ms,
             delivery_time_ms: sections.annotation(annotation::DELIVERY_TIME).and_then(u64::decode),
+            is_to_topic: sections.annotation(annotation::DESTINATION_KIND).and_then(Value::integer).map(|it| it == 1),
             delivery_count: header_fields.skip(4)?.or_default("delivery-count")?,
             properties: Fields::decode(Value::Map(sections.application_properties.items)).unwrap_or_default(),
             body: payload.slice_ref(BodyForm::of(sections.body).1.unwrap_or_default()),

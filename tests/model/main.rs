@@ -1,0 +1,115 @@
+//! Runs generated scripts on a simulated cluster, and checks every answer and all that a client could read against a
+//! reference model. `docs/internals/model.md` describes how to use and extend it.
+//!
+//! ```text
+//!  script ──▶ run ──▶ clients ──▶ testbed: three nodes in virtual time
+//!              └────▶ spec: judges each answer, and the cluster after each step
+//! ```
+
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+#![allow(clippy::print_stdout, reason = "long runs report their progress")]
+#![allow(unreachable_pub, async_fn_in_trait, reason = "a test program exports nothing")]
+
+mod clients;
+mod coverage;
+mod filters;
+mod run;
+mod script;
+mod spec;
+mod testbed;
+
+use parking_lot::Mutex;
+use run::{Failure, run};
+use script::Script;
+use std::{env, fs, ops::Range, path::Path, thread};
+use testbed::Requests;
+
+const FIXED_SEEDS: Range<u64> = 0..28;
+/// The number of runs that shrinking may take, unless `HIGHWATER_MODEL_SHRINK` says otherwise.
+const SHRINK_RUNS: usize = 100;
+/// The number of trace lines in a report.
+const TRACE_LINES: usize = 12;
+
+/// `HIGHWATER_MODEL_SEEDS=FIRST..END` selects other seeds.
+#[test]
+fn generated_scripts_agree_with_the_model_and_make_every_request() {
+    let chosen = env::var("HIGHWATER_MODEL_SEEDS").ok().map(|seeds| {
+        let (first, end) = seeds.split_once("..").expect("seeds are given as FIRST..END");
+        first.parse().unwrap()..end.parse().unwrap()
+    });
+    assert!(chosen.as_ref().is_none_or(|seeds: &Range<u64>| !seeds.is_empty()), "the range of seeds is empty");
+    let requests = Requests::default();
+
+    let failures = in_parallel(chosen.clone().unwrap_or(FIXED_SEEDS), |seed| check_seed(seed, &requests));
+    assert!(failures.is_empty(), "{} seeds disagree with the model:\n{}", failures.len(), failures.join("\n"));
+    if chosen.is_none() {
+        coverage::check(&requests.lock());
+    }
+}
+
+/// `HIGHWATER_MODEL_SCRIPT=FILE` selects another script.
+#[test]
+fn saved_scripts_agree_with_the_model() {
+    let saved = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/model/scripts")).unwrap();
+    let paths = match env::var_os("HIGHWATER_MODEL_SCRIPT") {
+        Some(path) => vec![path.into()],
+        None => saved.map(|entry| entry.unwrap().path()).collect(),
+    };
+
+    let failures = in_parallel(paths.into_iter(), |path| {
+        let script = match fs::read_to_string(&path).map_err(Into::into).and_then(|text| Script::parse(&text)) {
+            Ok(script) => script,
+            Err(error) => return Some(format!("cannot read {}: {error:#}", path.display())),
+        };
+        run(&script, &Requests::default()).err().map(|failure| report(&path, &failure))
+    });
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// Runs a seed's script. If that fails, saves a shorter script that does too, and returns a report.
+fn check_seed(seed: u64, requests: &Requests) -> Option<String> {
+    let mut trees = script::generate(seed);
+    let original = run(&Script { seed, steps: trees.iter().map(|tree| tree.current()).collect() }, requests).err()?;
+    println!("seed {seed} fails at step {}", original.step);
+    trees.truncate(original.step + 1);
+
+    // Failures are alike if they say the same about different records.
+    let kind = |failure: &Failure| {
+        failure.error.root_cause().to_string().replace(char::is_numeric, "").chars().take(16).collect::<String>()
+    };
+    let replay = |steps: &[_]| run(&Script { seed, steps: steps.to_vec() }, &Requests::default()).err();
+    let runs = env::var("HIGHWATER_MODEL_SHRINK").map_or(SHRINK_RUNS, |runs| runs.parse().unwrap());
+    let steps =
+        script::shrink(trees, runs, |steps| replay(steps).filter(|it| kind(it) == kind(&original)).map(|it| it.step));
+
+    let failure = if runs > 0 { replay(&steps).unwrap_or(original) } else { original };
+    let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("model-{seed}.script"));
+    fs::write(&path, Script { seed, steps }.to_string()).unwrap();
+    Some(report(&path, &failure))
+}
+
+/// Describes a failure, and saves its whole trace.
+fn report(script: &Path, Failure { step, error, trace }: &Failure) -> String {
+    let trace_path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(script.with_extension("trace").file_name().unwrap());
+    fs::write(&trace_path, trace.join("\n")).unwrap();
+    let end = trace[trace.len().saturating_sub(TRACE_LINES)..].join("\n");
+    format!("{} fails at step {step}: {error:#}\nThe end of {}:\n{end}\n", script.display(), trace_path.display())
+}
+
+/// Checks items on all cores, and returns the reports of those that fail.
+fn in_parallel<T>(items: impl Iterator<Item = T> + Send, check: impl Fn(T) -> Option<String> + Sync) -> Vec<String> {
+    let (items, reports) = (Mutex::new(items), Mutex::new(Vec::new()));
+    let work = || {
+        while let Some(item) = { items.lock().next() } {
+            let report = check(item);
+            reports.lock().extend(report);
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            // The futures of an unoptimized build are large.
+            thread::Builder::new().stack_size(32 << 20).spawn_scoped(scope, work).unwrap();
+        }
+    });
+    reports.into_inner()
+}

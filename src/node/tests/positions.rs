@@ -1,4 +1,4 @@
-//! Tests of offset look-up by position or timestamp, and of resets of a consumer group's offsets.
+//! Tests of offset look-up by position or timestamp, and of a consumer group's lag.
 
 use super::{
     groups::{Dialer, alpha_topic, connect, readers_group, register_nodes},
@@ -102,58 +102,6 @@ async fn timestamp_lookup_finds_first_record_at_or_after_given_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumer_group_can_be_reset_to_earliest_latest_given_offset_or_timestamp() {
-    run_local(async {
-        let world = World::new(1, 61).await;
-        world.create_topic("alpha", 1, 1).await;
-        register_nodes(&world);
-        let client = connect(&Dialer::default(), 1).await;
-        produce_with_timestamps(&client, (1..=10).map(|n| n * 1_000)).await;
-
-        let join = || client.consumer().start(Position::Earliest).auto_commit(None).poll_records_max(4);
-        let mut consumer = within_secs(20, join().subscribe(readers_group(), [alpha_topic()])).await.unwrap();
-        let mut delivered = 0;
-        while delivered < 4 {
-            delivered += consumer.poll(secs(5)).await.unwrap().len();
-        }
-        assert_eq!(delivered, 4);
-        consumer.commit().await.unwrap();
-        within_secs(20, consumer.close()).await.unwrap();
-
-        let admin = client.admin();
-        let committed_and_lag = async || {
-            let details = admin.describe_group(&readers_group()).await.unwrap();
-            (details.partitions[0].committed, details.lag())
-        };
-        assert_eq!(committed_and_lag().await, (Some(4), Some(6)));
-        for (target, offset, lag) in [
-            (Position::Latest, 10, 0),
-            (Position::Offset(7), 7, 3),
-            (Position::Time(2_500), 2, 8),
-            (Position::Time(99_000), 10, 0),
-            (Position::Earliest, 0, 10),
-            (Position::Time(6_000), 5, 5),
-        ] {
-            let moved = admin.reset_group(&readers_group(), &[], target).await.unwrap();
-            assert_eq!(moved, [(alpha_topic(), 0, offset)], "{target:?}");
-            assert_eq!(committed_and_lag().await, (Some(offset), Some(lag)), "{target:?}");
-        }
-
-        // A member that joins afterwards starts at the reset offset.
-        let mut consumer = within_secs(20, join().subscribe(readers_group(), [alpha_topic()])).await.unwrap();
-        let delivered = loop {
-            let delivered = consumer.poll(secs(5)).await.unwrap();
-            if !delivered.is_empty() {
-                break delivered;
-            }
-        };
-        assert_eq!((delivered[0].offset, delivered[0].timestamp), (5, 6_000));
-        within_secs(20, consumer.close()).await.unwrap();
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn consumer_group_lag_includes_partitions_without_committed_offset() {
     run_local(async {
         let world = World::new(1, 63).await;
@@ -224,24 +172,6 @@ async fn admin_client_reports_end_offset_and_lag_as_unknown_only_for_leaderless_
         assert!(matches!(all_offsets, Err(AdminError::NoLeader { partition: 1, .. })), "{all_offsets:?}");
         let committed = within_secs(60, admin.committed(&readers_group(), &alpha_topic())).await.unwrap();
         assert_eq!(committed, BTreeMap::from([(0, 1), (1, 1), (2, 1)]));
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn timestamp_lookup_returns_first_of_several_records_with_the_same_timestamp() {
-    run_local(async {
-        let world = World::new(1, 62).await;
-        let topic = world.create_topic("alpha", 1, 1).await;
-        register_nodes(&world);
-        let client = connect(&Dialer::default(), 1).await;
-        produce_with_timestamps(&client, [1_000, 2_000, 2_000, 2_000, 3_000]).await;
-        let (_, handle) = world.wait_for_leader(TopicPartition { topic, partition: 0 }).await;
-        let ReadResult::Cached(served) = handle.read(0, 1 << 20) else { panic!("new records must be in memory") };
-        assert_eq!(served.len(), 1, "the records must be in one batch");
-        for (time, offset) in [(1_000, 0), (1_001, 1), (2_000, 1), (2_001, 4), (3_000, 4)] {
-            assert_eq!(offset_at(&client, Position::Time(time)).await, offset, "{time}");
-        }
     })
     .await;
 }

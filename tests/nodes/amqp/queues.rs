@@ -243,19 +243,6 @@ fn slow_consumer_holds_back_only_the_messages_within_its_credit() {
 }
 
 #[test]
-fn delayed_message_is_received_only_after_its_delivery_time() {
-    run(1, async |cluster: &Cluster| {
-        let client = cluster.connect(1).await;
-        let link = client.receiver("jobs", "queue").await.unwrap();
-        let delayed = TestMessage { delivery_time_ms: Some(cluster.now_ms() + 5_000), ..TestMessage::text("late") };
-        send_all(&client, client.sender("jobs", "queue").await.unwrap(), [delayed, TestMessage::text("now")]).await;
-        assert_eq!(consume(&client, link).await, "now/0");
-        sleep(7 * SECOND).await;
-        assert_eq!(consume(&client, link).await, "late/0");
-    });
-}
-
-#[test]
 fn presettled_link_removes_its_messages_without_outcomes() {
     on_both_kinds(async |client: &TestClient, sender: Handle, source: Source| {
         send_all(client, sender, ["a", "b"].map(TestMessage::text)).await;

@@ -19,8 +19,8 @@ use super::{TIMEOUT, TestCluster};
 use highwater_client::{Client, Delivery, Failure, Job, Jobs, NewTopic, QueuePartition, Record, WorkError};
 use highwater_protocol::{
     api::{
-        Acquire, Acquired, Code, DeleteRecords, Hello, Lease, Message, Refused, Settle, SettlePartition, SettleResult,
-        Settled, Verdict,
+        Acquire, Acquired, Code, Hello, Lease, Message, Refused, Settle, SettlePartition, SettleResult, Settled,
+        Verdict,
     },
     types::{GroupName, Position, TopicId, TopicName},
     wire::{Connection as _, Frame, FrameStream},
@@ -386,30 +386,6 @@ fn work_queue_in_exclusive_mode_processes_records_of_a_partition_one_at_a_time_i
 async fn send_request(stream: &mut FrameStream, message: impl Into<Message>) -> Message {
     stream.sender.send(vec![Frame::new(1, message)]).await.unwrap();
     timeout(TIMEOUT, stream.receiver.receive()).await.expect("every request should get a response").unwrap().message
-}
-
-#[test]
-fn work_queue_does_not_deliver_records_deleted_from_its_topic() {
-    TestCluster::builder().nodes(1).seed(28).run(|cluster| async move {
-        let client = setup(&cluster, 1, "", 5).await;
-        let topic = client.topic(&jobs_topic()).await.unwrap().id;
-        let connection = cluster.node(cluster.leader(&jobs_topic(), 0).await).unwrap().local();
-        let mut stream = connection.open().await.unwrap();
-        send_request(&mut stream, Hello { version_min: 1, version_max: 2, client_name: "test".into() }).await;
-
-        let delete_below = |offset| DeleteRecords { topic, partition: 0, offset };
-        let Message::Refused(refused) = send_request(&mut stream, delete_below(9)).await else {
-            panic!("deleting past the log end should fail")
-        };
-        assert_eq!(refused.code, Code::OffsetOutOfRange);
-        let Message::Done(_) = send_request(&mut stream, delete_below(3)).await else {
-            panic!("deleting existing records should succeed")
-        };
-
-        let start_offsets = client.admin().list_offsets(&jobs_topic(), Position::Earliest).await.unwrap();
-        assert_eq!(start_offsets[&0], 3, "the records should be deleted before the response");
-        assert_eq!(accept_jobs(&client, 2).await, [3, 4]);
-    });
 }
 
 #[test]

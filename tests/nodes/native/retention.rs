@@ -84,25 +84,6 @@ fn retention_limits_of_the_node_apply_to_topics_that_set_none_of_their_own() {
 }
 
 #[test]
-fn retention_keeps_what_the_slowest_queue_of_each_partition_needs_unless_the_hold_is_off() {
-    one_node(check_every_second).run(|cluster| async move {
-        let client = setup(&cluster, &[("queue.billing", ""), ("queue.audit", ""), ("retention.ms", "1000")]).await;
-        set(&client, &REFUNDS, "retention.hold", "none").await;
-        for (queue, partition, end) in [(BILLING, 0, 2), (AUDIT, 0, 1), (BILLING, 1, 2), (AUDIT, 1, 3)] {
-            purge(&client, &queue, partition, end).await;
-        }
-        sleep_secs(5).await;
-        assert_eq!(log_starts(&client).await, [1, 2, 4, 5]);
-
-        let states = client.admin().describe_queue(&BILLING, &[REFUNDS], None).await.unwrap();
-        assert_eq!(
-            states.iter().map(|it| (it.state.unsettled, it.state.expired)).collect::<Vec<_>>(),
-            [(0, 4), (0, 5)]
-        );
-    });
-}
-
-#[test]
 fn retention_by_size_keeps_unsettled_records() {
     one_node(check_every_second).run(|cluster| async move {
         let client = setup(&cluster, &[("queue.billing", ""), ("retention.bytes", "1")]).await;

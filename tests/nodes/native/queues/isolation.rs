@@ -102,37 +102,6 @@ fn removing_a_queue_leaves_the_state_of_the_other_queues() {
 }
 
 #[test]
-fn only_failures_count_against_the_attempts_of_a_queue() {
-    TestCluster::builder().nodes(1).run(|cluster| async move {
-        let client = setup(&cluster, &[("queue.billing", "attempts=2 backoff=0"), ("queue.audit", "attempts=1")]).await;
-        let (mut worker, mut jobs) = take_all(&client, BILLING).await;
-        let mut job = jobs.remove(0);
-        // How the delivery ends; then the attempt and the earlier failures of the next one.
-        for (end, attempt, failures) in [("give back", 1, 0), ("interrupt", 2, 0), ("drop", 3, 1), ("give back", 3, 1)]
-        {
-            match end {
-                "give back" => job.give_back().await.unwrap(),
-                "interrupt" => job.interrupt().await.unwrap(),
-                _ => drop(job),
-            }
-            job = super::next_job(&mut worker).await;
-            assert_eq!(
-                (job.record.attempt, job.record.redelivered, job.failures()),
-                (attempt, attempt > 1, failures),
-                "{end}"
-            );
-        }
-        job.fail("failed").await.unwrap();
-
-        let (_other, mut jobs) = take_all(&client, AUDIT).await;
-        jobs.remove(2).fail("failed").await.unwrap();
-        sleep_secs(3).await;
-        assert_eq!(counts(&client, &BILLING).await[..2], [[1, 0, 1, 0], [3, 0, 0, 0]]);
-        assert_eq!(counts(&client, &AUDIT).await[..2], [[2, 0, 0, 0], [2, 0, 1, 0]]);
-    });
-}
-
-#[test]
 fn change_of_mode_spares_running_jobs_and_applies_to_later_deliveries_of_that_topic() {
     TestCluster::builder().nodes(1).run(|cluster| async move {
         let client = setup(&cluster, TWO_QUEUES).await;

@@ -3,18 +3,16 @@
 use super::{TestCluster, drain_jobs};
 use crate::native::two_topics::*;
 use highwater_client::{Client, Delivery, Failure, NewTopic, Record};
-use highwater_protocol::types::{DEAD_LETTER_QUEUE, GroupName, Position, TopicName};
+use highwater_protocol::types::{DEAD_LETTER_QUEUE, GroupName, TopicName};
 
 const FAILED: TopicName = TopicName::from_static("failed");
 const DLQ: GroupName = GroupName::from_static(DEAD_LETTER_QUEUE);
 const SHARED_TARGET: &[(&str, &str)] = &[("queue.billing", "dead=failed"), ("queue.audit", "dead=failed")];
 
-/// Rejects the queue's records that have a key, with their key as the reason, and accepts the others. Returns the
-/// number of jobs.
-async fn reject_keyed(client: &Client, queue: GroupName) -> usize {
+/// Rejects the queue's records that have a key, with their key as the reason, and accepts the others.
+async fn reject_keyed(client: &Client, queue: GroupName) {
     let mut worker = client.worker(queue).concurrency(20).jobs().await.unwrap();
     let jobs = drain_jobs(&mut worker).await;
-    let count = jobs.len();
     for job in jobs {
         match job.record.key.clone() {
             Some(key) => job.fail(Failure::dead(String::from_utf8_lossy(&key))).await.unwrap(),
@@ -23,7 +21,6 @@ async fn reject_keyed(client: &Client, queue: GroupName) -> usize {
     }
     worker.close().await;
     sleep_secs(3).await;
-    count
 }
 
 async fn read_all(client: &Client, topic: &TopicName) -> Vec<Delivery> {
@@ -106,46 +103,5 @@ fn log_append_time_does_not_apply_to_dead_letters_or_scheduled_records() {
         send_all(&client, vec![scheduled]).await;
         sleep_secs(3).await;
         assert_eq!(read_all(&client, &FAILED).await.iter().map(|it| it.timestamp).collect::<Vec<_>>(), [5, 6]);
-    });
-}
-
-#[test]
-fn cancelling_a_scheduled_record_spares_those_with_the_same_offset_in_other_partitions_and_topics() {
-    TestCluster::builder().nodes(1).run(|cluster| async move {
-        let client = setup(&cluster, &[]).await;
-        let due_ms = cluster.now_ms() + 10_000;
-        let mut schedules = Vec::new();
-        for topic in [ORDERS, REFUNDS] {
-            let schedule = client.admin().ensure_schedule(&topic).await.unwrap();
-            let records = [0, 0, 1, 1].map(|partition| Record::new(topic.clone(), "v").partition(partition));
-            send_all(&client, records.map(|record| record.deliver_at(&schedule, due_ms)).into()).await;
-            schedules.push(schedule);
-        }
-        assert!(client.admin().cancel(&schedules[0], 1, 0).await.unwrap());
-
-        tokio::time::sleep(std::time::Duration::from_millis(due_ms - 50 - cluster.now_ms())).await;
-        assert_eq!(offsets(&client, Position::Latest).await, [2, 3, 4, 5], "no record is early");
-        sleep_secs(2).await;
-        assert_eq!(offsets(&client, Position::Latest).await, [4, 4, 6, 7]);
-    });
-}
-
-#[test]
-fn deleting_a_topic_deletes_its_own_schedule_but_not_its_dead_letters() {
-    TestCluster::builder().nodes(1).run(|cluster| async move {
-        let client = setup(&cluster, &[("queue.billing", "")]).await;
-        let admin = client.admin();
-        send_all(&client, vec![Record::new(ORDERS, "v").key("a")]).await;
-        assert_eq!(reject_keyed(&client, BILLING).await, 15);
-        for topic in [ORDERS, REFUNDS] {
-            admin.ensure_schedule(&topic).await.unwrap();
-        }
-
-        admin.delete_topic(&ORDERS).await.unwrap();
-        sleep_secs(5).await;
-        let topics = admin.topics().await.unwrap();
-        let names: Vec<_> = topics.iter().map(|topic| topic.name.as_str()).collect();
-        assert_eq!(names, ["orders.billing.dead", "refunds", "refunds.later"]);
-        assert_eq!(read_all(&client, &topics[0].name).await.len(), 1);
     });
 }

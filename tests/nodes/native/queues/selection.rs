@@ -1,8 +1,7 @@
-//! Tests of which record a queue delivers next: filters, target queues, priorities and expiry.
+//! Tests of which record a queue delivers next: filters, priorities and expiry.
 
 use super::*;
 use highwater_client::QueueQuery;
-use highwater_protocol::types::TARGET_QUEUE_HEADER;
 
 async fn produce_records(client: &Client, count: u32, customize: impl Fn(u32, Record) -> Record) {
     let producer = client.producer().build();
@@ -78,25 +77,6 @@ fn queue_with_a_filter_removes_the_records_that_do_not_match() {
         let states = client.admin().inspect_queue(&workers_group(), &[jobs_topic()], QueueQuery::default()).await;
         let (queue, details) = states.unwrap().remove(0);
         assert_eq!((queue.state.unsettled, queue.state.accepted, details.filtered), (0, 3, 4));
-    });
-}
-
-#[test]
-fn record_with_a_target_queue_is_delivered_only_by_that_queue() {
-    TestCluster::builder().nodes(1).seed(92).run(async |cluster| {
-        let client = setup(&cluster, 1, "", 0).await;
-        client.admin().alter_topic(&jobs_topic(), vec![("queue.audit".into(), Some(String::new()))], 0).await.unwrap();
-        produce_records(&client, 3, |n, record| match n {
-            0 => record.header(TARGET_QUEUE_HEADER, "audit"),
-            1 => record.header(TARGET_QUEUE_HEADER, "workers"),
-            _ => record,
-        })
-        .await;
-
-        assert_eq!(process_in_turn(&mut start_worker(&client, 1).await).await, [1, 2]);
-        let mut audit = client.worker("audit".parse().unwrap()).jobs().await.unwrap();
-        assert_eq!(process_in_turn(&mut audit).await, [0, 2]);
-        assert_eq!(queue_state(&client).await.unsettled, 0);
     });
 }
 

@@ -243,6 +243,8 @@ impl Model {
             .is_some_and(|job| job.is_unsettled(self.now).is_certain() && job.state != State::PendingDeadLetter);
         let must_learn_of_loss = match self.leases[&id].holder.via {
             Protocol::Amqp => false,
+            // A worker that drops its job learns nothing.
+            Protocol::Native if verdict == Verdict::Fail(Some(0)) => false,
             Protocol::Grpc => is_delivered_again && verdict != Verdict::Reject,
             Protocol::Native if is_resent => is_delivered_again && verdict == Verdict::Accept,
             _ => true,

@@ -4,14 +4,15 @@ from scenario import PREFIX, Scenario, Step
 # The names of a pair must stay separate destinations.
 NAMES = [("a", "b"), ("a", "b"), ("a/b", "a_x2Fb"), ("q", "Q"), ("a.b", "a_b"), ("ü %", "u %"), ("q", "q.jms.dead"),
          ("n" * 300, "n" * 301)]
-# Artemis cannot select AMQP messages by JMSTimestamp or JMSDeliveryMode.
+# Artemis divides integers as floats, and appends the condition of `noLocal` without parentheses.
 SELECTORS = [
-    "n > 1", "n BETWEEN 1 AND 2", "n * 2 + 1 = 5", "n / 2 = 1", "n <> 2", "NOT (n = 2)", "n IS NULL", "n = 2.0",
+    "n > 1", "n BETWEEN 1 AND 2", "n * 2 + 1 = 5", "n <> 2", "NOT (n = 2)", "n IS NULL", "n = 2.0",
     "color = 'red'", "color <> 'red'", "color IN ('red', 'blü')", "color NOT IN ('red')", "color LIKE 'r_d%'",
-    "color NOT LIKE '%e%'", "color = ''", "urgent", "NOT urgent", "urgent = TRUE OR n < 2", "priority = '9'",
-    "JMSPriority > 4", "JMSType = 'order'", "JMSCorrelationID = 'c1'",
-    "JMSXGroupID = 'g1'", "JMSMessageID LIKE 'ID:%'",
+    "color NOT LIKE '%e%'", "color = ''", "urgent", "NOT urgent", "(urgent = TRUE OR n < 2)", "priority = '9'",
+    "JMSType = 'order'", "JMSCorrelationID = 'c1'",
 ]
+# On Artemis, these match nothing in a subscription.
+QUEUE_SELECTORS = ["JMSPriority > 4", "JMSDeliveryMode = 'PERSISTENT'", "JMSXGroupID = 'g1'"]
 PROPERTIES: dict[str, list[tuple[str, object]]] = {
     "n": [("int", 1), ("int", 2), ("long", 3), ("double", 2.0), ("double", 2.5)],
     "color": [("string", "red"), ("string", "blü"), ("string", "")],
@@ -27,7 +28,7 @@ class Jms(Scenario):
         # What a client has prefetched depends on timing, and is neither reordered nor expired by the broker.
         self.prefetch = 0 if {"priority", "expiry"} & set(self.features) else self.choice([0, 1, 1000])
         self.is_transacted = self.chance(0.3)
-        self.add("connect", connection="out", mode="transacted" if self.is_transacted else "auto")
+        self.add("connect", connection="out", mode="transacted" if self.is_transacted else "auto", prefetch=1000)
         themes = [self.queues, self.subscriptions, self.competitors, self.temporaries, self.poison, self.addresses]
         self.choices(themes, [6, 6, 4, 2, 1, 1])[0]()
 
@@ -59,12 +60,15 @@ class Jms(Scenario):
             self.add("settle", connection=connection, accept=self.chance(0.75))
         self.steps[-1]["thenWaitMs"] = 3 * SHORT_MS if {"expiry", "delay"} & set(self.features) else 300
 
-    def selector(self) -> str | None:
-        return self.choice(SELECTORS) if "selectors" in self.features and self.chance(0.8) else None
+    def selector(self, is_queue: bool = False) -> str | None:
+        selectors = SELECTORS + QUEUE_SELECTORS if is_queue else SELECTORS
+        return self.choice(selectors) if "selectors" in self.features and self.chance(0.8) else None
 
     def connect(self, connection: str, mode: str | None = None, client_id: str | None = None) -> str:
         mode = mode or self.choice(["auto", "client", "transacted"])
-        self.add("connect", connection=connection, mode=mode, prefetch=self.prefetch, clientId=client_id)
+        # Artemis can fail to answer the drain request of a consumer that prefetches.
+        self.add("connect", connection=connection, mode=mode, prefetch=self.prefetch, localOnly=self.prefetch > 0,
+                 clientId=client_id)
         return mode
 
     def receive(self, name: str, is_partial: bool = False) -> None:
@@ -91,11 +95,11 @@ class Jms(Scenario):
             is_late = self.chance(0.6)
             if is_late:
                 self.send(queue)
-            # Artemis can end a browser before a large message.
+            # Artemis's browser omits some large messages.
             if "large" not in self.features and self.chance(0.4):
                 self.add("browse", connection="out", selector=self.selector(), **{"from": queue})
             mode = self.connect("in")
-            self.consumer("in", queue, selector=self.selector())
+            self.consumer("in", queue, selector=self.selector(is_queue=True))
             if not is_late:
                 self.send(queue)
             self.work("in", mode)
@@ -141,19 +145,19 @@ class Jms(Scenario):
     def competitors(self) -> None:
         """Two consumers share a queue or subscription. Without prefetching, the steps decide which gets a message."""
         self.prefetch = 0
+        # On Artemis, a message that waits for its group's consumer holds back all later ones.
+        self.features = [it for it in self.features if it != "groups"]
         kind = self.choice(["plain", "plain", "shared", "sharedDurable"])
         source = f"{'queue' if kind == 'plain' else 'topic'}:{self.names[0]}"
         selector = self.selector()
         modes = {name: self.connect(name) for name in ("one", "two")}
         for name in modes:
-            own = self.selector() if kind == "plain" else selector
+            own = self.selector(is_queue=True) if kind == "plain" else selector
             self.consumer(name, source, kind, subscription=f"{PREFIX}-s", selector=own)
         for _ in range(2):
             self.send(source)
             for name, mode in modes.items():
                 self.work(name, mode)
-        if kind == "sharedDurable":
-            self.add("unsubscribe", connection="out", subscription=f"{PREFIX}-s")
         self.add(self.choice(["closeConsumer", "disconnect"]), connection="one", consumer="one", thenWaitMs=500)
         self.send(source)
         self.receive("two")

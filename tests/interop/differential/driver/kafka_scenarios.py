@@ -26,8 +26,8 @@ class Kafka(Scenario):
         self.is_compacted = False
         codec = self.choice(["none", "gzip", "snappy", "lz4", "zstd"])
         self.add("producer", producer="plain", config={"compression.type": codec, "linger.ms": 200})
-        themes = [self.groups_theme, self.transactions, self.share_groups, self.compaction, self.retention]
-        self.choices(themes, [3, 2, 3, 2, 1])[0]()
+        themes = [self.groups_theme, self.transactions, self.share_groups, self.compaction, self.retention, self.kept]
+        self.choices(themes, [3, 2, 3, 2, 1, 1])[0]()
 
     def create(self, config: dict[str, object] | None = None) -> None:
         self.add("createTopic", topic=self.topic, partitions=self.partitions, config=config)
@@ -189,6 +189,12 @@ class Kafka(Scenario):
             self.configure_share_group()
             self.share()
 
+        if not is_compacting:
+            # Without compression, the records fill more than the smallest segment.
+            self.add("producer", producer="plain")
+        elif self.chance(0.5):
+            self.transaction("x", while_open=False)
+
         # Kafka rolls a segment when a record arrives whose timestamp is late enough, and never compacts the last one.
         records = self.produce(count=40, padding=0 if is_compacting else 40_000, has_timestamps=False)
         self.steps[-1]["thenWaitMs"] = 3000
@@ -202,6 +208,19 @@ class Kafka(Scenario):
             self.share()
         self.add("deleteRecords", topic=self.topic, offset=1)
         self.add("produce", producer="plain", topic=self.topic, records=[{"id": "keyless"}])
+
+    def kept(self) -> None:
+        """Kafka's retention removes only whole segments, so it keeps records that are beyond its limits."""
+        self.partitions = 1
+        self.create()
+        ages = [7_200_000, 1000]
+        self.shuffle(ages)
+        for age in ages:
+            for record in self.produce(padding=2000):
+                record["ageMs"] = age
+        config = self.choice([{"retention.ms": 3_600_000}, {"retention.bytes": 10}])
+        self.add("alterConfig", topic=self.topic, config=config, thenWaitMs=5000)
+        self.read(self.groups[0])
 
     def retention(self) -> None:
         self.create()

@@ -52,8 +52,7 @@ class RocketMq(Scenario):
         return [it["id"] for it in messages]
 
     def consume(self, client: str, **fields: object) -> None:
-        # Remoting consumers commit their last offsets without waiting for a response.
-        defaults = {"topic": self.topic, "group": self.group, "quietMs": 3000, "thenWaitMs": 1500}
+        defaults = {"topic": self.topic, "group": self.group, "quietMs": 3000, "thenWaitMs": 1000}
         self.add("consume", client=client, **(defaults | self.filter | fields))
 
     def restarts(self) -> None:

@@ -34,8 +34,10 @@ class JmsSteps extends Lockstep.Client {
     }
 
     void connect(Lockstep.Step step) throws JMSException {
+        // The client allocates several buffers of the frame size for each connection.
         String options = "?jms.validatePropertyNames=false&jms.forceSyncSend=true&jms.requestTimeout=60000"
-            + "&jms.sendTimeout=60000&jms.prefetchPolicy.all=" + step.number("prefetch");
+            + "&jms.sendTimeout=60000&amqp.maxFrameSize=65536&jms.prefetchPolicy.all=" + step.number("prefetch")
+            + "&jms.receiveNoWaitLocalOnly=" + step.is("localOnly");
         var connection = own(new JmsConnectionFactory("amqp://" + address + options).createConnection());
         if (step.has("clientId")) connection.setClientID(step.text("clientId"));
         connection.start();
@@ -162,16 +164,28 @@ class JmsSteps extends Lockstep.Client {
         };
     }
 
-    /** JMS does not define the order in which a browser sees messages. */
-    Object browse(Lockstep.Step step) throws JMSException {
-        var messages = new TreeMap<Object, List<Object>>();
+    /** JMS does not define the order of a browser. Artemis can end one early, so the longest listing counts. */
+    Object browse(Lockstep.Step step) {
         var queue = (jakarta.jms.Queue) destination(step.text("from"));
-        try (var browser = session(step).createBrowser(queue, step.text("selector"))) {
-            for (Object it : Collections.list((Enumeration<?>) browser.getEnumeration())) {
-                var message = describe((Message) it);
-                messages.computeIfAbsent(message.get("id"), id -> new ArrayList<>()).add(message);
+        return new Lockstep.Reading() {
+            List<?> longest = List.of();
+
+            boolean poll() throws JMSException {
+                try (var browser = session(step).createBrowser(queue, step.text("selector"))) {
+                    var listing = Collections.list((Enumeration<?>) browser.getEnumeration());
+                    if (listing.size() > longest.size()) longest = listing;
+                }
+                count = longest.size();
+                return true;
             }
-        }
-        return Map.of("messages", messages);
+
+            void finish() throws JMSException {
+                count = 0;
+                for (Object it : longest) {
+                    var message = describe((Message) it);
+                    add(message.get("id"), message);
+                }
+            }
+        };
     }
 }

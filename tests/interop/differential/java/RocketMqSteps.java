@@ -22,6 +22,8 @@ import org.apache.rocketmq.tools.command.CommandUtil;
 class RocketMqSteps extends Lockstep.Client {
     static final ClientServiceProvider GRPC = ClientServiceProvider.loadService();
     static final Map<String, Shared> SHARED = new HashMap<>();
+    /** Commits are one-way requests, which can be lost if the consumer shuts down at once. */
+    static final long COMMIT_MS = 1_000;
 
     /** Not shared, because concurrent first sends to different topics corrupt the client's telemetry stream. */
     Producer grpcProducer;
@@ -223,7 +225,9 @@ class RocketMqSteps extends Lockstep.Client {
                     .stream().anyMatch(it -> it.getTopic().equals(step.text("topic")));
             }
 
-            void finish() {
+            void finish() throws InterruptedException {
+                consumer.getDefaultMQPushConsumerImpl().persistConsumerOffset();
+                Thread.sleep(COMMIT_MS);
                 consumer.shutdown();
             }
         };
@@ -265,8 +269,10 @@ class RocketMqSteps extends Lockstep.Client {
                 return !consumer.assignment().isEmpty();
             }
 
-            void finish() {
+            void finish() throws Exception {
                 consumer.commit();
+                consumer.getOffsetStore().persistAll(consumer.assignment());
+                Thread.sleep(COMMIT_MS);
                 consumer.shutdown();
             }
         };

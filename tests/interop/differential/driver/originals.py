@@ -4,18 +4,20 @@ import os
 import shutil
 import socket
 import subprocess
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
 from clients import require_programs
-from cluster import wait_until
 from java import QUICK_START, build, compile_java
 
 SOURCES = Path(__file__).parent.parent / "java"
 COMPARE = Path(__file__).parents[3] / "compare/java"
 PORT = 9140
 ADDRESS = f"127.0.0.1:{PORT}"
+# RocketMQ needs minutes on a busy machine.
+START_SECONDS = 600
 
 KAFKA = {
     "process.roles": "broker,controller",
@@ -111,8 +113,10 @@ def serve(command: list[str], data: Path, ready: str, env: dict[str, str]) -> It
     with log.open("w") as output:
         process = subprocess.Popen(command, cwd=data, env=os.environ | env, stdout=output, stderr=output)
     try:
-        wait_until(f"{ready!r} in {log}", lambda: ready in log.read_text() or process.poll() is not None)
-        assert process.poll() is None, log.read_text()[-2000:]
+        deadline = time.monotonic() + START_SECONDS
+        while ready not in (text := log.read_text()):
+            assert process.poll() is None and time.monotonic() < deadline, f"the broker did not start: {text[-2000:]}"
+            time.sleep(0.2)
         yield
     finally:
         process.kill()

@@ -120,6 +120,7 @@ fn partition_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fil
         backoff_ms: 500,
         lease_ms: 9_000,
         version: 0,
+        is_hold_off: false,
     };
     let step = |first, end, change| RangeUpdate { first, end, change };
     let lease = 3 << 32 | 1;
@@ -207,8 +208,16 @@ fn schedule_commands() -> Vec<Command> {
         schedule::{DueKey, IdRun, UpdateSchedule, Zone, ZoneChange, rewrite_scheduled},
     };
     let (queue, mode) = (96, QueueMode::Schedule);
-    let attach =
-        AttachQueue { queue, start: 20, mode, attempts_max: 5, backoff_ms: 1_000, lease_ms: 9_000, version: 3 };
+    let attach = AttachQueue {
+        queue,
+        start: 20,
+        mode,
+        attempts_max: 5,
+        backoff_ms: 1_000,
+        lease_ms: 9_000,
+        version: 3,
+        is_hold_off: false,
+    };
     let far = ("deliver-at-ms", "900000");
     let scheduled = batch_with_headers(&[&[("deliver-at-ms", "5000")], &[far], &[far], &[far]], None);
     let zone = Zone {

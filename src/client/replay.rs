@@ -8,12 +8,12 @@ use super::{
 };
 use highwater_protocol::{
     advice::{Advice, Reaction},
-    api::{Code, EXPIRY_HEADER},
+    api::Code,
     batch::{self, RecordHeader},
     limits,
     types::{
-        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, Position, TARGET_QUEUE_HEADER, TopicName,
-        is_routing_header, settings::TopicSettings as _,
+        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, Position, QueueProtocol, REPLAY_QUEUE_HEADER,
+        TARGET_QUEUE_HEADER, TopicName, is_routing_header, remove_headers_of_delivery, settings::TopicSettings as _,
     },
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -163,7 +163,7 @@ impl Client {
         };
 
         let mut headers = source.headers;
-        headers.retain(|header| !is_routing_header(&header.name) && header.name != EXPIRY_HEADER);
+        remove_headers_of_delivery(&mut headers, QueueProtocol::Native);
         let is_history = |header: &&RecordHeader| is_routing_header(&header.name) && !header.name.ends_with("-lost");
         headers.extend(letter.headers.iter().filter(is_history).cloned());
         Ok(Some(Delivery { key: source.key, value: source.value, headers, ..letter.clone() }))
@@ -337,7 +337,11 @@ impl Replay {
 
         let own = letter.headers.iter().filter(|header| is_kept(&header.name)).cloned();
         let target = self.only_queue.as_ref().filter(|_| !is_retry);
-        let target = target.map(|group| RecordHeader::new(TARGET_QUEUE_HEADER, group.to_string()));
+        // Nodes of earlier releases know only the first of these.
+        let address_to = |group: &GroupName| {
+            [TARGET_QUEUE_HEADER, REPLAY_QUEUE_HEADER].map(|name| RecordHeader::new(name, group.to_string()))
+        };
+        let target = target.into_iter().flat_map(address_to);
         Record {
             topic: destination.clone(),
             partition: None,

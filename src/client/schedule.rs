@@ -6,15 +6,8 @@ use crate::Record;
 use highwater_protocol::{
     api::Code,
     batch::RecordHeader,
-    limits,
-    types::{
-        GroupName, NameError, QueueConfig, QueueMode, SCHEDULE_HEADER, TopicName,
-        settings::{Setting, TopicSettings as _},
-    },
+    types::{GroupName, QueueConfig, SCHEDULE_HEADER, SCHEDULE_QUEUE, Schedule, TopicName},
 };
-
-/// Name of the group whose work queue holds the records that still wait.
-const SCHEDULE_GROUP: &str = "schedule";
 
 impl Record {
     /// Schedules the record for the time `at_ms`, in milliseconds since 1970; until then it has no offset in its
@@ -34,7 +27,7 @@ impl Admin {
     /// Returns the group whose work queue tracks the waiting records of a schedule, for
     /// [`Client::browse`](super::Client::browse).
     pub fn schedule_group() -> GroupName {
-        SCHEDULE_GROUP.parse().expect("the schedule group name is valid")
+        SCHEDULE_QUEUE
     }
 
     /// Returns the schedule of `topic`, in which its scheduled records wait. Creates the schedule if it does not exist,
@@ -46,44 +39,17 @@ impl Admin {
     /// - The errors of [`describe_topic`](Self::describe_topic), [`create_topic`](Self::create_topic) and
     ///   [`alter_topic`](Self::alter_topic).
     pub async fn ensure_schedule(&self, topic: &TopicName) -> Result<TopicName, AdminError> {
-        self.ensure_side_topic(topic, topic.scheduled_records_topic(), QueueConfig::default()).await
-    }
-
-    /// Like [`ensure_schedule`](Self::ensure_schedule), for a schedule with this name and these further options.
-    #[doc(hidden)]
-    pub async fn ensure_side_topic(
-        &self,
-        topic: &TopicName,
-        name: Result<TopicName, NameError>,
-        mut config: QueueConfig,
-    ) -> Result<TopicName, AdminError> {
+        let rejected = |refused| AdminError::Request(RequestError::Refused { refused });
         let destination = self.describe_topic(topic).await?;
+        let schedule =
+            topic.scheduled_records_topic().map_err(|error| rejected(Schedule::name_error(topic, &error)))?;
+        let definition = Schedule::of(topic, destination.settings.as_slice(), QueueConfig::default());
 
-        let name_too_long = |error: NameError| {
-            let message = format!("topic name {topic} is too long to derive the name of its schedule topic: {error}");
-            let rejection = highwater_protocol::api::Refused::new(Code::BadName, message);
-            AdminError::Request(RequestError::Refused { refused: rejection })
-        };
-        let schedule = name.map_err(name_too_long)?;
-
-        config.spec.mode = QueueMode::Schedule;
-        config.spec.dead_letter = Some(topic.clone());
         // With equal numbers of partitions a key's records wait in the partition that they will have.
         let partitions = u32::try_from(destination.partitions.len()).unwrap_or(u32::MAX);
-        let mut new_topic = NewTopic::new(schedule.clone())
-            .partitions(partitions)
-            .replication_factor(destination.replication_factor)
-            // The queue keeps waiting records from retention; delivered or cancelled ones are removed after an hour.
-            .with(Setting::RetentionMs(Some(3_600_000)))
-            .with(Setting::RetentionHoldBytes(None))
-            .with(Setting::Queue(&Self::schedule_group(), &config));
-
-        let size_limit =
-            |settings: &[(String, String)]| settings.max_batch_bytes().unwrap_or(0).max(limits::BATCH_BYTES_MAX);
-        let bytes_max = size_limit(&destination.settings);
-        if bytes_max > limits::BATCH_BYTES_MAX {
-            new_topic = new_topic.with(Setting::MaxBatchBytes(bytes_max));
-        }
+        let new_topic =
+            NewTopic::new(schedule.clone()).partitions(partitions).replication_factor(destination.replication_factor);
+        let new_topic = definition.settings().into_iter().fold(new_topic, |it, (name, value)| it.setting(name, value));
 
         // The lookup of a topic that does not exist takes long, and a known one may have been deleted since.
         let existing = match self.client().cluster.cached_topic(&schedule) {
@@ -102,20 +68,12 @@ impl Admin {
             },
         };
 
-        let role = |it: &QueueConfig| (it.spec.mode, it.spec.dead_letter.clone(), it.waits_for_commit());
-        if !existing.settings.queues().any(|(_, queue)| role(&queue) == role(&config)) {
-            let message = format!(
-                "cannot create the schedule topic for {topic}: an unrelated topic named {schedule} already exists"
-            );
-            let rejection = highwater_protocol::api::Refused::new(Code::TopicExists, message);
-            return Err(AdminError::Request(RequestError::Refused { refused: rejection }));
-        }
-
+        let changes = definition.changes_for(&schedule, existing.settings.as_slice()).map_err(rejected)?;
         if existing.partitions.len() < destination.partitions.len() {
             self.alter_topic(&schedule, Vec::new(), partitions).await?;
         }
-        if size_limit(&existing.settings) < bytes_max {
-            self.alter_topic(&schedule, vec![Setting::MaxBatchBytes(bytes_max).change()], 0).await?;
+        if !changes.is_empty() {
+            self.alter_topic(&schedule, changes, 0).await?;
         }
 
         Ok(schedule)

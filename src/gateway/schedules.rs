@@ -1,11 +1,11 @@
 //! The schedules in which delayed messages wait, for the gateways that create them on demand.
 
-use highwater_broker::Broker;
-use highwater_client::{Client, Producer, Topic};
+use highwater_broker::{Broker, operations::on_demand::Due};
+use highwater_client::{Producer, Topic};
 use highwater_protocol::{
     Error, ErrorKind, Result,
     limits::{CLOCK_SKEW_MS_MAX, SCHEDULE_AHEAD_MS_MAX},
-    types::{security::Operation, settings::TopicSettings as _},
+    types::settings::TopicSettings as _,
 };
 use std::sync::Arc;
 
@@ -19,15 +19,14 @@ pub(super) fn check_delivery_time(at_ms: u64, now_ms: u64) -> Result<()> {
     Err(error.with_advice("use milliseconds since 1970"))
 }
 
-/// Returns the schedule of a topic, after creating or extending it if necessary. `broker` and `producer` are the
-/// caller's. The right to write to the topic implies its schedule, which `node_client` creates.
+/// Returns a schedule of a topic, after creating or extending it if necessary. `broker` and `producer` are the caller's.
 pub(super) async fn find(
-    broker: &Broker,
-    (producer, node_client): (&Producer, &Client),
-    topic: &Topic,
-    partition: Option<u32>,
+    (broker, producer): (&Broker, &Producer),
+    (topic, partition): (&Topic, Option<u32>),
+    due: Due,
 ) -> Result<Arc<Topic>> {
-    let name = topic.name.scheduled_records_topic()?;
+    let name = if due == Due::AtTime { topic.name.scheduled_records_topic() } else { topic.name.half_messages_topic() };
+    let name = name?;
     let is_usable = |schedule: &Arc<Topic>| {
         broker.topic_id(name.as_str()) == Some(schedule.id)
             && schedule.settings.has_schedule()
@@ -39,7 +38,6 @@ pub(super) async fn find(
         return Ok(schedule);
     }
 
-    broker.check(Operation::Write, (&topic.name).into())?;
-    Box::pin(node_client.admin().ensure_schedule(&topic.name)).await?;
+    Box::pin(broker.ensure_schedule(&topic.name, due)).await?;
     Ok(Box::pin(producer.current_topic(&name)).await?)
 }

@@ -1,6 +1,7 @@
 //! Compacts the partitions that this node leads, one at a time, so that the memory for keys is needed only once.
 //!
-//! All partitions are checked at an interval, and those of a topic also when its settings of compaction change.
+//! All partitions are checked at an interval, and those of a topic also when its settings of compaction change. The
+//! replicas of a topic with small segments seal their files accordingly, since only whole files are deleted.
 
 use super::{monitoring::storage_monitor::BusyTime, retention::TrustedClock};
 use highwater_broker::{
@@ -18,15 +19,59 @@ use highwater_protocol::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
+/// The interval at which replicas with small segments check their open file.
+const SEAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest wait for the feature level of batches with gaps.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
+
 pub(super) async fn run(
     partitions: Partitions,
     controller: Controller,
     trusted_clock: TrustedClock,
-    mut compactor: Compactor,
+    compactor: Compactor,
     retention: config::Retention,
     busy: BusyTime,
 ) {
     let interval = Duration::from_millis(retention.check_ms.min(limits::COMPACTION_CHECK_MS_MAX));
+    tokio::select! {
+        biased;
+        () = compact_leaders(partitions.clone(), controller.clone(), trusted_clock, compactor, interval, busy) => {}
+        _ = seal_segments(&partitions, &controller, interval) => {}
+    }
+}
+
+/// Seals the open segment of each compacted replica that has reached its topic's `segment.bytes` or `segment.ms`.
+async fn seal_segments(partitions: &Partitions, controller: &Controller, interval: Duration) {
+    // Since when the open segment of each such replica has had records.
+    let mut opened = BTreeMap::new();
+    loop {
+        let next_listing = clock::now() + interval;
+        let settings_of =
+            |at: &TopicPartition| controller.with_metadata(|it| it.topic(at.topic)?.settings.compaction());
+        let all = partitions.all();
+        let compacted = all.iter().filter_map(|(at, handle)| Some((*at, (handle.clone(), settings_of(at)?))));
+        let small: BTreeMap<_, _> = compacted.filter(|(_, (_, settings))| settings.has_small_segments()).collect();
+        drop(all);
+        opened.retain(|partition, _| small.contains_key(partition));
+
+        while !small.is_empty() && clock::now() < next_listing {
+            for (partition, (handle, settings)) in &small {
+                handle.seal_segment_if_due(settings, opened.entry(*partition).or_default()).await;
+            }
+            tokio::time::sleep(SEAL_INTERVAL).await;
+        }
+        tokio::time::sleep_until(next_listing).await;
+    }
+}
+
+async fn compact_leaders(
+    partitions: Partitions,
+    controller: Controller,
+    trusted_clock: TrustedClock,
+    mut compactor: Compactor,
+    interval: Duration,
+    busy: BusyTime,
+) {
     let mut metadata_changes = controller.watch_metadata_version();
     let mut next_check = clock::now() + interval;
     // The settings with which each partition was last checked, unless it has work left.
@@ -60,10 +105,14 @@ pub(super) async fn run(
                 Some(now_ms) => now_ms,
                 None => *reading.insert(trusted_clock.read().await),
             };
-            if compact(&mut compactor, handle, &settings, now_ms).await {
+            if compact(&mut compactor, (&controller, handle), &settings, now_ms).await {
                 checked.remove(partition);
                 has_backlog = true;
             }
+        }
+        if !has_backlog {
+            busy.set_busy(false);
+            tokio::time::sleep(controller.leaders().coalescing_delay(Duration::ZERO)).await;
         }
     }
 }
@@ -82,11 +131,13 @@ fn settings_of(metadata: &Metadata, partition: TopicPartition) -> Option<Compact
 /// Returns whether the partition has work left that should follow at once.
 async fn compact(
     compactor: &mut Compactor,
-    handle: &Handle,
+    (controller, handle): (&Controller, &Handle),
     settings: &CompactionSettings,
     now_ms: Option<u64>,
 ) -> bool {
-    match compactor.compact(handle, settings, now_ms).await {
+    let allows_gaps =
+        async { controller.ensure_feature_level(limits::BATCH_GAPS_SINCE, FEATURE_LEVEL_TIMEOUT).await.is_ok() };
+    match compactor.compact(handle, settings, now_ms, allows_gaps).await {
         Ok(is_incomplete) => return is_incomplete,
         Err(
             RoundError::Interrupted | RoundError::Read(FetchError::NotReady { .. } | FetchError::OutOfRange { .. }),

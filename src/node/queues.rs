@@ -6,22 +6,38 @@
 //! leader.
 
 use super::replicas::ReplicaManager;
-use highwater_broker::{controller::Controller, partition::Role};
-use highwater_protocol::limits;
-use std::time::Duration;
+use highwater_broker::{
+    controller::{Controller, machine::Settings},
+    partition::{Role, Watermarks},
+};
+use highwater_protocol::{clock, limits, types::TopicPartition};
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
 
 /// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own
 /// leadership just after the node has learnt of it.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
-/// The interval at which all leaders are sent their queues again, to make up for failed proposals.
+/// The interval at which a leader is sent its queues again, to make up for failed proposals. It doubles up to a
+/// maximum while nothing changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
+const RESYNC_INTERVAL_MAX: Duration = Duration::from_secs(80);
 /// The timeout of an attempt to raise the cluster's feature level.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a leader was last sent.
+struct Sent {
+    /// Its epoch, whether it was ready, and the cluster's feature level.
+    state: (u64, bool, u32),
+    settings: Settings,
+    at: Instant,
+    interval: Duration,
+}
 
 /// Sends leaders their topics' queues, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
     let mut metadata = controller.watch_metadata_version();
     let mut leaders = controller.leaders().subscribe();
+    let mut sent = BTreeMap::<TopicPartition, Sent>::new();
     loop {
         tokio::time::sleep(controller.leaders().coalescing_delay(DEBOUNCE_DELAY)).await;
         metadata.mark_unchanged();
@@ -29,9 +45,24 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
 
         let snapshot = controller.metadata();
         let feature_level = controller.feature_level();
-        for handle in manager.partitions().all().values().filter(|handle| handle.watermarks().role == Role::Leader) {
-            handle.reconcile_queues(&snapshot, feature_level);
+        let now = clock::now();
+        let hosted = manager.partitions().all();
+        if sent.len() > hosted.len() {
+            sent.retain(|partition, _| hosted.contains_key(partition));
         }
+        for (partition, handle) in hosted.iter() {
+            let Watermarks { role: Role::Leader, epoch, ready, .. } = handle.watermarks() else { continue };
+            let Some(topic) = snapshot.topic(partition.topic) else { continue };
+            let state = (epoch, ready, feature_level);
+            let interval = match sent.get(partition).filter(|it| it.state == state && it.settings == topic.settings) {
+                Some(last) if now < last.at + last.interval => continue,
+                Some(last) => (last.interval * 2).min(RESYNC_INTERVAL_MAX),
+                None => RESYNC_INTERVAL,
+            };
+            handle.reconcile_queues(&snapshot, feature_level);
+            sent.insert(*partition, Sent { state, settings: topic.settings.clone(), at: now, interval });
+        }
+        drop(hosted);
 
         // Queues from an older release get the current rules once all nodes are upgraded. Until then this fails at once.
         if feature_level < limits::QUEUE_UPGRADE_SINCE

@@ -12,12 +12,15 @@
 
 use super::{error::NodeError, restart_backoff::RestartTracker, sweep::Sweep};
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::{
+    FutureExt as _,
+    stream::{self, StreamExt as _},
+};
 use highwater_broker::{
     consumer_group::Groups,
     controller::{
         self, Controller,
-        machine::{Command, GroupPurpose, ReplicaFaulty},
+        machine::{Command, GroupPurpose, Metadata, ReplicaFaulty},
         reconcile::{self, InitialMembership, ReconcileStep},
     },
     partition::{Handle, PartitionContext, Partitions, machine as partition_machine},
@@ -273,6 +276,13 @@ impl ReplicaManager {
         name.or_else(|| Some(self.0.directory.group(group)?.name())).unwrap_or_else(|| group.to_string())
     }
 
+    /// Whether no replica is damaged, closing, or waiting to be opened again.
+    fn has_no_failed_replicas(&self) -> bool {
+        let restarts = self.lock_restart_tracker();
+        let is_open = restarts.closing.is_empty() && restarts.groups_in_backoff(clock::now()).is_empty();
+        is_open && restarts.damaged.is_empty() && restarts.awaiting_repair.is_empty()
+    }
+
     /// Whether a replica cannot open without entries that are damaged.
     fn needs_damaged_entries(&self, group: GroupId) -> bool {
         self.0.directory.group(group).is_some_and(|log| log.has_damage_after_checkpoint())
@@ -498,11 +508,17 @@ impl ReplicaManager {
     /// Reconciles the local replicas with the metadata for as long as the node runs.
     pub(super) async fn run_reconciler(self) -> Result<(), NodeError> {
         let mut changed = self.0.controller.watch_metadata_version();
+        // The metadata that the replicas match, and the time of the next comparison of all of them.
+        let mut matched: Option<(Arc<Metadata>, Instant)> = None;
         loop {
             changed.mark_unchanged();
             let started = clock::now();
-            let result = self.reconcile_once().await;
+            let is_requested = self.0.reconcile_needed.notified().now_or_never().is_some();
+            let (earlier, due) = matched.take().filter(|(_, due)| !is_requested && started < *due).unzip();
+            let result = self.reconcile_once(earlier.as_deref()).await;
             let now = clock::now();
+            let reached = result.as_ref().ok().cloned().flatten().filter(|_| self.has_no_failed_replicas());
+            let result = result.map(drop);
 
             // A replica whose back-off ended during the step was not part of that step.
             let checked_at = if Bug::PauseForgotten.is_injected() { now } else { started };
@@ -519,16 +535,21 @@ impl ReplicaManager {
                 }
             };
 
+            let next_run = due.map_or(next_run, |due| due.min(next_run));
+            matched = reached.map(|metadata| (metadata, next_run));
             tokio::select! {
                 biased;
                 gone = changed.changed() => if gone.is_err() { return Ok(()) },
-                () = self.0.reconcile_needed.notified() => {}
+                () = self.0.reconcile_needed.notified() => matched = None,
                 () = tokio::time::sleep_until(next_run) => {}
             }
         }
     }
 
-    async fn reconcile_once(&self) -> Result<(), NodeError> {
+    ///
+    /// If the replicas match `earlier`, and Raft groups were only added since, looks at those alone. Returns the
+    /// metadata that it has acted on.
+    async fn reconcile_once(&self, earlier: Option<&Metadata>) -> Result<Option<Arc<Metadata>>, NodeError> {
         let _guard = self.0.change_lock.lock().await;
         self.reopen_controller_replica().await?;
 
@@ -550,13 +571,18 @@ impl ReplicaManager {
         if seen_version.is_some_and(|seen_version| metadata.version < seen_version)
             || !metadata.nodes.get(&self.0.controller.node()).is_some_and(has_this_directory)
         {
-            return Ok(());
+            return Ok(None);
         }
 
-        let open: BTreeMap<_, _> =
-            self.0.hosted.lock().iter().map(|(group, hosted)| (*group, hosted.replica)).collect();
-        let on_disk = self.0.directory.groups().into_iter().map(|(group, replica, health)| (group, (replica, health)));
-        let on_disk: BTreeMap<_, _> = on_disk.collect();
+        let added =
+            earlier.filter(|_| self.has_no_failed_replicas()).and_then(|it| metadata.with_groups_added_since(it));
+        let added = added.filter(|added| added.groups.keys().all(|group| self.0.directory.group(*group).is_none()));
+        let (mut open, mut on_disk) = (BTreeMap::new(), BTreeMap::new());
+        if added.is_none() {
+            open.extend(self.0.hosted.lock().iter().map(|(group, hosted)| (*group, hosted.replica)));
+            let stored = self.0.directory.groups().into_iter();
+            on_disk.extend(stored.map(|(group, replica, health)| (group, (replica, health))));
+        }
         // The stored replica of a group that is not open is compared too, so that it is removed when the metadata drops
         // it.
         let mut local_replicas = open.clone();
@@ -564,12 +590,12 @@ impl ReplicaManager {
             local_replicas.entry(*group).or_insert(*replica);
         }
 
-        let steps = reconcile::plan(&metadata, self.0.controller.node(), &local_replicas);
-        let reopen = reconcile::plan(&metadata, self.0.controller.node(), &open);
-        self.0.host.set_loaded_replicas_max(self.0.replica_memory.loaded_max(open.len() + reopen.len()));
+        let steps = reconcile::plan(added.as_ref().unwrap_or(&metadata), self.0.controller.node(), &local_replicas);
+        let reopen = reconcile::plan(added.as_ref().unwrap_or(&metadata), self.0.controller.node(), &open);
+        self.0.host.set_loaded_replicas_max(self.0.replica_memory.loaded_max(self.hosted_count() + reopen.len()));
         if steps.is_empty() && reopen.is_empty() {
             self.lock_restart_tracker().awaiting_repair.clear();
-            return Ok(());
+            return Ok(Some(metadata));
         }
 
         if seen_version != Some(metadata.version) {
@@ -656,7 +682,7 @@ impl ReplicaManager {
         if deleted.len() > CONCURRENT_REMOVALS_MAX {
             self.0.reconcile_needed.notify_one();
         }
-        result
+        result.map(|()| Some(metadata))
     }
 
     async fn start_replica(

@@ -75,7 +75,8 @@ pub const FILTER_SCANS_MAX: usize = 8;
 /// would reject; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
 /// 2 adds work queues and the replicated commands for Kafka clients; level 3 adds the upgraded state of queues, their
 /// options `timeout`, `priorities` and `filter`, more than 32 queues per topic, and large records; level 4 adds the
-/// repair of damaged ranges, the scrubber, the catch-up throttle, and format 3 of the data directory.
+/// repair of damaged ranges, the scrubber, the catch-up throttle, format 3 of the data directory, and queues that hold
+/// no records back.
 pub const FEATURE_LEVEL: u32 = 4;
 
 /// Feature level that the replicated commands for Kafka clients need: deleting committed offsets, storing a consumer
@@ -99,6 +100,12 @@ pub const KAFKA_GROUPS_SINCE: u32 = 3;
 pub const FORGET_PRODUCERS_SINCE: u32 = 4;
 /// Feature level from which the cluster stores a catch-up throttle.
 pub const CATCH_UP_RATE_SINCE: u32 = 4;
+/// Feature level from which compaction stores batches with gaps.
+pub const BATCH_GAPS_SINCE: u32 = 4;
+/// Feature level from which a cluster keeps [`TRANSACTIONAL_IDS_MAX`].
+pub const MANY_TRANSACTIONAL_IDS_SINCE: u32 = 4;
+/// Feature level of the queue option `hold` and of the topic setting `jms.destination`.
+pub const QUEUE_HOLD_SINCE: u32 = 4;
 
 // ---- topics and consumer groups
 
@@ -217,7 +224,7 @@ pub const PARTITION_LOCK_MS: u64 = 60_000;
 /// Maximum bytes of the metadata stored with a committed offset; the same as Kafka's limit.
 pub const COMMIT_METADATA_BYTES_MAX: u32 = 4 * KIB;
 /// Maximum bytes of commit metadata that one coordinator keeps for all its groups: they are in each of its checkpoints,
-/// which followers must get in time. Above it offsets are committed without metadata.
+/// which followers must get in time. At the limit a commit that adds metadata is rejected.
 pub const COORDINATOR_METADATA_BYTES_MAX: u64 = 64 * MIB as u64;
 
 /// Maximum number of work queues of a topic: each queue keeps its progress in every partition of the topic.
@@ -236,7 +243,10 @@ pub const QUEUE_RUNS_MAX: usize = 100_000;
 /// share their reason with others, and may be late by an eighth of their delay.
 pub const QUEUE_EXACT_RETRIES_MAX: usize = 10_000;
 /// Number of a partition's oldest ready records among which a queue with priorities chooses.
-pub const QUEUE_PRIORITY_WINDOW: u64 = 100_000;
+pub const QUEUE_PRIORITY_WINDOW: u64 = 1_250_000;
+/// Longest time for which a leader reads the priorities of a backlog before it delivers, in milliseconds. It then
+/// delivers by the priorities that it knows, and reads on.
+pub const QUEUE_PRIORITY_WAIT_MS_MAX: u64 = 12_000;
 /// Maximum number of different filters that a queue's workers use in one partition at a time. A worker with a further
 /// filter waits.
 pub const QUEUE_WORKER_FILTERS_MAX: usize = 1_024;
@@ -262,9 +272,11 @@ pub const QUEUE_KEYS_MAX: usize = 4_000_000;
 /// Maximum number of a partition's records that are blocked by an earlier record with the same key, at most 16 bytes of
 /// memory each. At the limit a queue that keeps the order of keys reads the keys of no further records.
 pub const QUEUE_PARKED_MAX: usize = 2_000_000;
-/// Maximum number of a partition's records whose keys a queue with push consumers tracks. At the limit it reads no
-/// further records.
-pub const QUEUE_AFFINITY_RECORDS_MAX: usize = 500_000;
+/// Maximum number of a partition's records whose keys a queue with push consumers tracks, at about 60 bytes each.
+/// Further records with keys wait for these, unless a consumer's filter selects them.
+pub const QUEUE_AFFINITY_RECORDS_MAX: usize = 1_250_000;
+/// Number of further records with keys that such a queue tracks because filters select them.
+pub const QUEUE_AFFINITY_SELECTED_MAX: usize = 250_000;
 /// Number of a partition's records after which a key without further records may lose its push consumer.
 pub const QUEUE_AFFINITY_IDLE_RECORDS: usize = 50_000;
 /// Largest size of a node's cache of records for queues, in bytes. It is shared equally by the partitions and queues
@@ -290,7 +302,10 @@ pub const TRANSACTION_TIMEOUT_MS_MAX: u32 = 900_000;
 /// Highest epoch that a producer of transactions gets. Kafka's epochs are signed 16-bit numbers, and fencing needs one
 /// more.
 pub const PRODUCER_EPOCH_MAX: u16 = 32_766;
-/// Transactional ids per coordinator. Beyond it, the least recently used idle id is forgotten.
+/// Transactional ids of a cluster, in equal shares for its coordinators; each takes about 400 bytes on their nodes. A
+/// coordinator that has its share forgets the least recently used idle id.
+pub const TRANSACTIONAL_IDS_MAX: usize = 1_250_000;
+/// Transactional ids per coordinator below feature level 4. Ids that clients generate get half as many at any level.
 pub const TRANSACTIONAL_IDS_PER_COORDINATOR_MAX: usize = 20_000;
 /// Time for which an idle transactional id is kept, in milliseconds: seven days, as in Kafka.
 pub const TRANSACTIONAL_ID_KEPT_MS: u64 = 604_800_000;

@@ -42,7 +42,7 @@ const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Kafka, "27, 65, 90, 91, 92", UNMODELLED),
     (Remoting, "46, 106, 304, 305", DISCOVERY),
     (Remoting, "28", HEALTH),
-    (Remoting, "38, 41, 42, 203", MEMBERS),
+    (Remoting, "38, 41, 42, 203, 400", MEMBERS),
     (Remoting, "324, 325", REPLIES),
     (Remoting, "32, 201, 300, 343, 352", UNMODELLED),
     (Grpc, "QueryAssignment", DISCOVERY),

@@ -2,14 +2,15 @@
 
 use super::round::Round;
 use crate::partition::{FetchError, Handle, machine::PartitionMachine};
-use highwater_protocol::{limits, types::cleanup::CompactionSettings};
+use highwater_protocol::{clock, limits, types::cleanup::CompactionSettings};
 use std::ops::Range;
+use tokio::time::Instant;
 
 /// The size of the dirty records is estimated from this many reads, of this many bytes each.
 const SAMPLES: u64 = 4;
 const SAMPLE_BYTES: usize = 32 << 10;
-/// The number of ranges that the checks of one partition sample: for a round, for a queue, and for retention.
-const SAMPLED_RANGES: usize = 3;
+/// The number of ranges that the checks of one partition sample: five for a round, one for a queue, one for retention.
+const SAMPLED_RANGES: usize = 7;
 /// The size of unsettled records below which their queue is not reported, in bytes.
 const HELD_BYTES_REPORTED_MIN: u64 = 64 << 20;
 
@@ -35,6 +36,10 @@ pub(crate) struct Checks {
     samples: Vec<(Range<u64>, Sample)>,
     /// Whether a queue held compaction back at the last check.
     pub(super) was_held_back: bool,
+    /// Whether the last round left dirty records for lack of memory.
+    pub(super) is_incomplete: bool,
+    /// The dirty offsets of the last round that changed nothing, because they end within their first batch.
+    pub(super) fruitless: Range<u64>,
 }
 
 /// What a few reads tell about dirty records.
@@ -84,17 +89,32 @@ impl Handle {
             (_, None) => dirty.start,
             (lag_ms, Some(now_ms)) => self.first_appended_since(now_ms.saturating_sub(lag_ms)).await?.unwrap_or(limit),
         };
-        let mut dirty = dirty.start..old_enough_end.clamp(dirty.start, limit);
+        let old_enough_end = old_enough_end.clamp(dirty.start, limit);
 
-        let Sample { bytes: dirty_bytes, oldest_ms, .. } = self.sample(dirty.clone()).await?;
+        let oldest_ms = self.sample(dirty.start..old_enough_end.min(dirty.start + 1)).await?.oldest_ms;
         let age_ms = now_ms.zip(oldest_ms).map_or(0, |(now_ms, oldest_ms)| now_ms.saturating_sub(oldest_ms));
+        // A round's copies are deleted only when the compacted end has passed the place at which they were written.
+        let frees_copies = |end: u64| chunks_after < Some(end);
+        let is_overdue = age_ms >= settings.max_lag_ms && frees_copies(old_enough_end);
+        let end = match is_overdue || oldest_ms.is_none() {
+            true => old_enough_end,
+            false => self.start_of_head(dirty.clone(), settings, age_ms).await?.min(old_enough_end),
+        };
+        let mut dirty = dirty.start..end;
+
+        let dirty_bytes = if is_overdue { 0 } else { self.sample(dirty.clone()).await?.bytes };
         #[allow(clippy::cast_precision_loss, reason = "the sizes are estimates")]
         let is_dirty_enough = dirty_bytes as f64 >= settings.dirty_ratio * (dirty_bytes + clean_bytes) as f64;
         let is_worth_a_round = dirty_bytes >= settings.segment_bytes.min(limits::COMPACTION_DIRTY_BYTES_MIN)
             || age_ms >= settings.segment_ms;
-        // While a lag or a queue holds the compacted end back, each round would leave another copy on the disks.
-        let is_overdue = age_ms >= settings.max_lag_ms && chunks_after < Some(dirty.end);
-        let has_dirty_work = !dirty.is_empty() && ((is_dirty_enough && is_worth_a_round) || is_overdue);
+        let (is_incomplete, is_fruitless) = {
+            let checks = self.shared().compaction_checks.lock();
+            (checks.is_incomplete, checks.fruitless == dirty)
+        };
+        // Otherwise a low ratio would pile up copies that are larger than the records which they remove.
+        let is_worth_a_copy = frees_copies(dirty.end) || dirty_bytes >= clean_bytes || is_incomplete;
+        let is_due = is_overdue || (is_dirty_enough && is_worth_a_round && is_worth_a_copy);
+        let has_dirty_work = is_due && !dirty.is_empty() && !is_fruitless;
         if !has_dirty_work {
             // New tombstones would make the next round due, whatever the dirty ratio.
             dirty.end = dirty.start;
@@ -103,8 +123,62 @@ impl Handle {
         let tombstones_until_ms = now_ms.and_then(|now_ms| now_ms.checked_sub(settings.delete_retention_ms));
         let removes_tombstones = tombstones_ms.is_some() && tombstones_ms <= tombstones_until_ms;
 
-        let round = Round { sequence, log_start, dirty, last_stable, tombstones_until_ms, removes_tombstones };
+        let round = Round {
+            sequence,
+            log_start,
+            dirty,
+            last_stable,
+            tombstones_until_ms,
+            removes_tombstones,
+            allows_gaps: false,
+        };
         Ok((has_dirty_work || removes_tombstones).then_some(round))
+    }
+
+    /// Returns the first offset of the *head*: the newest of the `dirty` records, as many as the active segment of a
+    /// Kafka partition may hold. Consumers that are a little late still get all of them. `age_ms` is the oldest one's age.
+    async fn start_of_head(
+        &self,
+        dirty: Range<u64>,
+        settings: &CompactionSettings,
+        age_ms: u64,
+    ) -> Result<u64, FetchError> {
+        let mut start = dirty.start;
+        // As in Kafka, only a later record ends a segment.
+        if age_ms >= settings.segment_ms
+            && let Some(newest_ms) = self.sample(dirty.end - 1..dirty.end).await?.oldest_ms
+        {
+            let first = self.first_appended_since(newest_ms.saturating_sub(settings.segment_ms)).await?;
+            start = first.unwrap_or(dirty.start).clamp(dirty.start, dirty.end - 1);
+        }
+
+        if self.bytes_on_disk().await > settings.segment_bytes {
+            // The second estimate samples only the records of the first, in case their size has changed over time.
+            let mut by_size = start;
+            for _ in 0..2 {
+                let bytes = u128::from(self.sample(by_size..dirty.end).await?.bytes.max(1));
+                let count = u128::from(dirty.end - by_size) * u128::from(settings.segment_bytes) / bytes;
+                by_size = dirty.end.saturating_sub(u64::try_from(count.max(1)).unwrap_or(u64::MAX)).max(start);
+            }
+            start = by_size;
+        }
+        Ok(start)
+    }
+
+    /// Seals this replica's open segment if it has the size or age of a full one. `opened` keeps its age between calls.
+    pub async fn seal_segment_if_due(&self, settings: &CompactionSettings, opened: &mut Option<Instant>) {
+        let Ok(log) = self.log() else { return };
+        let bytes = log.open_segment_bytes();
+        if bytes == 0 {
+            *opened = None;
+            return;
+        }
+
+        let is_old = opened.get_or_insert_with(clock::now).elapsed().as_millis() >= settings.segment_ms.into();
+        if bytes >= limits::COMPACTION_DIRTY_BYTES_MIN && (is_old || bytes >= settings.segment_bytes) {
+            log.roll().await;
+            *opened = None;
+        }
     }
 
     /// Whether a work queue keeps more records from compaction than the partition has compacted ones.

@@ -12,7 +12,7 @@ use crate::{
     },
     runtime::ReplySlot,
 };
-use highwater_protocol::batch::{Batch, PREFIX_LEN};
+use highwater_protocol::batch::{Batch, EncodedRecords, PREFIX_LEN};
 use highwater_raft::{
     log::{Applied, Group, ReadError},
     machine::{decode, stamp_ms},
@@ -23,6 +23,8 @@ use std::{sync::atomic::Ordering::Acquire, time::Duration};
 /// may delete it as soon as another chunk has replaced it.
 const READ_ATTEMPTS_MAX: u32 = 5;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(2);
+/// The size after which a read that splits batches returns, in bytes.
+const SPLIT_BYTES_MAX: usize = 1 << 20;
 
 /// A function that the partition's actor runs on its machine.
 pub(crate) struct Inspection(pub(crate) Box<dyn FnOnce(&PartitionMachine) + Send>);
@@ -92,6 +94,7 @@ impl Handle {
         offset: u64,
         end: u64,
         bytes_max: usize,
+        keeps_gaps: bool,
     ) -> Result<Vec<ServedBatch>, FetchError> {
         if offset >= self.compacted_end() {
             match read_from_disk(self.log()?, epoch, offset..end, bytes_max).await {
@@ -102,22 +105,21 @@ impl Handle {
 
         let mut served = Vec::new();
         let mut bytes = 0;
-        for timed in self.read_timed(offset, bytes_max).await? {
-            let offsets = timed.offsets();
-            bytes += timed.batch.bytes().len();
-            if offsets.end > end || (bytes > bytes_max && !served.is_empty()) {
+        let stored = self.read_timed(offset, bytes_max).await?.into_iter().map(|timed| timed.batch);
+        for batch in stored.flat_map(|batch| if keeps_gaps { vec![batch] } else { split(batch, offset) }) {
+            let header = *batch.header();
+            let base_offset = header.base_offset.unsigned_abs();
+            let end_offset = base_offset + u64::from(header.last_offset_delta.unsigned_abs()) + 1;
+            bytes += batch.bytes().len();
+            // Splitting decompresses, which must not hold up the thread for long.
+            let bytes_max = if keeps_gaps { bytes_max } else { bytes_max.min(SPLIT_BYTES_MAX) };
+            if end_offset > end || (bytes > bytes_max && !served.is_empty()) {
                 break;
             }
-            let max_timestamp = timed.batch.header().max_timestamp;
-            let mut rest = timed.batch.into_bytes();
+
+            let mut rest = batch.into_bytes();
             let prefix = rest.split_to(PREFIX_LEN);
-            served.push(ServedBatch {
-                base_offset: offsets.start,
-                end_offset: offsets.end,
-                max_timestamp,
-                prefix,
-                rest,
-            });
+            served.push(ServedBatch { base_offset, end_offset, max_timestamp: header.max_timestamp, prefix, rest });
         }
         // A repair has dropped the last chunks.
         let compacted_end = self.compacted_end();
@@ -169,6 +171,15 @@ impl Handle {
             }
         }
     }
+}
+
+/// Returns a batch without gaps as it is, and otherwise a batch for each of its runs of records that ends after `offset`.
+pub(super) fn split(batch: Batch, offset: u64) -> Vec<Batch> {
+    if !batch.has_gaps() {
+        return vec![batch];
+    }
+    let extract = |run: &EncodedRecords| batch.extract(&Vec::from_iter(run.offsets().map(|at| (run, at))), false);
+    batch.runs().iter().filter(|run| run.offsets().end > offset).map(extract).collect()
 }
 
 /// Returns the batches of a chunk that end after `start`, and the chunk's end.

@@ -9,8 +9,8 @@ use std::{collections::VecDeque, ops::Range};
 
 /// A chunk of this many times its usual size ends even within a batch, whose runs may be much larger than the batch.
 const CHUNK_OVERSIZE_MAX: usize = 8;
-/// The size before compression at which a run of surviving records is split.
-const RUN_BYTES_MAX: usize = 512 << 10;
+/// The size before compression at which the surviving records of a batch are split.
+const BATCH_BYTES_MAX: usize = 512 << 10;
 /// The size before compression after which a step takes no further batch, so that the caller can pause.
 const STEP_BYTES_MAX: usize = 4 << 20;
 
@@ -122,9 +122,9 @@ impl Rewriter {
                 continue;
             }
 
-            let records = decode(&source.timed.batch);
-            bytes += records.memory_bytes();
-            self.position = self.copy_survivors(&source.timed, &records, wanted);
+            let runs = source.timed.batch.runs();
+            bytes += runs.iter().map(EncodedRecords::memory_bytes).sum::<usize>();
+            self.position = self.copy_survivors(&source.timed, &runs, wanted);
             if self.position < offsets.end {
                 self.sources.push_front(source);
             }
@@ -151,28 +151,35 @@ impl Rewriter {
     }
 
     /// Adds the surviving records among `wanted` to the chunk, and returns the offset up to which it has done so.
-    fn copy_survivors(&mut self, source: &TimedBatch, records: &EncodedRecords, wanted: Range<u64>) -> u64 {
-        let readable = wanted.start..wanted.end.min(records.offsets().end);
-        let mut first = readable.start;
-        let mut is_whole = wanted == source.offsets();
+    fn copy_survivors(&mut self, source: &TimedBatch, runs: &[EncodedRecords], wanted: Range<u64>) -> u64 {
+        let within = |run: &EncodedRecords| run.offsets().start.max(wanted.start)..run.offsets().end.min(wanted.end);
+        let records = || runs.iter().flat_map(|run| within(run).map(move |offset| (run, offset)));
+        if wanted == source.offsets() && records().all(|(run, offset)| self.survives(source, run, offset)) {
+            TimedBatch { batch: source.batch.detached(), ..*source }.encode(&mut self.chunk_batches);
+            return wanted.end;
+        }
 
-        for offset in readable.clone() {
-            if self.survives(source, records, offset) {
+        let mut survivors = Vec::new();
+        let mut bytes = 0;
+        for (run, offset) in records() {
+            if !self.survives(source, run, offset) {
+                self.removed += 1;
                 continue;
             }
-            is_whole = false;
-            self.removed += 1;
-            self.push_run(source, records, first..offset);
-            first = offset + 1;
-            if self.chunk_batches.len() >= CHUNK_OVERSIZE_MAX * self.chunk_bytes {
-                return first;
-            }
-        }
 
-        match is_whole {
-            true => TimedBatch { batch: source.batch.detached(), ..*source }.encode(&mut self.chunk_batches),
-            false => self.push_run(source, records, first..readable.end),
+            let record_bytes = run.bytes_len(offset..offset + 1);
+            let follows_gap = survivors.last().is_some_and(|(_, last)| last + 1 < offset);
+            if bytes + record_bytes > BATCH_BYTES_MAX || (follows_gap && !self.round.allows_gaps) {
+                self.push_batch(source, &std::mem::take(&mut survivors));
+                bytes = 0;
+                if self.chunk_batches.len() >= CHUNK_OVERSIZE_MAX * self.chunk_bytes {
+                    return offset;
+                }
+            }
+            survivors.push((run, offset));
+            bytes += record_bytes;
         }
+        self.push_batch(source, &survivors);
         wanted.end
     }
 
@@ -194,12 +201,9 @@ impl Rewriter {
         !is_expired
     }
 
-    fn push_run(&mut self, source: &TimedBatch, records: &EncodedRecords, mut run: Range<u64>) {
-        while !run.is_empty() {
-            let end = records.end_within(run.start, RUN_BYTES_MAX).clamp(run.start + 1, run.end);
-            let batch = records.to_stored_batch(run.start..end, source.batch.header());
-            TimedBatch { batch, ..*source }.encode(&mut self.chunk_batches);
-            run.start = end;
+    fn push_batch(&mut self, source: &TimedBatch, records: &[(&EncodedRecords, u64)]) {
+        if !records.is_empty() {
+            TimedBatch { batch: source.batch.extract(records, true), ..*source }.encode(&mut self.chunk_batches);
         }
     }
 }

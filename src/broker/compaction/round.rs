@@ -44,6 +44,8 @@ pub(crate) struct Round {
     pub(super) tombstones_until_ms: Option<u64>,
     /// Whether it is known to remove some.
     pub(super) removes_tombstones: bool,
+    /// Whether all replicas can read batches with gaps. Otherwise each run of survivors becomes a batch.
+    pub(super) allows_gaps: bool,
 }
 
 /// The reason why a round stopped. The chunks that it has written stay.
@@ -77,12 +79,13 @@ impl Compactor {
     }
 
     /// Runs a round if this replica leads and one is due. Returns whether it left dirty records for lack of memory.
-    /// `now_ms` is the time if the clock is trusted.
+    /// `now_ms` is the time if the clock is trusted. `allows_gaps` is asked only if a round is due.
     pub async fn compact(
         &mut self,
         handle: &Handle,
         settings: &CompactionSettings,
         now_ms: Option<u64>,
+        allows_gaps: impl Future<Output = bool>,
     ) -> Result<bool, RoundError> {
         let epoch = handle.watermarks().epoch;
         let is_held_back = handle.is_held_back_by_queue().await?;
@@ -93,6 +96,8 @@ impl Compactor {
         }
 
         let Some(round) = handle.plan_round(settings, now_ms).await? else { return Ok(false) };
+        let round = Round { allows_gaps: allows_gaps.await, ..round };
+        let dirty = round.dirty.clone();
         let keys = KeyMap::new(round.dirty.start, KeyMap::keys_within(self.memory_bytes), self.env.random_bytes());
         let mut rewriter = Rewriter::new(round, keys, limits::COMPACTION_CHUNK_BYTES.min(self.memory_bytes / 4));
 
@@ -101,7 +106,9 @@ impl Compactor {
             rewriter = self.step(handle, epoch, rewriter, Rewriter::map_keys).await?;
             self.pause(started).await;
         }
+        handle.shared().compaction_checks.lock().is_incomplete = rewriter.is_map_full;
         if !rewriter.rewind() {
+            handle.shared().compaction_checks.lock().fruitless = dirty;
             return Ok(false);
         }
 

@@ -30,11 +30,19 @@ fn timed_batch(
 }
 
 /// Runs a round that removes all compacted tombstones. Returns its chunks.
+/// Batches get gaps if `keys_max` is even.
 fn run_round(log: &[TimedBatch], dirty: Range<u64>, keys_max: usize) -> Vec<(ChunkHeader, Vec<TimedBatch>)> {
     let keys = KeyMap::new(dirty.start, keys_max, [1; 16]);
     let last_stable = dirty.end;
-    let round =
-        Round { sequence: 0, log_start: 0, dirty, last_stable, tombstones_until_ms: Some(9), removes_tombstones: true };
+    let round = Round {
+        sequence: 0,
+        log_start: 0,
+        dirty,
+        last_stable,
+        tombstones_until_ms: Some(9),
+        removes_tombstones: true,
+        allows_gaps: keys_max.is_multiple_of(2),
+    };
     let mut rewriter = Rewriter::new(round, keys, CHUNK_BYTES);
     let refill = |rewriter: &mut Rewriter| {
         if rewriter.sources.is_empty() {
@@ -60,9 +68,11 @@ fn run_round(log: &[TimedBatch], dirty: Range<u64>, keys_max: usize) -> Vec<(Chu
 /// Returns the records that a reader gets, and checks their batches.
 fn records_of(log: &[TimedBatch]) -> Vec<Record> {
     let mut records: Vec<Record> = Vec::new();
-    for timed in log {
+    for (timed, batch) in
+        log.iter().flat_map(|timed| super::read::split(timed.batch.clone(), 0).into_iter().map(move |it| (timed, it)))
+    {
         let position = records.last().map_or(0, |last| last.offset + 1);
-        let batch = Batch::parse_stored(timed.batch.bytes().clone()).unwrap();
+        let batch = Batch::parse_stored(batch.into_bytes()).unwrap();
         assert_eq!(batch.check_records(), Ok(batch.header().max_timestamp));
         assert_eq!((batch.header().partition_leader_epoch, timed.appended_ms), (3, 7));
         records.extend(batch.records().map(Result::unwrap).filter(|record| record.offset >= position));
@@ -120,7 +130,7 @@ fn batch_whose_runs_are_far_larger_than_itself_is_spread_over_chunks() {
     // Every other record has the key 0.
     let records = (0..240).map(|n| (n * (n % 2), Some(vec![0; 400])));
     let log = [timed_batch(0, records, Compression::Zstd)];
-    let chunks = run_round(&log, 0..240, 200);
+    let chunks = run_round(&log, 0..240, 201);
     let sizes: Vec<u32> =
         chunks.iter().map(|(_, batches)| batches.iter().map(|it| it.batch.bytes_len()).sum()).collect();
     assert!(sizes.len() > 1 && sizes.iter().all(|size| *size as usize <= 9 * CHUNK_BYTES), "{sizes:?}");

@@ -130,10 +130,11 @@ struct GroupGauges {
     groups: i64,
     members: i64,
     transactions: i64,
+    transactional_ids: i64,
 }
 
 impl GroupGauges {
-    fn set(&mut self, groups: usize, members: usize, transactions: usize) {
+    fn set(&mut self, groups: usize, members: usize, (transactions, ids): (usize, usize)) {
         let to_i64 = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         let groups = to_i64(groups);
         let members = to_i64(members);
@@ -141,6 +142,8 @@ impl GroupGauges {
         self.metrics.groups.inc_by(groups - self.groups);
         self.metrics.group_members.inc_by(members - self.members);
         self.metrics.transactions_open.inc_by(transactions - self.transactions);
+        self.metrics.transactional_ids.inc_by(to_i64(ids) - self.transactional_ids);
+        self.transactional_ids = to_i64(ids);
         self.groups = groups;
         self.members = members;
         self.transactions = transactions;
@@ -149,13 +152,13 @@ impl GroupGauges {
 
 impl Drop for GroupGauges {
     fn drop(&mut self) {
-        self.set(0, 0, 0);
+        self.set(0, 0, (0, 0));
     }
 }
 
 impl CoordinatorLogic {
     pub(super) fn new(view: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
-        let gauges = GroupGauges { metrics, groups: 0, members: 0, transactions: 0 };
+        let gauges = GroupGauges { metrics, groups: 0, members: 0, transactions: 0, transactional_ids: 0 };
         Self {
             view,
             confirmed_heartbeats: Vec::new(),
@@ -420,7 +423,7 @@ impl ReplicaLogic for CoordinatorLogic {
             self.topics_retry_at = None;
             self.roster_outcomes.clear();
             self.confirmed_kafka_heartbeats.clear();
-            self.gauges.set(0, 0, 0);
+            self.gauges.set(0, 0, (0, 0));
             self.confirmed_heartbeats
                 .drain(..)
                 .for_each(|heartbeat| heartbeat.slot.respond(Err(convert::not_coordinator_error())));
@@ -479,7 +482,11 @@ impl ReplicaLogic for CoordinatorLogic {
         let transactions_due = status.ready.then(|| self.transactions.advance(machine, now, outbox)).flatten();
 
         let members = term.sessions.len() + term.classic.group_and_member_counts().1;
-        self.gauges.set(machine.groups().len(), members, self.transactions.unfinished_count());
+        self.gauges.set(
+            machine.groups().len(),
+            members,
+            (self.transactions.unfinished_count(), machine.transactional_ids().len()),
+        );
         [term.next_deadline, self.topics_retry_at, transactions_due].into_iter().flatten().min()
     }
 

@@ -68,6 +68,11 @@ pub trait ClusterView: Send + Sync + 'static {
     fn subscribe(&self) -> watch::Receiver<u64>;
 }
 
+/// The pause after an update of a coordinator's topics, as a multiple of that of other readers of all Raft groups. A
+/// small cluster needs none.
+const TOPIC_UPDATE_PAUSE_FACTOR: u32 = 5;
+const TOPIC_UPDATE_PAUSE_MIN: Duration = Duration::from_millis(10);
+
 /// The result of listing the consumer groups on one node.
 #[derive(Debug)]
 pub struct GroupListing {
@@ -211,9 +216,15 @@ impl Groups {
         let registry = Arc::downgrade(&self.registry);
         env.spawn_local(async move {
             while changed.changed().await.is_ok()
-                && registry.upgrade().is_some_and(|registry| registry.coordinators.load().contains_key(&group))
+                && let Some(registry) = registry.upgrade().filter(|it| it.coordinators.load().contains_key(&group))
             {
                 address.send(Request::TopicsChanged);
+                // Each coordinator compares all topics, so a burst of changes is passed on in steps.
+                let pause = registry.view.leaders().coalescing_delay(Duration::ZERO) * TOPIC_UPDATE_PAUSE_FACTOR;
+                drop(registry);
+                if pause >= TOPIC_UPDATE_PAUSE_MIN {
+                    tokio::time::sleep(pause).await;
+                }
             }
         });
 

@@ -134,6 +134,8 @@ pub struct MetricFamilies {
     pub group_members: Gauge,
     /// Transactions that have begun, and have not ended in all their participants. Written by coordinators.
     pub transactions_open: Gauge,
+    /// Transactional ids that the coordinators led by this node keep.
+    pub transactional_ids: Gauge,
     /// Transactions that have ended in all their participants. Written by the node that leads their coordinator.
     pub transactions: Family<TransactionLabel, Counter>,
     /// Bytes in use of each memory pool (see `PoolLabel`). Written by the node at each scrape.
@@ -300,6 +302,8 @@ impl MetricFamilies {
         registry.register("group_members", help, self.group_members.clone());
         let help = "Transactions coordinated by this node that are open or ending";
         registry.register("transactions_open", help, self.transactions_open.clone());
+        let help = "Transactional ids kept by the coordinators that this node leads";
+        registry.register("transactional_ids", help, self.transactional_ids.clone());
         let help = "Transactions coordinated by this node that have ended, by outcome";
         registry.register("transactions", help, self.transactions.clone());
 

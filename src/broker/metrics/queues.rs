@@ -30,6 +30,8 @@ pub struct QueueSample {
     pub dead: u64,
     /// Records that have been dead-lettered since the queue was created.
     pub dead_lettered: u64,
+    /// Unconsumed records that retention has removed because the queue does not hold it back.
+    pub removed_by_retention: u64,
     /// Age of the oldest unsettled record, in milliseconds.
     pub oldest_age_ms: u64,
     /// Time by which the most overdue scheduled record has missed its due time, in milliseconds.
@@ -47,6 +49,7 @@ impl QueueSample {
         self.pending_dead_letters += other.pending_dead_letters;
         self.dead += other.dead;
         self.dead_lettered += other.dead_lettered;
+        self.removed_by_retention += other.removed_by_retention;
         self.oldest_age_ms = self.oldest_age_ms.max(other.oldest_age_ms);
         self.lateness_ms = self.lateness_ms.max(other.lateness_ms);
         self.paused_partitions += other.paused_partitions;
@@ -61,7 +64,7 @@ impl QueueSample {
 /// A metric's name, its help text, and its value in a sample.
 type Definition = (&'static str, &'static str, fn(&QueueSample) -> u64);
 
-const DEFINITIONS: [Definition; 9] = [
+const DEFINITIONS: [Definition; 10] = [
     ("queue_ready_records", "Records that wait for a worker, or for an earlier record of their key", |it| it.ready),
     ("queue_leased_records", "Records that workers hold", |it| it.leased),
     ("queue_delayed_records", "Records that wait for their retry or their due time", |it| it.delayed),
@@ -70,6 +73,11 @@ const DEFINITIONS: [Definition; 9] = [
     }),
     ("queue_dead_records", "Dead letters that have been neither replayed nor purged", |it| it.dead),
     ("queue_dead_lettered_records", "Records dead-lettered since the queue was created", |it| it.dead_lettered),
+    (
+        "queue_removed_by_retention_records",
+        "Unconsumed records that retention removed from a queue with hold=off",
+        |it| it.removed_by_retention,
+    ),
     ("queue_oldest_record_age_seconds", "Age of the oldest record in the queue", |it| it.oldest_age_ms / 1_000),
     ("queue_schedule_lateness_seconds", "Time by which the most overdue scheduled record is late", |it| {
         it.lateness_ms / 1_000

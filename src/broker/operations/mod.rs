@@ -22,6 +22,7 @@ mod moves;
 mod offsets;
 #[cfg(feature = "kafka")]
 mod offsets_topic;
+pub mod on_demand;
 mod produce;
 mod queues;
 mod quotas;
@@ -39,7 +40,6 @@ pub use crate::consumer_group::{CommittedOffset, GroupOffsets, classic, kafka};
 pub use crate::consumer_group::{OFFSETS_TOPIC, OFFSETS_TOPIC_ID};
 pub use crate::health::{ClusterHealth, LeaderHint};
 pub use crate::peer::leadership::{Quorum, QuorumMember};
-pub use crate::queue::dead_letters::topic_settings as dead_letter_topic_settings;
 pub use crate::security::acl::AuthorizedGroups;
 pub use claims::{ClaimError, NameClaim, Sharing};
 #[cfg(feature = "kafka")]
@@ -328,7 +328,7 @@ impl Broker {
                 self.end_transaction(end, TransactionProtocol::EpochPerTransaction).boxed().await?.into()
             }
             Message::ListTransactions(list) => {
-                self.list_transactions(list, ListingScope::Cluster).boxed().await?.into()
+                self.list_transactions(list, ListingScope::Cluster, |_| true).boxed().await?.into()
             }
             Message::FindBlockingTransaction(find) => self.find_blocking_transaction(find).await?.into(),
             Message::CreateTopic(create) => self.create_topic(create).await?.into(),

@@ -13,7 +13,9 @@ impl Broker {
         check_client_id(&register.client.id)?;
         check_length("client address", &register.client.address, limits::GROUP_CLIENT_ID_BYTES_MAX)?;
         check_length("client description", &register.client.details, limits::GROUP_TEXT_BYTES_MAX)?;
-        self.queue_name_conflict_error(&register.group, &register.topics).map_or(Ok(()), Err)?;
+        // The group's gRPC consumers may still be running, and add their queue again.
+        let topics = register.topics.iter().filter(|topic| !self.has_group_queue(&register.group, topic));
+        self.queue_name_conflict_error(&register.group, &Vec::from_iter(topics.cloned())).map_or(Ok(()), Err)?;
 
         self.enable_self_assignment().await?;
         let session_timeout_ms = u32::try_from(self.config.groups.session_grace_ms).unwrap_or(u32::MAX);

@@ -79,11 +79,12 @@ pub(crate) struct SharedPartitionState {
     pub(super) timestamp_ms: AtomicU64,
     /// The index of aborted transactions; published before the last stable offset.
     pub(super) aborted: ArcSwap<AbortedIndex>,
-    pub(super) searched: super::transactions::SearchedStretches,
+    pub(super) searched: super::transactions::Searches,
     pub(super) has_open_transactions: AtomicBool,
     /// The offset below which reads are served from compacted chunks; published before the index of aborted transactions.
     pub(crate) compacted_end: AtomicU64,
     pub(crate) age_searches: crate::compaction::AgeSearches,
+    pub(crate) expiry_times: crate::queue::ExpiryTimes,
     /// Whether the topic is known not to be in the middle of a restore.
     is_open_to_clients: AtomicBool,
 }
@@ -316,6 +317,11 @@ impl Handle {
     /// Reads batches, starting with the first that ends after `offset`: at least one, then as many as fit into
     /// `bytes_max`. A compacted or restored log may have gaps before and between them.
     pub fn read(&self, offset: u64, bytes_max: usize) -> ReadResult {
+        self.read_batches(offset, bytes_max, false)
+    }
+
+    /// Like [`read`](Self::read). With `keeps_gaps`, compacted batches are not split into runs of consecutive records.
+    pub(crate) fn read_batches(&self, offset: u64, bytes_max: usize, keeps_gaps: bool) -> ReadResult {
         let watermarks = self.watermarks();
         match watermarks.role {
             Role::Gone => {
@@ -348,7 +354,7 @@ impl Handle {
             (None, Some(_)) => {
                 let handle = self.clone();
                 ReadResult::FromDisk(Box::pin(async move {
-                    let read = handle.read_stored(watermarks.epoch, offset, end, bytes_max).await;
+                    let read = handle.read_stored(watermarks.epoch, offset, end, bytes_max, keeps_gaps).await;
                     read.map_err(|error| handle.unless_gone(error))
                 }))
             }
@@ -480,6 +486,7 @@ impl Handle {
             compacted_end: AtomicU64::new(0),
             compaction_checks: Default::default(),
             age_searches: Default::default(),
+            expiry_times: Default::default(),
             has_open_transactions: AtomicBool::new(false),
             is_open_to_clients: AtomicBool::new(false),
             pending_forwards: AtomicU64::new(0),

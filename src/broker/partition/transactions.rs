@@ -19,8 +19,10 @@ use std::{
 
 /// The number of bytes that a search for markers reads at a time.
 const MARKER_SEARCH_READ_BYTES: usize = 1 << 20;
-/// The number of [`Stretch`]es that a partition remembers.
-const STRETCHES_MAX: usize = 64;
+/// The number of searches that a partition remembers, for as many readers at different offsets.
+const SEARCHES_MAX: usize = 16;
+/// The number of aborted transactions up to which a search is remembered. Each takes 24 bytes.
+const REMEMBERED_ABORTS_MAX: usize = 262_144;
 
 impl Handle {
     /// Whether any transaction is open, as far as this replica knows.
@@ -47,12 +49,13 @@ impl Handle {
     /// stable offset.
     ///
     /// Those that the index has evicted are found by their markers in the log, and their first offset is that of their
-    /// first batch within `offsets`. Fails with `NotReady` if retention or compaction has passed `offsets` since they
+    /// first batch that the search has read. Fails with `NotReady` if retention or compaction has passed `offsets` since they
     /// were read.
     pub async fn aborted_transactions(&self, offsets: Range<u64>) -> Result<Vec<AbortedTransaction>, FetchError> {
         let index = self.shared().aborted.load_full();
-        let mut search = MarkerSearch::new(offsets.clone(), index.evicted());
-        while !search.is_done() {
+        let evicted = index.evicted();
+        let mut search = self.shared().searched.take(offsets.start, evicted);
+        while !search.covers(&offsets, evicted) {
             let batches = match self.read(search.position, MARKER_SEARCH_READ_BYTES) {
                 ReadResult::Cached(batches) => batches,
                 ReadResult::FromDisk(batches) => batches.await?,
@@ -63,129 +66,95 @@ impl Handle {
                 // The index is published before the high watermark that covers its markers.
                 return Err(FetchError::NotReady { epoch: self.watermarks().epoch });
             }
-            batches.iter().for_each(|batch| search.visit(batch));
-            search.skip_known(&self.shared().searched);
+            batches.iter().for_each(|batch| search.visit(batch, evicted));
         }
 
         if offsets.start < self.shared().aborted.load().start() {
             return Err(FetchError::NotReady { epoch: self.watermarks().epoch });
         }
-        let mut aborted = search.finish(&self.shared().searched);
+        let mut aborted = search.overlapping(&offsets, evicted);
+        self.shared().searched.put_back(search);
         aborted.extend(index.overlapping(&offsets));
         aborted.sort_unstable_by_key(|row| row.first_offset);
         Ok(aborted)
     }
 }
 
-/// Offsets at which a search has found no marker of a producer.
-struct Stretch {
-    producer: ProducerId,
-    offsets: Range<u64>,
-    /// The outcome of the producer's marker at the end of `offsets`, if the search has got that far.
-    outcome: Option<TransactionOutcome>,
+/// The latest searches, newest first. A read continues the search of the read before it, so that no batch is searched
+/// twice, however long and however many the transactions are.
+#[derive(Default)]
+pub(super) struct Searches(Mutex<VecDeque<MarkerSearch>>);
+
+impl Searches {
+    /// Returns a search that has seen everything from `offset` up to its position.
+    fn take(&self, offset: u64, evicted: Evicted) -> MarkerSearch {
+        let mut search = MarkerSearch { start: offset, position: offset, ..MarkerSearch::default() };
+        // Most reads are of offsets that the index covers.
+        if offset < evicted.end {
+            let mut searches = self.0.lock();
+            let found = searches.iter().position(|it| (it.start..=it.position).contains(&offset));
+            search = found.and_then(|index| searches.remove(index)).unwrap_or(search);
+        }
+
+        search.start = offset;
+        search.aborted.drain(..search.aborted.partition_point(|row| row.marker_offset < offset));
+        search
+    }
+
+    fn put_back(&self, search: MarkerSearch) {
+        if search.start < search.position && search.aborted.len() <= REMEMBERED_ABORTS_MAX {
+            let mut searches = self.0.lock();
+            searches.push_front(search);
+            searches.truncate(SEARCHES_MAX);
+        }
+    }
 }
 
-/// What recent searches have found beyond their ranges, newest first. Without it, each read within a long transaction
-/// would search on to its marker.
+/// A pass over the log that finds the aborted transactions which the index has evicted.
 #[derive(Default)]
-pub(super) struct SearchedStretches(Mutex<VecDeque<Stretch>>);
-
-/// A pass over the log that finds the evicted aborted transactions with batches in a range of offsets.
 struct MarkerSearch {
+    /// The offset from which `aborted` has all markers.
+    start: u64,
     position: u64,
-    range_end: u64,
-    /// The offset from which no marker can belong to such a transaction.
-    search_end: u64,
-    /// The producers whose batches in the range await a marker, each with the first such offset.
+    /// The producers whose batches await a marker, each with the first such offset.
     undecided: BTreeMap<ProducerId, u64>,
-    aborted: Vec<AbortedTransaction>,
-    /// The markers that were read beyond the range.
-    found: Vec<Stretch>,
+    /// In the order of their markers.
+    aborted: VecDeque<AbortedTransaction>,
 }
 
 impl MarkerSearch {
-    fn new(offsets: Range<u64>, evicted: Evicted) -> Self {
-        let search_end = evicted.end.min(offsets.end.saturating_add(evicted.span_max));
-        Self {
-            position: offsets.start,
-            range_end: offsets.end,
-            search_end,
-            undecided: BTreeMap::new(),
-            aborted: Vec::new(),
-            found: Vec::new(),
-        }
+    /// Whether the search has found all evicted transactions that overlap `offsets`.
+    fn covers(&self, offsets: &Range<u64>, evicted: Evicted) -> bool {
+        let may_be_aborted =
+            |first: &u64| *first < offsets.end && self.position <= first.saturating_add(evicted.span_max);
+        self.position >= evicted.end || (self.position >= offsets.end && !self.undecided.values().any(may_be_aborted))
     }
 
-    fn is_done(&self) -> bool {
-        self.position >= self.search_end || (self.position >= self.range_end && self.undecided.is_empty())
-    }
-
-    fn visit(&mut self, served: &ServedBatch) {
-        self.position = served.end_offset;
-        let offset = served.base_offset;
-        let Some(header) = served.header().filter(|it| it.is_transactional() && offset < self.search_end) else {
+    fn visit(&mut self, served: &ServedBatch, evicted: Evicted) {
+        if self.position >= evicted.end {
             return;
-        };
+        }
+        self.position = served.end_offset;
+        let Some(header) = served.header().filter(|header| header.is_transactional()) else { return };
 
         let producer = ProducerId(header.producer_id);
         if !header.is_control() {
-            if offset < self.range_end {
-                self.undecided.entry(producer).or_insert(offset);
-            }
+            self.undecided.entry(producer).or_insert(served.base_offset);
         } else if let Some(first_offset) = self.undecided.remove(&producer) {
             let marker = Batch::trusted([&served.prefix[..], &served.rest[..]].concat().into());
-            let outcome = marker.ok().and_then(|marker| marker.marker_outcome());
-            if outcome == Some(TransactionOutcome::Abort) {
-                self.aborted.push(AbortedTransaction { producer, first_offset, marker_offset: offset });
-            }
-            if offset >= self.range_end {
-                self.found.push(Stretch { producer, offsets: first_offset..offset, outcome });
+            if marker.ok().and_then(|marker| marker.marker_outcome()) == Some(TransactionOutcome::Abort) {
+                self.aborted.push_back(AbortedTransaction {
+                    producer,
+                    first_offset,
+                    marker_offset: served.base_offset,
+                });
             }
         }
     }
 
-    /// Beyond the range, takes over what earlier searches have found.
-    fn skip_known(&mut self, searched: &SearchedStretches) {
-        if !(self.range_end..self.search_end).contains(&self.position) {
-            return;
-        }
-
-        let stretches = searched.0.lock();
-        let position = self.position;
-        let mut next_position = self.search_end;
-        let aborted = &mut self.aborted;
-        self.undecided.retain(|&producer, first_offset| {
-            let known = stretches.iter().filter(|it| it.producer == producer);
-            let known = known.filter(|it| (it.offsets.start..=it.offsets.end).contains(&position));
-            let known = known.max_by_key(|it| (it.offsets.end, it.outcome.is_some()));
-            let (end, outcome) = known.map_or((position, None), |it| (it.offsets.end, it.outcome));
-            match outcome {
-                Some(TransactionOutcome::Abort) => {
-                    aborted.push(AbortedTransaction { producer, first_offset: *first_offset, marker_offset: end });
-                }
-                Some(TransactionOutcome::Commit) => {}
-                None => next_position = next_position.min(end),
-            }
-            outcome.is_none()
-        });
-        self.position = position.max(next_position);
-    }
-
-    /// Records what the search has found for later ones, and returns the aborted transactions.
-    fn finish(self, searched: &SearchedStretches) -> Vec<AbortedTransaction> {
-        // No batch at or beyond `search_end` was examined.
-        let end = self.position.min(self.search_end);
-        let unfinished = self.undecided.into_iter().map(|(producer, first_offset)| Stretch {
-            producer,
-            offsets: first_offset..end,
-            outcome: None,
-        });
-        for stretch in unfinished.chain(self.found) {
-            let mut stretches = searched.0.lock();
-            stretches.push_front(stretch);
-            stretches.truncate(STRETCHES_MAX);
-        }
-        self.aborted
+    fn overlapping(&self, offsets: &Range<u64>, evicted: Evicted) -> Vec<AbortedTransaction> {
+        let evicted = self.aborted.iter().take_while(|row| row.marker_offset < evicted.end);
+        evicted.filter(|row| row.first_offset < offsets.end).copied().collect()
     }
 }
 
@@ -195,38 +164,40 @@ mod tests {
     use highwater_protocol::batch::{Builder, Compression, Producer, patch_offset_and_epoch};
 
     #[test]
-    fn reads_within_an_evicted_transaction_search_for_its_marker_once() {
-        const MARKER: u64 = 200;
-        let id = ProducerId(7);
-        let mut builder = Builder::new(Compression::None);
-        builder.push(0, None, Some(b"v"), &[]).unwrap();
-        let record = builder.build().unwrap().with_transactional_producer(Producer { id, epoch: 0, sequence: 0 });
+    fn reads_within_many_evicted_transactions_search_each_batch_once() {
+        // Each producer writes at its own offset and 100 later, and ends 200 later. Every third one aborts.
+        const PRODUCERS: u64 = 100;
+        let id = |offset: u64| ProducerId((offset % PRODUCERS).cast_signed());
+        let is_aborted = |offset: u64| id(offset).0 % 3 == 0;
+        let batch_at = |offset: u64| {
+            let mut builder = Builder::new(Compression::None);
+            builder.push(0, None, Some(b"v"), &[]).unwrap();
+            let outcome = if is_aborted(offset) { TransactionOutcome::Abort } else { TransactionOutcome::Commit };
+            let batch = match offset < 2 * PRODUCERS {
+                true => builder.build().unwrap().with_transactional_producer(Producer {
+                    id: id(offset),
+                    epoch: 0,
+                    sequence: 0,
+                }),
+                false => Batch::marker(id(offset), 0, outcome, 0),
+            };
+            let (prefix, rest) = patch_offset_and_epoch(batch.bytes(), offset, 1);
+            ServedBatch { base_offset: offset, end_offset: offset + 1, max_timestamp: 0, prefix, rest }
+        };
 
-        // With the shorter span, the transaction is longer than any aborted one, and no search reaches its marker.
-        for (outcome, span_max) in [(TransactionOutcome::Abort, MARKER), (TransactionOutcome::Commit, MARKER / 2)] {
-            let marker = Batch::marker(id, 0, outcome, 0);
-            let searched = SearchedStretches::default();
-            let mut reads = 0;
-            for offset in 0..MARKER {
-                let mut search = MarkerSearch::new(offset..offset + 1, Evicted { end: MARKER + 1, span_max });
-                while !search.is_done() {
-                    let base_offset = search.position;
-                    let batch = if base_offset == MARKER { &marker } else { &record };
-                    let (prefix, rest) = patch_offset_and_epoch(batch.bytes(), base_offset, 1);
-                    search.visit(&ServedBatch {
-                        base_offset,
-                        end_offset: base_offset + 1,
-                        max_timestamp: 0,
-                        prefix,
-                        rest,
-                    });
-                    search.skip_known(&searched);
-                    reads += 1;
-                }
-                let aborted = AbortedTransaction { producer: id, first_offset: offset, marker_offset: MARKER };
-                assert_eq!(search.finish(&searched).pop(), (outcome == TransactionOutcome::Abort).then_some(aborted));
+        let evicted = Evicted { end: 3 * PRODUCERS, span_max: 2 * PRODUCERS };
+        let searches = Searches::default();
+        let mut reads = 0;
+        for offset in 0..2 * PRODUCERS {
+            let mut search = searches.take(offset, evicted);
+            while !search.covers(&(offset..offset + 1), evicted) {
+                search.visit(&batch_at(search.position), evicted);
+                reads += 1;
             }
-            assert!(reads <= 3 * MARKER, "{reads} reads");
+            let rows = search.overlapping(&(offset..offset + 1), evicted);
+            assert_eq!(rows.iter().any(|row| row.covers(id(offset), offset)), is_aborted(offset), "offset {offset}");
+            searches.put_back(search);
         }
+        assert_eq!(reads, 3 * PRODUCERS);
     }
 }

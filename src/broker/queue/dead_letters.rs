@@ -1,10 +1,9 @@
-//! Dead letters: the headers that a record gets when its queue gives up on it, and the topics that keep such records.
-//! `forwarding` moves them there.
+//! Dead-letter topics, which keep the records that a queue has given up on. `forwarding` moves them there.
 //!
 //! A dead-letter topic has a queue of its own, [`DEAD_LETTER_QUEUE`], whose unsettled records are the letters that were
 //! not replayed or purged yet.
 
-use super::machine::{Failures, Queues};
+use super::machine::Queues;
 use crate::{
     controller::{
         Controller, ExecuteError,
@@ -14,12 +13,11 @@ use crate::{
     runtime::Env,
 };
 use highwater_protocol::{
-    api::{Code, EXPIRY_HEADER, Refused},
-    batch::RecordHeader,
+    api::{Code, Refused},
     clock, limits,
     types::{
-        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, KAFKA_DEAD_LETTER_HEADER_PREFIX, QueueMode, TopicId,
-        TopicName, is_routing_header, settings::Setting,
+        DEAD_LETTER_QUEUE, GroupName, QueueMode, QueueProtocol, TopicId, TopicName,
+        settings::{ANY_JMS_ADDRESS, Setting},
     },
 };
 use parking_lot::Mutex;
@@ -36,81 +34,6 @@ const REJECTION_CACHE_TIME: Duration = Duration::from_secs(5);
 /// The interval at which replayed and purged letters are deleted. Each stays for at least one interval, during which
 /// `highwater why` can still explain its record.
 const DELETE_INTERVAL: Duration = Duration::from_secs(12);
-
-/// Builds the headers of one queue's dead letters. Consecutive letters reuse the headers that they have in common.
-#[derive(Clone)]
-pub(super) struct LetterHeaders {
-    /// The latest record's own headers, followed by the history.
-    headers: Vec<RecordHeader>,
-    own_count: usize,
-    failures: Option<Failures>,
-    has_kafka_headers: bool,
-}
-
-impl LetterHeaders {
-    /// The names of the history's headers, without their prefix.
-    const HISTORY: [&str; 8] = ["topic", "partition", "offset", "group", "attempts", "reason", "first-ms", "last-ms"];
-
-    /// Kafka's names for the first of them, without their prefix.
-    const KAFKA_HISTORY: [&str; 6] = ["topic", "partition", "offset", "group", "delivery.count", "message"];
-
-    pub(super) fn new(topic: &TopicName, partition: u32, group: &GroupName) -> Self {
-        let headers = Self::HISTORY.map(|name| history_header(name, "")).into();
-        let mut letter = Self { headers, own_count: 0, failures: None, has_kafka_headers: false };
-        letter.set("topic", topic);
-        letter.set("partition", &partition);
-        letter.set("group", group);
-        letter
-    }
-
-    /// Sets whether letters repeat their history under the names that Kafka's share groups use.
-    pub(super) fn with_kafka_headers(self, has_kafka_headers: bool) -> Self {
-        Self { has_kafka_headers, ..self }
-    }
-
-    /// Sets the failures of the following records.
-    pub(super) fn set_failures(&mut self, failures: &Failures) {
-        if self.failures.as_ref() != Some(failures) {
-            self.set("attempts", &failures.attempts);
-            self.set("reason", &failures.reason);
-            self.set("first-ms", &failures.first_ms);
-            self.set("last-ms", &failures.last_ms);
-            self.failures = Some(failures.clone());
-        }
-    }
-
-    /// Returns all headers of the letter for the record at `offset`. `own` is `None` if the record is unreadable.
-    pub(super) fn for_record(&mut self, offset: u64, own: Option<Vec<RecordHeader>>) -> &[RecordHeader] {
-        self.headers.truncate(self.own_count + Self::HISTORY.len());
-        if own.is_none() {
-            self.headers.push(history_header("lost", "the record cannot be read"));
-        }
-
-        // A record that was dead-lettered before keeps only its latest history. Its expiry is removed, or a replay
-        // would reach no worker.
-        let mut own = own.unwrap_or_default();
-        own.retain(|header| !is_routing_header(&header.name) && header.name != EXPIRY_HEADER);
-        let replaced = std::mem::replace(&mut self.own_count, own.len());
-        self.headers.splice(..replaced, own);
-
-        self.set("offset", &offset);
-        for (index, name) in Self::KAFKA_HISTORY.iter().enumerate().filter(|_| self.has_kafka_headers) {
-            let mut header = RecordHeader::new(format!("{KAFKA_DEAD_LETTER_HEADER_PREFIX}{name}"), "");
-            header.value.clone_from(&self.headers[self.own_count + index].value);
-            self.headers.push(header);
-        }
-        &self.headers
-    }
-
-    fn set(&mut self, name: &str, value: &dyn ToString) {
-        let index = Self::HISTORY.iter().position(|known| *known == name).expect("the header is part of the history");
-        self.headers[self.own_count + index].value = Some(value.to_string().into());
-    }
-}
-
-fn history_header(name: &str, value: &'static str) -> RecordHeader {
-    RecordHeader::new(format!("{DEAD_LETTER_HEADER_PREFIX}{name}"), value)
-}
 
 /// A node's attempts to create dead-letter topics. All partitions and queues that need a topic share one attempt.
 #[derive(Default)]
@@ -158,32 +81,41 @@ impl TopicCreations {
     }
 }
 
-/// Returns the settings of a new dead-letter topic.
-pub fn topic_settings() -> [(String, String); 4] {
+/// Returns the settings of a new dead-letter topic. That of a JMS queue keeps its letters until they are removed.
+pub(crate) fn topic_settings(protocol: QueueProtocol, feature_level: u32) -> Vec<(String, String)> {
+    let hold = match protocol {
+        QueueProtocol::Jms if feature_level >= limits::QUEUE_HOLD_SINCE => Setting::JmsDestination(ANY_JMS_ADDRESS),
+        // Otherwise the topic's queue would keep every listed letter past its retention.
+        _ => Setting::NoRetentionHold,
+    };
     [
         Setting::RetentionMs(Some(limits::DEAD_LETTER_RETENTION_MS_DEFAULT)),
         // Otherwise the node's default would delete letters that are still listed.
         Setting::RetentionBytes(None),
-        // Otherwise the topic's queue would keep every listed letter past its retention.
-        Setting::NoRetentionHold,
+        hold,
         Setting::DefaultQueue(&GroupName::from_static(DEAD_LETTER_QUEUE)),
     ]
     .map(Setting::entry)
+    .into()
 }
 
 /// Creates a dead-letter topic. This node's metadata may show it only a moment later.
 pub(super) async fn create_topic(
     controller: &Controller,
     name: &TopicName,
-    replication_factor: u32,
+    (protocol, replication_factor): (QueueProtocol, u32),
     env: &Env,
 ) -> Result<(), ExecuteError> {
+    if protocol == QueueProtocol::Jms {
+        // This fails during an upgrade, and the topic then gets the settings of the earlier release.
+        let _ = controller.ensure_feature_level(limits::QUEUE_HOLD_SINCE, CREATE_TIMEOUT).await;
+    }
     let create = CreateTopic {
         name: name.clone(),
         id: TopicId::from_random(env.random_bytes()),
         partitions: 1,
         replication_factor,
-        settings: topic_settings().into(),
+        settings: topic_settings(protocol, controller.feature_level()),
         avoid: BTreeSet::new(),
     };
     controller.execute(Command::CreateTopic(create), CREATE_TIMEOUT).await.map(drop)

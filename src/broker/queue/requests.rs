@@ -17,7 +17,7 @@ use crate::{
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     api::{Lease, QueueDetails, QueuePartition, SettleResult, Suspect, Verdict},
-    types::{ProducerId, QueueConfig},
+    types::{ProducerId, QueueConfig, settings::TopicSettings as _},
 };
 use highwater_raft::machine::Command;
 use std::{fmt, sync::Arc};
@@ -66,9 +66,7 @@ pub(crate) enum QueueRequest {
         owner: u64,
     },
     ForwardingError(Option<String>),
-    Expire {
-        end: u64,
-    },
+    Expire(Arc<[(u64, u64, Disposition)]>),
 }
 
 /// A function that reads the replicated state of the queues.
@@ -102,6 +100,8 @@ pub(crate) struct LeaseRequest {
     pub(crate) scan_end: u64,
     /// Whether the requester has just supplied a scan, and now prefers a few records to another scan.
     pub(crate) has_scanned: bool,
+    /// Whether the requester will supply no further scan.
+    pub(crate) is_last_round: bool,
 }
 
 /// The response to a request to lease records.
@@ -202,7 +202,8 @@ impl Handle {
         let attach = |config: &QueueConfig| {
             let attach = AttachQueue::from(config);
             let start = config.starts.get(self.partition().partition as usize).copied().flatten();
-            AttachQueue { start: start.unwrap_or(attach.start), ..attach }
+            let is_hold_off = config.is_hold_off && !topic.settings.is_held_by(config);
+            AttachQueue { start: start.unwrap_or(attach.start), is_hold_off, ..attach }
         };
         let mut queues: Vec<_> = topic.settings.queue_configs().map(|(_, config)| attach(config)).collect();
         queues.sort_unstable_by_key(|attach| attach.queue);
@@ -293,9 +294,9 @@ impl Handle {
         self.send_to_queues(Request::Queue(queue, QueueRequest::ForwardingError(reason)));
     }
 
-    /// Expires the records below `end` that no worker holds.
-    pub fn expire_records(&self, queue: u64, end: u64) {
-        self.send_to_queues(Request::Queue(queue, QueueRequest::Expire { end }));
+    /// Expires the records in the offset ranges `first .. end`, as soon as no worker holds them.
+    pub(super) fn expire_records(&self, queue: u64, ranges: Arc<[(u64, u64, Disposition)]>) {
+        self.send_to_queues(Request::Queue(queue, QueueRequest::Expire(ranges)));
     }
 
     /// Proposes a command, and resolves to the number of records of a queue that it changed once it is applied. The

@@ -102,7 +102,7 @@ impl PoolReservation {
     /// are not to be sent, and the others are added to the reservation.
     async fn read(
         &mut self,
-        handle: &Handle,
+        (handle, keeps_gaps): (&Handle, bool),
         offset: u64,
         bytes_max: u64,
         mut select: impl FnMut(&mut Vec<ServedBatch>),
@@ -110,16 +110,17 @@ impl PoolReservation {
         // Memory is reserved before a read from disk, and the first batch is returned in full even if it is larger.
         let mut expected_bytes = bytes_max.max(limits::STORED_BATCH_BYTES_MAX.into());
         loop {
-            let disk_read = match handle.read(offset, usize::try_from(bytes_max).unwrap_or(usize::MAX)) {
-                ReadResult::FromDisk(disk_read) => disk_read,
-                ReadResult::Cached(mut batches) => {
-                    select(&mut batches);
-                    let is_reserved = batches.is_empty() || self.reserve(total_bytes(&batches)).await?;
-                    return Ok(if is_reserved { Read::Batches(batches) } else { Read::NoMemory });
-                }
-                ReadResult::Empty => return Ok(Read::Batches(Vec::new())),
-                ReadResult::Rejected(error) => return Ok(Read::Rejected(error.to_error_response())),
-            };
+            let disk_read =
+                match handle.read_batches(offset, usize::try_from(bytes_max).unwrap_or(usize::MAX), keeps_gaps) {
+                    ReadResult::FromDisk(disk_read) => disk_read,
+                    ReadResult::Cached(mut batches) => {
+                        select(&mut batches);
+                        let is_reserved = batches.is_empty() || self.reserve(total_bytes(&batches)).await?;
+                        return Ok(if is_reserved { Read::Batches(batches) } else { Read::NoMemory });
+                    }
+                    ReadResult::Empty => return Ok(Read::Batches(Vec::new())),
+                    ReadResult::Rejected(error) => return Ok(Read::Rejected(error.to_error_response())),
+                };
 
             let Some(mut permit) = self.acquire(expected_bytes).await? else { return Ok(Read::NoMemory) };
             let mut batches = match disk_read.await {
@@ -321,7 +322,7 @@ async fn read_partition(
         }
     };
     let read_bytes = remaining.min(limits::FETCH_PARTITION_BYTES_MAX.into());
-    let mut added = match reservation.read(&handle, progress.offset, read_bytes, select).await? {
+    let mut added = match reservation.read((&handle, !hides_markers), progress.offset, read_bytes, select).await? {
         Read::Batches(batches) => batches,
         Read::NoMemory => {
             summary.is_truncated = true;
@@ -429,7 +430,7 @@ pub(super) async fn read_for_subscription(
     let mut reservation = PoolReservation::new(&broker);
     let read_bytes = bytes_max.min(broker.response_pool.response_bytes_max());
     let read_bytes = u64::from(broker.meter().limit_response_bytes(u32::try_from(read_bytes).unwrap_or(u32::MAX)));
-    let batches = match reservation.read(&handle, request.offset, read_bytes, select).await {
+    let batches = match reservation.read((&handle, false), request.offset, read_bytes, select).await {
         Ok(Read::Batches(batches)) => batches,
         Ok(Read::NoMemory) => Vec::new(),
         Ok(Read::Rejected(rejection)) | Err(rejection) => return (ReadOutcome::Rejected(rejection), None),

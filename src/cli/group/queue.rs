@@ -27,6 +27,8 @@ struct QueueRow {
     accepted: u64,
     dead: u64,
     expired: u64,
+    /// The part of `expired` that retention removed because the queue does not hold it back.
+    removed_by_retention: u64,
     purged: u64,
     /// Number of keys blocked by a failed record. `blocked_records` counts the records that wait behind such records,
     /// and `top_blocking_offset` is the offset of the failed record that blocks the most.
@@ -112,6 +114,7 @@ impl QueueRow {
             accepted: state.accepted + delivered,
             dead: state.dead - delivered,
             expired: state.expired,
+            removed_by_retention: details.removed_by_retention,
             purged: state.purged,
             blocked_keys: state.blocked.map_or(0, |blocked| blocked.keys),
             blocked_records: state.blocked.map_or(0, |blocked| blocked.records),
@@ -202,6 +205,14 @@ pub(super) async fn describe(
         let activity = if row.is_schedule { "delivery" } else { "dead-lettering" };
         let reason = output::escape(blocked_reason);
         output::eprint_line(format!("{topic}/{partition}: {activity} is blocked with {pending} pending: {reason}"));
+    }
+    for QueueRow { topic, partition, removed_by_retention, .. } in rows.iter().filter(|it| it.removed_by_retention > 0)
+    {
+        let records = output::pluralize(*removed_by_retention, "unconsumed record");
+        output::eprint_line(format!(
+            "{topic}/{partition}: retention has removed {records}; \
+             keep such records with `highwater topic alter {topic} --set queue.{group}=hold=on`"
+        ));
     }
     if let Some(row) = rows.iter().find(|row| row.dead > 0) {
         context.print_hint(|| format!("list the dead letters with `highwater dlq list {} -g {group}`", row.topic));

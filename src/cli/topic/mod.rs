@@ -21,7 +21,7 @@ use highwater_client::{
     PartitionMetadata, RaftGroupHealth, RaftGroupState, Refused, TopicMetadata,
 };
 use highwater_protocol::types::{
-    GroupName, Position, QueueMode, QueueSpec, TopicName,
+    GroupName, Position, QueueConfig, QueueMode, QueueSpec, TopicName,
     queue_options::merge_queue_options,
     settings::{Setting, TopicSettings as _, is_duration_setting, is_queue_setting, queue_group, queue_setting},
 };
@@ -216,6 +216,8 @@ struct TopicDescription {
     topic: String,
     id: String,
     settings: Vec<(String, String)>,
+    /// The queues whose unsettled records outlast retention or compaction.
+    held_by: Vec<String>,
     partitions: Vec<PartitionRow>,
     damage: Vec<DamageRow>,
     moves: Vec<MoveRow>,
@@ -262,6 +264,12 @@ async fn partition_rows(admin: &Admin, topic: &TopicMetadata, report: Option<&He
         }
     };
     (0..).zip(&topic.partitions).map(row).collect()
+}
+
+/// Lists the queues that hold back the retention or the compaction of a topic with these settings.
+fn holding_queues(settings: &[(String, String)]) -> Vec<String> {
+    let holds = |queue: &QueueConfig| settings.is_held_by(queue) || (settings.is_compacted() && !queue.is_hold_off);
+    settings.queues().filter(|(_, queue)| holds(queue)).map(|(group, _)| group.to_string()).collect()
 }
 
 /// Describes each offline partition's fault and its remedy.
@@ -349,6 +357,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 topic: topic.to_string(),
                 id: described.id.to_string(),
                 settings: described.settings.clone(),
+                held_by: holding_queues(&described.settings),
                 partitions: rows,
                 damage: DamageRow::all(report.as_ref()),
                 moves: moves.iter().flat_map(|list| &list.moves).map(MoveRow::running).collect(),
@@ -359,7 +368,11 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 let settings = settings.map(|(name, value)| format!("{} = {}\n", escape(name), escape(value)));
                 let table = output::format_table(PartitionRow::COLUMNS, description.partitions.iter().map(Row::cells));
                 let others = DamageRow::table(&description.damage) + &MoveRow::table(&description.moves);
-                format!("topic {topic}, id {}\n{}{table}{others}", description.id, settings.collect::<String>())
+                let mut settings: String = settings.collect();
+                if !description.held_by.is_empty() {
+                    settings += &format!("unsettled records are kept for: {}\n", description.held_by.join(", "));
+                }
+                format!("topic {topic}, id {}\n{settings}{table}{others}", description.id)
             })?;
             health::warn_if_stale(report.as_ref());
             DamageRow::print_advice(context, &description.damage);

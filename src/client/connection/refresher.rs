@@ -96,7 +96,8 @@ impl Cluster {
         let Message::MetadataAnswer(response) = response.message else {
             return Err(unexpected_response(&format!("node {}", connection.node()), "Metadata", &response.message));
         };
-        self.merge_topics(response, &[]);
+        let is_cached = self.cached_topic(name).is_some();
+        self.merge_topics(response, if is_cached { std::slice::from_ref(name) } else { &[] });
         Ok(())
     }
 }

@@ -30,8 +30,8 @@ impl Producer {
     pub async fn current_topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
         let cluster = &self.state.client.cluster;
         if cluster.cached_topic(name).is_some() {
-            // If the refresh fails, the cached topic is used.
-            let _ = cluster.refresh().await;
+            // If the request fails, the cached topic is used.
+            let _ = cluster.fetch_topic(name).await;
         }
         cluster.topic(name).await
     }

@@ -35,6 +35,7 @@ mod rotation;
 mod settler;
 mod state;
 mod timed;
+mod timed_renewer;
 
 pub use detached::DetachedJob;
 pub use error::{Failure, WorkError};
@@ -46,6 +47,8 @@ pub use push::PushConsumer;
 pub(super) use settler::VERDICTS_PER_REQUEST_MAX;
 #[doc(hidden)]
 pub use timed::TimedLease;
+#[doc(hidden)]
+pub use timed_renewer::TimedRenewer;
 
 use super::{ClientState, Delivery, RequestError, Topic, shutdown::Phase};
 use acquirer::Acquirer;

@@ -95,11 +95,6 @@ impl Context {
         self.producer.get_or_init(|| self.client().producer().delivery_timeout(DELIVERY_TIMEOUT).build())
     }
 
-    /// Returns a client with the rights of the node. Authorize the caller before using it on the caller's behalf.
-    pub(super) fn node_client(&self) -> &Client {
-        self.gateway.amqp_node_client()
-    }
-
     /// Returns this node's broker, with the caller's rights.
     pub(super) fn broker(&self) -> &Broker {
         &self.broker

@@ -193,7 +193,8 @@ impl Dispatcher {
         let id = link.id();
 
         let served = if matches!(attach.role, Role::Sender) {
-            let producer = Rc::new(Producer::new(&context, link, Route::of(attach.target.as_ref())?, temporary));
+            let producer =
+                Rc::new(Producer::new(&context, link, Route::of(&context, attach.target.as_ref())?, temporary));
             let opening = producer.clone();
             self.spawn(Box::pin(async move {
                 context.broker().meter().admit_before_routing(Kind::Metadata).await;

@@ -4,7 +4,7 @@
 //! retry only by failing over, and they take any other error to mean that their request had no effect.
 
 use super::protocol::{Error, condition};
-use highwater_broker::operations::ClaimError;
+use highwater_broker::operations::{ClaimError, on_demand::SubscriptionError};
 use highwater_protocol::{
     ErrorKind,
     api::{Code, ErrorCode},
@@ -22,6 +22,15 @@ impl Error {
         match error {
             ClaimError::Held => Self::new(condition::RESOURCE_LOCKED, error.to_string()),
             ClaimError::Unconfirmed => Self::new(condition::CONNECTION_FORCED, error.to_string()),
+        }
+    }
+
+    pub(super) fn from_subscription(error: SubscriptionError) -> Self {
+        match error {
+            SubscriptionError::InUse(description) => Self::new(condition::RESOURCE_LOCKED, description),
+            SubscriptionError::NotFound(description) => Self::new(condition::NOT_FOUND, description),
+            SubscriptionError::Claim(error) => Self::from_claim(error),
+            SubscriptionError::Other(error) => error.into(),
         }
     }
 }

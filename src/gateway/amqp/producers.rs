@@ -1,17 +1,14 @@
 //! Links on which the client sends: their targets, their attach and their credit.
 
 use super::{
-    Context, Link,
-    address::{self, Kind},
+    Context, Link, address,
     message::DestinationKind,
     protocol::{Attach, Error, Target, condition},
     temporary::{self, OwnedTemporary},
 };
-use highwater_protocol::{
-    api::ReplyAddress,
-    types::{TopicName, security::Operation},
-};
-use std::cell::Cell;
+use highwater_broker::operations::on_demand::{JmsAddress, JmsKind as Kind};
+use highwater_protocol::{api::ReplyAddress, types::security::Operation};
+use std::{cell::Cell, rc::Rc};
 
 /// The credit of a link. Memory is bounded by the pools, so it only has to cover the messages of a round trip.
 const CREDIT: u32 = 2_048;
@@ -24,13 +21,12 @@ const COORDINATOR_CAPABILITIES: [&str; 3] =
 /// The place to which a message is sent.
 #[derive(Clone)]
 pub(super) enum Destination {
-    /// A topic, with the use that the client has declared.
-    Stored(TopicName, Option<Kind>),
+    Stored(Rc<JmsAddress>),
     Temporary(ReplyAddress),
 }
 
 impl Destination {
-    pub(super) fn parse(address: &str, kind: Option<DestinationKind>) -> Result<Self, Error> {
+    pub(super) fn parse(context: &Context, address: &str, kind: Option<DestinationKind>) -> Result<Self, Error> {
         // An address of this form is never created as a topic.
         if let Ok(address) = address.parse() {
             return Ok(Self::Temporary(address));
@@ -45,15 +41,15 @@ impl Destination {
                 return Err(Error::new(condition::NOT_FOUND, description));
             }
         };
-        Ok(Self::Stored(address::topic_name(address)?, kind))
+        Ok(Self::Stored(Rc::new(address::parse(context, address, kind)?)))
     }
 
     /// Checks that the caller may send here, and creates a missing topic.
     async fn check(&self, context: &Context) -> Result<(), Error> {
         match self {
-            Self::Stored(name, kind) => {
-                context.broker().check(Operation::Write, name.into())?;
-                address::find(context, name, *kind).await.map(drop)
+            Self::Stored(address) => {
+                context.broker().check(Operation::Write, (&address.topic).into())?;
+                address::find(context, address).await.map(drop)
             }
             Self::Temporary(address) => temporary::check_exists(context, *address).await,
         }
@@ -70,7 +66,7 @@ pub(super) enum Route {
 }
 
 impl Route {
-    pub(super) fn of(target: Option<&Target>) -> Result<Self, Error> {
+    pub(super) fn of(context: &Context, target: Option<&Target>) -> Result<Self, Error> {
         let Some(target) = target else {
             return Err(Error::new(
                 condition::INVALID_FIELD,
@@ -84,7 +80,7 @@ impl Route {
             return Ok(Self::Anonymous);
         };
 
-        Destination::parse(address, DestinationKind::declared_by(&target.capabilities)).map(Self::Fixed)
+        Destination::parse(context, address, DestinationKind::declared_by(&target.capabilities)).map(Self::Fixed)
     }
 }
 

@@ -23,6 +23,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, stream};
 use highwater_broker::{
     metrics::{RequestClass, RequestProtocol},
+    operations::on_demand::{Due, JmsKind},
     runtime::BytePermit,
     security::quota::Backlog,
 };
@@ -172,33 +173,33 @@ impl Publisher {
         let mut message = Message::decode(&payload, now_ms)?;
         let destination = match (&delivery.producer.route, &message.to) {
             (Route::Fixed(destination), _) => destination.clone(),
-            (_, Some(address)) => Destination::parse(address, message.kind)?,
+            (_, Some(address)) => Destination::parse(context, address, message.kind)?,
             (_, None) => {
                 let description = "the message has no destination; set its `to`, or the address of the link's target";
                 return Err(Error::new(condition::NOT_FOUND, description));
             }
         };
-        if !matches!(destination, Destination::Stored(_, Some(address::Kind::Queue))) {
+        if !matches!(&destination, Destination::Stored(address) if address.kind == Some(JmsKind::Queue)) {
             message.headers.push(RecordHeader::new(ORIGIN_HEADER, self.origin.clone()));
         }
 
-        let (name, kind) = match destination {
+        let address = match destination {
             Destination::Temporary(address) => return Ok(Prepared::Reply(Reply::new(address, &message, now_ms)?)),
-            Destination::Stored(name, kind) => (name, kind),
+            Destination::Stored(address) => address,
         };
         // The leader checks too, but only after a missing topic was created.
         if matches!(delivery.producer.route, Route::Anonymous) {
-            context.broker().check(Operation::Write, (&name).into())?;
+            context.broker().check(Operation::Write, (&address.topic).into())?;
         }
-        let mut topic = address::find(context, &name, kind).await?;
+        let mut topic = address::find(context, &address).await?;
 
         let partition = message.key.is_none().then(|| context.partition_among(topic.partitions));
         let delivery_time_ms = message.delivery_time_ms;
-        let mut record = Record { partition, timestamp: Some(now_ms.cast_signed()), ..message.into_record(name) };
+        let mut record =
+            Record { partition, timestamp: Some(now_ms.cast_signed()), ..message.into_record(address.topic.clone()) };
         if let Some(at_ms) = delivery_time_ms {
             schedules::check_delivery_time(at_ms, now_ms)?;
-            let clients = (context.producer(), context.node_client());
-            topic = schedules::find(context.broker(), clients, &topic, partition).await?;
+            topic = schedules::find((context.broker(), context.producer()), (&topic, partition), Due::AtTime).await?;
             record = record.deliver_at(&topic.name, at_ms);
         }
         Ok(Prepared::Record(topic, record))

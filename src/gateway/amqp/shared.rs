@@ -1,6 +1,5 @@
 //! The state that all AMQP connections of a node share.
 
-use super::consumers;
 use crate::Gateway;
 use highwater_broker::{
     runtime::{BytePool, Phase},
@@ -9,8 +8,7 @@ use highwater_broker::{
         quota::{Pools, routed_pool_bytes},
     },
 };
-use highwater_client::Client;
-use std::sync::{Once, OnceLock};
+use std::sync::Once;
 
 /// Node-wide state of the gateway.
 pub(crate) struct Shared {
@@ -20,7 +18,6 @@ pub(crate) struct Shared {
     /// The pool for what a client can leave on the node for long: uncommitted and delayed messages, and large attaches.
     /// Nothing waits for it, so it cannot keep a connection from reading the frame that would free it.
     pub(super) held_pool: BytePool,
-    node_client: OnceLock<Client>,
     sweeper: Once,
 }
 
@@ -35,7 +32,6 @@ impl Shared {
                 ..pools.clone()
             },
             held_pool: half("AMQP held", &pools.produce),
-            node_client: OnceLock::new(),
             sweeper: Once::new(),
         }
     }
@@ -52,17 +48,11 @@ impl Shared {
 }
 
 impl Gateway {
-    /// Returns the gateway's client with the rights of the node.
-    pub(super) fn amqp_node_client(&self) -> &Client {
-        self.0.amqp.node_client.get_or_init(|| self.client_for(Caller::in_process()))
-    }
-
     /// Starts the node's task that removes abandoned subscriptions, unless it runs.
     pub(super) fn start_amqp_sweeper(&self) {
         self.0.amqp.sweeper.call_once(|| {
             let broker = self.0.broker.for_caller(Caller::in_process());
-            let gateway = self.clone();
-            let sweeping = consumers::sweep_subscriptions(broker, move || gateway.amqp_node_client().clone());
+            let sweeping = broker.sweep_subscriptions();
             let phases = self.0.phases.clone();
             self.0.env.spawn(async move {
                 tokio::select! {

@@ -3,6 +3,7 @@
 //! **Invariants**
 //! - A temporary destination lasts as long as the link that created it.
 //! - A connection's messages to one destination arrive in order, and a slow destination delays no other.
+//! - A message that was accepted or committed waits for room for as long as its destination exists.
 
 use super::{
     Context,
@@ -11,6 +12,7 @@ use super::{
     protocol::{Error, condition},
 };
 use bytes::Bytes;
+use futures_util::future::join_all;
 use highwater_broker::{
     operations::HeldReply,
     runtime::{BytePermit, Phase},
@@ -21,15 +23,19 @@ use highwater_protocol::{
     batch::Builder,
     clock,
 };
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
+use highwater_util::Backoff;
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 use tokio::{
-    sync::oneshot::{self, error::TryRecvError},
-    time::sleep,
+    sync::watch,
+    time::{sleep, timeout},
 };
 
 /// Longest wait for room in a destination that is full.
 const FULL_TIMEOUT: Duration = Duration::from_secs(10);
 const FULL_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Longest time for which a commit waits until its messages are in their destinations.
+const COMMIT_WAIT: Duration = Duration::from_secs(1);
+const LATE_BACKOFF: Backoff = Backoff::new(FULL_RETRY_DELAY, Duration::from_millis(250));
 /// Longest delivery delay, during which the message is in the memory of its sender's node.
 const DELAY_MAX: Duration = Duration::from_secs(3_600);
 
@@ -109,22 +115,44 @@ impl Reply {
         self.batch.len() as u64
     }
 
-    async fn deliver(self, context: &Context) -> Result<(), Error> {
-        context.broker().meter().admit(Kind::SendReply, self.bytes()).await;
-        let Some(at_ms) = self.delivery_time_ms else { return send_batch(context, self.address, self.batch).await };
-
-        check_exists(context, self.address).await?;
-        let permit = context.held_pool().try_acquire(self.bytes()).map_err(|full| overloaded_error(&full))?;
-        let delay = Duration::from_millis(at_ms.saturating_sub(context.env().now_ms()));
+    /// Delivers a message whose sender has been told that it was sent, and so outlasts the sender's connection.
+    fn deliver_later(self, context: &Context, permit: Arc<BytePermit>) -> impl Future<Output = ()> + Send + use<> {
+        let delay = Duration::from_millis(self.delivery_time_ms.unwrap_or(0).saturating_sub(context.env().now_ms()));
         let broker = context.broker().clone();
         let phases = context.phases().clone();
 
-        // The message outlasts its sender's connection.
-        context.env().spawn(async move {
-            if tokio::time::timeout(delay, phases.wait_for(Phase::Closing)).await.is_err() {
-                let _ = broker.send_reply(self.address, self.batch, permit).await;
+        async move {
+            let deliver = async {
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
+                let mut backoff = LATE_BACKOFF;
+                loop {
+                    match broker.send_reply(self.address, self.batch.clone(), BytePermit::for_internal_request()).await
+                    {
+                        Err(error) if error.code == Code::Overloaded => sleep(backoff.next_delay()).await,
+                        _ => break,
+                    }
+                }
+            };
+            tokio::select! {
+                biased;
+                () = deliver => {}
+                _ = phases.wait_for(Phase::Closing) => {}
             }
-        });
+            drop(permit);
+        }
+    }
+
+    async fn deliver(self, context: &Context) -> Result<(), Error> {
+        context.broker().meter().admit(Kind::SendReply, self.bytes()).await;
+        if self.delivery_time_ms.is_none() {
+            return send_batch(context, self.address, self.batch).await;
+        }
+
+        check_exists(context, self.address).await?;
+        let permit = context.held_pool().try_acquire(self.bytes()).map_err(|full| overloaded_error(&full))?;
+        context.env().spawn(self.deliver_later(context, Arc::new(permit)));
         Ok(())
     }
 }
@@ -143,36 +171,81 @@ async fn send_batch(context: &Context, address: ReplyAddress, batch: Bytes) -> R
     }
 }
 
+/// Checks that the destinations of a transaction's messages exist.
+pub(super) async fn check_destinations(context: &Context, replies: &[Reply]) -> Result<(), Error> {
+    let addresses: BTreeMap<_, _> = replies.iter().map(|reply| (reply.address.secret(), reply.address)).collect();
+    join_all(addresses.into_values().map(|address| check_exists(context, address))).await.into_iter().collect()
+}
+
 /// The sends of one connection to temporary destinations.
 #[derive(Default)]
 pub(super) struct Replies {
-    /// For each destination with sends in progress, a channel that closes when the last of them ends.
-    last_sends: RefCell<BTreeMap<u128, oneshot::Receiver<()>>>,
+    /// For each destination with sends in progress, the turn of the last of them.
+    last_sends: RefCell<BTreeMap<u128, watch::Receiver<()>>>,
+}
+
+/// A message's place in the order of its destination. The next one follows when this is dropped.
+struct Turn {
+    previous: Option<watch::Receiver<()>>,
+    _running: watch::Sender<()>,
+}
+
+impl Turn {
+    async fn wait(&mut self) {
+        if let Some(previous) = &mut self.previous {
+            let _ = previous.changed().await;
+        }
+    }
 }
 
 impl Replies {
+    fn next_turn(&self, address: ReplyAddress) -> Turn {
+        let mut last_sends = self.last_sends.borrow_mut();
+        // Sweeping at powers of two keeps the cost of a send constant on average.
+        if last_sends.len().is_power_of_two() {
+            last_sends.retain(|_, last| last.has_changed().is_ok());
+        }
+        let (_running, ended) = watch::channel(());
+        Turn { previous: last_sends.insert(address.secret(), ended), _running }
+    }
+
     /// Gives a message its place in the order of its destination. The future sends it.
     pub(super) fn send<'a>(
-        &'a self,
+        &self,
         context: &'a Context,
         reply: Reply,
     ) -> impl Future<Output = Result<(), Error>> + use<'a> {
-        let secret = reply.address.secret();
-        let (running, ended) = oneshot::channel::<()>();
-        let previous = self.last_sends.borrow_mut().insert(secret, ended);
-
+        let mut turn = self.next_turn(reply.address);
         async move {
-            if let Some(previous) = previous {
-                let _ = previous.await;
+            if timeout(FULL_TIMEOUT, turn.wait()).await.is_ok() {
+                return reply.deliver(context).await;
             }
-            let result = reply.deliver(context).await;
-            drop(running);
 
-            let mut last_sends = self.last_sends.borrow_mut();
-            if last_sends.get_mut(&secret).is_some_and(|last| last.try_recv() == Err(TryRecvError::Closed)) {
-                last_sends.remove(&secret);
-            }
-            result
+            // Later messages must not overtake those that still wait.
+            context.env().spawn(async move { turn.wait().await });
+            let description = "the temporary destination is full; receive its messages, or use a queue";
+            Err(Error::new(condition::RESOURCE_LIMIT_EXCEEDED, description))
         }
+    }
+
+    /// Sends the messages of a transaction that has committed. `permit` covers their memory.
+    pub(super) async fn send_committed(&self, context: &Context, replies: Vec<Reply>, permit: BytePermit) {
+        let permit = Arc::new(permit);
+        let (sending, mut sent) = watch::channel(());
+        let sending = Arc::new(sending);
+        for reply in replies {
+            context.broker().meter().admit(Kind::SendReply, reply.bytes()).await;
+            let mut turn = reply.delivery_time_ms.is_none().then(|| (self.next_turn(reply.address), sending.clone()));
+            let deliver = reply.deliver_later(context, permit.clone());
+            context.env().spawn(async move {
+                if let Some((turn, _)) = &mut turn {
+                    turn.wait().await;
+                }
+                deliver.await;
+            });
+        }
+
+        drop(sending);
+        let _ = timeout(COMMIT_WAIT, sent.changed()).await;
     }
 }

@@ -2,7 +2,7 @@
 //! messages in memory and writes them, with its acknowledgements, when it commits.
 //!
 //! **Invariants**
-//! - A transaction of which any message was rejected does not commit.
+//! - A transaction does not commit if any of its messages was rejected, or is for a destination that is gone.
 //! - A commit is rejected only if it has no effect. If its outcome is unknown, the connection is closed.
 //! - Messages to temporary destinations are sent after the commit, and are lost if the node fails in between.
 
@@ -11,10 +11,9 @@ use super::{
     consumers::Acks,
     protocol::{Error, LinkId, condition},
     publish::Prepared,
-    temporary::{Replies, Reply},
+    temporary::{self, Replies, Reply},
 };
 use bytes::Bytes;
-use futures_util::future::join_all;
 use highwater_broker::{
     runtime::{BytePermit, BytePool, PoolFull},
     security::quota::overloaded_error,
@@ -143,13 +142,19 @@ impl Transaction {
     }
 
     pub(super) async fn commit(mut self, context: &Context, temporaries: &Replies) -> Result<(), Error> {
+        if let Some(sends) = self.sends.as_ref().filter(|sends| !sends.replies.is_empty())
+            && let Err(error) = temporary::check_destinations(context, &sends.replies).await
+        {
+            self.failure.get_or_insert(error.description);
+        }
         if let Some(failure) = self.failure.take() {
             self.roll_back().await;
             return Err(rolled_back(&failure));
         }
         context.broker().meter().admit_before_routing(Kind::EndTransaction).await;
 
-        let Sends { records, replies, permit, .. } = *self.sends.unwrap_or_else(|| Sends::new(context));
+        let Sends { records, replies, reply_bytes, mut permit, .. } =
+            *self.sends.unwrap_or_else(|| Sends::new(context));
         if let Err(error) = self.acks.commit(records).await {
             return Err(match error.maybe_done() {
                 true => Error::new(condition::CONNECTION_FORCED, error.to_string()),
@@ -157,9 +162,10 @@ impl Transaction {
             });
         }
 
-        // A requester that has stopped waiting does not undo the commit.
-        join_all(replies.into_iter().map(|reply| temporaries.send(context, reply))).await;
-        drop(permit);
+        if !replies.is_empty() {
+            permit.shrink(reply_bytes);
+            temporaries.send_committed(context, replies, permit).await;
+        }
         Ok(())
     }
 }

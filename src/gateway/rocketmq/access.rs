@@ -27,7 +27,7 @@ use highwater_protocol::{
     clock,
     sasl::signature::{Signed, SigningKey},
     types::{
-        GroupName, NAME_BYTES_MAX, TopicName,
+        NAME_BYTES_MAX, TopicName,
         security::{Operation, SecurityMode},
     },
 };
@@ -234,21 +234,8 @@ impl Access {
 }
 
 /// Returns a client with all rights if the caller may write to `topic`. It is for what the role `producer` implies but
-/// does not grant: creating the topic's schedule, and keeping its half messages. Give it nothing that the caller chose.
+/// does not grant: recalling its delayed messages, and deciding its half messages. Give it nothing that the caller chose.
 pub(super) fn node_client_for_topic<'a>(context: &'a Context, topic: &TopicName) -> Result<&'a Client, Refused> {
     context.broker().check(Operation::Write, topic.into())?;
-    Ok(context.node_client())
-}
-
-/// Returns a client with all rights if the caller may consume in `group`, from `topic` if it names one. It is for what
-/// the role `consumer` implies but does not grant: creating the group's own topics and its work queue. Give it nothing
-/// that the caller chose.
-pub(super) fn node_client_for_group<'a>(
-    context: &'a Context,
-    group: &GroupName,
-    topic: Option<&TopicName>,
-) -> Result<&'a Client, Refused> {
-    context.broker().check(Operation::Read, group.into())?;
-    topic.map_or(Ok(()), |topic| context.broker().check(Operation::Read, topic.into()))?;
     Ok(context.node_client())
 }

@@ -50,7 +50,7 @@ impl Context {
     }
 
     /// Returns this node's broker, with the caller's rights.
-    pub(super) fn broker(&self) -> &Broker {
+    pub fn broker(&self) -> &Broker {
         &self.0.broker
     }
 

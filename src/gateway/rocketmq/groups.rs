@@ -16,12 +16,12 @@ pub(super) use settings::{GroupConfig, config, settings};
 pub use settings::{GroupSettings, set_config};
 
 use super::{Context, Error, ErrorKind};
-use highwater_client::GroupCoordinator;
+use highwater_client::{GroupCoordinator, Topic};
 use highwater_protocol::{
     api::{self, Message},
-    types::{GroupName, TopicName, TopicPartition},
+    types::{GroupName, TopicId, TopicName, TopicPartition},
 };
-use std::{cell::RefCell, rc::Rc};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 /// One connection's handle to a consumer group.
 pub(super) struct Group {
@@ -88,6 +88,29 @@ impl Group {
             other => Err(unexpected_response(&other)),
         }
     }
+}
+
+/// Returns a group's committed offset in each partition of a topic.
+pub(super) async fn committed_offsets(
+    context: &Context,
+    group: &GroupName,
+    topic: &Topic,
+) -> Result<Vec<Option<u64>>, Error> {
+    let partitions = (0..topic.partitions).map(|partition| (topic.id, partition)).collect();
+    let request = api::ReadGroup { group: group.clone(), with_clients: false, partitions };
+    Ok(read(&coordinator(context, group), request).await?.offsets)
+}
+
+/// Commits a group's offsets in a topic, by partition.
+pub(super) async fn commit_offsets(
+    context: &Context,
+    group: &GroupName,
+    topic: TopicId,
+    offsets: BTreeMap<u32, u64>,
+) -> Result<(), Error> {
+    let offsets = offsets.into_iter().map(|(partition, offset)| (TopicPartition { topic, partition }, offset));
+    let rejected = Group::new(context.clone(), group.clone()).send_commits(offsets.collect(), false).await?;
+    rejected.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
 }
 
 fn coordinator(context: &Context, group: &GroupName) -> GroupCoordinator {

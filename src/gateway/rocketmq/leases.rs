@@ -9,8 +9,7 @@ mod queue;
 mod receipt;
 mod renewer;
 
-pub use queue::apply_settings;
-pub(super) use queue::{find_queues, remove_queues};
+pub(super) use queue::{first_unsettled, hand_over};
 pub use receipt::Receipt;
 pub use renewer::Renewer;
 

@@ -16,8 +16,9 @@ use highwater_client::{Delivery, Record};
 use highwater_protocol::{
     api::{REPLY_ID_HEADER, REPLY_TO_HEADER, ReplyAddress},
     batch::{self, RecordHeader},
+    filter::jms::header::ENVELOPE,
     limits,
-    types::{SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicName},
+    types::{SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicName, security::DerivedTopic},
 };
 
 mod properties;
@@ -47,11 +48,16 @@ pub(super) mod property {
     pub(crate) const REPLY_TO: &str = "REPLY_TO_CLIENT";
     pub(crate) const CORRELATION_ID: &str = "CORRELATION_ID";
     pub(crate) const CLUSTER: &str = "CLUSTER";
+    /// The properties of which a delayed message has one.
+    pub(super) const DELAYS: [&str; 4] = [DELIVER_MS, DELAY_LEVEL, DELAY_SECONDS, DELAY_MS];
 }
 
 const FLAG_HEADER: &str = "rocketmq-flag";
 const RECONSUME_TIMES_HEADER: &str = "rocketmq-reconsume-times";
 const BORN_HEADER: &str = "rocketmq-born-ms";
+/// The start and the end of the header that holds a property whose own name is in use.
+const RENAMED_PROPERTY: (&str, &str) = ("rocketmq-", "-property");
+const DERIVED_ID_BIT: u32 = 1 << 31;
 
 /// A message in either of RocketMQ's protocols.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,8 +91,14 @@ impl Message {
             properties.rename(property::CORRELATION_ID, REPLY_ID_HEADER);
         }
 
+        let is_scheduled = property::DELAYS.iter().any(|name| properties.bytes(name).is_some());
         let mut headers = properties.into_headers();
         headers.retain(|header| !is_transient(&header.name));
+        for header in &mut headers {
+            if is_reserved(&header.name) || (is_scheduled && header.name == SCHEDULE_HEADER) {
+                header.name = [RENAMED_PROPERTY.0, &header.name, RENAMED_PROPERTY.1].concat();
+            }
+        }
         if flag != 0 {
             headers.push(RecordHeader::new(FLAG_HEADER, flag.to_string()));
         }
@@ -104,12 +116,19 @@ impl Message {
         Record { topic, partition: None, timestamp, key, value: Some(body), headers }
     }
 
-    /// Converts a stored record of any producer. Headers that are not text are left out.
+    /// Converts a stored record of any producer.
     pub fn from_record(topic: &TopicName, partition: u32, record: batch::Record) -> Self {
         let batch::Record { offset, timestamp, key, value, mut headers } = record;
         let body = value.unwrap_or_default();
         let mut message = Self { body, born_ms: timestamp, stored_ms: timestamp, ..Self::default() };
-        headers.retain(|header| !message.read_field(header));
+        let is_delayed = headers.iter().any(|header| property::DELAYS.contains(&header.name.as_str()));
+        headers.retain(|header| !message.read_field(header, is_delayed));
+
+        for header in &mut headers {
+            if let Some(original) = original_property(&header.name) {
+                header.name = original.to_owned();
+            }
+        }
 
         let mut properties = Properties::from_headers(headers);
         if properties.get(REPLY_TO_HEADER).is_some_and(|address| address.parse::<ReplyAddress>().is_ok()) {
@@ -117,13 +136,20 @@ impl Message {
             properties.rename(REPLY_ID_HEADER, property::CORRELATION_ID);
         }
 
+        // A work queue counts the failures of its dead letters in a header of its own.
+        if message.reconsume_times == 0
+            && let Some(attempts) = properties.get("dead-letter-attempts").and_then(|text| text.parse().ok())
+            && matches!(DerivedTopic::of(topic.as_str()), Some(DerivedTopic::OfGroup(_)))
+        {
+            message.reconsume_times = attempts;
+        }
+
         let has_key = [property::KEYS, property::MESSAGE_GROUP].iter().any(|name| properties.bytes(name).is_some());
         if let Some(key) = key.filter(|_| !has_key) {
             properties.set_if_text(property::KEYS, key);
         }
         if properties.bytes(property::ID).is_none() {
-            let topic_hash = crc32c::crc32c(topic.as_str().as_bytes());
-            properties.set(property::ID, format!("{topic_hash:08X}{partition:08X}{offset:016X}"));
+            properties.set(property::ID, derived_id(topic, partition, offset));
         }
 
         Self { properties, ..message }
@@ -141,36 +167,52 @@ impl Message {
     }
 
     /// Sets the field that a header stands for; returns `false` if the header is an ordinary property.
-    fn read_field(&mut self, header: &RecordHeader) -> bool {
+    fn read_field(&mut self, header: &RecordHeader, is_delayed: bool) -> bool {
         fn number<T: std::str::FromStr>(header: &RecordHeader) -> Option<T> {
             str::from_utf8(header.value.as_deref()?).ok()?.parse().ok()
         }
 
         match header.name.as_str() {
-            FLAG_HEADER => self.flag = number(header).unwrap_or(0),
-            RECONSUME_TIMES_HEADER => self.reconsume_times = number(header).unwrap_or(0),
-            BORN_HEADER => self.born_ms = number(header).unwrap_or(self.born_ms),
-            SCHEDULE_HEADER => self.stored_ms = self.stored_ms.max(number(header).unwrap_or(0)),
-            SCHEDULE_COPY_HEADER => {}
-            _ => return false,
+            FLAG_HEADER => number(header).map(|flag| self.flag = flag).is_some(),
+            RECONSUME_TIMES_HEADER => number(header).map(|times| self.reconsume_times = times).is_some(),
+            BORN_HEADER => number(header).map(|born_ms| self.born_ms = born_ms).is_some(),
+            SCHEDULE_HEADER => {
+                self.stored_ms = self.stored_ms.max(number(header).unwrap_or(0));
+                is_delayed
+            }
+            SCHEDULE_COPY_HEADER => is_delayed,
+            name => name == ENVELOPE,
         }
-        true
     }
 }
 
-/// Whether a property is not stored: it describes one send or one delivery, or has the name of a reserved header.
+/// Returns the id of a record that has none. Tools first try an id as the address of a broker with a position. The
+/// highest bit of the partition makes that port invalid, so that they connect to nothing and query by id instead.
+fn derived_id(topic: &TopicName, partition: u32, offset: u64) -> String {
+    let topic_hash = crc32c::crc32c(topic.as_str().as_bytes());
+    format!("{topic_hash:08X}{:08X}{offset:016X}", partition | DERIVED_ID_BIT)
+}
+
+/// Returns the partition and offset from which a record of this topic has derived its id.
+pub(super) fn position_of_derived_id(topic: &TopicName, id: &str) -> Option<(u32, u64)> {
+    let partition = u32::from_str_radix(id.get(8..16)?, 16).ok()? & !DERIVED_ID_BIT;
+    let offset = u64::from_str_radix(id.get(16..)?, 16).ok()?;
+    (derived_id(topic, partition, offset) == id).then_some((partition, offset))
+}
+
+/// Whether a producer's property has the name of a header that the gateway or the broker sets.
+fn is_reserved(name: &str) -> bool {
+    matches!(name, FLAG_HEADER | RECONSUME_TIMES_HEADER | BORN_HEADER | SCHEDULE_COPY_HEADER)
+        || name.starts_with(SCHEDULE_CHECK_PREFIX)
+        || original_property(name).is_some()
+}
+
+/// Returns the name of the property that a header holds under another name.
+fn original_property(header: &str) -> Option<&str> {
+    header.strip_prefix(RENAMED_PROPERTY.0)?.strip_suffix(RENAMED_PROPERTY.1).filter(|name| !name.is_empty())
+}
+
+/// Whether a property is not stored: it describes one send or one delivery.
 fn is_transient(name: &str) -> bool {
-    matches!(
-        name,
-        "WAIT"
-            | "MIN_OFFSET"
-            | "MAX_OFFSET"
-            | "CONSUME_START_TIME"
-            | property::CLUSTER
-            | FLAG_HEADER
-            | RECONSUME_TIMES_HEADER
-            | BORN_HEADER
-            | SCHEDULE_HEADER
-            | SCHEDULE_COPY_HEADER
-    )
+    matches!(name, "WAIT" | "MIN_OFFSET" | "MAX_OFFSET" | "CONSUME_START_TIME" | property::CLUSTER)
 }

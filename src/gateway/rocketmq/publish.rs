@@ -9,10 +9,13 @@ use super::{
     message::{Message, Properties},
 };
 use crate::schedules;
-use highwater_broker::security::quota::Backlog;
+use highwater_broker::{
+    operations::on_demand::{Due, ROCKETMQ_BATCH_BYTES},
+    security::quota::Backlog,
+};
 use highwater_client::{NewTopic, ProduceError, Record, SendError, Topic, producer::Receipt};
 use highwater_protocol::{
-    limits::{KIB, MIB},
+    limits::MIB,
     types::{
         TopicName,
         settings::{MAX_BATCH_BYTES, Setting},
@@ -22,8 +25,6 @@ use std::sync::Arc;
 
 /// The size of the largest body that RocketMQ's clients send by default.
 pub const BODY_BYTES_MAX: u32 = 4 * MIB;
-/// The `max.batch.bytes` of the topics that the gateway creates: the largest body with its key and properties.
-pub(super) const TOPIC_BATCH_BYTES: u32 = BODY_BYTES_MAX + 256 * KIB;
 
 /// The delays of RocketMQ's levels 1 to 18, in seconds.
 const LEVEL_DELAYS_S: [u64; 18] =
@@ -86,8 +87,7 @@ pub(super) async fn enqueue(
             |error: highwater_protocol::Error| Error { kind: ErrorKind::InvalidMessage, ..Error::from(error) };
         schedules::check_delivery_time(at_ms, now_ms).map_err(invalid)?;
         schedule_name(&topic.name)?;
-        topic =
-            schedules::find(context.broker(), (context.producer(), context.node_client()), &topic, partition).await?;
+        topic = schedules::find((context.broker(), context.producer()), (&topic, partition), Due::AtTime).await?;
     }
 
     let to_record = |message: Message| {
@@ -145,13 +145,13 @@ pub(super) async fn find_topic(
 
 /// Describes a topic that accepts every message of RocketMQ's clients.
 pub fn new_topic(name: TopicName, partitions: u32) -> NewTopic {
-    NewTopic::new(name).partitions(partitions).with(Setting::MaxBatchBytes(TOPIC_BATCH_BYTES))
+    NewTopic::new(name).partitions(partitions).with(Setting::MaxBatchBytes(ROCKETMQ_BATCH_BYTES))
 }
 
 /// Returns the size of the largest body that a producer may send to a topic, before compression.
 pub(super) fn body_bytes_max(topic: &Topic) -> usize {
     let batch_bytes = topic.batch_bytes_max();
-    (if batch_bytes > TOPIC_BATCH_BYTES { batch_bytes } else { BODY_BYTES_MAX }) as usize
+    (if batch_bytes > ROCKETMQ_BATCH_BYTES { batch_bytes } else { BODY_BYTES_MAX }) as usize
 }
 
 /// Checks a producer's message against the limits of RocketMQ's consumers. Copies of stored messages are not checked.

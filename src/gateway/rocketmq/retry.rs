@@ -1,27 +1,21 @@
-//! The failed messages of Remoting consumers: copies them to their consumer group's retry or dead-letter topic.
+//! The failed messages of Remoting consumers: translates their delay levels and counts, and copies them to the topic
+//! that the broker chooses.
 //!
-//! **Invariants**
-//! - The first failure creates these topics, so a consumer group that never fails costs no Raft group.
-//! - Each copy has the headers of a work queue's dead letter, by which `highwater dlq` and `highwater why` find it.
+//! **Invariant:** the first failure creates these topics, so a consumer group that never fails costs no Raft group.
 
 use super::{
-    Context, Error, access, groups,
+    Context, Error, groups,
     message::{Message, property},
     names::{self, Target},
-    publish::{self, Published, TOPIC_BATCH_BYTES},
+    publish::{self, Published},
 };
-use highwater_broker::operations::dead_letter_topic_settings;
-use highwater_client::{NewTopic, Topic};
-use highwater_protocol::types::{
-    DEAD_LETTER_HEADER_PREFIX, GroupName, TopicName,
-    settings::{Setting, TopicSettings as _},
-};
+use highwater_broker::operations::on_demand::{self, GroupTopic};
+use highwater_client::Topic;
+use highwater_protocol::types::{GroupName, TopicName, settings::TopicSettings as _};
 use std::sync::Arc;
 
 /// The delay level of a first retry, unless the consumer chooses one. Each further retry takes the next level.
 const FIRST_DELAY_LEVEL: u32 = 3;
-const REASON_FAILED: &str = "the RocketMQ consumer failed, and no retry was left";
-const REASON_REJECTED: &str = "the RocketMQ consumer gave up on the message";
 
 /// Stores a message that its consumer has failed to process. A negative `delay_level` makes it a dead letter at once,
 /// and 0 selects the default delay. Call [`set_origin`] or [`ensure_origin`] first.
@@ -34,15 +28,12 @@ pub(super) async fn send_back(
 ) -> Result<Published, Error> {
     let retries = message.reconsume_times;
     message.reconsume_times = retries.saturating_add(1);
-    let Ok(level) = u32::try_from(delay_level) else {
-        return dead_letter(context, group, message, REASON_REJECTED).await;
+    let (level, retries_max) = match u32::try_from(delay_level) {
+        Ok(0) => (FIRST_DELAY_LEVEL.saturating_add(retries), Some(retry_limit(context, group, retries_max).await?)),
+        Ok(level) => (level, Some(retry_limit(context, group, retries_max).await?)),
+        Err(_) => (0, None),
     };
-
-    if retries >= retry_limit(context, group, retries_max).await? {
-        return dead_letter(context, group, message, REASON_FAILED).await;
-    }
-    let level = if level == 0 { FIRST_DELAY_LEVEL.saturating_add(retries) } else { level };
-    retry(context, group, message, level).await
+    store_copy(context, group, message, level, retries_max).await
 }
 
 /// Stores a message that a client has sent to a retry topic: an orderly consumer after its last attempt, or any
@@ -64,30 +55,18 @@ pub(super) async fn resend(
         message.reconsume_times = message.reconsume_times.saturating_add(1);
     }
 
-    match message.reconsume_times > retry_limit(context, group, retries_max).await? {
-        true => dead_letter(context, group, message, REASON_FAILED).await,
-        false => retry(context, group, message, level).await,
-    }
+    store_copy(context, group, message, level, Some(retry_limit(context, group, retries_max).await?)).await
 }
 
 /// Records the position at which a consumer group has first read a message, in place of any earlier history.
 pub(super) fn set_origin(message: &mut Message, group: &GroupName, topic: &TopicName, position: Option<(u32, u64)>) {
-    for name in ["partition", "offset", "attempts", "reason", "first-ms", "last-ms", "lost"] {
-        message.properties.remove(&history_header(name));
-    }
-
     message.properties.set(property::RETRY_TOPIC, names::topic_name(topic));
-    set_history(message, "topic", topic);
-    set_history(message, "group", group);
-    if let Some((partition, offset)) = position {
-        set_history(message, "partition", &partition);
-        set_history(message, "offset", &offset);
-    }
+    on_demand::set_origin(message.properties.headers_mut(), topic, group, position);
 }
 
 /// Records the topic from which a consumer group has read a message, unless an earlier failure in it has done so.
 pub(super) fn ensure_origin(message: &mut Message, group: &GroupName, topic: &TopicName) {
-    if message.properties.get(&history_header("group")) != Some(group.as_str()) {
+    if !on_demand::has_origin(message.properties.headers_mut(), group) {
         set_origin(message, group, topic, None);
     }
 }
@@ -95,60 +74,43 @@ pub(super) fn ensure_origin(message: &mut Message, group: &GroupName, topic: &To
 /// Looks up the topic of a target, and creates it if it is a consumer group's retry or dead-letter topic.
 pub(super) async fn ensure_topic(context: &Context, target: &Target) -> Result<Arc<Topic>, Error> {
     let name = target.stored_topic()?;
-    let (Target::Retry(group) | Target::DeadLetters(group)) = target else {
-        return publish::find_topic(context, &name, None).await;
+    let (group, kind) = match target {
+        Target::Retry(group) => (group, GroupTopic::Retries),
+        Target::DeadLetters(group) => (group, GroupTopic::DeadLetters),
+        _ => return publish::find_topic(context, &name, None).await,
     };
 
-    if context.broker().topic_id(name.as_str()).is_none() {
-        let new_topic = publish::new_topic(name.clone(), 1);
-        let new_topic = if matches!(target, Target::DeadLetters(_)) { for_dead_letters(new_topic) } else { new_topic };
-        Box::pin(access::node_client_for_group(context, group, None)?.admin().ensure_topic(new_topic)).await?;
-    }
-
-    let topic = publish::find_topic(context, &name, None).await?;
-    if topic.settings.max_batch_bytes().is_some() {
+    let id = context.broker().topic_id(name.as_str());
+    let is_ready = |topic: &Arc<Topic>| Some(topic.id) == id && topic.settings.max_batch_bytes().is_some();
+    if let Some(topic) = context.producer().known_topic(&name).filter(is_ready) {
         return Ok(topic);
     }
-
-    // A work queue creates its dead-letter topic with the default limit.
-    let limit = vec![Setting::MaxBatchBytes(TOPIC_BATCH_BYTES).change()];
-    Box::pin(async {
-        access::node_client_for_group(context, group, None)?.admin().alter_topic(&name, limit, 0).await?;
-        Ok(context.producer().current_topic(&name).await?)
-    })
-    .await
+    Box::pin(context.broker().ensure_group_topic(group, kind)).await?;
+    Ok(Box::pin(context.producer().current_topic(&name)).await?)
 }
 
-/// Adds the settings that a work queue gives its dead-letter topic.
-fn for_dead_letters(topic: NewTopic) -> NewTopic {
-    dead_letter_topic_settings().into_iter().fold(topic, |topic, (name, value)| topic.setting(name, value))
-}
-
-async fn retry(context: &Context, group: &GroupName, mut message: Message, level: u32) -> Result<Published, Error> {
-    let topic = ensure_topic(context, &Target::Retry(group.clone())).await?;
-    let now_ms = context.env().now_ms();
-    record_failure(&mut message, now_ms);
-    if level > 0 {
-        message.properties.set(property::DELAY_LEVEL, level.to_string());
-    }
-
-    let deliver_at_ms = (level > 0).then(|| now_ms + publish::level_delay_ms(level));
-    publish::publish(context, &topic.name, Some(0), vec![message], deliver_at_ms).await
-}
-
-async fn dead_letter(
+async fn store_copy(
     context: &Context,
     group: &GroupName,
     mut message: Message,
-    reason: &str,
+    level: u32,
+    retries_max: Option<u32>,
 ) -> Result<Published, Error> {
-    // A replay for this consumer group alone goes through its retry topic.
-    ensure_topic(context, &Target::Retry(group.clone())).await?;
-    let topic = ensure_topic(context, &Target::DeadLetters(group.clone())).await?;
+    // An application that sends a dead letter again would otherwise repeat the delay of its last retry.
+    message.properties.remove(property::DELAY_LEVEL);
+    let (headers, attempts) = (message.properties.headers_mut(), message.reconsume_times);
+    let (target, level) =
+        match Box::pin(context.broker().route_failed_message(group, headers, attempts, retries_max)).await? {
+            GroupTopic::Retries => (Target::Retry(group.clone()), level),
+            GroupTopic::DeadLetters => (Target::DeadLetters(group.clone()), 0),
+        };
 
-    record_failure(&mut message, context.env().now_ms());
-    set_history(&mut message, "reason", &reason);
-    publish::publish(context, &topic.name, Some(0), vec![message], None).await
+    let topic = ensure_topic(context, &target).await?;
+    if level > 0 {
+        message.properties.set(property::DELAY_LEVEL, level.to_string());
+    }
+    let deliver_at_ms = (level > 0).then(|| context.env().now_ms() + publish::level_delay_ms(level));
+    publish::publish(context, &topic.name, Some(0), vec![message], deliver_at_ms).await
 }
 
 /// Returns the limit that the client has requested, or else that of its consumer group.
@@ -167,23 +129,4 @@ fn consumed_topic(context: &Context, group: &GroupName, message: &Message) -> Op
     let group = names::group_name(group);
     let in_namespace = group.split_once('%').and_then(|(namespace, _)| stored_topic(&format!("{namespace}%{name}")));
     in_namespace.filter(|topic| context.broker().topic_id(topic.as_str()).is_some()).or_else(|| stored_topic(name))
-}
-
-fn record_failure(message: &mut Message, now_ms: u64) {
-    // An application that sends a dead letter again would otherwise repeat the delay of its last retry.
-    message.properties.remove(property::DELAY_LEVEL);
-    if message.properties.get(&history_header("first-ms")).is_none() {
-        set_history(message, "first-ms", &now_ms);
-    }
-    let attempts = message.reconsume_times;
-    set_history(message, "attempts", &attempts);
-    set_history(message, "last-ms", &now_ms);
-}
-
-fn set_history(message: &mut Message, name: &str, value: &dyn ToString) {
-    message.properties.set(&history_header(name), value.to_string());
-}
-
-fn history_header(name: &str) -> String {
-    format!("{DEAD_LETTER_HEADER_PREFIX}{name}")
 }

@@ -13,18 +13,18 @@
 //! - A check carries the message, so a caller who may not read the topic is asked only about its own messages.
 
 use super::{Context, Error, ErrorKind, access, message::property, publish};
+use crate::schedules;
+use highwater_broker::operations::on_demand::Due;
 use highwater_client::{
     Admin, Delivery, Record, Topic,
     worker::{LeaseQuery, TimedLease},
 };
 use highwater_protocol::{
-    api::{AcquireOptions, EXPIRY_HEADER, PurgeQueue, Verdict},
+    api::{AcquireOptions, PurgeQueue, Verdict},
     batch::RecordHeader,
-    construct,
     limits::MIB,
     types::{
-        QueueConfig, QueueSpec, SCHEDULE_CHECK_PREFIX, TARGET_QUEUE_HEADER, TopicId, TopicName, TopicPartition,
-        security::Operation, settings::TopicSettings as _,
+        SCHEDULE_CHECK_PREFIX, TopicId, TopicName, TopicPartition, security::Operation, settings::TopicSettings as _,
     },
 };
 use parking_lot::Mutex;
@@ -48,8 +48,6 @@ const IMMUNITY_DEFAULT: Duration = Duration::from_secs(6);
 const CHECK_INTERVAL_MS: u64 = 30_000;
 /// The number of checks after which a message without a decision is rolled back.
 const CHECKS_MAX: u32 = 15;
-/// The age at which a message without a decision is rolled back even if no producer could be asked, in milliseconds.
-const HALF_MESSAGE_TTL_MS: u64 = 3 * 86_400_000;
 /// The longest time before the first check: the checks must fit into the message's time to live.
 const IMMUNITY_MAX: Duration = Duration::from_secs(2 * 86_400);
 /// The interval at which a node polls for a producer group's half messages. A long poll would lease nearly every one,
@@ -117,14 +115,10 @@ pub async fn prepare(
     producer_group: &str,
     check_after: Option<Duration>,
 ) -> Result<TransactionId, Error> {
-    // The queue that holds the half message would obey these headers, and drop it before its commit.
-    if let Some(header) = record.headers.iter().find(|it| it.name == TARGET_QUEUE_HEADER || it.name == EXPIRY_HEADER) {
-        let message = format!("a transactional message cannot have the property {}; remove it", header.name);
-        return Err(Error::new(ErrorKind::InvalidMessage, message));
-    }
-
     let topic = publish::find_topic(context, &record.topic, None).await?;
-    let half_topic = find_half_topic(context, &topic, partition).await?;
+    half_topic_name(&topic.name)?;
+    let clients = (context.broker(), context.producer());
+    let half_topic = schedules::find(clients, (&topic, Some(partition)), Due::OnCommit).await?;
 
     let own_immunity = || number_in(&record.headers, IMMUNITY_PROPERTY).map(Duration::from_secs);
     let immunity = check_after.or_else(own_immunity).unwrap_or(IMMUNITY_DEFAULT).min(IMMUNITY_MAX);
@@ -284,29 +278,6 @@ async fn poll(
         context.env().spawn(async move { drop(client.settle_leases(&group, verdicts).await) });
     }
     Ok(Polled { checks, is_full })
-}
-
-/// Returns the topic of a topic's half messages, after creating or extending it if necessary.
-async fn find_half_topic(context: &Context, topic: &Topic, partition: u32) -> Result<Arc<Topic>, Error> {
-    let name = half_topic_name(&topic.name)?;
-    let is_usable = |found: &Arc<Topic>| {
-        context.broker().topic_id(name.as_str()) == Some(found.id)
-            && holds_half_messages(found, &topic.name)
-            && found.partitions > partition
-            && found.batch_bytes_max() >= topic.batch_bytes_max()
-    };
-    if let Some(found) = context.producer().known_topic(&name).filter(is_usable) {
-        return Ok(found);
-    }
-
-    Box::pin(async {
-        let spec = QueueSpec { ttl_ms: Some(HALF_MESSAGE_TTL_MS), ..QueueSpec::default() };
-        let config = construct!(QueueConfig { is_due_on_commit: true, ..spec.into() });
-        let admin = access::node_client_for_topic(context, &topic.name)?.admin();
-        admin.ensure_side_topic(&topic.name, Ok(name.clone()), config).await?;
-        Ok(context.producer().current_topic(&name).await?)
-    })
-    .await
 }
 
 /// Whether `found` is a schedule whose records go to `destination` when they are committed.

@@ -150,6 +150,7 @@ async fn measure_rebuilds(node: &Startup) {
             if versions.changed().await.is_err() {
                 return;
             }
+            tokio::time::sleep(controller.leaders().coalescing_delay(Duration::ZERO)).await;
         } else {
             let is_new = rebuild.is_none();
             let progress = rebuild.get_or_insert_default().measure(node, &metadata, &groups).await;

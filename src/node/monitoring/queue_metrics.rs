@@ -115,6 +115,7 @@ fn to_sample(state: &QueuePartition, details: &QueueDetails) -> QueueSample {
         delayed: details.delayed,
         pending_dead_letters: state.dying,
         dead_lettered: state.dead,
+        removed_by_retention: details.removed_by_retention,
         lateness_ms: details.lateness_ms,
         paused_partitions: u64::from(!details.pauses.is_empty()),
         ..QueueSample::default()

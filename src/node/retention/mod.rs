@@ -3,8 +3,8 @@
 //! - By time: entries older than the topic's `retention.ms` leave the log at the next check. An entry's age comes from
 //!   its stamp, the time that the leader gave it, not from the timestamps that producers write.
 //! - By bytes: the oldest segments are removed, as long as the newer ones hold `retention.bytes`.
-//! - Records that a work queue of the topic has not settled (finished with) stay, up to `retention.hold.bytes`, unless
-//!   `retention.hold` is `none`. A schedule moves its few old records to the end of the log (`queue::scheduling`).
+//! - Records that a work queue of the topic has not settled (finished with) stay, up to `retention.hold.bytes`, if the
+//!   queue holds them (`queue::hold`). A schedule moves its few old records to the end of the log (`queue::scheduling`).
 //! - Neither applies to a topic whose `cleanup.policy` lacks `delete`.
 //! - Each replica removes whole files independently: a segment is removed when all of it lies below the log start, or
 //!   when compaction has copied what remains of it (`partition::compaction`).
@@ -30,7 +30,6 @@ use highwater_broker::{
         machine::{ExpireProducers, Trim},
     },
     peer::{clocks, watermarks},
-    queue::machine::Queues,
     runtime::{Env, PeerClient},
 };
 use highwater_protocol::{clock, limits, types::TopicPartition};
@@ -89,8 +88,9 @@ pub(super) async fn run(
             false => BTreeMap::new(),
         };
         let (metadata, retention, leader_starts) = (&metadata, &retention, &leader_starts);
+        let reader = (manager.partitions(), &clock.env);
         let apply = |hosted: HostedReplica| async move {
-            let advanced = advance_log_start(&hosted, metadata, retention, now_ms).await;
+            let advanced = advance_log_start(&hosted, reader, metadata, retention, now_ms).await;
             if let Err(error) = advanced.and(delete_segments(&hosted, leader_starts).await) {
                 let raft_group = hosted.raft.log().name();
                 tracing::warn!(%raft_group, %error, "failed to apply retention; old records are kept for now");
@@ -150,6 +150,7 @@ async fn fetch_leaders_log_starts(
 /// Proposes a new log start if the replica leads a partition. Without `now_ms` nothing expires by time.
 async fn advance_log_start(
     hosted: &HostedReplica,
+    reader: (&Partitions, &Env),
     metadata: &Metadata,
     retention: &config::Retention,
     now_ms: Option<u64>,
@@ -162,8 +163,8 @@ async fn advance_log_start(
 
     if let Some(now_ms) = now_ms {
         handle.expire_producers(ExpireProducers { before_ms: now_ms.saturating_sub(limits::PRODUCER_EXPIRY_MS) });
+        handle.expire_queue_records(metadata, reader, now_ms).await.map_err(io::Error::other)?;
     }
-    expire_queue_records(handle, metadata, now_ms).await?;
     let mut offset = retention_offset(hosted, handle, metadata, retention, now_ms).await?;
 
     // A replica that a repair made the only voter while it was catching up lacks entries that its machine refers to.
@@ -212,37 +213,6 @@ async fn cut_metadata_log(hosted: &HostedReplica) -> io::Result<()> {
     hosted.raft.compact(0).await
 }
 
-/// Expires records that have exceeded their queue's time to live.
-async fn expire_queue_records(handle: &Handle, metadata: &Metadata, now_ms: Option<u64>) -> io::Result<()> {
-    let (Some(topic), Some(now_ms)) = (metadata.topic(handle.partition().topic), now_ms) else { return Ok(()) };
-    let specs = topic.settings.queue_configs().map(|(_, queue)| &queue.spec);
-    let mut queues: Vec<_> = specs.filter_map(|spec| Some((spec.ttl_ms?, spec.id))).collect();
-    if queues.is_empty() {
-        return Ok(());
-    }
-
-    queues.sort_unstable();
-    let end = handle.watermarks().high_watermark;
-    let add_starts = move |state: &Queues| -> Vec<_> {
-        let add_start = |(ttl_ms, queue)| Some((ttl_ms, queue, state.cursors().get(&queue)?.start()));
-        queues.into_iter().filter_map(add_start).collect()
-    };
-    let Ok(queues) = handle.inspect_queues(add_starts).await else { return Ok(()) };
-
-    // A longer time to live expires no more records than a shorter one, so most queues need no search of their own.
-    let mut searched_ttl_ms = None;
-    let mut expired_end = end;
-    for (ttl_ms, queue, start) in queues {
-        if start < expired_end && searched_ttl_ms.replace(ttl_ms) != Some(ttl_ms) {
-            expired_end = first_appended_since(handle, now_ms.saturating_sub(ttl_ms)).await?.unwrap_or(end);
-        }
-        if start < expired_end {
-            handle.expire_records(queue, expired_end);
-        }
-    }
-    Ok(())
-}
-
 /// Returns the offset of the first record that was appended at or after `cutoff_ms`.
 async fn first_appended_since(handle: &Handle, cutoff_ms: u64) -> io::Result<Option<u64>> {
     handle.first_appended_since(cutoff_ms).await.map_err(io::Error::other)
@@ -279,13 +249,9 @@ async fn retention_offset(
         offset = offset.max(offset_within(bytes).await?);
     }
 
-    if topic.settings.queue_count() > 0 && topic.settings.retains_unsettled_records() {
-        // A partition that has not learnt of its topic's queues yet keeps all its records.
-        let held = offset.min(handle.first_unsettled_offset().unwrap_or(0));
-        offset = match topic.settings.retention_hold_bytes() {
-            Some(bytes) => held.max(offset.min(offset_within(bytes).await?)),
-            None => held,
-        };
-    }
-    Ok(offset)
+    let held = handle.first_held_offset(&topic.settings, offset).await;
+    Ok(match topic.settings.retention_hold_bytes().filter(|_| held < offset) {
+        Some(bytes) => held.max(offset.min(offset_within(bytes).await?)),
+        None => held,
+    })
 }

@@ -200,14 +200,16 @@ async fn compaction_waits_for_the_minimum_lag_and_no_longer_than_the_maximum() {
 async fn compaction_starts_at_the_dirty_ratio() {
     run_local(async {
         let mut fixture = Fixture::new(1, 3, &[("cleanup.policy", "compact"), ("kafka.segment.bytes", "1000")]).await;
-        fixture.fill(4, 128).await;
+        // The last batch is the head.
+        fixture.fill(5, 128).await;
         tokio::time::sleep(secs(3)).await;
         fixture.fill(2, 128).await;
         tokio::time::sleep(secs(10)).await;
         assert_eq!(fixture.leader().await.compacted_end(), 128, "a third of the log is dirty");
 
         fixture.set(&[("min.cleanable.dirty.ratio", "0.3")]).await;
-        fixture.assert_converges(1).await;
+        tokio::time::sleep(secs(3)).await;
+        assert_eq!(fixture.leader().await.compacted_end(), 192);
     })
     .await;
 }

@@ -141,7 +141,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
         // The age of the group's first record depends on when the samples are taken. Compaction, transactions,
         // shared files, scrubs, rebuilds and inodes have tests of their own.
         let is_checked = |name: &&str| {
-            !["group_lag_seconds", "transactions_open", "shared_file_bytes"].contains(name)
+            !["group_lag_seconds", "transactions_open", "transactional_ids", "shared_file_bytes"].contains(name)
                 && !["compaction_", "scrub_", "rebuild_", "disk_free_inodes"].iter().any(|it| name.starts_with(it))
         };
         let zero: Vec<_> = declared.difference(&nonzero).map(|name| &name["highwater_".len()..]).collect();
@@ -172,7 +172,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "replicas_unwell",
         ];
         assert_eq!(zero, faults);
-        assert_eq!(declared.len(), 70, "{declared:?}");
+        assert_eq!(declared.len(), 71, "{declared:?}");
     })
     .await;
 }

@@ -89,10 +89,11 @@ pub enum IsolationLevel {
     /// Committed records below the last stable offset, without markers.
     #[serde(rename = "c")]
     Committed,
-    /// All batches below the last stable offset, including markers and aborted records.
+    /// All batches below the last stable offset, including markers and aborted records. Compacted batches come as they
+    /// are stored, possibly with gaps between their records, as in Kafka.
     #[serde(rename = "s")]
     Stable,
-    /// All batches below the high watermark.
+    /// Like `Stable`, with all batches below the high watermark.
     #[serde(rename = "u")]
     Uncommitted,
 }

@@ -429,6 +429,9 @@ pub struct QueueDetails {
     /// request set `with_settled`.
     #[serde(rename = "c", default)]
     pub cancelled: Vec<(u64, u64)>,
+    /// Number of expired records that retention removed because the queue has the option `hold=off`.
+    #[serde(rename = "x", default, skip_serializing_if = "crate::types::is_zero")]
+    pub removed_by_retention: u64,
 }
 
 /// The records of one partition that a worker holds.

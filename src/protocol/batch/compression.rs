@@ -67,6 +67,21 @@ pub(super) enum Codec {
 impl Codec {
     pub(super) const NONE: Self = Self::Native(Compression::None);
 
+    /// Compresses some of the records of a batch that has this codec. Returns the id of the result's codec too.
+    pub(super) fn compress_copy(self, records: &[u8]) -> Option<(u8, Vec<u8>)> {
+        let native = |codec: Compression| Some((codec.id(), compress(codec, records)?));
+        match self {
+            Self::Native(codec) => native(codec),
+            // It compresses as well, and every client that reads snappy reads it too.
+            Self::Snappy => native(Compression::Lz4),
+            Self::Gzip => {
+                let mut out = Vec::new();
+                flate2::read::GzEncoder::new(records, flate2::Compression::default()).read_to_end(&mut out).ok()?;
+                (out.len() < records.len()).then_some((1, out))
+            }
+        }
+    }
+
     pub(super) fn from_id(id: u8) -> Option<Self> {
         match id {
             1 => Some(Self::Gzip),

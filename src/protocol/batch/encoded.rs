@@ -43,21 +43,48 @@ impl EncodedRecords {
     /// Decompresses and indexes the readable records of a batch. `body` is what follows the header.
     pub fn index(header: Header, body: &Bytes) -> Self {
         let bytes = header.codec().ok().and_then(|codec| codec.decompress(body).ok()).unwrap_or_default();
+        Self::index_run(header, bytes, 0, header.records_count)
+    }
 
-        let count_max = bytes.len() / limits::RECORD_BYTES_MIN as usize;
-        let mut positions = Vec::with_capacity(count_max.min(header.records_count.unsigned_abs() as usize) + 1);
+    /// Like [`index`](Self::index), for a batch from which compaction has removed records. Returns each run of
+    /// consecutive ones.
+    pub fn index_runs(header: Header, body: &Bytes) -> Vec<Self> {
+        let mut bytes = header.codec().ok().and_then(|codec| codec.decompress(body).ok()).unwrap_or_default();
+        let mut runs = Vec::new();
+        let (mut next_delta, mut remaining) = (0, header.records_count);
+        let has_gaps = header.last_offset_delta >= header.records_count;
+
+        while let Some(delta) = EncodedRecord::read(&mut &bytes[..]).map(|record| record.offset_delta)
+            && (next_delta..=header.last_offset_delta).contains(&delta)
+            && (has_gaps || delta == 0)
+        {
+            let mut run = Self::index_run(header, bytes.clone(), delta, remaining);
+            let Some(count) = i32::try_from(run.positions.len() - 1).ok().filter(|count| *count > 0) else { break };
+            run.bytes = bytes.split_to(run.bytes_len(run.offsets()));
+            (next_delta, remaining) = (delta.saturating_add(count), remaining - count);
+            runs.push(run);
+        }
+        runs
+    }
+
+    /// Indexes up to `count` records at the start of `bytes`, whose offset deltas count up from `first_delta`.
+    fn index_run(header: Header, bytes: Bytes, first_delta: i32, count: i32) -> Self {
+        let count_max = (bytes.len() / limits::RECORD_BYTES_MIN as usize).min(count.unsigned_abs() as usize);
+        let has_gaps = header.last_offset_delta >= header.records_count;
+        let mut positions = Vec::with_capacity(if has_gaps { 2 } else { count_max + 1 });
         positions.push(0);
         let mut rest = &bytes[..];
-        for index in 0..header.records_count {
+        for delta in first_delta..first_delta.saturating_add(count) {
             let is_readable = EncodedRecord::read(&mut rest)
-                .is_some_and(|record| record.offset_delta == index && record.has_valid_headers());
+                .is_some_and(|record| record.offset_delta == delta && record.has_valid_headers());
             match u32::try_from(bytes.len() - rest.len()) {
                 Ok(position) if is_readable => positions.push(position),
                 _ => break,
             }
         }
 
-        Self { header, first: header.base_offset.max(0).unsigned_abs(), bytes, positions }
+        let first = header.base_offset.max(0).unsigned_abs() + u64::from(first_delta.unsigned_abs());
+        Self { header, first, bytes, positions }
     }
 
     /// Returns the offsets of the records.
@@ -137,26 +164,37 @@ impl EncodedRecords {
     /// Builds an uncompressed batch of the records at `offsets`, which keep their offsets, timestamps and leader epoch.
     /// Its size is at most [`HEADER_LEN`] plus their [`bytes_len`](Self::bytes_len).
     pub fn to_batch(&self, offsets: Range<u64>) -> Bytes {
-        let mut out = Vec::with_capacity(HEADER_LEN + self.bytes_len(offsets.clone()));
+        let capacity = self.bytes_len(offsets.clone());
+        self.encode_batch(offsets.start, offsets.map(|offset| (offset, self.get(offset))), capacity)
+    }
+
+    /// Builds an uncompressed batch that begins at the offset `first`, from records of the same batch as these.
+    pub(super) fn encode_batch<'a>(
+        &self,
+        first: u64,
+        records: impl Iterator<Item = (u64, EncodedRecord<'a>)>,
+        capacity: usize,
+    ) -> Bytes {
+        let mut out = Vec::with_capacity(HEADER_LEN + capacity);
         out.resize(HEADER_LEN, 0);
 
-        let mut count = 0i32;
-        for offset in offsets.clone() {
-            let EncodedRecord { timestamp_delta, content, .. } = self.get(offset);
-            let len = 1 + varint::encoded_len(timestamp_delta) + varint::encoded_len(count.into()) + content.len();
+        let (mut count, mut last_offset_delta) = (0, -1);
+        for (offset, EncodedRecord { timestamp_delta, content, .. }) in records {
+            let delta = i32::try_from(offset - first).expect("the offsets are those of one batch");
+            let len = 1 + varint::encoded_len(timestamp_delta) + varint::encoded_len(delta.into()) + content.len();
             varint::put(&mut out, i64::try_from(len).expect("record size is within the limit"));
             out.push(0);
             varint::put(&mut out, timestamp_delta);
-            varint::put(&mut out, count.into());
+            varint::put(&mut out, delta.into());
             out.extend_from_slice(content);
-            count += 1;
+            (count, last_offset_delta) = (count + 1, delta);
         }
 
         let mut header = Header {
-            base_offset: offsets.start.cast_signed(),
+            base_offset: first.cast_signed(),
             batch_length: i32::try_from(out.len() - LENGTH_PREFIX_LEN).expect("batch size is within the limit"),
             attributes: self.header.attributes & LOG_APPEND_TIME,
-            last_offset_delta: count - 1,
+            last_offset_delta,
             producer_id: -1,
             producer_epoch: -1,
             base_sequence: -1,

@@ -6,7 +6,7 @@
 //!
 //! **Invariants**
 //! - A [`Batch`] is complete and intact: magic 2, its length, CRC-32C, `1 ≤ count == last_offset_delta + 1`, no more
-//!   records than its bytes can hold, a supported codec.
+//!   records than its bytes can hold, a supported codec. Only the batches that compaction stores may have gaps.
 //! - A produced batch has at most [`limits::BATCH_BYTES_MAX`] bytes, or as many as its topic allows. No stored batch,
 //!   not even a dead letter, has more than [`limits::STORED_LARGE_BATCH_BYTES_MAX`].
 //! - Reading records never yields more than [`limits::STORED_RECORDS_BYTES_MAX`] bytes and never panics, whatever a

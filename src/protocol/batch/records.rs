@@ -189,12 +189,12 @@ struct RecordDecoder<'a> {
 
 impl<'a> RecordDecoder<'a> {
     fn read_record(&mut self, batch: &Batch) -> Result<Record, RecordsError> {
-        let timestamp = self.read_preamble(batch)?;
+        let (timestamp, offset_delta) = self.read_preamble(batch)?;
         let key = self.read_field("invalid key length")?;
         let value = self.read_field("invalid value length")?;
         let headers = self.read_headers()?;
         self.check_fully_read()?;
-        let offset = batch.header().base_offset.max(0).unsigned_abs() + u64::from(self.index);
+        let offset = batch.header().base_offset.max(0).unsigned_abs() + u64::from(offset_delta);
         Ok(Record { offset, timestamp, key, value, headers })
     }
 
@@ -205,8 +205,8 @@ impl<'a> RecordDecoder<'a> {
         }
     }
 
-    /// Reads the fields before the key and returns the timestamp.
-    fn read_preamble(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
+    /// Reads the fields before the key and returns the timestamp and the offset delta.
+    fn read_preamble(&mut self, batch: &Batch) -> Result<(i64, u32), RecordsError> {
         let header = batch.header();
         let len = self.read_length("invalid record length")?.ok_or_else(|| self.malformed("negative record length"))?;
         self.end = self.position + len;
@@ -214,14 +214,17 @@ impl<'a> RecordDecoder<'a> {
         self.read_slice(1, "missing attributes")?;
         let timestamp_delta = self.read_i64("invalid timestamp delta")?;
         let offset_delta = self.read_i32("invalid offset delta")?;
-        if u32::try_from(offset_delta) != Ok(self.index) {
+        let delta_max = if batch.has_gaps() { header.last_offset_delta.unsigned_abs() } else { self.index };
+        let Some(offset_delta) = u32::try_from(offset_delta).ok().filter(|it| (self.index..=delta_max).contains(it))
+        else {
             return Err(self.malformed("offset delta does not match the record's index"));
-        }
+        };
 
-        Ok(match header.is_log_append_time() {
+        let timestamp = match header.is_log_append_time() {
             true => header.max_timestamp,
             false => header.base_timestamp.wrapping_add(timestamp_delta),
-        })
+        };
+        Ok((timestamp, offset_delta))
     }
 
     fn read_headers(&mut self) -> Result<Vec<RecordHeader>, RecordsError> {
@@ -248,7 +251,7 @@ impl<'a> RecordDecoder<'a> {
 
     /// Skips a record without copying, and returns its timestamp.
     fn skip_record(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
-        let timestamp = self.read_preamble(batch)?;
+        let (timestamp, _) = self.read_preamble(batch)?;
         self.skip_field("invalid key length")?;
         self.skip_field("invalid value length")?;
         for _ in 0..self.read_header_count(limits::RECORD_HEADERS_READ_MAX)? {

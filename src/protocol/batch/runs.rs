@@ -1,13 +1,15 @@
 //! Batches that compaction and backups derive from stored ones.
 
 use super::{
-    Batch, Header,
+    Batch, EncodedRecords, Header,
     header::{CRC_START, HEADER_LEN, LENGTH_PREFIX_LEN, LOG_APPEND_TIME},
 };
 use crate::types::{ProducerId, TransactionOutcome};
 
 /// The bits of a batch's attributes that hold its codec.
 const CODEC_BITS: u16 = 0b111;
+/// The size below which records are not worth compressing, in bytes.
+const COMPRESSED_BYTES_MIN: usize = 256;
 
 impl Batch {
     /// Builds the marker that takes the last offset of a restored log that would otherwise end with a gap, where
@@ -34,35 +36,46 @@ impl Batch {
         Self::assemble(header, &self.bytes[HEADER_LEN..])
     }
 
+    /// Whether compaction has removed records between the first and the last of this batch. Only Kafka's consumers
+    /// can read such a batch; for all other readers it is split into its [`runs`](Self::runs).
+    #[doc(hidden)]
+    pub fn has_gaps(&self) -> bool {
+        self.header.last_offset_delta >= self.header.records_count
+    }
+
+    /// Returns the readable records, as runs of consecutive offsets.
+    #[doc(hidden)]
+    pub fn runs(&self) -> Vec<EncodedRecords> {
+        EncodedRecords::index_runs(self.header, &self.bytes.slice(HEADER_LEN..))
+    }
+
+    /// Builds a batch of some of this batch's records, without a producer. Each is given by its run and its offset, in
+    /// ascending order. With `compresses`, the result has this batch's codec, if the records gain from it.
+    ///
+    /// # Panics
+    /// If `records` is empty.
+    #[doc(hidden)]
+    pub fn extract(&self, records: &[(&EncodedRecords, u64)], compresses: bool) -> Self {
+        let (first_run, first) = records[0];
+        let timestamps = records.iter().map(|(run, offset)| run.timestamp(&run.get(*offset)));
+        let max_timestamp = timestamps.max().unwrap_or(self.header.max_timestamp);
+        let plain = first_run.encode_batch(first, records.iter().map(|(run, offset)| (*offset, run.get(*offset))), 0);
+        let body = &plain[HEADER_LEN..];
+        let mut header = Header { max_timestamp, ..Header::read(&plain).expect("a batch begins with its header") };
+
+        let codec = self.header.codec().ok().filter(|_| compresses && body.len() >= COMPRESSED_BYTES_MIN);
+        let Some((codec, compressed)) = codec.and_then(|codec| codec.compress_copy(body)) else {
+            return Self::assemble(header, body);
+        };
+        header.attributes |= u16::from(codec);
+        Self::assemble(header, &compressed)
+    }
+
     /// Builds a batch from encoded records, and sets the header's length and checksum.
     fn assemble(mut header: Header, records: &[u8]) -> Self {
         let len = HEADER_LEN - LENGTH_PREFIX_LEN + records.len();
         header.batch_length = i32::try_from(len).expect("batch size is within the limit");
         header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[CRC_START..]), records);
         Self { header, bytes: [&header.to_bytes()[..], records].concat().into() }
-    }
-}
-
-impl super::EncodedRecords {
-    /// Builds a batch of the records at `offsets`, without a producer. It is compressed if `source`, the header of the
-    /// batch that the records come from, says so, and they are large enough to gain from it.
-    pub fn to_stored_batch(&self, offsets: std::ops::Range<u64>, source: &Header) -> Batch {
-        use super::{Compression, compression::compress};
-        const COMPRESSED_BYTES_MIN: usize = 512;
-
-        let timestamps = offsets.clone().map(|offset| self.timestamp(&self.get(offset)));
-        let max_timestamp = timestamps.max().unwrap_or(source.max_timestamp);
-        let plain = self.to_batch(offsets);
-        let records = &plain[HEADER_LEN..];
-        let mut header = Header { max_timestamp, ..Header::read(&plain).expect("a batch begins with its header") };
-
-        // The broker writes neither gzip nor snappy, and old Kafka clients cannot read zstd.
-        let codec = source.compression().unwrap_or(Compression::Lz4);
-        let Some(compressed) = (records.len() >= COMPRESSED_BYTES_MIN).then(|| compress(codec, records)).flatten()
-        else {
-            return Batch::assemble(header, records);
-        };
-        header.attributes |= u16::from(codec.id());
-        Batch::assemble(header, &compressed)
     }
 }

@@ -99,6 +99,10 @@ impl List {
         if value.bytes().is_some_and(is_listed) {
             return Some(true);
         }
+        // In JMS, a list has only strings, and says nothing about a value of another type.
+        if self.constants.is_empty() && value.bytes().is_none() {
+            return None;
+        }
         any(self.constants.iter().map(|constant| Comparison::Equal.apply(value, *constant)))
     }
 }

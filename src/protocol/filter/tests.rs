@@ -131,9 +131,10 @@ fn filter_does_not_convert_typed_properties() {
 
     let truth = |text| truth(text, |filter| filter.matches_properties(&Typed));
     assert_eq!(truth("text = '2' AND number = 2.0 AND flag AND other IS NULL"), Some(true));
-    for text in ["text = 2", "text <> 2", "number = '2'", "number LIKE '2'", "number IN ('2')", "flag = 1"] {
+    for text in ["text = 2", "text <> 2", "number = '2'", "number LIKE '2'", "flag = 1"] {
         assert_eq!(truth(text), Some(false), "{text}");
     }
+    assert_eq!(truth("number IN ('2')"), None, "neither it nor `NOT IN` selects the message");
 }
 
 #[test]

@@ -10,6 +10,9 @@ pub const MIN_CLEANABLE_DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
 pub const CLEANUP_SETTINGS: [&str; 5] =
     [CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, MAX_COMPACTION_LAG_MS, MIN_CLEANABLE_DIRTY_RATIO];
 
+/// Kafka's default for `segment.ms`: seven days.
+const SEGMENT_MS_DEFAULT: u64 = 7 * 86_400_000;
+
 /// How a topic removes records. With neither way, it keeps them all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CleanupPolicy {
@@ -58,9 +61,14 @@ impl CompactionSettings {
             min_lag_ms: number(MIN_COMPACTION_LAG_MS, 0),
             max_lag_ms: number(MAX_COMPACTION_LAG_MS, u64::MAX),
             dirty_ratio: value(MIN_CLEANABLE_DIRTY_RATIO).and_then(parse_ratio).unwrap_or(0.5),
-            segment_bytes: number("segment.bytes", u64::MAX),
-            segment_ms: number("segment.ms", 7 * 86_400_000),
+            segment_bytes: number("segment.bytes", 1 << 30),
+            segment_ms: number("segment.ms", SEGMENT_MS_DEFAULT),
         }
+    }
+
+    /// Whether Kafka would end the topic's segments sooner than a node does by default.
+    pub fn has_small_segments(&self) -> bool {
+        self.segment_bytes < crate::limits::SEGMENT_BYTES_DEFAULT || self.segment_ms < SEGMENT_MS_DEFAULT
     }
 }
 

@@ -116,7 +116,7 @@ pub const TOPIC_CONFIGS: &[ConfigDef] = &[
     define_config("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
     define_config("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native(RETENTION_BYTES)),
     define_config("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native(RETENTION_MS)),
-    define_config("segment.bytes", ConfigType::Int, "134217728", ConfigMapping::StoredOnly),
+    define_config("segment.bytes", ConfigType::Int, "1073741824", ConfigMapping::StoredOnly),
     define_config("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
     define_config("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
     define_config("segment.ms", ConfigType::Long, "604800000", ConfigMapping::StoredOnly),

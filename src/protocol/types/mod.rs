@@ -32,7 +32,10 @@ pub use address::Address;
 pub use cause::CauseTag;
 pub use dead_letter::DEAD_LETTER_QUEUE;
 #[doc(hidden)]
-pub use dead_letter::{DEAD_LETTER_HEADER_PREFIX, KAFKA_DEAD_LETTER_HEADER_PREFIX, is_routing_header};
+pub use dead_letter::{
+    DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_HISTORY, KAFKA_DEAD_LETTER_HEADER_PREFIX, is_routing_header,
+    remove_headers_of_delivery,
+};
 #[doc(hidden)]
 pub use msgpack::decode;
 pub use name::{GroupName, MemberId, NAME_BYTES_MAX, NameError, TopicName};
@@ -41,12 +44,13 @@ pub use queue::{
     QueueSpec, SCHEDULE_HEADER,
 };
 pub use queue_config::{
-    PRIORITY_DEFAULT, PRIORITY_HEADER, PRIORITY_MAX, QueueConfig, TARGET_QUEUE_HEADER, queue_added_in_version,
+    JMS_QUEUE, PRIORITY_DEFAULT, PRIORITY_HEADER, PRIORITY_MAX, QueueConfig, QueueProtocol, REPLAY_QUEUE_HEADER,
+    TARGET_QUEUE_HEADER, queue_added_in_version,
 };
 #[doc(hidden)]
 pub use queue_config::{new_queue_id, parse_priority};
 #[doc(hidden)]
-pub use schedule::{SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, parse_schedule_copy};
+pub use schedule::{SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_QUEUE, Schedule, parse_schedule_copy};
 #[doc(inline)]
 pub use settings::{QUEUE_SETTING, RESTORE_SETTING};
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! The complete definition of a work queue, as the topic setting `queue.GROUP` stores it, and the ids of queues.
 
 use super::{
-    QueueSpec,
+    GroupName, QueueSpec, TopicName,
     queue::{format_duration, parse_duration_ms},
     queue_options::is_option_separator,
 };
@@ -13,8 +13,38 @@ pub const PRIORITY_HEADER: &str = "priority";
 pub const PRIORITY_DEFAULT: u8 = 4;
 /// Highest priority. Records that have it are delivered first.
 pub const PRIORITY_MAX: u8 = 9;
-/// Header with the name of the only queue that delivers the record. The topic's other queues skip the record.
+/// Header with the name of the only queue that delivers the record. The topic's other native queues skip the record.
 pub const TARGET_QUEUE_HEADER: &str = "target-queue";
+/// Like [`TARGET_QUEUE_HEADER`], for the queues of all protocols. Replays of dead letters set it. Its name is one that
+/// applications do not use by chance.
+#[doc(hidden)]
+pub const REPLAY_QUEUE_HEADER: &str = "__highwater.target-queue";
+
+/// The work queue from which all receivers of a JMS queue take their messages.
+#[doc(hidden)]
+pub const JMS_QUEUE: GroupName = GroupName::from_static("jms");
+
+/// The protocol whose rules a queue follows. They decide which headers of a record mean something to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum QueueProtocol {
+    Native,
+    /// A JMS queue or subscription.
+    Jms,
+    /// A consumer group of RocketMQ's gRPC clients, or the schedule of half messages.
+    RocketMq,
+    /// A share group.
+    Kafka,
+    /// The list of a dead-letter topic's letters, which may come from any protocol.
+    DeadLetters,
+}
+
+impl QueueProtocol {
+    /// Whether a record's expiry time counts. `is_jms_message` tells whether the record was sent through AMQP.
+    pub fn obeys_expiry(self, is_jms_message: bool) -> bool {
+        self == Self::Native || (self == Self::Jms && is_jms_message)
+    }
+}
 
 /// Returns the priority of a record with this value of [`PRIORITY_HEADER`]. Numbers above the highest priority count as
 /// the highest.
@@ -32,11 +62,11 @@ const TIMEOUT_MS_MIN: u64 = 100;
 const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
 
 /// Definition of a queue, parsed from the topic setting `queue.GROUP`: the options of [`QueueSpec`], then `timeout=5m`,
-/// `priorities=on`, `due=commit`, `isolation=uncommitted`, `share=on`, `starts=8/-/5`, `restarts=1` and
+/// `priorities=on`, `due=commit`, `isolation=uncommitted`, `share=on`, `hold=off`, `starts=8/-/5`, `restarts=1` and
 /// `filter=EXPRESSION`. The filter must come last, since it extends to the end of the text.
 ///
 /// If an option is repeated, the last value applies. `timeout=none`, `priorities=off`, `due=time`,
-/// `isolation=committed`, `share=off` and an empty `filter=` select the defaults.
+/// `isolation=committed`, `share=off`, `hold=on` and an empty `filter=` select the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueConfig {
@@ -59,6 +89,8 @@ pub struct QueueConfig {
     pub starts: Vec<Option<u64>>,
     /// A counter; raising it makes the queue forget its progress and start anew.
     pub restarts: u32,
+    /// Whether retention and compaction may remove records that the queue has not settled (`hold=off`).
+    pub is_hold_off: bool,
 }
 
 impl QueueConfig {
@@ -71,6 +103,36 @@ impl QueueConfig {
     #[doc(hidden)]
     pub fn waits_for_commit(&self) -> bool {
         self.is_schedule() && self.is_due_on_commit
+    }
+
+    /// Returns the protocol of the queue that `group` has on `topic` with this definition.
+    #[doc(hidden)]
+    pub fn protocol(&self, topic: &TopicName, group: &GroupName) -> QueueProtocol {
+        // A group that consumes its own dead letters has the default topic for further ones.
+        let dead_letters = self.spec.dead_letter.as_ref().unwrap_or(topic);
+        let jms_suffix = group.as_str().strip_prefix(JMS_QUEUE.as_str());
+        let is_subscription =
+            |suffix: &str| [".durable.", ".shared-durable.", ".shared."].iter().any(|it| suffix.starts_with(it));
+
+        if self.is_share_group {
+            QueueProtocol::Kafka
+        } else if self.waits_for_commit() || group.has_dead_letter_topic(dead_letters) {
+            QueueProtocol::RocketMq
+        } else if jms_suffix.is_some_and(|suffix| suffix.is_empty() || is_subscription(suffix)) {
+            QueueProtocol::Jms
+        } else if group.as_str() == super::DEAD_LETTER_QUEUE
+            && [".dead", ".rmq-dlq"].iter().any(|it| topic.as_str().ends_with(it))
+        {
+            QueueProtocol::DeadLetters
+        } else {
+            QueueProtocol::Native
+        }
+    }
+
+    /// Whether the text of a queue names the option `hold`, with any value.
+    #[doc(hidden)]
+    pub fn names_hold_option(text: &str) -> bool {
+        Self::split_filter(text).0.split(is_option_separator).any(|option| option.starts_with("hold="))
     }
 
     /// Splits the text of a queue into its `NAME=VALUE` options and the expression after `filter=`, if there is one.
@@ -133,6 +195,9 @@ impl FromStr for QueueConfig {
                 ("share", "on") => config.is_share_group = true,
                 ("share", "off") => config.is_share_group = false,
                 ("share", value) => return Err(format!("share with the value on or off, not {value:?}")),
+                ("hold", "on") => config.is_hold_off = false,
+                ("hold", "off") => config.is_hold_off = true,
+                ("hold", value) => return Err(format!("hold with the value on or off, not {value:?}")),
                 ("starts", value) => {
                     let offsets = value.split('/').map(|offset| (offset != "-").then(|| offset.parse()).transpose());
                     let expected =
@@ -162,6 +227,7 @@ impl fmt::Display for QueueConfig {
             is_share_group,
             starts,
             restarts,
+            is_hold_off,
         } = self;
         write!(f, "{spec}")?;
         if let Some(timeout) = timeout_ms {
@@ -178,6 +244,9 @@ impl fmt::Display for QueueConfig {
         }
         if *is_share_group {
             f.write_str(" share=on")?;
+        }
+        if *is_hold_off {
+            f.write_str(" hold=off")?;
         }
         for (partition, offset) in starts.iter().enumerate() {
             f.write_str(if partition == 0 { " starts=" } else { "/" })?;
@@ -230,6 +299,8 @@ mod tests {
             ("", ""),
             ("due=commit", " due=commit"),
             ("due=commit due=time", ""),
+            ("hold=off", " hold=off"),
+            ("hold=off hold=on", ""),
             ("restarts=2 starts=8/-/5", " starts=8/-/5 restarts=2"),
             ("share=on isolation=uncommitted", " isolation=uncommitted share=on"),
             ("share=on isolation=uncommitted share=off isolation=committed", ""),

@@ -18,8 +18,8 @@ const KAFKA_PREFIX: &str = "kafka.";
 pub const RETENTION_MS: &str = "retention.ms";
 /// Name of the setting for how much of a partition is kept: bytes, or `unlimited` (also `-1`).
 pub const RETENTION_BYTES: &str = "retention.bytes";
-/// Name of the setting that keeps records past their retention: `groups` keeps those that a queue has not settled,
-/// `none` keeps none.
+/// Name of the setting that keeps records past their retention: `groups` keeps those that any queue has not settled,
+/// `none` keeps none. Without it, each queue's option `hold` decides.
 pub const RETENTION_HOLD_SETTING: &str = "retention.hold";
 /// Name of the setting for the partition size up to which unsettled records outlast their retention: bytes, or
 /// `unlimited` (also `-1`).
@@ -37,6 +37,11 @@ pub const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 /// Name of the setting for the type of messages that RocketMQ's gRPC producers may send.
 pub const ROCKETMQ_MESSAGE_TYPE_SETTING: &str = "rocketmq.message.type";
+/// Name of the setting that makes a topic a JMS destination, whose queue and subscriptions keep their messages. Its
+/// value is the AMQP address of the destination, or [`ANY_JMS_ADDRESS`].
+pub const JMS_DESTINATION_SETTING: &str = "jms.destination";
+/// The value of [`JMS_DESTINATION_SETTING`] that admits every address which maps to the topic's name.
+pub const ANY_JMS_ADDRESS: &str = "*";
 /// Name of the setting that marks a topic whose restore from a backup has not finished. Its value is the backup's id.
 pub const RESTORE_SETTING: &str = "restore.incomplete";
 
@@ -65,6 +70,8 @@ pub enum Setting<'a> {
     MaxCompactionLagMs(u64),
     /// The type of messages that RocketMQ's gRPC producers may send, such as `FIFO`.
     RocketMqMessageType(&'a str),
+    /// The topic is the JMS destination of this address.
+    JmsDestination(&'a str),
     /// The topic is being restored from the backup with this id.
     Restoring(&'a str),
     /// The queue of a group of workers.
@@ -86,6 +93,7 @@ impl Setting<'_> {
             Self::Compacted => (CLEANUP_POLICY.into(), "compact".into()),
             Self::MaxCompactionLagMs(ms) => (MAX_COMPACTION_LAG_MS.into(), ms.to_string()),
             Self::RocketMqMessageType(name) => (ROCKETMQ_MESSAGE_TYPE_SETTING.into(), name.into()),
+            Self::JmsDestination(address) => (JMS_DESTINATION_SETTING.into(), address.into()),
             Self::Restoring(backup) => (RESTORE_SETTING.into(), backup.into()),
             Self::Queue(group, config) => (queue_setting(group), config.to_string()),
             Self::DefaultQueue(group) => (queue_setting(group), String::new()),
@@ -137,6 +145,11 @@ pub trait TopicSettings {
     /// Iterates over the queues that this release can parse.
     fn queues(&self) -> impl Iterator<Item = (GroupName, QueueConfig)> {
         self.entries().filter_map(|(name, value)| parse_queue_setting(name, value))
+    }
+
+    /// Whether retention keeps the records that this queue of the topic has not settled.
+    fn is_held_by(&self, queue: &QueueConfig) -> bool {
+        self.value_of(RETENTION_HOLD_SETTING).map_or(!queue.is_hold_off, |hold| hold != "none")
     }
 
     /// Whether the topic holds the delayed or half messages of another.

@@ -152,7 +152,7 @@ impl Run {
                 break;
             }
         }
-        if caller.via == Protocol::Kafka {
+        if caller.via == Protocol::Kafka && request.queue == SHARE_GROUP {
             // The fetch may have changed the queue's options.
             sleep(Duration::from_millis(OPTIONS_DELAY_MS)).await;
         }

@@ -1,7 +1,7 @@
 //! Retention and compaction (`reference/guarantees.md`, `reference/compaction.md`): which records may and must go.
 
 use super::{
-    Deadline, Model, SECOND, SEGMENT_BYTES, Witness,
+    DAY, Deadline, Model, SECOND, SEGMENT_BYTES, Witness,
     dead_letters::LIST,
     logic::{Truth, Window},
     topics::{Entry, Partition, Topic},
@@ -30,6 +30,10 @@ impl Model {
         entry.arrived.plus(age_ms).is_before(self.now)
     }
 
+    fn is_kept_by_queue(&self, topic: &Topic, partition: &Partition, offset: u64) -> Truth {
+        self.is_needed_by(|queue| topic.settings.is_held_by(&topic.queues[queue]), partition, offset)
+    }
+
     /// Returns the offsets up to which retention must and may remove a partition's records.
     fn retention_end(&self, topic: &Topic, partition: &Partition) -> Window {
         let settings = &topic.settings;
@@ -41,8 +45,10 @@ impl Model {
 
         let mut end = Window::at(partition.end);
         for (&offset, entry) in partition.entries.iter().rev() {
-            let is_needed = self.is_needed_by_a_queue(partition, offset);
-            let is_held = is_needed & (settings.hold_bytes() > 0) & !exceeds(offset, settings.hold_bytes());
+            let is_needed = self.is_needed_by(|_| true, partition, offset);
+            let is_held = self.is_kept_by_queue(topic, partition, offset)
+                & (settings.hold_bytes() > 0)
+                & !exceeds(offset, settings.hold_bytes());
             // Replayed and purged letters go within half a minute, which is longer than a script waits.
             let is_finished_letter = !is_needed & Truth::maybe_if(topic.queues.contains_key(LIST));
             let is_due =
@@ -65,7 +71,7 @@ impl Model {
         let mut end = Window::at(partition.stable_end());
         for (&offset, entry) in partition.entries.range(..end.latest).rev() {
             let is_old = self.is_older_than(entry, topic.settings.min_compaction_lag_ms());
-            let is_reached = is_old & !self.is_needed_by_a_queue(partition, offset) & topic.settings.compacts();
+            let is_reached = is_old & !self.is_kept_by_queue(topic, partition, offset) & topic.settings.compacts();
             if !is_reached.is_certain() {
                 end.earliest = offset;
             }
@@ -117,7 +123,11 @@ impl Model {
             let is_old_tombstone = is_tombstone(entry)
                 && offset + 1 < partition.end
                 && seen_ms.saturating_add(topic.settings.tombstone_retention_ms()) <= self.now.latest;
-            if is_old_tombstone || self.is_obsolete(partition, offset, compaction_end) {
+            // The newest segment stays untouched. In scripts, only its age can end it.
+            let segment_ms = topic.settings.max_compaction_lag_ms().min(7 * DAY);
+            let has_segment_ended =
+                partition.entries.values().any(|it| self.is_older_than(it, segment_ms).is_possible());
+            if is_old_tombstone || (has_segment_ended && self.is_obsolete(partition, offset, compaction_end)) {
                 progress.compactable_until_ms = until_ms;
             }
         }

@@ -41,7 +41,7 @@ pub enum Audience {
 
 /// Whether a header describes one trip of a record through a queue.
 pub(super) fn is_history(header: &str) -> bool {
-    header.starts_with("dead-letter-") || header.starts_with("__dlq.") || header == TARGET_QUEUE
+    header.starts_with("dead-letter-") || header.starts_with("__dlq.") || header.ends_with(TARGET_QUEUE)
 }
 
 /// Returns the topic, the queue and the position in which a dead letter has failed.
@@ -51,9 +51,10 @@ pub(super) fn origin(letter: &Record) -> Option<(&str, &str, (u32, u64))> {
 }
 
 impl Topic {
-    /// Returns the topic that the first dead letter creates. It keeps letters for 30 days, and no longer.
-    pub(super) fn for_dead_letters() -> Self {
-        let settings = [("retention.ms", (30 * DAY).to_string()), ("retention.hold", "none".into())];
+    /// Returns the topic that the first dead letter creates. It keeps letters for 30 days, and those of JMS for ever.
+    pub(super) fn for_dead_letters(is_of_jms: bool) -> Self {
+        let hold = if is_of_jms { ("jms.destination", "*".into()) } else { ("retention.hold", "none".into()) };
+        let settings = [("retention.ms", (30 * DAY).to_string()), hold];
         let settings = Settings(settings.map(|(name, value)| (name.into(), value)).into());
         Self { settings, queues: [(LIST.into(), QueueOptions::default())].into(), is_implicit: true, ..Self::default() }
     }
@@ -68,7 +69,12 @@ impl Model {
         job.state = State::PendingDeadLetter;
         job.exits.insert(Exit::Dead);
 
-        let letter = job.entry.record.clone().unwrap().without(|name| name == EXPIRY || is_history(name));
+        let letter = job
+            .entry
+            .record
+            .clone()
+            .unwrap()
+            .without(|name| (name == EXPIRY && job.own_expiry().is_some()) || is_history(name));
         let letter = letter
             .with("dead-letter-topic", topic)
             .with("dead-letter-group", queue)
@@ -77,7 +83,7 @@ impl Model {
             .with("dead-letter-attempts", job.failures);
         let letter = reason.into_iter().fold(letter, |letter, reason| letter.with("dead-letter-reason", reason));
         self.arrivals.push(Arrival { is_required, ..Arrival::copy(&target, letter, now) });
-        self.implicit_topics.insert(target, Topic::for_dead_letters());
+        self.implicit_topics.insert(target, Topic::for_dead_letters(super::gateway_queues::is_of_jms(queue)));
     }
 
     /// Returns the dead-letter topic of a queue, or else of a RocketMQ consumer group.

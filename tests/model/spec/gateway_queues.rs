@@ -3,11 +3,12 @@
 use super::{
     Model,
     access::{Caller, Operation},
+    dead_letters::LIST,
     leases::Acquire,
     logic::{Answer, Objections, Reason, Truth},
     producing::Message,
     queues::Exit,
-    record::{Filter, Protocol},
+    record::{Filter, Protocol, Record},
     settings::{Mode, QueueOptions, Start},
 };
 use anyhow::Result;
@@ -120,7 +121,8 @@ impl Model {
 
     /// Returns the options of the queue that a protocol creates, if it creates any.
     fn options_of_gateway(&self, via: Protocol, topic: &str, queue: &str) -> Option<QueueOptions> {
-        let defaults = QueueOptions::default();
+        // All topics of scripts exist before their first JMS client, so no such queue holds their records back.
+        let defaults = QueueOptions { holds: false, ..QueueOptions::default() };
         match via {
             Protocol::Kafka => Some(self.share_config.applied_to(QueueOptions { backoff_ms: 0, ..defaults })),
             Protocol::Amqp => {
@@ -160,4 +162,17 @@ impl Model {
 
 pub(super) fn is_subscription(queue: &str) -> bool {
     queue.starts_with("jms.")
+}
+
+pub(super) fn is_of_jms(queue: &str) -> bool {
+    queue == JMS_QUEUE || is_subscription(queue)
+}
+
+/// Whether a record's expiry time means something to a queue: to native ones, and to those of JMS in its own messages.
+pub(super) fn obeys_expiry(queue: &str, options: &QueueOptions, record: &Record) -> bool {
+    let is_of_rocketmq = options.dead == Some(format!("{queue}.rmq-dlq"));
+    match is_of_jms(queue) {
+        true => record.headers.contains_key("amqp-envelope"),
+        false => ![SHARE_GROUP, LIST].contains(&queue) && !is_of_rocketmq,
+    }
 }

@@ -77,7 +77,11 @@ impl Model {
             // A lease that has just ended may have been a record's last attempt.
             let mut ending = self.leases.iter().filter(|(id, _)| !self.is_held(**id).is_certain());
             let is_for_letters = ending.any(|(_, lease)| self.dead_letter_topic(&lease.topic, &lease.queue) == name);
-            let topic = self.implicit_topics.get(name).cloned().or(is_for_letters.then(Topic::for_dead_letters));
+            let topic = self
+                .implicit_topics
+                .get(name)
+                .cloned()
+                .or(is_for_letters.then(|| Topic::for_dead_letters(name.contains(".jms."))));
             let mut topic = topic.context("nothing has created it")?;
             topic.grow(1);
             self.topics.insert(name.into(), topic);

@@ -4,6 +4,7 @@
 use super::{
     Deadline, Model, Witness,
     access::{Caller, Operation},
+    gateway_queues::{is_of_jms, obeys_expiry},
     leases::{LeaseEnd, LeaseId},
     logic::{Answer, Objections, Reason, Truth, Window},
     record::{EXPIRY, Filter, Stored, TARGET_QUEUE},
@@ -40,6 +41,8 @@ pub struct Job {
     pub(super) failures: u64,
     /// Whether it is a record for this queue.
     pub(super) is_wanted: bool,
+    /// The time at which it expires in this queue.
+    expiry_ms: Option<u64>,
     /// The ways in which it may have left the queue.
     pub(super) exits: BTreeSet<Exit>,
 }
@@ -107,7 +110,9 @@ impl Backlog {
 
         let deliveries = Window { earliest: 0, latest: self.has_lost_leader.into() };
         let state = State::Waiting(entry.arrived);
-        self.jobs.insert(offset, Job { entry, state, deliveries, failures: 0, is_wanted, exits });
+        let expiry_ms =
+            entry.record.as_ref().filter(|it| obeys_expiry(queue, options, it)).and_then(|it| it.number(EXPIRY));
+        self.jobs.insert(offset, Job { entry, state, deliveries, failures: 0, is_wanted, expiry_ms, exits });
     }
 
     /// Compares the queue with the cluster's description, and forgets the jobs that have left.
@@ -189,7 +194,7 @@ impl Job {
     }
 
     pub(super) fn own_expiry(&self) -> Option<Window> {
-        self.entry.record.as_ref()?.number(EXPIRY).map(Window::at)
+        self.expiry_ms.map(Window::at)
     }
 }
 
@@ -206,9 +211,9 @@ impl Model {
         self.partition_mut(topic, number)?.backlogs.get_mut(queue)?.jobs.get_mut(&offset)
     }
 
-    /// Whether any of a partition's queues has not settled an offset or an earlier one.
-    pub(super) fn is_needed_by_a_queue(&self, partition: &Partition, offset: u64) -> Truth {
-        Truth::any(partition.backlogs.values().map(|backlog| {
+    /// Whether any of the queues that `counts` has not settled an offset or an earlier one.
+    pub(super) fn is_needed_by(&self, counts: impl Fn(&str) -> bool, partition: &Partition, offset: u64) -> Truth {
+        Truth::any(partition.backlogs.iter().filter(|(queue, _)| counts(queue)).map(|(_, backlog)| {
             let is_unsettled = backlog.jobs.get(&offset).map_or(Truth::No, |job| job.is_unsettled(self.now));
             is_unsettled | Truth::maybe_if(backlog.jobs.range(..=offset).next().is_some())
         }))
@@ -238,10 +243,13 @@ impl Model {
         }
     }
 
-    /// Returns a job that must expire without a worker's request: by its queue's `ttl`, or with its record.
+    /// Returns a job that must expire without a worker's request: by its queue's `ttl`, with its record, or as a
+    /// JMS message.
     pub(super) fn overdue_expiry(&self, options: &QueueOptions, partition: &Partition, queue: &str) -> Option<String> {
         let is_overdue = |(offset, job): &(&u64, &Job)| {
             let is_old = options.ttl_ms.is_some_and(|ms| job.entry.arrived.plus(ms).is_before(self.now).is_certain());
+            let own_expiry = job.own_expiry().filter(|_| is_of_jms(queue));
+            let is_old = is_old || own_expiry.is_some_and(|at| at.plus(super::SECOND).is_before(self.now).is_certain());
             let is_waiting = matches!(job.state, State::Waiting(_)) && **offset < partition.stable_end();
             **offset < partition.start || (is_old && is_waiting && job.entry.record.is_some())
         };

@@ -143,7 +143,7 @@ impl Model {
         self.implicit_topics.insert(retry_topic.clone(), Topic { is_implicit: true, ..Topic::default() });
         if *way == Way::GiveUp || retries >= retries_max.unwrap_or(self.rocketmq_group(group).retries_max) {
             self.arrivals.push(Arrival::copy(&dead_letter_topic, copy, self.now));
-            self.implicit_topics.insert(dead_letter_topic, Topic::for_dead_letters());
+            self.implicit_topics.insert(dead_letter_topic, Topic::for_dead_letters(false));
             return Ok(());
         }
 

@@ -46,7 +46,12 @@ impl Settings {
 
     /// Returns the size of a partition up to which its queues hold retention back.
     pub fn hold_bytes(&self) -> u64 {
-        if self.text("retention.hold", "groups") == "none" { 0 } else { self.number("retention.hold.bytes", u64::MAX) }
+        if self.text("retention.hold", "") == "none" { 0 } else { self.number("retention.hold.bytes", u64::MAX) }
+    }
+
+    /// Whether a queue holds compaction back, and within [`hold_bytes`](Self::hold_bytes) retention.
+    pub fn is_held_by(&self, queue: &QueueOptions) -> bool {
+        queue.holds || self.text("retention.hold", "") == "groups"
     }
 
     pub fn min_compaction_lag_ms(&self) -> u64 {
@@ -87,7 +92,7 @@ impl Settings {
                 "delete.retention.ms" | "min.compaction.lag.ms" => is_within(0, u64::MAX),
                 "max.compaction.lag.ms" => is_within(1, u64::MAX),
                 "max.batch.bytes" => is_within(1_024, 32 << 20),
-                _ => false,
+                name => name == "jms.destination",
             }
         };
         self.0.iter().all(is_valid) && self.min_compaction_lag_ms() <= self.max_compaction_lag_ms()
@@ -120,6 +125,7 @@ pub struct QueueOptions {
     pub dead: Option<String>,
     pub has_priorities: bool,
     pub reads_uncommitted: bool,
+    pub holds: bool,
     pub filter: Option<Filter>,
 }
 
@@ -135,6 +141,7 @@ impl Default for QueueOptions {
             dead: None,
             has_priorities: false,
             reads_uncommitted: false,
+            holds: true,
             filter: None,
         }
     }
@@ -164,6 +171,7 @@ impl QueueOptions {
                 ("isolation", value @ ("committed" | "uncommitted")) => {
                     options.reads_uncommitted = value != "committed"
                 }
+                ("hold", value @ ("on" | "off")) => options.holds = value == "on",
                 ("id" | "share" | "starts", _) => {}
                 _ => return None,
             }
@@ -182,6 +190,7 @@ impl QueueOptions {
         words.extend(self.dead.as_ref().map(|topic| format!("dead={topic}")));
         words.extend(self.has_priorities.then(|| "priorities=on".into()));
         words.extend(self.reads_uncommitted.then(|| "isolation=uncommitted".into()));
+        words.extend((!self.holds).then(|| "hold=off".into()));
         words.retain(|word| word.split('=').next() != option.split('=').next());
         words.push(option.into());
         words.extend(self.filter.map(|filter| format!("filter={}", filter.text())));

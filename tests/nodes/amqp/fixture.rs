@@ -90,6 +90,15 @@ impl Cluster {
         client.close().await.unwrap();
     }
 
+    /// Returns the texts of the messages that wait in a queue, and leaves them there.
+    pub(crate) async fn waiting(&self, queue: &str) -> Vec<String> {
+        let client = self.connect(1).await;
+        let receiver = client.receiver(queue, "queue").await.unwrap();
+        let messages = client.drain(receiver, 100).await.unwrap();
+        client.close().await.unwrap();
+        messages.iter().map(|message| message.text()).collect()
+    }
+
     /// Reads the committed records of a topic with the native client.
     pub(crate) async fn records(&self, topic: &str) -> Vec<Delivery> {
         let client = self.cluster.client().await;

@@ -81,3 +81,45 @@ fn temporary_queue_causes_no_disk_write() {
         assert_eq!(disk.journal_len(), steps);
     });
 }
+
+#[test]
+fn committed_messages_wait_for_room_in_their_temporary_queue() {
+    run(1, async |cluster: &Cluster| {
+        let (owner, sender) = (cluster.connect(1).await, cluster.connect(1).await);
+        let (_, address) = owner.create_temporary("temporary-queue").await.unwrap();
+        let link = sender.sender(&address, "temporary-queue").await.unwrap();
+        let text = |number: u8| char::from(b'a' + number).to_string().repeat(250_000);
+        for first in [0, 10] {
+            let transaction = sender.declare().await.unwrap();
+            for number in first..first + 10 {
+                sender.send(link, &TestMessage::text(&text(number)), Some(&transaction)).await.unwrap();
+            }
+            sender.commit(&transaction).await.unwrap();
+        }
+        sender.close().await.unwrap();
+        tokio::time::sleep(60 * super::fixture::SECOND).await;
+
+        let receiver = owner.receiver(&address, "temporary-queue").await.unwrap();
+        for number in 0..20 {
+            owner.grant(receiver, 1).await;
+            let received = tokio::time::timeout(30 * super::fixture::SECOND, owner.receive(receiver)).await;
+            let received = received.unwrap().unwrap();
+            assert!(received.text() == text(number), "message {number} is missing");
+            owner.settle(received.id, highwater_gateway::amqp::protocol::Outcome::Accepted, None).await;
+        }
+    });
+}
+
+#[test]
+fn commit_fails_if_a_temporary_queue_of_its_messages_is_gone() {
+    run(1, async |cluster: &Cluster| {
+        let (owner, sender) = (cluster.connect(1).await, cluster.connect(1).await);
+        let (_, address) = owner.create_temporary("temporary-queue").await.unwrap();
+        let link = sender.sender(&address, "temporary-queue").await.unwrap();
+        let transaction = sender.declare().await.unwrap();
+        sender.send(link, &TestMessage::text("a"), Some(&transaction)).await.unwrap();
+
+        owner.close().await.unwrap();
+        assert_eq!(condition_of(sender.commit(&transaction).await), condition::PRECONDITION_FAILED);
+    });
+}

@@ -35,7 +35,7 @@ fn seconds(seconds: u64) -> Duration {
 }
 
 /// Asks for one message.
-fn request(invisible_s: u64, wait_s: u64) -> Receive {
+pub(super) fn request(invisible_s: u64, wait_s: u64) -> Receive {
     let (invisible, wait) = (seconds(invisible_s), seconds(wait_s));
     Receive { group: GROUP, topic: TOPIC, partition: None, filter: None, count: 1, invisible, wait, worker: "w".into() }
 }
@@ -172,7 +172,8 @@ fn fifo_group_gets_the_messages_of_a_key_in_order_although_they_are_acknowledged
         let context = context(cluster, 1);
         assert!(receive(&context, request(60, 1)).await.is_empty());
         let settings = GroupSettings { fifo: true, ..GroupSettings::default() };
-        leases::apply_settings(&context, &GROUP, &settings).await.unwrap();
+        let unchanged = async { Ok::<_, highwater_protocol::api::Refused>(()) };
+        context.broker().change_group_queues(&GROUP, Some(settings.queue()), unchanged).await.unwrap();
         assert!(receive(&context, request(60, 1)).await.is_empty());
 
         for key in ["a", "a", "b", "a", "a", "a"] {
@@ -280,4 +281,20 @@ fn timed_leases_are_logged_as_in_the_golden_file() {
     });
     let command = UpdateRecords { queue: 5, updates: updates.into() }.command();
     highwater_raft::testing::golden("machines/timed-leases.hex", &command.body);
+}
+
+#[test]
+fn properties_that_native_queues_obey_hide_no_message_and_the_queue_holds_nothing_back() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic("orders", 1).await;
+        let context = context(cluster, 1);
+        publish(&context, Record::new(TOPIC, "a").header("target-queue", "other")).await;
+        publish(&context, Record::new(TOPIC, "b").header("expires-at-ms", "1")).await;
+        assert_eq!(attempts(&receive(&context, Receive { count: 10, ..request(10, 3) }).await), [(0, 1), (1, 1)]);
+
+        let admin = context.client().admin();
+        admin.alter_topic(&TOPIC, vec![("retention.ms".into(), Some("1000".into()))], 0).await.unwrap();
+        sleep(seconds(70)).await;
+        assert_eq!(admin.list_offsets(&TOPIC, highwater_protocol::types::Position::Earliest).await.unwrap()[&0], 2);
+    });
 }

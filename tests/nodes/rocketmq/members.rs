@@ -339,3 +339,56 @@ fn retry_policy_of_a_group_becomes_a_list_of_delays() {
         Some(vec![5, 15, 45, 50])
     );
 }
+
+#[test]
+fn group_keeps_its_position_when_it_changes_between_the_two_protocols() {
+    use super::leases::{context, request};
+    use highwater_gateway::rocketmq::leases;
+
+    run(3, async |cluster: &Cluster| {
+        cluster.create_topic("orders", 1).await;
+        let orders = "orders".parse::<highwater_protocol::types::TopicName>().unwrap();
+        for _ in 0..6 {
+            cluster.client(1).publish(highwater_client::Record::new(orders.clone(), "order")).await.unwrap();
+        }
+        cluster.connect(1).ok(commit(2)).await;
+
+        let grpc = context(cluster, 2);
+        for expected in [2, 4] {
+            let message = Box::pin(leases::receive(&grpc, &request(10, 3))).await.unwrap().remove(0);
+            assert_eq!(message.delivery.offset, expected);
+            leases::acknowledge(&grpc, &billing(), &orders, message.receipt).await.unwrap();
+
+            let remoting = cluster.connect(3);
+            remoting.ok(heartbeat("a")).await;
+            let committed = remoting.ok(about_billing(14).field("topic", "orders").field("queueId", 0)).await;
+            assert_eq!(committed.parse::<u64>("offset").unwrap(), expected + 1);
+            remoting.ok(commit(expected + 2)).await;
+            sleep(Duration::from_secs(1)).await;
+        }
+
+        assert_eq!(Box::pin(leases::receive(&grpc, &request(10, 3))).await.unwrap().len(), 0);
+        cluster.connect(1).ok(commit(1)).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(Box::pin(leases::receive(&grpc, &request(10, 3))).await.unwrap()[0].delivery.offset, 1);
+    });
+}
+
+#[test]
+fn broker_assigns_each_queue_to_one_client_that_asks() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic("orders", 3).await;
+        let clients = [("a", cluster.connect(1)), ("b", cluster.connect(1))];
+        for (id, client) in &clients {
+            client.ok(heartbeat(id)).await;
+        }
+
+        for ((id, client), expected) in clients.iter().zip([vec![0, 1], vec![2]]) {
+            let query = json!({ "topic": "orders", "consumerGroup": "billing", "clientId": id, "strategyName": "AVG" });
+            let response = body(&client.ok(Command::new(400).body(query.to_string())).await);
+            let assignments = response["messageQueueAssignments"].as_array().unwrap();
+            assert!(assignments.iter().all(|it| it["mode"] == "PULL"));
+            assert_eq!(Vec::from_iter(assignments.iter().map(|it| it["messageQueue"]["queueId"].clone())), expected);
+        }
+    });
+}

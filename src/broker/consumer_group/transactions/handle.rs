@@ -84,8 +84,9 @@ impl Groups {
         &self,
         coordinator: GroupId,
         list: api::ListTransactions,
-    ) -> Result<Vec<api::TransactionDescription>, Refused> {
-        self.call_for_transaction((coordinator, None), |slot| Request::List(list, slot)).await
+        after: Option<TransactionalId>,
+    ) -> Result<api::TransactionList, Refused> {
+        self.call_for_transaction((coordinator, None), |slot| Request::List(list, after, slot)).await
     }
 
     /// Stages offsets for a native member, or for the Kafka member `identity`.

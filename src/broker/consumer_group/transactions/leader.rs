@@ -22,6 +22,7 @@ use highwater_protocol::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Bound,
     rc::{Rc, Weak},
     time::Duration,
 };
@@ -34,6 +35,8 @@ use tokio::{
 const CLOSE_DELAY: Duration = Duration::from_millis(50);
 /// Interval at which the abort of an overdue transaction is proposed again.
 const TIME_OUT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of ids in one page of a listing, which the actor builds in one turn.
+const LIST_PAGE_IDS: usize = 8_192;
 
 /// The task of sending a transaction's marker to all its participants. Each delivery is of one leader's term.
 #[derive(Debug)]
@@ -112,7 +115,7 @@ impl TransactionLeader {
                 }
             }
             Request::IsUnfinished(ticket, slot) => outbox.barrier(pending(Pending::IsUnfinished(ticket, slot))),
-            Request::List(list, slot) => outbox.barrier(pending(Pending::List(list, slot))),
+            Request::List(list, after, slot) => outbox.barrier(pending(Pending::List(list, after, slot))),
             Request::Stage(stage, identity, slot) => {
                 match identity.map_or(Ok(()), |identity| validate_kafka_member(classic, machine, &identity, &stage)) {
                     Ok(()) => {
@@ -159,7 +162,7 @@ impl TransactionLeader {
                 let record = machine.transactional_ids().get(&ticket.producer.id);
                 slot.respond(reply.map(|_| record.is_some_and(|record| record.is_unfinished(&ticket))));
             }
-            Pending::List(list, slot) => slot.respond(reply.map(|_| self.list(&list, machine))),
+            Pending::List(list, after, slot) => slot.respond(reply.map(|_| self.list(&list, after, machine))),
             Pending::Stage(proposed, slot) => slot.respond(reply.and_then(|reply| match reply {
                 // The transaction has ended since its ticket was issued. The retry learns why from its coordinator.
                 Some(Reply::Transaction(Err(transaction::Rejection::NotEnlisted))) => {
@@ -293,7 +296,13 @@ impl TransactionLeader {
         record.ending.as_ref().filter(|ending| delivered.is_none_or(|(number, _)| *number != ending.marker.number))
     }
 
-    fn list(&self, list: &api::ListTransactions, machine: &CoordinatorMachine) -> Vec<api::TransactionDescription> {
+    /// Returns the page of a listing that begins `after` an id.
+    fn list(
+        &self,
+        list: &api::ListTransactions,
+        after: Option<TransactionalId>,
+        machine: &CoordinatorMachine,
+    ) -> api::TransactionList {
         let describe = |(id, record): (&TransactionalId, &ProducerRecord)| {
             use {TransactionOutcome::*, TransactionState as S};
             // An ending transaction comes first: the next one cannot make progress before it.
@@ -320,10 +329,13 @@ impl TransactionLeader {
         };
 
         let records = machine.transactional_ids();
-        match &list.id {
-            Some(id) => records.get_key_value(id).and_then(describe).into_iter().collect(),
-            None => records.iter().filter_map(describe).collect(),
-        }
+        let bounds = match &list.id {
+            Some(id) => (Bound::Included(id.clone()), Bound::Included(id.clone())),
+            None => (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded),
+        };
+        let mut listed = records.range(bounds).filter_map(describe);
+        let transactions = listed.by_ref().take(LIST_PAGE_IDS).collect();
+        construct!(api::TransactionList { transactions, is_truncated: listed.next().is_some() })
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) enum Request {
     Delivered(Close),
     /// Asks whether a transaction's participants will still get a marker.
     IsUnfinished(Ticket, ResponseSlot<bool>),
-    List(api::ListTransactions, ResponseSlot<Vec<api::TransactionDescription>>),
+    List(api::ListTransactions, Option<TransactionalId>, ResponseSlot<api::TransactionList>),
     /// Stages offsets, after validating the Kafka member if there is one.
     Stage(Box<StageOffsets>, Option<classic::MemberIdentity>, classic::Responder<api::Committed>),
     Resolve(Marker, ResponseSlot<api::Done>),
@@ -39,7 +39,7 @@ impl Request {
             Self::Execute(_, slot) => slot.respond(Err(error)),
             Self::Delivered(_) => {}
             Self::IsUnfinished(_, slot) => slot.respond(Err(error)),
-            Self::List(_, slot) => slot.respond(Err(error)),
+            Self::List(.., slot) => slot.respond(Err(error)),
             Self::Stage(.., slot) => slot.respond(Err(error)),
             Self::Resolve(_, slot) => slot.respond(Err(error)),
             Self::ListStaging(slot) => slot.respond(Err(error)),
@@ -52,7 +52,7 @@ pub(super) enum Pending {
     Execute(TransactionalId, Option<ResponseSlot<Execution>>),
     Close(Close),
     IsUnfinished(Ticket, ResponseSlot<bool>),
-    List(api::ListTransactions, ResponseSlot<Vec<api::TransactionDescription>>),
+    List(api::ListTransactions, Option<TransactionalId>, ResponseSlot<api::TransactionList>),
     Stage(Rc<ProposedOffsets>, classic::Responder<api::Committed>),
 }
 

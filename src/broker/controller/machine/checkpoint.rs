@@ -71,7 +71,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
     }
 
     for (name, topic) in &metadata.topics {
-        if let Some(group) = topic.partitions.iter().find(|group| !metadata.groups.contains_key(group)) {
+        if let Some(group) = topic.partitions.iter().find(|group| !metadata.groups.contains_key(*group)) {
             return Err(damaged(format!("topic {name} refers to unknown Raft group {group}")));
         }
     }

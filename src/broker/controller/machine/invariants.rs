@@ -45,7 +45,7 @@ impl ControllerMachine {
 
         debug_assert_eq!(self.metadata.names.len(), self.metadata.topics.len(), "each topic has an id of its own");
         debug_assert!(
-            self.metadata.groups.last_key_value().is_none_or(|(group, _)| group.0 < self.next_group),
+            self.metadata.groups.get_max().is_none_or(|(group, _)| group.0 < self.next_group),
             "a Raft group id is in use but was never allocated"
         );
     }

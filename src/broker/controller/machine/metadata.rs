@@ -6,6 +6,7 @@
 use super::{AllGroupSettings, Reassignment, Recoveries, Security, settings::Settings};
 use highwater_protocol::types::{NodeId, TopicId, TopicName, TopicPartition};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId};
+use imbl::{OrdMap, ordmap::DiffItem};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -278,7 +279,8 @@ pub struct Topic {
     pub partitions: Vec<GroupId>,
 }
 
-/// The cluster's metadata. Each node publishes immutable snapshots of it, and every change raises `version`.
+/// The cluster's metadata. Each node publishes immutable snapshots of it, and every change raises `version`. Snapshots
+/// share what has not changed, so a change costs no more in a large cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
     /// The metadata version, which rises with each change; 0 before the bootstrap.
@@ -295,10 +297,10 @@ pub struct Metadata {
     pub nodes: BTreeMap<NodeId, Node>,
     /// Topics by name.
     #[serde(rename = "t", default)]
-    pub topics: BTreeMap<TopicName, Topic>,
+    pub topics: OrdMap<TopicName, Topic>,
     /// All Raft groups: controller, coordinators, partitions.
     #[serde(rename = "g", default)]
-    pub groups: BTreeMap<GroupId, Placement>,
+    pub groups: OrdMap<GroupId, Placement>,
     /// The ids of removed nodes, which are never accepted again.
     #[serde(rename = "x", default, skip_serializing_if = "BTreeSet::is_empty")]
     pub removed_nodes: BTreeSet<NodeId>,
@@ -316,13 +318,23 @@ pub struct Metadata {
     pub catch_up_rate: Option<u64>,
     /// Topic names by id, derived from `topics`.
     #[serde(skip)]
-    pub(super) names: BTreeMap<TopicId, TopicName>,
+    pub(super) names: OrdMap<TopicId, TopicName>,
 }
 
 impl Metadata {
     /// Returns the bytes per second that each node may send to replicas that lag or are being rebuilt; 0 is no limit.
     pub fn catch_up_throttle(&self) -> u64 {
         self.catch_up_rate.unwrap_or(highwater_protocol::limits::CATCH_UP_BYTES_PER_S_DEFAULT)
+    }
+
+    /// Returns this snapshot with only the Raft groups that `earlier` lacks; `None` if others have changed.
+    pub fn with_groups_added_since(&self, earlier: &Self) -> Option<Self> {
+        let added = earlier.groups.diff(&self.groups).map(|difference| match difference {
+            DiffItem::Add(id, placement) => Some((*id, placement.clone())),
+            DiffItem::Update { .. } | DiffItem::Remove(..) => None,
+        });
+        let groups = added.collect::<Option<_>>().filter(|_| earlier.recoveries == self.recoveries)?;
+        Some(Self { groups, ..self.clone() })
     }
 
     /// Returns the name of the topic with this id.

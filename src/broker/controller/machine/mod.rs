@@ -50,6 +50,7 @@ pub use reassignment::Reassignment;
 pub use recovery::{RECOVER, Recover, Recoveries, Restart};
 pub use reply::{Rejection, Reply};
 pub use security::{AclIndex, CHANGE_SECURITY, ChangeSecurity, Security, User};
+pub(crate) use settings::JMS_ADDRESS_BYTES_MAX;
 pub use settings::{
     COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SETTING_NAMES, SettingError, Settings,
 };

@@ -205,7 +205,7 @@ fn required_feature_level(settings: &[(&str, Option<&str>)]) -> Option<(&'static
     let gates = settings.iter().filter_map(|(name, value)| {
         let is_extended = is_queue_setting(name) && value.is_some_and(QueueConfig::names_extended_option);
         let extended = is_extended.then_some((EXTENDED_QUEUE, limits::QUEUE_UPGRADE_SINCE));
-        extended.or_else(|| value_feature_gate(name, *value)).or_else(|| feature_gate(name))
+        value_feature_gate(name, *value).or(extended).or_else(|| feature_gate(name))
     });
     gates.max_by_key(|(_, level)| *level)
 }

@@ -14,9 +14,9 @@ use highwater_protocol::{
         cleanup::{self, CleanupPolicy, CompactionSettings},
         kafka_config::{MIN_INSYNC_REPLICAS, STORED_BYTES_MAX, TIMESTAMP_BEFORE_MAX_MS_SETTING},
         settings::{
-            RETENTION_HOLD_BYTES_SETTING, RETENTION_HOLD_SETTING, ROCKETMQ_MESSAGE_TYPE_SETTING, Setting,
-            TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE, UNLIMITED, is_kafka_setting, is_queue_setting, kafka_setting,
-            parse_queue_setting, queue_group,
+            JMS_DESTINATION_SETTING, RETENTION_HOLD_BYTES_SETTING, RETENTION_HOLD_SETTING,
+            ROCKETMQ_MESSAGE_TYPE_SETTING, Setting, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE, TopicSettings, UNLIMITED,
+            is_kafka_setting, is_queue_setting, kafka_setting, parse_queue_setting, queue_group,
         },
     },
 };
@@ -31,6 +31,8 @@ const LOG_APPEND_TIME: &str = "LogAppendTime";
 const KAFKA_NAME_PATTERN: &str = "kafka.NAME";
 /// Maximum number of `kafka.` settings per topic.
 const KAFKA_SETTINGS_MAX: usize = 32;
+/// Maximum length of the address in `jms.destination`, in bytes.
+pub(crate) const JMS_ADDRESS_BYTES_MAX: usize = 1_024;
 /// The types of messages to which a topic can restrict RocketMQ's gRPC producers.
 const ROCKETMQ_MESSAGE_TYPES: [&str; 5] = ["NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"];
 /// Names of all settings except `queue.GROUP` and those of one protocol, such as `kafka.NAME`.
@@ -63,6 +65,7 @@ const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] = &[
     (cleanup::MIN_CLEANABLE_DIRTY_RATIO, COMPACTION_SINCE),
     (cleanup::MIN_COMPACTION_LAG_MS, COMPACTION_SINCE),
     (ROCKETMQ_MESSAGE_TYPE_SETTING, 3),
+    (JMS_DESTINATION_SETTING, limits::QUEUE_HOLD_SINCE),
 ];
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
 const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
@@ -85,6 +88,9 @@ const ZERO_LIMITS_SINCE: u32 = 3;
 
 /// Describes a value that older releases reject although they know the setting, and returns its feature level.
 pub(super) fn value_feature_gate(name: &str, value: Option<&str>) -> Option<(&'static str, u32)> {
+    if is_queue_setting(name) && QueueConfig::names_hold_option(value?) {
+        return Some(("queue.GROUP with the option hold", limits::QUEUE_HOLD_SINCE));
+    }
     match (name, value?.parse::<u64>().ok()?) {
         (MAX_BATCH_BYTES, bytes) if bytes > limits::BATCH_BYTES_MAX.into() => {
             Some(("max.batch.bytes above 1 MiB", limits::LARGE_BATCHES_SINCE))
@@ -138,6 +144,16 @@ pub struct Settings {
     queues: Arc<TopicQueues>,
     /// The size of the `queue.GROUP` entries of `values`.
     queue_bytes: usize,
+}
+
+impl TopicSettings for Settings {
+    fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.iter()
+    }
+
+    fn value_of(&self, name: &str) -> Option<&str> {
+        self.get(name)
+    }
 }
 
 impl Serialize for Settings {
@@ -226,11 +242,6 @@ impl Settings {
     /// Returns how old the records of Kafka producers may be, in milliseconds; `None` is unlimited.
     pub fn kafka_timestamp_before_max_ms(&self) -> Option<u64> {
         self.get(TIMESTAMP_BEFORE_MAX_MS_SETTING)?.parse().ok()
-    }
-
-    /// Whether records that a queue has not settled are kept past their retention.
-    pub fn retains_unsettled_records(&self) -> bool {
-        self.get(RETENTION_HOLD_SETTING).is_none_or(|value| value != "none")
     }
 
     /// Returns the partition size in bytes up to which unsettled records outlast their retention; `None` is unlimited.
@@ -334,6 +345,9 @@ impl Settings {
         let is_upgraded = level >= limits::QUEUE_UPGRADE_SINCE;
         if !is_upgraded && QueueConfig::names_extended_option(value) {
             return Err(invalid("timeout, priorities and filter only after all nodes have been upgraded".into()));
+        }
+        if level < limits::QUEUE_HOLD_SINCE && QueueConfig::names_hold_option(value) {
+            return Err(invalid("hold only after all nodes have been upgraded".into()));
         }
         let max = if is_upgraded { limits::QUEUES_PER_TOPIC_MAX } else { limits::QUEUES_PER_TOPIC_BEFORE_UPGRADE_MAX };
         if self.queues.get(&group).is_none() && self.queues.len() >= max {
@@ -449,6 +463,8 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
         RESTORE_SETTING => Err(invalid("`highwater topic restore`, which sets it to the id of a backup".into())),
         ROCKETMQ_MESSAGE_TYPE_SETTING if ROCKETMQ_MESSAGE_TYPES.contains(&value) => Ok(value.into()),
         ROCKETMQ_MESSAGE_TYPE_SETTING => Err(invalid(format!("one of {}", ROCKETMQ_MESSAGE_TYPES.join(", ")))),
+        JMS_DESTINATION_SETTING if (1..=JMS_ADDRESS_BYTES_MAX).contains(&value.len()) => Ok(value.into()),
+        JMS_DESTINATION_SETTING => Err(invalid(format!("* or an address of at most {JMS_ADDRESS_BYTES_MAX} bytes"))),
         TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
         TIMESTAMP_TYPE => Err(invalid(format!("CreateTime or {LOG_APPEND_TIME}"))),
         RETENTION_HOLD_SETTING if ["groups", "none"].contains(&value) => Ok(value.into()),
@@ -468,7 +484,7 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
 const BATCH_BYTES_MIN: u64 = 1_024;
 
 fn known_name(name: &str) -> Result<&'static str, SettingError> {
-    let mut names = SETTING_NAMES.iter().copied().chain([ROCKETMQ_MESSAGE_TYPE_SETTING]);
+    let mut names = SETTING_NAMES.iter().copied().chain([ROCKETMQ_MESSAGE_TYPE_SETTING, JMS_DESTINATION_SETTING]);
     names.find(|known| *known == name).ok_or_else(|| unknown_setting(name))
 }
 

@@ -157,7 +157,7 @@ fn rebalance_gives_new_nodes_their_share_of_each_topic_with_the_fewest_copies() 
     assert_eq!(copies(&plan), 24);
     assert_eq!(plan.moves.iter().map(|planned| planned.bytes).sum::<u64>(), 24 * GIB);
     for (groups, node) in topics.iter().flat_map(|groups| (1..=5).map(move |node| (groups, NodeId(node)))) {
-        assert_eq!(groups.iter().filter(|group| cluster.metadata.groups[group].nodes().contains(&node)).count(), 6);
+        assert_eq!(groups.iter().filter(|group| cluster.metadata.groups[*group].nodes().contains(&node)).count(), 6);
     }
     assert_eq!(cluster.rebalance(), Plan::default());
 }

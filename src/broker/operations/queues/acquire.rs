@@ -21,7 +21,7 @@ use futures_util::{
 use highwater_protocol::{
     api::{self, AcquireOptions, AcquiredPartition, Code, Lease, Refused, Verdict},
     clock, limits,
-    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicPartition},
+    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QueueProtocol, TopicPartition},
 };
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use tokio::time::Instant;
@@ -226,11 +226,9 @@ impl Acquisition {
                 consumer: *consumer,
             },
             rules: RecordRules {
-                group: acquire.group.clone(),
-                queue_filter: None,
                 worker_filter,
                 discarding_filter,
-                reads_uncommitted: false,
+                ..RecordRules::new(acquire.group.clone(), QueueProtocol::Native)
             },
             records_left: u64::from(acquire.records_max).min(limits::QUEUE_SETTLED_MAX as u64),
             bytes_left: broker.meter.limit_response_bytes(bytes_max.min(limits::FETCH_BYTES_MAX)) as usize,
@@ -348,20 +346,20 @@ impl Acquisition {
         self.connection.track_partition(handle);
         self.rules.queue_filter = parse_filter(queue.config.filter.as_deref().unwrap_or_default())?;
         self.rules.reads_uncommitted = queue.config.reads_uncommitted;
+        self.rules.protocol = queue.protocol;
         let mut scan_end = handle.watermarks().high_watermark;
         let mut read_error = None;
         let is_pushing = self.holder.consumer.is_some() && self.records_left > 0;
 
         for round in 0..ROUNDS_MAX {
-            // A push consumer gets the best of the scanned records, instead of nothing until the priorities of a large
-            // backlog are known.
-            let is_cut_short = is_pushing && round + 1 == ROUNDS_MAX;
+            let is_last_round = round + 1 == ROUNDS_MAX;
             let request = LeaseRequest {
                 requester: self.requester.clone(),
                 holder: self.holder.clone(),
                 config: queue.config.clone(),
                 records_max: self.records_left,
-                scan_end: if is_cut_short { 0 } else { scan_end },
+                scan_end,
+                is_last_round,
                 has_scanned: round > 0,
             };
             let grant = handle.acquire(queue.id(), request).await;
@@ -377,7 +375,7 @@ impl Acquisition {
             if let Some(error) = read_error.take_if(|_| grant.leases.is_empty() && !grant.is_available) {
                 return Err(error);
             }
-            if grant.leases.is_empty() && is_cut_short {
+            if grant.leases.is_empty() && is_pushing && is_last_round {
                 break;
             }
             if grant.leases.is_empty() {

@@ -25,7 +25,7 @@ impl Broker {
         let metadata = self.controller.metadata();
         let bound = only.map_or(Bound::Unbounded, Bound::Included);
         let schedules =
-            metadata.topics.range::<TopicName, _>((bound, bound)).filter(|(_, topic)| topic.settings.has_schedule());
+            metadata.topics.range::<_, TopicName>((bound, bound)).filter(|(_, topic)| topic.settings.has_schedule());
         let found = schedules.filter_map(|(name, topic)| {
             let (_, queue) = topic.settings.queue_configs().find(|(_, queue)| queue.waits_for_commit())?;
             let destination = queue.spec.dead_letter.as_ref()?;

@@ -5,7 +5,6 @@
 
 mod acquire;
 mod lookup;
-mod search;
 #[cfg(feature = "kafka")]
 pub(super) mod share;
 
@@ -24,8 +23,8 @@ use highwater_protocol::{
     filter::{Filter, FilterError},
     limits,
     types::{
-        DEAD_LETTER_QUEUE, GroupName, ProducerId, QUEUE_LEASE_MS_MAX, QueueConfig, QueueMode, TopicId, TopicPartition,
-        security::Operation,
+        DEAD_LETTER_QUEUE, GroupName, ProducerId, QUEUE_LEASE_MS_MAX, QueueConfig, QueueMode, QueueProtocol, TopicId,
+        TopicPartition, security::Operation,
     },
 };
 use parking_lot::Mutex;
@@ -77,6 +76,7 @@ impl Drop for LeaseholderState {
 #[derive(Clone)]
 struct PartitionQueue {
     config: Arc<QueueConfig>,
+    protocol: QueueProtocol,
     handle: Handle,
 }
 
@@ -148,9 +148,9 @@ impl Broker {
         }
 
         let metadata = self.controller.metadata();
-        let topic = metadata.topic(partition.topic).ok_or_else(|| self.not_served_error(partition))?;
+        let topic = metadata.name_of(partition.topic).and_then(|name| metadata.topics.get_key_value(name));
+        let (name, topic) = topic.ok_or_else(|| self.not_served_error(partition))?;
         let Some(config) = topic.settings.queue_config(group) else {
-            let name = metadata.name_of(partition.topic).map(ToString::to_string).unwrap_or_default();
             let message = format!(
                 "queue {group} does not exist on topic {name}; \
                  create it with `highwater topic alter {name} --set queue.{group}=`"
@@ -161,7 +161,7 @@ impl Broker {
         if matches!(access, QueueAccess::Work) && config.waits_for_commit() {
             self.check_may_produce(partition.topic)?;
         }
-        Ok(PartitionQueue { config, handle })
+        Ok(PartitionQueue { protocol: config.protocol(name, group), config, handle })
     }
 
     fn unavailable_error(&self, queue: &PartitionQueue, unavailable: &Unavailable) -> Refused {

@@ -1,6 +1,6 @@
 //! Descriptions of transactions, for operators.
 
-use super::{FEATURE_LEVEL_TIMEOUT, TransactionRequest, TransactionResponse, peers::truncate, unexpected_reply};
+use super::{FEATURE_LEVEL_TIMEOUT, TransactionRequest, TransactionResponse, unexpected_reply};
 use crate::{Broker, security::auth::Resource, transaction::machine::OpenTransaction};
 use futures_util::future::try_join_all;
 use highwater_protocol::{
@@ -9,6 +9,11 @@ use highwater_protocol::{
 };
 use highwater_raft::GroupId;
 use std::ops::Range;
+
+/// The approximate size limit of the list for a native client, in bytes.
+const LIST_BYTES_MAX: usize = 8 << 20;
+/// The approximate size of a listed id apart from its text, in bytes.
+const LIST_ITEM_BYTES: usize = 64;
 
 /// The coordinators whose transactional ids are listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,12 +25,13 @@ pub enum ListingScope {
 }
 
 impl Broker {
-    /// Lists transactional ids, or describes one. Fails if a coordinator has no leader, since the list would be
-    /// incomplete.
+    /// Lists the transactional ids that `matches` accepts, or describes one. Fails if a coordinator has no leader, since
+    /// the list would be incomplete. Only a list of the whole cluster is cut, and keeps the unfinished transactions.
     pub async fn list_transactions(
         &self,
         request: api::ListTransactions,
         scope: ListingScope,
+        matches: impl Fn(&api::TransactionDescription) -> bool + Sync,
     ) -> Result<api::TransactionList, Refused> {
         // Until then, the node may not know that the cluster has transactions.
         self.wait_until_caught_up(FEATURE_LEVEL_TIMEOUT).await?;
@@ -42,26 +48,31 @@ impl Broker {
             return Ok(api::TransactionList::default());
         }
 
-        let mut calls = Vec::new();
-        for coordinator in coordinators {
+        let list_all_of = async |coordinator: GroupId| {
             let leader = self.controller.leaders().get(coordinator).and_then(|leader| leader.node);
-            if scope == ListingScope::Cluster || leader.is_none_or(|node| node == self.node()) {
-                calls.push(self.call_node(leader, TransactionRequest::List(coordinator.0, request.clone())));
+            let is_wanted = scope == ListingScope::Cluster || leader.is_none_or(|node| node == self.node());
+            let mut next = is_wanted.then(|| TransactionRequest::List(coordinator.0, request.clone()));
+            let mut listed = Vec::new();
+            while let Some(page) = next.take() {
+                let response = self.call_node(leader, page).await?;
+                let TransactionResponse::Listed(page) = response else { return Err(unexpected_reply(&response)) };
+                let last = page.transactions.last().filter(|_| page.is_truncated);
+                next = last.map(|last| TransactionRequest::ListAfter(coordinator.0, request.clone(), last.id.clone()));
+                listed.extend(page.transactions.into_iter().filter(|it| matches(it) && self.may_describe(&it.id)));
             }
-        }
+            Ok(listed)
+        };
 
         let mut all = api::TransactionList::default();
-        for response in try_join_all(calls).await? {
-            let TransactionResponse::Listed(list) = response else { return Err(unexpected_reply(&response)) };
-            all.is_truncated |= list.is_truncated;
-            all.transactions.extend(list.transactions.into_iter().filter(|it| self.may_describe(&it.id)));
-        }
+        all.transactions.extend(try_join_all(coordinators.into_iter().map(list_all_of)).await?.into_iter().flatten());
         for transaction in &mut all.transactions {
             transaction.partitions.retain(|partition| self.may(Operation::Describe, partition.topic.into()));
             transaction.groups.retain(|group| self.may(Operation::Describe, group.into()));
         }
         all.transactions.sort_unstable_by(|a, b| a.id.cmp(&b.id));
-        truncate(&mut all);
+        if scope == ListingScope::Cluster {
+            truncate(&mut all);
+        }
         Ok(all)
     }
 
@@ -102,4 +113,17 @@ impl Broker {
     fn may_describe(&self, id: &TransactionalId) -> bool {
         self.may(Operation::Describe, Resource::TransactionalId(id.as_str()))
     }
+}
+
+/// Drops the idle ids that do not fit into a response, and then the others.
+fn truncate(list: &mut api::TransactionList) {
+    let size = |it: &api::TransactionDescription| LIST_ITEM_BYTES + it.id.as_str().len();
+    let unfinished_bytes = list.transactions.iter().filter(|it| it.state.is_unfinished()).map(size).sum();
+    let mut bytes = [unfinished_bytes, 0];
+    list.transactions.retain(|transaction| {
+        let bytes = &mut bytes[usize::from(transaction.state.is_unfinished())];
+        *bytes += size(transaction);
+        *bytes <= LIST_BYTES_MAX
+    });
+    list.is_truncated = bytes[0] > LIST_BYTES_MAX;
 }

@@ -22,6 +22,7 @@ use crate::{
 use futures_util::future::join_all;
 use highwater_protocol::{
     api::{self, Code, Refused},
+    limits,
     types::{NodeId, ProducerId, TopicPartition, TransactionalId, TransactionalProducer, security::Operation},
 };
 use highwater_raft::observe::reached;
@@ -72,7 +73,10 @@ impl Broker {
         self.enable_transactions().await?;
 
         let spare = self.allocate_producer_id().await?;
-        match self.coordinate(Command::Init(Init { id, timeout_ms, current, spare }), false).await?.reply {
+        let level = self.controller.ensure_feature_level(limits::MANY_TRANSACTIONAL_IDS_SINCE, FEATURE_LEVEL_TIMEOUT);
+        let coordinators = usize::try_from(self.controller.with_metadata(|it| it.coordinators)).unwrap_or(1).max(1);
+        let ids_max = level.await.is_ok().then(|| limits::TRANSACTIONAL_IDS_MAX / coordinators);
+        match self.coordinate(Command::Init(Init { id, timeout_ms, current, spare, ids_max }), false).await?.reply {
             Reply::Ready(producer, epoch) => Ok(api::ProducerReady { producer, epoch: epoch.cast_signed() }),
             other => Err(unexpected_reply(&other)),
         }

@@ -11,8 +11,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use highwater_protocol::{
     api::{self, Code, Refused},
-    construct,
-    types::{NodeId, TopicPartition, decode, encode},
+    types::{NodeId, TopicPartition, TransactionalId, decode, encode},
 };
 use highwater_raft::GroupId;
 use serde::{Deserialize, Serialize};
@@ -20,10 +19,6 @@ use std::{sync::Arc, time::Duration};
 
 /// The timeout of a request to another node. It allows for a coordinator that waits for markers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The approximate size limit of one coordinator's list of transactional ids, in bytes.
-const LIST_BYTES_MAX: usize = 8 << 20;
-/// The approximate size of a listed id apart from its text, in bytes.
-const LIST_ITEM_BYTES: usize = 64;
 
 /// A Raft group that applies markers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +43,9 @@ pub enum TransactionRequest {
     /// Lists the transactional ids of the coordinator with this Raft group id.
     #[serde(rename = "l")]
     List(u64, api::ListTransactions),
+    /// Continues such a list after an id.
+    #[serde(rename = "n")]
+    ListAfter(u64, api::ListTransactions, TransactionalId),
     /// Applies a marker.
     #[serde(rename = "m")]
     Mark(Marker, Vec<Recipient>),
@@ -115,25 +113,15 @@ impl Broker {
                 Q::Execute(command, wait) => R::Executed(self.groups.execute_transaction_command(command, wait).await?),
                 Q::IsUnfinished(ticket) => R::Unfinished(self.groups.is_transaction_unfinished(ticket).await?),
                 Q::List(coordinator, list) => {
-                    let transactions = self.groups.list_transactions(GroupId(coordinator), list).await?;
-                    let mut list = construct!(api::TransactionList { transactions, is_truncated: false });
-                    truncate(&mut list);
-                    R::Listed(list)
+                    R::Listed(self.groups.list_transactions(GroupId(coordinator), list, None).await?)
+                }
+                Q::ListAfter(coordinator, list, after) => {
+                    R::Listed(self.groups.list_transactions(GroupId(coordinator), list, Some(after)).await?)
                 }
                 Q::Mark(marker, recipients) => R::Unmarked(self.apply_marker(marker, recipients).await),
             })
         })
     }
-}
-
-/// Cuts a list off at [`LIST_BYTES_MAX`].
-pub(super) fn truncate(list: &mut api::TransactionList) {
-    let mut bytes = 0;
-    list.transactions.retain(|transaction| {
-        bytes += LIST_ITEM_BYTES + transaction.id.as_str().len();
-        bytes <= LIST_BYTES_MAX
-    });
-    list.is_truncated |= bytes > LIST_BYTES_MAX;
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 //! ```
 //! **Invariants**
 //! - A chunk is accepted only if it has the next sequence number, so none that was built from older state is applied.
-//! - No chunk replaces a record that a work queue has not settled.
+//! - No chunk replaces a record that a work queue has not settled, unless the queue has the option `hold=off`.
 //! - The [`floor`](PartitionMachine::floor) never goes back.
 
 use super::{CommandRejection, PartitionMachine, Reply};
@@ -53,7 +53,7 @@ pub struct TimedBatch {
 impl TimedBatch {
     pub(crate) fn offsets(&self) -> Range<u64> {
         let first = self.batch.header().base_offset.unsigned_abs();
-        first..first + u64::from(self.batch.count())
+        first..first + u64::from(self.batch.header().last_offset_delta.unsigned_abs()) + 1
     }
 
     /// Appends the batch to those of a chunk.
@@ -96,7 +96,7 @@ pub(crate) fn decode_chunk(mut body: Bytes) -> Option<(ChunkHeader, Vec<TimedBat
         let timed = TimedBatch { batch: Batch::trusted(body.split_to(len)).ok()?, appended_ms, compacted_ms };
 
         let offsets = timed.offsets();
-        if timed.batch.header().base_offset < 0 || offsets.is_empty() || offsets.start < end {
+        if timed.batch.header().base_offset < 0 || timed.batch.count() == 0 || offsets.start < end {
             return None;
         }
         end = offsets.end;
@@ -209,7 +209,7 @@ impl PartitionMachine {
 
     /// Returns the offset from which records must stay as they are.
     pub(crate) fn compaction_limit(&self) -> u64 {
-        self.queues().values().map(|cursor| cursor.start()).fold(self.last_stable(), u64::min)
+        self.queues().values().filter_map(|cursor| cursor.held_from()).fold(self.last_stable(), u64::min)
     }
 
     pub(super) fn apply_chunk(&mut self, at: EntryContext, body: &Bytes) -> Result<Reply, CommandRejection> {

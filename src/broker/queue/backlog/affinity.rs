@@ -41,9 +41,10 @@ pub(in crate::queue) struct Affinity {
 }
 
 impl Affinity {
-    /// Whether the keys of further records have to wait for memory.
-    pub(super) fn is_full(&self) -> bool {
-        self.key_at.len() >= limits::QUEUE_AFFINITY_RECORDS_MAX
+    /// Returns the number of further records whose keys may be tracked. Those that a filter selects have a reserve.
+    pub(super) fn room(&self, is_selected: bool) -> usize {
+        let reserve = if is_selected { limits::QUEUE_AFFINITY_SELECTED_MAX } else { 0 };
+        (limits::QUEUE_AFFINITY_RECORDS_MAX + reserve).saturating_sub(self.key_at.len())
     }
 
     /// Whether any key is assigned.

@@ -5,9 +5,9 @@
 //!                                                    └─▶ a selection for each filter that a worker uses
 //! ```
 //! **Invariants**
-//! - A record is *ready* exactly if it is admitted, waits in the cursor, is due, is not withheld, and no earlier record
-//!   of its key (in modes `exclusive` and `failover`: of the partition) is outstanding. [`Backlog::refresh`] restores
-//!   this for a range, and is the only place where records become ready.
+//! - A record is *ready* exactly if it is admitted, waits in the cursor, is due, is not withheld or untracked, and no
+//!   earlier record of its key (in modes `exclusive` and `failover`: of the partition) is outstanding.
+//!   [`Backlog::refresh`] restores this for a range, and is the only place where records become ready.
 //! - The ready records of a selection are the ready records that its filter matches.
 //!
 //! Everything here can be rebuilt from the cursor and the log. Sets of records are stored as ranges, so a backlog costs
@@ -92,6 +92,10 @@ pub(super) struct Backlog {
     /// Whether a push consumer has asked this leader for records, so that mode `any` tracks keys in `affinity`.
     has_affinity: bool,
     affinity: Affinity,
+    /// The admitted records whose keys `affinity` had no room for. They are not ready until a later scan adds them.
+    untracked: RangeMap,
+    /// The time since which requests have needed scans for priorities, in milliseconds since 1970.
+    priority_scan_since_ms: Option<u64>,
     /// In modes `exclusive` and `failover`, the first outstanding record.
     head: Option<u64>,
     selections: BTreeMap<Arc<str>, Selection>,
@@ -312,7 +316,7 @@ impl Backlog {
     pub(super) fn remove(&mut self, cursor: &QueueCursor, first: u64, end: u64, now_ms: u64) -> Vec<u64> {
         self.remove_ready(first, end);
         let matches = self.selections.values_mut().map(|selection| &mut selection.matches);
-        for set in matches.chain([&mut self.withheld, &mut self.priorities, &mut self.keyless]) {
+        for set in matches.chain([&mut self.withheld, &mut self.priorities, &mut self.keyless, &mut self.untracked]) {
             set.remove(first, end);
         }
         self.affinity.remove(first, end);
@@ -359,7 +363,7 @@ impl Backlog {
     fn next_in_order(&self, first: u64, end: u64) -> Vec<(u64, u64)> {
         let mut ranges: Vec<(u64, u64)> = Vec::new();
         match self.mode {
-            QueueMode::Any => ranges.push((first, end)),
+            QueueMode::Any => ranges = self.untracked.gaps(first, end),
             QueueMode::Keyed => {
                 ranges.extend(self.keyless.within(first, end));
                 for head in self.keys.deliverable_heads(first, end) {

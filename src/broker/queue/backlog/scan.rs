@@ -18,6 +18,8 @@ use std::sync::Arc;
 
 /// The time for which a filter counts as in use after a request, in milliseconds; longer than a worker's long poll.
 const FILTER_IN_USE_MS: u64 = 40_000;
+/// The room for keys from which untracked records are scanned again, so that each such scan adds many.
+const RESCAN_ROOM_MIN: usize = 16_384;
 
 /// The settings of a queue that decide what a scan reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -77,7 +79,7 @@ impl Backlog {
 
     /// Whether a scan would admit further records.
     fn has_room_to_admit(&self) -> bool {
-        self.admits_by_scan() && !self.keys.is_full() && !self.affinity.is_full()
+        self.admits_by_scan() && !self.keys.is_full()
     }
 
     /// Returns the offset below `end` from which records should be scanned before `demand` is served with `wanted`
@@ -91,6 +93,12 @@ impl Backlog {
     ) -> Option<u64> {
         if !self.admits_by_scan() && demand.filter.is_none() {
             return None;
+        }
+
+        if let Some((first, _)) = self.untracked.at_or_after(0).filter(|(first, _)| *first < end)
+            && self.affinity.room(false) >= RESCAN_ROOM_MIN
+        {
+            return Some(first);
         }
 
         // Retries do not count as `wanted` records: they could fill every request, and new records would never be read.
@@ -140,6 +148,8 @@ impl Backlog {
         let mut priorities = Vec::new();
         let mut keyless = Vec::new();
         let mut blocked_heads = Vec::new();
+        let (mut tracked, mut untracked) = (Vec::new(), Vec::new());
+        let is_first_untracked = self.untracked.within(0, scan.first).next().is_none();
         for offset in cursor.outstanding(scan.first, end).flat_map(|(first, end)| first..end) {
             let Some(record) = usize::try_from(offset - scan.first).ok().map(|index| scan.records[index]) else {
                 break;
@@ -149,6 +159,19 @@ impl Backlog {
             }
             if offset >= select_from && (record.is_selected || Bug::FilterIgnored.is_injected()) {
                 push_offset(&mut selected, offset, ());
+            }
+            if let Some(key) = record.key.filter(|_| self.mode == QueueMode::Any && self.has_affinity)
+                && (offset >= admit_from || self.untracked.contains(offset))
+            {
+                // A record must not overtake an earlier one of its key, which a filter selects as well or never gets.
+                let is_selected = scan.filter.is_some() && record.is_selected && offset >= select_from;
+                let is_next = is_first_untracked && untracked.is_empty();
+                if (is_next || is_selected) && self.affinity.room(is_selected) > 0 {
+                    self.affinity.insert(key, offset);
+                    push_offset(&mut tracked, offset, ());
+                } else {
+                    push_offset(&mut untracked, offset, ());
+                }
             }
             if offset < admit_from {
                 continue;
@@ -162,7 +185,6 @@ impl Backlog {
                     blocked_heads.extend(self.keys.push(key, offset, || is_leased(offset)))
                 }
                 (QueueMode::Keyed, None) => push_offset(&mut keyless, offset, ()),
-                (QueueMode::Any, Some(key)) if self.has_affinity => self.affinity.insert(key, offset),
                 _ => {}
             }
         }
@@ -178,6 +200,7 @@ impl Backlog {
         for (first, end, priority) in priorities {
             self.priorities.insert_tagged(first, end, priority.into());
         }
+        untracked.into_iter().for_each(|(first, end, ())| self.untracked.insert(first, end));
         if admit_from < end {
             self.admitted = end;
         }
@@ -186,9 +209,36 @@ impl Backlog {
         for (first, end, disposition) in dropped {
             withheld.extend(self.withhold_free(first, end).into_iter().map(|(first, end)| (first, end, disposition)));
         }
+        for (first, end, ()) in tracked.into_iter().filter(|(first, ..)| *first < admit_from) {
+            self.untracked.remove(first, end);
+            self.refresh(cursor, first, end, now_ms);
+        }
         self.refresh(cursor, admit_from, end, now_ms);
         blocked_heads.into_iter().for_each(|head| self.remove_ready(head, head + 1));
         withheld
+    }
+
+    /// Notes whether a request needs a scan. Returns whether deliveries have waited too long for priorities.
+    pub(in crate::queue) fn track_priority_scan(&mut self, needs_scan: bool, now_ms: u64) -> bool {
+        let since_ms = self.priority_scan_since_ms.unwrap_or(now_ms);
+        self.priority_scan_since_ms = (needs_scan && self.rules.has_priorities).then_some(since_ms);
+        self.is_priority_scan_overdue(now_ms)
+    }
+
+    /// Whether records are delivered although the priorities of later ones are not known yet.
+    pub(in crate::queue) fn is_priority_scan_overdue(&self, now_ms: u64) -> bool {
+        self.priority_scan_since_ms.is_some_and(|since_ms| now_ms >= since_ms + limits::QUEUE_PRIORITY_WAIT_MS_MAX)
+    }
+
+    /// Whether more records are ready than the queue compares the priorities of, and further ones follow below `end`.
+    pub(in crate::queue) fn exceeds_priority_window(&self, end: u64) -> bool {
+        let ready = self.ready.count(None, &[Kind::First]);
+        self.rules.has_priorities && self.admitted < end && ready >= limits::QUEUE_PRIORITY_WINDOW
+    }
+
+    /// Returns the number of records that wait until earlier ones with keys have left the queue.
+    pub(in crate::queue) fn untracked_count(&self) -> u64 {
+        self.untracked.count()
     }
 
     /// Whether a worker waits because the queue tracks too many filters.

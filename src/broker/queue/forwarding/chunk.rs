@@ -2,7 +2,7 @@
 //! them and encodes their copies.
 
 use crate::queue::{
-    dead_letters::LetterHeaders,
+    history::LetterHeaders,
     machine::{DeadLetterProducer, Failures, PendingRange, RangeUpdate, RecordChange},
     scheduling,
 };

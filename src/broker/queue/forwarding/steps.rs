@@ -9,7 +9,8 @@ use super::{
 use crate::{
     partition::{Handle, Unavailable},
     queue::{
-        dead_letters::{self, LetterHeaders},
+        dead_letters,
+        history::LetterHeaders,
         machine::{DeadLetterProducer, QueueCursor, Queues, SetDeadLetterProducer, UpdateRecords},
     },
     runtime::{BytePermit, BytePool},
@@ -165,9 +166,9 @@ impl<'a> Source<'a> {
         let TopicPartition { topic, partition } = self.handle.partition();
         let found = metadata.topic(topic).zip(metadata.name_of(topic)).and_then(|(topic, name)| {
             let (group, config) = topic.settings.queue_configs().find(|(_, config)| config.spec.id == self.queue)?;
-            Some((name, topic, group, &config.spec, config.is_share_group))
+            Some((name, topic, group, &config.spec, config.protocol(name, group)))
         });
-        let Some((source_name, source, group, spec, is_share_group)) = found else {
+        let Some((source_name, source, group, spec, protocol)) = found else {
             return Err(PassError::Blocked("the queue no longer exists in the topic's settings".into()));
         };
 
@@ -182,7 +183,8 @@ impl<'a> Source<'a> {
             }
 
             let Forwarder { controller, env, topic_creations, .. } = self.node;
-            let create = dead_letters::create_topic(controller, &target_name, source.replication_factor, env);
+            let create =
+                dead_letters::create_topic(controller, &target_name, (protocol, source.replication_factor), env);
             let created = topic_creations.attempt(&target_name, create).await;
             return Err(PassError::Blocked(match created {
                 Ok(()) => format!("dead-letter topic {target_name} is being created"),
@@ -204,7 +206,7 @@ impl<'a> Source<'a> {
         let encoder = Encoder {
             producer,
             letter_headers: (!is_schedule)
-                .then(|| LetterHeaders::new(source_name, partition, group).with_kafka_headers(is_share_group)),
+                .then(|| LetterHeaders::new(source_name, partition, group).with_protocol(protocol)),
             batch_bytes_max: target.settings.batch_bytes_max() as usize,
             has_large_records: [source, target]
                 .iter()

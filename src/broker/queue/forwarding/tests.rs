@@ -8,7 +8,8 @@ use super::{
 use crate::{
     controller::ExecuteError,
     queue::{
-        dead_letters::{LetterHeaders, TopicCreations},
+        dead_letters::TopicCreations,
+        history::LetterHeaders,
         machine::{DeadLetterProducer, Failures, PendingRange},
     },
     runtime::{Env, TaskSet},

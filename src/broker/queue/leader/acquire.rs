@@ -107,10 +107,12 @@ impl Queue {
         let capacity = self.capacity(cursor, &request.requester, turn);
         let records_max = request.records_max.min(capacity);
         let wanted = if request.has_scanned { 0 } else { records_max };
-        if capacity > 0
-            && let Some(from) = self.backlog.next_scan(cursor, &demand, wanted, request.scan_end.min(end))
-        {
-            return slot.respond(Ok(LeaseGrant { scan_from: Some(from), ..LeaseGrant::default() }));
+        if capacity > 0 {
+            let scan_from = self.backlog.next_scan(cursor, &demand, wanted, request.scan_end.min(end));
+            let is_overdue = self.backlog.track_priority_scan(scan_from.is_some(), turn.now_ms);
+            if scan_from.is_some() && !(is_overdue && request.is_last_round) {
+                return slot.respond(Ok(LeaseGrant { scan_from, ..LeaseGrant::default() }));
+            }
         }
 
         if request.records_max > 0 {

@@ -44,6 +44,7 @@ impl Queue {
         };
         let mut details = construct!(QueueDetails {
             filtered: counts.filtered,
+            removed_by_retention: counts.removed_by_retention,
             workers: self.workers(turn.now),
             pauses: forwarding_error.into_iter().chain(self.pauses(cursor, turn)).collect(),
             matching: request.filter.as_ref().and_then(|filter| self.backlog.count_matching(
@@ -93,6 +94,22 @@ impl Queue {
             (
                 self.backlog.keys().is_full(),
                 "too many records wait behind failing or unclaimed keys to read further ones; fix or purge them".into(),
+            ),
+            (
+                self.backlog.untracked_count() > 0,
+                format!(
+                    "{} records with keys wait until the {} before them are consumed, unless a selector matches them",
+                    self.backlog.untracked_count(),
+                    limits::QUEUE_AFFINITY_RECORDS_MAX
+                ),
+            ),
+            (
+                self.backlog.exceeds_priority_window(self.deliverable_end(turn)),
+                format!("priorities count only among the oldest {} ready records", limits::QUEUE_PRIORITY_WINDOW),
+            ),
+            (
+                self.backlog.is_priority_scan_overdue(turn.now_ms),
+                "the priorities of the backlog are still being read, so urgent records may wait behind others".into(),
             ),
             (
                 self.backlog.is_refusing_filters(turn.now_ms),

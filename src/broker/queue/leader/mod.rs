@@ -266,7 +266,7 @@ impl LeaderQueues {
             }
             QueueRequest::Describe(request, slot) => slot.respond(Ok(queue.describe(cursor, &request, turn))),
             QueueRequest::ForwardingError(error) => queue.forwarding_error = error,
-            QueueRequest::Expire { end } => queue.expiring = 0..end,
+            QueueRequest::Expire(ranges) => queue.expire(&ranges),
         }
     }
 
@@ -292,7 +292,7 @@ impl LeaderQueues {
             | QueueRequest::Discard(..)
             | QueueRequest::Disconnect { .. }
             | QueueRequest::ForwardingError(_)
-            | QueueRequest::Expire { .. } => {}
+            | QueueRequest::Expire(_) => {}
         }
     }
 

@@ -13,13 +13,13 @@ use super::{
 use crate::queue::{
     backlog::{Backlog, ConsumerId, Demand},
     leases::{LeaseTable, RecordLease},
-    machine::{DeliveryState, NewState, QueueCursor, RangeUpdate, RecordChange, ReserveDeliveries},
+    machine::{DeliveryState, NewState, QueueCursor, RangeMap, RangeUpdate, RecordChange, ReserveDeliveries},
     records::Disposition,
     retries::{self, WorkerLoss},
 };
 use highwater_protocol::{api::Lease, clock, types::QueueMode};
 use highwater_util::Bug;
-use std::{collections::VecDeque, ops::Range};
+use std::collections::VecDeque;
 use tokio::time::{Duration, Instant};
 
 /// The age at which an unlogged lease is logged. A job that has run this long survives the death of its leader.
@@ -71,8 +71,10 @@ pub(super) struct Queue {
     to_log_again: Vec<u64>,
     /// The number of commands in flight that log leases or move the reservation.
     writes_in_flight: usize,
-    /// The records that have outlived the queue's time to live, and are still to be expired.
-    pub(super) expiring: Range<u64>,
+    /// The records that have outlived their time to live, and are still to be expired. Absent ones have the tag 1.
+    expiring: RangeMap,
+    /// The offset from which `expiring` is visited next. The records below it were leased at their visit.
+    expiring_from: u64,
     /// The number of commands in flight that remove withheld records.
     drops_in_flight: usize,
     /// The reason why pending records cannot be forwarded.
@@ -96,7 +98,8 @@ impl Queue {
             changed_heads: Vec::new(),
             to_log_again: Vec::new(),
             writes_in_flight: 0,
-            expiring: 0..0,
+            expiring: RangeMap::default(),
+            expiring_from: 0,
             drops_in_flight: 0,
             forwarding_error: None,
             deadline: None,
@@ -284,22 +287,48 @@ impl Queue {
         self.end_leases(&offsets.collect::<Vec<_>>(), |_, _| removal(cursor, disposition), turn);
     }
 
+    /// Notes that the records in `ranges` have outlived their time to live, or are absent.
+    pub(super) fn expire(&mut self, ranges: &[(u64, u64, Disposition)]) {
+        for &(first, end, disposition) in ranges {
+            self.expiring.insert_tagged(first, end, (disposition == Disposition::Absent).into());
+        }
+        self.expiring_from = 0;
+    }
+
     /// Expires the next of the `expiring` records that no worker holds, once the previous ones are gone.
     fn expire_next(&mut self, cursor: &QueueCursor, turn: &mut Turn<'_>) {
-        while self.drops_in_flight == 0 && !self.expiring.is_empty() {
-            let first = self.expiring.start.max(cursor.start());
-            let segments: Vec<_> = cursor
-                .segments(first, self.expiring.end.min(self.deliverable_end(turn)))
-                .take(EXPIRED_RANGES_PER_STEP_MAX)
-                .collect();
-            let end = segments.last().map_or(self.expiring.end, |(_, end, _)| *end);
-            self.expiring.start = end;
+        if self.expiring.is_empty() || self.drops_in_flight > 0 {
+            return;
+        }
+        if self.leases.len() == 0 {
+            self.expiring_from = 0;
+        }
+        self.expiring.remove(0, cursor.start());
 
-            if segments.iter().any(|(.., state)| state.is_none_or(DeliveryState::is_outstanding)) {
-                let free = self.backlog.withhold_free(first, end);
-                let expired: Vec<_> = free.into_iter().map(|(first, end)| (first, end, Disposition::Expired)).collect();
-                self.drop_records(cursor, &expired, turn);
+        while self.drops_in_flight == 0 {
+            let visible_end = self.deliverable_end(turn).max(self.expiring_from);
+            let ranges = self.expiring.tagged_within(self.expiring_from, visible_end);
+            let segments = ranges.flat_map(|(first, end, tag)| cursor.segments(first, end).map(move |it| (it, tag)));
+            let segments: Vec<_> = segments.take(EXPIRED_RANGES_PER_STEP_MAX).collect();
+            let Some(&((_, end, _), _)) = segments.last() else { return };
+            self.expiring_from = end;
+
+            // A range spans the records that have left the queue, so that a fragmented backlog takes few updates.
+            let mut expired: Vec<(u64, u64, Disposition)> = Vec::new();
+            for ((first, end, state), tag) in segments {
+                let disposition = if tag == 0 { Disposition::Expired } else { Disposition::Absent };
+                let has_left = state.is_some_and(|state| !state.is_outstanding());
+                let free = if has_left { vec![(first, end)] } else { self.backlog.withhold_free(first, end) };
+                for (first, end) in free {
+                    self.expiring.remove(first, end);
+                    match expired.last_mut() {
+                        Some(last) if (last.1, last.2) == (first, disposition) => last.1 = end,
+                        _ if has_left => {}
+                        _ => expired.push((first, end, disposition)),
+                    }
+                }
             }
+            self.drop_records(cursor, &expired, turn);
         }
     }
 

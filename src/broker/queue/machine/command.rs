@@ -50,6 +50,9 @@ pub struct AttachQueue {
     /// `DetachQueue` of a later version was applied.
     #[serde(rename = "v", default, skip_serializing_if = "highwater_protocol::types::is_zero")]
     pub version: u64,
+    /// Whether compaction may replace records that the queue has not settled. It needs feature level 4.
+    #[serde(rename = "o", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hold_off: bool,
 }
 
 impl From<&QueueSpec> for AttachQueue {
@@ -68,6 +71,7 @@ impl From<&QueueSpec> for AttachQueue {
             backoff_ms: *backoff_ms,
             lease_ms: *lease_ms,
             version: 0,
+            is_hold_off: false,
         }
     }
 }

@@ -130,6 +130,8 @@ pub struct QueueCursor {
     reservation: Reservation,
     #[serde(rename = "h", default, skip_serializing_if = "ScheduleIndex::is_empty")]
     pub(super) schedule: ScheduleIndex,
+    #[serde(rename = "o", default, skip_serializing_if = "std::ops::Not::not")]
+    is_hold_off: bool,
     /// A copy of [`Queues::is_upgraded`](super::Queues::is_upgraded).
     #[serde(skip)]
     pub(super) is_upgraded: bool,
@@ -156,12 +158,19 @@ impl QueueCursor {
     pub(super) fn apply_settings(&mut self, attach: &AttachQueue) {
         (self.mode, self.attempts_max) = (attach.mode, attach.attempts_max.max(1));
         (self.backoff_ms, self.lease_ms) = (attach.backoff_ms, attach.lease_ms);
+        self.is_hold_off = attach.is_hold_off;
     }
 
     /// Whether the cursor already has the mode and limits of `attach`.
     pub fn has_settings(&self, attach: &AttachQueue) -> bool {
         (self.mode, self.attempts_max, self.backoff_ms, self.lease_ms)
             == (attach.mode, attach.attempts_max.max(1), attach.backoff_ms, attach.lease_ms)
+            && self.is_hold_off == attach.is_hold_off
+    }
+
+    /// Returns the offset from which compaction must leave the records as they are, if the queue holds it back.
+    pub fn held_from(&self) -> Option<u64> {
+        (!self.is_hold_off).then_some(self.start)
     }
 
     /// Returns the ordering mode, which decides which records may be worked on at the same time.
@@ -364,8 +373,10 @@ impl QueueCursor {
 
     /// Expires the records below `log_start`, which retention removed.
     pub(super) fn trim(&mut self, log_start: u64) -> Vec<(u64, u64, NewState)> {
+        let is_hold_off = self.is_hold_off;
         let changed = self.transition_range(0, log_start, 0, |counts, records| {
             counts.expired = counts.expired.saturating_add(records.count);
+            counts.removed_by_retention += if is_hold_off { records.count } else { 0 };
             Some(DeliveryState::Settled)
         });
         self.trim_schedule(log_start);

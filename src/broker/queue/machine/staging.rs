@@ -171,7 +171,16 @@ mod tests {
     /// Returns a queue in which the first two records have a staged verdict under lease 5.
     fn staged_queue() -> Queues {
         let mode = QueueMode::Any;
-        let attach = AttachQueue { queue: 1, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 9, version: 0 };
+        let attach = AttachQueue {
+            queue: 1,
+            start: 0,
+            mode,
+            attempts_max: 3,
+            backoff_ms: 0,
+            lease_ms: 9,
+            version: 0,
+            is_hold_off: false,
+        };
         let mut queues = Queues::default();
         apply(&mut queues, &upgrade_queues());
         apply(&mut queues, &attach.command());

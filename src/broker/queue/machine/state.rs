@@ -265,6 +265,9 @@ pub struct OutcomeCounts {
     /// Records that the queue's filter did not match, or that were addressed to another queue.
     #[serde(rename = "f", default, skip_serializing_if = "is_zero")]
     pub filtered: u64,
+    /// The part of `expired` that retention removed because the queue has the option `hold=off`.
+    #[serde(rename = "r", default, skip_serializing_if = "is_zero")]
+    pub removed_by_retention: u64,
 }
 
 impl OutcomeCounts {

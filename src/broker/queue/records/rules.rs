@@ -3,8 +3,11 @@
 use highwater_protocol::{
     api::EXPIRY_HEADER,
     batch::{EncodedRecord, EncodedRecords, RecordHeader},
-    filter::Filter,
-    types::{GroupName, PRIORITY_DEFAULT, PRIORITY_HEADER, SCHEDULE_HEADER, TARGET_QUEUE_HEADER, parse_priority},
+    filter::{Filter, jms::header::ENVELOPE},
+    types::{
+        GroupName, PRIORITY_DEFAULT, PRIORITY_HEADER, QueueProtocol, REPLAY_QUEUE_HEADER, SCHEDULE_HEADER,
+        TARGET_QUEUE_HEADER, parse_priority,
+    },
 };
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
@@ -12,12 +15,21 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 #[derive(Clone)]
 pub(crate) struct RecordRules {
     pub(crate) group: GroupName,
+    pub(crate) protocol: QueueProtocol,
     pub(crate) queue_filter: Option<Filter>,
     pub(crate) worker_filter: Option<Filter>,
     /// A worker's filter that applies like the queue's.
     pub(crate) discarding_filter: Option<Filter>,
     /// Whether the queue also delivers the records of open and aborted transactions.
     pub(crate) reads_uncommitted: bool,
+}
+
+impl RecordRules {
+    /// Returns the rules of a queue without filters.
+    pub(crate) fn new(group: GroupName, protocol: QueueProtocol) -> Self {
+        let (queue_filter, worker_filter, discarding_filter) = (None, None, None);
+        Self { group, protocol, queue_filter, worker_filter, discarding_filter, reads_uncommitted: false }
+    }
 }
 
 /// What a queue does with a record.
@@ -38,6 +50,8 @@ pub(crate) struct ScannedRecord {
     /// The hash of the record's key.
     pub(crate) key: Option<u64>,
     pub(crate) priority: u8,
+    /// The time at which the record expires in this queue, in milliseconds since 1970.
+    pub(crate) expiry_ms: Option<u64>,
     pub(crate) disposition: Disposition,
     /// Whether the worker's filter matches, or there is none.
     pub(crate) is_selected: bool,
@@ -46,6 +60,7 @@ pub(crate) struct ScannedRecord {
 /// Applies rules to one record after another.
 pub(super) struct Classifier<'a> {
     group: &'a GroupName,
+    protocol: QueueProtocol,
     queue_filter: Option<&'a Filter>,
     worker_filter: Option<&'a Filter>,
     discarding_filter: Option<&'a Filter>,
@@ -59,8 +74,13 @@ pub(super) struct Classifier<'a> {
 
 /// The result for a record that cannot be decoded. It is delivered to any worker, which rejects it, so that it is
 /// reported in the dead letters and not dropped silently.
-pub(super) const UNREADABLE: ScannedRecord =
-    ScannedRecord { key: None, priority: PRIORITY_DEFAULT, disposition: Disposition::Deliver, is_selected: true };
+pub(super) const UNREADABLE: ScannedRecord = ScannedRecord {
+    key: None,
+    priority: PRIORITY_DEFAULT,
+    expiry_ms: None,
+    disposition: Disposition::Deliver,
+    is_selected: true,
+};
 
 /// The result for an offset in a gap.
 pub(super) const ABSENT: ScannedRecord = ScannedRecord { disposition: Disposition::Absent, ..UNREADABLE };
@@ -69,6 +89,7 @@ impl<'a> Classifier<'a> {
     pub(super) fn new(rules: &'a RecordRules, now_ms: u64) -> Self {
         Self {
             group: &rules.group,
+            protocol: rules.protocol,
             queue_filter: rules.queue_filter.as_ref(),
             worker_filter: rules.worker_filter.as_ref(),
             discarding_filter: rules.discarding_filter.as_ref(),
@@ -99,6 +120,8 @@ impl<'a> Classifier<'a> {
         let mut expiry = None;
         let mut priority = None;
         let mut target = None;
+        let mut replay_target = None;
+        let mut is_jms_message = false;
         for (name, value) in record.headers() {
             if name == EXPIRY_HEADER.as_bytes() {
                 expiry = value;
@@ -106,8 +129,14 @@ impl<'a> Classifier<'a> {
                 priority = value;
             } else if name == TARGET_QUEUE_HEADER.as_bytes() {
                 target = value;
+            } else if name == REPLAY_QUEUE_HEADER.as_bytes() {
+                replay_target = value;
+            } else if name == ENVELOPE.as_bytes() {
+                is_jms_message = true;
             }
         }
+        let target = replay_target.or(target.filter(|_| self.protocol == QueueProtocol::Native));
+        let expiry_ms = expiry.filter(|_| self.protocol.obeys_expiry(is_jms_message)).and_then(parse_time);
 
         if self.queue_filter.is_some() || self.worker_filter.is_some() || self.discarding_filter.is_some() {
             records.decode_headers(record, &mut self.headers);
@@ -116,14 +145,15 @@ impl<'a> Classifier<'a> {
         let is_for_other_queue = target.is_some_and(|name| name != self.group.as_str().as_bytes());
         let disposition = if is_for_other_queue || !matches(self.queue_filter) || !matches(self.discarding_filter) {
             Disposition::Filtered
-        } else if expiry.and_then(parse_time).is_some_and(|expiry_ms| expiry_ms <= self.now_ms) {
+        } else if expiry_ms.is_some_and(|expiry_ms| expiry_ms <= self.now_ms) {
             Disposition::Expired
         } else {
             Disposition::Deliver
         };
 
         let priority = parse_priority(priority);
-        self.previous = ScannedRecord { key: None, priority, disposition, is_selected: matches(self.worker_filter) };
+        self.previous =
+            ScannedRecord { key: None, priority, expiry_ms, disposition, is_selected: matches(self.worker_filter) };
         record.header_bytes.clone_into(&mut self.previous_headers);
         self.previous
     }

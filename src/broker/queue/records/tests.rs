@@ -70,6 +70,7 @@ fn batch_with_headers(records: &[&[(&str, &str)]]) -> Batch {
 
 fn rules() -> RecordRules {
     RecordRules {
+        protocol: highwater_protocol::types::QueueProtocol::Native,
         group: "workers".parse().unwrap(),
         queue_filter: None,
         worker_filter: None,

@@ -85,7 +85,7 @@ pub async fn run(partitions: Partitions, controller: Controller, env: Env) {
                 biased;
                 () = tokio::time::sleep_until(next_check), if has_schedules => break,
                 result = metadata_changes.changed(), if !has_schedules => match result {
-                    Ok(()) => break,
+                    Ok(()) => break tokio::time::sleep(controller.leaders().coalescing_delay(Duration::ZERO)).await,
                     Err(_) => return,
                 },
                 Some(partition) = schedulers.next(), if !schedulers.is_empty() => {

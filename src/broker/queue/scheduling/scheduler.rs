@@ -13,7 +13,7 @@ use crate::{
     runtime::Env,
 };
 use futures_util::future::try_join_all;
-use highwater_protocol::{clock, limits};
+use highwater_protocol::{clock, limits, types::settings::TopicSettings as _};
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -171,7 +171,7 @@ impl Scheduler {
         let interval = Duration::from_millis(ms.unwrap_or(u64::MAX) / 2);
         let interval = interval.clamp(POLL_INTERVAL, RETENTION_CHECK_INTERVAL_MAX);
         let is_time = self.last_retention_check.is_none_or(|at| clock::now() - at >= interval);
-        (is_time && settings.retains_unsettled_records()).then_some(retention)
+        (is_time && settings.queue_configs().any(|(_, queue)| settings.is_held_by(queue))).then_some(retention)
     }
 
     async fn snapshot(

@@ -54,6 +54,9 @@ pub struct Init {
     /// An unused producer id, for a new transactional id or one whose epochs are used up.
     #[serde(rename = "s")]
     pub spare: ProducerId,
+    /// The number of ids that the coordinator may keep. It needs feature level 4.
+    #[serde(rename = "m", default, skip_serializing_if = "Option::is_none")]
+    pub ids_max: Option<usize>,
 }
 
 /// The partitions and consumer groups that a transaction changes.

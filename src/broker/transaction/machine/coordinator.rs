@@ -353,7 +353,7 @@ impl Coordinator {
     }
 
     /// Forgets some expired ids, and the least recently used one if there is no room for another.
-    fn make_room(&mut self, stamp_ms: u64) {
+    fn make_room(&mut self, ids_max: usize, stamp_ms: u64) {
         let kept_ms = [limits::TRANSACTIONAL_ID_KEPT_MS, limits::GENERATED_TRANSACTIONAL_ID_KEPT_MS];
         for (idle, kept_ms) in self.idle.iter_mut().zip(kept_ms) {
             for _ in 0..EXPIRED_PER_INIT_MAX {
@@ -364,7 +364,7 @@ impl Coordinator {
                 }
             }
         }
-        if self.records.len() < limits::TRANSACTIONAL_IDS_PER_COORDINATOR_MAX {
+        if self.records.len() < ids_max {
             return;
         }
 
@@ -379,8 +379,11 @@ impl Coordinator {
     }
 
     fn create(&mut self, init: &Init, stamp_ms: u64) -> Result<Reply, Rejection> {
-        self.make_room(stamp_ms);
-        if self.records.len() >= limits::TRANSACTIONAL_IDS_PER_COORDINATOR_MAX {
+        // A node that does not know the cluster's feature level yet must not shrink a coordinator.
+        let ids_max = init.ids_max.unwrap_or(limits::TRANSACTIONAL_IDS_PER_COORDINATOR_MAX);
+        let ids_max = ids_max.max(self.records.len());
+        self.make_room(ids_max, stamp_ms);
+        if self.records.len() >= ids_max {
             return Err(Rejection::Full);
         }
 

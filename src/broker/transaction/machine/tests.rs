@@ -27,7 +27,7 @@ fn partition(partition: u32) -> TopicPartition {
 
 fn init(id: TransactionalId, current: Option<(i64, u16)>, spare: i64) -> Command {
     let current = current.map(|(producer, epoch)| (ProducerId(producer), epoch));
-    Command::Init(Init { id, timeout_ms: 1_000, current, spare: ProducerId(spare) })
+    Command::Init(Init { id, timeout_ms: 1_000, current, spare: ProducerId(spare), ids_max: None })
 }
 
 fn enlist(producer: (i64, u16), index: u32, enlistment: Enlistment) -> Command {
@@ -204,6 +204,20 @@ fn idle_ids_expire_or_make_room_and_those_with_a_transaction_stay() {
         coordinator.apply(init(named(name), None, 6), limits::TRANSACTIONAL_ID_KEPT_MS + 1).unwrap();
     }
     assert_eq!(names(coordinator)[..2], ["__auto.2", "__auto.3"], "ids that were used last stay");
+}
+
+#[test]
+fn coordinator_keeps_as_many_ids_as_the_command_allows() {
+    let named = |name: &str| name.parse::<TransactionalId>().unwrap();
+    let ids_max = limits::TRANSACTIONAL_IDS_PER_COORDINATOR_MAX + 10;
+    let mut coordinator = Coordinator::default();
+    for n in 0..=ids_max {
+        let (id, spare) = (named(&format!("x{n}")), ProducerId(5));
+        let init = Init { id, timeout_ms: 1_000, current: None, spare, ids_max: Some(ids_max) };
+        coordinator.apply(Command::Init(init), n as u64).unwrap();
+    }
+    coordinator.apply(init(named("from an older node"), None, 6), 100_000).unwrap();
+    assert_eq!(coordinator.records().len(), ids_max);
 }
 
 #[test]

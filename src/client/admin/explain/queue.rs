@@ -7,8 +7,8 @@ use crate::{
 use highwater_protocol::{
     filter::Filter,
     types::{
-        DEAD_LETTER_QUEUE, EXPIRY_HEADER, GroupName, Position, QueueConfig, QueueMode, SCHEDULE_HEADER,
-        TARGET_QUEUE_HEADER, TopicName, format_duration,
+        DEAD_LETTER_QUEUE, EXPIRY_HEADER, GroupName, Position, QueueConfig, QueueMode, QueueProtocol,
+        REPLAY_QUEUE_HEADER, SCHEDULE_HEADER, TARGET_QUEUE_HEADER, TopicName, format_duration,
     },
 };
 use std::{borrow::Cow, time::Duration};
@@ -155,8 +155,14 @@ impl QueuedRecord<'_> {
         Some(timestamp.max(due_ms.unwrap_or(timestamp)))
     }
 
+    fn protocol(&self) -> QueueProtocol {
+        self.config.protocol(&self.location.topic, self.group)
+    }
+
     fn other_addressee(&self) -> Option<String> {
-        let target = self.header(TARGET_QUEUE_HEADER).filter(|target| target != self.group.as_str())?;
+        let native_target = || self.header(TARGET_QUEUE_HEADER).filter(|_| self.protocol() == QueueProtocol::Native);
+        let target = self.header(REPLAY_QUEUE_HEADER).or_else(native_target);
+        let target = target.filter(|target| target != self.group.as_str())?;
         Some(format!("it is addressed to the queue {target}"))
     }
 
@@ -167,7 +173,9 @@ impl QueuedRecord<'_> {
     }
 
     fn expiry(&self) -> Option<String> {
-        let expiry_ms: u64 = self.header(EXPIRY_HEADER)?.parse().ok()?;
+        let is_obeyed =
+            self.protocol().obeys_expiry(self.header(highwater_protocol::filter::jms::header::ENVELOPE).is_some());
+        let expiry_ms: u64 = self.header(EXPIRY_HEADER).filter(|_| is_obeyed)?.parse().ok()?;
         (expiry_ms <= self.now_ms).then(|| format!("it expired {}", self.format_relative_time(expiry_ms)))
     }
 

@@ -7,9 +7,12 @@ use super::{
     mailbox::priority_of,
     receipt::Receipt,
 };
-use crate::amqp::{address::QUEUE_GROUP, protocol::Error};
+use crate::amqp::protocol::Error;
 use highwater_client::{Browse, Client, Delivery};
-use highwater_protocol::{filter::Filter, types::TopicName};
+use highwater_protocol::{
+    filter::Filter,
+    types::{JMS_QUEUE, TopicName},
+};
 use std::{
     cmp::Reverse,
     collections::{BTreeSet, VecDeque},
@@ -38,7 +41,7 @@ impl Browser {
         topic: &TopicName,
         filter: Option<Filter>,
     ) -> highwater_protocol::Result<Self> {
-        let reader = client.browse_with(limit_reader(client.consumer()), &QUEUE_GROUP, topic).await?;
+        let reader = client.browse_with(limit_reader(client.consumer()), &JMS_QUEUE, topic).await?;
         Ok(Self {
             topic: topic.clone(),
             reader: Some(reader),
@@ -67,7 +70,7 @@ impl Browser {
             for record in records.into_iter().flatten() {
                 self.room.spend(&record);
                 if !self.taken.contains(&(record.partition, record.offset))
-                    && !is_for_other_queue(&record, Some(&QUEUE_GROUP))
+                    && !is_for_other_queue(&record, Some(&JMS_QUEUE))
                     && self.filter.as_ref().is_none_or(|filter| filter.matches(&record.headers))
                 {
                     self.page.push(record);

@@ -5,13 +5,12 @@ use super::{
     feed::{Feed, READ_AHEAD_BYTES, Taken},
     receipt::Receipt,
     source::{self, Opened},
-    subscriptions::Subscription,
 };
 use crate::amqp::{
     message::{self, DestinationKind},
-    protocol::{Attach, DrainId, Error, SenderSettleMode},
+    protocol::{Attach, DrainId, Error, LinkEnd, SenderSettleMode},
 };
-use highwater_broker::runtime::Claim;
+use highwater_broker::{operations::on_demand::Subscription, runtime::Claim};
 use highwater_protocol::{api::Verdict, clock, limits};
 use std::{pin::pin, rc::Rc, time::Duration};
 use tokio::time::{sleep, timeout};
@@ -50,7 +49,8 @@ pub(super) async fn serve(consumer: Rc<Consumer>, attach: Box<Attach>) {
     consumer.removals.stored().await;
     sender.feed.close().await;
     if let Some(subscription) = subscription {
-        result = result.and(Box::pin(subscription.leave(context, consumer.end.get())).await);
+        let left = subscription.leave(context.broker(), consumer.end.get() == Some(LinkEnd::Closed));
+        result = result.and(Box::pin(left).await.map_err(Error::from_subscription));
     }
     if let Err(error) = result {
         link.close(error);

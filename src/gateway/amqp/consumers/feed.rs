@@ -5,7 +5,7 @@ use crate::amqp::protocol::Error;
 use highwater_client::{Consumer, Delivery, PushConsumer, consumer::Builder};
 use highwater_protocol::{
     limits,
-    types::{GroupName, Position, TARGET_QUEUE_HEADER},
+    types::{GroupName, Position, REPLAY_QUEUE_HEADER},
 };
 use std::{collections::VecDeque, time::Duration};
 
@@ -156,7 +156,7 @@ pub(super) fn set_reader_suspended(reader: &Consumer, buffer: &mut VecDeque<Deli
 
 /// Whether a record is addressed to one work queue, as a replayed dead letter is, and that is not `queue`.
 pub(super) fn is_for_other_queue(record: &Delivery, queue: Option<&GroupName>) -> bool {
-    let header = record.headers.iter().rfind(|header| header.name == TARGET_QUEUE_HEADER);
+    let header = record.headers.iter().rfind(|header| header.name == REPLAY_QUEUE_HEADER);
     let target = header.and_then(|header| header.value.as_deref());
     target.is_some_and(|target| Some(target) != queue.map(|queue| queue.as_str().as_bytes()))
 }

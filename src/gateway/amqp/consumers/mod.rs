@@ -7,7 +7,6 @@
 //! |---|---|
 //! | `source` | Decides what an `attach` asks for, and opens its feed |
 //! | `feed` | The messages of a link: from a work queue, a `browser`, a `subscriber` or a `mailbox` |
-//! | `subscriptions` | Creates, finds and removes the work queues of named subscriptions |
 //! | `delivery` | Sends messages within the link's credit, and answers drains |
 //! | `receipt` | Turns the client's outcomes into verdicts, at once or in a transaction |
 //!
@@ -23,11 +22,9 @@ mod mailbox;
 mod receipt;
 mod source;
 mod subscriber;
-mod subscriptions;
 
 pub(super) use mailbox::{TemporaryState, discard_unsubscribed};
 pub(super) use receipt::Acks;
-pub(super) use subscriptions::sweep_subscriptions;
 
 use super::{
     Context, Link,
@@ -36,7 +33,7 @@ use super::{
 use futures_util::future::LocalBoxFuture;
 use highwater_broker::runtime::Phase;
 use highwater_client::Client;
-use highwater_protocol::{api::Verdict, types::QueueConfig};
+use highwater_protocol::api::Verdict;
 use receipt::{Receipt, Verdicts};
 use std::{
     cell::{Cell, RefCell},
@@ -49,15 +46,6 @@ use tokio::sync::{Notify, Semaphore};
 const LINKS_PER_CLIENT_MAX: usize = 128;
 /// Number of a connection's links that take messages at a time, which bounds their memory outside the pools.
 const TAKES_MAX: usize = 16;
-
-/// Returns the definition of the queues that the gateway creates. JMS redelivers at once, and in the original order.
-pub(super) fn queue_config() -> QueueConfig {
-    let mut config = QueueConfig::default();
-    config.spec.attempts_max = 10;
-    config.spec.backoff_ms = 0;
-    config.has_priorities = true;
-    config
-}
 
 /// The state that the receiving links of one connection share.
 pub(super) struct ConnectionState {

@@ -7,26 +7,20 @@
 //! | `topic`, and durable or `shared` | The subscription that the link's name stands for |
 //! | Absent | The existing durable subscription of the link's name, which clients attach to in order to delete it |
 
-use super::{
-    browser::Browser,
-    feed::Feed,
-    mailbox::MailboxReader,
-    subscriber::Subscriber,
-    subscriptions::{Subscription, SubscriptionId, SubscriptionKind},
-};
+use super::{browser::Browser, feed::Feed, mailbox::MailboxReader, subscriber::Subscriber};
 use crate::amqp::{
-    Context, Link,
-    address::{self, Kind, QUEUE_GROUP},
+    Context, Link, address,
     message::{self, DestinationKind, ORIGIN_HEADER},
     protocol::{Attach, DistributionMode, Durability, Error, ExpiryPolicy, Source, condition},
 };
+use highwater_broker::operations::on_demand::{JmsAddress, JmsKind, Subscription, SubscriptionId, SubscriptionKind};
 use highwater_client::{Client, WorkError};
 use highwater_protocol::{
     advice::Advice as _,
     api::ReplyAddress,
     clock,
     filter::{Filter, FilterError},
-    types::{GroupName, TopicName, security::Operation},
+    types::{GroupName, JMS_QUEUE, Position, TopicName, security::Operation},
 };
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -91,8 +85,10 @@ impl Opener<'_> {
             return Err(Error::new(condition::NOT_FOUND, description));
         }
 
-        self.context.broker().check(Operation::Read, (&address::topic_name(&address)?).into())?;
-        if source.has_capability("topic") {
+        let kind = if source.has_capability("topic") { JmsKind::Topic } else { JmsKind::Queue };
+        let address = address::parse(self.context, &address, Some(kind))?;
+        self.context.broker().check(Operation::Read, (&address.topic).into())?;
+        if kind == JmsKind::Topic {
             self.open_topic(&address, source).await
         } else {
             source.no_local = None;
@@ -100,19 +96,19 @@ impl Opener<'_> {
         }
     }
 
-    async fn open_queue(&self, address: &str, source: &Source) -> Result<Feed, Error> {
-        self.context.broker().check(Operation::Read, (&QUEUE_GROUP).into())?;
+    async fn open_queue(&self, address: &JmsAddress, source: &Source) -> Result<Feed, Error> {
+        self.context.broker().check(Operation::Read, (&JMS_QUEUE).into())?;
         let filter = self.filter_of(source)?;
-        let topic = address::resolve(self.context, address, Kind::Queue).await?;
+        let topic = address::find(self.context, address).await?;
         if source.distribution_mode != Some(DistributionMode::Copy) {
-            return self.consume(&QUEUE_GROUP, &topic.name, filter).await;
+            return self.consume(&JMS_QUEUE, &topic.name, filter).await;
         }
 
         let _ = timeout(VERDICTS_TIMEOUT, self.context.consumers.verdicts.stored()).await;
         Ok(Feed::Browser(Box::new(Browser::open(self.client, &topic.name, filter).await?)))
     }
 
-    async fn open_topic(&self, address: &str, source: &Source) -> Result<Opened, Error> {
+    async fn open_topic(&self, address: &JmsAddress, source: &Source) -> Result<Opened, Error> {
         let kind = subscription_kind(source);
         let id = self.subscription_id(source.has_capability("global"));
         if let Some(kind) = kind {
@@ -120,11 +116,16 @@ impl Opener<'_> {
         }
 
         let filter = self.filter_of(source)?;
-        let topic = address::resolve(self.context, address, Kind::Topic).await?;
+        let topic = address::find(self.context, address).await?;
         let Some(kind) = kind else {
             return Ok(Feed::Subscriber(Box::new(Subscriber::open(self.client, &topic.name, filter).await?)).into());
         };
-        self.consume_subscription(Subscription::join(self.context, &id, kind, &topic.name, filter).await?).await
+        let ends = async {
+            let ends = self.client.admin().list_offsets(&topic.name, Position::Latest).await;
+            Ok::<_, highwater_protocol::Error>(ends?.into_values().collect())
+        };
+        let joined = Subscription::join(self.context.broker(), &id, kind, &topic.name, filter, ends).await;
+        self.consume_subscription(joined.map_err(Error::from_subscription)?).await
     }
 
     async fn open_temporary(&self, address: ReplyAddress, source: &mut Source) -> Result<MailboxReader, Error> {
@@ -154,7 +155,8 @@ impl Opener<'_> {
 
     /// Attaches to an existing durable subscription, and returns its source.
     async fn resume(&self, is_global: bool) -> Result<(Opened, Source), Error> {
-        let subscription = Subscription::resume(self.context, &self.subscription_id(is_global)).await?;
+        let subscription = Subscription::resume(self.context.broker(), &self.subscription_id(is_global)).await;
+        let subscription = subscription.map_err(Error::from_subscription)?;
         let source = Source {
             address: Some(subscription.topic.to_string()),
             durability: Durability::UnsettledState,

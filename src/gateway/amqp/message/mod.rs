@@ -30,21 +30,15 @@ pub use test_message::TestMessage;
 pub(crate) use {inbound::Message, outbound::encode, outbound::is_for_namesake};
 
 use super::protocol::{Error, condition};
-use highwater_protocol::{advice::Advice, batch::RecordHeader, filter::Filter, types::EXPIRY_HEADER};
+use highwater_protocol::{
+    advice::Advice,
+    batch::RecordHeader,
+    filter::{Filter, jms::header},
+    types::EXPIRY_HEADER,
+};
 
 /// Header that identifies the sender's client id, for no-local subscriptions. AMQP clients neither see nor set it.
-pub(crate) const ORIGIN_HEADER: &str = "amqp-origin";
-
-/// The headers that hold the fields of a message.
-mod header {
-    pub(super) use highwater_protocol::filter::jms::header::*;
-
-    pub(super) const MESSAGE_ID: &str = "JMSMessageID";
-    pub(super) const CORRELATION_ID: &str = "JMSCorrelationID";
-    pub(super) const SUBJECT: &str = "JMSType";
-    pub(super) const GROUP_ID: &str = "JMSXGroupID";
-    pub(super) const USER_ID: &str = "JMSXUserID";
-}
+pub(crate) const ORIGIN_HEADER: &str = header::ORIGIN;
 
 /// The message annotations that the gateway reads or writes.
 mod annotation {
@@ -88,9 +82,10 @@ pub(crate) fn is_expired(headers: &[RecordHeader], now_ms: u64) -> bool {
     expiry_ms(headers).is_some_and(|expiry_ms| expiry_ms <= now_ms)
 }
 
-/// Returns the time at which a record with these headers expires, in milliseconds since 1970.
+/// Returns the time at which a record with these headers expires, in milliseconds since 1970. Only a message that was
+/// sent through AMQP does: in other protocols, the header may be an application's.
 pub(crate) fn expiry_ms(headers: &[RecordHeader]) -> Option<u64> {
-    find_text(headers, EXPIRY_HEADER)?.parse().ok()
+    find_text(headers, EXPIRY_HEADER).filter(|_| find(headers, header::ENVELOPE).is_some())?.parse().ok()
 }
 
 /// Returns the value of the last header of this name.

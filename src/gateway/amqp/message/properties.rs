@@ -1,55 +1,21 @@
 //! Application properties as record headers, and back.
 
-use super::{ORIGIN_HEADER, find, header};
+use super::{find, header};
 use crate::amqp::protocol::{
     Error,
     codec::{List, Reader, Value, Writer, descriptor},
     condition,
 };
 use bytes::Bytes;
-use highwater_client::CONTENT_TYPE_HEADER;
 use highwater_protocol::{
-    api::{REPLY_ID_HEADER, REPLY_TO_HEADER},
     batch::RecordHeader,
-    filter::jms::listed_types,
+    filter::jms::{is_reserved, listed_types, original_property, renamed_property},
     limits,
-    types::{
-        EXPIRY_HEADER, PRIORITY_HEADER, SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER,
-        TARGET_QUEUE_HEADER,
-    },
 };
 use std::collections::BTreeSet;
 
 /// Most properties of a message that become headers. The rest of a record's headers is left to its fields.
 const PROPERTIES_MAX: usize = limits::RECORD_HEADERS_MAX as usize - 24;
-
-/// Whether a header has a meaning for the broker or for this mapping, and so is not an application property.
-fn is_reserved(name: &str) -> bool {
-    name.starts_with(SCHEDULE_CHECK_PREFIX)
-        || matches!(
-            name,
-            header::ENVELOPE
-                | header::TYPES
-                | header::PRIORITY_PROPERTY
-                | header::DELIVERY_MODE
-                | header::TIMESTAMP
-                | header::GROUP_SEQUENCE
-                | header::MESSAGE_ID
-                | header::CORRELATION_ID
-                | header::SUBJECT
-                | header::GROUP_ID
-                | header::USER_ID
-                | ORIGIN_HEADER
-                | CONTENT_TYPE_HEADER
-                | REPLY_TO_HEADER
-                | REPLY_ID_HEADER
-                | PRIORITY_HEADER
-                | EXPIRY_HEADER
-                | SCHEDULE_HEADER
-                | SCHEDULE_COPY_HEADER
-                | TARGET_QUEUE_HEADER
-        )
-}
 
 /// Adds a header for each of the `entries`, which are part of `payload`. Returns a section with the entries that no
 /// header can hold, or nothing.
@@ -98,9 +64,8 @@ pub(super) fn to_headers(
 /// Returns the header of an encoded entry, and its type unless it is a string or null.
 fn to_header(key: &[u8], value: &[u8], payload: &Bytes) -> Option<(RecordHeader, Option<&'static str>)> {
     let name = match Reader::new(key).value().ok()?.text()? {
-        PRIORITY_HEADER => header::PRIORITY_PROPERTY,
-        name if is_reserved(name) => return None,
-        name => name,
+        name if is_reserved(name) => renamed_property(name),
+        name => name.to_owned(),
     };
 
     let number = |kind, text: String| (Some(kind), Some(Bytes::from(text)));
@@ -126,16 +91,16 @@ fn to_header(key: &[u8], value: &[u8], payload: &Bytes) -> Option<(RecordHeader,
     };
 
     // A comma would end the name in the list of types.
-    (kind.is_none() || !name.contains(',')).then(|| (RecordHeader { name: name.into(), value }, kind))
+    (kind.is_none() || !name.contains(',')).then(|| (RecordHeader { name, value }, kind))
 }
 
 /// Writes the application properties of a record, if it has any. `others` are the entries of its envelope.
 pub(super) fn write(headers: &[RecordHeader], mut others: List<'_>, writer: &mut Writer) {
     // A map has each key once, and the last header of a name counts.
     let mut names = BTreeSet::new();
-    let is_property = |name: &str| name == header::PRIORITY_PROPERTY || !is_reserved(name);
-    let reversed: Vec<_> =
-        headers.iter().rev().filter(|header| is_property(&header.name) && names.insert(header.name.as_str())).collect();
+    let is_from_amqp = find(headers, header::ENVELOPE).is_some();
+    let named = headers.iter().rev().filter_map(|header| Some((property_of(&header.name, is_from_amqp)?, header)));
+    let reversed: Vec<_> = named.filter(|(property, _)| names.insert(*property)).collect();
     if reversed.is_empty() && others.is_empty() {
         return;
     }
@@ -146,9 +111,9 @@ pub(super) fn write(headers: &[RecordHeader], mut others: List<'_>, writer: &mut
     writer.descriptor(descriptor::APPLICATION_PROPERTIES);
     writer.map(|writer| {
         let mut count = 0;
-        for RecordHeader { name, value } in reversed.into_iter().rev() {
+        for (property, RecordHeader { name, value }) in reversed.into_iter().rev() {
             let kind = types.binary_search_by_key(&name.as_str(), |(name, _)| name).ok().map(|index| types[index].1);
-            writer.put(&Value::String(if name == header::PRIORITY_PROPERTY { PRIORITY_HEADER } else { name }));
+            writer.put(&Value::String(property));
             writer.put(&value.as_deref().map(|bytes| typed(bytes, kind)));
             count += 1;
         }
@@ -161,6 +126,13 @@ pub(super) fn write(headers: &[RecordHeader], mut others: List<'_>, writer: &mut
         }
         count
     });
+}
+
+/// Returns the name of the property that a header stands for. In a record of another protocol, every header is one,
+/// unless it has the name of a JMS field or lists the types of the others.
+fn property_of(header: &str, is_from_amqp: bool) -> Option<&str> {
+    let is_field = is_reserved(header) && (is_from_amqp || header.starts_with("JMS") || header == header::TYPES);
+    original_property(header).or((!is_field).then_some(header))
 }
 
 /// Returns a header's value in its listed type. Without one that fits, it is a string, or else a binary.

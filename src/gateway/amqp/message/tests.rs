@@ -3,7 +3,7 @@ use super::{
     sections::{Sections, Standard},
     *,
 };
-use crate::amqp::protocol::{Fields, Value, codec::Writer};
+use crate::amqp::protocol::{Value, codec::Writer};
 use bytes::Bytes;
 use highwater_client::Delivery;
 use proptest::{collection::vec, prelude::*, sample::Index};
@@ -73,11 +73,11 @@ fn properties_return_with_their_types() {
         ("infinite", Value::Double(f64::NEG_INFINITY)),
         ("binary", Value::Binary(b"text")),
         ("priority", Value::Int(99)),
+        (ORIGIN_HEADER, Value::String("forged")),
+        (EXPIRY_HEADER, Value::String("1")),
         // No header can hold these.
         ("uuid", Value::Uuid([1; 16])),
         ("a,b", Value::Int(1)),
-        (ORIGIN_HEADER, Value::String("forged")),
-        (EXPIRY_HEADER, Value::String("1")),
     ];
     let message = properties.iter().fold(TestMessage::text(""), |it, (name, value)| it.property(name, *value));
     let record = stored(&message.to_bytes());
@@ -137,7 +137,10 @@ fn record_of_another_protocol_has_string_properties_and_an_id() {
     let record = foreign(&[("a", "1"), ("a", "2"), ("priority", "7"), ("content-type", "text/plain")]);
     let payload = encode_whole(&record, 0, NOW_MS);
     let message = TestMessage::decode(&payload).unwrap();
-    assert_eq!(message.properties.iter().collect::<Vec<_>>(), [("a", Value::String("2"))]);
+    assert_eq!(
+        message.properties.iter().collect::<Vec<_>>(),
+        [("a", "2"), ("priority", "7"), ("content-type", "text/plain")].map(|(name, text)| (name, Value::String(text)))
+    );
     assert_eq!((message.priority, message.group.as_deref()), (Some(7), Some("key")));
 
     let sections = Sections::parse(&payload).unwrap();
@@ -156,8 +159,6 @@ fn value_that_no_longer_fits_its_envelope_is_delivered_as_bytes() {
 #[test]
 fn native_request_can_be_answered_by_its_correlation_id() {
     let request = returned(&foreign(&[("reply-to", REPLY_ADDRESS), ("reply-id", "17")]));
-    assert_eq!(request.properties, Fields::default());
-
     let reply = TestMessage { to: request.reply_to, correlation_id: request.correlation_id, ..TestMessage::text("") };
     assert_eq!(text_headers(&stored(&reply.to_bytes())), ["JMSCorrelationID=17", "reply-id=17"]);
 }

@@ -53,20 +53,6 @@ impl SimpleHandler for ListTransactionsRequest {
         let Ok(pattern) = pattern.map(compile_pattern).transpose() else {
             return message!(ListTransactionsResponse { error_code: ErrorCode::InvalidRegularExpression.into() });
         };
-        let request = api::ListTransactions { id: None, includes_idle: true };
-        let list = match client.broker.list_transactions(request, ListingScope::Node).await {
-            Ok(list) => list,
-            Err(error) => {
-                // The only code on which admin clients retry this request.
-                let code = if error.code.is_retriable() {
-                    ErrorCode::CoordinatorLoadInProgress
-                } else {
-                    to_error_code(&error)
-                };
-                return message!(ListTransactionsResponse { error_code: code.into() });
-            }
-        };
-
         let has_state_filters = !self.state_filters.is_empty();
         let (states, unknown_state_filters): (Vec<_>, _) =
             dedup_by_key(self.state_filters, Clone::clone).into_iter().partition(|name| STATE_NAMES.contains(&&**name));
@@ -81,6 +67,22 @@ impl SimpleHandler for ListTransactionsRequest {
                 && pattern.as_ref().is_none_or(|pattern| pattern.is_match(it.id.as_str()))
         };
 
+        let is_idle = |name: &StrBytes| matches!(&**name, "Empty" | "CompleteCommit" | "CompleteAbort");
+        let includes_idle = !has_state_filters || states.iter().any(is_idle);
+        let request = api::ListTransactions { id: None, includes_idle };
+        let list = match client.broker.list_transactions(request, ListingScope::Node, matches).await {
+            Ok(list) => list,
+            Err(error) => {
+                // The only code on which admin clients retry this request.
+                let code = if error.code.is_retriable() {
+                    ErrorCode::CoordinatorLoadInProgress
+                } else {
+                    to_error_code(&error)
+                };
+                return message!(ListTransactionsResponse { error_code: code.into() });
+            }
+        };
+
         let to_listed = |it: TransactionDescription| {
             message!(listed::TransactionState {
                 transactional_id: it.id.as_str().into(),
@@ -88,7 +90,7 @@ impl SimpleHandler for ListTransactionsRequest {
                 transaction_state: state_name(it.state).into(),
             })
         };
-        let transaction_states = list.transactions.into_iter().filter(matches).map(to_listed).collect();
+        let transaction_states = list.transactions.into_iter().map(to_listed).collect();
         message!(ListTransactionsResponse { unknown_state_filters, transaction_states })
     }
 }
@@ -116,7 +118,7 @@ async fn describe(client: &Client, id: &str) -> Result<TransactionDescription, E
     let id = parse_id(client, Operation::Describe, id).map_err(|error| error.0)?;
     check_coordinator(client, &id)?;
     let request = api::ListTransactions { id: Some(id), includes_idle: true };
-    let list = client.broker.list_transactions(request, ListingScope::Cluster).await;
+    let list = client.broker.list_transactions(request, ListingScope::Cluster, |_| true).await;
     list.map_err(|error| to_error_code(&error))?.transactions.pop().ok_or(ErrorCode::TransactionalIdNotFound)
 }
 

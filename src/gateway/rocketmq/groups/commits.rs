@@ -98,7 +98,7 @@ impl Group {
         opened
     }
 
-    async fn send_commits(&self, offsets: BTreeMap<TopicPartition, u64>, is_reset: bool) -> Outcome {
+    pub(super) async fn send_commits(&self, offsets: BTreeMap<TopicPartition, u64>, is_reset: bool) -> Outcome {
         let to_request = |(at, offset): (&TopicPartition, &u64)| api::CommitOffset {
             topic: at.topic,
             partition: at.partition,

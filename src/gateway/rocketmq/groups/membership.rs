@@ -4,11 +4,11 @@
 //! soon. The client stays present while any other node keeps a member for it.
 
 use super::Group;
-use crate::rocketmq::{Error, ErrorKind};
+use crate::rocketmq::{Error, ErrorKind, leases};
 use highwater_protocol::{
     api::{self, Code, GroupClient, Message},
     clock,
-    types::{Generation, MemberId, TopicName},
+    types::{Generation, MemberId, TopicName, security::Operation},
 };
 use highwater_util::Backoff;
 use std::{rc::Rc, time::Duration};
@@ -144,14 +144,8 @@ impl Member {
     async fn stay_registered(&self, mut previous: Option<Membership>) -> Error {
         let mut backoff = RETRY_BACKOFF;
         loop {
-            let register = api::RegisterMember {
-                group: self.group.name.clone(),
-                member: self.id.clone(),
-                client: self.client.clone(),
-                topics: self.topics.clone(),
-            };
-            match self.group.coordinator.request(register.into()).await.map_err(Error::from) {
-                Ok(_) => {
+            match self.register().await {
+                Ok(()) => {
                     drop(previous.take());
                     self.stage.send_replace(Stage::Joined);
                     self.poll_changes().await;
@@ -161,6 +155,18 @@ impl Member {
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
+    }
+
+    /// Registers the member, which continues where the group's gRPC consumers have stopped.
+    async fn register(&self) -> Result<(), Error> {
+        let Group { context, name, coordinator, .. } = &*self.group;
+        for topic in self.topics.iter().filter(|topic| context.broker().may(Operation::Read, (*topic).into())) {
+            Box::pin(leases::hand_over(context, name, topic, None)).await?;
+        }
+
+        let (member, client, topics) = (self.id.clone(), self.client.clone(), self.topics.clone());
+        coordinator.request(api::RegisterMember { group: name.clone(), member, client, topics }.into()).await?;
+        Ok(())
     }
 
     /// Sends heartbeats until the coordinator no longer accepts them from this member.

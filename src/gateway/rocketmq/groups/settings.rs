@@ -3,6 +3,7 @@
 
 use super::{coordinator, read};
 use crate::rocketmq::{Context, Error};
+use highwater_broker::operations::on_demand::GroupQueue;
 use highwater_protocol::{api, types::GroupName};
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -35,6 +36,11 @@ impl Default for GroupSettings {
 }
 
 impl GroupSettings {
+    /// Returns the settings that apply to the group's work queues.
+    pub fn queue(&self) -> GroupQueue {
+        GroupQueue { is_fifo: self.fifo, retries_max: self.retries_max }
+    }
+
     pub fn parse(config: &GroupConfig) -> Result<Self, Error> {
         let fields = ConfigFields::deserialize(&Value::Object(config.clone()))
             .map_err(|error| Error::invalid(format!("invalid config of a subscription group: {error}")))?;

@@ -146,9 +146,18 @@ impl Properties {
         }
     }
 
+    /// Returns the properties as headers, whose values must stay text.
+    pub(in crate::rocketmq) fn headers_mut(&mut self) -> &mut Vec<RecordHeader> {
+        &mut self.0
+    }
+
+    /// Converts headers. A value that is not text, or has a separator, is escaped like a byte string in Rust.
     pub(super) fn from_headers(mut headers: Vec<RecordHeader>) -> Self {
-        let is_text = |value: &Bytes| str::from_utf8(value).is_ok();
-        headers.retain(|header| !header.name.is_empty() && header.value.as_ref().is_some_and(is_text));
+        headers.retain(|header| !header.name.is_empty() && header.value.is_some());
+        let is_text = |value: &Bytes| str::from_utf8(value).is_ok() && !value.iter().any(|byte| matches!(byte, 1 | 2));
+        for value in headers.iter_mut().filter_map(|header| header.value.as_mut()).filter(|value| !is_text(value)) {
+            *value = value.escape_ascii().collect();
+        }
         Self(headers)
     }
 

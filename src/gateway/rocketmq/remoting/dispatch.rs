@@ -55,6 +55,7 @@ requests! {
     34 => Heartbeat, membership::heartbeat;
     35 => Leave, membership::unregister;
     38 => ReadGroup, membership::list_consumers;
+    400 => ReadGroup, assignment::assign;
     41 => LockPartitions, locks::lock;
     42 => UnlockPartitions, locks::unlock;
     200 => ConfigureGroup, group_admin::update;

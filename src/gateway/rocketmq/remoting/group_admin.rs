@@ -6,13 +6,13 @@ use super::{Command, Connection, Response, Status, membership, offsets};
 use crate::rocketmq::{
     Context, Error, ErrorKind,
     groups::{self, GroupConfig, GroupSettings},
-    leases, names,
+    names,
 };
 use futures_util::future::join_all;
 use highwater_client::{Admin, TopicMetadata};
 use highwater_protocol::{
     api::{Code, GroupDescription, GroupSummary},
-    types::{GroupName, Position, TopicName, TopicPartition, security::Operation, settings::TopicSettings as _},
+    types::{GroupName, Position, TopicName, TopicPartition, settings::TopicSettings as _},
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -46,10 +46,10 @@ async fn store(context: &Context, mut config: GroupConfig) -> Result<(), Error> 
     let group = names::group(name.as_str().unwrap_or_default())?;
     let settings = GroupSettings::parse(&config)?;
 
-    context.broker().check(Operation::AlterConfigs, (&group).into())?;
-    leases::find_queues(context, &group).await?;
-    groups::set_config(context, &group, Some(config)).await?;
-    leases::apply_settings(context, &group, &settings).await
+    context
+        .broker()
+        .change_group_queues(&group, Some(settings.queue()), groups::set_config(context, &group, Some(config)))
+        .await
 }
 
 /// Handles request 352. As any group may be used without being created, each has a config.
@@ -104,12 +104,13 @@ pub(super) async fn delete(connection: Rc<Connection>, request: Command) -> Resu
         return Ok(Response::ok());
     }
 
-    context.broker().check(Operation::Delete, (&group).into())?;
-    leases::find_queues(&context, &group).await?;
-    match context.client().admin().delete_group(&group).await {
-        Err(error) if error.code() != Some(Code::UnknownGroup) => return Err(error.into()),
-        _ => leases::remove_queues(&context, &group).await?,
-    }
+    let delete = async {
+        match context.client().admin().delete_group(&group).await {
+            Err(error) if error.code() != Some(Code::UnknownGroup) => Err(Error::from(error)),
+            _ => Ok(()),
+        }
+    };
+    context.broker().change_group_queues(&group, None, delete).await?;
     Ok(Response::ok())
 }
 

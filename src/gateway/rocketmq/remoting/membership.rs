@@ -242,18 +242,22 @@ pub(super) async fn unregister(connection: Rc<Connection>, request: Command) -> 
 /// Handles request 38. During an election it waits instead of failing: the Go client takes an error for an empty group.
 pub(super) async fn list_consumers(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
     let name = request.group("consumerGroup")?;
-    let group = group(&connection, &name)?;
-    let joined = consumer(&connection, &name)?.membership.as_ref().map(Membership::joined);
-    if let Some(joined) = joined {
-        joined.await?;
-    }
-
-    let clients = group.clients().await?;
+    let clients = clients(&connection, &name).await?;
     if clients.is_empty() {
         let remark = format!("consumer group {name} has no RocketMQ consumers; send a heartbeat first");
         return Ok(Response::status(Status::SYSTEM_ERROR, remark));
     }
     Ok(Response::ok().json(&json!({ "consumerIdList": clients })))
+}
+
+/// Returns the sorted ids of a group's clients, once the connection's own member has joined.
+pub(super) async fn clients(connection: &Connection, name: &GroupName) -> Result<Vec<String>, Error> {
+    let group = group(connection, name)?;
+    let joined = consumer(connection, name)?.membership.as_ref().map(Membership::joined);
+    if let Some(joined) = joined {
+        joined.await?;
+    }
+    group.clients().await
 }
 
 /// Returns the filter for the topic of this name, as the client spells it, from the connection's last heartbeat.

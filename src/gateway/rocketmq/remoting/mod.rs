@@ -8,6 +8,7 @@
 //! - A frame's bytes are reserved in a pool before they are buffered, and held until its handler returns.
 //! - A request that is not in `dispatch` gets the status "not supported"; a malformed frame closes its connection.
 
+mod assignment;
 mod command;
 mod connection;
 mod dispatch;

@@ -5,7 +5,7 @@ use super::{
     pull::{Queue, Reader},
 };
 use crate::rocketmq::{
-    Context, Error, ErrorKind,
+    Context, Error, ErrorKind, leases,
     message::Message,
     names::{self, Target},
     publish,
@@ -56,6 +56,8 @@ pub(super) async fn commit(connection: Rc<Connection>, request: Command) -> Resu
     // Without its topic the queue is empty, and a consumer starts at 0 in any case.
     if let Some(topic) = queue.find(&context, Operation::Read).await? {
         let partition = TopicPartition { topic: topic.id, partition: queue.partition };
+        // The group's gRPC consumers continue at the new offset too.
+        Box::pin(leases::hand_over(&context, &group, &topic.name, Some((queue.partition, offset)))).await?;
         membership::commit(&connection, &group, partition, offset)?.stored().await?;
     }
     Ok(Response::ok())
@@ -139,7 +141,9 @@ async fn start_offset(connection: &Rc<Connection>, request: &Command) -> Result<
     context.broker().check(Operation::Describe, (&group).into())?;
     let Some(topic) = queue.find(&context, Operation::Describe).await? else { return Ok(may_default.then_some(0)) };
     let partition = TopicPartition { topic: topic.id, partition: queue.partition };
-    let committed = membership::committed(connection, &group, partition).await?;
+    // A hand-over commits before it removes the queue, so one of these has the position of gRPC consumers.
+    let first_unsettled = leases::first_unsettled(&context, &group, &topic.name).await?.remove(&queue.partition);
+    let committed = membership::committed(connection, &group, partition).await?.max(first_unsettled);
     if committed.is_some() || !may_default {
         return Ok(committed);
     }

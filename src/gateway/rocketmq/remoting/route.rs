@@ -73,7 +73,7 @@ pub(super) async fn runtime_info(connection: Rc<Connection>, _: Command) -> Resu
         .json(&json!({ "table": { "brokerActive": is_active.to_string(), "brokerVersionDesc": version } })))
 }
 
-fn queue_count(context: &Context, target: &Target) -> Result<usize, Error> {
+pub(super) fn queue_count(context: &Context, target: &Target) -> Result<usize, Error> {
     let broker = context.broker();
     let partitions = |topic: &TopicName| {
         broker.topic_id(topic.as_str())?;

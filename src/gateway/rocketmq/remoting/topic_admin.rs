@@ -12,7 +12,6 @@ use crate::rocketmq::{
     names::{self, Target},
     publish, retry,
 };
-use highwater_client::AdminError;
 use highwater_protocol::{
     api::{Code, TopicMetadata},
     types::{
@@ -156,25 +155,11 @@ async fn apply(context: &Context, config: &TopicConfig) -> Result<(), Error> {
 
 /// Deletes a topic with its delayed and half messages (requests 215 and 216). A missing topic is no error.
 pub(super) async fn delete(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
-    let context = connection.context();
     let name = request.topic("topic")?.stored_topic()?;
-    let is_deleted = |result: Result<(), AdminError>| match result {
-        Err(error) if error.code() == Some(Code::UnknownTopic) => Ok(false),
-        result => result.map(|()| true),
-    };
-    if !is_deleted(context.client().admin().delete_topic(&name).await)? {
-        return Ok(Response::ok());
+    match connection.context().client().admin().delete_topic(&name).await {
+        Err(error) if error.code() != Some(Code::UnknownTopic) => Err(error.into()),
+        _ => Ok(Response::ok()),
     }
-
-    // Their messages would reach the next topic of this name. The node created them, so the node deletes them.
-    let derived = [name.scheduled_records_topic(), name.half_messages_topic()];
-    let admin = context.node_client().admin();
-    for topic in admin.topics().await? {
-        if derived.iter().flatten().any(|name| *name == topic.name) && topic.settings.has_schedule() {
-            is_deleted(admin.delete_topic(&topic.name).await)?;
-        }
-    }
-    Ok(Response::ok())
 }
 
 /// Lists the names of the topics (requests 206 and 224). Tools find the consumer groups by their retry topics, so these

@@ -19,6 +19,11 @@ impl GroupName {
     pub fn dead_letter_topic(&self) -> Result<TopicName, NameError> {
         format!("{self}{DEAD_LETTER_SUFFIX}").parse()
     }
+
+    /// Whether `topic` is this group's [`dead_letter_topic`](Self::dead_letter_topic).
+    pub(crate) fn has_dead_letter_topic(&self, topic: &TopicName) -> bool {
+        topic.as_str().strip_suffix(DEAD_LETTER_SUFFIX) == Some(self.as_str())
+    }
 }
 
 impl TopicName {

@@ -38,7 +38,8 @@ def is_silent_loss(it: Difference) -> bool:
 
 def rejects_address(it: Difference) -> bool:
     address = it.step.get("from") or it.step.get("to") or ""
-    return bool(re.search(r"[#*]|::", address)) and error_of(it.highwater) is not None
+    detail = it.highwater["detail"] if error_of(it.highwater) else ""
+    return bool(re.search(r"[#*/]|::|_x2F", address)) and bool(re.search("wildcard|names a queue|would share", detail))
 
 
 def has_offsets_of_new_partitions(it: Difference) -> bool:
@@ -56,9 +57,7 @@ def is_equal_after(it: Difference, normalize: Callable[[Step], Step]) -> bool:
 
 def has_retry_properties(it: Difference) -> bool:
     def normalize(message: Step) -> Step:
-        if it.step["topic"].startswith("%DLQ%"):
-            message = message | {"deliveries": None} if it.step["afterGrpc"] else message
-        elif message["deliveries"] == 1:
+        if message["deliveries"] == 1 and not it.step["topic"].startswith("%DLQ%"):
             return message
         kept = {name: value for name, value in message["properties"].items() if not name.startswith("dead-letter-")}
         return message | {"properties": kept}

@@ -105,7 +105,7 @@ class RocketMq(Scenario):
         first, second, *_ = self.send()
         client = self.client("push", "simple")
         self.consume(client, failures={first: 1, second: 9}, retries=limit, quietMs=8000)
-        self.consume("lite", topic=f"%DLQ%{self.group}", group=f"{PREFIX}-letters", afterGrpc=client == "simple")
+        self.consume("lite", topic=f"%DLQ%{self.group}", group=f"{PREFIX}-letters")
 
     def fifo(self) -> None:
         self.is_grpc_producer = True

@@ -35,7 +35,7 @@ class Comparison(unittest.TestCase):
         self.assertTrue(compare("kafka", [{"op": "produce"}], [errors[::2]]).difference)
 
     def test_rejected_wildcard_is_allowed(self) -> None:
-        verdict = compare("artemis", [WILDCARD], [[None, {"error": "InvalidDestinationException"}]])
+        verdict = compare("artemis", [WILDCARD], [[None, {"error": "InvalidDestination", "detail": "has a wildcard"}]])
         self.assertEqual((verdict.allowed, verdict.difference), ({"jms-addresses"}, None))
 
     def test_scenario_depends_only_on_its_seed(self) -> None:

@@ -307,7 +307,9 @@ impl Kafka {
                 });
                 let response = self.nodes.call_node(node, 2, &request).await;
                 check(response.error_code)?;
-                response.responses[0].partitions.iter().try_for_each(|it| check(it.error_code))?;
+                for partition in &response.responses[0].partitions {
+                    check(partition.error_code).map_err(|it| it.reason.because(format!("{partition:?}")))?;
+                }
             }
         }
         Ok(())

@@ -276,7 +276,7 @@ pub(super) fn decode(
     records: &mut Vec<Stored>,
 ) -> u64 {
     let (number, mut next) = from;
-    for batch in batch::split_stored(bytes).map(Result::unwrap) {
+    for batch in batch::split_trusted(bytes).map(Result::unwrap) {
         let header = Header::read(&batch.clone().into_bytes()).unwrap();
         let last = header.base_offset + i64::from(header.last_offset_delta);
         let is_aborted = |(producer, first): &(i64, i64)| *producer == header.producer_id && *first <= last;

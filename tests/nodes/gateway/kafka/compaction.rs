@@ -117,3 +117,48 @@ fn kafka_clients_read_a_topic_that_became_compacted_across_its_gaps() {
         assert_eq!(contents(&kafka.send_fetch(12, request).await), ["-ADx"], "a fetch continues after a chunk");
     });
 }
+
+/// Builds a compressed batch of 2,000 records of 1,000 bytes. Every second one has a key of its own.
+fn updates(round: u32) -> Bytes {
+    let mut builder = Builder::new(Compression::Zstd);
+    for number in 0..2_000 {
+        let key = if number % 2 == 0 { "hot".to_owned() } else { format!("{round}-{number}") };
+        builder.push(0, Some(key.as_bytes()), Some(&[b'v'; 1_000]), &[]).unwrap();
+    }
+    builder.build().unwrap().into_bytes()
+}
+
+/// Returns the number of records in each batch that a fetch from the start gets.
+async fn batch_sizes(kafka: &mut Connection) -> Vec<u32> {
+    let request = kafka.fetch_request(12, &[(ORDERS_0, 0)]);
+    let records = kafka.send_fetch(12, request).await.remove(0).records.unwrap();
+    highwater_protocol::batch::split_trusted(records).map(|batch| batch.unwrap().count()).collect()
+}
+
+#[test]
+fn compaction_leaves_the_newest_segment_alone_and_keeps_survivors_in_large_batches() {
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        assert_eq!(kafka.client.alter_config("segment.ms", 0, "20000").await, 0);
+        assert_eq!(kafka.client.alter_config("cleanup.policy", 0, "compact").await, 0);
+        assert_eq!(kafka.produce(&[(ORDERS_0, updates(0))]).await[0].0, 0);
+        sleep_ms(60_000).await;
+        assert_eq!(batch_sizes(&mut kafka).await, [2_000], "only a later record ends a segment");
+
+        assert_eq!(kafka.produce(&[(ORDERS_0, updates(1))]).await[0].0, 0);
+        sleep_ms(60_000).await;
+        let sizes = batch_sizes(&mut kafka).await;
+        assert_eq!((sizes.len(), sizes[0] + sizes[1], sizes[2]), (3, 1_001, 2_000), "{sizes:?}");
+
+        let consumer =
+            fixture.native.consumer().follow([topic("orders")], highwater_protocol::types::Position::Earliest);
+        let mut consumer = consumer.await.unwrap();
+        let mut offsets = Vec::new();
+        while offsets.len() < 3_001 {
+            let polled = consumer.poll(std::time::Duration::from_secs(5)).await.unwrap();
+            assert!(!polled.is_empty(), "the native consumer has only {} records", offsets.len());
+            offsets.extend(polled.iter().map(|record| record.offset));
+        }
+        assert_eq!((&offsets[..3], &offsets[998..1_002]), (&[1, 3, 5][..], &[1_997, 1_998, 1_999, 2_000][..]));
+    });
+}

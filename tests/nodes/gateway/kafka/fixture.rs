@@ -282,7 +282,7 @@ pub(super) fn codes_and_offsets(responses: &[PartitionProduceResponse]) -> Vec<(
 }
 
 pub(super) fn fetched_records(data: &PartitionData) -> Vec<batch::Record> {
-    let batches = batch::split(data.records.clone().unwrap_or_default());
+    let batches = batch::split_trusted(data.records.clone().unwrap_or_default());
     batches.flat_map(|batch| batch.unwrap().records()).map(Result::unwrap).collect()
 }
 

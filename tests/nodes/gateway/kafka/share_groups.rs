@@ -198,6 +198,25 @@ fn share_consumers_divide_records_and_a_record_that_keeps_failing_becomes_a_dead
 }
 
 #[test]
+fn share_group_ignores_the_headers_of_native_queues_and_holds_no_records_back() {
+    on_one_node(async |fixture| {
+        let kafka = &mut fixture.connect();
+        assert_eq!(kafka.set_group_configs(&[EARLIEST]).await, 0);
+        let mut builder = batch::Builder::new(batch::Compression::None);
+        for (value, name, text) in [("a", "target-queue", "billing"), ("b", "expires-at-ms", "1"), ("c", "x", "")] {
+            builder.push(0, None, Some(value.as_bytes()), &[batch::RecordHeader::new(name, text)]).unwrap();
+        }
+        kafka.produce(&[(ORDERS_0, builder.build().unwrap().into_bytes())]).await;
+        assert_eq!(Consumer::new(fixture.connect(), "a").fetch(9, &[]).await, "a1 b1 c1");
+
+        assert_eq!(kafka.client.alter_config("retention.ms", 0, "1000").await, 0);
+        sleep_ms(70_000).await;
+        let starts = fixture.native.admin().list_offsets(&topic("orders"), Position::Earliest).await.unwrap();
+        assert_eq!(starts[&0], 3);
+    });
+}
+
+#[test]
 fn locks_end_by_expiry_and_with_their_session_unless_they_are_renewed() {
     on_one_node(async |fixture| {
         let kafka = &mut fixture.connect();

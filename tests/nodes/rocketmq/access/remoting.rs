@@ -14,7 +14,7 @@ const CODE_LIMIT: i32 = 300_000;
 /// hidden from their caller. The order keeps what later rows need.
 const TABLE: &[(&[i32], Option<&str>)] = &[
     (&[10, 310, 320, 37, 370, 105, 351, 202, 29, 30, 31], Some(PRODUCER)),
-    (&[34, 38, 203, 41, 42, 11, 361, 33, 36, 15, 14, 32, 208, 352, 12, 300, 343], Some(CONSUMER)),
+    (&[34, 38, 203, 41, 42, 11, 361, 33, 36, 15, 14, 32, 208, 352, 12, 300, 343, 400], Some(CONSUMER)),
     (&[106, 28, 206, 224, 21, 304, 305, 201, 46, 35], None),
     // The right to reply is the knowledge of the request's reply address.
     (&[324, 325], None),
@@ -33,6 +33,7 @@ fn request_for(cluster: &Cluster, code: i32, handles: &[(&str, String)]) -> Comm
             { "groupName": "billing", "consumeType": "CONSUME_PASSIVELY", "subscriptionDataSet": [subscription] },
         ],
         "consumerGroup": "billing",
+        "topic": "orders",
         "mqSet": [{ "topic": "orders", "queueId": 0 }],
         "topicConfigList": [topic],
         "groupConfigList": [{ "groupName": "billing" }],

@@ -28,6 +28,12 @@ fn rocketmq_query_finds_the_messages_with_a_key_or_an_id_in_its_time_range() {
         assert_eq!(bodies(query("o'1", base + 1..base + 2)).await, ["a o'1 b", "o'1 b"]);
         assert_eq!(bodies(query("A1", 0..i64::MAX).field("_UNIQUE_KEY_QUERY", true)).await, ["o'1 b"]);
         assert!(bodies(query("A1", 0..i64::MAX)).await.is_empty());
+
+        // A record of another protocol has an id that is derived from its position.
+        let record =
+            highwater_protocol::batch::Record { offset: 1, timestamp: 0, key: None, value: None, headers: Vec::new() };
+        let derived = highwater_gateway::rocketmq::message::Message::from_record(&ORDERS, 0, record).id().to_owned();
+        assert_eq!(bodies(query(&derived, 0..1).field("_UNIQUE_KEY_QUERY", true)).await, ["o'11"]);
     });
 }
 

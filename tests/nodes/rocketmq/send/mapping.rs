@@ -40,10 +40,15 @@ fn rocketmq_message_survives_the_trip_through_a_record() {
 }
 
 #[test]
-fn rocketmq_properties_cannot_set_reserved_headers() {
-    let text = text_of(&[("deliver-at-ms", "1"), ("rocketmq-flag", "1"), ("WAIT", "true"), ("", "x"), ("empty", "")]);
-    let message = Message { properties: Properties::parse(&(text + "no value")), ..Message::default() };
-    assert!(message.into_record(ORDERS, 0).headers.is_empty());
+fn rocketmq_properties_with_reserved_names_are_stored_under_other_names() {
+    let kept = [("DELAY", "1"), ("deliver-at-ms", "1"), ("rocketmq-flag", "1"), ("rocketmq-a-property", "1")];
+    let text = text_of(&kept) + &text_of(&[("WAIT", "true"), ("", "x"), ("empty", "")]) + "no value";
+    let record = Message { properties: Properties::parse(&text), ..Message::default() }.into_record(ORDERS, 0);
+    assert!(record.headers[1..].iter().all(|header| header.name.ends_with("-property")), "{record:?}");
+
+    let message = read_back(record);
+    assert_eq!((message.flag, message.properties.iter().count()), (0, kept.len() + 1));
+    assert!(message.properties.iter().take(kept.len()).eq(kept));
 }
 
 #[test]
@@ -54,8 +59,11 @@ fn record_of_another_producer_becomes_a_rocketmq_message_with_keys_and_an_id() {
 
     let message = read_back(record.clone());
     let id = message.id();
-    assert_eq!(message.properties.iter().collect::<Vec<_>>(), [("a", "b"), ("KEYS", "k"), ("UNIQ_KEY", id)]);
-    assert_eq!(&id[8..], "000000020000000000000009");
+    assert_eq!(
+        message.properties.iter().collect::<Vec<_>>(),
+        [("binary", "\\xff"), ("a", "b"), ("KEYS", "k"), ("UNIQ_KEY", id)]
+    );
+    assert_eq!(&id[8..], "800000020000000000000009");
     assert_eq!(read_back(record.key(vec![0xFF])).properties.get("KEYS"), None);
 }
 
@@ -89,7 +97,10 @@ fn rocketmq_properties_that_clients_could_not_decode_are_left_out_but_never_the_
     let message = read_back(record.header("small", "1"));
     let mut out = Vec::new();
     message.properties.encode(Properties::BYTES_MAX, &mut out);
-    assert_eq!(String::from_utf8(out).unwrap(), text_of(&[("UNIQ_KEY", message.id()), ("small", "1")]));
+    assert_eq!(
+        String::from_utf8(out).unwrap(),
+        text_of(&[("UNIQ_KEY", message.id()), ("odd", "a\\x02b"), ("small", "1")])
+    );
 }
 
 #[test]

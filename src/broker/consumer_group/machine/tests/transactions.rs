@@ -57,7 +57,7 @@ fn transaction_commands_and_checkpoint_match_golden_files() {
     };
     let protocol = Protocol::EpochPerTransaction;
     let coordinated = [
-        C::Init(Init { id: id.clone(), timeout_ms: 1_000, current: None, spare: ProducerId(7) }),
+        C::Init(Init { id: id.clone(), timeout_ms: 1_000, current: None, spare: ProducerId(7), ids_max: None }),
         enlist(0),
         C::End(End { producer: producer.clone(), outcome: TransactionOutcome::Commit, protocol, spare: None }),
         enlist(1),

@@ -14,9 +14,9 @@ use crate::{
     security::auth::Permission,
 };
 use highwater_protocol::{
-    api::{self, Code, Kind, Refused},
+    api::{Code, Kind, Refused},
     limits,
-    types::{GroupName, Position, QueueConfig, TopicId, TopicName, security::Operation, settings::Setting},
+    types::{GroupName, Position, QueueConfig, TopicId, TopicName, security::Operation},
 };
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ impl Broker {
         }
 
         // The settings may have been changed through another node a moment ago.
-        self.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())?;
+        self.sync_metadata().await?;
         let Some(found) = find_outdated() else { return Ok(()) };
         self.store_share_queue(group, found, PartitionOffsets::new(), offsets_at).await
     }
@@ -60,7 +60,7 @@ impl Broker {
         self.check_with_newest_rights(Kind::AlterTopic, || self.check(operation, group.into())).await?;
         self.controller.ensure_feature_level(limits::KAFKA_GROUPS_SINCE, COMMAND_TIMEOUT).await?;
         self.groups.ensure_empty_share_group(group.clone()).await?;
-        self.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())
+        self.sync_metadata().await
     }
 
     /// Makes a share group start anew in a topic, at `starts` or else where its settings say; requires `Read` on both.
@@ -158,7 +158,9 @@ impl Broker {
             wanted.starts = (0_u32..).take(partitions).map(|partition| starts.get(&partition).copied()).collect();
         }
 
-        let settings = vec![Setting::Queue(group, &wanted).change()];
-        self.alter_topic(api::AlterTopic { name: topic, settings, partitions: 0 }).await.map(drop)
+        if current.is_none() {
+            wanted.is_hold_off = self.supports_hold_option().await;
+        }
+        self.store_queue(&topic, group, Some(&wanted)).await
     }
 }

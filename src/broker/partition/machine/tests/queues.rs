@@ -52,8 +52,17 @@ fn operations() -> impl Strategy<Value = Vec<Operation>> {
 }
 
 fn attach(attempts_max: u32) -> Command {
-    AttachQueue { queue: 64, start: 0, mode: QueueMode::Any, attempts_max, backoff_ms: 0, lease_ms: 1_000, version: 0 }
-        .command()
+    AttachQueue {
+        queue: 64,
+        start: 0,
+        mode: QueueMode::Any,
+        attempts_max,
+        backoff_ms: 0,
+        lease_ms: 1_000,
+        version: 0,
+        is_hold_off: false,
+    }
+    .command()
 }
 
 /// The model of a cursor: each record's state, and counts of the ways in which records left the queue.

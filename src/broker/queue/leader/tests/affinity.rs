@@ -52,6 +52,17 @@ async fn records_of_a_lost_push_consumer_are_redelivered_together_and_uncharged(
 }
 
 #[tokio::test(start_paused = true)]
+async fn selector_finds_its_record_behind_more_keyed_records_than_are_tracked() {
+    let backlog = highwater_protocol::limits::QUEUE_AFFINITY_RECORDS_MAX + 10;
+    let mut leader = Leader::new("", vec![keyed(1); backlog].into_iter().chain([keyed(2)]));
+    let selective = Worker { filter: Some(KEY_2), ..consumer(1) };
+
+    assert_eq!(offsets(&leader.acquire(selective, 10)), [backlog as u64]);
+    let pauses = leader.describe(None).1.pauses;
+    assert!(pauses.iter().any(|pause| pause.starts_with("10 records with keys wait")), "{pauses:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_leader_assigns_keys_by_the_leases_in_the_log() {
     let mut leader = Leader::new("", [keyed(1), keyed(1), keyed(2)]);
     leader.acquire(consumer(1), 1);

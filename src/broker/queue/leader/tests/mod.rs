@@ -34,8 +34,15 @@ use std::{collections::VecDeque, num::NonZeroU64, sync::Arc};
 const QUEUE: u64 = 64;
 /// A filter that matches the records at even offsets.
 const EVEN: &str = "even";
-const PLAIN: ScannedRecord =
-    ScannedRecord { key: None, priority: PRIORITY_DEFAULT, disposition: Disposition::Deliver, is_selected: true };
+/// A filter that matches the records with the key 2.
+const KEY_2: &str = "key 2";
+const PLAIN: ScannedRecord = ScannedRecord {
+    key: None,
+    priority: PRIORITY_DEFAULT,
+    expiry_ms: None,
+    disposition: Disposition::Deliver,
+    is_selected: true,
+};
 
 type Pending<T> = BoxFuture<'static, Result<T, Unavailable>>;
 
@@ -250,6 +257,7 @@ impl Leader {
             records_max,
             scan_end: self.machine.next_offset(),
             has_scanned: false,
+            is_last_round: false,
         };
 
         loop {
@@ -260,10 +268,13 @@ impl Leader {
                 None => return response,
             };
 
-            let is_selected =
-                |offset: u64| worker.filter.is_none_or(|filter| offset.is_multiple_of(2) == (filter == EVEN));
+            let is_selected = |offset: u64, record: &ScannedRecord| match worker.filter {
+                None => true,
+                Some(KEY_2) => record.key == Some(2),
+                Some(filter) => offset.is_multiple_of(2) == (filter == EVEN),
+            };
             let records = (first..).zip(&self.records[usize::try_from(first).unwrap()..]).take(scan_len);
-            let records = records.map(|(offset, it)| ScannedRecord { is_selected: is_selected(offset), ..*it });
+            let records = records.map(|(offset, it)| ScannedRecord { is_selected: is_selected(offset, it), ..*it });
             let records: Vec<_> = records.collect();
             self.scanned_records += records.len();
 

@@ -46,18 +46,18 @@ async fn records_that_keep_failing_leave_four_in_five_deliveries_to_new_records(
 }
 
 #[tokio::test(start_paused = true)]
-async fn highest_priority_among_the_oldest_hundred_thousand_records_goes_first() {
+async fn highest_priority_among_the_oldest_million_records_goes_first() {
     let priority = |priority| ScannedRecord { priority, ..PLAIN };
     let mut leader = Leader::new("priorities=on backoff=0", [priority(0), PLAIN, priority(5)]);
-    leader.produce(vec![PLAIN; 99_996]);
+    leader.produce(vec![PLAIN; 999_996]);
     leader.produce([priority(9)]);
 
     let first = leader.acquire(worker(1), 1);
-    assert_eq!(offsets(&first), [99_999]);
+    assert_eq!(offsets(&first), [999_999]);
     leader.settle(worker(1), &first, &failure());
     leader.produce([priority(7)]);
     let order: Vec<_> = (0..5).map(|_| leader.acquire(worker(1), 1)[0].first).collect();
-    assert_eq!(order, [99_999, 100_000, 2, 1, 3]);
+    assert_eq!(order, [999_999, 1_000_000, 2, 1, 3]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -147,7 +147,7 @@ impl World {
                 tokio::time::advance(Duration::from_millis(ms)).await;
                 self.leader.turn(None, None);
             }
-            Operation::Expire(end) => leader.send(QueueRequest::Expire { end }),
+            Operation::Expire(end) => leader.send(QueueRequest::Expire([(0, end, Disposition::Expired)].into())),
             Operation::Crash => {
                 let is_logged = |job: &Job| matches!(leader.cursor().state(job.lease.first), Some(DeliveryState::Leased { lease, .. }) if *lease == job.lease.id);
                 self.jobs.iter_mut().for_each(|job| job.may_be_forgotten |= !is_logged(job));

@@ -83,7 +83,7 @@ async fn record_can_be_returned_while_its_lease_is_being_logged() {
 #[tokio::test(start_paused = true)]
 async fn records_that_are_being_expired_are_not_delivered_even_after_a_change_of_mode() {
     let mut leader = Leader::new("", [keyed(1); 2]);
-    leader.send(QueueRequest::Expire { end: 1 });
+    leader.send(QueueRequest::Expire([(0, 1, Disposition::Expired)].into()));
     leader.configure("mode=keyed");
     let response = leader.begin_acquire(worker(1), 2, 9);
     assert!(leader.finish(response).leases.is_empty());

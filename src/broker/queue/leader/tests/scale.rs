@@ -95,7 +95,7 @@ async fn time_to_live_expires_a_fragmented_backlog_in_several_entries() {
     let purge = |n: u64| RangeUpdate { first: 2 * n + 1, end: 2 * n + 2, change: RecordChange::Purge };
     leader.apply(&UpdateRecords { queue: QUEUE, updates: (0..5_000).map(purge).collect() }.command());
 
-    leader.send(QueueRequest::Expire { end: u64::MAX });
+    leader.send(QueueRequest::Expire([(0, u64::MAX, Disposition::Expired)].into()));
     assert_eq!(leader.in_flight.len(), 1);
     leader.resolve_next(true);
     assert!((1..5_000).contains(&leader.cursor().counts().expired));

@@ -26,7 +26,7 @@ impl Fields {
     }
 
     /// Returns the entries, up to the first that is malformed or whose key is not text.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, Value<'_>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, Value<'_>)> {
         let mut items = self.items();
         std::iter::from_fn(move || Some((items.value().ok()?.text()?, items.value().ok()?)))
     }

@@ -3,7 +3,7 @@
 use super::{Expression, Pull, Queue, RESPONSE_BYTES_MAX, Reader, fetch, page::Limits};
 use crate::rocketmq::{
     Error, ErrorKind, filter,
-    message::property,
+    message::{position_of_derived_id, property},
     publish,
     remoting::{Command, Connection, Response, Status, offsets::offset_at, stored},
 };
@@ -43,16 +43,19 @@ pub(in crate::rocketmq::remoting) async fn query(
     let context = connection.context();
     let name = request.topic("topic")?.stored_topic()?;
     context.broker().check(Operation::Read, (&name).into())?;
+    // An id that was derived from a position is in no header.
+    let derived = position_of_derived_id(&name, request.text("key")?).filter(|_| is_by_id(&request));
     let query = Query {
         connection: &connection,
         request: &request,
         topic: publish::find_topic(&context, &name, None).await?,
-        condition: condition(&request)?,
+        condition: if derived.is_some() { format!("{} IS NULL", property::ID) } else { condition(&request)? },
         messages_max: request.parse::<usize>("maxNum")?.min(MESSAGES_MAX),
         found: RefCell::default(),
     };
 
-    let scans = stream::iter(0..query.topic.partitions).map(|partition| query.scan(partition));
+    let partitions = (0..query.topic.partitions).filter(|it| derived.is_none_or(|(partition, _)| partition == *it));
+    let scans = stream::iter(partitions).map(|partition| query.scan(partition, derived.map(|(_, offset)| offset)));
     let scans = scans.buffered(CONCURRENT_SCANS);
     let outcome = match tokio::time::timeout(SCAN_TIMEOUT, scans.collect::<Vec<_>>()).await {
         Ok(outcomes) => outcomes.into_iter().collect::<Result<(), Error>>(),
@@ -70,11 +73,14 @@ pub(in crate::rocketmq::remoting) async fn query(
     Ok(response.field("indexLastUpdatePhyoffset", 0).body(messages))
 }
 
+fn is_by_id(request: &Command) -> bool {
+    request.get("_UNIQUE_KEY_QUERY") == Some("true")
+}
+
 /// Returns the SQL92 condition that selects the requested messages.
 fn condition(request: &Command) -> Result<String, Error> {
     let key = request.text("key")?.replace('\'', "''");
-    let is_id = request.get("_UNIQUE_KEY_QUERY") == Some("true");
-    Ok(match (is_id, property::KEYS) {
+    Ok(match (is_by_id(request), property::KEYS) {
         (true, _) => format!("{} = '{key}'", property::ID),
         (false, keys) => format!(
             "{keys} = '{key}' OR {keys} STARTSWITH '{key} ' OR {keys} ENDSWITH ' {key}' OR {keys} CONTAINS ' {key} '"
@@ -83,11 +89,17 @@ fn condition(request: &Command) -> Result<String, Error> {
 }
 
 impl Query<'_> {
-    async fn scan(&self, partition: u32) -> Result<(), Error> {
+    /// Scans the request's time range, or `only` one offset.
+    async fn scan(&self, partition: u32, only: Option<u64>) -> Result<(), Error> {
         let context = self.connection.context();
         let at = |ms: i64| offset_at(&context, Some(&*self.topic), partition, Position::Time(ms.max(0)));
-        let offset = at(self.request.parse("beginTimestamp")?).await?;
-        let end = at(self.request.parse::<i64>("endTimestamp")?.saturating_add(1)).await?;
+        let (offset, end) = match only {
+            Some(offset) => (offset, offset.saturating_add(1)),
+            None => {
+                let first = at(self.request.parse("beginTimestamp")?).await?;
+                (first, at(self.request.parse::<i64>("endTimestamp")?.saturating_add(1)).await?)
+            }
+        };
 
         let reader = Reader::of(self.connection);
         let mut pull = Pull {

@@ -28,7 +28,17 @@ const RECENT_RECORDS: u8 = 16;
 /// Returns commands that add a queue and a schedule to a log that ends at `end`, and that leave records in every state.
 pub(super) fn setup_commands(end: u64) -> Vec<Command> {
     let attach = |queue, mode| {
-        AttachQueue { queue, start: end, mode, attempts_max: 3, backoff_ms: 10, lease_ms: 100, version: 0 }.command()
+        AttachQueue {
+            queue,
+            start: end,
+            mode,
+            attempts_max: 3,
+            backoff_ms: 10,
+            lease_ms: 100,
+            version: 0,
+            is_hold_off: false,
+        }
+        .command()
     };
     let update = |queue, changes: Vec<(u64, RecordChange)>| {
         let at = |(n, change)| RangeUpdate { first: end + n, end: end + n + 1, change };
@@ -80,8 +90,17 @@ pub(super) fn generate_command(machine: &PartitionMachine, input: &mut Input<'_>
             let mode = modes[input.below(modes.len())];
             let start = offset(log_end, input);
             let attempts_max = u32::from(input.u8() % 4);
-            AttachQueue { queue, start, mode, attempts_max, backoff_ms: 10, lease_ms: 100, version: input.u64() % 3 }
-                .command()
+            AttachQueue {
+                queue,
+                start,
+                mode,
+                attempts_max,
+                backoff_ms: 10,
+                lease_ms: 100,
+                version: input.u64() % 3,
+                is_hold_off: false,
+            }
+            .command()
         }
         1 => DetachQueue { queue, version: input.u64() % 3 }.command(),
         2 => upgrade_queues(),

@@ -60,7 +60,7 @@ pub(super) fn generate_coordinator_command(machine: &CoordinatorMachine, input: 
     let command = match choice >> 5 {
         0 => {
             let current = (choice & 16 == 0).then_some((producer.producer, producer.epoch));
-            Coordinate::Init(Init { id, timeout_ms: 1_000, current, spare: producer.producer })
+            Coordinate::Init(Init { id, timeout_ms: 1_000, current, spare: producer.producer, ids_max: None })
         }
         1 | 2 => {
             let participants = Participants { partitions: [partition].into(), groups: [group].into() };

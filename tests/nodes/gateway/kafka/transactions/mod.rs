@@ -206,6 +206,24 @@ fn request_quota_slows_a_transaction_down_without_failing_it() {
 }
 
 #[test]
+fn listing_finds_an_open_transaction_behind_more_idle_ids_than_fit_into_a_response() {
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        let padding = "i".repeat(highwater_protocol::types::TransactionalId::BYTES_MAX - 10);
+        for n in 0..(9 << 20) / padding.len() {
+            kafka.init(format!("{padding}{n}").leak(), Protocol::First, TIMEOUT_MS).await.unwrap();
+        }
+        let mut producer = kafka.init("shop", Protocol::Second, TIMEOUT_MS).await.unwrap();
+        kafka.add_and_write(&mut producer, ORDERS_0, "x").await;
+
+        let request = message!(wire::ListTransactionsRequest { transactional_id_pattern: Some("sh.*".into()) });
+        assert_eq!(kafka.request(2, request).await.transaction_states.len(), 1);
+        let list = fixture.native.admin().transactions(true).await.unwrap();
+        assert!(list.is_truncated && list.transactions.iter().any(|it| it.id.as_str() == "shop"));
+    });
+}
+
+#[test]
 fn operators_find_an_open_transaction_and_abort_it_in_all_its_partitions() {
     on_one_node(async |fixture| {
         let mut kafka = fixture.connect();

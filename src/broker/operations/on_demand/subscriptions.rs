@@ -1,4 +1,4 @@
-//! Named subscriptions. Each is a work queue on its topic, with the selector as the queue's filter.
+//! The named subscriptions of JMS. Each is a work queue on its topic, with the selector as the queue's filter.
 //!
 //! Two [claims](Broker::claim_name) coordinate the nodes: every consumer holds a subscription's *use* claim, and a node
 //! holds its *lock* while it adds a consumer or changes the queue.
@@ -7,24 +7,17 @@
 //! - A subscription is replaced or removed only while it has no consumer.
 //! - The names of the queues never change, or applications would lose their subscriptions.
 
-use super::queue_config;
-use crate::amqp::{
-    Context, address,
-    protocol::{Error, LinkEnd, condition},
-};
-use highwater_broker::{
+use super::escape_name;
+use crate::{
     Broker,
     operations::{ClaimError, NameClaim, Sharing},
 };
-use highwater_client::Client;
 use highwater_protocol::{
+    Error,
+    api::Refused,
     clock,
     filter::Filter,
-    types::{
-        GroupName, Position, QueueConfig, TopicName,
-        security::Operation,
-        settings::{Setting, unset_queue},
-    },
+    types::{GroupName, TopicName, security::Operation},
 };
 use ring::digest::{SHA256, digest};
 use std::time::Duration;
@@ -41,9 +34,35 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const NAME_PART_CHARS_MAX: usize = 32;
 const HASH_DIGITS: usize = 16;
 
+/// The reason why a subscription cannot be used or removed.
+#[derive(Debug, thiserror::Error)]
+pub enum SubscriptionError {
+    /// Its consumers or its kind rule the request out.
+    #[error("{0}")]
+    InUse(String),
+    /// There is no durable subscription of this name.
+    #[error("{0}")]
+    NotFound(String),
+    /// The nodes could not be asked for its consumers.
+    #[error(transparent)]
+    Claim(#[from] ClaimError),
+    /// A right is missing, or the cluster is not available.
+    #[error(transparent)]
+    Other(#[from] Error),
+}
+
+impl From<Refused> for SubscriptionError {
+    fn from(error: Refused) -> Self {
+        Self::Other(error.into())
+    }
+}
+
+/// The kinds of named subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SubscriptionKind {
+pub enum SubscriptionKind {
+    /// Has one consumer at a time.
     Durable,
+    /// Has any number of consumers.
     SharedDurable,
     /// Ends with its last consumer.
     Shared,
@@ -68,16 +87,17 @@ impl SubscriptionKind {
 }
 
 /// The identity of a subscription, as JMS defines it.
-pub(super) struct SubscriptionId<'a> {
+pub struct SubscriptionId<'a> {
     /// Absent for a subscription that clients without an id share.
-    pub(super) client_id: Option<&'a str>,
-    pub(super) name: &'a str,
+    pub client_id: Option<&'a str>,
+    /// The application's name for the subscription.
+    pub name: &'a str,
 }
 
 impl SubscriptionId<'_> {
     /// Returns `jms.KIND.CLIENT.NAME.HASH`. The hash keeps apart the ids that are shortened or escaped alike.
-    pub(super) fn queue(&self, kind: SubscriptionKind) -> GroupName {
-        let part = |text: &str| address::escape(text).chars().take(NAME_PART_CHARS_MAX).collect::<String>();
+    pub fn queue(&self, kind: SubscriptionKind) -> GroupName {
+        let part = |text: &str| escape_name(text).chars().take(NAME_PART_CHARS_MAX).collect::<String>();
         let scope = self.client_id.map_or_else(|| "global".to_owned(), |id| format!("{}:{id}", id.len()));
         let hash = digest(&SHA256, format!("{scope}/{}", self.name).as_bytes());
         let hash = u64::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
@@ -93,17 +113,17 @@ impl SubscriptionId<'_> {
     }
 
     /// Finds the subscription in the newest metadata, among the kinds that share their names with `kind`.
-    async fn find(&self, broker: &Broker, kind: SubscriptionKind) -> Result<Option<Existing>, Error> {
-        broker.sync_queues().await?;
+    async fn find(&self, broker: &Broker, kind: SubscriptionKind) -> Result<Option<Existing>, SubscriptionError> {
+        broker.sync_metadata().await?;
         Ok(kind.namespace().iter().find_map(|&kind| {
             let queue = self.queue(kind);
-            let (topic, filter) = broker.find_topic_of_queue(&queue)?;
-            Some(Existing { kind, queue, topic, filter })
+            let (topic, config) = broker.queues_named(&queue).into_iter().next()?;
+            Some(Existing { kind, queue, topic, filter: config.filter })
         }))
     }
 
-    fn error(&self, condition: &'static str, problem: &str) -> Error {
-        Error::new(condition, format!("subscription \"{:.200}\" {problem}", self.name))
+    fn describe(&self, problem: &str) -> String {
+        format!("subscription \"{:.200}\" {problem}", self.name)
     }
 }
 
@@ -115,9 +135,11 @@ struct Existing {
 }
 
 /// One consumer's part in a subscription.
-pub(super) struct Subscription {
-    pub(super) topic: TopicName,
-    pub(super) queue: GroupName,
+pub struct Subscription {
+    /// The topic of its messages.
+    pub topic: TopicName,
+    /// Its work queue.
+    pub queue: GroupName,
     kind: SubscriptionKind,
     key: GroupName,
     claim: Option<NameClaim>,
@@ -127,17 +149,19 @@ pub(super) struct Subscription {
 
 impl Subscription {
     /// Adds a consumer to a subscription. Creates it if it does not exist, and anew if it had another topic or filter.
-    /// The caller has checked the rights on the topic and on the subscription's queue.
-    pub(super) async fn join(
-        context: &Context,
+    /// Requires `Read` on the topic and on the subscription's queue. `ends` looks up the end of each partition.
+    pub async fn join(
+        broker: &Broker,
         id: &SubscriptionId<'_>,
         kind: SubscriptionKind,
         topic: &TopicName,
         filter: Option<Filter>,
-    ) -> Result<Self, Error> {
-        let broker = context.broker();
+        ends: impl Future<Output = Result<Vec<u64>, Error>>,
+    ) -> Result<Self, SubscriptionError> {
         let queue = id.queue(kind);
         let key = id.key(kind);
+        broker.check(Operation::Read, topic.into())?;
+        broker.check(Operation::Read, (&queue).into())?;
 
         let _lock = lock(broker, &key).await?;
         let existing = id.find(broker, kind).await?;
@@ -146,7 +170,7 @@ impl Subscription {
                 SubscriptionKind::Durable => "exists as a shared subscription; unsubscribe, or use another name",
                 _ => "exists as an unshared subscription; unsubscribe, or use another name",
             };
-            return Err(id.error(condition::RESOURCE_LOCKED, problem));
+            return Err(SubscriptionError::InUse(id.describe(problem)));
         }
 
         let is_used = kind != SubscriptionKind::Durable && is_in_use(broker, &key).await?;
@@ -159,28 +183,26 @@ impl Subscription {
             }
             if is_used {
                 let problem = "has consumers with another topic or selector; close them, or use another name";
-                return Err(id.error(condition::RESOURCE_LOCKED, problem));
+                return Err(SubscriptionError::InUse(id.describe(problem)));
             }
             broker.check(Operation::Read, (&existing.topic).into())?;
-            set_queue(context.node_client(), &existing.topic, &existing.queue, None).await?;
+            broker.store_queue(&existing.topic, &existing.queue, None).await?;
         }
 
         // `start=latest` would take effect only when each leader learns of the queue, which is after the response.
-        let ends = context.node_client().admin().list_offsets(topic, Position::Latest).await?;
-        let mut config = queue_config();
-        config.starts = ends.values().copied().map(Some).collect();
+        let mut config = broker.jms_queue_config(&broker.stored_topic(topic)?.settings).await;
+        config.starts = ends.await?.into_iter().map(Some).collect();
         config.filter = filter.map(|filter| filter.to_string());
-        set_queue(context.node_client(), topic, &subscription.queue, Some(&config)).await?;
+        broker.store_queue(topic, &subscription.queue, Some(&config)).await?;
         Ok(subscription)
     }
 
     /// Adds a consumer to a durable subscription that exists.
-    pub(super) async fn resume(context: &Context, id: &SubscriptionId<'_>) -> Result<Self, Error> {
-        let broker = context.broker();
+    pub async fn resume(broker: &Broker, id: &SubscriptionId<'_>) -> Result<Self, SubscriptionError> {
         let key = id.key(SubscriptionKind::Durable);
         let _lock = lock(broker, &key).await?;
         let Some(Existing { kind, queue, topic, .. }) = id.find(broker, SubscriptionKind::Durable).await? else {
-            return Err(id.error(condition::NOT_FOUND, "does not exist; check its name and the client id"));
+            return Err(SubscriptionError::NotFound(id.describe("does not exist; check its name and the client id")));
         };
 
         broker.check(Operation::Read, (&queue).into())?;
@@ -190,23 +212,22 @@ impl Subscription {
     }
 
     /// Stops counting as a consumer.
-    pub(super) fn release(&mut self) {
+    pub fn release(&mut self) {
         drop(self.claim.take());
     }
 
-    /// Removes the subscription if this was its last consumer, unless it is durable and the link was not closed.
-    pub(super) async fn leave(mut self, context: &Context, end: Option<LinkEnd>) -> Result<(), Error> {
+    /// Removes the subscription if this was its last consumer, unless it is durable and the client does not unsubscribe.
+    pub async fn leave(mut self, broker: &Broker, unsubscribes: bool) -> Result<(), SubscriptionError> {
         self.release();
-        if self.kind != SubscriptionKind::Shared && end != Some(LinkEnd::Closed) {
+        if self.kind != SubscriptionKind::Shared && !unsubscribes {
             return Ok(());
         }
 
-        let broker = context.broker();
         broker.check(Operation::Read, (&self.queue).into())?;
-        match remove_unused(broker, || context.node_client().clone(), &self.key, &self.queue).await {
+        match remove_unused(broker, &self.key, &self.queue).await {
             Ok(false) if self.is_resumed => {
                 let description = "the subscription has consumers; close them before you unsubscribe";
-                Err(Error::new(condition::RESOURCE_LOCKED, description))
+                Err(SubscriptionError::InUse(description.into()))
             }
             // Otherwise the next sweep removes it.
             Err(error) if self.kind != SubscriptionKind::Shared => Err(error),
@@ -231,9 +252,9 @@ async fn claim_within(
     }
 }
 
-async fn lock(broker: &Broker, key: &GroupName) -> Result<NameClaim, Error> {
+async fn lock(broker: &Broker, key: &GroupName) -> Result<NameClaim, SubscriptionError> {
     let name = format!("amqp-subscription-lock/{key}");
-    claim_within(broker, &name, Sharing::Exclusive, LOCK_TIMEOUT).await.map_err(Error::from_claim)
+    Ok(claim_within(broker, &name, Sharing::Exclusive, LOCK_TIMEOUT).await?)
 }
 
 fn use_claim_name(key: &GroupName) -> String {
@@ -241,64 +262,62 @@ fn use_claim_name(key: &GroupName) -> String {
 }
 
 /// Registers a consumer. The caller holds the lock.
-async fn claim_use(broker: &Broker, id: &SubscriptionId<'_>, kind: SubscriptionKind) -> Result<NameClaim, Error> {
+async fn claim_use(
+    broker: &Broker,
+    id: &SubscriptionId<'_>,
+    kind: SubscriptionKind,
+) -> Result<NameClaim, SubscriptionError> {
     let sharing = if kind == SubscriptionKind::Durable { Sharing::Exclusive } else { Sharing::Shared };
     match claim_within(broker, &use_claim_name(&id.key(kind)), sharing, HAND_OVER_TIMEOUT).await {
         Err(ClaimError::Held) => {
-            Err(id.error(condition::RESOURCE_LOCKED, "already has a consumer; close it, or use a shared subscription"))
+            Err(SubscriptionError::InUse(id.describe("already has a consumer; close it, or use a shared subscription")))
         }
-        result => result.map_err(Error::from_claim),
+        result => Ok(result?),
     }
 }
 
 /// Whether the subscription has a consumer on any node. The caller holds the lock.
-async fn is_in_use(broker: &Broker, key: &GroupName) -> Result<bool, Error> {
+async fn is_in_use(broker: &Broker, key: &GroupName) -> Result<bool, SubscriptionError> {
     match broker.claim_name(&use_claim_name(key), Sharing::Exclusive).await {
         Ok(_) => Ok(false),
         Err(ClaimError::Held) => Ok(true),
-        Err(error) => Err(Error::from_claim(error)),
+        Err(error) => Err(error.into()),
     }
 }
 
-async fn set_queue(
-    client: &Client,
-    topic: &TopicName,
-    queue: &GroupName,
-    config: Option<&QueueConfig>,
-) -> Result<(), Error> {
-    let change = config.map_or_else(|| unset_queue(queue), |config| Setting::Queue(queue, config).change());
-    Ok(client.admin().alter_topic(topic, vec![change], 0).await?)
-}
-
 /// Removes a subscription unless it has a consumer. Returns whether it is gone.
-async fn remove_unused(
-    broker: &Broker,
-    client: impl FnOnce() -> Client,
-    key: &GroupName,
-    queue: &GroupName,
-) -> Result<bool, Error> {
+async fn remove_unused(broker: &Broker, key: &GroupName, queue: &GroupName) -> Result<bool, SubscriptionError> {
     let _lock = lock(broker, key).await?;
     if is_in_use(broker, key).await? {
         return Ok(false);
     }
 
-    broker.sync_queues().await?;
-    if let Some((topic, _)) = broker.find_topic_of_queue(queue) {
-        set_queue(&client(), &topic, queue, None).await?;
+    broker.sync_metadata().await?;
+    if let Some((topic, _)) = broker.queues_named(queue).first() {
+        broker.store_queue(topic, queue, None).await?;
     }
     Ok(true)
 }
 
-/// Removes the shared non-durable subscriptions whose last consumer has ended with its node. Never returns.
-pub(in crate::amqp) async fn sweep_subscriptions(broker: Broker, client: impl Fn() -> Client + Send + Sync) {
-    loop {
-        sleep(SWEEP_INTERVAL).await;
-        for queue in broker.queues_with_prefix(SubscriptionKind::Shared.prefix()) {
-            let hash = queue.as_str().rsplit('.').next().unwrap_or_default();
-            let is_generated = hash.len() == HASH_DIGITS && hash.bytes().all(|digit| digit.is_ascii_hexdigit());
-            if is_generated && let Err(error) = remove_unused(&broker, &client, &queue, &queue).await {
-                tracing::debug!(%queue, %error, "failed to check a shared subscription for consumers");
-                break;
+impl Broker {
+    /// Removes the shared non-durable subscriptions whose last consumer has ended with its node. Never returns.
+    pub async fn sweep_subscriptions(self) {
+        let is_shared = |queue: &&GroupName| {
+            let hash =
+                queue.as_str().strip_prefix(SubscriptionKind::Shared.prefix()).and_then(|it| it.rsplit('.').next());
+            hash.is_some_and(|hash| hash.len() == HASH_DIGITS && hash.bytes().all(|digit| digit.is_ascii_hexdigit()))
+        };
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let shared: Vec<_> = self.controller.with_metadata(|metadata| {
+                let queues = metadata.topics.values().flat_map(|topic| topic.settings.queue_configs());
+                queues.map(|(name, _)| name).filter(is_shared).cloned().collect()
+            });
+            for queue in shared {
+                if let Err(error) = remove_unused(&self, &queue, &queue).await {
+                    tracing::debug!(%queue, %error, "failed to check a shared subscription for consumers");
+                    break;
+                }
             }
         }
     }

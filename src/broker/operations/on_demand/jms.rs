@@ -1,0 +1,150 @@
+//! JMS destinations. A queue or topic is the topic of that name; a queue also has the work queue [`JMS_QUEUE`].
+
+use super::{new_topic, partition_count};
+use crate::{
+    Broker,
+    controller::machine::{JMS_ADDRESS_BYTES_MAX, Settings},
+};
+use highwater_protocol::{
+    api::{Code, Kind, Refused},
+    limits::{AMQP_MESSAGE_BYTES_MAX, KIB},
+    types::{
+        JMS_QUEUE, QueueConfig, TopicName, TopicPartition,
+        security::Operation,
+        settings::{ANY_JMS_ADDRESS, JMS_DESTINATION_SETTING, Setting},
+    },
+};
+use std::fmt::Write as _;
+
+/// The `max.batch.bytes` of a new destination: the largest message with the headers of its record.
+const BATCH_BYTES: u32 = AMQP_MESSAGE_BYTES_MAX + 256 * KIB;
+
+/// The use that a client makes of an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JmsKind {
+    /// Each message goes to one receiver.
+    Queue,
+    /// Each message goes to all subscribers.
+    Topic,
+}
+
+/// A destination as a client names it.
+#[derive(Clone, Debug)]
+pub struct JmsAddress {
+    /// The topic that stores its messages.
+    pub topic: TopicName,
+    /// The client's name for it, unless that is the topic's.
+    pub text: Option<Box<str>>,
+    /// Without a kind, a new topic becomes a queue, and an existing one stays as it is.
+    pub kind: Option<JmsKind>,
+}
+
+impl JmsAddress {
+    /// Returns the address as [`JMS_DESTINATION_SETTING`] stores it.
+    fn stored_text(&self) -> &str {
+        let text = self.text.as_deref().unwrap_or(self.topic.as_str());
+        let end = (0..=text.len().min(JMS_ADDRESS_BYTES_MAX)).rfind(|end| text.is_char_boundary(*end));
+        &text[..end.unwrap_or(0)]
+    }
+
+    /// Rejects a topic that was created for another address, whose messages would mix with those of this one.
+    fn check_owns(&self, settings: &Settings) -> Result<(), Refused> {
+        let is_other = |owner: &&str| *owner != ANY_JMS_ADDRESS && *owner != self.stored_text();
+        // A restored topic may have a new name, and keeps its setting.
+        let is_namesake = |owner: &&str| escape_name(owner) == self.topic.as_str();
+        let Some(owner) = settings.get(JMS_DESTINATION_SETTING).filter(is_other).filter(is_namesake) else {
+            return Ok(());
+        };
+        let (text, topic) = (self.stored_text(), &self.topic);
+        let message = format!("the addresses {text:?} and {owner:?} would share the topic {topic}; use another name");
+        Err(Refused::new(Code::TopicExists, message))
+    }
+}
+
+/// Replaces each byte that a name may not have by `_x` and two hexadecimal digits: `a/b` becomes `a_x2Fb`.
+pub fn escape_name(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-') {
+            escaped.push(byte.into());
+        } else {
+            let _ = write!(escaped, "_x{byte:02X}");
+        }
+    }
+    escaped
+}
+
+/// Returns the definition of a new queue or subscription. JMS redelivers at once, and in the original order.
+fn queue_config() -> QueueConfig {
+    let mut config = QueueConfig::default();
+    config.spec.attempts_max = 10;
+    config.spec.backoff_ms = 0;
+    config.has_priorities = true;
+    config
+}
+
+impl Broker {
+    /// Returns the last partition of a destination that the caller may see, if it is ready for use.
+    pub fn find_destination(&self, address: &JmsAddress) -> Option<TopicPartition> {
+        let id = self.topic_id(address.topic.as_str())?;
+        self.controller.with_metadata(|metadata| {
+            let topic = metadata.topic(id).filter(|topic| address.check_owns(&topic.settings).is_ok())?;
+            let lacks_queue = address.kind == Some(JmsKind::Queue) && topic.settings.find_queue(&JMS_QUEUE).is_none();
+            (!lacks_queue).then_some(TopicPartition { topic: id, partition: partition_count(topic).checked_sub(1)? })
+        })
+    }
+
+    /// Makes a destination ready for use. Creating its topic requires `Create`, and that the node's config allows it.
+    /// Adding its work queue requires `Write` on the topic, or `Read` on the topic and the queue.
+    pub async fn ensure_destination(&self, address: &JmsAddress) -> Result<(), Refused> {
+        let name = &address.topic;
+        let may_write = self.may(Operation::Write, name.into());
+        if !may_write {
+            self.check(Operation::Read, name.into())?;
+        }
+
+        let is_new = self.stored_topic(name).is_err();
+        let is_queue = address.kind.map_or(is_new, |kind| kind == JmsKind::Queue);
+        if is_queue && !may_write {
+            self.check(Operation::Read, (&JMS_QUEUE).into())?;
+        }
+        match is_new && self.auto_creates_topics() {
+            true => self.create_destination(address, is_queue).await?,
+            false => self.sync_metadata().await?,
+        }
+
+        let settings = self.stored_topic(name)?.settings;
+        address.check_owns(&settings)?;
+        if !is_queue || settings.find_queue(&JMS_QUEUE).is_some() {
+            return Ok(());
+        }
+        if settings.has_schedule() {
+            let message = format!("topic {name} holds the delayed messages of another; use that topic instead");
+            return Err(Refused::new(Code::BadRequest, message));
+        }
+        self.store_queue(name, &JMS_QUEUE, Some(&self.jms_queue_config(&settings).await)).await
+    }
+
+    async fn create_destination(&self, address: &JmsAddress, is_queue: bool) -> Result<(), Refused> {
+        // One partition keeps the order of all messages.
+        let mut create = new_topic(&address.topic, 1, vec![Setting::MaxBatchBytes(BATCH_BYTES).entry()]);
+        self.authorize(&create.clone().into())?;
+        self.check_with_newest_rights(Kind::CreateTopic, || self.check_topic_creation(&create)).await?;
+
+        if self.supports_hold_option().await {
+            create.settings.push(Setting::JmsDestination(address.stored_text()).entry());
+        }
+        create.settings.extend(is_queue.then(|| Setting::Queue(&JMS_QUEUE, &queue_config()).entry()));
+        self.add_topic(create).await
+    }
+
+    /// Returns the definition of a queue or subscription that is added to a topic with these settings.
+    pub(super) async fn jms_queue_config(&self, settings: &Settings) -> QueueConfig {
+        // The destinations that release 0.1.2 created have only their batch size.
+        let is_destination =
+            settings.get(JMS_DESTINATION_SETTING).is_some() || settings.batch_bytes_max() == BATCH_BYTES;
+        let mut config = queue_config();
+        config.is_hold_off = !is_destination && self.supports_hold_option().await;
+        config
+    }
+}

@@ -1,0 +1,81 @@
+//! Topics and queues that a protocol creates when a client first needs them.
+//!
+//! The roles of producers and consumers imply these, but grant no changes of settings. So each operation here checks
+//! the right that implies it, and takes nothing from the caller but names.
+//!
+//! **Invariant:** a queue that is added to an existing topic does not change how long the topic keeps its records,
+//! unless the topic is a JMS destination, or a node runs an older release.
+
+mod jms;
+mod rocketmq;
+mod schedules;
+mod subscriptions;
+
+pub use crate::queue::history::{has_origin, set_origin};
+pub use jms::{JmsAddress, JmsKind, escape_name};
+pub use rocketmq::{GroupQueue, GroupTopic, ROCKETMQ_BATCH_BYTES};
+pub use schedules::Due;
+pub use subscriptions::{Subscription, SubscriptionError, SubscriptionId, SubscriptionKind};
+
+use crate::{Broker, controller::machine::Topic, operations::COMMAND_TIMEOUT};
+use highwater_protocol::{
+    api::{self, Code, Refused},
+    limits,
+    types::{
+        GroupName, QueueConfig, TopicName,
+        settings::{Setting, unset_queue},
+    },
+};
+
+impl Broker {
+    /// Waits until this node knows every change of the metadata that was made before the call.
+    pub(super) async fn sync_metadata(&self) -> Result<(), Refused> {
+        self.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())
+    }
+
+    /// Whether queues can have the option `hold`. Raises the cluster's feature level if all nodes support that.
+    pub(super) async fn supports_hold_option(&self) -> bool {
+        self.controller.ensure_feature_level(limits::QUEUE_HOLD_SINCE, COMMAND_TIMEOUT).await.is_ok()
+    }
+
+    /// Returns a topic from this node's metadata, whatever the caller's rights.
+    fn stored_topic(&self, name: &TopicName) -> Result<Topic, Refused> {
+        self.controller.with_metadata(|metadata| metadata.topics.get(name).cloned()).ok_or_else(|| {
+            let message = format!("topic {name} does not exist; create it with `highwater topic create {name}`");
+            Refused::new(Code::UnknownTopic, message)
+        })
+    }
+
+    /// Creates a topic, unless it exists. The caller's rights are not checked.
+    async fn add_topic(&self, create: api::CreateTopic) -> Result<(), Refused> {
+        let operation = format!("create topic {}", create.name);
+        match self.audited(vec![operation], self.create_topic(create)).await {
+            Err(error) if error.code == Code::TopicExists => self.sync_metadata().await,
+            created => created.map(drop),
+        }
+    }
+
+    /// Sets or removes a queue. The caller's rights are not checked.
+    pub(super) async fn store_queue(
+        &self,
+        topic: &TopicName,
+        group: &GroupName,
+        config: Option<&QueueConfig>,
+    ) -> Result<(), Refused> {
+        let (verb, change) = match config {
+            Some(config) => ("set", Setting::Queue(group, config).change()),
+            None => ("remove", unset_queue(group)),
+        };
+        let alter = api::AlterTopic { name: topic.clone(), settings: vec![change], partitions: 0 };
+        self.audited(vec![format!("{verb} queue {group} of topic {topic}")], self.alter_topic(alter)).await.map(drop)
+    }
+}
+
+/// Returns the request for a topic with the default replication factor.
+fn new_topic(name: &TopicName, partitions: u32, settings: Vec<(String, String)>) -> api::CreateTopic {
+    api::CreateTopic { name: name.clone(), id: None, partitions, replication_factor: 0, settings }
+}
+
+fn partition_count(topic: &Topic) -> u32 {
+    u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,172 @@
+//! The topics and work queues of RocketMQ's consumer groups, and which of those topics gets a failed message.
+
+use super::new_topic;
+use crate::{
+    Broker,
+    queue::{dead_letters, history},
+};
+use highwater_protocol::{
+    api::{self, Code, Refused},
+    batch::RecordHeader,
+    limits::{KIB, MIB},
+    types::{
+        GroupName, Position, QUEUE_ATTEMPTS_MAX, QueueConfig, QueueMode, QueueProtocol, TopicName,
+        security::Operation,
+        settings::{MAX_BATCH_BYTES, Setting},
+    },
+};
+
+/// The `max.batch.bytes` of the topics that RocketMQ's clients create: the largest body with its key and properties.
+pub const ROCKETMQ_BATCH_BYTES: u32 = 4 * MIB + 256 * KIB;
+
+const REASON_FAILED: &str = "the RocketMQ consumer failed, and no retry was left";
+const REASON_REJECTED: &str = "the RocketMQ consumer gave up on the message";
+
+/// A topic that belongs to a consumer group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupTopic {
+    /// The messages that its Remoting consumers get again.
+    Retries,
+    /// The messages that its consumers have given up on.
+    DeadLetters,
+}
+
+/// What a consumer group's settings say about its queues.
+#[derive(Clone, Copy, Debug)]
+pub struct GroupQueue {
+    /// Whether the messages of one key are delivered one at a time, in order.
+    pub is_fifo: bool,
+    /// The number of deliveries after the first, before a message becomes a dead letter.
+    pub retries_max: u32,
+}
+
+impl GroupQueue {
+    fn applied_to(self, mut config: QueueConfig) -> QueueConfig {
+        config.spec.mode = if self.is_fifo { QueueMode::Keyed } else { QueueMode::Any };
+        config.spec.attempts_max = self.retries_max.saturating_add(1).min(QUEUE_ATTEMPTS_MAX);
+        config
+    }
+}
+
+/// Whether RocketMQ's consumers have created a queue.
+fn is_group_queue(topic: &TopicName, group: &GroupName, config: &QueueConfig) -> bool {
+    config.protocol(topic, group) == QueueProtocol::RocketMq && !config.is_schedule()
+}
+
+impl Broker {
+    /// Creates a topic of a consumer group, or lets it accept the largest message. Requires `Read` on the group.
+    pub async fn ensure_group_topic(&self, group: &GroupName, kind: GroupTopic) -> Result<(), Refused> {
+        self.check(Operation::Read, group.into())?;
+        let (name, mut settings) = match kind {
+            GroupTopic::Retries => (group.retry_topic(), Vec::new()),
+            GroupTopic::DeadLetters => {
+                (group.dead_letter_topic(), dead_letters::topic_settings(QueueProtocol::RocketMq, 0))
+            }
+        };
+        let name = name.map_err(|error| Refused::new(Code::BadName, error.to_string()))?;
+
+        let limit = Setting::MaxBatchBytes(ROCKETMQ_BATCH_BYTES);
+        if self.stored_topic(&name).is_err() {
+            settings.push(limit.entry());
+            self.add_topic(new_topic(&name, 1, settings)).await?;
+        }
+        // A work queue creates its dead-letter topic with the default limit.
+        if self.stored_topic(&name)?.settings.get(MAX_BATCH_BYTES).is_none() {
+            self.alter_topic(api::AlterTopic { name, settings: vec![limit.change()], partitions: 0 }).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds a consumer's failure to the headers of a message, and returns the topic that its copy goes to. `attempts`
+    /// includes this one, and a consumer that gives up has no `retries_max`. Requires `Read` on the group.
+    pub async fn route_failed_message(
+        &self,
+        group: &GroupName,
+        headers: &mut Vec<RecordHeader>,
+        attempts: u32,
+        retries_max: Option<u32>,
+    ) -> Result<GroupTopic, Refused> {
+        let reason = retries_max.map_or(Some(REASON_REJECTED), |max| (attempts > max).then_some(REASON_FAILED));
+        // A dead letter needs it too: a replay for this consumer group alone goes through it.
+        self.ensure_group_topic(group, GroupTopic::Retries).await?;
+        history::add_failure(headers, attempts, reason, self.env.now_ms());
+        Ok(if reason.is_some() { GroupTopic::DeadLetters } else { GroupTopic::Retries })
+    }
+
+    /// Gives a consumer group a queue on a topic, unless it has one. The queue starts at `starts`, by partition, and
+    /// otherwise at `start`. Requires `Read` on the group and the topic.
+    pub async fn ensure_group_queue(
+        &self,
+        (group, settings): (&GroupName, GroupQueue),
+        topic: &TopicName,
+        (starts, start): (Vec<Option<u64>>, Position),
+    ) -> Result<(), Refused> {
+        self.check(Operation::Read, group.into())?;
+        self.check(Operation::Read, topic.into())?;
+        self.sync_metadata().await?;
+        if self.stored_topic(topic)?.settings.find_queue(group).is_some() {
+            return Ok(());
+        }
+
+        let mut config = settings.applied_to(QueueConfig::default());
+        config.spec.start = start;
+        config.starts = if starts.iter().any(Option::is_some) { starts } else { Vec::new() };
+        // A group that consumes its own dead letters gets the default topic for further ones.
+        config.spec.dead_letter = group.dead_letter_topic().ok().filter(|dead_letters| dead_letters != topic);
+        config.is_hold_off = self.supports_hold_option().await;
+        self.store_queue(topic, group, Some(&config)).await
+    }
+
+    /// Whether RocketMQ's consumers of a group have created a queue on a topic that the caller may see.
+    pub fn has_group_queue(&self, group: &GroupName, topic: &TopicName) -> bool {
+        let is_own = |config: &QueueConfig| is_group_queue(topic, group, config);
+        self.topic_id(topic.as_str()).is_some()
+            && self.stored_topic(topic).is_ok_and(|topic| topic.settings.find_queue(group).is_some_and(is_own))
+    }
+
+    /// Removes such a queue, because the group continues with committed offsets. Requires `Read` on the group and the
+    /// topic, as a commit does.
+    pub async fn remove_group_queue(&self, group: &GroupName, topic: &TopicName) -> Result<(), Refused> {
+        self.check(Operation::Read, group.into())?;
+        self.check(Operation::Read, topic.into())?;
+        if self.has_group_queue(group, topic) { self.store_queue(topic, group, None).await } else { Ok(()) }
+    }
+
+    /// Runs `change` on a consumer group, and then gives its queues the new `settings`, or without any removes them.
+    /// Requires `AlterConfigs` or `Delete` on the group, and `Describe` on the topics of its queues: a change must
+    /// neither skip a queue nor reach into a hidden topic.
+    pub async fn change_group_queues<E: From<Refused>>(
+        &self,
+        group: &GroupName,
+        settings: Option<GroupQueue>,
+        change: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        self.check(if settings.is_some() { Operation::AlterConfigs } else { Operation::Delete }, group.into())?;
+        self.sync_metadata().await?;
+        let mut queues = self.queues_named(group);
+        queues.retain(|(topic, config)| is_group_queue(topic, group, config));
+        if !queues.iter().all(|(topic, _)| self.may(Operation::Describe, topic.into())) {
+            let message =
+                format!("consumer group {group} receives from a topic that this user may not describe; ask for an ACL");
+            return Err(Refused::new(Code::Denied, message).into());
+        }
+
+        change.await?;
+        for (topic, before) in queues {
+            let after = settings.map(|settings| settings.applied_to(before.clone()));
+            if after.as_ref() != Some(&before) {
+                self.store_queue(&topic, group, after.as_ref()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the topics that have a queue of this name, with its definition, whatever the caller's rights.
+    pub(super) fn queues_named(&self, group: &GroupName) -> Vec<(TopicName, QueueConfig)> {
+        let metadata = self.controller.metadata();
+        let topics = metadata.topics.iter();
+        topics
+            .filter_map(|(name, topic)| topic.settings.find_queue(group).map(|it| (name.clone(), it.clone())))
+            .collect()
+    }
+}

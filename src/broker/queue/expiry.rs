@@ -1,0 +1,183 @@
+//! Expires the records of a partition's queues without a consumer: by a queue's time to live, and in JMS queues and
+//! subscriptions by each message's own expiry time.
+//!
+//! **Invariant:** a leader reads each unsettled record once for its expiry time, and an idle partition causes no reads.
+
+use super::{
+    machine::Queues,
+    records::{Disposition, RecordRules, RecordTableCache, ScannedRecord},
+};
+use crate::{
+    controller::machine::Metadata,
+    partition::{FetchError, Handle, Partitions},
+    runtime::Env,
+};
+use highwater_protocol::types::{GroupName, QueueProtocol};
+use parking_lot::Mutex;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+/// The reader's name in the cache of records.
+const READER: GroupName = GroupName::from_static("__highwater-expiry");
+/// The bytes of one read, and the most reads in one check of a partition.
+const SCAN_BYTES: usize = 256 << 10;
+const SCANS_MAX: usize = 1_024;
+/// The number of ranges from which no further records are read until some have expired. Each takes about 50 bytes.
+const RANGES_MAX: usize = 100_000;
+/// Expiry times are rounded up to a multiple of this, in milliseconds, so that neighbouring messages share a range.
+const PRECISION_MS: u64 = 1_000;
+
+/// The expiry time of offsets that have no message, such as aborted records. They would hold retention back too.
+const ABSENT_MS: u64 = 0;
+
+/// What a leader knows about the expiry times of its partition's messages.
+#[derive(Default)]
+pub(crate) struct ExpiryTimes(Mutex<Index>);
+
+#[derive(Default)]
+struct Index {
+    epoch: u64,
+    /// The ids of the queues that have been told of all expired ranges.
+    queues: BTreeSet<u64>,
+    /// The offset below which all messages are read.
+    scanned: u64,
+    /// The end of each range of messages, by their expiry time and first offset.
+    ranges: BTreeMap<(u64, u64), u64>,
+}
+
+impl Index {
+    /// Adds the next records, by their expiry times.
+    fn extend(&mut self, times_ms: impl Iterator<Item = Option<u64>>) {
+        let times_ms: Vec<_> = times_ms.map(|time_ms| time_ms?.checked_next_multiple_of(PRECISION_MS)).collect();
+        for equal in times_ms.chunk_by(PartialEq::eq) {
+            let first = self.scanned;
+            self.scanned += equal.len() as u64;
+            self.ranges.extend(equal[0].map(|time_ms| ((time_ms, first), self.scanned)));
+        }
+    }
+
+    /// Removes the ranges that have expired by `now_ms`, and returns them.
+    fn take_expired(&mut self, now_ms: u64) -> Vec<(u64, u64, Disposition)> {
+        let later = self.ranges.split_off(&(now_ms.saturating_add(1), 0));
+        let to_range = |((time_ms, first), end)| {
+            (first, end, if time_ms == ABSENT_MS { Disposition::Absent } else { Disposition::Expired })
+        };
+        std::mem::replace(&mut self.ranges, later).into_iter().map(to_range).collect()
+    }
+}
+
+impl Handle {
+    /// Expires the records whose time is over at `now_ms`, in all queues of a partition that this replica leads.
+    pub async fn expire_queue_records(
+        &self,
+        metadata: &Metadata,
+        (partitions, env): (&Partitions, &Env),
+        now_ms: u64,
+    ) -> Result<(), FetchError> {
+        let topic = metadata.name_of(self.partition().topic).and_then(|name| metadata.topics.get_key_value(name));
+        let end = self.watermarks().high_watermark;
+        let Some((name, topic)) = topic.filter(|_| self.first_unsettled_offset().is_some_and(|it| it < end)) else {
+            *self.shared().expiry_times.0.lock() = Index::default();
+            return Ok(());
+        };
+
+        let queues = || topic.settings.queue_configs();
+        let mut with_ttl: Vec<_> = queues().filter_map(|(_, it)| Some((it.spec.ttl_ms?, it.spec.id))).collect();
+        let of_jms = queues().filter(|(group, config)| config.protocol(name, group) == QueueProtocol::Jms);
+        let of_jms: Vec<_> = of_jms.map(|(_, config)| config.spec.id).collect();
+        if with_ttl.is_empty() && of_jms.is_empty() {
+            return Ok(());
+        }
+        let Some(starts) = self.queue_starts().await else { return Ok(()) };
+
+        // A longer time to live expires no more records than a shorter one, so most queues need no search of their own.
+        with_ttl.sort_unstable();
+        let mut searched_ttl_ms = None;
+        let mut expired_end = end;
+        for (ttl_ms, queue) in with_ttl {
+            let start = starts.get(&queue).copied().unwrap_or(end);
+            if start < expired_end && searched_ttl_ms.replace(ttl_ms) != Some(ttl_ms) {
+                expired_end = self.first_appended_since(now_ms.saturating_sub(ttl_ms)).await?.unwrap_or(end);
+            }
+            if start < expired_end {
+                self.expire_records(queue, Arc::new([(start, expired_end, Disposition::Expired)]));
+            }
+        }
+
+        let of_jms = of_jms.into_iter().filter_map(|queue| Some((queue, *starts.get(&queue)?)));
+        self.expire_messages(of_jms.collect(), (partitions.record_tables(), env), now_ms).await;
+        Ok(())
+    }
+
+    /// Returns the first unsettled offset of each queue, by its id; `None` unless this replica leads.
+    pub(super) async fn queue_starts(&self) -> Option<BTreeMap<u64, u64>> {
+        let starts = |queues: &Queues| queues.cursors().iter().map(|(id, cursor)| (*id, cursor.start())).collect();
+        self.inspect_queues(starts).await.ok()
+    }
+
+    /// Expires messages in the JMS queues that have these first unsettled offsets.
+    async fn expire_messages(
+        &self,
+        starts: BTreeMap<u64, u64>,
+        (records, env): (&RecordTableCache, &Env),
+        now_ms: u64,
+    ) {
+        let watermarks = self.watermarks();
+        let mut index = std::mem::take(&mut *self.shared().expiry_times.0.lock());
+        let Some(first_unsettled) = starts.values().copied().min() else { return };
+
+        let is_new_and_behind = |(queue, start): (&u64, &u64)| *start < index.scanned && !index.queues.contains(queue);
+        if index.epoch != watermarks.epoch || starts.iter().any(is_new_and_behind) {
+            index = Index { epoch: watermarks.epoch, ..Index::default() };
+        }
+        index.queues = starts.keys().copied().collect();
+        index.scanned = index.scanned.max(first_unsettled);
+        if index.ranges.len() >= RANGES_MAX {
+            index.ranges.retain(|_, end| *end > first_unsettled);
+        }
+
+        let rules = RecordRules::new(READER, QueueProtocol::Jms);
+        for _ in 0..SCANS_MAX {
+            if index.scanned >= watermarks.high_watermark || index.ranges.len() >= RANGES_MAX {
+                break;
+            }
+            // After an error, the next check continues here. Consumers report unreadable records.
+            match records.scan(self, index.scanned, SCAN_BYTES, &rules, env).await {
+                Ok(scanned) if !scanned.is_empty() => index.extend(scanned.iter().map(expiry_of)),
+                _ => break,
+            }
+        }
+
+        let expired: Arc<[_]> = index.take_expired(now_ms).into();
+        let expired_end = expired.iter().map(|(_, end, _)| *end).max().unwrap_or(0);
+        for (queue, _) in starts.into_iter().filter(|(_, start)| *start < expired_end) {
+            self.expire_records(queue, expired.clone());
+        }
+        *self.shared().expiry_times.0.lock() = index;
+    }
+}
+
+fn expiry_of(record: &ScannedRecord) -> Option<u64> {
+    match record.disposition {
+        Disposition::Absent => Some(ABSENT_MS),
+        _ => record.expiry_ms.map(|time_ms| time_ms.max(ABSENT_MS + 1)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_expire_once_and_never_early_and_neighbours_share_a_range() {
+        let mut index = Index { scanned: 10, ..Index::default() };
+        index.extend([Some(1_001), Some(2_000), None, Some(500), Some(u64::MAX), Some(2_001)].into_iter());
+
+        assert_eq!(index.take_expired(1_999), [(13, 14, Disposition::Expired)]);
+        assert_eq!(index.take_expired(2_000), [(10, 12, Disposition::Expired)]);
+        assert_eq!(index.take_expired(9_000), [(15, 16, Disposition::Expired)]);
+        assert_eq!((index.scanned, index.ranges.len()), (16, 0));
+    }
+}

@@ -1,0 +1,76 @@
+//! How long JMS destinations, and the topics of others, keep messages.
+
+use super::fixture::{Cluster, SECOND, run};
+use highwater_gateway::amqp::{message::TestMessage, protocol::Outcome};
+use highwater_protocol::types::{GroupName, Position, TopicName};
+use tokio::time::sleep;
+
+const JMS: GroupName = GroupName::from_static("jms");
+
+async fn set(cluster: &Cluster, topic: &str, name: &str, value: &str) {
+    let change = vec![(name.to_owned(), Some(value.to_owned()))];
+    cluster.native(1).admin().alter_topic(&topic.parse().unwrap(), change, 0).await.unwrap();
+}
+
+/// Lets retention run, and returns a topic's log start.
+async fn start_after_retention(cluster: &Cluster, topic: &str) -> u64 {
+    set(cluster, topic, "retention.ms", "1000").await;
+    sleep(70 * SECOND).await;
+    cluster.native(1).admin().list_offsets(&topic.parse().unwrap(), Position::Earliest).await.unwrap()[&0]
+}
+
+/// Returns the numbers of unsettled and of expired messages in a JMS queue.
+async fn counts(cluster: &Cluster, topic: &'static str) -> (u64, u64) {
+    let states = cluster.native(1).admin().describe_queue(&JMS, &[TopicName::from_static(topic)], None).await.unwrap();
+    (states[0].state.unsettled, states[0].state.expired)
+}
+
+#[test]
+fn queue_holds_retention_back_only_in_its_own_destination_or_if_the_owner_says_so() {
+    run(1, async |cluster: &Cluster| {
+        for topic in ["foreign", "permitted"] {
+            cluster.create_topic(topic, 1).await;
+        }
+        set(cluster, "permitted", "retention.hold", "groups").await;
+
+        for (topic, start) in [("foreign", 2), ("permitted", 0), ("own", 0)] {
+            cluster.send_texts(1, topic, "queue", &["a", "b"]).await;
+            assert_eq!(start_after_retention(cluster, topic).await, start, "{topic}");
+            assert_eq!(counts(cluster, topic).await, (2 - start, start), "{topic}");
+        }
+    });
+}
+
+#[test]
+fn dead_letters_outlast_retention_until_they_are_consumed() {
+    run(1, async |cluster: &Cluster| {
+        cluster.send_texts(1, "orders", "queue", &["a", "b"]).await;
+        let client = cluster.connect(1).await;
+        let link = client.receiver("orders", "queue").await.unwrap();
+        for message in client.drain(link, 10).await.unwrap() {
+            client.settle(message.id, Outcome::Rejected(None), None).await;
+        }
+        sleep(10 * SECOND).await;
+        assert_eq!(start_after_retention(cluster, "orders.jms.dead").await, 0);
+
+        let link = client.receiver("orders.jms.dead", "queue").await.unwrap();
+        client.settle(client.drain(link, 1).await.unwrap()[0].id, Outcome::Accepted, None).await;
+        assert_eq!(start_after_retention(cluster, "orders.jms.dead").await, 1);
+    });
+}
+
+#[test]
+fn expired_messages_leave_a_queue_without_a_consumer() {
+    run(1, async |cluster: &Cluster| {
+        let client = cluster.connect(1).await;
+        let link = client.sender("orders", "queue").await.unwrap();
+        for ttl_ms in [Some(1_000), None, Some(200_000), Some(1_000)] {
+            client.send(link, &TestMessage { ttl_ms, ..TestMessage::text("a") }, None).await.unwrap();
+        }
+
+        sleep(70 * SECOND).await;
+        assert_eq!(counts(cluster, "orders").await, (2, 2));
+        sleep(200 * SECOND).await;
+        assert_eq!(counts(cluster, "orders").await, (1, 3));
+    });
+}

@@ -105,6 +105,25 @@ def measure_idle(client: Client, cluster: Cluster, kind: str, count: int, second
     print(f"{written:,} bytes written in all, {cpu:.1%} of a core when idle", flush=True)
 
 
+def seconds_to_create_queues(client: Client, broker: Broker, count: int) -> float:
+    with client.start(broker, "queues", f"new-{time.time_ns():x}", str(count)) as program:
+        program.process.wait(TIMEOUT + count)
+        return float(re.findall(r"^seconds (\S+)", program.finish(), re.M)[0])
+
+
+def bench_queue_creation(client: Client, new_cluster: NewCluster, artemis: Broker | None) -> None:
+    seconds = {}
+    for count in 500, 1_000, 5_000:
+        with running(new_cluster((1,))) as broker:
+            seconds[count] = seconds_to_create_queues(client, broker, count)
+        print_row(f"Highwater, seconds to create {count:,} queues", [seconds[count]], 1)
+    print_row("  5,000 against 500 (target: at most 12)", [seconds[5_000] / seconds[500]], 2)
+    if artemis:
+        baseline = seconds_to_create_queues(client, artemis, 1_000)
+        print_row("Artemis, seconds to create 1,000 queues", [baseline], 1)
+        print_row("  1,000 against Artemis (target: at most 3)", [seconds[1_000] / baseline], 2)
+
+
 def bench(client: Client, new_cluster: NewCluster, artemis: Broker | None, seconds: float, idle: int) -> None:
     print_row("Messages of 1 KiB per second; in flight:", IN_FLIGHT)
     compare_with_artemis(client, new_cluster((1,)), artemis, seconds)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import steps
 import suite
-from bench import bench
+from bench import bench, bench_queue_creation
 from cluster import NODES
 from outcomes import attempt, stage
 from programs import Broker, Client, install
@@ -60,6 +60,7 @@ def main() -> None:
     parser.add_argument("--artemis", metavar="HOST:PORT", help="the AMQP address of a running Artemis")
     parser.add_argument("--seconds", type=float, default=1.5, help="the length of each measurement of the benchmark")
     parser.add_argument("--idle", type=int, default=10_000, metavar="N", help="the benchmark's idle consumers and temporary queues")
+    parser.add_argument("--queues", action="store_true", help="with --bench, measure the time to create queues instead")
     arguments = parser.parse_args()
     if not arguments.bench and bool(arguments.binary) == bool(arguments.artemis):
         parser.error("give either a binary or --artemis")
@@ -67,7 +68,9 @@ def main() -> None:
     artemis = Broker([arguments.artemis]) if arguments.artemis else None
 
     def run_selected(new_cluster: suite.NewCluster, logs: Path) -> None:
-        if arguments.bench:
+        if arguments.bench and arguments.queues:
+            bench_queue_creation(install("bench", arguments.work, logs), new_cluster, artemis)
+        elif arguments.bench:
             bench(install("bench", arguments.work, logs), new_cluster, artemis, arguments.seconds, arguments.idle)
         else:
             # On a starved machine, nodes suspect each other and leaders change, which JMS clients see as redeliveries and

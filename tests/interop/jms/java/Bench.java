@@ -3,8 +3,8 @@ import java.util.*;
 import java.util.concurrent.*;
 
 /**
- * Arguments: `rates QUEUE SECONDS BROKER…`, where a broker is a list of URLs, or `consumers|temporary-queues QUEUE COUNT`.
- * The first form prints `round BROKER LOAD IN_FLIGHT MESSAGES_PER_SECOND`.
+ * Arguments: `rates QUEUE SECONDS BROKER…`, where a broker is a list of URLs, or `queues|consumers|temporary-queues QUEUE
+ * COUNT`. The first form prints `round BROKER LOAD IN_FLIGHT MESSAGES_PER_SECOND`.
  */
 public class Bench extends Suite {
     static final byte[] BODY = noise(1_024);
@@ -15,6 +15,7 @@ public class Bench extends Suite {
     public static void main(String[] args) throws Exception {
         Thread.setDefaultUncaughtExceptionHandler((thread, error) -> fail(error));
         if (args[0].equals("rates")) rates(args[1], Double.parseDouble(args[2]), List.of(args).subList(3, args.length));
+        else if (args[0].equals("queues")) createQueues(args[1], Integer.parseInt(args[2]));
         else idle(args[0].equals("consumers"), args[1], Integer.parseInt(args[2]));
         Runtime.getRuntime().halt(0);
     }
@@ -92,6 +93,17 @@ public class Bench extends Suite {
 
         static double rate(int count, long start) {
             return count * 1e9 / (System.nanoTime() - start);
+        }
+    }
+
+    /** Sends a message to each of many new queues, one after the other, and prints the seconds that took. */
+    static void createQueues(String prefix, int count) {
+        try (var context = connect(0)) {
+            var producer = context.createProducer();
+            producer.send(context.createQueue(prefix), "warm-up");
+            long start = System.nanoTime();
+            for (int index = 0; index < count; index++) producer.send(context.createQueue(prefix + "-" + index), "x");
+            System.out.println("seconds " + (System.nanoTime() - start) / 1e9);
         }
     }
 

@@ -58,6 +58,9 @@
 //! | `groups` | group lost | a consumer group never received a record of the final read |
 //! | | group unmarked | a consumer group received an offset twice and the later delivery was not marked as redelivered |
 //! | | ownership overlaps | a member was assigned a partition that another member had not released |
+//! | `subscriptions` | subscription missed | a group of Kafka's consumer protocol, a share group or a JMS subscription never received an acknowledged record |
+//! | | settled then received | such a group received a record that it asked for after its commit or acknowledgement was confirmed |
+//! | | delivery not counted, two owners | two deliveries of a record both had the count 1; two members owned one partition |
 //! | `commits` | commit regressed | a consumer group's committed offset went back without a reset, in its coordinator's log or in responses, or fell below an acknowledged commit |
 //! | | reset lost | after an acknowledged reset and before any commit, a query returned another committed offset |
 //! | | reset of nobody | a coordinator's log has a reset that was never requested |
@@ -119,6 +122,7 @@ mod quorums;
 mod replicas;
 mod retention;
 mod storage;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -196,6 +200,7 @@ pub fn check(history: &History) -> Verdict {
     watermarks::check(events, &index, &mut anomalies);
     retention::check(events, &index, &mut anomalies);
     compaction::check(events, &mut anomalies);
+    subscriptions::check(events, &mut anomalies);
     replicas::check(events, &mut anomalies);
     quorums::check(events, &mut anomalies);
     membership::check(events, &mut anomalies);

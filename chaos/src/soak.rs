@@ -57,6 +57,9 @@ pub struct SeedArgs {
     /// Also run JMS clients: producers, and with `--queue any` or `--transactions` consumers and transacted sessions
     #[arg(long)]
     pub amqp: bool,
+    /// Also run a group of Kafka's consumer protocol, a share group and a JMS subscription
+    #[arg(long)]
+    pub subscriptions: bool,
     /// Unload idle replicas in all seeds, not only in every fifth
     #[arg(long)]
     pub unloading: bool,
@@ -80,6 +83,7 @@ impl SeedArgs {
         let options = if self.unloading || seed % 5 == 3 { options.with_unloading() } else { options };
         let options = if self.damage { options.with_damage() } else { options };
         let options = if self.amqp { options.with_amqp() } else { options };
+        let options = if self.subscriptions { options.with_subscriptions() } else { options };
         if self.uneven { options.with_perturbations() } else { options }
     }
 
@@ -94,6 +98,7 @@ impl SeedArgs {
         command.args(["sim", "--totals"]).args(self.brief.then_some("--brief")).args(self.uneven.then_some("--uneven"));
         command.args(self.membership.then_some("--membership")).args(self.compaction.then_some("--compaction"));
         command.args(self.transactions.then_some("--transactions")).args(self.amqp.then_some("--amqp"));
+        command.args(self.subscriptions.then_some("--subscriptions"));
         command.args(self.unloading.then_some("--unloading")).args(self.damage.then_some("--damage"));
         for (name, number) in ["--seed", "--runs", "--jobs", "--seconds", "--full-every"].into_iter().zip(&numbers) {
             command.args([name, number]);

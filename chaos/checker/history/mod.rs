@@ -14,6 +14,7 @@ mod node_event;
 mod operation;
 mod queue_event;
 mod storage;
+mod subscription;
 mod transaction;
 
 pub use compaction::{CompactionEvent, FoundWrite};
@@ -23,6 +24,7 @@ pub use node_event::NodeEvent;
 pub use operation::{FailureReason, Operation};
 pub use queue_event::{JobDetails, QueueEvent};
 pub use storage::StorageEvent;
+pub use subscription::{Subscription, SubscriptionEvent};
 pub use transaction::{TransactionEvent, TransactionTopic};
 
 use serde::{Deserialize, Serialize};
@@ -339,6 +341,8 @@ pub enum EventKind {
     },
     /// A write or a read of the compacted topic.
     Compaction(CompactionEvent),
+    /// A write or a read of the topic that a group of each protocol consumes.
+    Subscription(SubscriptionEvent),
     /// A step of the transaction workload.
     Transaction(TransactionEvent),
     /// A step in the life of a job, or a declaration about the work queue workload.

@@ -110,6 +110,7 @@ pub(super) async fn list_topics(world: &World, client: &Client, process: u32, is
     let topics = topics.into_iter().filter(|topic| !jobs::is_queue_topic(&topic.name));
     let topics = topics.filter(|topic| topic.name != super::compaction::TOPIC);
     let topics = topics.filter(|topic| !super::transactions::is_transaction_topic(&topic.name));
+    let topics = topics.filter(|topic| !super::protocols::subscriptions::is_subscription_topic(&topic.name));
     let topics = topics.map(|topic| (topic.name.to_string(), partitions(topic.partitions.len())));
     world.record(process, EventKind::TopicsListed { topics: topics.collect(), is_final });
     true

@@ -192,6 +192,12 @@ impl Options {
         Self { schedule: Arc::new(schedule), ..self }
     }
 
+    /// Returns these options with the workload of subscriptions.
+    pub fn with_subscriptions(self) -> Self {
+        let schedule = FaultSchedule { subscriptions: true, ..FaultSchedule::clone(&self.schedule) };
+        Self { schedule: Arc::new(schedule), ..self }
+    }
+
     /// Returns these options with replicas that are unloaded as soon as they are idle.
     pub fn with_unloading(self) -> Self {
         Self { schedule: Arc::new(FaultSchedule { unloading: true, ..FaultSchedule::clone(&self.schedule) }), ..self }

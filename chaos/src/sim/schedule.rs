@@ -119,6 +119,9 @@ pub struct FaultSchedule {
     /// Whether clients with transactions run too, with crashes aimed at the steps of a transaction.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub transactions: bool,
+    /// Whether a group of Kafka's consumer protocol, a share group and a JMS subscription consume a further topic.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub subscriptions: bool,
     /// Whether nodes unload each replica as soon as it is idle, and the producers pause now and then.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unloading: bool,
@@ -156,6 +159,7 @@ impl Default for FaultSchedule {
             perturbations: Perturbations::default(),
             membership: None,
             compaction: false,
+            subscriptions: false,
             transactions: false,
             unloading: false,
         }

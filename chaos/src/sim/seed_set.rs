@@ -368,6 +368,7 @@ mod tests {
                 compaction: false,
                 transactions: false,
                 amqp: false,
+                subscriptions: false,
                 unloading: false,
                 damage: false,
                 full_every: super::super::FULL_MODE_SEED_INTERVAL,

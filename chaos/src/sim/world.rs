@@ -192,6 +192,9 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
         if world.options.schedule.transactions {
             super::transactions::create_topics(&**world, &client).await;
         }
+        if world.options.schedule.subscriptions {
+            protocols::subscriptions::create(world, &client).await;
+        }
         world.record(0, EventKind::TopicCreated { retention: world.options.retention_ms.is_some() });
         client.close();
     })
@@ -219,6 +222,10 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
         for client in (0..world.options.partitions).flat_map(|partition| protocol.clients(world, partition)) {
             tasks.spawn_local(workload.tag(client));
         }
+    }
+
+    if world.options.schedule.subscriptions {
+        tasks.spawn_local(workload.tag(protocols::subscriptions::run(world.clone())));
     }
 
     let mut observers = tokio::task::JoinSet::new();

@@ -2,7 +2,7 @@
 
 use super::{
     message::TestMessage,
-    protocol::{Outcome, Selector, Source, condition},
+    protocol::{Durability, Outcome, Selector, Source, condition},
     test_client::{Handle, Received, TestClient},
 };
 use crate::{Gateway, tcp::Sasl};
@@ -129,6 +129,19 @@ impl AmqpSession {
         };
         let (receiver, _) = self.client.attach_receiver("receiver", Some(source)).await.map_err(io::Error::other)?;
         self.receiver = Some(receiver);
+        Ok(self)
+    }
+
+    /// Adds a consumer of a shared durable subscription, without credit.
+    pub async fn subscribe(mut self, topic: &TopicName, name: &str) -> io::Result<Self> {
+        let source = Source {
+            address: Some(topic.to_string()),
+            capabilities: vec!["topic".into(), "shared".into(), "global".into()],
+            durability: Durability::UnsettledState,
+            ..Source::default()
+        };
+        let attached = self.client.attach_receiver(&format!("{name}|global"), Some(source)).await;
+        self.receiver = Some(attached.map_err(io::Error::other)?.0);
         Ok(self)
     }
 

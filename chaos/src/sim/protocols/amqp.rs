@@ -21,7 +21,7 @@ use std::{rc::Rc, time::Duration};
 use tokio::time::sleep;
 
 /// Time after which an idle consumer checks whether it should stop.
-const RECEIVE_WAIT: Duration = Duration::from_millis(200);
+pub(super) const RECEIVE_WAIT: Duration = Duration::from_millis(200);
 
 /// A producer without retries, so the checker treats any duplicate as the gateway's fault.
 pub(super) struct JmsProducer {
@@ -64,7 +64,7 @@ async fn open_session(world: &World, client_id: &str, topic: Option<&TopicName>)
 }
 
 /// Pauses, and makes one attempt to open a session that can send to any destination.
-async fn connect(world: &World, process: u32) -> Option<AmqpSession> {
+pub(super) async fn connect(world: &World, process: u32) -> Option<AmqpSession> {
     sleep(RETRY_DELAY).await;
     Some(open_session(world, &format!("client-{process}"), None).await?.1)
 }

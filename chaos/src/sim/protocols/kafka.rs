@@ -11,7 +11,7 @@ use highwater::{
     batch::{self, Batch, Builder, Compression},
     node::Node,
     testing::{KafkaConnection, KafkaError},
-    types::ProducerId,
+    types::{ProducerId, TopicName},
 };
 use std::{error::Error, rc::Rc, time::Duration};
 use tokio::time::{sleep, timeout};
@@ -40,6 +40,7 @@ struct Link {
 /// A client of one partition, connected to the node that it takes for the leader.
 struct PartitionClient {
     world: Rc<World>,
+    topic: TopicName,
     partition: u32,
     leader: Option<Link>,
     /// The highest leader epoch seen; metadata with a lower one is stale.
@@ -51,12 +52,12 @@ struct PartitionClient {
 impl PartitionClient {
     fn new(world: Rc<World>, partition: u32) -> Self {
         let metadata_node = clients::random_below(&world, world.options.nodes.into());
-        Self { world, partition, leader: None, epoch: -1, metadata_node }
+        Self { world, topic: clients::topic(), partition, leader: None, epoch: -1, metadata_node }
     }
 
     fn dial(&self, node: u32) -> Option<Link> {
         let stream = self.world.node(node)?.local_kafka();
-        Some(Link { node, connection: KafkaConnection::new(stream, clients::topic(), self.partition) })
+        Some(Link { node, connection: KafkaConnection::new(stream, self.topic.clone(), self.partition) })
     }
 
     /// Asks the next node for the leader and connects to that, unless the client is connected already.
@@ -160,6 +161,12 @@ impl Producer for PlainProducer {
 /// A consumer that fetches from the leader.
 pub(super) struct KafkaConsumer(PartitionClient);
 
+impl KafkaConsumer {
+    pub(super) fn of_topic(world: Rc<World>, topic: TopicName, partition: u32) -> Self {
+        Self(PartitionClient { topic, ..PartitionClient::new(world, partition) })
+    }
+}
+
 impl Consumer for KafkaConsumer {
     /// Allows for requests to unresponsive nodes: one fetch, and Metadata requests to two nodes.
     const DELAY_ALLOWANCE: Duration = REQUEST_TIMEOUT.saturating_mul(3);
@@ -178,7 +185,7 @@ impl Consumer for KafkaConsumer {
 
     async fn fetch(&mut self, offset: u64) -> Result<Vec<(u64, Value)>, FetchError> {
         match self.0.request(async |leader, epoch| leader.fetch(offset, epoch, FETCH_WAIT_MS).await).await {
-            Ok(bytes) => decode_records(batch::split_stored(bytes), offset)
+            Ok(bytes) => decode_records(batch::split_trusted(bytes), offset)
                 .map_err(|error| FetchError::Damaged(format!("Kafka fetch from offset {offset}: {error}"))),
             Err(KafkaError::Code(OFFSET_OUT_OF_RANGE)) => Err(FetchError::OutOfRange),
             Err(_) => Err(FetchError::Retriable),

@@ -8,6 +8,7 @@ pub(super) mod amqp;
 mod kafka;
 mod rocketmq;
 mod routed;
+pub(super) mod subscriptions;
 
 use super::{coverage, world::World};
 use crate::history::{EventKind, UNKNOWN_EPOCH, Value};

@@ -341,7 +341,8 @@ impl Replay {
         let address_to = |group: &GroupName| {
             [TARGET_QUEUE_HEADER, REPLAY_QUEUE_HEADER].map(|name| RecordHeader::new(name, group.to_string()))
         };
-        let target = target.into_iter().flat_map(address_to);
+        let has_own_target = letter.headers.iter().any(|header| header.name == TARGET_QUEUE_HEADER);
+        let target = target.into_iter().flat_map(address_to).skip(has_own_target.into());
         Record {
             topic: destination.clone(),
             partition: None,

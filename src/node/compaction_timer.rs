@@ -1,9 +1,13 @@
 //! Compacts the partitions that this node leads, one at a time, so that the memory for keys is needed only once.
 //!
-//! All partitions are checked at an interval, and those of a topic also when its settings of compaction change. The
-//! replicas of a topic with small segments seal their files accordingly, since only whole files are deleted.
+//! All partitions are checked at an interval, and those of a topic also when its settings of compaction change. Only
+//! whole files are deleted, so all replicas seal theirs after a round, and as the topic's segments would end in Kafka.
 
-use super::{monitoring::storage_monitor::BusyTime, retention::TrustedClock};
+use super::{
+    monitoring::storage_monitor::BusyTime,
+    replicas::ReplicaManager,
+    retention::{TrustedClock, delete_segments},
+};
 use highwater_broker::{
     compaction::{Compactor, RoundError},
     config,
@@ -19,13 +23,13 @@ use highwater_protocol::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// The interval at which replicas with small segments check their open file.
+/// The interval at which compacted replicas check their files.
 const SEAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest wait for the feature level of batches with gaps.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(
-    partitions: Partitions,
+    manager: ReplicaManager,
     controller: Controller,
     trusted_clock: TrustedClock,
     compactor: Compactor,
@@ -35,28 +39,39 @@ pub(super) async fn run(
     let interval = Duration::from_millis(retention.check_ms.min(limits::COMPACTION_CHECK_MS_MAX));
     tokio::select! {
         biased;
-        () = compact_leaders(partitions.clone(), controller.clone(), trusted_clock, compactor, interval, busy) => {}
-        _ = seal_segments(&partitions, &controller, interval) => {}
+        () = compact_leaders(manager.partitions().clone(), controller.clone(), trusted_clock, compactor, interval, busy) => {}
+        _ = seal_segments(&manager, &controller, interval) => {}
     }
 }
 
-/// Seals the open segment of each compacted replica that has reached its topic's `segment.bytes` or `segment.ms`.
-async fn seal_segments(partitions: &Partitions, controller: &Controller, interval: Duration) {
-    // Since when the open segment of each such replica has had records.
-    let mut opened = BTreeMap::new();
+/// Seals the open segments of compacted replicas when they are due, and deletes those that a round has replaced.
+async fn seal_segments(manager: &ReplicaManager, controller: &Controller, interval: Duration) {
+    // Since when the open segment of each replica has had records, and its compacted end at the last check.
+    let mut states = BTreeMap::new();
     loop {
         let next_listing = clock::now() + interval;
         let settings_of =
             |at: &TopicPartition| controller.with_metadata(|it| it.topic(at.topic)?.settings.compaction());
-        let all = partitions.all();
+        let all = manager.partitions().all();
         let compacted = all.iter().filter_map(|(at, handle)| Some((*at, (handle.clone(), settings_of(at)?))));
-        let small: BTreeMap<_, _> = compacted.filter(|(_, (_, settings))| settings.has_small_segments()).collect();
+        let compacted: BTreeMap<_, _> = compacted.collect();
         drop(all);
-        opened.retain(|partition, _| small.contains_key(partition));
+        states.retain(|partition, _| compacted.contains_key(partition));
 
-        while !small.is_empty() && clock::now() < next_listing {
-            for (partition, (handle, settings)) in &small {
-                handle.seal_segment_if_due(settings, opened.entry(*partition).or_default()).await;
+        while !compacted.is_empty() && clock::now() < next_listing {
+            for (partition, (handle, settings)) in &compacted {
+                let (opened, checked_end) = states.entry(*partition).or_insert((None, handle.compacted_end()));
+                if settings.has_small_segments() {
+                    handle.seal_segment_if_due(settings, opened).await;
+                }
+                if std::mem::replace(checked_end, handle.compacted_end()) != handle.compacted_end()
+                    && let Some(hosted) = manager.hosted_replica(handle.group())
+                    && handle.bytes_on_disk().await >= limits::COMPACTION_DIRTY_BYTES_MIN
+                {
+                    hosted.raft.log().roll().await;
+                    // The next check of retention tries again, and reports an error.
+                    let _ = delete_segments(&hosted, &BTreeMap::new()).await;
+                }
             }
             tokio::time::sleep(SEAL_INTERVAL).await;
         }

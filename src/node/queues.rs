@@ -72,6 +72,11 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
             continue;
         }
 
+        // A raise needs every node, and a queue that a protocol creates before it would hold records back for good.
+        if (limits::QUEUE_UPGRADE_SINCE..limits::QUEUE_HOLD_SINCE).contains(&feature_level) {
+            let _ = controller.ensure_feature_level(limits::QUEUE_HOLD_SINCE, FEATURE_LEVEL_TIMEOUT).await;
+        }
+
         tokio::select! {
             biased;
             result = metadata.changed() => if result.is_err() { return },

@@ -301,10 +301,9 @@ impl Startup {
                 startup.manager.metrics().clone(),
                 startup.config.retention.compaction_bytes,
             );
-            let (partitions, controller) = (startup.partitions.clone(), startup.controller.clone());
             super::compaction_timer::run(
-                partitions,
-                controller,
+                startup.manager.clone(),
+                startup.controller.clone(),
                 clock.clone(),
                 compactor,
                 startup.config.retention.clone(),

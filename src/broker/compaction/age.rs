@@ -27,8 +27,8 @@ struct SearchResult {
 }
 
 impl Handle {
-    /// Returns the offset of the first record that was appended at or after `cutoff_ms`. Damaged records count as such,
-    /// unless a later record is older.
+    /// Returns the offset of the first record that was appended at or after `cutoff_ms`, or of the gap before it.
+    /// Damaged records count as such, unless a later record is older.
     pub async fn first_appended_since(&self, cutoff_ms: u64) -> Result<Option<u64>, FetchError> {
         let watermarks = self.watermarks();
         let (log_start, end) = (watermarks.log_start, watermarks.high_watermark);
@@ -80,8 +80,12 @@ impl Handle {
                     Err(FetchError::Corrupt { .. }) => Vec::new(),
                     other => other?,
                 };
-                let first = batches.iter().find(|timed| timed.appended_ms >= cutoff_ms);
-                return Ok(Some(first.map_or((start, cutoff_ms), |timed| (timed.offsets().start, timed.appended_ms))));
+                let Some(first) = batches.iter().position(|timed| timed.appended_ms >= cutoff_ms) else {
+                    return Ok(Some((start, cutoff_ms)));
+                };
+                // A log start that passed the gap would reset the consumers in it, although they have missed nothing.
+                let gap_start = batches[..first].last().map_or(start, |older| older.offsets().end);
+                return Ok(Some((gap_start, batches[first].appended_ms)));
             }
             Location::Dirty(start) => start,
         };

@@ -9,8 +9,10 @@ use tokio::time::Instant;
 /// The size of the dirty records is estimated from this many reads, of this many bytes each.
 const SAMPLES: u64 = 4;
 const SAMPLE_BYTES: usize = 32 << 10;
-/// The number of ranges that the checks of one partition sample: five for a round, one for a queue, one for retention.
-const SAMPLED_RANGES: usize = 7;
+/// The number of ranges that the checks of one partition sample: three for a round, one for a queue, one for retention.
+const SAMPLED_RANGES: usize = 5;
+/// The most estimates in the search for the start of the head. Two are enough if records have similar sizes.
+const HEAD_ESTIMATES_MAX: usize = 24;
 /// The size of unsettled records below which their queue is not reported, in bytes.
 const HELD_BYTES_REPORTED_MIN: u64 = 64 << 20;
 
@@ -34,6 +36,8 @@ struct Extent {
 pub(crate) struct Checks {
     /// The latest samples of ranges of offsets, oldest first. Dirty records never change.
     samples: Vec<(Range<u64>, Sample)>,
+    /// The last search for the start of the head: its offsets and bytes, and its result.
+    head: Option<((Range<u64>, u64), u64)>,
     /// Whether a queue held compaction back at the last check.
     pub(super) was_held_back: bool,
     /// Whether the last round left dirty records for lack of memory.
@@ -112,7 +116,7 @@ impl Handle {
             (checks.is_incomplete, checks.fruitless == dirty)
         };
         // Otherwise a low ratio would pile up copies that are larger than the records which they remove.
-        let is_worth_a_copy = frees_copies(dirty.end) || dirty_bytes >= clean_bytes || is_incomplete;
+        let is_worth_a_copy = frees_copies(dirty.end) || dirty_bytes / 4 >= clean_bytes || is_incomplete;
         let is_due = is_overdue || (is_dirty_enough && is_worth_a_round && is_worth_a_copy);
         let has_dirty_work = is_due && !dirty.is_empty() && !is_fruitless;
         if !has_dirty_work {
@@ -153,15 +157,43 @@ impl Handle {
         }
 
         if self.bytes_on_disk().await > settings.segment_bytes {
-            // The second estimate samples only the records of the first, in case their size has changed over time.
-            let mut by_size = start;
-            for _ in 0..2 {
-                let bytes = u128::from(self.sample(by_size..dirty.end).await?.bytes.max(1));
-                let count = u128::from(dirty.end - by_size) * u128::from(settings.segment_bytes) / bytes;
-                by_size = dirty.end.saturating_sub(u64::try_from(count.max(1)).unwrap_or(u64::MAX)).max(start);
-            }
-            start = by_size;
+            start = self.start_of_newest_bytes(start..dirty.end, settings.segment_bytes).await?;
         }
+        Ok(start)
+    }
+
+    /// Returns an offset from which the records in `offsets` take about `bytes`, or the first if they all take less.
+    async fn start_of_newest_bytes(&self, offsets: Range<u64>, bytes: u64) -> Result<u64, FetchError> {
+        let checks = &self.shared().compaction_checks;
+        if let Some((_, start)) = checks.lock().head.clone().filter(|(of, _)| *of == (offsets.clone(), bytes)) {
+            return Ok(start);
+        }
+
+        // Sizes may change over time, so each estimate is checked. The start lies within `bounds`.
+        let mut bounds = offsets.start..offsets.end.saturating_sub(1);
+        let mut start = offsets.start;
+        for _ in 0..HEAD_ESTIMATES_MAX {
+            let found = self.read_sample(start..offsets.end).await?.bytes.max(1);
+            match found > bytes {
+                true => bounds.start = start,
+                false => bounds.end = start,
+            }
+            if found.abs_diff(bytes) <= bytes / 8 {
+                bounds = start..start;
+            }
+            if bounds.end <= bounds.start + 1 {
+                break;
+            }
+
+            let count = u128::from(offsets.end - start) * u128::from(bytes) / u128::from(found);
+            start = offsets.end.saturating_sub(u64::try_from(count).unwrap_or(u64::MAX));
+            if start <= bounds.start || start >= bounds.end {
+                start = bounds.start.midpoint(bounds.end);
+            }
+        }
+
+        let start = bounds.end.max(offsets.start);
+        checks.lock().head = Some(((offsets, bytes), start));
         Ok(start)
     }
 

@@ -359,6 +359,7 @@ impl Broker {
             Message::ReadGroup(read) => self.groups.read(read).await?.into(),
             Message::ListGroups(_) => self.list_groups().await?.into(),
             Message::DescribeGroup(describe) => self.describe_group(describe).await?.into(),
+            Message::ResetGroup(reset) if let Some(error) = self.ineffective_reset_error(&reset) => return Err(error),
             Message::ResetGroup(reset) => self.groups.reset(reset).await?.into(),
             Message::DeleteGroup(delete) => self.delete_group(delete).await?.into(),
             Message::PurgeQueue(purge) => self.purge_queue(purge).await?.into(),

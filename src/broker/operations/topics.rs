@@ -197,7 +197,7 @@ impl Broker {
 
     /// Checks the rules for a request that the controller does not know.
     fn alteration_command(&self, alter: api::AlterTopic) -> Result<Command, Refused> {
-        let api::AlterTopic { name, settings, partitions } = alter;
+        let api::AlterTopic { name, mut settings, partitions } = alter;
         let replication_factor = || match self.controller.metadata().topics.get(&name) {
             Some(topic) => Ok(topic.replication_factor),
             None => Err(Refused::new(Code::UnknownTopic, format!("topic {name} does not exist; check the name"))),
@@ -208,6 +208,7 @@ impl Broker {
         if let Some(topic) = self.controller.metadata().topics.get(&name) {
             let changes: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect();
             check_compaction_lags(&topic.settings, &changes)?;
+            super::on_demand::add_holds(&name, &topic.settings, &mut settings);
         }
 
         let avoid = self.nodes_to_avoid(replication_factor().unwrap_or(0));

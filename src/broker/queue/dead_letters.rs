@@ -81,6 +81,11 @@ impl TopicCreations {
     }
 }
 
+/// Whether a topic has the default name for the dead letters of a JMS queue or subscription.
+pub(crate) fn is_jms_dead_letter_topic(name: &TopicName) -> bool {
+    name.as_str().ends_with(".dead") && name.as_str().contains(".jms.")
+}
+
 /// Returns the settings of a new dead-letter topic. That of a JMS queue keeps its letters until they are removed.
 pub(crate) fn topic_settings(protocol: QueueProtocol, feature_level: u32) -> Vec<(String, String)> {
     let hold = match protocol {

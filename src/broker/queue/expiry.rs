@@ -1,5 +1,6 @@
 //! Expires the records of a partition's queues without a consumer: by a queue's time to live, and in JMS queues and
-//! subscriptions by each message's own expiry time.
+//! subscriptions by each message's own expiry time. A subscription also drops the messages that its selector rejects,
+//! as far as they alone hold retention back.
 //!
 //! **Invariant:** a leader reads each unsettled record once for its expiry time, and an idle partition causes no reads.
 
@@ -12,10 +13,11 @@ use crate::{
     partition::{FetchError, Handle, Partitions},
     runtime::Env,
 };
-use highwater_protocol::types::{GroupName, QueueProtocol};
+use highwater_protocol::types::{GroupName, QueueConfig, QueueProtocol};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
 };
 
@@ -45,6 +47,8 @@ struct Index {
     scanned: u64,
     /// The end of each range of messages, by their expiry time and first offset.
     ranges: BTreeMap<(u64, u64), u64>,
+    /// The first unsettled offset of each queue with a selector at the last check, and whether that was scanned.
+    selector_starts: BTreeMap<u64, (u64, bool)>,
 }
 
 impl Index {
@@ -86,7 +90,7 @@ impl Handle {
         let queues = || topic.settings.queue_configs();
         let mut with_ttl: Vec<_> = queues().filter_map(|(_, it)| Some((it.spec.ttl_ms?, it.spec.id))).collect();
         let of_jms = queues().filter(|(group, config)| config.protocol(name, group) == QueueProtocol::Jms);
-        let of_jms: Vec<_> = of_jms.map(|(_, config)| config.spec.id).collect();
+        let of_jms: Vec<_> = of_jms.collect();
         if with_ttl.is_empty() && of_jms.is_empty() {
             return Ok(());
         }
@@ -106,9 +110,48 @@ impl Handle {
             }
         }
 
-        let of_jms = of_jms.into_iter().filter_map(|queue| Some((queue, *starts.get(&queue)?)));
-        self.expire_messages(of_jms.collect(), (partitions.record_tables(), env), now_ms).await;
+        let reader = (partitions.record_tables(), env);
+        let of_jms =
+            || of_jms.iter().filter_map(|(group, config)| Some((*group, *config, *starts.get(&config.spec.id)?)));
+        self.expire_messages(of_jms().map(|(_, config, start)| (config.spec.id, start)).collect(), reader, now_ms)
+            .await;
+
+        let checked = std::mem::take(&mut self.shared().expiry_times.0.lock().selector_starts);
+        for (group, config, start) in of_jms().filter(|(_, config, start)| config.filter.is_some() && *start < end) {
+            // While a subscription has a consumer, its start moves.
+            let was_scanned = checked.get(&config.spec.id).filter(|(last, _)| *last == start).map(|(_, it)| *it);
+            if was_scanned == Some(false) {
+                self.drop_unselected((group, config), start..end, reader).await;
+            }
+            self.shared().expiry_times.0.lock().selector_starts.insert(config.spec.id, (start, was_scanned.is_some()));
+        }
         Ok(())
+    }
+
+    /// Drops the records at the start of `offsets` that a queue's filter does not match.
+    async fn drop_unselected(
+        &self,
+        (group, config): (&GroupName, &QueueConfig),
+        mut offsets: Range<u64>,
+        (records, env): (&RecordTableCache, &Env),
+    ) {
+        let queue_filter = config.filter.as_deref().and_then(|text| text.parse().ok());
+        let rules = RecordRules { queue_filter, ..RecordRules::new(group.clone(), QueueProtocol::Jms) };
+        let mut dropped = Vec::new();
+        'scans: for _ in 0..SCANS_MAX {
+            let Ok(scanned) = records.scan(self, offsets.start, SCAN_BYTES, &rules, env).await else { break };
+            for equal in scanned.chunk_by(|a, b| a.disposition == b.disposition) {
+                if equal[0].disposition == Disposition::Deliver {
+                    break 'scans;
+                }
+                dropped.push((offsets.start, offsets.start + equal.len() as u64, equal[0].disposition));
+                offsets.start += equal.len() as u64;
+            }
+            if scanned.is_empty() || offsets.is_empty() || dropped.len() >= RANGES_MAX {
+                break;
+            }
+        }
+        self.expire_records(config.spec.id, dropped.into());
     }
 
     /// Returns the first unsettled offset of each queue, by its id; `None` unless this replica leads.

@@ -7,7 +7,7 @@ use highwater_protocol::{
     batch::RecordHeader,
     types::{
         DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_HISTORY, GroupName, KAFKA_DEAD_LETTER_HEADER_PREFIX, QueueProtocol,
-        TopicName, is_routing_header, remove_headers_of_delivery,
+        TopicName, remove_headers_of_delivery,
     },
 };
 
@@ -80,7 +80,7 @@ impl LetterHeaders {
 
 /// Records where a consumer group has first read a record, in place of any earlier history.
 pub fn set_origin(headers: &mut Vec<RecordHeader>, topic: &TopicName, group: &GroupName, position: Option<(u32, u64)>) {
-    headers.retain(|header| !(header.name.starts_with(DEAD_LETTER_HEADER_PREFIX) && is_routing_header(&header.name)));
+    remove_headers_of_delivery(headers, QueueProtocol::RocketMq);
     set(headers, "topic", topic);
     set(headers, "group", group);
     if let Some((partition, offset)) = position {

@@ -211,7 +211,7 @@ pub(super) async fn describe(
         let records = output::pluralize(*removed_by_retention, "unconsumed record");
         output::eprint_line(format!(
             "{topic}/{partition}: retention has removed {records}; \
-             keep such records with `highwater topic alter {topic} --set queue.{group}=hold=on`"
+             keep such records with `highwater topic alter {topic} --set queue.{group}=hold=on --unset retention.hold`"
         ));
     }
     if let Some(row) = rows.iter().find(|row| row.dead > 0) {

@@ -33,6 +33,12 @@ pub(super) fn topic_name(address: &str) -> Result<TopicName, Error> {
     name.parse::<TopicName>().map_err(|error| Error::new(condition::NOT_FOUND, error.to_string()))
 }
 
+/// Whether an address stands for a topic, literally or in the form `name::name`.
+pub(super) fn names_topic(address: &str, topic: &TopicName) -> bool {
+    let queue = address.split_once("::").and_then(|(name, queue)| (name == queue).then_some(name));
+    [address].into_iter().chain(queue).any(|name| topic_name(name).is_ok_and(|name| name == *topic))
+}
+
 /// Parses an address. Those with a meaning in Artemis that is not served are rejected, since their receivers would get
 /// nothing. They stay literal names only of the topics that an earlier release has created for them.
 pub(super) fn parse(context: &Context, address: &str, kind: Option<JmsKind>) -> Result<JmsAddress, Error> {
@@ -45,6 +51,8 @@ pub(super) fn parse(context: &Context, address: &str, kind: Option<JmsKind>) -> 
         if kind == Some(JmsKind::Topic) || !exists() {
             return reject("has a wildcard, which is not supported; use one topic with selectors, or name each");
         }
+    } else if address.split_once('?').is_some_and(|(_, options)| options.contains('=')) && !exists() {
+        return reject("has options, which are not supported; leave them out");
     } else if let Some((name, queue)) = address.split_once("::").filter(|_| !exists()) {
         return match name == queue && kind != Some(JmsKind::Topic) {
             true => parse(context, name, Some(JmsKind::Queue)),

@@ -247,6 +247,7 @@ impl ServedConnection {
                 ..2 => limits::FRAME_MESSAGE_BYTES_MAX,
                 2.. => limits::RESPONSE_MESSAGE_BYTES_MAX,
             },
+            knows_hold_option: self.version >= 3,
             stream_id,
             pushes: push_sender,
             is_subscribed: false,

@@ -24,9 +24,9 @@ use tokio::time::{timeout, timeout_at};
 
 /// The oldest protocol version that this node supports.
 const VERSION_MIN: u16 = 1;
-/// The newest protocol version that this node supports; clients of this version accept larger responses
-/// ([`limits::RESPONSE_MESSAGE_BYTES_MAX`]).
-const VERSION_MAX: u16 = 2;
+/// The newest protocol version that this node supports. Clients accept larger responses from version 2 on
+/// ([`limits::RESPONSE_MESSAGE_BYTES_MAX`]), and the queue option `hold` from version 3 on.
+const VERSION_MAX: u16 = 3;
 /// Size limit of a `Hello`, in bytes: a client that has not completed the handshake gets little memory.
 const HELLO_BYTES_MAX: usize = 4096;
 /// Most SASL exchanges of a connection: a client may try both SCRAM mechanisms.

@@ -16,6 +16,7 @@ use highwater_protocol::{
     api::{Code, Done, Kind, Message, Refused},
     batch::{self, Batch, BatchError},
     limits,
+    types::{QueueConfig, settings::is_queue_setting},
     wire::Frame,
 };
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub(super) struct RequestDispatcher {
     pub(super) reply_owner: ReplyOwner,
     /// Size limit of a response's encoded message that the client accepts, in bytes.
     pub(super) header_bytes_max: u32,
+    /// Whether the client can parse a queue that has the option `hold`.
+    pub(super) knows_hold_option: bool,
     pub(super) stream_id: u64,
     pub(super) pushes: mpsc::UnboundedSender<PushedDelivery>,
     /// Whether a subscription was started on this stream, with no `Unsubscribe` since.
@@ -157,8 +160,11 @@ impl RequestDispatcher {
 
                 let pending = self.broker.clone().handle_request(request);
                 let response_pool = self.broker.response_pool.clone();
-                let header_bytes_max = self.header_bytes_max;
-                let response = async move { check_response_size(pending.await?, header_bytes_max, &response_pool) };
+                let Self { header_bytes_max, knows_hold_option, .. } = *self;
+                let response = async move {
+                    let message = if knows_hold_option { pending.await? } else { without_hold_option(pending.await?) };
+                    check_response_size(message, header_bytes_max, &response_pool)
+                };
                 with_timeout(CONTROL_REQUEST_TIMEOUT + heartbeat_wait, (!is_long_poll).then_some(permit), response)
             }
         }))
@@ -184,6 +190,20 @@ fn with_timeout(
 const SIZE_CHECK_ENTRIES_MIN: usize = 500;
 /// Encoded size, in bytes, above which a response reserves bytes of the response pool until it is sent.
 const SMALL_RESPONSE_BYTES: usize = 64 << 10;
+
+/// Removes the option `hold` from the queues in a response.
+fn without_hold_option(mut message: Message) -> Message {
+    if let Message::MetadataAnswer(response) = &mut message {
+        let settings = response.topics.iter_mut().flat_map(|topic| &mut topic.settings);
+        for (_, value) in
+            settings.filter(|(name, value)| is_queue_setting(name) && QueueConfig::names_hold_option(value))
+        {
+            // The options come before the filter.
+            *value = value.replacen(" hold=off", "", 1);
+        }
+    }
+    message
+}
 
 /// Checks the size of a response that may be a long list: a frame too large for the client would close its entire
 /// connection.

@@ -18,7 +18,10 @@ use highwater_protocol::{
     batch::{self, RecordHeader},
     filter::jms::header::ENVELOPE,
     limits,
-    types::{SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicName, security::DerivedTopic},
+    types::{
+        REPLAY_QUEUE_HEADER, SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_HEADER, TopicName,
+        security::DerivedTopic,
+    },
 };
 
 mod properties;
@@ -136,12 +139,12 @@ impl Message {
             properties.rename(REPLY_ID_HEADER, property::CORRELATION_ID);
         }
 
-        // A work queue counts the failures of its dead letters in a header of its own.
+        // A work queue counts the failures of its dead letters in a header of its own. RocketMQ adds the copy.
         if message.reconsume_times == 0
-            && let Some(attempts) = properties.get("dead-letter-attempts").and_then(|text| text.parse().ok())
+            && let Some(attempts) = properties.get("dead-letter-attempts").and_then(|text| text.parse::<u32>().ok())
             && matches!(DerivedTopic::of(topic.as_str()), Some(DerivedTopic::OfGroup(_)))
         {
-            message.reconsume_times = attempts;
+            message.reconsume_times = attempts.saturating_add(1);
         }
 
         let has_key = [property::KEYS, property::MESSAGE_GROUP].iter().any(|name| properties.bytes(name).is_some());
@@ -181,7 +184,7 @@ impl Message {
                 is_delayed
             }
             SCHEDULE_COPY_HEADER => is_delayed,
-            name => name == ENVELOPE,
+            name => name == ENVELOPE && header.value.as_deref().is_some_and(|value| str::from_utf8(value).is_err()),
         }
     }
 }
@@ -202,14 +205,16 @@ pub(super) fn position_of_derived_id(topic: &TopicName, id: &str) -> Option<(u32
 
 /// Whether a producer's property has the name of a header that the gateway or the broker sets.
 fn is_reserved(name: &str) -> bool {
-    matches!(name, FLAG_HEADER | RECONSUME_TIMES_HEADER | BORN_HEADER | SCHEDULE_COPY_HEADER)
+    matches!(name, FLAG_HEADER | RECONSUME_TIMES_HEADER | BORN_HEADER | SCHEDULE_COPY_HEADER | REPLAY_QUEUE_HEADER)
         || name.starts_with(SCHEDULE_CHECK_PREFIX)
         || original_property(name).is_some()
 }
 
 /// Returns the name of the property that a header holds under another name.
 fn original_property(header: &str) -> Option<&str> {
-    header.strip_prefix(RENAMED_PROPERTY.0)?.strip_suffix(RENAMED_PROPERTY.1).filter(|name| !name.is_empty())
+    let name = header.strip_prefix(RENAMED_PROPERTY.0)?.strip_suffix(RENAMED_PROPERTY.1)?;
+    // Only one level is checked, which bounds the work for a long name.
+    (name.starts_with(RENAMED_PROPERTY.0) || name == SCHEDULE_HEADER || is_reserved(name)).then_some(name)
 }
 
 /// Whether a property is not stored: it describes one send or one delivery.

@@ -182,7 +182,10 @@ async fn advance_log_start(
 }
 
 /// Deletes the segments that a replica no longer needs, and those below its leader's log start if `leader_starts` has that.
-async fn delete_segments(hosted: &HostedReplica, leader_starts: &BTreeMap<TopicPartition, u64>) -> io::Result<()> {
+pub(super) async fn delete_segments(
+    hosted: &HostedReplica,
+    leader_starts: &BTreeMap<TopicPartition, u64>,
+) -> io::Result<()> {
     let Some(handle) = &hosted.handle else { return cut_metadata_log(hosted).await };
     let watermarks = handle.watermarks();
     let leader_start = leader_starts.get(&handle.partition()).copied().unwrap_or(0);
@@ -226,8 +229,8 @@ async fn retention_offset(
     retention: &config::Retention,
     now_ms: Option<u64>,
 ) -> io::Result<u64> {
-    let topic = metadata.topic(handle.partition().topic);
-    let Some(topic) = topic.filter(|topic| topic.settings.cleanup_policy().deletes) else { return Ok(0) };
+    let topic = metadata.name_of(handle.partition().topic).and_then(|name| metadata.topics.get_key_value(name));
+    let Some((name, topic)) = topic.filter(|(_, topic)| topic.settings.cleanup_policy().deletes) else { return Ok(0) };
     // Read before the search, so that records appended meanwhile are not trimmed if the search finds nothing to keep.
     let end = handle.watermarks().high_watermark;
     let log = hosted.raft.log();
@@ -249,7 +252,7 @@ async fn retention_offset(
         offset = offset.max(offset_within(bytes).await?);
     }
 
-    let held = handle.first_held_offset(&topic.settings, offset).await;
+    let held = handle.first_held_offset((name, &topic.settings), offset).await;
     Ok(match topic.settings.retention_hold_bytes().filter(|_| held < offset) {
         Some(bytes) => held.max(offset.min(offset_within(bytes).await?)),
         None => held,

@@ -215,6 +215,22 @@ async fn compaction_starts_at_the_dirty_ratio() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn large_records_leave_the_head_although_many_small_ones_follow() {
+    run_local(async {
+        let mut fixture = Fixture::new(1, 3, &[("cleanup.policy", "compact"), ("kafka.segment.bytes", "200000")]).await;
+        for _ in 0..20 {
+            fixture.write([("large".to_owned(), Some("v".repeat(100_000)))].into_iter()).await;
+        }
+        for _ in 0..20 {
+            fixture.write((0..100).map(|_| ("small".to_owned(), Some("v".to_owned())))).await;
+        }
+        tokio::time::sleep(secs(30)).await;
+        assert!((15..=600).contains(&fixture.leader().await.compacted_end()));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn retention_by_age_and_size_also_deletes_compacted_records() {
     run_local(async {
         let mut fixture =
@@ -223,6 +239,7 @@ async fn retention_by_age_and_size_also_deletes_compacted_records() {
         tokio::time::sleep(secs(10)).await;
         fixture.write_items("c=1 c=2").await;
         assert_eq!(fixture.items_after(5).await, "1:b=1 2:a=2 4:c=2");
+        assert_eq!(fixture.leader().await.watermarks().log_start, 0, "a gap does not move the log start");
         assert_eq!(fixture.items_after(10).await, "4:c=2");
         assert_eq!(fixture.items_after(10).await, "");
 

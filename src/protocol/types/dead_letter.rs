@@ -30,9 +30,10 @@ pub fn is_routing_header(name: &str) -> bool {
 /// that the queue obeys, with which a replay would reach no worker.
 #[doc(hidden)]
 pub fn remove_headers_of_delivery(headers: &mut Vec<RecordHeader>, protocol: QueueProtocol) {
-    let has = |name: &str| headers.iter().any(|header| header.name == name);
-    let obeys_target = protocol == QueueProtocol::Native || has(REPLAY_QUEUE_HEADER);
-    let obeys_expiry = protocol.obeys_expiry(has(ENVELOPE));
+    let value = |name: &str| headers.iter().rfind(|header| header.name == name).map(|header| &header.value);
+    let is_of_replay = value(TARGET_QUEUE_HEADER) == value(REPLAY_QUEUE_HEADER);
+    let obeys_target = protocol == QueueProtocol::Native || is_of_replay;
+    let obeys_expiry = protocol.obeys_expiry(value(ENVELOPE).is_some());
 
     headers.retain(|header| match header.name.as_str() {
         TARGET_QUEUE_HEADER => !obeys_target,

@@ -231,7 +231,7 @@ impl Observer {
 /// Adds the entries of some batches to a log, and returns the offset after them.
 fn read_batches(bytes: bytes::Bytes, log: &mut LogReport) -> u64 {
     let mut next = 0;
-    for batch in batch::split_stored(bytes).map(Result::unwrap) {
+    for batch in batch::split_trusted(bytes).map(Result::unwrap) {
         let header = Header::read(&batch.clone().into_bytes()).unwrap();
         // A restore ends a log that has a gap at its end with a marker of no producer.
         for it in batch.records().map(Result::unwrap).filter(|_| header.producer_id != i64::MAX) {

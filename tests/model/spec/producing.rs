@@ -5,6 +5,7 @@
 use super::{
     DAY, Model,
     access::{Caller, Operation},
+    dead_letters::origin,
     logic::{Answer, Objections, Reason, Truth, Window},
     record::{ID, Protocol, Record, partition_of},
     transactions::TransactionId,
@@ -189,9 +190,13 @@ impl Model {
     ) -> Result<Arrival> {
         let is_candidate =
             |arrival: &&Arrival| arrival.topic == topic && arrival.record.header(ID) == record.header(ID);
+        // The letter of a record that was removed while it was leased has only its history.
+        let is_its_empty_letter = |arrival: &Arrival| {
+            let is_empty = record.header("dead-letter-lost").is_some() && !arrival.is_required;
+            is_empty && arrival.topic == topic && origin(&arrival.record) == origin(record)
+        };
         let fits = |arrival: &Arrival| {
-            is_candidate(&arrival)
-                && arrival.record.is_stored_as(record)
+            (is_candidate(&arrival) && arrival.record.is_stored_as(record) || is_its_empty_letter(arrival))
                 && arrival.due.is_before(self.now).is_possible()
                 && arrival.partition.is_none_or(|expected| expected == partition)
                 && arrival.offset.is_none_or(|expected| expected == offset)

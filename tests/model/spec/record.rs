@@ -102,10 +102,10 @@ impl Protocol {
 
         let is_shown = |name: &str| PROPERTIES.contains(&name) || (self == Self::Remoting && name == RECONSUME_TIMES);
         let mut record = stored.record.clone().without(|name| !is_shown(name));
-        // A dead letter that no Remoting consumer has sent back was consumed as often as it has failed.
-        let attempts = stored.record.header("dead-letter-attempts").filter(|_| self == Self::Remoting);
-        if let Some(attempts) = attempts.filter(|it| *it != "0" && record.header(RECONSUME_TIMES).is_none()) {
-            record = record.with(RECONSUME_TIMES, attempts);
+        // A dead letter that no Remoting consumer has sent back counts its failures, and its copy.
+        let attempts = stored.record.number("dead-letter-attempts").filter(|_| self == Self::Remoting);
+        if let Some(attempts) = attempts.filter(|_| record.header(RECONSUME_TIMES).is_none()) {
+            record = record.with(RECONSUME_TIMES, attempts + 1);
         }
         record.key = record.key.filter(|key| !key.is_empty());
         record.value = Some(record.value.unwrap_or_default());

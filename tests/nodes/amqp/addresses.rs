@@ -7,7 +7,7 @@ use highwater_gateway::amqp::protocol::condition;
 fn wildcards_and_queues_of_other_addresses_are_rejected_and_create_nothing() {
     run(1, async |cluster: &Cluster| {
         let client = cluster.connect(1).await;
-        for address in ["prices.#", "prices.*.eu", "#", "prices::audit"] {
+        for address in ["prices.#", "prices.*.eu", "#", "prices::audit", "prices?consumer-priority=5"] {
             for capability in ["topic", "queue"] {
                 assert_eq!(condition_of(client.receiver(address, capability).await), condition::NOT_FOUND, "{address}");
                 assert_eq!(condition_of(client.sender(address, capability).await), condition::NOT_FOUND, "{address}");

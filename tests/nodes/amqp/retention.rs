@@ -1,7 +1,10 @@
 //! How long JMS destinations, and the topics of others, keep messages.
 
 use super::fixture::{Cluster, SECOND, run};
-use highwater_gateway::amqp::{message::TestMessage, protocol::Outcome};
+use highwater_gateway::amqp::{
+    message::TestMessage,
+    protocol::{Durability, Outcome, Selector, Source, Value},
+};
 use highwater_protocol::types::{GroupName, Position, TopicName};
 use tokio::time::sleep;
 
@@ -28,16 +31,40 @@ async fn counts(cluster: &Cluster, topic: &'static str) -> (u64, u64) {
 #[test]
 fn queue_holds_retention_back_only_in_its_own_destination_or_if_the_owner_says_so() {
     run(1, async |cluster: &Cluster| {
-        for topic in ["foreign", "permitted"] {
+        for topic in ["foreign", "permitted", "adopted"] {
             cluster.create_topic(topic, 1).await;
         }
         set(cluster, "permitted", "retention.hold", "groups").await;
+        cluster.connect(1).await.sender("adopted", "queue").await.unwrap();
+        set(cluster, "adopted", "jms.destination", "*").await;
 
-        for (topic, start) in [("foreign", 2), ("permitted", 0), ("own", 0)] {
+        for (topic, start) in [("foreign", 2), ("permitted", 0), ("adopted", 0), ("own", 0)] {
             cluster.send_texts(1, topic, "queue", &["a", "b"]).await;
             assert_eq!(start_after_retention(cluster, topic).await, start, "{topic}");
             assert_eq!(counts(cluster, topic).await, (2 - start, start), "{topic}");
         }
+    });
+}
+
+#[test]
+fn offline_subscription_holds_retention_back_only_from_the_first_message_that_it_selects() {
+    run(1, async |cluster: &Cluster| {
+        let client = cluster.connect(1).await;
+        let source = Source {
+            address: Some("news".into()),
+            capabilities: vec!["topic".into()],
+            durability: Durability::UnsettledState,
+            selector: Some(Selector::new("wanted = 'yes'")),
+            ..Source::default()
+        };
+        client.detach(client.attach_receiver("subscription", Some(source)).await.unwrap().0, false).await.unwrap();
+
+        let link = client.sender("news", "topic").await.unwrap();
+        for wanted in ["no", "no", "yes", "no"] {
+            client.send(link, &TestMessage::text("a").property("wanted", Value::String(wanted)), None).await.unwrap();
+        }
+        sleep(70 * SECOND).await;
+        assert_eq!(start_after_retention(cluster, "news").await, 2);
     });
 }
 
@@ -56,6 +83,20 @@ fn dead_letters_outlast_retention_until_they_are_consumed() {
         let link = client.receiver("orders.jms.dead", "queue").await.unwrap();
         client.settle(client.drain(link, 1).await.unwrap()[0].id, Outcome::Accepted, None).await;
         assert_eq!(start_after_retention(cluster, "orders.jms.dead").await, 1);
+    });
+}
+
+#[test]
+fn only_a_dead_letter_topic_has_a_list_of_letters_that_shares_its_hold() {
+    run(1, async |cluster: &Cluster| {
+        let admin = cluster.native(1).admin();
+        cluster.connect(1).await.receiver("orders.jms.dead", "queue").await.unwrap();
+        let settings = admin.describe_topic(&"orders.jms.dead".parse().unwrap()).await.unwrap().settings;
+        assert!(settings.iter().any(|(name, _)| name == "queue.dlq"), "{settings:?}");
+
+        cluster.send_texts(1, "orders", "queue", &["a", "b"]).await;
+        set(cluster, "orders", "queue.dlq", "start=latest").await;
+        assert_eq!(start_after_retention(cluster, "orders").await, 0);
     });
 }
 

@@ -108,6 +108,21 @@ fn topic_names(summary: &BackupSummary) -> Vec<&str> {
 }
 
 #[test]
+fn clients_of_earlier_releases_get_queues_without_the_option_that_they_cannot_parse() {
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let client = cluster.client().await;
+        let topic = NewTopic::new(ORDERS).setting("queue.billing", "hold=off filter=a = ' hold=off'");
+        client.admin().create_topic(topic).await.unwrap();
+        assert!(settings(&client, &ORDERS).await.contains(&"hold=off".into()));
+
+        let response = request(&cluster, NodeId(1), highwater_protocol::api::Metadata::default()).await;
+        let Message::MetadataAnswer(response) = response else { panic!("{response:?}") };
+        let (options, filter) = response.topics[0].settings[0].1.split_once(" filter=").unwrap();
+        assert_eq!((options.contains("hold"), filter), (false, "a = ' hold=off'"));
+    });
+}
+
+#[test]
 fn backup_has_only_the_committed_records_of_transactions_and_waits_for_an_open_one() {
     use super::transactions::{read_values, transaction_of, write_mixed_records};
 

@@ -368,6 +368,11 @@ fn group_keeps_its_position_when_it_changes_between_the_two_protocols() {
         }
 
         assert_eq!(Box::pin(leases::receive(&grpc, &request(10, 3))).await.unwrap().len(), 0);
+        let admin = cluster.client(1).admin();
+        let reset = admin
+            .reset_group(&billing(), std::slice::from_ref(&orders), highwater_protocol::types::Position::Earliest)
+            .await;
+        assert!(reset.unwrap_err().to_string().contains("ignores offsets"));
         cluster.connect(1).ok(commit(1)).await;
         sleep(Duration::from_secs(1)).await;
         assert_eq!(Box::pin(leases::receive(&grpc, &request(10, 3))).await.unwrap()[0].delivery.offset, 1);
@@ -383,6 +388,8 @@ fn broker_assigns_each_queue_to_one_client_that_asks() {
             client.ok(heartbeat(id)).await;
         }
 
+        let query = json!({ "topic": "orders", "consumerGroup": "billing", "clientId": "a", "strategyName": "CONSISTENT_HASH" });
+        assert_ne!(clients[0].1.call(Command::new(400).body(query.to_string())).await.code, 0);
         for ((id, client), expected) in clients.iter().zip([vec![0, 1], vec![2]]) {
             let query = json!({ "topic": "orders", "consumerGroup": "billing", "clientId": id, "strategyName": "AVG" });
             let response = body(&client.ok(Command::new(400).body(query.to_string())).await);

@@ -4,12 +4,13 @@ use super::{new_topic, partition_count};
 use crate::{
     Broker,
     controller::machine::{JMS_ADDRESS_BYTES_MAX, Settings},
+    queue::dead_letters::is_jms_dead_letter_topic,
 };
 use highwater_protocol::{
     api::{Code, Kind, Refused},
     limits::{AMQP_MESSAGE_BYTES_MAX, KIB},
     types::{
-        JMS_QUEUE, QueueConfig, TopicName, TopicPartition,
+        DEAD_LETTER_QUEUE, GroupName, JMS_QUEUE, QueueConfig, QueueProtocol, TopicName, TopicPartition,
         security::Operation,
         settings::{ANY_JMS_ADDRESS, JMS_DESTINATION_SETTING, Setting},
     },
@@ -83,6 +84,26 @@ fn queue_config() -> QueueConfig {
     config
 }
 
+/// Adds the changes with which the JMS queues of a topic hold their messages, if `changes` make it a destination.
+pub(in crate::operations) fn add_holds(
+    name: &TopicName,
+    settings: &Settings,
+    changes: &mut Vec<(String, Option<String>)>,
+) {
+    if !changes.iter().any(|(name, value)| name == JMS_DESTINATION_SETTING && value.is_some()) {
+        return;
+    }
+    for (group, config) in settings.queue_configs() {
+        let mut holding = QueueConfig::clone(config);
+        holding.is_hold_off = false;
+        let change = Setting::Queue(group, &holding).change();
+        let is_changed = changes.iter().any(|(name, _)| *name == change.0);
+        if config.is_hold_off && config.protocol(name, group) == QueueProtocol::Jms && !is_changed {
+            changes.push(change);
+        }
+    }
+}
+
 impl Broker {
     /// Returns the last partition of a destination that the caller may see, if it is ready for use.
     pub fn find_destination(&self, address: &JmsAddress) -> Option<TopicPartition> {
@@ -113,7 +134,13 @@ impl Broker {
             false => self.sync_metadata().await?,
         }
 
-        let settings = self.stored_topic(name)?.settings;
+        let advise = |error: Refused| {
+            let message = format!(
+                "topic {name} does not exist; create it with `highwater topic create {name} --set 'jms.destination=*'`"
+            );
+            Refused { message, ..error }
+        };
+        let settings = self.stored_topic(name).map_err(advise)?.settings;
         address.check_owns(&settings)?;
         if !is_queue || settings.find_queue(&JMS_QUEUE).is_some() {
             return Ok(());
@@ -135,6 +162,10 @@ impl Broker {
             create.settings.push(Setting::JmsDestination(address.stored_text()).entry());
         }
         create.settings.extend(is_queue.then(|| Setting::Queue(&JMS_QUEUE, &queue_config()).entry()));
+        // A listener may come before the first dead letter.
+        if is_jms_dead_letter_topic(&address.topic) {
+            create.settings.push(Setting::DefaultQueue(&GroupName::from_static(DEAD_LETTER_QUEUE)).entry());
+        }
         self.add_topic(create).await
     }
 

@@ -12,6 +12,7 @@ mod schedules;
 mod subscriptions;
 
 pub use crate::queue::history::{has_origin, set_origin};
+pub(super) use jms::add_holds;
 pub use jms::{JmsAddress, JmsKind, escape_name};
 pub use rocketmq::{GroupQueue, GroupTopic, ROCKETMQ_BATCH_BYTES};
 pub use schedules::Due;

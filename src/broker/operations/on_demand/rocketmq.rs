@@ -124,6 +124,19 @@ impl Broker {
             && self.stored_topic(topic).is_ok_and(|topic| topic.settings.find_queue(group).is_some_and(is_own))
     }
 
+    /// Returns an error if a reset is for a topic in which the group's position is that of such a queue.
+    pub(in crate::operations) fn ineffective_reset_error(&self, reset: &api::ResetGroup) -> Option<Refused> {
+        let (metadata, group) = (self.controller.metadata(), &reset.group);
+        let mut topics =
+            reset.offsets.chunk_by(|a, b| a.topic == b.topic).filter_map(|it| metadata.name_of(it[0].topic));
+        let topic = topics.find(|topic| self.has_group_queue(group, topic))?;
+        let message = format!(
+            "the gRPC consumers of {group} have a work queue on topic {topic}, which ignores offsets; stop them, run \
+             `highwater topic alter {topic} --unset queue.{group}`, and reset again"
+        );
+        Some(Refused::new(Code::Unsupported, message))
+    }
+
     /// Removes such a queue, because the group continues with committed offsets. Requires `Read` on the group and the
     /// topic, as a commit does.
     pub async fn remove_group_queue(&self, group: &GroupName, topic: &TopicName) -> Result<(), Refused> {

@@ -22,6 +22,8 @@ use highwater_util::Bug;
 use std::collections::VecDeque;
 use tokio::time::{Duration, Instant};
 
+/// The ways in which records leave a queue without a worker's request.
+const REMOVALS: [Disposition; 3] = [Disposition::Expired, Disposition::Absent, Disposition::Filtered];
 /// The age at which an unlogged lease is logged. A job that has run this long survives the death of its leader.
 const LEASE_LOGGING_DELAY: Duration = Duration::from_millis(500);
 /// The most records that a reservation reaches beyond the last delivery; after a crash they count as redeliveries.
@@ -71,7 +73,7 @@ pub(super) struct Queue {
     to_log_again: Vec<u64>,
     /// The number of commands in flight that log leases or move the reservation.
     writes_in_flight: usize,
-    /// The records that have outlived their time to live, and are still to be expired. Absent ones have the tag 1.
+    /// The records that have outlived their time to live, and are still to be expired. The tag is an index of `REMOVALS`.
     expiring: RangeMap,
     /// The offset from which `expiring` is visited next. The records below it were leased at their visit.
     expiring_from: u64,
@@ -287,10 +289,11 @@ impl Queue {
         self.end_leases(&offsets.collect::<Vec<_>>(), |_, _| removal(cursor, disposition), turn);
     }
 
-    /// Notes that the records in `ranges` have outlived their time to live, or are absent.
+    /// Notes that the records in `ranges` are to leave the queue without a worker's request.
     pub(super) fn expire(&mut self, ranges: &[(u64, u64, Disposition)]) {
         for &(first, end, disposition) in ranges {
-            self.expiring.insert_tagged(first, end, (disposition == Disposition::Absent).into());
+            let tag = REMOVALS.iter().position(|removal| *removal == disposition);
+            self.expiring.insert_tagged(first, end, tag.unwrap_or(0) as u64);
         }
         self.expiring_from = 0;
     }
@@ -316,7 +319,7 @@ impl Queue {
             // A range spans the records that have left the queue, so that a fragmented backlog takes few updates.
             let mut expired: Vec<(u64, u64, Disposition)> = Vec::new();
             for ((first, end, state), tag) in segments {
-                let disposition = if tag == 0 { Disposition::Expired } else { Disposition::Absent };
+                let disposition = REMOVALS[usize::try_from(tag).unwrap_or(0)];
                 let has_left = state.is_some_and(|state| !state.is_outstanding());
                 let free = if has_left { vec![(first, end)] } else { self.backlog.withhold_free(first, end) };
                 for (first, end) in free {

@@ -168,9 +168,14 @@ impl QueueCursor {
             && self.is_hold_off == attach.is_hold_off
     }
 
-    /// Returns the offset from which compaction must leave the records as they are, if the queue holds it back.
+    /// Returns the offset from which compaction must leave the records as they are. With `hold=off`, only those
+    /// stay that are leased or are about to become dead letters.
     pub fn held_from(&self) -> Option<u64> {
-        (!self.is_hold_off).then_some(self.start)
+        if !self.is_hold_off {
+            return Some(self.start);
+        }
+        let is_in_use = |state: &_| !matches!(state, &DeliveryState::Waiting { .. } | &DeliveryState::Settled);
+        self.unsettled_runs().find(|(.., state)| is_in_use(*state)).map(|(first, ..)| first)
     }
 
     /// Returns the ordering mode, which decides which records may be worked on at the same time.

@@ -35,7 +35,7 @@ pub(crate) fn is_for_namesake(record: &Delivery, receiver: DestinationKind) -> b
     // A dead letter names the destination that it came from.
     let to = Standard::decode(sections.properties.items).ok().and_then(|standard| standard.to);
     sections.annotation(annotation::DESTINATION_KIND).and_then(Value::integer) == Some(namesake as i128)
-        && to.is_some_and(|to| address::topic_name(to).is_ok_and(|name| name == record.topic))
+        && to.is_some_and(|to| address::names_topic(to, &record.topic))
 }
 
 /// Encodes a record for its delivery after `delivery_count` failed ones. The value is not copied.

@@ -10,7 +10,7 @@ use super::{
     },
     status::{self, Code, Failure},
 };
-use crate::rocketmq::{ErrorKind, names, publish};
+use crate::rocketmq::{ErrorKind, names};
 use bytes::Bytes;
 use highwater_protocol::types::security::Operation;
 use prost::Message as _;
@@ -49,13 +49,16 @@ async fn describe(call: &Call, resource: Option<Resource>, endpoints: Bytes) -> 
     }
 
     // Applications rely on a client that fails to start if its topic is missing, so a route creates none.
-    let topic = publish::find_topic(&call.context, &name, None).await.map_err(|error| match error.kind {
-        ErrorKind::TopicNotFound => {
-            let advice = format!("create it with `highwater topic create {name}`, or check your permissions");
-            Failure::new(Code::TopicNotFound, format!("topic {name} does not exist; {advice}"))
-        }
-        _ => error.into(),
-    })?;
+    let topic =
+        call.context.producer().current_topic(&name).await.map_err(crate::rocketmq::Error::from).map_err(|error| {
+            match error.kind {
+                ErrorKind::TopicNotFound => {
+                    let advice = format!("create it with `highwater topic create {name}`, or check your permissions");
+                    Failure::new(Code::TopicNotFound, format!("topic {name} does not exist; {advice}"))
+                }
+                _ => error.into(),
+            }
+        })?;
     let queue = MessageQueue {
         topic: resource,
         id: ANY_QUEUE,

@@ -28,7 +28,14 @@ pub(super) async fn assign(connection: Rc<Connection>, request: Command) -> Resu
     if message_model.as_deref() != Some("BROADCASTING") {
         let clients = membership::clients(&connection, &names::group(&consumer_group)?).await?;
         let index = clients.iter().position(|client| *client == client_id);
-        let is_circular = strategy_name.as_deref() == Some("AVG_BY_CIRCLE");
+        let is_circular = match strategy_name.as_deref() {
+            None | Some("AVG") => false,
+            Some("AVG_BY_CIRCLE") => true,
+            Some(other) => {
+                let advice = "use AVG or AVG_BY_CIRCLE, or set clientRebalance to true";
+                return Err(Error::unsupported(format!("the broker does not know the strategy {other:.64}; {advice}")));
+            }
+        };
         queues.retain(|queue| Some(owner(*queue, count, clients.len(), is_circular)) == index);
     }
 

@@ -215,7 +215,8 @@ impl Kafka {
     pub(super) async fn share_fetch(&mut self, request: &Acquire) -> Answer<Vec<Delivery>> {
         use wire::share_fetch_request::{FetchPartition, FetchTopic};
         let (topic_id, keys) = self.partitions(&request.topic).await?;
-        let member = StrBytes::from(format!("member-{}", self.nodes.bed.next_number()).as_str());
+        // This replaces the sessions of an earlier member without locks; a connection may have only a few.
+        let member = StrBytes::from(format!("member-{}", self.sharers.len()).as_str());
         let (epochs, locks) = Default::default();
         let mut sharer = Sharer { group: request.queue.as_str().into(), member, topic_id, epochs, locks };
 

@@ -26,7 +26,7 @@ impl Requester {
             let connection = self.dialer.dial(Some(NodeId(node)), "").await.unwrap();
             let stream = connection.open().await.unwrap();
             self.streams.insert(node, (connection, stream));
-            self.exchange(node, Hello { version_min: 1, version_max: 2, client_name: "model".into() }.into()).await?;
+            self.exchange(node, Hello { version_min: 1, version_max: 3, client_name: "model".into() }.into()).await?;
         }
         self.exchange(node, message.into()).await
     }

@@ -217,6 +217,31 @@ fn share_group_ignores_the_headers_of_native_queues_and_holds_no_records_back() 
 }
 
 #[test]
+fn compaction_spares_only_the_records_that_a_share_group_has_locked() {
+    on_one_node(async |fixture| {
+        let kafka = &mut fixture.connect();
+        let configs = [EARLIEST, ("share.record.lock.duration.ms", "60000")];
+        assert_eq!(kafka.set_group_configs(&configs).await, 0);
+        let mut builder = batch::Builder::new(batch::Compression::None);
+        ["a", "b", "c"].iter().for_each(|value| builder.push(0, Some(b"k"), Some(value.as_bytes()), &[]).unwrap());
+        kafka.produce(&[(ORDERS_0, builder.build().unwrap().into_bytes())]).await;
+        let mut consumer = Consumer::new(fixture.connect(), "a");
+        assert_eq!(consumer.fetch(1, &[]).await, "a1");
+        assert_eq!(kafka.client.alter_config("max.compaction.lag.ms", 0, "1").await, 0);
+        assert_eq!(kafka.client.alter_config("cleanup.policy", 0, "compact").await, 0);
+
+        let mut count_later = async || {
+            sleep_ms(25_000).await;
+            let request = kafka.fetch_request(12, &[(ORDERS_0, 0)]);
+            fetched_records(&kafka.send_fetch(12, request).await[0]).len()
+        };
+        assert_eq!(count_later().await, 3);
+        assert_eq!(consumer.acknowledge(0, 0, &[ACCEPT]).await, 0);
+        assert_eq!(count_later().await, 1);
+    });
+}
+
+#[test]
 fn locks_end_by_expiry_and_with_their_session_unless_they_are_renewed() {
     on_one_node(async |fixture| {
         let kafka = &mut fixture.connect();

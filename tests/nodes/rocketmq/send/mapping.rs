@@ -41,7 +41,8 @@ fn rocketmq_message_survives_the_trip_through_a_record() {
 
 #[test]
 fn rocketmq_properties_with_reserved_names_are_stored_under_other_names() {
-    let kept = [("DELAY", "1"), ("deliver-at-ms", "1"), ("rocketmq-flag", "1"), ("rocketmq-a-property", "1")];
+    let kept =
+        [("DELAY", "1"), ("deliver-at-ms", "1"), ("rocketmq-flag", "1"), ("rocketmq-rocketmq-flag-property", "1")];
     let text = text_of(&kept) + &text_of(&[("WAIT", "true"), ("", "x"), ("empty", "")]) + "no value";
     let record = Message { properties: Properties::parse(&text), ..Message::default() }.into_record(ORDERS, 0);
     assert!(record.headers[1..].iter().all(|header| header.name.ends_with("-property")), "{record:?}");

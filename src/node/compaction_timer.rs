@@ -53,7 +53,13 @@ async fn seal_segments(manager: &ReplicaManager, controller: &Controller, interv
         let settings_of =
             |at: &TopicPartition| controller.with_metadata(|it| it.topic(at.topic)?.settings.compaction());
         let all = manager.partitions().all();
-        let compacted = all.iter().filter_map(|(at, handle)| Some((*at, (handle.clone(), settings_of(at)?))));
+        let compacted = all.iter().filter_map(|(at, handle)| {
+            let settings = settings_of(at);
+            if settings.is_some() || states.contains_key(at) {
+                handle.limit_segments(settings);
+            }
+            Some((*at, (handle.clone(), settings?)))
+        });
         let compacted: BTreeMap<_, _> = compacted.collect();
         drop(all);
         states.retain(|partition, _| compacted.contains_key(partition));
@@ -61,7 +67,7 @@ async fn seal_segments(manager: &ReplicaManager, controller: &Controller, interv
         while !compacted.is_empty() && clock::now() < next_listing {
             for (partition, (handle, settings)) in &compacted {
                 let (opened, checked_end) = states.entry(*partition).or_insert((None, handle.compacted_end()));
-                if settings.has_small_segments() {
+                if settings.has_short_segments() {
                     handle.seal_segment_if_due(settings, opened).await;
                 }
                 if std::mem::replace(checked_end, handle.compacted_end()) != handle.compacted_end()
@@ -92,13 +98,21 @@ async fn compact_leaders(
     // The settings with which each partition was last checked, unless it has work left.
     let mut checked = BTreeMap::new();
     let mut has_backlog = false;
+    let mut metadata = controller.metadata();
 
     loop {
         busy.set_busy(has_backlog);
-        if !std::mem::take(&mut has_backlog)
-            && let Ok(Err(_)) = tokio::time::timeout_at(next_check, metadata_changes.changed()).await
-        {
-            return;
+        if !std::mem::take(&mut has_backlog) {
+            match tokio::time::timeout_at(next_check, metadata_changes.changed()).await {
+                Ok(Err(_)) => return,
+                Ok(Ok(())) if clock::now() < next_check => {
+                    let earlier = std::mem::replace(&mut metadata, controller.metadata());
+                    if !metadata.has_changed_compacted_topic(&earlier) {
+                        continue;
+                    }
+                }
+                _ => {}
+            }
         }
         busy.set_busy(true);
         if clock::now() >= next_check {

@@ -333,6 +333,10 @@ impl ReplicaManager {
                     if let Some(handle) = &handle {
                         raft.reject_records_when_full(holds_records);
                         handle.set_raft_group(raft.clone());
+                        let topic = handle.partition().topic;
+                        handle.limit_segments(
+                            state.controller.with_metadata(|it| it.topic(topic)?.settings.compaction()),
+                        );
                         state.partitions.insert(handle.clone());
                     } else {
                         raft.keep_loaded();

@@ -340,7 +340,12 @@ impl Group {
 
     /// Payload bytes after which the apply loop sets a segment boundary.
     pub fn boundary_bytes(&self) -> u64 {
-        self.core.context.options.segment_bytes
+        self.core.context.options.segment_bytes.min(self.shared.segment_bytes_max.load(Relaxed))
+    }
+
+    /// Ends this log's segments at `bytes`, if that is below the size of the directory's segments.
+    pub fn limit_segments(&self, bytes: u64) {
+        self.shared.segment_bytes_max.store(bytes, Relaxed);
     }
 
     /// Sets the callback that is asked for a restart checkpoint before a WAL file is recycled.

@@ -27,7 +27,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
 };
 use tokio::{sync::Notify, time::Instant};
 
@@ -39,11 +39,19 @@ pub(super) struct SharedGroupState {
     pub(super) name: OnceLock<String>,
     /// Notified when `GroupState::applied`, the last applied entry, advances.
     pub(super) applied_advanced: Notify,
+    /// The owner's limit on the size of segments, which applies if it is below that of the directory.
+    pub(super) segment_bytes_max: AtomicU64,
 }
 
 impl SharedGroupState {
     pub(super) fn new(owner: ReplicaKey, state: GroupState) -> Arc<Self> {
-        Arc::new(Self { owner, state: Mutex::new(state), name: OnceLock::new(), applied_advanced: Notify::new() })
+        Arc::new(Self {
+            owner,
+            state: Mutex::new(state),
+            name: OnceLock::new(),
+            applied_advanced: Notify::new(),
+            segment_bytes_max: AtomicU64::new(u64::MAX),
+        })
     }
     /// Returns the group's name for log messages; its id if it has none.
     pub(super) fn name(&self) -> String {

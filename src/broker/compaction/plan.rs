@@ -197,7 +197,13 @@ impl Handle {
         Ok(start)
     }
 
-    /// Seals this replica's open segment if it has the size or age of a full one. `opened` keeps its age between calls.
+    /// Ends this replica's segments at a compacted topic's `segment.bytes`, so that the head keeps no old records on disk.
+    pub fn limit_segments(&self, settings: Option<CompactionSettings>) {
+        let bytes = settings.map_or(u64::MAX, |it| it.segment_bytes.max(limits::COMPACTION_DIRTY_BYTES_MIN));
+        self.log().into_iter().for_each(|log| log.limit_segments(bytes));
+    }
+
+    /// Seals this replica's open segment if it has the age of a full one. `opened` keeps its age between calls.
     pub async fn seal_segment_if_due(&self, settings: &CompactionSettings, opened: &mut Option<Instant>) {
         let Ok(log) = self.log() else { return };
         let bytes = log.open_segment_bytes();
@@ -207,7 +213,7 @@ impl Handle {
         }
 
         let is_old = opened.get_or_insert_with(clock::now).elapsed().as_millis() >= settings.segment_ms.into();
-        if bytes >= limits::COMPACTION_DIRTY_BYTES_MIN && (is_old || bytes >= settings.segment_bytes) {
+        if bytes >= limits::COMPACTION_DIRTY_BYTES_MIN && is_old {
             log.roll().await;
             *opened = None;
         }

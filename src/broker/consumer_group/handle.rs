@@ -70,8 +70,8 @@ pub trait ClusterView: Send + Sync + 'static {
 
 /// The pause after an update of a coordinator's topics, as a multiple of that of other readers of all Raft groups. A
 /// small cluster needs none.
-const TOPIC_UPDATE_PAUSE_FACTOR: u32 = 5;
-const TOPIC_UPDATE_PAUSE_MIN: Duration = Duration::from_millis(10);
+const TOPIC_UPDATE_PAUSE_FACTOR: u32 = 15;
+const TOPIC_UPDATE_PAUSE_MIN: Duration = Duration::from_millis(30);
 
 /// The result of listing the consumer groups on one node.
 #[derive(Debug)]

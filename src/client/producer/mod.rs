@@ -38,7 +38,7 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -150,6 +150,7 @@ impl Builder {
             buffer_permits: Arc::new(Semaphore::new(self.buffer_bytes)),
             producer_ids: Arc::default(),
             unreported,
+            next_sweep_len: AtomicUsize::new(0),
             buffers: Mutex::default(),
             sticky_partitions: Mutex::default(),
             closed: AtomicBool::new(false),
@@ -179,6 +180,8 @@ struct ProducerState {
     producer_ids: Arc<ProducerIdSource>,
     unreported: Arc<UnreportedFailures>,
     buffers: Mutex<BTreeMap<TopicPartition, Arc<PartitionBuffer>>>,
+    /// The number of buffers from which a new topic starts a search for deleted ones.
+    next_sweep_len: AtomicUsize,
     sticky_partitions: Mutex<BTreeMap<TopicId, StickyPartition>>,
     closed: AtomicBool,
 }
@@ -420,8 +423,11 @@ impl ProducerState {
 
         let key = TopicPartition { topic: topic.id, partition };
         let first = TopicPartition { topic: topic.id, partition: 0 };
-        if buffers.range(first..).next().is_none_or(|(known, _)| known.topic != topic.id) {
+        let is_new_topic = buffers.range(first..).next().is_none_or(|(known, _)| known.topic != topic.id);
+        if is_new_topic && buffers.len() >= self.next_sweep_len.load(Relaxed) {
             self.stop_senders_of_deleted_topics(&mut buffers);
+            // This keeps the average cost of a new topic constant.
+            self.next_sweep_len.store(buffers.len() + buffers.len() / 16, Relaxed);
         }
 
         let buffer = buffers.entry(key).or_insert_with(|| {

@@ -66,9 +66,9 @@ impl CompactionSettings {
         }
     }
 
-    /// Whether Kafka would end the topic's segments sooner than a node does by default.
-    pub fn has_small_segments(&self) -> bool {
-        self.segment_bytes < crate::limits::SEGMENT_BYTES_DEFAULT || self.segment_ms < SEGMENT_MS_DEFAULT
+    /// Whether Kafka would end the topic's segments by age sooner than by default.
+    pub fn has_short_segments(&self) -> bool {
+        self.segment_ms < SEGMENT_MS_DEFAULT
     }
 }
 

@@ -337,6 +337,14 @@ impl Metadata {
         Some(Self { groups, ..self.clone() })
     }
 
+    /// Whether a compacted topic is new or differs from that in `earlier`.
+    pub fn has_changed_compacted_topic(&self, earlier: &Self) -> bool {
+        earlier.topics.diff(&self.topics).any(|difference| match difference {
+            DiffItem::Add(_, topic) | DiffItem::Update { new: (_, topic), .. } => topic.settings.compaction().is_some(),
+            DiffItem::Remove(..) => false,
+        })
+    }
+
     /// Returns the name of the topic with this id.
     pub fn name_of(&self, topic: TopicId) -> Option<&TopicName> {
         self.names.get(&topic)

@@ -19,6 +19,8 @@ class Difference:
     step: Step
     original: Any
     highwater: Any
+    # The number of the first partition that an earlier step has added.
+    first_added: int | None = None
 
 
 def error_of(observation: Any) -> str | None:
@@ -43,10 +45,18 @@ def rejects_address(it: Difference) -> bool:
 
 
 def has_offsets_of_new_partitions(it: Difference) -> bool:
+    if it.step["op"] == "read" and it.first_added and not error_of(it.original) and not error_of(it.highwater):
+        original, highwater = it.original["messages"], it.highwater["messages"]
+        lanes = original.keys() | highwater.keys()
+        return all(original.get(lane) == highwater.get(lane) or int(lane) >= it.first_added for lane in lanes)
     if it.step["op"] != "groupOffsets" or error_of(it.highwater):
         return False
     committed = {key: offset for key, offset in it.highwater.items() if key in it.original or offset != "0 "}
     return bool(it.original == committed)
+
+
+def has_default_batch_limit(it: Difference) -> bool:
+    return it.step["op"] == "describeConfig" and (it.original, it.highwater) == ("1048588", "1048576")
 
 
 def is_equal_after(it: Difference, normalize: Callable[[Step], Step]) -> bool:
@@ -77,7 +87,7 @@ def ignores_priority(it: Difference) -> bool:
 
 # By broker and id.
 ALLOWED: dict[str, dict[str, Callable[[Difference], bool]]] = {
-    "kafka": {"kafka-new-partitions": has_offsets_of_new_partitions},
+    "kafka": {"kafka-new-partitions": has_offsets_of_new_partitions, "kafka-batch-limit": has_default_batch_limit},
     "rocketmq": {"rocketmq-retry-properties": has_retry_properties},
     "artemis": {
         "jms-addresses": rejects_address,
@@ -102,11 +112,16 @@ class Verdict:
 
 def compare(broker: str, steps: list[Step], observations: list[list[Any]]) -> Verdict:
     verdict = Verdict()
+    partitions = first_added = None
     # A scenario ends early once the brokers have diverged.
     for index, (step, (original, highwater)) in enumerate(zip(steps, observations, strict=False)):
+        if step["op"] == "createTopic" and not error_of(original):
+            partitions = step["partitions"]
+        elif step["op"] == "addPartitions":
+            first_added = partitions
         if (error_of(original) or original) == (error_of(highwater) or highwater):
             continue
-        difference = Difference(index, step, original, highwater)
+        difference = Difference(index, step, original, highwater, first_added)
         names = {name for name, rule in ALLOWED[broker].items() if rule(difference)}
         if not names or is_silent_loss(difference):
             verdict.difference = difference

@@ -46,8 +46,9 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
-/// The time in which a consumer finds its leaders and gets its records, also after a restart.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time in which a consumer finds its leaders and gets its records, also after a restart. The member of a join
+/// whose response was lost keeps its partitions for 10 s.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub struct Native {
     bed: Rc<Testbed>,

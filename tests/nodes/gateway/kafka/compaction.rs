@@ -162,3 +162,25 @@ fn compaction_leaves_the_newest_segment_alone_and_keeps_survivors_in_large_batch
         assert_eq!((&offsets[..3], &offsets[998..1_002]), (&[1, 3, 5][..], &[1_997, 1_998, 1_999, 2_000][..]));
     });
 }
+
+#[test]
+fn head_of_a_burst_keeps_no_more_old_records_on_disk_than_a_segment_has() {
+    use highwater_gateway::kafka::wire::{DescribeLogDirsRequest, message};
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        assert_eq!(kafka.client.alter_config("segment.bytes", 0, "1048576").await, 0);
+        assert_eq!(kafka.client.alter_config("cleanup.policy", 0, "compact").await, 0);
+        sleep_ms(15_000).await;
+        for _ in 0..24 {
+            let mut builder = Builder::new(Compression::None);
+            builder.push(0, Some(b"key"), Some(&vec![0; 500_000]), &[]).unwrap();
+            assert_eq!(kafka.produce(&[(ORDERS_0, builder.build().unwrap().into_bytes())]).await[0].0, 0);
+        }
+
+        sleep_ms(60_000).await;
+        let response = kafka.request(1, message!(DescribeLogDirsRequest { topics: None })).await;
+        let partitions = response.results[0].topics.iter().flat_map(|topic| &topic.partitions);
+        let bytes: i64 = partitions.map(|partition| partition.partition_size).sum();
+        assert!((500_000..4_000_000).contains(&bytes), "{bytes}");
+    });
+}

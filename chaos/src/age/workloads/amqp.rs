@@ -25,6 +25,7 @@ pub(super) async fn messages(mut life: Life) -> Result<()> {
     let to_queue = lasting.sender(QUEUE.as_str(), "queue").await?;
     let to_news = lasting.sender(NEWS.as_str(), "topic").await?;
     let from_queue = lasting.receiver(QUEUE.as_str(), "queue").await?;
+    let from_dead_letters = lasting.receiver("jms-queue.jms.dead", "queue").await?;
     let text = TestMessage::text("message");
 
     while let Some(generation) = life.next().await {
@@ -34,6 +35,8 @@ pub(super) async fn messages(mut life: Life) -> Result<()> {
         {
             lasting.settle(receive(&lasting, from_queue).await?, outcome, None).await;
         }
+        // A dead letter stays until it is consumed.
+        lasting.settle(receive(&lasting, from_dead_letters).await?, Outcome::Accepted, None).await;
 
         let stream = life.cluster.node(generation.node()).local_amqp();
         let visitor = TestClient::connect(stream, &generation.text("visitor")).await?;

@@ -301,6 +301,7 @@ fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fi
             replication_factor: 2,
             settings: vec![("retention.ms".into(), "60000".into())],
             avoid: [NodeId(3)].into(),
+            creator: None,
         }),
         C::CreateTopic(controller::CreateTopic {
             name: name("gone"),
@@ -309,6 +310,7 @@ fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fi
             replication_factor: 3,
             settings: Vec::new(),
             avoid: Default::default(),
+            creator: None,
         }),
         C::AlterTopic(controller::AlterTopic {
             name: name("orders"),

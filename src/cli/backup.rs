@@ -86,6 +86,11 @@ pub(super) async fn restore(context: &CommandContext, args: RestoreArgs) -> anyh
     for topic in &summary.skipped_topics {
         output::eprint_line(format!("note: dead-letter topic {topic} already exists, and was left unchanged"));
     }
+    for (topic, queue) in &summary.skipped_queues {
+        output::eprint_line(format!(
+            "warning: queue {queue} of {topic} was left out, with its position: this user may not use its dead-letter topic"
+        ));
+    }
     Ok(ExitCode::SUCCESS)
 }
 

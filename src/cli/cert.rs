@@ -3,7 +3,7 @@
 use super::output::{self, OutputFormat};
 use highwater_protocol::{
     limits,
-    tls::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, TlsError},
+    tls::{self, Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, TlsError},
     types::NodeId,
 };
 use highwater_raft::env::Env;
@@ -119,7 +119,7 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
             for node in nodes {
                 let hosts: Vec<_> = hosts.iter().map(|host| host.replace(ID_PLACEHOLDER, &node.to_string())).collect();
                 let issued = authority.issue_node(NodeId(node), &hosts, place.validity_days_or(FOR_DAYS_DEFAULT))?;
-                created.push(CertFiles::from(issued.write(&place.out, &format!("node-{node}"))?));
+                created.push(replace(&issued, &place.out, &format!("node-{node}"))?);
                 super::output::eprint_line(format!(
                     "to run node {node} on another machine, copy ca.pem, node-{node}.pem and node-{node}.key there, \
                      but no other key"
@@ -129,7 +129,7 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
         Command::Client { place, name } => {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
             let issued = authority.issue_client(&name, place.validity_days_or(CLIENT_FOR_DAYS_DEFAULT))?;
-            created.push(CertFiles::from(issued.write(&place.out, &format!("client-{name}"))?));
+            created.push(replace(&issued, &place.out, &format!("client-{name}"))?);
         }
         Command::Revoke { place, certificates } => {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
@@ -137,6 +137,14 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
         }
     }
     Ok(created)
+}
+
+/// Writes a certificate and its key. An earlier certificate of the same name stays valid, so a copy is kept.
+fn replace(issued: &tls::Issued, directory: &Path, stem: &str) -> Result<CertFiles, TlsError> {
+    if let Some(copy) = tls::keep_replaced_certificate(directory, stem)? {
+        output::eprint_line(format!("the previous certificate stays valid until you revoke {}", copy.display()));
+    }
+    issued.write(directory, stem).map(CertFiles::from)
 }
 
 /// Returns a warning if there are fewer hosts than nodes, which is right only for nodes that share a machine.

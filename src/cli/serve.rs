@@ -121,13 +121,23 @@ fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
         let mut drain = signal(SignalKind::terminate())?;
         let mut stop = signal(SignalKind::interrupt())?;
         let supervisor_pipe = args.supervised.then(open_supervisor_pipe).transpose()?;
-        let node = Node::builder(config)
+        let node = Node::builder(config.clone())
             .accept_older_copies(args.accept_older_copies)
             // `dev` starts all nodes of its cluster together.
             .listen_before_founding(!args.supervised)
             .start()
             .await
-            .map_err(super::error_with_advice)?;
+            .map_err(|error| {
+                // The node has only the contents of the files.
+                let is_identity = matches!(error, highwater_node::NodeError::Identity(_));
+                let problem = is_identity.then(|| super::doctor::unusable_files(&config).into_iter().next()).flatten();
+                problem.into_iter().fold(super::error_with_advice(error), |error, problem| {
+                    match error.to_string().contains(&problem) {
+                        true => error,
+                        false => error.context(problem),
+                    }
+                })
+            })?;
 
         let result = tokio::select! {
             biased;

@@ -108,7 +108,7 @@ pub use worker::PushConsumer;
 pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};
 
 // Types that appear in responses, re-exported so that applications need not know the protocol.
-pub use highwater_protocol::api::{AccessExplanation, ClientUsage};
+pub use highwater_protocol::api::{AccessExplanation, AccessStep, AccessTrace, ClientUsage, StorageQuota};
 
 use connection::{cluster::Cluster, dial::dial_first_reachable, login, pool::ConnectionPool};
 #[doc(hidden)]

@@ -2,21 +2,22 @@
 //! change.
 //!
 //! **Invariants**
-//! - A new certificate is used from the next handshake on; existing connections stay open.
+//! - A new certificate is used from the next handshake on; existing connections stay open, unless the
+//!   listener no longer accepts their client certificates (`revocation`).
 //! - Unusable files change nothing: the node keeps its current certificates and logs a warning.
 //! - A certificate that is not valid for its listener's advertised host is logged when it is loaded, but still used:
 //!   clients may be configured to expect another name.
 //! - From 30 days before a certificate expires, a warning is logged once a day; a metric has the expiry time.
 
-use super::Gateway;
 #[cfg(any(feature = "http", feature = "kafka", feature = "rocketmq", feature = "amqp"))]
 use super::tcp::Tls;
+use super::{Gateway, revocation::ClientTrust};
 use highwater_broker::{
     config::{self, Listener, Protocol, TlsMode},
     metrics::ListenerLabel,
     runtime::Phase,
 };
-use highwater_protocol::tls::{self, Clients, FileWatcher, Identity, Pem, Revoked, Roots, TlsError};
+use highwater_protocol::tls::{self, ClientVerifier, Clients, FileWatcher, Identity, Pem, Revoked, Roots, TlsError};
 use rustls::ServerConfig;
 use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
@@ -73,6 +74,12 @@ impl Certificates {
         Ok(config)
     }
 
+    /// Builds the verifier of a listener's client certificates, if it requires them.
+    pub(super) fn client_verifier(&self, listener: &Listener) -> Result<Option<ClientVerifier>, TlsError> {
+        let patterns = listener.certificate_users.iter().filter_map(|pattern| pattern.parse().ok()).collect();
+        listener.client_certificates.then(|| ClientVerifier::new(&self.client_auth(listener)?, patterns)).transpose()
+    }
+
     fn client_auth(&self, listener: &Listener) -> Result<Clients, TlsError> {
         let roots = match (&listener.client_ca, &self.pem) {
             (Some(ca), _) => Roots::read(ca)?,
@@ -115,7 +122,7 @@ impl Gateway {
     /// optional and the node has no usable certificate.
     #[cfg(any(feature = "http", feature = "kafka", feature = "rocketmq", feature = "amqp"))]
     pub(super) fn load_tcp_tls(&self, listener: &Listener, certificates: &Certificates) -> Result<Tls, TlsError> {
-        let tls = match listener.tls_mode() {
+        let mut tls = match listener.tls_mode() {
             TlsMode::Off => return Ok(Tls::off()),
             TlsMode::Optional => Tls::off(),
             _ => Tls::required(),
@@ -123,13 +130,16 @@ impl Gateway {
 
         match certificates.identity_of(listener).and_then(|it| Ok((certificates.server_config(&it, listener)?, it))) {
             Ok((config, identity)) => {
+                let trust = ClientTrust::new(self.0.broker.clone(), listener);
+                trust.install(certificates.client_verifier(listener)?);
+                tls = tls.with_trust(trust.clone(), self.0.env.clone());
                 let current = tls.clone();
                 let install = move |config: ServerConfig| current.install(config);
                 install(config);
                 self.record_certificate_expiry(listener, &identity);
 
                 let env = &self.0.env;
-                let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), install);
+                let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), trust, install);
                 env.spawn(highwater_broker::runtime::run_critical(env.clone(), "the certificate reload task", reload));
             }
             Err(error) if listener.client_certificates || listener.tls.is_some() || listener.certificate.is_some() => {
@@ -162,11 +172,13 @@ impl Gateway {
         self,
         certificates: Certificates,
         listener: Listener,
+        trust: ClientTrust,
         install: impl Fn(ServerConfig),
     ) -> impl Future<Output = ()> {
         // No files are watched in a simulation: virtual time does not advance while another thread reads them.
         let files = if self.0.env.is_simulated() { Vec::new() } else { certificates.watched_files(&listener) };
-        self.run_certificate_reload(FileWatcher::new(files), certificates, listener, install)
+        let watch = FileWatcher::new(files).with_revocations(listener.client_certificates);
+        self.run_certificate_reload(watch, certificates, listener, trust, install)
     }
 
     async fn run_certificate_reload(
@@ -174,6 +186,7 @@ impl Gateway {
         mut watch: FileWatcher,
         certificates: Certificates,
         listener: Listener,
+        trust: ClientTrust,
         install: impl Fn(ServerConfig),
     ) {
         let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
@@ -192,9 +205,17 @@ impl Gateway {
             }
 
             let identity = certificates.identity_of(&listener);
-            match identity.and_then(|it| Ok((certificates.server_config(&it, &listener)?, it))) {
-                Ok((config, identity)) => {
+            let load = |it| {
+                Ok::<_, TlsError>((
+                    certificates.server_config(&it, &listener)?,
+                    certificates.client_verifier(&listener)?,
+                    it,
+                ))
+            };
+            match identity.and_then(load) {
+                Ok((config, verifier, identity)) => {
                     install(config);
+                    trust.install(verifier);
                     expires_at_s = identity.expires_at_s();
                     self.record_certificate_expiry(&listener, &identity);
                     tracing::info!(listener = %listener.bind, "reloaded TLS certificates");

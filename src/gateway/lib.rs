@@ -45,6 +45,7 @@ pub mod http;
 pub mod kafka;
 pub mod native;
 mod request_metrics;
+mod revocation;
 #[cfg(feature = "rocketmq")]
 pub mod rocketmq;
 pub mod routing;

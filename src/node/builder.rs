@@ -3,6 +3,7 @@
 use super::{
     FirstFailure, Node, NodeError, NodeState, no_network::NoNetwork, replicas::ReplicaManager, startup::Startup,
 };
+use crate::node_client::RoutedNodeClient;
 use crate::{
     cluster::bootstrap::ClusterDiscovery,
     monitoring::{lag, status::NodeHealth},
@@ -17,6 +18,7 @@ use highwater_broker::{
         machine::{Addresses, Rejection},
     },
     metrics::Metrics,
+    operations::NodeClient,
     partition::{PartitionContext, Partitions, TailBudget},
     peer::{self, Peers},
     replica::Leaders,
@@ -174,7 +176,8 @@ impl Builder {
 
         let certificates = CertificateSource { config: config.tls.clone(), supplied: certificates };
         let certificate_watch =
-            tls::FileWatcher::new(if env.is_simulated() { Vec::new() } else { certificates.files() });
+            tls::FileWatcher::new(if env.is_simulated() { Vec::new() } else { certificates.files() })
+                .with_revocations(config.tls.revoked.is_some());
         let node = config.node.id;
         let boot = boot.unwrap_or_else(|| BootId(env.random_u64()));
 
@@ -292,10 +295,12 @@ impl Builder {
         }));
 
         let phases = PhaseTracker::default();
-        let transactions = broker.clone();
-        let gateway = Gateway::new(env.clone(), arbiters.clone(), phases.clone(), pools, broker);
+        let gateway = Gateway::new(env.clone(), arbiters.clone(), phases.clone(), pools, broker.clone());
 
         let (router, acceptor) = Router::new(node, host.rpc(), env.clone());
+        let node_client: Arc<dyn NodeClient> =
+            Arc::new(RoutedNodeClient::new(router.clone(), &controller, env.clone()));
+        broker.set_node_client(&node_client);
         let members = controller.clone();
         let is_member = Box::new(move |peer| members.metadata().nodes.contains_key(&peer));
         let routed_connections = gateway.serve_routed(router.clone(), acceptor, is_member);
@@ -324,6 +329,7 @@ impl Builder {
             config: config.clone(),
             env: env.clone(),
             router,
+            _node_client: node_client,
             clients,
             client_thread: std::sync::OnceLock::new(),
             arbiters,
@@ -390,7 +396,10 @@ impl Builder {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
         startup.spawn_independent("client monitor", move || gateway.monitor_clients());
-        startup.spawn_restarting("transactions", move || transactions.clone().run_transactions());
+        let (security, quotas) = (broker.clone(), broker.clone());
+        startup.spawn_restarting("security monitor", move || security.clone().confirm_security());
+        startup.spawn_restarting("storage quota monitor", move || quotas.clone().monitor_storage_quotas());
+        startup.spawn_restarting("transactions", move || broker.clone().run_transactions());
         startup.spawn_critical("router", routed_connections);
         super::recovery::spawn(&startup, recovery_inbox);
         startup.spawn_tasks(failures);
@@ -467,6 +476,7 @@ impl CertificateSource {
             ca_pem.push(b'\n');
             ca_pem.extend(read_pem_file(revoked)?);
         }
+        let [ca_pem, cert_pem, key_pem] = [ca_pem, cert_pem, key_pem].map(|text: Vec<u8>| tls::pem::plain(&text));
         let cluster_name = config.cluster.name.clone();
         let node = config.node.id.into();
         Ok(NodeIdentity { cluster_name, node, ca_pem, cert_pem, key_pem })

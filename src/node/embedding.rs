@@ -153,7 +153,7 @@ impl Node {
     /// Opens a connection with all permissions to any node of the cluster, through this one.
     pub(crate) fn route_to(&self, node: NodeId) -> Result<Arc<dyn Connection>, StreamClosed> {
         self.check_running()?;
-        self.0.router.connect(node, &Caller::in_process())
+        self.0.router.connect(node, &Caller::embedded(&self.0.controller))
     }
 
     /// Fails with the reason if the node has failed or stopped.

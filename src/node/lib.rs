@@ -32,6 +32,7 @@ mod error;
 mod failure;
 mod monitoring;
 mod no_network;
+mod node_client;
 mod queues;
 mod recovery;
 mod released;
@@ -102,6 +103,8 @@ struct NodeState {
     peer_client: Arc<dyn PeerClient>,
     gateway: Gateway,
     router: Router,
+    /// The broker holds this client only weakly.
+    _node_client: Arc<dyn highwater_broker::operations::NodeClient>,
     /// The clients from [`Node::client`].
     clients: Arc<ClientSet>,
     /// The thread for those of them that are created on a single-threaded runtime; [`Builder::open`] starts it.
@@ -170,7 +173,7 @@ impl Node {
     /// Opens an in-memory connection for a client in this process.
     #[doc(hidden)]
     pub fn local(&self) -> MemoryConnection {
-        self.0.gateway.connect()
+        self.0.gateway.connect_as(highwater_broker::security::auth::Caller::embedded(&self.0.controller))
     }
 
     /// Opens an in-memory Kafka connection, for simulations.

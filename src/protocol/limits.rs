@@ -75,8 +75,8 @@ pub const FILTER_SCANS_MAX: usize = 8;
 /// would reject; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
 /// 2 adds work queues and the replicated commands for Kafka clients; level 3 adds the upgraded state of queues, their
 /// options `timeout`, `priorities` and `filter`, more than 32 queues per topic, and large records; level 4 adds the
-/// repair of damaged ranges, the scrubber, the catch-up throttle, format 3 of the data directory, and queues that hold
-/// no records back.
+/// repair of damaged ranges, the scrubber, the catch-up throttle, format 3 of the data directory, queues that hold no
+/// records back, the sources of copies, quotas of storage, and ACLs for groups.
 pub const FEATURE_LEVEL: u32 = 4;
 
 /// Feature level that the replicated commands for Kafka clients need: deleting committed offsets, storing a consumer
@@ -106,6 +106,14 @@ pub const BATCH_GAPS_SINCE: u32 = 4;
 pub const MANY_TRANSACTIONAL_IDS_SINCE: u32 = 4;
 /// Feature level of the queue option `hold` and of the topic setting `jms.destination`.
 pub const QUEUE_HOLD_SINCE: u32 = 4;
+/// Feature level from which a topic's settings name the topics of whose records it holds copies.
+pub const COPY_SOURCES_SINCE: u32 = 4;
+/// Feature level from which the cluster stores quotas of partitions and stored bytes, and the creator of each topic.
+pub const STORAGE_QUOTAS_SINCE: u32 = 4;
+/// Feature level from which ACLs can name the groups of an identity provider.
+pub const GROUP_PRINCIPALS_SINCE: u32 = 4;
+/// Time for which a node that cannot confirm its users and ACLs keeps serving records, in milliseconds.
+pub const PERMISSIONS_AGE_MS_MAX: u64 = 30_000;
 
 // ---- topics and consumer groups
 

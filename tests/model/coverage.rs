@@ -30,7 +30,7 @@ const UNMODELLED: &str = "is not in the model yet, and has hand-written tests";
 const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Native, "ClusterStatus, DescribeHealth, SafeToStop, ReadClocks, ReadStatistics, ListClients", HEALTH),
     (Native, "DescribeStorage, PlanRepair, Repair, StartScrub, SetThrottle", REPAIR),
-    (Native, "DescribeSecurity, ListUsers, ListQuotas", LOGINS),
+    (Native, "DescribeSecurity, ListUsers, ListQuotas, ListStorageQuotas", LOGINS),
     (Native, "OpenReplyDestination, ReceiveReplies, SendReply, CloseReplyDestination", REPLIES),
     (Native, "RegisterMember, ReadGroup, ConfigureGroup, CommitUnfenced", FOR_GATEWAYS),
     (Native, "LockPartitions, UnlockPartitions, Unsubscribe", MEMBERS),

@@ -33,12 +33,7 @@ const TRACE_LINES: usize = 12;
 /// `HIGHWATER_MODEL_SEEDS=FIRST..END` selects other seeds.
 #[test]
 fn generated_scripts_agree_with_the_model_and_make_every_request() {
-    let chosen = env::var("HIGHWATER_MODEL_SEEDS").ok().map(|seeds| {
-        let (first, end) = seeds.split_once("..").expect("seeds are given as FIRST..END");
-        first.parse().unwrap()..end.parse().unwrap()
-    });
-    assert!(chosen.as_ref().is_none_or(|seeds: &Range<u64>| !seeds.is_empty()), "the range of seeds is empty");
-    let requests = Requests::default();
+    let (chosen, requests) = (chosen_seeds(), Requests::default());
 
     let failures = in_parallel(chosen.clone().unwrap_or(FIXED_SEEDS), |seed| check_seed(seed, &requests));
     assert!(failures.is_empty(), "{} seeds disagree with the model:\n{}", failures.len(), failures.join("\n"));
@@ -64,6 +59,22 @@ fn saved_scripts_agree_with_the_model() {
         run(&script, &Requests::default()).err().map(|failure| report(&path, &failure))
     });
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// `HIGHWATER_MODEL_SEEDS=FIRST..END` selects other seeds.
+#[test]
+fn copies_of_a_record_are_never_easier_to_reach_than_the_record() {
+    let check = |seed| run::check_copies(seed).err().map(|error| format!("seed {seed}: {error:#}"));
+    let failures = in_parallel(chosen_seeds().unwrap_or(0..2), check);
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+fn chosen_seeds() -> Option<Range<u64>> {
+    let seeds = env::var("HIGHWATER_MODEL_SEEDS").ok()?;
+    let (first, end) = seeds.split_once("..").expect("seeds are given as FIRST..END");
+    let seeds = first.parse().unwrap()..end.parse().unwrap();
+    assert!(!Range::is_empty(&seeds), "the range of seeds is empty");
+    Some(seeds)
 }
 
 /// Runs a seed's script. If that fails, saves a shorter script that does too, and returns a report.

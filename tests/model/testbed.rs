@@ -132,7 +132,7 @@ impl Testbed {
 
 /// Returns a client of a listener that has shown a user's certificate.
 pub fn identity(user: User) -> auth::Caller {
-    let login = Login { user: user.name().parse().unwrap(), proof: Proof::Certificate, expires_at_ms: None };
+    let login = Login::assumed(user.name().parse().unwrap(), Proof::Certificate, None);
     let listener = auth::Caller::for_listener(([127, 0, 0, 1], 7_425).into(), true);
     auth::Caller {
         address: "127.0.0.1:50000".into(),

@@ -155,20 +155,54 @@ impl Group {
         Ok(self.newest_segments(u64::MAX).await?.1)
     }
 
+    /// Like [`bytes`](Self::bytes), without the records below the log start. Their share of a segment is estimated from
+    /// their number.
+    pub async fn bytes_from_start(&self) -> io::Result<u64> {
+        let (start, end) = {
+            let state = self.shared.state();
+            (state.start_offset, state.next_offset)
+        };
+        let share = |bytes: u64, first: u64, end: u64| match start > first {
+            true => u64::try_from(
+                u128::from(bytes) * u128::from(end.saturating_sub(start))
+                    / u128::from(end.saturating_sub(first).max(1)),
+            )
+            .unwrap_or(bytes),
+            false => bytes,
+        };
+
+        let (mut oldest, unsealed) = self.unsealed();
+        let mut total = share(unsealed, oldest.segment.offset, end);
+        while oldest.segment.offset > start
+            && let Some(older) = self.segment_before(&oldest).await?
+        {
+            oldest = older;
+            total += share(self.bytes_of(&oldest), oldest.segment.offset, oldest.end_offset);
+        }
+        Ok(total)
+    }
+
     /// Returns the first offset and the size of the fewest newest segments that hold `bytes` bytes, or else of all.
     async fn newest_segments(&self, bytes: u64) -> io::Result<(u64, u64)> {
         let (mut oldest, mut total) = self.unsealed();
-        while total < bytes {
-            let last = oldest.segment.first.checked_sub(1);
-            let Some(older) = last.and_then(|last| self.shared.state().segment_range_of(last)) else { break };
+        while total < bytes
+            && let Some(older) = self.segment_before(&oldest).await?
+        {
             oldest = older;
-            if oldest.segment.len == 0 {
-                oldest.segment.len = self.measure_sealed_segment(oldest).await?;
-            }
             total += self.bytes_of(&oldest);
-            tokio::task::coop::consume_budget().await;
         }
         Ok((oldest.segment.offset, total))
+    }
+
+    /// Returns the previous segment, with its length.
+    async fn segment_before(&self, range: &SegmentRange) -> io::Result<Option<SegmentRange>> {
+        let last = range.segment.first.checked_sub(1);
+        let Some(mut older) = last.and_then(|last| self.shared.state().segment_range_of(last)) else { return Ok(None) };
+        if older.segment.len == 0 {
+            older.segment.len = self.measure_sealed_segment(older).await?;
+        }
+        tokio::task::coop::consume_budget().await;
+        Ok(Some(older))
     }
 
     /// Returns the length of a sealed segment's file, which is read from the disk once after a start.

@@ -226,6 +226,12 @@ fn check_listener(path: &str, listener: &Listener, report: &mut ProblemReport<'_
     if listener.client_ca.is_some() && !listener.client_certificates {
         report.add_for_key(&key("client_ca"), "client_ca requires client_certificates = true");
     }
+    if !listener.certificate_users.is_empty() && listener.client_ca.is_none() {
+        report.add_for_key(&key("certificate_users"), "certificate_users requires client_ca");
+    }
+    for problem in listener.certificate_users.iter().filter_map(|text| text.parse::<tls::UserPattern>().err()) {
+        report.add_for_key(&key("certificate_users"), &problem);
+    }
 
     match &listener.advertised {
         None if bind.ip().is_unspecified() && listener.protocol() != Protocol::Http => {

@@ -113,6 +113,8 @@ pub struct Listener {
     pub superuser: bool,
     /// Certificate of a separate CA that signs only clients' certificates. Default: the cluster's CA.
     pub client_ca: Option<PathBuf>,
+    /// Patterns that derive a user from a certificate of `client_ca`, such as `cn:{user}`. The first match applies.
+    pub certificate_users: Vec<String>,
     /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete consumer
     /// groups, move leaderships.
     pub manage: bool,
@@ -141,6 +143,7 @@ impl Listener {
             require_login: false,
             superuser: false,
             client_ca: None,
+            certificate_users: Vec::new(),
             manage: true,
             console: false,
             console_hosts: Vec::new(),
@@ -256,6 +259,8 @@ struct ListenerTable {
     superuser: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     client_ca: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    certificate_users: Vec<String>,
     #[serde(default = "default_true", skip_serializing_if = "is_true")]
     manage: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -286,6 +291,7 @@ impl From<ListenerTable> for Listener {
             require_login: table.require_login,
             superuser: table.superuser,
             client_ca: table.client_ca,
+            certificate_users: table.certificate_users,
             manage: table.manage,
             console: table.console,
             console_hosts: table.console_hosts,
@@ -311,6 +317,7 @@ impl From<Listener> for ListenerTable {
             require_login,
             superuser,
             client_ca,
+            certificate_users,
             manage,
             console,
             console_hosts,
@@ -328,6 +335,7 @@ impl From<Listener> for ListenerTable {
             require_login,
             superuser,
             client_ca,
+            certificate_users,
             manage,
             console,
             console_hosts,

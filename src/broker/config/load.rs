@@ -121,6 +121,7 @@ impl Config {
             certificate: Some("listener.pem".into()),
             key: Some("listener.key".into()),
             client_ca: Some("clients.pem".into()),
+            certificate_users: vec!["cn:{user}".into()],
             manage: false,
             require_login: true,
             superuser: true,

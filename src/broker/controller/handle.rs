@@ -22,6 +22,7 @@ use highwater_protocol::{
 };
 use highwater_raft::{GroupId, machine::Command as RawCommand};
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -51,6 +52,10 @@ pub(super) struct ControllerView {
     first_leader_version: AtomicU64,
     /// Whether this node saw security state before its start.
     expects_security: AtomicBool,
+    /// Whether this node has been unable to confirm its security state for too long.
+    has_stale_security: AtomicBool,
+    /// The topics that are too far over a quota to take dead letters.
+    overfull_topics: ArcSwap<BTreeSet<TopicId>>,
     feature_level: AtomicU32,
     address: ActorAddress<Request>,
     leaders: Leaders,
@@ -86,6 +91,8 @@ impl Controller {
             security_version: watch::Sender::new(0),
             first_leader_version: AtomicU64::new(u64::MAX),
             expects_security: AtomicBool::new(false),
+            has_stale_security: AtomicBool::new(false),
+            overfull_topics: Default::default(),
             feature_level: AtomicU32::new(0),
             address: ActorAddress::default(),
             leaders,
@@ -129,6 +136,24 @@ impl Controller {
     /// Whether this node has ever seen security state, before or after its start.
     pub fn has_seen_security(&self, metadata: &Metadata) -> bool {
         !metadata.security.is_unused() || self.0.expects_security.load(Relaxed)
+    }
+
+    pub(crate) fn is_overfull(&self, topic: TopicId) -> bool {
+        self.0.overfull_topics.load().contains(&topic)
+    }
+
+    pub(crate) fn set_overfull_topics(&self, topics: BTreeSet<TopicId>) {
+        self.0.overfull_topics.store(Arc::new(topics));
+    }
+
+    /// Whether this node has been unable to confirm its security state for too long.
+    pub fn has_stale_security(&self) -> bool {
+        self.0.has_stale_security.load(Relaxed)
+    }
+
+    /// Records whether that is so, and returns whether it has changed. Requests that wait check their rights again.
+    pub(crate) fn set_stale_security(&self, is_stale: bool) -> bool {
+        self.0.security_version.send_if_modified(|_| self.0.has_stale_security.swap(is_stale, Relaxed) != is_stale)
     }
 
     /// Subscribes to changes of the security state in [`Controller::metadata`].

@@ -164,6 +164,9 @@ pub(crate) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
         | Rejection::NodeReplicaLimit { .. }
         | Rejection::SecurityLimit { .. }
         | Rejection::InsufficientMemory { .. } => return Refused::with_error_code(ErrorCode::LIMIT_EXCEEDED, message),
+        Rejection::PartitionQuota { .. } => {
+            return Refused::with_error_code(ErrorCode::STORAGE_QUOTA_EXCEEDED, message);
+        }
         Rejection::NotBootstrapped => Code::NotReady,
         Rejection::TopicExists { .. } | Rejection::TopicIdExists { .. } => Code::TopicExists,
         Rejection::TopicDeleted { .. } | Rejection::UnknownTopic { .. } => Code::UnknownTopic,

@@ -79,6 +79,7 @@ impl Broker {
         let handle = self
             .check_restoring(Operation::Write, request.topic)
             .and_then(|()| self.check_may_produce(request.topic))
+            .and_then(|()| self.check_storage_quota(request.topic))
             .and_then(|()| self.find_replica(partition));
         let pending = handle.map(|handle| handle.restore(step, permit));
 

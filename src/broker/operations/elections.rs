@@ -4,7 +4,7 @@
 use crate::{
     Broker,
     peer::leadership::{self, Quorum, Transfer},
-    security::{acl::describe_request, auth::Resource},
+    security::auth::Resource,
 };
 use futures_util::future::join_all;
 use highwater_protocol::{
@@ -72,7 +72,7 @@ impl Broker {
         let (replica, state) = replica.zip(health.partition(at)).ok_or_else(|| self.not_served_error(at))?;
 
         let request = api::TransferLeader { topic: at.topic, partition: at.partition, target: replica.node }.into();
-        self.audit.change(self.caller(), &describe_request(&request).concat(), Ok(()));
+        self.audit.change(self.caller(), &self.describe_request(&request).concat(), Ok(()));
 
         let reports = self.controller.replica_health();
         let problem = match state.leader {

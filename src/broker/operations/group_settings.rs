@@ -214,7 +214,7 @@ impl Broker {
         if let Ok(target) = after.text(&DEAD_LETTER_TOPIC).parse::<TopicName>()
             && target.as_str() != before.text(&DEAD_LETTER_TOPIC)
         {
-            self.check_may_forward_to(&target)?;
+            self.check_may_forward_to(&target, true)?;
         }
         let limit = limits::GROUPS_WITH_SETTINGS_MAX;
         if before.0.is_empty()

@@ -2,16 +2,19 @@
 
 use crate::{
     Broker,
-    security::auth::{Audit, Authenticator, Caller},
+    config::Listener,
+    security::auth::{Audit, Authenticator, Caller, Rights},
 };
 use highwater_protocol::{
     api::{Code, Refused},
     types::security::SecurityMode,
 };
-use std::{sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 /// Longest wait for the credentials that another node has accepted.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which the ignored credentials of an open connection are logged again.
+const IGNORED_LOGIN_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Broker {
     /// Returns the node's authenticator.
@@ -43,6 +46,36 @@ impl Broker {
             let message = format!("node {} cannot confirm the login of {} yet: try again", self.node(), login.user);
             Refused::new(Code::NotReady, message)
         })
+    }
+
+    /// Returns the caller for a listener's clients. They are superusers if the node's own config says so.
+    pub fn caller_for_listener(&self, listener: &Listener) -> Caller {
+        let is_local = listener.bind.ip().is_loopback() && listener.advertised().is_loopback();
+        let is_superuser = listener.superuser && is_local && self.config.listeners.0.contains(listener);
+        let rights = if is_superuser { Rights::Superuser } else { Rights::Acls };
+        Caller { rights, ..Caller::for_listener(listener.bind, listener.manage) }
+    }
+
+    /// Whether a listener without `require_login` ignores wrong passwords and signatures. It does until the ACLs are
+    /// enforced, so that applications with the credentials of their former broker keep working.
+    pub fn ignores_foreign_credentials(&self) -> bool {
+        self.assumed_security_mode() != SecurityMode::Enforce
+    }
+
+    /// Logs credentials that are ignored only because the ACLs are not enforced, if the cluster has security state.
+    pub fn log_ignored_login(&self, caller: &Caller, mechanism: &str) {
+        if !self.controller.with_metadata(|metadata| metadata.security.is_unused()) {
+            self.audit.would_deny(caller, &"login", &format_args!("{mechanism} (wrong, or not verifiable)"));
+        }
+    }
+
+    /// Keeps logging such credentials of an open connection, which may be older than the mode `audit`. Never returns.
+    pub async fn keep_logging_ignored_login(&self, mechanism: &str) -> Infallible {
+        let mut changes = self.controller.watch_security_version();
+        loop {
+            self.log_ignored_login(self.caller(), mechanism);
+            let _ = tokio::time::timeout(IGNORED_LOGIN_INTERVAL, changes.changed()).await;
+        }
     }
 
     /// Returns the node's audit log.

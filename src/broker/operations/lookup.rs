@@ -36,12 +36,7 @@ impl Broker {
 
     /// Finds the id of a topic that the caller may see.
     pub fn topic_id(&self, name: &str) -> Option<TopicId> {
-        self.controller
-            .metadata()
-            .topics
-            .get(name)
-            .map(|topic| topic.id)
-            .filter(|_| self.may_look_up(Resource::Topic(name)))
+        self.controller.metadata().topics.get(name).map(|topic| topic.id).filter(|_| self.may_look_up_named(name))
     }
 
     /// Waits until this node knows a topic that the caller may see.

@@ -13,12 +13,14 @@ mod elections;
 #[cfg(feature = "kafka")]
 mod group_settings;
 mod groups;
+mod half_messages;
 #[cfg(feature = "kafka")]
 mod kafka_groups;
 mod login;
 mod lookup;
 mod move_rates;
 mod moves;
+mod node_client;
 mod offsets;
 #[cfg(feature = "kafka")]
 mod offsets_topic;
@@ -32,6 +34,7 @@ mod self_assigning;
 mod statistics;
 mod status;
 mod storage;
+mod storage_quotas;
 mod topics;
 mod transactions;
 
@@ -44,8 +47,10 @@ pub use crate::security::acl::AuthorizedGroups;
 pub use claims::{ClaimError, NameClaim, Sharing};
 #[cfg(feature = "kafka")]
 pub use group_settings::GROUP_SETTINGS;
+pub use half_messages::{Decision, HalfMessage, HalfMessageId};
 #[cfg(feature = "kafka")]
 pub use kafka_groups::compile as compile_pattern;
+pub use node_client::{LeasedRecord, NodeClient};
 #[cfg(feature = "kafka")]
 pub use queues::share::{Acknowledgement, PartitionOffsets, ShareSession, ShareSessionError};
 pub use queues::{AcquireResponse, Leaseholder};
@@ -127,6 +132,12 @@ pub struct Broker {
     #[cfg(feature = "kafka")]
     share_sessions: queues::share::ShareSessions,
     logins: Arc<crate::security::auth::Logins>,
+    /// The node's own client, once the node has provided it.
+    node_client: node_client::Slot,
+    /// The producers that take turns at polling for half messages.
+    check_turns: half_messages::CheckTurns,
+    /// The latest measurement of the topics that have a quota of stored bytes.
+    storage_usage: storage_quotas::Usage,
 }
 
 impl Broker {
@@ -159,6 +170,9 @@ impl Broker {
             metadata_waiters: Arc::default(),
             replies: replies::Registry::new(&config.pools),
             claims: claims::Claims::default(),
+            node_client: Default::default(),
+            check_turns: Default::default(),
+            storage_usage: Default::default(),
             #[cfg(feature = "kafka")]
             share_sessions: Default::default(),
         }
@@ -294,11 +308,15 @@ impl Broker {
     /// the future cancels it. The caller's rights are checked, and an administrative request is logged.
     pub async fn handle_request(self, request: Message) -> Result<Message, Refused> {
         self.authorize(&request)?;
+        let request = match request {
+            Message::PatchTopic(patch) => self.resolve_patch(patch).await?.into(),
+            request => request,
+        };
         self.check_with_newest_rights(request.kind(), || self.check_request(&request)).await?;
         if Permission::required_for(request.kind()) != Some(Permission::Manage) {
             return self.dispatch(request).await;
         }
-        self.audited(acl::describe_request(&request), self.dispatch(request)).await
+        self.audited(self.describe_request(&request), self.dispatch(request)).await
     }
 
     /// Checks that the caller's listener accepts a request, and that it names no reserved topic; a rejection is logged.
@@ -306,7 +324,7 @@ impl Broker {
     pub fn authorize(&self, request: &Message) -> Result<(), Refused> {
         let checked = self.caller().check_permission(request.kind());
         checked.and_then(|()| acl::check_reserved_names(request)).inspect_err(|error| {
-            self.audit.change(self.caller(), &acl::describe_request(request).join(", "), Err(error));
+            self.audit.change(self.caller(), &self.describe_request(request).join(", "), Err(error));
         })
     }
 
@@ -388,7 +406,11 @@ impl Broker {
             Message::ListUsers(_) => self.list_users().await.into(),
             Message::ListAcls(list) => self.list_acls(&list).await.into(),
             Message::ListQuotas(_) => self.list_quotas().await.into(),
-            Message::ExplainAccess(explain) => self.explain_access(&explain).await.into(),
+            Message::ListStorageQuotas(_) => self.list_storage_quotas().await.into(),
+            Message::ExplainAccess(access) => {
+                self.trace_access(api::TraceAccess { access, groups: Vec::new() }).await.explanation.into()
+            }
+            Message::TraceAccess(trace) => self.trace_access(trace).await.into(),
             other => return Err(unexpected_message_error(&other)),
         })
     }

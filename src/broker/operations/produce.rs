@@ -3,6 +3,7 @@
 
 use crate::{
     Broker,
+    controller::machine::Topic,
     metrics::{Metrics, ReasonLabel},
     partition::{Produce, ProduceError, Role, Watermarks, machine},
     runtime::{BytePermit, ReplySlot},
@@ -212,10 +213,25 @@ impl Broker {
     pub(crate) fn check_may_produce(&self, topic: TopicId) -> Result<(), Refused> {
         self.check(Operation::Write, topic.into())?;
         self.controller.with_metadata(|metadata| {
-            let Some(topic) = metadata.topic(topic).filter(|it| it.settings.has_schedule()) else { return Ok(()) };
-            let schedules = topic.settings.queue_configs().filter(|(_, it)| it.spec.mode == QueueMode::Schedule);
-            let mut destinations = schedules.filter_map(|(_, config)| config.spec.dead_letter.as_ref());
-            destinations.try_for_each(|destination| self.check(Operation::Write, destination.into()))
+            let mut open = Vec::from_iter(metadata.topic(topic).filter(|it| it.settings.has_schedule()));
+            let mut seen = BTreeSet::new();
+            while let Some(topic) = open.pop() {
+                let schedules = topic.settings.queue_configs().filter(|(_, it)| it.spec.mode == QueueMode::Schedule);
+                for destination in
+                    schedules.filter_map(|(_, it)| it.spec.dead_letter.as_ref()).filter(|it| seen.insert(*it))
+                {
+                    self.check(Operation::Write, destination.into())?;
+                    // A destination may be a schedule too.
+                    open.extend(
+                        metadata
+                            .topics
+                            .get(destination)
+                            .map(|it| -> &Topic { it })
+                            .filter(|it| it.settings.has_schedule()),
+                    );
+                }
+            }
+            Ok(())
         })
     }
 
@@ -229,6 +245,7 @@ impl Broker {
             return if is_large { Err(self.not_served_error(partition)) } else { Ok(()) };
         };
 
+        self.check_storage_quota(produce.topic)?;
         let max_timestamp = batches.iter().map(|batch| batch.header().max_timestamp).max();
         self.check_timestamp(produce.topic, max_timestamp.unwrap_or(-1))?;
         let max_bytes = topic.settings.batch_bytes_max() as usize;

@@ -4,17 +4,17 @@ use super::{COMMAND_TIMEOUT, changes::change_refused};
 use crate::{
     Broker,
     controller::{
-        machine::{ChangeSecurity, Command},
+        machine::{ChangeSecurity, Command, Subject},
         rejection_to_api_error,
     },
     security::{
-        acl::deciding_acl,
+        acl::Decision,
         auth::{Proof, Resource, Rights, Security},
     },
 };
 use highwater_protocol::{
-    api::{self, Done, Refused},
-    limits,
+    api::{self, AccessTrace, Done, Refused},
+    construct, limits,
     types::security::{
         CLUSTER_NAME, Effect, Operation, Principal, ResourceType, SecurityChange, SecurityMode, TokenId, Verifier,
     },
@@ -28,7 +28,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 impl Broker {
     /// Returns the security state with all changes that were made before the call, at any node. Without a reachable
     /// controller, returns the state that this node has.
-    async fn newest_security(&self) -> Security {
+    pub(super) async fn newest_security(&self) -> Security {
         let _ = self.controller.sync(SYNC_TIMEOUT).await;
         self.controller.metadata().security.clone()
     }
@@ -44,11 +44,17 @@ impl Broker {
         let after = before.with_changes(&request.changes).map_err(|rejection| rejection_to_api_error(&rejection))?;
         self.check_no_lockout(&before, &after)?;
         self.check_all_nodes_can_enforce(&before, &after)?;
-        if request.changes.is_empty() {
-            return Ok(Done {});
+        // The newest level narrows the rights on copies, so it is raised first if all nodes support it.
+        if !request.changes.is_empty()
+            && self.controller.ensure_feature_level(limits::COPY_SOURCES_SINCE, COMMAND_TIMEOUT).await.is_err()
+        {
+            // No quota of storage exists yet that could be removed.
+            request
+                .changes
+                .retain(|it| !matches!(it, SecurityChange::SetQuota { kind, limit: None, .. } if kind.is_storage()));
         }
-
-        self.controller.ensure_feature_level(limits::SECURITY_SINCE, COMMAND_TIMEOUT).await?;
+        let Some(level) = request.changes.iter().map(SecurityChange::feature_level).max() else { return Ok(Done {}) };
+        self.controller.ensure_feature_level(level, COMMAND_TIMEOUT).await?;
         let seed = if before.is_unused() { self.secret_seed() } else { Verifier::default() };
         self.execute_command(Command::ChangeSecurity(ChangeSecurity { changes: request.changes, seed })).await?;
         Ok(Done {})
@@ -98,10 +104,13 @@ impl Broker {
             format!(
                 "{} would be locked out: no ACL would allow it to alter the cluster; \
                  add one, or make the change as another administrator",
-                client.0
+                client.principal
             )
         } else if !can_log_in {
-            format!("{} would be locked out: it could not log in; make the change as another administrator", client.0)
+            format!(
+                "{} would be locked out: it could not log in; make the change as another administrator",
+                client.principal
+            )
         } else {
             return Ok(());
         };
@@ -166,18 +175,34 @@ impl Broker {
         api::QuotaList { quotas: self.newest_security().await.quotas().cloned().collect() }
     }
 
-    pub(super) async fn explain_access(&self, request: &api::ExplainAccess) -> api::AccessExplanation {
-        let api::ExplainAccess { principal, host, operation, resource_type, name } = request;
+    pub(super) async fn trace_access(&self, request: api::TraceAccess) -> api::AccessTrace {
+        let api::ExplainAccess { principal, host, operation, resource_type, name } = &request.access;
         let may_describe = self.may(Operation::Describe, Resource::Cluster);
-        let security =
-            if may_describe { self.newest_security().await } else { self.controller.metadata().security.clone() };
-        let name = if *resource_type == ResourceType::Cluster { CLUSTER_NAME } else { name };
+        if may_describe {
+            self.newest_security().await;
+        }
 
         let metadata = self.controller.metadata();
-        let deciding =
-            deciding_acl((&security, &metadata), (principal, *host), *operation, (*resource_type, name)).cloned();
-        let is_disabled = matches!(principal, Principal::User(user) if security.is_disabled(user));
-        let is_allowed = !is_disabled && deciding.as_ref().is_some_and(|acl| acl.effect == Effect::Allow);
-        api::AccessExplanation { mode: security.mode(), is_allowed, is_disabled, deciding }
+        let name = if *resource_type == ResourceType::Cluster { CLUSTER_NAME } else { name };
+        let groups: Vec<_> = request.groups.iter().cloned().map(Principal::Group).collect();
+        let own = self.identity.client();
+        let groups = if groups.is_empty() && principal == own.principal { own.groups } else { &groups };
+        let subject = Subject { principal, groups, host: *host };
+        let mut decision = Decision::new(&metadata, self.controller.feature_level(), subject, false);
+        decision.steps = Some(Vec::new());
+        let is_allowed = decision.allows(*operation, (*resource_type, name));
+
+        let mut steps = decision.steps.unwrap_or_default();
+        // The further steps name the topics whose copies this one holds.
+        if !may_describe && !self.may(Operation::Describe, Resource::Topic(name)) {
+            steps.truncate(1);
+        }
+        let effect = if is_allowed { Effect::Allow } else { Effect::Deny };
+        let deciding = steps.iter().filter_map(|step| step.acl.as_ref()).find(|acl| acl.effect == effect).cloned();
+        let is_disabled = matches!(principal, Principal::User(user) if metadata.security.is_disabled(user));
+        let mode = metadata.security.mode();
+        let explanation =
+            api::AccessExplanation { mode, is_allowed: is_allowed && !is_disabled, is_disabled, deciding };
+        construct!(AccessTrace { explanation, steps })
     }
 }

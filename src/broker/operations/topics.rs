@@ -13,10 +13,14 @@ use crate::{
 use highwater_protocol::{
     advice::Advice as _,
     api::{self, Code, Done, Refused},
-    clock,
+    clock, limits,
     types::{
-        NodeId, TopicId, TopicName, TopicPartition, kafka_config::find_config, security::Operation,
-        settings::stored_kafka_config,
+        NodeId, TopicId, TopicName, TopicPartition,
+        kafka_config::find_config,
+        normalize_setting,
+        queue_options::keep_other_queue_options,
+        security::Operation,
+        settings::{TopicSettings as _, is_queue_setting, stored_kafka_config},
     },
 };
 use std::{
@@ -120,8 +124,9 @@ impl Broker {
                 .map(topic)
                 .collect(),
             Some(names) => {
-                let names: BTreeSet<_> = names.iter().filter(|name| self.may_look_up((*name).into())).collect();
-                let found = names.into_iter().filter_map(|name| metadata.topics.get_key_value(name));
+                let found =
+                    BTreeSet::from_iter(names).into_iter().filter_map(|name| metadata.topics.get_key_value(name));
+                let found = found.filter(|(name, _)| self.may_look_up_named(name.as_str()));
                 found.map(topic).inspect(|topic| self.prioritize_elections(topic)).collect()
             }
         }
@@ -176,8 +181,9 @@ impl Broker {
     }
 
     /// Fills in the defaults of a request, and checks the rules that the controller does not know.
-    fn creation_command(&self, create: api::CreateTopic) -> Result<Command, Refused> {
-        let api::CreateTopic { name, id, mut partitions, mut replication_factor, settings } = create;
+    fn creation_command(&self, create: api::CreateTopic) -> Result<CreateTopic, Refused> {
+        let api::CreateTopic { name, id, mut partitions, mut replication_factor, mut settings } = create;
+        settings.iter_mut().for_each(|(name, value)| normalize(name, value));
         if partitions == 0 {
             partitions = self.config.topics.partitions;
         }
@@ -192,12 +198,21 @@ impl Broker {
 
         let id = id.unwrap_or_else(|| TopicId::from_random(self.env.random_bytes()));
         let avoid = self.nodes_to_avoid(replication_factor);
-        Ok(Command::CreateTopic(CreateTopic { name, id, partitions, replication_factor, settings, avoid }))
+        // A schedule counts against the quotas of its destination.
+        let destination =
+            settings.queues().find(|(_, queue)| queue.is_schedule()).and_then(|(_, queue)| queue.spec.dead_letter);
+        let metadata = self.controller.metadata();
+        let is_own_schedule =
+            |it: &TopicName| [it.scheduled_records_topic(), it.half_messages_topic()].contains(&Ok(name.clone()));
+        let inherited = destination.filter(is_own_schedule).and_then(|it| metadata.topics.get(&it)?.creator.clone());
+        let creator = inherited.or_else(|| self.topic_creator());
+        Ok(CreateTopic { name, id, partitions, replication_factor, settings, avoid, creator })
     }
 
     /// Checks the rules for a request that the controller does not know.
     fn alteration_command(&self, alter: api::AlterTopic) -> Result<Command, Refused> {
         let api::AlterTopic { name, mut settings, partitions } = alter;
+        settings.iter_mut().for_each(|(name, value)| value.iter_mut().for_each(|value| normalize(name, value)));
         let replication_factor = || match self.controller.metadata().topics.get(&name) {
             Some(topic) => Ok(topic.replication_factor),
             None => Err(Refused::new(Code::UnknownTopic, format!("topic {name} does not exist; check the name"))),
@@ -209,10 +224,48 @@ impl Broker {
             let changes: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect();
             check_compaction_lags(&topic.settings, &changes)?;
             super::on_demand::add_holds(&name, &topic.settings, &mut settings);
+            settings.extend(self.source_of_former_schedule(&name, &topic.settings, &settings));
         }
 
         let avoid = self.nodes_to_avoid(replication_factor().unwrap_or(0));
         Ok(Command::AlterTopic(AlterTopic { name, settings, partitions, avoid }))
+    }
+
+    /// Returns the setting that keeps the records of a schedule as protected as its parent, if a change ends the schedule.
+    fn source_of_former_schedule(
+        &self,
+        name: &TopicName,
+        current: &crate::controller::machine::Settings,
+        changes: &[(String, Option<String>)],
+    ) -> Option<(String, Option<String>)> {
+        use highwater_protocol::types::{
+            security::DerivedTopic,
+            settings::{Setting, parse_queue_setting},
+        };
+        let Some(DerivedTopic::Schedule(parent)) = DerivedTopic::of(name.as_str()) else { return None };
+        let ends_schedule = |(setting, value): &(String, Option<String>)| {
+            let queue = value.as_ref().and_then(|value| parse_queue_setting(setting, value));
+            is_queue_setting(setting) && queue.is_none_or(|(_, config)| !config.is_schedule())
+        };
+        let is_needed = current.has_schedule()
+            && changes.iter().any(ends_schedule)
+            && self.controller.feature_level() >= limits::COPY_SOURCES_SINCE;
+        Some(Setting::CopyOf(&parent.parse().ok().filter(|_| is_needed)?).change())
+    }
+
+    /// Returns the alteration that a patch amounts to, given the topic's newest settings.
+    pub(super) async fn resolve_patch(&self, patch: api::PatchTopic) -> Result<api::AlterTopic, Refused> {
+        let mut alter = patch.changes;
+        if alter.settings.iter().any(|(name, _)| is_queue_setting(name)) {
+            self.wait_until_authorizable(api::Kind::AlterTopic).await?;
+            if self.may(Operation::AlterConfigs, (&alter.name).into()) {
+                self.sync_metadata().await?;
+            }
+        }
+        if let Some(topic) = self.controller.metadata().topics.get(&alter.name) {
+            keep_other_queue_options(&topic.settings, &mut alter.settings);
+        }
+        Ok(alter)
     }
 
     /// Returns what the creation of a topic would, without creating it. The result has no topic id.
@@ -220,7 +273,7 @@ impl Broker {
         self.authorize(&create.clone().into())?;
         self.check_topic_creation(&create)?;
         let name = create.name.clone();
-        let output = self.controller.dry_run(&name, &self.creation_command(create)?);
+        let output = self.controller.dry_run(&name, &Command::CreateTopic(self.creation_command(create)?));
         Ok(api::TopicCreated { id: TopicId::default(), ..to_topic_created(output.map_err(|it| it.to_api_error())?)? })
     }
 
@@ -236,7 +289,12 @@ impl Broker {
     pub(super) async fn create_topic(&self, create: api::CreateTopic) -> Result<api::TopicCreated, Refused> {
         let started = clock::now();
         let name = create.name.clone();
-        let created = to_topic_created(self.execute_command(self.creation_command(create)?).await?)?;
+        if self.caller().login.is_some() {
+            // Without this level, the topic has no creator.
+            let _ = self.controller.ensure_feature_level(limits::STORAGE_QUOTAS_SINCE, COMMAND_TIMEOUT).await;
+        }
+        let created =
+            to_topic_created(self.execute_command(Command::CreateTopic(self.creation_command(create)?)).await?)?;
         if created.replication_factor == 2 {
             tracing::warn!(topic = %name, "topic has 2 replicas: writes need both, so no node may fail");
         }
@@ -300,6 +358,14 @@ impl WaiterGuard {
 impl Drop for WaiterGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Converts a duration such as `7d` to the milliseconds that the controller stores. An invalid value stays, and is
+/// rejected later.
+fn normalize(name: &str, value: &mut String) {
+    if let Ok(normalized) = normalize_setting(name, value) {
+        *value = normalized;
     }
 }
 

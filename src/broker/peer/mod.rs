@@ -117,6 +117,9 @@ impl Server for PeerServer {
             Some(Service::Gossip) => gossip::exchange(&self.controller, from.into(), &request),
             Some(Service::Seed) => (self.seed)(&request),
             Some(Service::Clock) => clocks::encode_response(self.env.now_ms()),
+            Some(Service::SecurityVersion) => {
+                highwater_protocol::types::encode(&self.controller.metadata().security.version())
+            }
             Some(Service::Watermarks) => watermarks::handle_request(&self.partitions, &request),
             Some(Service::Quorum) => leadership::handle_quorum(self.host.as_ref()),
             Some(Service::Transfer) => {

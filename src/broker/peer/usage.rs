@@ -25,6 +25,9 @@ pub enum Scope {
     /// The replicas of Raft groups that are moving.
     #[serde(rename = "m")]
     Moving,
+    /// The replicas of topics that count against a quota of stored bytes.
+    #[serde(rename = "q")]
+    WithQuota,
 }
 
 /// The response of [`Service::Usage`].

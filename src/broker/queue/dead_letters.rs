@@ -7,7 +7,7 @@ use super::machine::Queues;
 use crate::{
     controller::{
         Controller, ExecuteError,
-        machine::{Command, CreateTopic, Metadata},
+        machine::{AlterTopic, Command, CreateTopic, Metadata, Topic},
     },
     partition::{Handle, Partitions, Role, machine::Trim},
     runtime::Env,
@@ -108,22 +108,63 @@ pub(crate) fn topic_settings(protocol: QueueProtocol, feature_level: u32) -> Vec
 pub(super) async fn create_topic(
     controller: &Controller,
     name: &TopicName,
-    (protocol, replication_factor): (QueueProtocol, u32),
+    (source_name, source): (&TopicName, &Topic),
+    protocol: QueueProtocol,
     env: &Env,
 ) -> Result<(), ExecuteError> {
-    if protocol == QueueProtocol::Jms {
-        // This fails during an upgrade, and the topic then gets the settings of the earlier release.
-        let _ = controller.ensure_feature_level(limits::QUEUE_HOLD_SINCE, CREATE_TIMEOUT).await;
-    }
+    // This fails during an upgrade, and the topic then gets the settings of the earlier release.
+    let is_upgraded = controller.ensure_feature_level(limits::COPY_SOURCES_SINCE, CREATE_TIMEOUT).await.is_ok();
+    let mut settings = topic_settings(protocol, controller.feature_level());
+    settings.extend(is_upgraded.then(|| Setting::CopyOf(source_name).entry()));
     let create = CreateTopic {
         name: name.clone(),
         id: TopicId::from_random(env.random_bytes()),
         partitions: 1,
-        replication_factor,
-        settings: topic_settings(protocol, controller.feature_level()),
+        replication_factor: source.replication_factor,
+        settings,
         avoid: BTreeSet::new(),
+        creator: source.creator.clone(),
     };
     controller.execute(Command::CreateTopic(create), CREATE_TIMEOUT).await.map(drop)
+}
+
+/// Makes the dead-letter topics of earlier releases name their sources, if this node sees the cluster reach the feature
+/// level for that. Every node does so, which tolerates a crash.
+pub(super) async fn add_sources_after_upgrade(controller: &Controller) {
+    const POLL_INTERVAL: Duration = Duration::from_secs(1);
+    let is_upgraded = || controller.feature_level() >= limits::COPY_SOURCES_SINCE;
+    let mut is_due = false;
+    while !is_upgraded() {
+        let metadata = controller.metadata();
+        is_due |= controller.has_caught_up(&metadata) && !metadata.topics.is_empty();
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    while is_due {
+        is_due = false;
+        for command in missing_sources(&controller.metadata()).collect::<Vec<_>>() {
+            is_due |= controller.execute(command, CREATE_TIMEOUT).await.is_err();
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the commands that make each dead-letter topic name the topics whose queues have it as their target.
+fn missing_sources(metadata: &Metadata) -> impl Iterator<Item = Command> {
+    let sources = metadata.topics.iter().flat_map(|(name, topic)| {
+        let queues = topic.settings.queue_configs().filter(|(_, queue)| !queue.is_schedule());
+        queues.filter_map(move |(group, queue)| Some((name, queue.spec.dead_letter_of(name, group).ok()?)))
+    });
+    let is_missing = |(source, target): &(&TopicName, TopicName)| {
+        metadata.topics.get(target).is_some_and(|target| !target.settings.holds_copies_of(source.as_str()))
+    };
+    sources.filter(is_missing).map(|(source, target)| add_source(target, source))
+}
+
+/// Returns the command that names a source of a dead-letter topic's records.
+pub(super) fn add_source(name: TopicName, source: &TopicName) -> Command {
+    let settings = vec![Setting::CopyOf(source).change()];
+    Command::AlterTopic(AlterTopic { name, settings, partitions: 0, avoid: BTreeSet::new() })
 }
 
 /// Deletes replayed and purged letters from the partitions that this node leads, for as long as the node runs: advances

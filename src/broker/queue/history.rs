@@ -94,6 +94,11 @@ pub fn has_origin(headers: &[RecordHeader], group: &GroupName) -> bool {
     get(headers, "group") == Some(group.as_str().as_bytes())
 }
 
+/// Returns the topic in which a record has first failed in this consumer group.
+pub(crate) fn origin_topic(headers: &[RecordHeader], group: &GroupName) -> Option<TopicName> {
+    str::from_utf8(get(headers, "topic").filter(|_| has_origin(headers, group))?).ok()?.parse().ok()
+}
+
 /// Adds a failure to the history of a record that is retried as a copy. Only the last failure has a `reason`.
 pub(crate) fn add_failure(headers: &mut Vec<RecordHeader>, attempts: u32, reason: Option<&str>, now_ms: u64) {
     if get(headers, "first-ms").is_none() {

@@ -41,6 +41,8 @@ pub enum Service {
     Transaction = 13,
     /// Ask whether a client of the peer has claimed a name.
     Claim = 14,
+    /// Read the version of the peer's users, ACLs and quotas.
+    SecurityVersion = 15,
 }
 
 impl Service {
@@ -61,6 +63,7 @@ impl Service {
             Self::Reply,
             Self::Transaction,
             Self::Claim,
+            Self::SecurityVersion,
         ];
         all.into_iter().find(|service| *service as u8 == n)
     }
@@ -139,6 +142,7 @@ mod tests {
             Service::Usage => (n, "usage"),
             Service::Transfer => (n, "transfer"),
             Service::Quorum => (n, "quorum"),
+            Service::SecurityVersion => (n, "security-version"),
         });
         let files: Vec<_> = files.collect();
 
@@ -157,8 +161,10 @@ mod tests {
             (12, "reply"),
             (13, "transaction"),
             (14, "claim"),
+            (15, "security-version"),
         ];
         assert_eq!(files, expected);
+        highwater_raft::testing::golden("peers/security-version.hex", &highwater_protocol::types::encode(&300_u64));
 
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/peers");
         assert!(files.iter().all(|(_, name)| directory.join(format!("{name}.hex")).exists()));

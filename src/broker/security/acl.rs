@@ -4,27 +4,31 @@
 //! - Every decision reads the newest snapshot of the security state. Nothing is cached, so nothing can be stale.
 //! - A denial by name does not depend on whether the resource exists. By id, a topic that the caller may not describe
 //!   is indistinguishable from one that does not exist.
-//! - A node whose security state may be outdated denies everything, except to superusers.
+//! - A node whose security state may be outdated denies everything, except to superusers. One that has been cut off
+//!   from the controller for too long serves no records (`freshness`).
 
+mod audit;
 mod derived;
+mod freshness;
 mod groups;
 mod requests;
 
-pub(crate) use derived::deciding_acl;
+pub(crate) use audit::{describe_topic_change, describe_topic_creation};
+pub(crate) use derived::Decision;
 pub use groups::AuthorizedGroups;
 pub(crate) use groups::DeniedOffsets;
-pub(crate) use requests::{check_reserved_names, describe_request};
+pub(crate) use requests::check_reserved_names;
 
 use crate::{
     Broker,
-    controller::machine::Metadata,
-    security::auth::{Audit, Caller, Permission, Resource, Rights, Security},
+    controller::machine::{Metadata, Subject},
+    security::auth::{Audit, Caller, GatewayProtocol, Permission, Resource, Rights, Security},
 };
 use highwater_protocol::{
     api::{Code, ErrorCode, Refused},
     types::{
-        TopicId, kafka_group,
-        security::{CLUSTER_NAME, Effect, Host, Operation, Principal, ResourceType, SecurityMode},
+        GroupName, TopicId, kafka_group,
+        security::{CLUSTER_NAME, Host, Operation, Principal, ResourceType, SecurityMode},
     },
 };
 use std::{borrow::Cow, sync::Arc, time::Duration};
@@ -38,28 +42,35 @@ const EXPIRY_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct Identity {
     pub(crate) caller: Caller,
     principal: Principal,
+    groups: Vec<Principal>,
     host: Host,
 }
 
 impl Identity {
     pub(crate) fn new(caller: Caller) -> Self {
-        Self { principal: caller.principal(), host: caller.host(), caller }
+        let groups = caller.login.iter().flat_map(|login| &login.groups).cloned().map(Principal::Group).collect();
+        Self { principal: caller.principal(), groups, host: caller.host(), caller }
     }
 
-    pub(crate) fn client(&self) -> (&Principal, Host) {
-        (&self.principal, self.host)
+    pub(crate) fn client(&self) -> Subject<'_> {
+        Subject { principal: &self.principal, groups: &self.groups, host: self.host }
+    }
+}
+
+impl Broker {
+    fn decision<'a>(&'a self, metadata: &'a Metadata) -> Decision<'a> {
+        let is_rocketmq = self.caller().gateway == Some(GatewayProtocol::RocketMq);
+        Decision::new(metadata, self.controller.feature_level(), self.identity.client(), is_rocketmq)
     }
 
     /// Whether the ACLs allow an operation, whatever the security mode.
     fn is_allowed(&self, metadata: &Metadata, operation: Operation, resource: Resource<'_>) -> bool {
-        named(metadata, resource).is_some_and(|(resource_type, name)| {
-            deciding_acl((&metadata.security, metadata), self.client(), operation, (resource_type, &name))
-                .is_some_and(|acl| acl.effect == Effect::Allow)
-        })
+        named(metadata, resource)
+            .is_some_and(|(resource_type, name)| self.decision(metadata).allows(operation, (resource_type, &name)))
     }
 
     fn denial(&self, metadata: &Metadata, operation: Operation, resource: Resource<'_>) -> Refused {
-        let principal = &self.principal;
+        let principal = &self.identity.principal;
         if let Resource::TopicId(topic) = resource
             && !self.is_allowed(metadata, Operation::Describe, resource)
         {
@@ -74,7 +85,20 @@ impl Identity {
             Resource::TransactionalId(_) => ErrorCode::TRANSACTIONAL_ID_DENIED,
         };
         let advice = if *principal == Principal::Anonymous { "log in" } else { "ask an administrator for an ACL" };
-        Refused::with_error_code(code, format!("{principal} is not allowed to {operation} {resource}; {advice}"))
+        let cause = self.missing_origin(metadata, operation, resource).unwrap_or_default();
+        Refused::with_error_code(code, format!("{principal} is not allowed to {operation} {resource}{cause}; {advice}"))
+    }
+
+    /// Describes the right on another topic that a denied operation on a copy lacks, if the caller may see the copy.
+    fn missing_origin(&self, metadata: &Metadata, operation: Operation, resource: Resource<'_>) -> Option<String> {
+        let Resource::Topic(name) = resource else { return None };
+        let mut decision = self.decision(metadata);
+        decision.allows(operation, (ResourceType::Topic, name));
+        let (operation, origin) =
+            decision.missing.filter(|_| self.is_allowed(metadata, Operation::Describe, resource))?;
+        Some(format!(
+            ": it holds copies of the records of topic {origin}, so that needs the right to {operation} {origin}"
+        ))
     }
 }
 
@@ -123,7 +147,8 @@ impl Broker {
             if is_administrative(operation) {
                 self.caller().check_listener(Permission::Manage)?;
             }
-            if mode == SecurityMode::Off || self.identity.is_allowed(metadata, operation, resource) {
+            self.check_fresh(operation, resource)?;
+            if mode == SecurityMode::Off || self.is_allowed(metadata, operation, resource) {
                 return Ok(());
             }
 
@@ -133,19 +158,35 @@ impl Broker {
                 log(&self.audit, self.caller(), &operation, &visible(metadata, resource));
             }
             match mode {
-                SecurityMode::Enforce => Err(self.identity.denial(metadata, operation, resource)),
+                SecurityMode::Enforce => Err(self.denial(metadata, operation, resource)),
                 _ => Ok(()),
             }
         })
     }
 
-    /// Whether the caller may perform an operation. Nothing is logged, so this is for filtering lists.
+    /// Whether the caller may perform an operation. A denial is not logged, so this is for filtering lists.
     pub fn may(&self, operation: Operation, resource: Resource<'_>) -> bool {
         self.controller.with_metadata(|metadata| {
             let Ok(mode) = self.mode_for_caller(metadata) else { return false };
+            if mode == SecurityMode::Audit && operation == Operation::Describe {
+                self.log_if_nothing_is_visible(metadata, resource);
+            }
             (self.caller().can_manage || !is_administrative(operation))
-                && (mode != SecurityMode::Enforce || self.identity.is_allowed(metadata, operation, resource))
+                && (mode != SecurityMode::Enforce || self.is_allowed(metadata, operation, resource))
         })
+    }
+
+    /// Logs an item of a list that enforcement will leave empty. Hiding the resources of others is no denial.
+    fn log_if_nothing_is_visible(&self, metadata: &Metadata, resource: Resource<'_>) {
+        let Some((resource_type, _)) = named(metadata, resource) else { return };
+        let sees = |resource_type| self.acls_allow_any(Operation::Describe, resource_type);
+        if resource != Resource::Cluster
+            && !sees(resource_type)
+            && !sees(ResourceType::Cluster)
+            && !self.is_allowed(metadata, Operation::Describe, resource)
+        {
+            self.audit.would_deny(self.caller(), &"list", &format_args!("{resource_type}s"));
+        }
     }
 
     /// Whether a resource appears in the caller's view of the cluster's state. `Describe` on the cluster shows all.
@@ -158,9 +199,29 @@ impl Broker {
         self.may(Operation::Describe, topic) || self.may(Operation::DescribeConfigs, topic)
     }
 
+    /// Like [`may_look_up`](Self::may_look_up), for an existing topic that the caller has named. The mode `audit` logs it.
+    pub(crate) fn may_look_up_named(&self, topic: &str) -> bool {
+        let (resource, is_audited) = (Resource::Topic(topic), self.assumed_security_mode() == SecurityMode::Audit);
+        if is_audited && !self.acls_allow(Operation::DescribeConfigs, resource) {
+            let _ = self.check(Operation::Describe, resource);
+        }
+        self.may_look_up(resource)
+    }
+
     /// Whether the ACLs allow an operation, whatever the security mode. Selects among alternative rights to check.
-    fn acls_allow(&self, operation: Operation, resource: Resource<'_>) -> bool {
-        self.controller.with_metadata(|metadata| self.identity.is_allowed(metadata, operation, resource))
+    pub(crate) fn acls_allow(&self, operation: Operation, resource: Resource<'_>) -> bool {
+        self.controller.with_metadata(|metadata| self.is_allowed(metadata, operation, resource))
+    }
+
+    /// Whether an ACL other than one for all consumer groups lets the caller read this one.
+    pub(crate) fn is_named_reader_of(&self, group: &GroupName) -> bool {
+        let name = kafka_group::acl_name(group.as_str());
+        self.controller.metadata().security.acls().allows_by_name(
+            self.identity.client(),
+            Operation::Read,
+            ResourceType::Group,
+            &name,
+        )
     }
 
     /// Like [`acls_allow`](Self::acls_allow), for at least one resource of a type.

@@ -3,11 +3,11 @@
 mod rules;
 
 use super::{CommandContext, UsageError, error_with_advice, output::Row};
-use highwater_client::{AccessExplanation, Admin};
+use highwater_client::{AccessExplanation, AccessStep, AccessTrace, Admin};
 use highwater_protocol::{
     limits,
     types::security::{
-        Acl, AclFilter, CLUSTER_NAME, Host, Operation, PatternFilter, Principal, ResourceType, SecurityMode,
+        Acl, AclFilter, CLUSTER_NAME, Host, Operation, PatternFilter, Principal, ResourceType, SecurityMode, UserName,
     },
 };
 use rules::RuleArgs;
@@ -27,7 +27,7 @@ pub(super) enum Command {
         /// Remove all ACLs of the user
         #[arg(long, conflicts_with_all = [
             "roles", "operations", "topics", "groups", "prefixes", "topic_prefixes", "group_prefixes", "on_cluster",
-            "host", "deny",
+            "transactional_ids", "transactional_id_prefixes", "host", "deny",
         ])]
         all: bool,
     },
@@ -43,6 +43,9 @@ pub(super) enum Command {
         /// Show only the ACLs that cover this consumer group or work queue
         #[arg(long, value_name = "NAME")]
         group: Option<String>,
+        /// Show only the ACLs that cover this transactional id
+        #[arg(long, value_name = "ID", conflicts_with_all = ["topic", "group"])]
+        transactional_id: Option<String>,
     },
     /// Show whether the ACLs allow an operation to a user, and which one decides; exits with 1 if they do not
     Explain(ExplainArgs),
@@ -55,14 +58,17 @@ pub(super) struct ExplainArgs {
     principal: Principal,
     /// read, write, create, delete, alter, describe, describe-configs or alter-configs
     operation: Operation,
-    /// topic, group or cluster
+    /// topic, group, transactional-id or cluster
     #[arg(value_name = "RESOURCE")]
     resource_type: ResourceType,
-    /// Name of the topic, consumer group or work queue
+    /// Name of the topic, consumer group or work queue, or the transactional id
     name: Option<String>,
     /// IP address that the client connects from [default: ACLs for single addresses are ignored]
     #[arg(long, value_name = "IP")]
     host: Option<Host>,
+    /// Group that the user's JWT lists; can be repeated
+    #[arg(long = "member-of", value_name = "GROUP")]
+    groups: Vec<UserName>,
 }
 
 #[derive(Serialize)]
@@ -79,7 +85,7 @@ struct AclRow {
 impl From<&Acl> for AclRow {
     fn from(acl: &Acl) -> Self {
         Self {
-            user: acl.principal.name().to_owned(),
+            user: label(&acl.principal),
             effect: acl.effect.name(),
             operation: acl.operation.name(),
             resource: acl.resource_type.name(),
@@ -88,6 +94,11 @@ impl From<&Acl> for AclRow {
             host: acl.host.to_string(),
         }
     }
+}
+
+/// Returns a principal as the command line takes it.
+fn label(principal: &Principal) -> String {
+    if matches!(principal, Principal::Group(_)) { principal.to_string() } else { principal.name().to_owned() }
 }
 
 impl Row for AclRow {
@@ -99,6 +110,37 @@ impl Row for AclRow {
     }
 }
 
+/// One right that the decision about a copy has looked up.
+#[derive(Serialize)]
+struct StepRow {
+    operation: &'static str,
+    resource: &'static str,
+    name: String,
+    reason: String,
+    acl: Option<String>,
+}
+
+impl From<&AccessStep> for StepRow {
+    fn from(step: &AccessStep) -> Self {
+        Self {
+            operation: step.operation.name(),
+            resource: step.resource_type.name(),
+            name: step.name.clone(),
+            reason: step.reason.clone(),
+            acl: step.acl.as_ref().map(Acl::to_string),
+        }
+    }
+}
+
+impl Row for StepRow {
+    const COLUMNS: &'static [&'static str] = &["OPERATION", "RESOURCE", "NAME", "WHY", "ACL"];
+
+    fn cells(&self) -> Vec<String> {
+        let Self { operation, resource, name, reason, acl } = self;
+        [*operation, resource, name, reason, acl.as_deref().unwrap_or("none")].map(str::to_owned).into()
+    }
+}
+
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Add(rules) => add(&context, rules.acls()?).await,
@@ -106,8 +148,9 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
             let selected = if all { None } else { Some(rules.acls()?) };
             remove(&context, rules.principal, selected).await
         }
-        Command::List { principal, topic, group } => {
+        Command::List { principal, topic, group, transactional_id } => {
             let resource = topic.map(|name| (ResourceType::Topic, name));
+            let resource = resource.or(transactional_id.map(|id| (ResourceType::TransactionalId, id)));
             let (resource_type, name) = resource.or(group.map(|name| (ResourceType::Group, name))).unzip();
             let filter =
                 AclFilter { principal, resource_type, name, pattern: PatternFilter::Match, ..AclFilter::default() };
@@ -168,7 +211,7 @@ async fn remove(
     });
     let removed = removed.await?;
 
-    let user = principal.name();
+    let user = label(&principal);
     anyhow::ensure!(!removed.is_empty(), "user {user} has no such ACL; see `highwater acl list`");
     print_acls(context, &removed, "")?;
     context.print_hint(|| "removed these ACLs".into());
@@ -182,9 +225,11 @@ async fn explain(context: &CommandContext, args: ExplainArgs) -> anyhow::Result<
         is_user_disabled: bool,
         mode: &'static str,
         deciding_acl: Option<AclRow>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        derivation: Vec<StepRow>,
     }
 
-    let ExplainArgs { principal, operation, resource_type, name, host } = args;
+    let ExplainArgs { principal, operation, resource_type, name, host, groups } = args;
     let (name, resource) = match (resource_type, name) {
         (ResourceType::Cluster, _) => (CLUSTER_NAME.to_owned(), "the cluster".to_owned()),
         (_, Some(name)) => (name.clone(), format!("{resource_type} {name:?}")),
@@ -193,18 +238,28 @@ async fn explain(context: &CommandContext, args: ExplainArgs) -> anyhow::Result<
     let explanation = context.with_client(async |client| {
         let admin = client.admin();
         let explained =
-            admin.explain_access(principal.clone(), host.unwrap_or_default(), operation, resource_type, &name);
+            admin.trace_access((principal.clone(), groups), host.unwrap_or_default(), operation, resource_type, &name);
         explained.await.map_err(error_with_advice)
     });
-    let AccessExplanation { mode, is_allowed, is_disabled, deciding } = explanation.await?;
+    let AccessTrace { explanation, steps, .. } = explanation.await?;
+    let AccessExplanation { mode, is_allowed, is_disabled, deciding } = explanation;
+    let derivation = if steps.len() > 1 { steps.iter().map(StepRow::from).collect() } else { Vec::new() };
 
     let is_allowed = is_allowed && !is_disabled;
     let deciding_acl = deciding.as_ref().map(AclRow::from);
-    let verdict = Verdict { is_allowed, is_user_disabled: is_disabled, mode: mode.name(), deciding_acl };
-    context.output.print_value(&verdict, || match &deciding {
+    let verdict = Verdict { is_allowed, is_user_disabled: is_disabled, mode: mode.name(), deciding_acl, derivation };
+    let summary = match &deciding {
         _ if is_disabled => format!("denied: user {} is disabled", principal.name()),
         Some(acl) => format!("{} by this ACL: {acl}", if is_allowed { "allowed" } else { "denied" }),
+        None if steps.len() > 1 => format!("denied: {principal} lacks a right that it needs to {operation} {resource}"),
         None => format!("denied: no ACL allows {principal} to {operation} {resource}"),
+    };
+    context.output.print_value(&verdict, || match verdict.derivation.is_empty() {
+        true => summary,
+        false => {
+            let table = super::output::format_table(StepRow::COLUMNS, verdict.derivation.iter().map(Row::cells));
+            format!("{summary}\n{table}")
+        }
     })?;
     if mode != SecurityMode::Enforce {
         context.print_hint(|| format_mode_notice(mode));

@@ -8,7 +8,7 @@ use highwater_protocol::types::security::{
 /// A common set of operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Role {
-    /// Write to the topics
+    /// Write to the topics, also in transactions with the transactional ids
     Producer,
     /// Read the topics, alone or in the consumer groups
     Consumer,
@@ -23,7 +23,7 @@ impl Role {
         use Operation as O;
         match (self, resource_type) {
             (Self::Admin, _) => &[O::All],
-            (Self::Producer, ResourceType::Topic) => &[O::Write],
+            (Self::Producer, ResourceType::Topic | ResourceType::TransactionalId) => &[O::Write],
             (Self::Consumer | Self::Worker, ResourceType::Topic | ResourceType::Group) => &[O::Read],
             _ => &[],
         }
@@ -32,7 +32,7 @@ impl Role {
 
 #[derive(clap::Args)]
 pub(crate) struct RuleArgs {
-    /// User name; ANONYMOUS for clients without a login, '*' for all clients
+    /// User name; ANONYMOUS for clients without a login, '*' for all clients, Group:NAME for a group in JWTs
     #[arg(value_name = "USER")]
     pub(super) principal: Principal,
     /// Set of operations; can be repeated
@@ -47,7 +47,10 @@ pub(crate) struct RuleArgs {
     /// Consumer group or work queue, or '*' for all; can be repeated
     #[arg(long = "group", value_name = "NAME")]
     groups: Vec<String>,
-    /// All topics, consumer groups and work queues whose names begin with this; can be repeated
+    /// Transactional id, or '*' for all; can be repeated
+    #[arg(long = "transactional-id", value_name = "ID")]
+    transactional_ids: Vec<String>,
+    /// All topics, consumer groups, work queues and transactional ids whose names begin with this; can be repeated
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<String>,
     /// Like --prefix, for topics only
@@ -56,6 +59,9 @@ pub(crate) struct RuleArgs {
     /// Like --prefix, for consumer groups and work queues only
     #[arg(long = "group-prefix", value_name = "PREFIX")]
     group_prefixes: Vec<String>,
+    /// Like --prefix, for transactional ids only
+    #[arg(long = "transactional-id-prefix", value_name = "PREFIX")]
+    transactional_id_prefixes: Vec<String>,
     /// The cluster itself: its nodes, users, ACLs and quotas
     #[arg(long)]
     on_cluster: bool,
@@ -77,7 +83,12 @@ impl RuleArgs {
         let mut acls = Vec::new();
         for (resource_type, pattern_type, name) in resources {
             let of_roles = self.roles.iter().flat_map(|role| role.operations(resource_type));
-            acls.extend(of_roles.chain(&self.operations).map(|operation| Acl {
+            // A prefix covers transactional ids only for the operations that they have.
+            let is_implied =
+                resource_type == ResourceType::TransactionalId && self.prefixes.iter().any(|it| it == name);
+            let exists =
+                |it: &&Operation| !is_implied || matches!(it, Operation::All | Operation::Write | Operation::Describe);
+            acls.extend(of_roles.chain(self.operations.iter().filter(exists)).map(|operation| Acl {
                 host: self.host.unwrap_or_default(),
                 effect,
                 ..Acl::allow(self.principal.clone(), *operation, resource_type, pattern_type, name)
@@ -97,6 +108,9 @@ impl RuleArgs {
             (R::Group, P::Literal, &self.groups),
             (R::Group, P::Prefixed, &self.prefixes),
             (R::Group, P::Prefixed, &self.group_prefixes),
+            (R::TransactionalId, P::Literal, &self.transactional_ids),
+            (R::TransactionalId, P::Prefixed, &self.prefixes),
+            (R::TransactionalId, P::Prefixed, &self.transactional_id_prefixes),
         ];
         let cluster = (R::Cluster, P::Literal, CLUSTER_NAME);
 
@@ -117,13 +131,18 @@ impl RuleArgs {
             name.ends_with('*') && (pattern_type == PatternType::Prefixed || name != Acl::WILDCARD)
         };
 
+        let needs_topic = |role: &Role| match role {
+            Role::Admin => false,
+            Role::Producer => !has(ResourceType::TransactionalId),
+            Role::Consumer | Role::Worker => true,
+        };
         Err(UsageError(if self.roles.is_empty() && self.operations.is_empty() {
             "no operation is given; add --role or --operation"
         } else if resources.is_empty() {
-            "no resource is given; add --topic, --group, --prefix or --on-cluster"
+            "no resource is given; add --topic, --group, --transactional-id, --prefix or --on-cluster"
         } else if resources.iter().any(is_glob) {
             "names are not patterns; use --prefix without a star, or '*' alone as a topic or group"
-        } else if self.roles.iter().any(|role| *role != Role::Admin) && !has(ResourceType::Topic) {
+        } else if self.roles.iter().any(needs_topic) && !has(ResourceType::Topic) {
             "this role needs a topic; add --topic or --prefix"
         } else if self.roles.contains(&Role::Worker) && !has(ResourceType::Group) {
             "a worker needs the name of its work queue; add --group or --prefix"
@@ -150,6 +169,7 @@ mod tests {
             r#"allow User:shop to read topic prefix "shop.""#,
             r#"allow User:shop to write topic prefix "shop.""#,
             r#"allow User:shop to read group prefix "shop.""#,
+            r#"allow User:shop to write transactional-id prefix "shop.""#,
         ];
         assert_eq!(acls("shop --role producer,consumer,worker --prefix shop.").unwrap(), expected);
         assert_eq!(acls("shop --role admin --topic t").unwrap(), [r#"allow User:shop to all topic "t""#]);

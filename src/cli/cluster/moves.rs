@@ -150,14 +150,16 @@ async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow:
 
 /// Parses a rate such as `50MB`, `1.5GiB/s` or `unlimited` to bytes per second; 0 is no limit.
 pub(crate) fn parse_throttle(text: &str) -> Result<u64, String> {
-    const UNITS: [(&[&str], u32); 7] = [
+    const UNITS: [(&[&str], u64); 9] = [
         (&["", "b"], 1),
         (&["k", "kb"], 1_000),
         (&["m", "mb"], 1_000_000),
         (&["g", "gb"], 1_000_000_000),
+        (&["t", "tb"], 1_000_000_000_000),
         (&["kib"], 1 << 10),
         (&["mib"], 1 << 20),
         (&["gib"], 1 << 30),
+        (&["tib"], 1 << 40),
     ];
     /// A lower rate is a number whose unit was forgotten.
     const RATE_MIN: f64 = 1_000.0;
@@ -169,7 +171,7 @@ pub(crate) fn parse_throttle(text: &str) -> Result<u64, String> {
 
     let text = text.strip_suffix("/s").unwrap_or(&text);
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let factor = UNITS.iter().find(|(names, _)| names.contains(&unit.trim())).map(|(_, factor)| f64::from(*factor));
+    let factor = UNITS.iter().find(|(names, _)| names.contains(&unit.trim())).map(|(_, factor)| *factor as f64);
     match number.parse::<f64>().ok().zip(factor).map(|(number, factor)| number * factor) {
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "positive, and the cast saturates")]
         Some(rate) if rate >= RATE_MIN => Ok(rate as u64),

@@ -143,8 +143,10 @@ fn check(output: OutputFormat, files: &[PathBuf], shows_effective: bool) -> anyh
         result.variables.extend(variables.names().map(str::to_owned));
         match Config::load_with_variables(path, &variables) {
             Ok(config) => {
-                let mismatches = certificate_mismatches(&config, TlsMode::Required);
-                result.problems = mismatches.iter().map(|problem| format!("{}: {problem}", file.display())).collect();
+                let problems =
+                    [crate::doctor::unusable_files(&config), certificate_mismatches(&config, TlsMode::Required)]
+                        .concat();
+                result.problems = problems.iter().map(|problem| format!("{}: {problem}", file.display())).collect();
                 result.warnings = collect_warnings(file, &config, &valid);
                 result.node = Some(config.node.id.0);
                 result.cluster = Some(config.cluster.name.clone());

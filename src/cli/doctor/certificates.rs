@@ -3,8 +3,8 @@
 use super::{Check, Finding, Status};
 use crate::time::format_duration;
 use anyhow::Context as _;
-use highwater_broker::config::{Config, Listener, TlsMode};
-use highwater_protocol::tls::{Certificate, Identity};
+use highwater_broker::config::{Config, Listener, Tls, TlsMode};
+use highwater_protocol::tls::{Certificate, Identity, Revoked, Roots, TlsError};
 use highwater_raft::{
     env::Env,
     transport::tls::{Credentials, NodeIdentity},
@@ -17,7 +17,16 @@ const VALID_DAYS_MIN: u64 = 30;
 
 /// Loads the `[tls]` files, and verifies the node's certificate as its peers would.
 pub(super) fn load_credentials(config: &Config, env: &Env) -> anyhow::Result<Credentials> {
-    let read = |path: &Path| std::fs::read(path).with_context(|| format!("failed to read {}", path.display()));
+    // These errors name their files.
+    Identity::read(&config.tls.certificate, &config.tls.key)?;
+    Roots::read(&config.tls.ca)?;
+    config.tls.revoked.as_deref().map(Revoked::read).transpose()?;
+
+    let read = |path: &Path| {
+        std::fs::read(path)
+            .map(|text| highwater_protocol::tls::pem::plain(&text))
+            .with_context(|| format!("failed to read {}", path.display()))
+    };
     let revoked = config.tls.revoked.as_deref().map(read).transpose()?.unwrap_or_default();
     let identity = NodeIdentity {
         cluster_name: config.cluster.name.clone(),
@@ -26,7 +35,14 @@ pub(super) fn load_credentials(config: &Config, env: &Env) -> anyhow::Result<Cre
         cert_pem: read(&config.tls.certificate)?,
         key_pem: read(&config.tls.key)?,
     };
-    Ok(identity.credentials(env)?)
+    let Tls { ca, certificate, .. } = &config.tls;
+    let has_peers = config.cluster.seeds.iter().any(|seed| seed.id != config.node.id);
+    let check =
+        |credentials| if has_peers { identity.check_as_client(env).map(|()| credentials) } else { Ok(credentials) };
+    identity
+        .credentials(env)
+        .and_then(check)
+        .with_context(|| format!("{} is unusable with the CA in {}", certificate.display(), ca.display()))
 }
 
 /// `problem` is the error of [`load_credentials`].
@@ -77,6 +93,23 @@ fn key_permissions(key: &Path) -> Option<Finding> {
     ))
 }
 
+/// Returns the problem of a listener's own files that would keep the node from starting.
+fn listener_problem(listener: &Listener) -> Option<TlsError> {
+    let own = listener.certificate.as_ref().zip(listener.key.as_ref());
+    let problem = own.and_then(|(certificate, key)| Identity::read(certificate, key).err());
+    problem.or_else(|| Roots::read(listener.client_ca.as_ref()?).err())
+}
+
+/// Describes the keys and chains on which a node would fail. Missing files do not count: they may be on its machine.
+pub(crate) fn unusable_files(config: &Config) -> Vec<String> {
+    let is_missing = |error: &TlsError| matches!(error, TlsError::Read { file, .. } if !Path::new(file).exists());
+    let of_node =
+        load_credentials(config, &Env::real()).err().filter(|error| !error.downcast_ref().is_some_and(is_missing));
+    let of_listeners = config.listeners.0.iter().filter_map(listener_problem);
+    let of_listeners = of_listeners.filter(|error| !is_missing(error)).map(|error| error.to_string());
+    of_node.map(|error| format!("{error:#}")).into_iter().chain(of_listeners).collect()
+}
+
 /// Checks the certificate of a listener that uses TLS against its advertised host.
 fn listener_certificate(name: &str, listener: &Listener, config: &Config) -> Option<Finding> {
     let status = match listener.tls_mode() {
@@ -85,16 +118,18 @@ fn listener_certificate(name: &str, listener: &Listener, config: &Config) -> Opt
         _ => Status::Failed,
     };
     let check = Check::new(name, format!("valid for {}", listener.advertised().host()));
-    let certificate = match listener.certificate.as_ref().zip(listener.key.as_ref()) {
-        Some((certificate, key)) => Identity::read(certificate, key).map(|identity| identity.certificate()),
-        // A problem with the node's certificate has its own finding.
-        None => Ok(Certificate::read(&config.tls.certificate).ok()?),
+    // A problem with the node's certificate has its own finding.
+    let file = listener.certificate.as_ref().unwrap_or(&config.tls.certificate);
+    let certificate = match listener_problem(listener) {
+        Some(problem) => Err(problem),
+        None => Ok(Certificate::read(file).ok()?),
     };
-
     Some(match certificate.map(|certificate| listener.certificate_mismatch(&certificate)) {
         Ok(None) => check.passed("valid"),
         Ok(Some(mismatch)) => check.result(status, "for other hosts", mismatch),
-        Err(error) => check.result(Status::Failed, error.to_string(), "correct the listener's certificate and key"),
+        Err(error) => {
+            check.result(Status::Failed, error.to_string(), "correct the listener's certificate, key and client_ca")
+        }
     })
 }
 

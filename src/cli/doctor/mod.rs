@@ -10,6 +10,8 @@ mod disk;
 mod limits;
 mod network;
 
+pub(crate) use certificates::unusable_files;
+
 use super::{
     CommandContext,
     output::{self, OutputFormat, Row},

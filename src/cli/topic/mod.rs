@@ -22,7 +22,6 @@ use highwater_client::{
 };
 use highwater_protocol::types::{
     GroupName, Position, QueueConfig, QueueMode, QueueSpec, TopicName,
-    queue_options::merge_queue_options,
     settings::{Setting, TopicSettings as _, is_duration_setting, is_queue_setting, queue_group, queue_setting},
 };
 use queue_options::{QueueOptions, print_filter_warnings};
@@ -385,17 +384,14 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 queues.extend(known.into_iter().filter(|(name, _)| is_queue_setting(name)));
             }
 
-            let set = settings.iter().cloned().map(|(name, value)| {
-                let merged = queues.get(&name).map(|old| merge_queue_options(old, &value));
-                (name, Some(merged.unwrap_or(value)))
-            });
+            let set = settings.iter().cloned().map(|(name, value)| (name, Some(value)));
             let changes: Vec<_> = set.chain(unset.into_iter().map(|name| (name, None))).collect();
             anyhow::ensure!(
                 !changes.is_empty() || partitions > 0,
                 "nothing to change; use --set, --unset, --partitions or --replication-factor"
             );
 
-            admin.alter_topic(&topic, changes, partitions).await.map_err(super::error_with_advice)?;
+            admin.patch_topic(&topic, changes, partitions).await.map_err(super::error_with_advice)?;
             let altered = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?;
             let abandoned = abandoned_dead_letter_topics(&queues, &altered);
             context.output.print_rows(&[topic_row(&admin, altered).await], "")?;

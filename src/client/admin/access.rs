@@ -1,12 +1,18 @@
 //! Administration: ACLs and quotas.
 
-use super::{Admin, expect_done, unexpected_response_error};
+use super::{Admin, expect_done, is_unsupported, unexpected_response_error};
 use highwater_protocol::{
     Result,
-    api::{AccessExplanation, AlterSecurity, ExplainAccess, ListAcls, ListQuotas, Message},
+    api::{
+        AccessExplanation, AccessTrace, AlterSecurity, ExplainAccess, ListAcls, ListQuotas, ListStorageQuotas, Message,
+        StorageQuota, TraceAccess,
+    },
+    construct,
+    types::security::UserName,
     types::security::{
         Acl, AclFilter, Host, Operation, Principal, Quota, QuotaEntity, QuotaKind, ResourceType, SecurityChange,
     },
+    wire::Frame,
 };
 
 impl Admin {
@@ -69,7 +75,34 @@ impl Admin {
         }
     }
 
-    /// Sets a quota, or removes it if `limit` is `None`. Each node applies it separately, also to open connections.
+    /// Like [`explain_access`](Self::explain_access), with each right that the decision depends on. `groups` are those
+    /// that the client's JWT lists.
+    ///
+    /// # Errors
+    /// The same as for [`acls`](Self::acls).
+    pub async fn trace_access(
+        &self,
+        (principal, groups): (Principal, Vec<UserName>),
+        host: Host,
+        operation: Operation,
+        resource_type: ResourceType,
+        name: &str,
+    ) -> Result<AccessTrace> {
+        let access =
+            ExplainAccess { principal: principal.clone(), host, operation, resource_type, name: name.to_owned() };
+        match self.client.cluster.call_any_node(TraceAccess { access, groups }).await.map(|(_, frame)| frame) {
+            Ok(Frame { message: Message::AccessTrace(trace), .. }) => Ok(trace),
+            Ok(frame) => Err(unexpected_response_error("TraceAccess", &frame).into()),
+            Err(error) if is_unsupported(&error) => {
+                let explanation = self.explain_access(principal, host, operation, resource_type, name).await?;
+                Ok(construct!(AccessTrace { explanation }))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Sets a quota, or removes it if `limit` is `None`. Each node applies a rate or a number of connections
+    /// separately, also to open connections. Partitions and stored bytes count for the topics that a user has created.
     ///
     /// # Errors
     /// The same as for [`alter_security`](Self::alter_security).
@@ -77,7 +110,28 @@ impl Admin {
         self.alter_security(vec![SecurityChange::SetQuota { entity, kind, limit }]).await
     }
 
-    /// Returns all quotas, ordered by entity.
+    /// Sets a quota of partitions or stored bytes for the topics with a prefix, or removes it if `limit` is `None`.
+    ///
+    /// # Errors
+    /// The same as for [`alter_security`](Self::alter_security).
+    pub async fn set_prefix_quota(&self, prefix: &str, kind: QuotaKind, limit: Option<u64>) -> Result<()> {
+        self.alter_security(vec![SecurityChange::SetPrefixQuota { prefix: prefix.into(), kind, limit }]).await
+    }
+
+    /// Returns the quotas of partitions and stored bytes, with their use.
+    ///
+    /// # Errors
+    /// The same as for [`quotas`](Self::quotas).
+    pub async fn storage_quotas(&self) -> Result<Vec<StorageQuota>> {
+        match self.client.cluster.call_any_node(ListStorageQuotas {}).await.map(|(_, frame)| frame) {
+            Ok(Frame { message: Message::StorageQuotaList(list), .. }) => Ok(list.quotas),
+            Ok(frame) => Err(unexpected_response_error("ListStorageQuotas", &frame).into()),
+            Err(error) if is_unsupported(&error) => Ok(Vec::new()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the quotas of users and client ids, ordered by entity.
     ///
     /// # Errors
     /// Fails if no node responds, or the client may not describe the cluster's settings.

@@ -164,3 +164,8 @@ fn expect_done(request_type: &'static str, frame: &Frame) -> Result<(), AdminErr
 fn unexpected_response_error(request_type: &'static str, frame: &Frame) -> AdminError {
     unexpected_response("the node", request_type, &frame.message).into()
 }
+
+/// Whether a request has failed because the node's release does not know it.
+fn is_unsupported(error: &RequestError) -> bool {
+    error.code() == Some(highwater_protocol::api::Code::Unsupported)
+}

@@ -1,10 +1,12 @@
 //! Administration: creates, changes, describes and deletes topics.
 
-use super::{Admin, AdminError, RETRY_DELAY, expect_done, unexpected_response_error};
+use super::{Admin, AdminError, RETRY_DELAY, expect_done, is_unsupported, unexpected_response_error};
 use crate::{LookupError, RequestError, Topic};
 use highwater_protocol::{
+    api::PatchTopic,
     api::{AlterTopic, Code, CreateTopic, DeleteTopic, ErrorCode, Message, Metadata, TopicMetadata},
     clock,
+    types::queue_options::keep_other_queue_options,
     types::{TopicId, TopicName, settings::Setting},
 };
 use parking_lot::Mutex;
@@ -195,7 +197,33 @@ impl Admin {
         settings: Vec<(String, Option<String>)>,
         partitions: u32,
     ) -> Result<(), AdminError> {
-        let frame = self.client.cluster.call_mutating(AlterTopic { name: name.clone(), settings, partitions }).await?;
+        self.change_topic(name, partitions, AlterTopic { name: name.clone(), settings, partitions }.into()).await
+    }
+
+    /// Like [`alter_topic`](Self::alter_topic), but an existing queue keeps the options that its new value does not
+    /// name. `NAME=` restores the default of an option.
+    ///
+    /// # Errors
+    /// The same as for [`alter_topic`](Self::alter_topic).
+    pub async fn patch_topic(
+        &self,
+        name: &TopicName,
+        mut settings: Vec<(String, Option<String>)>,
+        partitions: u32,
+    ) -> Result<(), AdminError> {
+        let changes = AlterTopic { name: name.clone(), settings: settings.clone(), partitions };
+        match self.change_topic(name, partitions, PatchTopic { changes }.into()).await {
+            // Nodes before 0.1.3 can only replace a queue.
+            Err(AdminError::Request(error)) if is_unsupported(&error) => {
+                keep_other_queue_options(self.describe_topic(name).await?.settings.as_slice(), &mut settings);
+                self.alter_topic(name, settings, partitions).await
+            }
+            result => result,
+        }
+    }
+
+    async fn change_topic(&self, name: &TopicName, partitions: u32, request: Message) -> Result<(), AdminError> {
+        let frame = self.client.cluster.call_mutating(request).await?;
         self.client.cluster.request_refresh();
         if partitions > 0 {
             self.client.new_partitions.record(name);

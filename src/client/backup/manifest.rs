@@ -118,6 +118,7 @@ impl Manifest {
             created_ms: self.created_ms,
             topics: self.topics.iter().map(SavedTopic::summary).collect(),
             skipped_topics: Vec::new(),
+            skipped_queues: Vec::new(),
             deleted_records: partitions.map(|partition| partition.deleted_records).fold(0, u64::saturating_add),
         }
     }

@@ -46,6 +46,9 @@ pub struct BackupSummary {
     /// Dead-letter and retry topics that were left out: by a backup because other topics may share them, by a restore
     /// because they exist.
     pub skipped_topics: Vec<TopicName>,
+    /// Queues that a restore has left out, with their topics, because the client may not use their dead-letter topics.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped_queues: Vec<(TopicName, highwater_protocol::types::GroupName)>,
     /// Number of records that the backup lacks because they were deleted, usually by retention, while it was taken.
     pub deleted_records: u64,
 }

@@ -14,8 +14,10 @@ use super::{
 use crate::{Admin, AdminError, NewTopic, RequestError, consumer::coordinator::Coordinator};
 use futures_util::FutureExt as _;
 use highwater_protocol::{
+    api::Code,
     api::{CommitOffset, CreateTopic, RestoreOffsets, RestoreQueue, ValidateTopic},
     limits,
+    types::settings::copy_source,
     types::{
         GroupName, Position, QueueConfig, RESTORE_SETTING, TopicId, TopicName, TopicPartition,
         settings::{RETENTION_BYTES, RETENTION_MS, Setting, TopicSettings as _, is_queue_setting, unset},
@@ -77,6 +79,8 @@ struct Target<'a> {
     replication_factor: u32,
     /// The definitions of the queues, with their dead-letter topics renamed.
     queues: Vec<(GroupName, QueueConfig)>,
+    /// The other settings, with the sources of copies renamed.
+    settings: Vec<(String, String)>,
     letter_renaming: Option<LetterRenaming>,
     /// The topic's id, if an earlier attempt has created it.
     existing: Option<TopicId>,
@@ -87,9 +91,8 @@ impl Target<'_> {
         u32::try_from(self.saved.partitions.len()).unwrap_or(u32::MAX)
     }
 
-    fn settings_without_queues(&self) -> Vec<(String, String)> {
-        let settings = self.saved.settings.iter().filter(|(name, _)| !is_queue_setting(name));
-        settings.map(|(name, value)| (name.clone(), value.clone())).collect()
+    fn has_queue(&self, group: &GroupName) -> bool {
+        self.queues.iter().any(|(name, _)| name == group)
     }
 
     /// Returns the settings that define the queues; with `start`, all queues start there.
@@ -158,7 +161,17 @@ impl Admin {
             groups: if options.skips_groups { 0 } else { target.saved.groups.len() },
             ..target.saved.summary()
         };
-        Ok(BackupSummary { topics: targets.iter().map(summary).collect(), skipped_topics, ..backup.summary.clone() })
+        let skipped_queues = targets.iter().flat_map(|target| {
+            let skipped = target.saved.queues.iter().filter(|queue| !target.has_queue(&queue.name));
+            skipped.map(|queue| (target.name.clone(), queue.name.clone()))
+        });
+        let skipped_queues = skipped_queues.collect();
+        Ok(BackupSummary {
+            topics: targets.iter().map(summary).collect(),
+            skipped_topics,
+            skipped_queues,
+            ..backup.summary.clone()
+        })
     }
 
     /// Decides which topics to restore, and checks that they can be created. Also returns the dead-letter topics that
@@ -184,7 +197,15 @@ impl Admin {
             }
             let replication_factor = options.replication_factor.unwrap_or(saved.replication_factor);
             let letter_renaming = LetterRenaming::new(&saved.name, &names);
-            let mut target = Target { index, saved, name, replication_factor, queues, letter_renaming, existing: None };
+            let rename_source = |(name, value): (&String, &String)| match copy_source(name).and_then(|it| names.get(it))
+            {
+                Some(source) => Setting::CopyOf(source).entry(),
+                None => (name.clone(), value.clone()),
+            };
+            let settings =
+                saved.settings.iter().filter(|(name, _)| !is_queue_setting(name)).map(rename_source).collect();
+            let mut target =
+                Target { index, saved, name, replication_factor, queues, settings, letter_renaming, existing: None };
 
             let is_repeated = targets.first().is_some_and(|main| main.existing.is_some());
             match existing
@@ -192,8 +213,14 @@ impl Admin {
                 .find(|topic| topic.name == target.name)
                 .map(|topic| (topic, topic.settings.restoring_backup()))
             {
-                None => self.validate_target(&target).await?,
-                Some((topic, Some(id))) if id == backup.summary.id => target.existing = Some(topic.id),
+                None => {
+                    self.skip_foreign_queues(&mut target).await?;
+                    self.validate_target(&target).await?;
+                }
+                Some((topic, Some(id))) if id == backup.summary.id => {
+                    target.existing = Some(topic.id);
+                    self.skip_foreign_queues(&mut target).await?;
+                }
                 Some((_, Some(id))) => return Err(BackupError::Restoring { topic: target.name, backup: id.into() }),
                 Some((_, None)) if index > 0 && saved.schedule_destination().is_none() => {
                     skipped.push(target.name);
@@ -207,9 +234,34 @@ impl Admin {
         Ok((targets, skipped))
     }
 
+    /// Leaves out the queues that would send dead letters to a topic which is not the client's. Other users have added
+    /// them.
+    async fn skip_foreign_queues(&self, target: &mut Target<'_>) -> Result<(), AdminError> {
+        let is_denied = async |settings| match self
+            .validate_creation(&target.name, target.partitions(), target.replication_factor, settings)
+            .await
+        {
+            Err(error) if error.code() == Some(Code::Denied) => Ok(true),
+            Err(error) if error.code().is_none_or(Code::is_retriable) => Err(error),
+            _ => Ok(false),
+        };
+
+        let mut foreign = Vec::new();
+        for (group, config) in &target.queues {
+            if !config.is_schedule()
+                && config.spec.dead_letter.is_some()
+                && is_denied(vec![Setting::Queue(group, config).entry()]).await?
+            {
+                foreign.push(group.clone());
+            }
+        }
+        target.queues.retain(|(group, _)| !foreign.contains(group));
+        Ok(())
+    }
+
     async fn validate_target(&self, target: &Target<'_>) -> Result<(), BackupError> {
         let replication_factor = target.replication_factor;
-        let settings = [target.settings_without_queues(), target.queue_settings(None)].concat();
+        let settings = [target.settings.clone(), target.queue_settings(None)].concat();
         let validated = self.validate_creation(&target.name, target.partitions(), replication_factor, settings).await;
 
         // The cluster's own error does not name the option of a restore that helps.
@@ -257,7 +309,7 @@ impl Admin {
                     .partitions(target.partitions())
                     .replication_factor(target.replication_factor)
                     .with(Setting::Restoring(backup_id));
-                for (name, value) in target.settings_without_queues() {
+                for (name, value) in target.settings.clone() {
                     topic = topic.setting(name, value);
                 }
                 // A later value of a setting replaces an earlier one.
@@ -323,7 +375,7 @@ impl Admin {
             .await?;
 
         let mut requests = Vec::new();
-        for queue in &target.saved.queues {
+        for queue in target.saved.queues.iter().filter(|queue| target.has_queue(&queue.name)) {
             for (partition, settled) in (0..).zip(&queue.settled) {
                 let mut leader = Leader::new(self, &target.name, TopicPartition { topic: id, partition });
                 let restore = async move {

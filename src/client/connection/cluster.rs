@@ -401,6 +401,13 @@ impl Cluster {
         }
     }
 
+    /// Looks up a cached topic again, which may have been deleted and created anew. If that fails, it stays cached.
+    pub(crate) async fn revalidate_topic(&self, name: &TopicName) {
+        if self.cached_topic(name).is_some() {
+            let _ = self.fetch_topic(name).await;
+        }
+    }
+
     /// Looks up a topic. If the cached topic lacks this partition, refreshes the metadata once, as partitions may have
     /// been added.
     pub(crate) async fn topic_with_partition(

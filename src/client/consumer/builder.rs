@@ -16,6 +16,7 @@ use highwater_protocol::{
     types::{GroupName, Position, TopicName, TopicPartition},
 };
 use std::{
+    collections::BTreeSet,
     fmt::{Debug, Formatter},
     sync::Arc,
     time::Duration,
@@ -164,7 +165,11 @@ impl Builder {
         partitions: impl IntoIterator<Item = (TopicName, u32, Position)>,
     ) -> Result<Consumer, ConsumeError> {
         let shared = Arc::new(ConsumerState::new(self.inner, self.options, Vec::new(), None));
+        let mut seen = BTreeSet::new();
         for (name, partition, from) in partitions {
+            if seen.insert(name.clone()) {
+                shared.inner.cluster.revalidate_topic(&name).await;
+            }
             let topic = shared.inner.cluster.topic_with_partition(&name, partition).await?;
             if partition >= topic.partitions {
                 return Err(ConsumeError::UnknownPartition { topic: name, partition });

@@ -2,6 +2,8 @@
 //!
 //! Any client can settle or renew such a lease. It ends only by a verdict or at its time, which counts as a failure.
 
+pub use highwater_protocol::api::TimedLease;
+
 use super::{
     WorkerState,
     grant::{count_at, decode_records, partition_of, to_delivery},
@@ -9,7 +11,7 @@ use super::{
 };
 use crate::{Client, Delivery, LookupError, RequestError, Topic, connection::pool::unexpected_response};
 use highwater_protocol::{
-    api::{Lease, Message, Renew, RenewPartition, Settle, SettlePartition, SettleResult, Verdict},
+    api::{Message, Renew, RenewPartition, Settle, SettlePartition, SettleResult, Verdict},
     clock,
     types::{GroupName, TopicId, TopicName, TopicPartition},
     wire::Frame,
@@ -18,25 +20,6 @@ use std::{sync::Arc, time::Duration};
 
 /// Delay before the next long poll if other workers have taken the records that the last one reported.
 const CONTENTION_DELAY: Duration = Duration::from_millis(5);
-
-/// The timed lease of one record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[doc(hidden)]
-pub struct TimedLease {
-    /// The record's partition.
-    pub partition: TopicPartition,
-    /// The record's offset.
-    pub offset: u64,
-    /// The lease's id, which its leader assigned.
-    pub id: u64,
-}
-
-impl TimedLease {
-    fn to_api(self) -> Lease {
-        // A timed lease is always logged. No record has this attempt, so no leader takes it for an unlogged one.
-        Lease { first: self.offset, end: self.offset.saturating_add(1), id: self.id, attempt: u32::MAX }
-    }
-}
 
 impl Client {
     /// Looks up a topic, and refreshes the metadata once if the cached topic has another id or lacks `partition`.

@@ -50,7 +50,9 @@ fn condition_of(error: &highwater_protocol::Error) -> &'static str {
     match error.code() {
         // A temporary destination ends with its node.
         Some(ErrorCode::REPLY_NODE_UNREACHABLE) => return condition::NOT_FOUND,
-        Some(ErrorCode::LIMIT_EXCEEDED) => return condition::RESOURCE_LIMIT_EXCEEDED,
+        Some(ErrorCode::LIMIT_EXCEEDED | ErrorCode::STORAGE_QUOTA_EXCEEDED) => {
+            return condition::RESOURCE_LIMIT_EXCEEDED;
+        }
         Some(code) if code.class() == Code::BatchTooLarge => return condition::MESSAGE_SIZE_EXCEEDED,
         _ => {}
     }

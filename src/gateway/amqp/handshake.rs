@@ -12,10 +12,13 @@ use crate::tcp::{FrameSource, Sasl, StreamEnded, WriteBatch};
 use bytes::{Bytes, BytesMut};
 use highwater_broker::{
     Broker,
-    security::auth::{Channel, LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
+    security::auth::{LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
 };
-use highwater_protocol::{api::Refused, sasl::Mechanism, types::security::SecurityMode};
-use std::net::SocketAddr;
+use highwater_protocol::{
+    api::Refused,
+    sasl::{self, Mechanism},
+    types::security::SecurityMode,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::timeout,
@@ -23,6 +26,10 @@ use tokio::{
 
 const ANONYMOUS: &str = "ANONYMOUS";
 const EXTERNAL: &str = "EXTERNAL";
+/// The mechanism with which Qpid JMS sends a token. It is translated to `OAUTHBEARER`.
+const XOAUTH2: &str = "XOAUTH2";
+/// A mechanism that cannot be verified, but shows that a client has a password without exposing it.
+const CRAM_MD5: &str = "CRAM-MD5";
 
 /// A connection before its `open` frame.
 pub(super) struct Handshake<'a, R, W> {
@@ -67,9 +74,22 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Handshake<'_, R, W> {
         let SaslFrame::Init { mechanism, response } = self.read_frame().await? else {
             return Err(StreamEnded::rejected("unexpected SASL frame; expected sasl-init"));
         };
-        let result = match unchecked.contains(&mechanism.as_str()) {
-            true => Ok(None),
-            false => self.exchange(&mechanism, response).await?,
+        let result = match mechanism.as_str() {
+            CRAM_MD5 if unchecked.contains(&CRAM_MD5) => {
+                let challenge = format!("<{:032x}@highwater>", u128::from_le_bytes(sasl::random_bytes()));
+                self.challenge(challenge.into()).await?;
+                self.sasl.ignore_credentials("a password without TLS");
+                Ok(None)
+            }
+            name if unchecked.contains(&name) => Ok(None),
+            XOAUTH2 => {
+                let response = match response {
+                    Some(response) => response,
+                    None => self.challenge(Bytes::new()).await?,
+                };
+                self.exchange(Mechanism::OAuthBearer.name(), Some(to_bearer_message(&response))).await?
+            }
+            name => self.exchange(name, response).await?,
         };
 
         let outcome = match &result {
@@ -85,31 +105,23 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Handshake<'_, R, W> {
 
     /// Returns the mechanisms that leave the caller as it is, and those that log it in.
     fn mechanisms(&self) -> (Vec<&'static str>, Vec<&'static str>) {
-        let mut checked: Vec<_> = self.sasl.mechanisms().iter().map(|mechanism| mechanism.name()).collect();
+        let mut offered = self.sasl.mechanisms();
+        // Clients prefer SCRAM, which cannot succeed with the password of another broker.
+        let is_open = self.sasl.ignores_foreign_credentials();
+        offered.retain(|mechanism| !is_open || matches!(mechanism, Mechanism::Plain | Mechanism::OAuthBearer));
+        let mut checked: Vec<_> = offered.iter().map(|mechanism| mechanism.name()).collect();
+        checked.extend(offered.contains(&Mechanism::OAuthBearer).then_some(XOAUTH2));
         if self.sasl.is_required() {
             return (Vec::new(), checked);
         }
 
         let mut unchecked = Vec::from_iter(self.sasl.caller().certificate.as_ref().map(|_| EXTERNAL));
-        // While nothing is denied and no user exists, applications with the password of another broker keep working.
-        let is_open = self
-            .broker
-            .security()
-            .is_ok_and(|security| security.mode() != SecurityMode::Enforce && security.users().next().is_none());
-        if is_open {
-            checked.retain(|name| *name == Mechanism::OAuthBearer.name());
-            // Without it, Qpid JMS falls back to `ANONYMOUS`; other clients do not.
-            unchecked.extend(self.is_private().then(|| Mechanism::Plain.name()));
+        // Otherwise Qpid JMS falls back to `ANONYMOUS`, and nothing would show that enforcement will check its password.
+        if checked.is_empty() && self.broker.assumed_security_mode() == SecurityMode::Audit {
+            unchecked.push(CRAM_MD5);
         }
         unchecked.push(ANONYMOUS);
         (unchecked, checked)
-    }
-
-    /// Whether the connection is encrypted, or does not leave this machine.
-    fn is_private(&self) -> bool {
-        let address = self.sasl.caller().address.parse::<SocketAddr>();
-        matches!(self.sasl.channel(), Channel::Encrypted)
-            || address.is_ok_and(|it| it.ip().to_canonical().is_loopback())
     }
 
     /// Runs the exchange of a mechanism. The inner result is that of the login, with the server's last message.
@@ -135,11 +147,16 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Handshake<'_, R, W> {
                 }
             }
 
-            self.write(SaslFrame::Challenge(challenge.clone()).to_bytes()).await?;
-            let SaslFrame::Response(next) = self.read_frame().await? else {
-                return Err(StreamEnded::rejected("unexpected SASL frame; expected sasl-response"));
-            };
-            response = Some(next);
+            response = Some(self.challenge(challenge.clone()).await?);
+        }
+    }
+
+    /// Sends a challenge, and returns the client's response.
+    async fn challenge(&mut self, challenge: Bytes) -> Result<Bytes, StreamEnded> {
+        self.write(SaslFrame::Challenge(challenge).to_bytes()).await?;
+        match self.read_frame().await? {
+            SaslFrame::Response(response) => Ok(response),
+            _ => Err(StreamEnded::rejected("unexpected SASL frame; expected sasl-response")),
         }
     }
 
@@ -160,4 +177,9 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Handshake<'_, R, W> {
         batch.add([bytes], None);
         batch.write(&mut *self.writer).await
     }
+}
+
+/// Converts a message of XOAUTH2. It has the pairs of OAUTHBEARER, whose parser ignores `user`, but no header.
+fn to_bearer_message(xoauth2: &[u8]) -> Bytes {
+    [b"n,,\x01", xoauth2].concat().into()
 }

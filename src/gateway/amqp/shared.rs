@@ -3,10 +3,7 @@
 use crate::Gateway;
 use highwater_broker::{
     runtime::{BytePool, Phase},
-    security::{
-        auth::Caller,
-        quota::{Pools, routed_pool_bytes},
-    },
+    security::quota::{Pools, routed_pool_bytes},
 };
 use std::sync::Once;
 
@@ -51,8 +48,7 @@ impl Gateway {
     /// Starts the node's task that removes abandoned subscriptions, unless it runs.
     pub(super) fn start_amqp_sweeper(&self) {
         self.0.amqp.sweeper.call_once(|| {
-            let broker = self.0.broker.for_caller(Caller::in_process());
-            let sweeping = broker.sweep_subscriptions();
+            let sweeping = self.0.broker.clone().sweep_subscriptions();
             let phases = self.0.phases.clone();
             self.0.env.spawn(async move {
                 tokio::select! {

@@ -5,7 +5,6 @@
 
 use super::model::{History, Sample};
 use highwater_broker::runtime::Env;
-use highwater_client::Admin;
 use highwater_protocol::{api::Statistics, clock, types::NodeId};
 use parking_lot::Mutex;
 use std::{
@@ -31,12 +30,16 @@ type Readings = BTreeMap<NodeId, (Instant, Statistics)>;
 
 impl Recorder {
     /// Takes samples for as long as it is polled.
-    pub(super) async fn run(&self, admin: Admin, env: Env) {
+    pub(super) async fn run<F: Future<Output = BTreeMap<NodeId, Statistics>>>(
+        &self,
+        read_counters: impl Fn(Duration) -> F,
+        env: Env,
+    ) {
         let mut readings = Readings::new();
         loop {
             let now = clock::now();
             let is_first = readings.is_empty();
-            let sample = sample(&mut readings, admin.statistics(REQUEST_TIMEOUT).await, now);
+            let sample = sample(&mut readings, read_counters(REQUEST_TIMEOUT).await, now);
             if !is_first {
                 let mut samples = self.0.lock();
                 if samples.len() >= SAMPLES_MAX {

@@ -192,7 +192,7 @@ async fn admit(console: &Console, peer: &Peer, request: Request, is_page_view: b
     let (operations, user, node, csrf_token) = match &console.access {
         Access::Login(logins) => {
             let (caller, csrf_token) = logins.identify(peer, &parts.headers, is_api).await?;
-            let user = caller.login.as_ref().map(|login| login.user.to_string());
+            let user = caller.login.as_ref().map(|login| login.user().to_string());
             (logins.operations_for(&caller), user, Some(logins.gateway.0.broker.node().0), csrf_token)
         }
         Access::Dev(dev) => {

@@ -35,7 +35,7 @@ use axum::{
     routing::{get, post},
 };
 use error::Error;
-use highwater_broker::{config::Listener, runtime::Env, security::auth::Caller};
+use highwater_broker::{config::Listener, runtime::Env};
 use history::Recorder;
 use login::Logins;
 use operations::Operations;
@@ -111,7 +111,7 @@ impl Gateway {
 
         let gateway = self.clone();
         let run = async move {
-            let client = gateway.client_for(Caller { client: "console".into(), ..Caller::in_process() });
+            let broker = &gateway.0.broker;
             let close_idle_clients = async {
                 loop {
                     tokio::time::sleep(Duration::from_secs(10)).await;
@@ -122,7 +122,7 @@ impl Gateway {
                 biased;
                 () = shutdown => {}
                 () = close_idle_clients => {}
-                () = recorder.run(client.admin(), gateway.0.env.clone()) => {}
+                () = recorder.run(|timeout| broker.sample_statistics(timeout), gateway.0.env.clone()) => {}
             }
         };
         serve_on_thread(&self.0.env, socket, tls, router, run).map_err(bind_error)?;

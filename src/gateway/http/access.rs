@@ -62,11 +62,14 @@ impl HttpAccess {
             Some(credentials) => match self.log_in(&caller, credentials, is_private).await {
                 Ok(logged_in) => logged_in,
                 Err(error) if self.requires_login || mode == SecurityMode::Enforce => return Err(error),
-                Err(_) => caller,
+                Err(_) => {
+                    self.broker.log_ignored_login(&caller, "an Authorization header");
+                    caller
+                }
             },
         };
 
-        if self.requires_login && caller.login.as_ref().is_none_or(|login| login.proof == Proof::Certificate) {
+        if self.requires_login && caller.login.as_ref().is_none_or(|login| *login.proof() == Proof::Certificate) {
             return Err(Refused::with_error_code(ErrorCode::LOGIN_REQUIRED, "login required"));
         }
         Ok(Some(self.broker.for_caller(caller)))

@@ -145,7 +145,7 @@ fn describe_deleted(acl: &Acl) -> DeleteAclsMatchingAcl {
 
 /// Parses a principal in Kafka's notation, which always has a type.
 fn to_principal(principal: &str) -> Option<Principal> {
-    principal.starts_with("User:").then(|| principal.parse().ok())?
+    ["User:", "Group:"].iter().any(|kind| principal.starts_with(kind)).then(|| principal.parse().ok())?
 }
 
 fn to_acl(creation: &AclCreation) -> Result<Acl, ApiError> {
@@ -154,7 +154,7 @@ fn to_acl(creation: &AclCreation) -> Result<Acl, ApiError> {
 
     Ok(Acl {
         principal: to_principal(&creation.principal)
-            .ok_or_else(|| invalid_request("invalid principal: expected User:NAME or User:*"))?,
+            .ok_or_else(|| invalid_request("invalid principal: expected User:NAME, User:* or Group:NAME"))?,
         resource_type: ResourceType::from_code(resource_type.cast_unsigned())
             .ok_or_else(|| unsupported("resource type", resource_type))?,
         pattern_type: PatternType::from_code(resource_pattern_type.cast_unsigned())

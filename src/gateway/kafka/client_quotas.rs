@@ -37,6 +37,8 @@ const fn key_of(kind: QuotaKind) -> &'static str {
         QuotaKind::FetchBytes => "consumer_byte_rate",
         QuotaKind::Requests => "request_rate",
         QuotaKind::Connections => "connection_count",
+        QuotaKind::Partitions => "partition_count",
+        QuotaKind::StoredBytes => "stored_bytes",
         _ => kind.name(),
     }
 }
@@ -161,8 +163,8 @@ fn to_changes(entry: &EntryData) -> security::Item {
 
 #[expect(clippy::cast_possible_truncation, reason = "the value is whole, and the cast saturates")]
 fn to_limit(value: f64) -> Result<u64, ApiError> {
-    match value >= 1.0 && value.fract() == 0.0 {
+    match value >= 0.0 && value.fract() == 0.0 {
         true => Ok(value as u64),
-        false => Err(invalid_request(format!("invalid quota {value}: expected a positive whole number"))),
+        false => Err(invalid_request(format!("invalid quota {value}: expected a whole number from 0"))),
     }
 }

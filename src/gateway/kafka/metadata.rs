@@ -154,7 +154,12 @@ fn auto_create_error_code(error: &Refused) -> ErrorCode {
         true => ErrorCode::LeaderNotAvailable,
         false => match error.code {
             Code::Denied => ErrorCode::TopicAuthorizationFailed,
-            Code::BadSetting if error.error_code() != api::ErrorCode::LIMIT_EXCEEDED => {
+            Code::BadSetting
+                if !matches!(
+                    error.error_code(),
+                    api::ErrorCode::LIMIT_EXCEEDED | api::ErrorCode::STORAGE_QUOTA_EXCEEDED
+                ) =>
+            {
                 ErrorCode::InvalidReplicationFactor
             }
             _ => ErrorCode::from_broker(error, ErrorScope::Cluster),

@@ -215,7 +215,7 @@ impl ServedConnection {
 
     fn refresh_token(self: Rc<Self>, request: RefreshToken, permit: BytePermit) -> PendingResponse {
         let caller = self.broker.caller();
-        if !caller.login.as_ref().is_some_and(|login| matches!(login.proof, Proof::Token(_) | Proof::External)) {
+        if !caller.login.as_ref().is_some_and(|login| matches!(login.proof(), Proof::Token(_) | Proof::External)) {
             return Refused::new(Code::BadRequest, "this connection did not log in with a token").into();
         }
 
@@ -247,7 +247,7 @@ impl ServedConnection {
                 ..2 => limits::FRAME_MESSAGE_BYTES_MAX,
                 2.. => limits::RESPONSE_MESSAGE_BYTES_MAX,
             },
-            knows_hold_option: self.version >= 3,
+            knows_level_4: self.version >= 3,
             stream_id,
             pushes: push_sender,
             is_subscribed: false,

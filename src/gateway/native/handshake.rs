@@ -25,7 +25,7 @@ use tokio::time::{timeout, timeout_at};
 /// The oldest protocol version that this node supports.
 const VERSION_MIN: u16 = 1;
 /// The newest protocol version that this node supports. Clients accept larger responses from version 2 on
-/// ([`limits::RESPONSE_MESSAGE_BYTES_MAX`]), and the queue option `hold` from version 3 on.
+/// ([`limits::RESPONSE_MESSAGE_BYTES_MAX`]), and the additions of feature level 4 from version 3 on.
 const VERSION_MAX: u16 = 3;
 /// Size limit of a `Hello`, in bytes: a client that has not completed the handshake gets little memory.
 const HELLO_BYTES_MAX: usize = 4096;
@@ -133,7 +133,7 @@ impl<'a> Handshake<'a> {
     }
 
     fn has_logged_in(&self) -> bool {
-        self.caller.login.as_ref().is_some_and(|login| login.proof != Proof::Certificate)
+        self.caller.login.as_ref().is_some_and(|login| *login.proof() != Proof::Certificate)
     }
 
     fn may_log_in(&self) -> bool {

@@ -6,12 +6,13 @@ use highwater_protocol::wire::{MemoryConnection, memory_connection};
 use std::sync::Arc;
 
 impl Gateway {
-    /// Opens an in-process connection to this node.
+    /// Opens an in-process connection to this node, with all rights.
+    #[cfg(any(test, feature = "testing"))]
     pub fn connect(&self) -> MemoryConnection {
         self.connect_as(Caller::in_process())
     }
 
-    /// Like [`Self::connect`], with the rights of any caller.
+    /// Opens an in-process connection to this node, with the rights of a caller.
     pub fn connect_as(&self, caller: Caller) -> MemoryConnection {
         let (server, client) = memory_connection();
         let gateway = self.clone();

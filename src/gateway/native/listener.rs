@@ -1,23 +1,24 @@
 //! Listener for the native protocol over QUIC.
 
+use crate::revocation::{Chain, ClientTrust, TrustWatch};
 use crate::{Certificates, Gateway, ListenError, clients::ConnectionSlot};
 use arc_swap::ArcSwap;
 use highwater_broker::{
     config::Listener,
     runtime::{Env, Phase, run_critical},
     security::{
-        auth::{AdmissionPolicy, Caller, Rights, admission_policy},
+        auth::{AdmissionPolicy, Caller, admission_policy},
         quota::Pools,
     },
 };
 use highwater_protocol::{
     limits,
-    tls::{self, Identity},
+    tls::Identity,
+    wire::Connection as _,
     wire::quic::{self, NetworkPath, QuicConnection, server_config},
 };
 use highwater_raft::env::{RandomConnectionIdGenerator, is_stray_packet};
 use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig};
-use rustls::pki_types::CertificateDer;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
@@ -34,6 +35,7 @@ pub struct NativeListener {
 struct ClientPolicy {
     caller: Caller,
     requires_login: bool,
+    trust: ClientTrust,
 }
 
 impl Gateway {
@@ -87,17 +89,16 @@ impl Gateway {
                 listening.set_server_config(Some((*network).clone()));
             }
         };
-        let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), install);
+        let trust = ClientTrust::new(self.0.broker.clone(), listener);
+        trust.install(certificates.client_verifier(listener)?);
+        let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), trust.clone(), install);
         env.spawn(run_critical(env.clone(), "the certificate reload task", reload));
 
         tracing::info!(listener = %listener.bind, auth, manage = listener.manage, "listening for clients");
         let gateway = self.clone();
         let listening = endpoint.clone();
-        let mut caller = Caller::for_listener(listener.bind, listener.manage);
-        if listener.superuser && listener.bind.ip().is_loopback() && listener.advertised().is_loopback() {
-            caller.rights = Rights::Superuser;
-        }
-        let policy = ClientPolicy { caller, requires_login: listener.require_login };
+        let caller = self.0.broker.caller_for_listener(listener);
+        let policy = ClientPolicy { caller, requires_login: listener.require_login, trust };
         let env = env.clone();
         self.spawn_on_arbiter(move || {
             run_critical(env, "the native listener", gateway.accept_native(listening, loopback, policy))
@@ -109,23 +110,24 @@ impl Gateway {
         let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
         loop {
             tokio::select! {
-                biased;
-                () = &mut draining => return endpoint.set_server_config(None),
-                incoming = endpoint.accept() => match incoming {
-                    Some(incoming) => {
-                        let is_loopback = NetworkPath::for_address(incoming.remote_address()) == NetworkPath::Loopback;
-                        self.admit(incoming, is_loopback.then(|| loopback.load_full()), policy.clone());
-                    }
-                    // The node would keep leading partitions that no client can reach.
-                    None => return self.0.env.fail("the native listener stopped: socket failed".into()),
-                },
-            }
+                            biased;
+                            () = &mut draining => return endpoint.set_server_config(None),
+                            incoming = endpoint.accept() => match incoming {
+                                Some(incoming) => {
+                                    let is_loopback = NetworkPath::for_address(incoming.remote_address()) == NetworkPath::Loopback;
+                                    let trust = policy.trust.watch();
+            self.admit(incoming, is_loopback.then(|| loopback.load_full()), (policy.clone(), trust));
+                                }
+                                // The node would keep leading partitions that no client can reach.
+                                None => return self.0.env.fail("the native listener stopped: socket failed".into()),
+                            },
+                        }
         }
     }
 
     /// Admits or rejects an incoming connection. `config`, if given, replaces the endpoint's QUIC config for this
     /// connection.
-    fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, policy: ClientPolicy) {
+    fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, policy: (ClientPolicy, TrustWatch)) {
         let clients = &self.0.clients;
         if clients.is_half_full() && !incoming.remote_address_validated() {
             // An error means that it was validated meanwhile.
@@ -152,16 +154,29 @@ impl Gateway {
         incoming: Incoming,
         config: Option<Arc<ServerConfig>>,
         slot: ConnectionSlot,
-        policy: ClientPolicy,
+        (policy, trust): (ClientPolicy, TrustWatch),
     ) {
         let address = incoming.remote_address().to_string();
         match handshake(incoming, config).await {
             Ok(connection) => {
                 let window = window_bytes(&self.0.pools, self.connections());
-                let certificate = client_certificate_name(&connection);
+                let chain = connection.peer_identity().and_then(|it| it.downcast::<Chain>().ok());
+                let certificate = chain.as_ref().and_then(|chain| trust.name_in(chain));
                 let caller = self.0.broker.authenticator().identify(Caller { address, certificate, ..policy.caller });
                 let connection = Arc::new(QuicConnection::new(connection).with_window(window));
-                self.serve_native_client(connection, slot, caller, policy.requires_login).await;
+
+                let (closing, address) = (connection.clone(), caller.address.clone());
+                let close_if_revoked = async move {
+                    if let Some(chain) = chain {
+                        closing.close(&trust.revoked(*chain, address).await);
+                    }
+                    std::future::pending().await
+                };
+                tokio::select! {
+                    biased;
+                    () = close_if_revoked => {}
+                    () = self.serve_native_client(connection, slot, caller, policy.requires_login) => {}
+                }
             }
             Err(HandshakeError::Rejected(reason)) => self.0.clients.record_rejection("handshake", &address, &reason),
             Err(HandshakeError::Abandoned(reason)) => tracing::debug!(address, reason, "QUIC handshake abandoned"),
@@ -175,12 +190,6 @@ fn window_bytes(pools: &Pools, connections: u32) -> u32 {
     let budget = u32::try_from(2 * (pools.produce.limit() + pools.response.limit())).unwrap_or(u32::MAX);
     let share = budget.min(limits::CONNECTION_WINDOWS_BYTES) / connections.max(1);
     share.clamp(limits::CONNECTION_WINDOW_BYTES_MIN, limits::CONNECTION_WINDOW_BYTES_MAX)
-}
-
-/// Returns the name in the certificate that the client presented, if it presented one.
-fn client_certificate_name(connection: &quinn::Connection) -> Option<String> {
-    let presented = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-    tls::name_in(presented.first()?)
 }
 
 /// Builds an endpoint config that resets connections from before a restart at once, sparing their clients a timeout:

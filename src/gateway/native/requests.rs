@@ -16,6 +16,7 @@ use highwater_protocol::{
     api::{Code, Done, Kind, Message, Refused},
     batch::{self, Batch, BatchError},
     limits,
+    types::security::Principal,
     types::{QueueConfig, settings::is_queue_setting},
     wire::Frame,
 };
@@ -38,8 +39,8 @@ pub(super) struct RequestDispatcher {
     pub(super) reply_owner: ReplyOwner,
     /// Size limit of a response's encoded message that the client accepts, in bytes.
     pub(super) header_bytes_max: u32,
-    /// Whether the client can parse a queue that has the option `hold`.
-    pub(super) knows_hold_option: bool,
+    /// Whether the client can parse what feature level 4 has added to older responses.
+    pub(super) knows_level_4: bool,
     pub(super) stream_id: u64,
     pub(super) pushes: mpsc::UnboundedSender<PushedDelivery>,
     /// Whether a subscription was started on this stream, with no `Unsubscribe` since.
@@ -160,9 +161,9 @@ impl RequestDispatcher {
 
                 let pending = self.broker.clone().handle_request(request);
                 let response_pool = self.broker.response_pool.clone();
-                let Self { header_bytes_max, knows_hold_option, .. } = *self;
+                let Self { header_bytes_max, knows_level_4, .. } = *self;
                 let response = async move {
-                    let message = if knows_hold_option { pending.await? } else { without_hold_option(pending.await?) };
+                    let message = if knows_level_4 { pending.await? } else { for_older_client(pending.await?) };
                     check_response_size(message, header_bytes_max, &response_pool)
                 };
                 with_timeout(CONTROL_REQUEST_TIMEOUT + heartbeat_wait, (!is_long_poll).then_some(permit), response)
@@ -190,20 +191,6 @@ fn with_timeout(
 const SIZE_CHECK_ENTRIES_MIN: usize = 500;
 /// Encoded size, in bytes, above which a response reserves bytes of the response pool until it is sent.
 const SMALL_RESPONSE_BYTES: usize = 64 << 10;
-
-/// Removes the option `hold` from the queues in a response.
-fn without_hold_option(mut message: Message) -> Message {
-    if let Message::MetadataAnswer(response) = &mut message {
-        let settings = response.topics.iter_mut().flat_map(|topic| &mut topic.settings);
-        for (_, value) in
-            settings.filter(|(name, value)| is_queue_setting(name) && QueueConfig::names_hold_option(value))
-        {
-            // The options come before the filter.
-            *value = value.replacen(" hold=off", "", 1);
-        }
-    }
-    message
-}
 
 /// Checks the size of a response that may be a long list: a frame too large for the client would close its entire
 /// connection.
@@ -266,6 +253,28 @@ fn parse_batches(body: Bytes) -> Result<Vec<Batch>, Refused> {
         };
         Refused::new(code, format!("{error}; {}", error.advice()))
     })
+}
+
+/// Removes from a response what the clients of protocol versions 1 and 2 cannot parse: the queue option `hold`, ACLs for
+/// groups, quotas of storage, and system principals.
+fn for_older_client(mut message: Message) -> Message {
+    match &mut message {
+        Message::MetadataAnswer(response) => {
+            let settings = response.topics.iter_mut().flat_map(|topic| &mut topic.settings);
+            for (_, value) in
+                settings.filter(|(name, value)| is_queue_setting(name) && QueueConfig::names_hold_option(value))
+            {
+                // The options come before the filter.
+                *value = value.replacen(" hold=off", "", 1);
+            }
+        }
+        Message::AclList(list) => list.acls.retain(|acl| !matches!(acl.principal, Principal::Group(_))),
+        Message::AccessExplanation(it) => drop(it.deciding.take_if(|acl| matches!(acl.principal, Principal::Group(_)))),
+        Message::QuotaList(list) => list.quotas.retain(|quota| !quota.kind.is_storage()),
+        Message::SecurityDescription(it) if it.principal.is_system() => it.principal = Principal::Anonymous,
+        _ => {}
+    }
+    message
 }
 
 #[cfg(test)]

@@ -21,15 +21,11 @@ use highwater_broker::{
         quota::ClientRegistration,
     },
 };
-use highwater_client::Client;
 use highwater_protocol::{
     api::{ErrorCode, Refused},
     clock,
     sasl::signature::{Signed, SigningKey},
-    types::{
-        NAME_BYTES_MAX, TopicName,
-        security::{Operation, SecurityMode},
-    },
+    types::NAME_BYTES_MAX,
 };
 use signature::Signature;
 use std::sync::Arc;
@@ -66,8 +62,8 @@ struct Session {
 
 impl Session {
     fn access_key(&self) -> Option<&str> {
-        match &self.caller.login {
-            Some(Login { proof: Proof::AccessKey { id, .. }, .. }) => Some(id.as_str()),
+        match self.caller.login.as_ref().map(Login::proof) {
+            Some(Proof::AccessKey { id, .. }) => Some(id.as_str()),
             _ => None,
         }
     }
@@ -172,18 +168,22 @@ impl Access {
 
         // While nothing is denied, applications that sign with the keys of another broker keep working.
         let security = self.broker.security()?;
-        let is_optional = self.login_deadline.is_none() && security.mode() != SecurityMode::Enforce;
+        let authenticator = self.broker.authenticator();
+        let is_optional = self.login_deadline.is_none() && self.broker.ignores_foreign_credentials();
+        let ignore = || {
+            self.broker.log_ignored_login(&self.named_caller(client_id), "an access key");
+            self.unsigned_context(client_id)
+        };
         let has_failed = |(id, version): &(String, u64)| id == signed.access_key && *version == security.version();
         if is_optional && (security.access_keys().next().is_none() || ignored.as_ref().is_some_and(has_failed)) {
-            return self.unsigned_context(client_id);
+            return ignore();
         }
 
-        let authenticator = self.broker.authenticator();
         match authenticator.login_with_signature(&self.named_caller(client_id), self.channel, signed).await {
             Ok((caller, key)) => self.add_session(caller, Some(key)),
             Err(_) if is_optional => {
                 *ignored = Some((signed.access_key.to_owned(), security.version()));
-                self.unsigned_context(client_id)
+                ignore()
             }
             Err(error) => Err(error),
         }
@@ -231,11 +231,4 @@ impl Access {
         });
         Ok(context)
     }
-}
-
-/// Returns a client with all rights if the caller may write to `topic`. It is for what the role `producer` implies but
-/// does not grant: recalling its delayed messages, and deciding its half messages. Give it nothing that the caller chose.
-pub(super) fn node_client_for_topic<'a>(context: &'a Context, topic: &TopicName) -> Result<&'a Client, Refused> {
-    context.broker().check(Operation::Write, topic.into())?;
-    Ok(context.node_client())
 }

@@ -2,11 +2,7 @@
 
 use super::Shared;
 use crate::Gateway;
-use highwater_broker::{
-    Broker,
-    runtime::Env,
-    security::{auth::Caller, quota::Pools},
-};
+use highwater_broker::{Broker, runtime::Env, security::quota::Pools};
 use highwater_client::{Client, Producer};
 use std::{
     sync::{Arc, OnceLock},
@@ -42,11 +38,6 @@ impl Context {
     /// Returns the caller's idempotent producer.
     pub(super) fn producer(&self) -> &Producer {
         self.0.producer.get_or_init(|| self.client().producer().delivery_timeout(DELIVERY_TIMEOUT).build())
-    }
-
-    /// Returns a client with the rights of the node. Authorize the caller before using it on the caller's behalf.
-    pub(super) fn node_client(&self) -> &Client {
-        self.shared().node_client.get_or_init(|| self.0.gateway.client_for(Caller::in_process()))
     }
 
     /// Returns this node's broker, with the caller's rights.

@@ -105,6 +105,7 @@ fn kind_of(error: &highwater_protocol::Error) -> ErrorKind {
         Some((ErrorCode::LOGIN_FAILED | ErrorCode::LOGIN_REQUIRED | ErrorCode::LOGIN_REVOKED, _)) => {
             return ErrorKind::Unauthenticated;
         }
+        Some((ErrorCode::STORAGE_QUOTA_EXCEEDED, _)) => return ErrorKind::Overloaded,
         Some((_, Code::UnknownTopic)) => return ErrorKind::TopicNotFound,
         Some((_, Code::UnknownGroup)) => return ErrorKind::GroupNotFound,
         Some((_, Code::BatchTooLarge)) => return ErrorKind::MessageTooLarge,

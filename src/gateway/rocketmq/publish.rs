@@ -5,7 +5,7 @@
 //! - The messages of one call are in one batch: all or none are stored, at consecutive offsets.
 
 use super::{
-    Context, Error, ErrorKind, access,
+    Context, Error, ErrorKind,
     message::{Message, Properties},
 };
 use crate::schedules;
@@ -183,8 +183,8 @@ pub fn level_delay_ms(level: u32) -> u64 {
 
 /// Cancels the delayed message that was published at this position. Returns `false` if it no longer waits.
 pub(super) async fn recall(context: &Context, topic: &TopicName, partition: u32, offset: u64) -> Result<bool, Error> {
-    let client = access::node_client_for_topic(context, topic)?;
-    Ok(client.admin().cancel(&schedule_name(topic)?, partition, offset).await?)
+    schedule_name(topic)?;
+    Ok(context.broker().recall_delayed_message(topic, (partition, offset)).await?)
 }
 
 fn schedule_name(topic: &TopicName) -> Result<TopicName, Error> {

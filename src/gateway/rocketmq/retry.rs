@@ -9,7 +9,7 @@ use super::{
     names::{self, Target},
     publish::{self, Published},
 };
-use highwater_broker::operations::on_demand::{self, GroupTopic};
+use highwater_broker::operations::on_demand::{self, Content, GroupTopic};
 use highwater_client::Topic;
 use highwater_protocol::types::{GroupName, TopicName, settings::TopicSettings as _};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(super) async fn send_back(
         Ok(level) => (level, Some(retry_limit(context, group, retries_max).await?)),
         Err(_) => (0, None),
     };
-    store_copy(context, group, message, level, retries_max).await
+    store_copy(context, group, (message, Content::Stored), level, retries_max).await
 }
 
 /// Stores a message that a client has sent to a retry topic: an orderly consumer after its last attempt, or any
@@ -55,7 +55,8 @@ pub(super) async fn resend(
         message.reconsume_times = message.reconsume_times.saturating_add(1);
     }
 
-    store_copy(context, group, message, level, Some(retry_limit(context, group, retries_max).await?)).await
+    store_copy(context, group, (message, Content::Sent), level, Some(retry_limit(context, group, retries_max).await?))
+        .await
 }
 
 /// Records the position at which a consumer group has first read a message, in place of any earlier history.
@@ -80,32 +81,43 @@ pub(super) async fn ensure_topic(context: &Context, target: &Target) -> Result<A
         _ => return publish::find_topic(context, &name, None).await,
     };
 
+    Box::pin(context.broker().ensure_group_topic(group, kind, None, Content::Sent)).await?;
+    current_topic(context, &name).await
+}
+
+/// Looks up a topic of a consumer group that has just been prepared for the largest message.
+async fn current_topic(context: &Context, name: &TopicName) -> Result<Arc<Topic>, Error> {
     let id = context.broker().topic_id(name.as_str());
     let is_ready = |topic: &Arc<Topic>| Some(topic.id) == id && topic.settings.max_batch_bytes().is_some();
-    if let Some(topic) = context.producer().known_topic(&name).filter(is_ready) {
-        return Ok(topic);
+    match context.producer().known_topic(name).filter(is_ready) {
+        Some(topic) => Ok(topic),
+        None => Ok(Box::pin(context.producer().current_topic(name)).await?),
     }
-    Box::pin(context.broker().ensure_group_topic(group, kind)).await?;
-    Ok(Box::pin(context.producer().current_topic(&name)).await?)
 }
 
 async fn store_copy(
     context: &Context,
     group: &GroupName,
-    mut message: Message,
+    (mut message, content): (Message, Content),
     level: u32,
     retries_max: Option<u32>,
 ) -> Result<Published, Error> {
     // An application that sends a dead letter again would otherwise repeat the delay of its last retry.
     message.properties.remove(property::DELAY_LEVEL);
     let (headers, attempts) = (message.properties.headers_mut(), message.reconsume_times);
-    let (target, level) =
-        match Box::pin(context.broker().route_failed_message(group, headers, attempts, retries_max)).await? {
-            GroupTopic::Retries => (Target::Retry(group.clone()), level),
-            GroupTopic::DeadLetters => (Target::DeadLetters(group.clone()), 0),
-        };
+    let (target, level) = match Box::pin(context.broker().route_failed_message(
+        group,
+        (headers, content),
+        attempts,
+        retries_max,
+    ))
+    .await?
+    {
+        GroupTopic::Retries => (Target::Retry(group.clone()), level),
+        GroupTopic::DeadLetters => (Target::DeadLetters(group.clone()), 0),
+    };
 
-    let topic = ensure_topic(context, &target).await?;
+    let topic = current_topic(context, &target.stored_topic()?).await?;
     if level > 0 {
         message.properties.set(property::DELAY_LEVEL, level.to_string());
     }

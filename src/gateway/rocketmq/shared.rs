@@ -5,31 +5,24 @@ use highwater_broker::{
     runtime::BytePool,
     security::quota::{self, Pools},
 };
-use highwater_client::Client;
-use std::sync::OnceLock;
 
 /// Node-wide state of the gateway, for both protocols.
 pub struct Shared {
-    /// The client behind [`Context::node_client`](super::Context::node_client).
-    pub(super) node_client: OnceLock<Client>,
     pub read_ahead: ReadAhead,
     /// The pool for the Remoting frames of connections that have yet to log in. A signature covers the body, and the
     /// first request may be a send, so these frames cannot be limited to a small size.
     pub login_pool: BytePool,
     /// The pool for Remoting responses that wait for room in the response pool.
     pub(super) waiting_pool: BytePool,
-    pub(super) check_turns: super::transactions::CheckTurns,
 }
 
 impl Shared {
     /// Creates the state of a gateway whose frames count against `pools`.
     pub(crate) fn new(pools: &Pools) -> Self {
         Self {
-            node_client: OnceLock::new(),
             read_ahead: ReadAhead::new(pools.response.limit()),
             login_pool: BytePool::new("RocketMQ login", quota::SIZE_BYTES_MIN),
             waiting_pool: BytePool::new("RocketMQ waiting", pools.response.limit()),
-            check_turns: Default::default(),
         }
     }
 

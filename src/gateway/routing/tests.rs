@@ -106,8 +106,7 @@ async fn serving_node_gets_the_complete_caller_and_the_entry_node() {
     let mut pair = Pair::new().await;
     let mut caller = Caller::for_listener(([127, 0, 0, 1], 7420).into(), false);
     (caller.address, caller.client, caller.certificate) = ("127.0.0.1:9".into(), "shop".into(), Some("ada".into()));
-    caller.login =
-        Some(Login { user: "ada".parse().unwrap(), proof: Proof::Token(TokenId(7)), expires_at_ms: Some(9) });
+    caller.login = Some(Login::assumed("ada".parse().unwrap(), Proof::Token(TokenId(7)), Some(9)));
 
     for to in [SERVING, ENTRY] {
         let _connection = pair.entry.connect(to, &caller).unwrap();

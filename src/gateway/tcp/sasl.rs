@@ -15,7 +15,7 @@ use highwater_protocol::{
     clock,
     sasl::Mechanism,
 };
-use std::{future::pending, time::Duration};
+use std::{future::pending, net::SocketAddr, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 /// Least time between two re-authentications of a connection, each of which costs a line in the audit log.
@@ -31,6 +31,8 @@ pub struct Sasl {
     exchange: Option<Exchange>,
     /// Whether an exchange has succeeded.
     has_logged_in: bool,
+    /// The mechanism of credentials that were ignored because the ACLs are not enforced.
+    ignored_mechanism: Option<&'static str>,
     /// When the connection is closed unless its first login has succeeded.
     deadline: Option<Instant>,
     expires_at: Option<Instant>,
@@ -67,6 +69,7 @@ impl Sasl {
             is_required,
             exchange: None,
             has_logged_in: false,
+            ignored_mechanism: None,
             deadline,
             expires_at: None,
             reauthenticated_at: None,
@@ -111,13 +114,39 @@ impl Sasl {
     }
 
     /// Returns the mechanisms that this connection offers.
-    pub(crate) fn mechanisms(&self) -> &'static [Mechanism] {
-        self.broker.authenticator().mechanisms(self.channel)
+    pub(crate) fn mechanisms(&self) -> Vec<Mechanism> {
+        let offered = |channel| self.broker.authenticator().mechanisms(channel);
+        let is_offered = |mechanism: &Mechanism| offered(self.channel_for(mechanism.name())).contains(mechanism);
+        Mechanism::ALL.iter().copied().filter(is_offered).collect()
+    }
+
+    /// Whether wrong credentials leave the client as it is, instead of failing.
+    pub(crate) fn ignores_foreign_credentials(&self) -> bool {
+        !self.is_required && !self.has_logged_in && self.broker.ignores_foreign_credentials()
+    }
+
+    /// Records that the client has credentials which enforcement would reject, or cannot be verified.
+    pub(crate) fn ignore_credentials(&mut self, mechanism: &'static str) {
+        self.ignored_mechanism = Some(mechanism);
+    }
+
+    /// Returns the channel that decides whether a mechanism is offered. While foreign passwords are ignored, `PLAIN`
+    /// needs no TLS from this machine.
+    fn channel_for(&self, mechanism: &str) -> Channel {
+        let is_local = self.caller.address.parse::<SocketAddr>().is_ok_and(|it| it.ip().to_canonical().is_loopback());
+        let is_exempt = is_local && mechanism == Mechanism::Plain.name() && self.ignores_foreign_credentials();
+        if is_exempt { Channel::Encrypted } else { self.channel }
     }
 
     /// Starts an exchange; fails if the connection does not offer the mechanism.
     pub(crate) async fn start(&mut self, mechanism: &str) -> Result<(), Refused> {
-        let exchange = self.broker.authenticator().start(mechanism, self.channel, &self.caller)?;
+        let mut exchange = self.broker.authenticator().start(mechanism, self.channel_for(mechanism), &self.caller)?;
+        if self.ignores_foreign_credentials() {
+            exchange = exchange.ignoring_wrong_password();
+        }
+        if self.channel == Channel::Plaintext && mechanism == Mechanism::Plain.name() {
+            self.ignore_credentials("PLAIN without TLS");
+        }
         // A re-authentication has no deadline: it may have to wait for the responses to earlier requests.
         if self.has_logged_in {
             if let Some(previous) = self.reauthenticated_at {
@@ -137,6 +166,9 @@ impl Sasl {
         match exchange.step(message).await? {
             Step::Challenge(message) => Ok(Reply { message, lifetime: None }),
             Step::Done { response, caller, lifetime } => {
+                if caller.login == self.caller.login && !self.has_logged_in {
+                    self.ignore_credentials(Mechanism::Plain.name());
+                }
                 self.caller = caller;
                 self.exchange = None;
                 self.has_logged_in = true;
@@ -150,13 +182,15 @@ impl Sasl {
     /// Resolves when the connection must be closed. Call it again after an exchange has started or ended.
     pub(crate) fn ended(&self) -> impl Future<Output = LoginEnded> + use<> {
         let broker = self.broker.for_caller(self.caller.clone());
-        let (deadline, expires_at) = (self.deadline, self.expires_at);
+        let (deadline, expires_at, ignored) = (self.deadline, self.expires_at, self.ignored_mechanism);
         async move {
+            let log_ignored = broker.keep_logging_ignored_login(ignored.unwrap_or_default());
             let ended = tokio::select! {
                 biased;
                 () = until(deadline) => return LoginEnded::TimedOut,
                 () = until(expires_at) => LoginEnded::Expired,
                 error = broker.revoked() => LoginEnded::Revoked(error),
+                never = log_ignored, if ignored.is_some() => match never {},
             };
             broker.audit().login_ended(broker.caller(), &ended.to_string());
             ended

@@ -1,8 +1,9 @@
 //! TLS on TCP listeners. Plaintext and TLS share a port, and are told apart by the client's first byte: no frame of a
 //! supported protocol starts like a TLS handshake.
 
+use crate::revocation::{ClientTrust, TrustWatch};
 use arc_swap::ArcSwapOption;
-use highwater_protocol::tls;
+use highwater_broker::runtime::Env;
 use rustls::{PeerIncompatible, ServerConfig};
 use std::{
     io::{self, IoSlice},
@@ -14,6 +15,7 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
+    sync::oneshot,
     time::timeout,
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
@@ -29,6 +31,8 @@ pub(crate) struct Tls {
     /// Absent if TLS is off, or on a node without certificates.
     config: Arc<ArcSwapOption<ServerConfig>>,
     is_required: bool,
+    /// The verifier of client certificates, and the spawner of the tasks that watch it.
+    trust: Option<(ClientTrust, Env)>,
 }
 
 /// What TLS has established about a connection.
@@ -69,12 +73,17 @@ impl From<io::Error> for HandshakeError {
 impl Tls {
     /// Accepts plaintext only, until a config is installed.
     pub(crate) fn off() -> Self {
-        Self { config: Arc::default(), is_required: false }
+        Self { config: Arc::default(), is_required: false, trust: None }
     }
 
     /// Accepts nothing until a config is installed, and then TLS only.
     pub(crate) fn required() -> Self {
         Self { is_required: true, ..Self::off() }
+    }
+
+    /// Names clients as `trust` does, and ends the connections that it revokes.
+    pub(crate) fn with_trust(self, trust: ClientTrust, env: Env) -> Self {
+        Self { trust: Some((trust, env)), ..self }
     }
 
     /// Uses `config` from the next handshake on.
@@ -90,10 +99,14 @@ impl Tls {
             return Ok(Stream::Plain(socket));
         }
 
+        let trust = self.trust.as_ref().map(|(trust, env)| (trust.watch(), env));
         match (self.config.load_full(), first_byte[0] == TLS_HANDSHAKE_BYTE) {
             (Some(config), true) => {
                 let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(socket));
-                Ok(Stream::Tls(Box::new(handshake.await.map_err(|_| HandshakeError::TimedOut)??)))
+                Ok(Stream::Tls(Box::new(Encrypted::new(
+                    handshake.await.map_err(|_| HandshakeError::TimedOut)??,
+                    trust,
+                ))))
             }
             (None, true) => Err(HandshakeError::TlsOff),
             (_, false) if self.is_required => Err(HandshakeError::Plaintext),
@@ -105,7 +118,48 @@ impl Tls {
 /// An accepted connection.
 pub(crate) enum Stream {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<Encrypted>),
+}
+
+/// A connection with TLS.
+pub(crate) struct Encrypted {
+    stream: TlsStream<TcpStream>,
+    /// The name in the client's verified certificate.
+    certificate: Option<String>,
+    /// Resolves when that certificate is revoked. It is absent afterwards, and for a client without one.
+    revocation: Option<oneshot::Receiver<String>>,
+    /// The reason why the connection transfers nothing more.
+    revoked: Option<String>,
+}
+
+impl Encrypted {
+    fn new(stream: TlsStream<TcpStream>, trust: Option<(TrustWatch, &Env)>) -> Self {
+        let (socket, connection) = stream.get_ref();
+        let Some(((trust, env), chain)) = trust.zip(connection.peer_certificates()) else {
+            return Self { stream, certificate: None, revocation: None, revoked: None };
+        };
+
+        let certificate = trust.name_in(chain);
+        let address = socket.peer_addr().map_or(String::new(), |address| address.to_string());
+        let revoked = trust.revoked(chain.to_vec(), address);
+        let (mut sender, revocation) = oneshot::channel();
+        env.spawn(async move {
+            tokio::select! {
+                biased;
+                () = sender.closed() => {}
+                reason = revoked => drop(sender.send(reason)),
+            }
+        });
+        Self { stream, certificate, revocation: Some(revocation), revoked: None }
+    }
+
+    /// Fails once the client's certificate is revoked, which also wakes the task.
+    fn check_certificate(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if let Some(Poll::Ready(reason)) = self.revocation.as_mut().map(|it| Pin::new(it).poll(context)) {
+            (self.revocation, self.revoked) = (None, reason.ok());
+        }
+        self.revoked.clone().map_or(Ok(()), |reason| Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason)))
+    }
 }
 
 impl Stream {
@@ -114,24 +168,26 @@ impl Stream {
     pub(crate) fn addresses(&self) -> io::Result<(std::net::SocketAddr, std::net::SocketAddr)> {
         let socket = match self {
             Self::Plain(socket) => socket,
-            Self::Tls(stream) => stream.get_ref().0,
+            Self::Tls(it) => it.stream.get_ref().0,
         };
         Ok((socket.local_addr()?, socket.peer_addr()?))
     }
 
     pub(crate) fn security(&self) -> Security {
-        let Self::Tls(stream) = self else { return Security::default() };
-        let presented = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        Security { is_encrypted: true, certificate: presented.and_then(tls::name_in) }
+        let Self::Tls(encrypted) = self else { return Security::default() };
+        Security { is_encrypted: true, certificate: encrypted.certificate.clone() }
     }
 }
 
 /// Calls a method of the plaintext or the TLS stream.
 macro_rules! delegate {
-    ($stream:ident.$method:ident($($argument:ident),*)) => {
+    ($stream:ident.$method:ident($context:ident $(, $argument:ident)*)) => {
         match $stream.get_mut() {
-            Stream::Plain(stream) => Pin::new(stream).$method($($argument),*),
-            Stream::Tls(stream) => Pin::new(stream).$method($($argument),*),
+            Stream::Plain(stream) => Pin::new(stream).$method($context $(, $argument)*),
+            Stream::Tls(encrypted) => {
+                encrypted.check_certificate($context)?;
+                Pin::new(&mut encrypted.stream).$method($context $(, $argument)*)
+            }
         }
     };
 }

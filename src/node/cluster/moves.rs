@@ -117,15 +117,24 @@ pub(crate) fn usage_handler(manager: ReplicaManager, controller: Controller) -> 
     Arc::new(move |request: Bytes| {
         let metadata = controller.metadata();
         let mut logs = manager.logs();
-        if decode::<Scope>(&request).is_ok_and(|scope| scope == Scope::Moving) {
-            logs.retain(|group, _| metadata.groups.get(group).is_some_and(|it| it.reassignment.is_some()));
+        let scope = decode(&request).unwrap_or(Scope::All);
+        match scope {
+            Scope::All => {}
+            Scope::Moving => {
+                logs.retain(|group, _| metadata.groups.get(group).is_some_and(|it| it.reassignment.is_some()))
+            }
+            Scope::WithQuota => {
+                let limited = metadata.partitions_with_byte_quota();
+                logs.retain(|group, _| limited.contains(group));
+            }
         }
 
         let free_bytes = controller.replica_health().free_bytes_of(controller.node());
         Box::pin(async move {
             let mut replicas = Vec::with_capacity(logs.len());
             for (group, log) in logs {
-                replicas.extend(log.bytes().await.ok().map(|bytes| (group.0, bytes)));
+                let bytes = if scope == Scope::WithQuota { log.bytes_from_start().await } else { log.bytes().await };
+                replicas.extend(bytes.ok().map(|bytes| (group.0, bytes)));
             }
             encode(&Usage { free_bytes, replicas })
         })

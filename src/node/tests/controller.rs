@@ -171,6 +171,7 @@ async fn delayed_duplicate_of_create_topic_request_does_not_recreate_deleted_top
                 replication_factor: 3,
                 settings,
                 avoid,
+                creator: None,
             })
         };
         let execute =

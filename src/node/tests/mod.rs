@@ -154,6 +154,7 @@ impl World {
             replication_factor,
             settings: settings.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect(),
             avoid: Default::default(),
+            creator: None,
         };
         let response = self.node(0).controller().execute(Command::CreateTopic(create), secs(20)).await.unwrap();
         assert!(matches!(response, CommandOutput::TopicCreated { .. }), "{response:?}");

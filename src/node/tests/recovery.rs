@@ -34,6 +34,7 @@ async fn create_topic_avoiding(world: &World, n: usize, name: &str, replicas: u3
         replication_factor: replicas,
         settings: Vec::new(),
         avoid: avoid.iter().copied().map(NodeId).collect(),
+        creator: None,
     };
     world.node(n).controller().execute(Command::CreateTopic(create), secs(20)).await.unwrap();
     TopicPartition { topic: id, partition: 0 }

@@ -151,6 +151,8 @@ error_codes! {
         LIMIT_EXCEEDED = 23_001, "limit_exceeded";
         /// The consumer group's coordinator has no room for more commit metadata.
         METADATA_TOO_LARGE = 23_002, "metadata_too_large";
+        /// The topics of a user or with a prefix have reached their quota of partitions or stored bytes.
+        STORAGE_QUOTA_EXCEEDED = 23_003, "storage_quota_exceeded";
         /// The topic's cleanup policy does not allow the request.
         POLICY_VIOLATION = 23_030, "policy_violation";
         /// The change to the cluster is unsafe or impossible; the error's message has the reason.

@@ -110,6 +110,9 @@ impl Kind {
             Self::AlterSecurity | Self::DescribeSecurity | Self::ListUsers => SECURITY_SINCE,
             Self::ListAcls | Self::ListQuotas | Self::ExplainAccess => SECURITY_SINCE,
             Self::ListClients => SECURITY_SINCE,
+            Self::TraceAccess => ACCESS_TRACES_SINCE,
+            Self::ListStorageQuotas => crate::limits::STORAGE_QUOTAS_SINCE,
+            Self::PatchTopic => TOPIC_PATCHES_SINCE,
             Self::RegisterMember | Self::ReadGroup | Self::ConfigureGroup => SELF_ASSIGNMENT_SINCE,
             Self::CommitUnfenced | Self::LockPartitions | Self::UnlockPartitions => SELF_ASSIGNMENT_SINCE,
             Self::InitTransactions | Self::EnlistPartitions | Self::CommitInTransaction => TRANSACTIONS_SINCE,
@@ -323,6 +326,16 @@ messages! {
     ExplainAccess = 149,
     /// Response to `ExplainAccess`.
     AccessExplanation = 150,
+    /// Asks which rights the decision of an operation depends on.
+    TraceAccess = 151,
+    /// Response to `TraceAccess`.
+    AccessTrace = 152,
+    /// Requests the quotas of partitions and stored bytes, with their use.
+    ListStorageQuotas = 153,
+    /// Response to `ListStorageQuotas`.
+    StorageQuotaList = 154,
+    /// Changes a topic's settings, and single options of its queues.
+    PatchTopic = 155,
     /// Starts or continues a SASL exchange, before `Hello`.
     LogIn = 170,
     /// Response to `LogIn` if the exchange continues.

@@ -581,3 +581,23 @@ pub enum Stage {
     #[serde(rename = "s", other)]
     Settled,
 }
+
+/// The timed lease of one record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[doc(hidden)]
+pub struct TimedLease {
+    /// The record's partition.
+    pub partition: crate::types::TopicPartition,
+    /// The record's offset.
+    pub offset: u64,
+    /// The lease's id, which its leader assigned.
+    pub id: u64,
+}
+
+impl TimedLease {
+    /// Returns the lease as requests name it.
+    pub fn to_api(self) -> Lease {
+        // A timed lease is always logged. No record has this attempt, so no leader takes it for an unlogged one.
+        Lease { first: self.offset, end: self.offset.saturating_add(1), id: self.id, attempt: u32::MAX }
+    }
+}

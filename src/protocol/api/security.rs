@@ -1,12 +1,14 @@
 //! Messages that change and list users, tokens, ACLs and quotas. No response carries a salt, a key or a token's hash.
 
 use crate::types::security::{
-    AccessKeyId, Acl, AclFilter, Host, Operation, Principal, Quota, ResourceType, ScramMechanism, SecurityChange,
-    SecurityMode, TokenId, UserName,
+    AccessKeyId, Acl, AclFilter, Host, Operation, Principal, Quota, QuotaKind, QuotaScope, ResourceType,
+    ScramMechanism, SecurityChange, SecurityMode, TokenId, UserName,
 };
 use serde::{Deserialize, Serialize};
 
-/// Feature level from which nodes respond to the requests of this module.
+/// Feature level from which nodes respond to [`TraceAccess`].
+pub const ACCESS_TRACES_SINCE: u32 = 4;
+/// Feature level from which nodes respond to the older requests of this module.
 pub const SECURITY_SINCE: u32 = crate::limits::SECURITY_SINCE;
 
 /// Applies all changes in order, or none of them.
@@ -169,4 +171,99 @@ pub struct AccessExplanation {
     /// The ACL that decides; without one, the operation is denied.
     #[serde(rename = "r", default)]
     pub deciding: Option<Acl>,
+}
+
+/// Like [`ExplainAccess`], and asks for each right that the decision depends on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TraceAccess {
+    /// The operation.
+    #[serde(rename = "a")]
+    pub access: ExplainAccess,
+    /// The groups that the client's JWT lists.
+    #[serde(rename = "g", default)]
+    pub groups: Vec<UserName>,
+}
+
+/// Response to [`TraceAccess`].
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AccessTrace {
+    /// The decision.
+    #[serde(rename = "e", default)]
+    pub explanation: AccessExplanation,
+    /// The rights that were looked up, in order. There are several for a topic that holds copies of records.
+    #[serde(rename = "s", default)]
+    pub steps: Vec<AccessStep>,
+}
+
+/// One right that a decision has looked up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AccessStep {
+    /// The operation.
+    #[serde(rename = "o")]
+    pub operation: Operation,
+    /// Kind of the resource.
+    #[serde(rename = "t")]
+    pub resource_type: ResourceType,
+    /// Name of the resource.
+    #[serde(rename = "n", default)]
+    pub name: String,
+    /// Why this right matters, as a phrase for people.
+    #[serde(rename = "w", default)]
+    pub reason: String,
+    /// The ACL that allows or denies it, if any.
+    #[serde(rename = "r", default)]
+    pub acl: Option<Acl>,
+}
+
+impl AccessStep {
+    /// Creates a step.
+    #[doc(hidden)]
+    pub fn new(
+        operation: Operation,
+        (resource_type, name): (ResourceType, &str),
+        reason: String,
+        acl: Option<Acl>,
+    ) -> Self {
+        Self { operation, resource_type, name: name.into(), reason, acl }
+    }
+}
+
+/// Requests the quotas of partitions and stored bytes, with their use.
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ListStorageQuotas {}
+
+/// Response to [`ListStorageQuotas`].
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct StorageQuotaList {
+    /// The quotas, ordered by scope. A default quota appears for each user that has topics.
+    #[serde(rename = "q", default)]
+    pub quotas: Vec<StorageQuota>,
+}
+
+/// A quota of partitions or stored bytes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StorageQuota {
+    /// The topics that share it.
+    #[serde(rename = "s")]
+    pub scope: QuotaScope,
+    /// What is limited.
+    #[serde(rename = "k")]
+    pub kind: QuotaKind,
+    /// The limit, in the unit of `kind`.
+    #[serde(rename = "l", default)]
+    pub limit: u64,
+    /// What the topics use now.
+    #[serde(rename = "u", default)]
+    pub used: u64,
+}
+
+impl StorageQuota {
+    /// Creates a quota of which nothing is used.
+    #[doc(hidden)]
+    pub fn new(scope: QuotaScope, kind: QuotaKind, limit: u64) -> Self {
+        Self { scope, kind, limit, used: 0 }
+    }
 }

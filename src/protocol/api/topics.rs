@@ -104,6 +104,17 @@ pub struct AlterTopic {
     pub partitions: u32,
 }
 
+/// Feature level from which nodes respond to [`PatchTopic`].
+pub const TOPIC_PATCHES_SINCE: u32 = 4;
+
+/// Like [`AlterTopic`], but an existing queue keeps the options that its new value does not name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PatchTopic {
+    /// The changes. In the value of a queue, `NAME=` restores the default of an option.
+    #[serde(rename = "c")]
+    pub changes: AlterTopic,
+}
+
 /// Transfers a partition's leadership; sent to its current leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferLeader {

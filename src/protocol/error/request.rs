@@ -161,6 +161,9 @@ pub fn advice_for_code(code: ErrorCode) -> &'static str {
         ErrorCode::LOGIN_FAILED => "check the user and its password or token",
         ErrorCode::LOGIN_REQUIRED => "log in with a password or a token",
         ErrorCode::LOGIN_THROTTLED => "find the client with wrong credentials in the audit log, and retry in a minute",
+        ErrorCode::STORAGE_QUOTA_EXCEEDED => {
+            "delete topics or records, or have the quota raised (highwater quota list)"
+        }
         ErrorCode::POLICY_VIOLATION => "check the topic's `cleanup.policy`",
         ErrorCode::PLAN_OUTDATED => "plan the change again",
         ErrorCode::BAD_SETTING => "choose a value that the cluster supports",

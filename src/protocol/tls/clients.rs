@@ -1,16 +1,18 @@
 //! Verification of client certificates, and reading the names and expiry of certificates.
 
-use super::{Identity, Roots, TlsError, parse_certificates, provider, read_file, server_config_with_verifier};
+use super::{
+    Identity, Roots, TlsError, UserPattern, parse_certificates, pem, provider, read_file, server_config_with_verifier,
+};
 use rustls::{
     CertificateError, DistinguishedName, Error, OtherError, ServerConfig,
-    pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime, pem::PemObject},
+    pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime},
     server::{
         WebPkiClientVerifier,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
 use std::{path::Path, sync::Arc, time::Duration};
-use webpki::EndEntityCert;
+use webpki::{EndEntityCert, OwnedCertRevocationList};
 
 /// The URI scheme of node and client names in a cluster's certificates.
 const SCHEME: &str = "highwater://";
@@ -22,14 +24,14 @@ pub struct Revoked(Vec<CertificateRevocationListDer<'static>>);
 impl Revoked {
     /// Reads a PEM file of revocation lists.
     pub fn read(file: &Path) -> Result<Self, TlsError> {
-        let invalid =
-            |reason: String| TlsError::Pem { file: file.display().to_string(), what: "revocation list", why: reason };
-        let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&read_file(file)?).collect();
-        match lists {
-            Ok(lists) if lists.is_empty() => Err(invalid("none found".into())),
-            Ok(lists) => Ok(Self(lists)),
-            Err(error) => Err(invalid(error.to_string())),
+        let invalid = |why: String| TlsError::Pem { file: file.display().to_string(), what: "revocation list", why };
+        let lists: Vec<CertificateRevocationListDer<'_>> = pem::parse_all(&read_file(file)?).map_err(invalid)?;
+        for list in &lists {
+            OwnedCertRevocationList::from_der(list).map_err(|error| {
+                invalid(format!("{error}; it must be of version 2, with a number and the time of its next update"))
+            })?;
         }
+        Ok(Self(lists))
     }
 }
 
@@ -62,16 +64,36 @@ pub fn tcp_listener_config(identity: &Identity, clients: Option<&Clients>) -> Re
 }
 
 fn client_verifier(clients: Option<&Clients>) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
-    let verifier = clients.map(|clients| {
-        let builder = WebPkiClientVerifier::builder_with_provider(clients.roots.0.clone(), provider())
-            .with_crls(clients.revoked.0.clone())
-            // A revocation list covers only its own CA, so certificates of a CA without a list are accepted.
-            .allow_unknown_revocation_status();
-        let inner = builder.build().map_err(|error| TlsError::Refused { why: error.to_string() })?;
-        Ok(Arc::new(ClusterNameVerifier { inner, cluster: clients.cluster.clone(), allows_unnamed: clients.unnamed })
-            as Arc<_>)
-    });
-    verifier.transpose()
+    Ok(clients.map(ClusterNameVerifier::new).transpose()?.map(|verifier| Arc::new(verifier) as Arc<_>))
+}
+
+/// Names the clients of a listener, and checks their certificates again after its files have changed.
+#[derive(Debug)]
+pub struct ClientVerifier {
+    verifier: ClusterNameVerifier,
+    patterns: Vec<UserPattern>,
+}
+
+impl ClientVerifier {
+    /// Creates the verifier of a listener. `patterns` apply to the certificates that name no cluster.
+    pub fn new(clients: &Clients, patterns: Vec<UserPattern>) -> Result<Self, TlsError> {
+        Ok(Self { verifier: ClusterNameVerifier::new(clients)?, patterns })
+    }
+
+    /// Checks a chain as a handshake would now.
+    pub fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let (certificate, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        self.verifier.verify_client_cert(certificate, intermediates, UnixTime::now()).map(drop)
+    }
+
+    /// Like [`name_in`]. A certificate that matches a pattern has the name of its user's own certificate.
+    pub fn name_in(&self, certificate: &CertificateDer<'_>) -> Option<String> {
+        let is_named = EndEntityCert::try_from(certificate).ok()?.valid_uri_names().any(|it| it.starts_with(SCHEME));
+        match self.patterns.iter().filter(|_| !is_named).find_map(|pattern| pattern.user_in(certificate)) {
+            Some(user) => Some(format!("{}/client/{user}", self.verifier.cluster)),
+            None => name_in(certificate),
+        }
+    }
 }
 
 /// Returns the name in a client's or node's certificate, without the URI scheme: `orders/client/shop`. For a
@@ -79,8 +101,11 @@ fn client_verifier(clients: Option<&Clients>) -> Result<Option<Arc<dyn ClientCer
 pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let name = certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(SCHEME));
-    let serial = || certificate.serial().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    Some(name.map_or_else(|| format!("serial {}", serial()), str::to_owned))
+    Some(name.map_or_else(|| format!("serial {}", serial_of(&certificate)), str::to_owned))
+}
+
+fn serial_of(certificate: &EndEntityCert<'_>) -> String {
+    certificate.serial().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The first certificate of a chain: the one that names its owner.
@@ -92,6 +117,11 @@ impl Certificate {
     pub fn read(file: &Path) -> Result<Self, TlsError> {
         let mut chain = parse_certificates(&read_file(file)?, &file.display().to_string())?;
         Ok(Self(chain.swap_remove(0)))
+    }
+
+    /// Returns the certificate's serial number, in hexadecimal digits.
+    pub fn serial(&self) -> Option<String> {
+        EndEntityCert::try_from(&self.0).ok().as_ref().map(serial_of)
     }
 
     /// Returns the certificate's expiry, in seconds since 1970.
@@ -154,6 +184,15 @@ impl std::fmt::Debug for CertificateRejected {
 }
 
 impl ClusterNameVerifier {
+    fn new(clients: &Clients) -> Result<Self, TlsError> {
+        let builder = WebPkiClientVerifier::builder_with_provider(clients.roots.0.clone(), provider())
+            .with_crls(clients.revoked.0.clone())
+            // A revocation list covers only its own CA, so certificates of a CA without a list are accepted.
+            .allow_unknown_revocation_status();
+        let inner = builder.build().map_err(|error| TlsError::Refused { why: error.to_string() })?;
+        Ok(Self { inner, cluster: clients.cluster.clone(), allows_unnamed: clients.unnamed })
+    }
+
     fn check_cluster(&self, certificate: &CertificateDer<'_>) -> Result<(), String> {
         let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
         let mut clusters =

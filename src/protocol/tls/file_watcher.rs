@@ -4,6 +4,8 @@ use std::{path::PathBuf, time::Duration};
 
 /// The interval between checks of the files.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for files that can revoke a certificate. Two checks must fit into the second that a revocation may take.
+const REVOCATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Watcher that polls files and compares them with the contents currently in use.
 #[derive(Clone)]
@@ -11,6 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub struct FileWatcher {
     files: Vec<PathBuf>,
     contents_in_use: Vec<Vec<u8>>,
+    interval: Duration,
 }
 
 impl FileWatcher {
@@ -18,7 +21,13 @@ impl FileWatcher {
     /// would be mistaken for the contents in use.
     pub fn new(files: Vec<PathBuf>) -> Self {
         let contents_in_use = files.iter().map(|file| std::fs::read(file).unwrap_or_default()).collect();
-        Self { files, contents_in_use }
+        Self { files, contents_in_use, interval: POLL_INTERVAL }
+    }
+
+    /// Checks more often if the files can revoke a certificate.
+    #[must_use]
+    pub fn with_revocations(self, can_revoke: bool) -> Self {
+        if can_revoke { Self { interval: REVOCATION_POLL_INTERVAL, ..self } } else { self }
     }
 
     /// Whether there is no file to watch.
@@ -34,7 +43,7 @@ impl FileWatcher {
         }
         let mut previous = self.contents_in_use.clone();
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(self.interval).await;
             let current = read_files(&self.files).await;
             // Certificate and key are written one after the other, so a change counts only once two consecutive reads
             // agree.

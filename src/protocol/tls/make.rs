@@ -3,7 +3,7 @@
 //! New keys are ECDSA P-256, which every TLS 1.3 client must support. BoringSSL, browsers and older JDKs do not offer
 //! Ed25519. An existing CA signs with whatever key it has.
 
-use super::{Identity, Roots, TlsError, is_cluster_name, provider};
+use super::{Identity, Roots, TlsError, is_cluster_name, parse_certificates, provider};
 use crate::types::NodeId;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -61,6 +61,20 @@ impl std::fmt::Debug for Issued {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Issued(…)")
     }
+}
+
+/// Copies the certificate `<stem>.pem` to the subdirectory `replaced`, so that it can be revoked after its renewal.
+/// Returns the copy's path, or `None` if there is no such certificate.
+#[doc(hidden)]
+pub fn keep_replaced_certificate(directory: &Path, stem: &str) -> Result<Option<PathBuf>, TlsError> {
+    let (current, _) = pem_and_key_paths(directory, stem);
+    let Some(serial) = super::Certificate::read(&current).ok().and_then(|it| it.serial()) else { return Ok(None) };
+
+    let replaced = directory.join("replaced");
+    let (copy, _) = pem_and_key_paths(&replaced, &format!("{stem}-{serial}"));
+    create_directory(&replaced)?;
+    write_atomically(&copy, &read_text(&current)?, 0o644, IfExists::Replace)?;
+    Ok(Some(copy))
 }
 
 /// Namespace for the functions that format the DNS names and URIs in a cluster's certificates.
@@ -170,10 +184,7 @@ impl Authority {
     /// Reads `ca.pem` and `ca.key` of `directory` and checks that they are this cluster's.
     pub fn read(directory: &Path, cluster: &str, now_ms: u64) -> Result<Self, TlsError> {
         let (certificate, key) = pem_and_key_paths(directory, "ca");
-        let read_text = |path: &Path| {
-            fs::read_to_string(path)
-                .map_err(|error| TlsError::Read { file: path.display().to_string(), why: error.to_string() })
-        };
+
         let certificate_pem = read_text(&certificate)?;
         let key = KeyPair::from_pem(&read_text(&key)?).map_err(|error| TlsError::Pem {
             file: key.display().to_string(),
@@ -278,9 +289,8 @@ impl Authority {
         };
 
         for file in certificates {
-            let text = fs::read_to_string(file).map_err(|error| read_error(file, &error))?;
-            // Validates the certificate before a copy is stored.
-            self.revoke(&[&text])?;
+            let text = read_text(file)?;
+            self.check_has_issued(&text, file)?;
             let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
             let name: String = digest.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
             write_atomically(&revoked_directory.join(name + ".pem"), &text, 0o644, IfExists::Replace)?;
@@ -300,6 +310,26 @@ impl Authority {
         let path = directory.join("revoked.pem");
         write_atomically(&path, &list, 0o644, IfExists::Replace)?;
         Ok(path)
+    }
+
+    /// Checks that this CA has signed the certificate in `file`. Its list could revoke no other.
+    fn check_has_issued(&self, text: &str, file: &Path) -> Result<(), TlsError> {
+        let file = file.display().to_string();
+        let chain = parse_certificates(text.as_bytes(), &file)?;
+        let invalid = |why: String| TlsError::Pem { file: file.clone(), what: "certificate of this CA", why };
+        let certificate = webpki::EndEntityCert::try_from(&chain[0]).map_err(|error| invalid(error.to_string()))?;
+
+        let roots = self.roots()?;
+        let verify_at = |time| {
+            let (algorithms, usage) = (webpki::ALL_VERIFICATION_ALGS, webpki::KeyUsage::client_auth());
+            certificate.verify_for_usage(algorithms, &roots.0.roots, &[], time, usage, None, None).map(drop)
+        };
+        let verified = match verify_at(UnixTime::since_unix_epoch(Duration::from_secs(self.now_s))) {
+            Err(webpki::Error::CertExpired { not_after, .. }) => verify_at(not_after),
+            Err(webpki::Error::CertNotValidYet { not_before, .. }) => verify_at(not_before),
+            verified => verified,
+        };
+        verified.map_err(|_| invalid("another CA has issued it, and only that CA can revoke it".into()))
     }
 
     /// Signs a client certificate whose subject alternative names are `uris`, instead of the URI that identifies a
@@ -383,6 +413,10 @@ fn set_validity(params: &mut CertificateParams, now_s: u64, for_days: u32) {
 
 fn rcgen_error(error: rcgen::Error) -> TlsError {
     TlsError::Refused { why: error.to_string() }
+}
+
+fn read_text(path: &Path) -> Result<String, TlsError> {
+    Ok(String::from_utf8_lossy(&super::pem::plain(&super::read_file(path)?)).into_owned())
 }
 
 fn pem_and_key_paths(directory: &Path, stem: &str) -> (PathBuf, PathBuf) {

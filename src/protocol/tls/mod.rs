@@ -25,12 +25,16 @@ mod error;
 mod file_watcher;
 #[cfg(feature = "node")]
 mod make;
+#[doc(hidden)]
+pub mod pem;
 #[cfg(all(test, feature = "node"))]
 mod tests;
+#[cfg(feature = "node")]
+mod users;
 
 #[cfg(feature = "node")]
 #[doc(hidden)]
-pub use clients::{Certificate, tcp_listener_config};
+pub use clients::{Certificate, ClientVerifier, tcp_listener_config};
 #[cfg(feature = "node")]
 pub use clients::{Clients, Revoked, listener_config, name_in};
 pub use error::TlsError;
@@ -39,14 +43,18 @@ pub use error::TlsError;
 pub use file_watcher::FileWatcher;
 #[cfg(feature = "node")]
 pub use make::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, Issued, Names};
+#[cfg(feature = "node")]
+#[doc(hidden)]
+pub use {make::keep_replaced_certificate, users::UserPattern};
 
 use crate::limits;
 use ring::hmac;
 use rustls::{
-    ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion,
+    ClientConfig, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
     crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
+    sign::CertifiedKey,
 };
 use std::{path::Path, sync::Arc};
 
@@ -88,12 +96,9 @@ pub struct Identity {
 impl Identity {
     /// Reads a certificate chain and its private key from PEM files.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        Self::parse(
-            &read_file(certificate)?,
-            &certificate.display().to_string(),
-            &read_file(key)?,
-            &key.display().to_string(),
-        )
+        let [certificate_name, key_name] = [certificate, key].map(|path| path.display().to_string());
+        let identity = Self::parse(&read_file(certificate)?, &certificate_name, &read_file(key)?, &key_name)?;
+        identity.check_key(&certificate_name, &key_name).map(|()| identity)
     }
 
     /// Parses a certificate chain and its private key from PEM texts.
@@ -101,13 +106,28 @@ impl Identity {
         Self::parse(certificate.as_bytes(), "the certificate", key.as_bytes(), "the private key")
     }
 
-    fn parse(certificate: &[u8], certificate_name: &str, key: &[u8], key_name: &str) -> Result<Self, TlsError> {
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| TlsError::Pem {
-            file: key_name.into(),
-            what: "private key",
-            why: error.to_string(),
-        })?;
+    fn parse(certificate: &[u8], certificate_name: &str, key_pem: &[u8], key_name: &str) -> Result<Self, TlsError> {
+        let invalid_key = |why: String| TlsError::Pem { file: key_name.into(), what: "private key", why };
+        let key = PrivateKeyDer::from_pem_slice(&pem::plain(key_pem));
+        let key = key.map_err(|error| invalid_key(pem::describe_problem(key_pem, &error)))?;
         Ok(Self { chain: parse_certificates(certificate, certificate_name)?, key })
+    }
+
+    /// Finds now what would fail later, when the names of the files are no longer known.
+    fn check_key(&self, certificate_name: &str, key_name: &str) -> Result<(), TlsError> {
+        let invalid_key = |why: String| TlsError::Pem { file: key_name.into(), what: "private key", why };
+        let signer = provider().key_provider.load_private_key(self.key.clone_key()).map_err(|_| {
+            invalid_key("unsupported key; use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits".into())
+        })?;
+        match CertifiedKey::new(self.chain.clone(), signer).keys_match() {
+            Ok(()) | Err(rustls::Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(()),
+            Err(rustls::Error::InconsistentKeys(_)) => Err(invalid_key(format!(
+                "it does not belong to the first certificate in {certificate_name}, which must be the key's own"
+            ))),
+            Err(error) => {
+                Err(TlsError::Pem { file: certificate_name.into(), what: "certificate", why: error.to_string() })
+            }
+        }
     }
 
     /// Derives a key for a purpose other than TLS: the same after each restart, and known to nobody without the private
@@ -230,12 +250,6 @@ fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read { file: path.display().to_string(), why: error.to_string() })
 }
 
-fn parse_certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let invalid = |reason: String| TlsError::Pem { file: file.into(), what: "certificate", why: reason };
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match certificates {
-        Ok(certificates) if certificates.is_empty() => Err(invalid("none found".into())),
-        Ok(certificates) => Ok(certificates),
-        Err(error) => Err(invalid(error.to_string())),
-    }
+fn parse_certificates(text: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    pem::parse_all(text).map_err(|why| TlsError::Pem { file: file.into(), what: "certificate", why })
 }

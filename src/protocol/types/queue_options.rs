@@ -1,7 +1,10 @@
 //! The options of a queue, one by one. Users and topic files name only some options, which a [`QueueConfig`] cannot
 //! tell from the defaults.
 
-use super::QueueConfig;
+use super::{
+    QueueConfig,
+    settings::{SettingChange, TopicSettings, is_queue_setting},
+};
 use std::collections::BTreeMap;
 
 /// The options that users may set.
@@ -57,8 +60,17 @@ pub fn join_queue(options: &BTreeMap<String, String>) -> String {
     all.collect::<Vec<_>>().join(" ")
 }
 
+/// Completes each change of an existing queue with the options that it does not name.
+pub fn keep_other_queue_options(current: &(impl TopicSettings + ?Sized), changes: &mut [SettingChange]) {
+    for (name, value) in changes.iter_mut().filter(|(name, _)| is_queue_setting(name)) {
+        if let Some((old, new)) = current.value_of(name).zip(value.as_mut()) {
+            *new = merge_queue_options(old, new);
+        }
+    }
+}
+
 /// Merges the `NAME=VALUE` options of `changes` into a queue's `old` ones; `NAME=` restores a default.
-pub fn merge_queue_options(old: &str, changes: &str) -> String {
+fn merge_queue_options(old: &str, changes: &str) -> String {
     let (old, old_filter) = QueueConfig::split_filter(old);
     let (changes, new_filter) = QueueConfig::split_filter(changes);
     let filter = new_filter.or(old_filter).filter(|filter| !filter.is_empty()).map(|filter| format!("filter={filter}"));

@@ -77,7 +77,7 @@ pub use credential::{SCRAM_ITERATIONS, ScramCredential, ScramMechanism, Token, T
 #[doc(hidden)]
 pub use derived::DerivedTopic;
 pub use principal::{Principal, UserName};
-pub use quota::{EntityName, Quota, QuotaEntity, QuotaKind};
+pub use quota::{EntityName, Quota, QuotaEntity, QuotaKind, QuotaScope};
 
 use super::NAME_BYTES_MAX;
 

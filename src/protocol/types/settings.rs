@@ -4,13 +4,15 @@
 //! and build them from a [`Setting`]. The controller validates the values, and keeps its topics' queues parsed.
 
 use super::{
-    GroupName, QueueConfig,
+    GroupName, QueueConfig, TopicName,
     cleanup::{CLEANUP_POLICY, CleanupPolicy, MAX_COMPACTION_LAG_MS},
 };
 use std::{collections::BTreeMap, str::FromStr};
 
 /// Prefix of the topic settings that define queues: `queue.GROUP`.
 pub const QUEUE_SETTING: &str = "queue.";
+/// Prefix of the settings `copy.of.TOPIC`, which name the topics of whose records a topic holds copies.
+pub const COPY_SOURCE_SETTING: &str = "copy.of.";
 /// Prefix of the topic settings that store Kafka configs: `kafka.NAME`.
 const KAFKA_PREFIX: &str = "kafka.";
 
@@ -72,6 +74,8 @@ pub enum Setting<'a> {
     RocketMqMessageType(&'a str),
     /// The topic is the JMS destination of this address.
     JmsDestination(&'a str),
+    /// The topic holds copies of the records of this topic.
+    CopyOf(&'a TopicName),
     /// The topic is being restored from the backup with this id.
     Restoring(&'a str),
     /// The queue of a group of workers.
@@ -94,6 +98,7 @@ impl Setting<'_> {
             Self::MaxCompactionLagMs(ms) => (MAX_COMPACTION_LAG_MS.into(), ms.to_string()),
             Self::RocketMqMessageType(name) => (ROCKETMQ_MESSAGE_TYPE_SETTING.into(), name.into()),
             Self::JmsDestination(address) => (JMS_DESTINATION_SETTING.into(), address.into()),
+            Self::CopyOf(source) => (format!("{COPY_SOURCE_SETTING}{source}"), "true".into()),
             Self::Restoring(backup) => (RESTORE_SETTING.into(), backup.into()),
             Self::Queue(group, config) => (queue_setting(group), config.to_string()),
             Self::DefaultQueue(group) => (queue_setting(group), String::new()),
@@ -217,6 +222,11 @@ pub fn is_queue_setting(name: &str) -> bool {
 /// Parses a setting if it defines a valid queue.
 pub fn parse_queue_setting(name: &str, value: &str) -> Option<(GroupName, QueueConfig)> {
     Some((queue_group(name)?.parse().ok()?, value.parse().ok()?))
+}
+
+/// Returns the topic, not yet validated, that the setting with this name gives as a source of copies.
+pub fn copy_source(name: &str) -> Option<&str> {
+    name.strip_prefix(COPY_SOURCE_SETTING)
 }
 
 /// Returns the name of the setting that stores a Kafka config.

@@ -443,15 +443,29 @@ pub fn samples() -> Vec<Message> {
             }],
         }
         .into(),
-        ExplainAccess {
-            principal: acl().principal,
-            host: "10.0.0.7".parse().unwrap(),
-            operation: acl().operation,
-            resource_type: acl().resource_type,
-            name: "shop.orders".into(),
+        explain_access().into(),
+        AccessExplanation { is_allowed: true, deciding: Some(acl()), ..Default::default() }.into(),
+        TraceAccess { access: explain_access(), groups: vec!["shop-admins".parse().unwrap()] }.into(),
+        AccessTrace {
+            explanation: AccessExplanation::default(),
+            steps: vec![AccessStep::new(
+                acl().operation,
+                (acl().resource_type, "shop.orders"),
+                "why".into(),
+                Some(acl()),
+            )],
         }
         .into(),
-        AccessExplanation { is_allowed: true, deciding: Some(acl()), ..Default::default() }.into(),
+        ListStorageQuotas {}.into(),
+        StorageQuotaList {
+            quotas: vec![StorageQuota::new(
+                security::QuotaScope::TopicPrefix("shop.".into()),
+                security::QuotaKind::Partitions,
+                9,
+            )],
+        }
+        .into(),
+        PatchTopic { changes: AlterTopic { name: name(), settings: Vec::new(), partitions: 6 } }.into(),
         LogIn { mechanism: "PLAIN".into(), data: SecretText("\0ada\0pw".into()), client_name: "test".into() }.into(),
         LoginChallenge { data: SecretText("r=abc,s=AAAA,i=4096".into()) }.into(),
         LoggedIn { data: SecretText("v=AAAA".into()), lifetime_ms: Some(60_000) }.into(),
@@ -543,6 +557,11 @@ pub(super) const FIRST_PARTITION: crate::types::TopicPartition =
 
 pub(super) fn transactional_producer() -> crate::types::TransactionalProducer {
     crate::types::TransactionalProducer { id: "shop".parse().unwrap(), producer: ProducerId(7), epoch: 2 }
+}
+
+fn explain_access() -> ExplainAccess {
+    let security::Acl { principal, operation, resource_type, .. } = acl();
+    ExplainAccess { principal, host: "10.0.0.7".parse().unwrap(), operation, resource_type, name: "shop.orders".into() }
 }
 
 pub(super) fn acl() -> security::Acl {

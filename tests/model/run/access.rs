@@ -87,9 +87,20 @@ impl Run {
             OPERATIONS.into_iter().flat_map(|it| [(it, RESOURCES[0]), (it, RESOURCES[1])])
         {
             let acl = from_acl(&Acl::allow(Some(user), operation, resource, name));
-            let explained =
-                admin.explain_access(acl.principal, parse("127.0.0.1"), acl.operation, acl.resource_type, name);
-            let is_allowed = self.model.allows(user, operation, resource, name);
+            let host = parse("127.0.0.1");
+            let explained = async {
+                match self.bed.endpoint().1 {
+                    1 => admin.explain_access(acl.principal, host, acl.operation, acl.resource_type, name).await,
+                    _ => admin
+                        .trace_access((acl.principal, Vec::new()), host, acl.operation, acl.resource_type, name)
+                        .await
+                        .map(|it| it.explanation),
+                }
+            };
+            let is_allowed = match resource {
+                Resource::Topic => self.model.allows_topic(user, operation, name),
+                _ => self.model.allows(user, operation, resource, name),
+            };
             let agrees = operation == Operation::All || explained.await?.is_allowed == is_allowed;
             ensure!(agrees, "{user:?} may {operation:?} {resource:?} {name}: {is_allowed}");
         }

@@ -27,6 +27,7 @@ macro_rules! timed {
 }
 
 mod access;
+mod copies;
 mod groups;
 mod limits;
 mod observer;
@@ -35,6 +36,8 @@ mod queues;
 mod records;
 mod time;
 mod topics;
+
+pub use copies::check_copies;
 
 use crate::{
     clients::{Client as _, amqp::Amqp, grpc::Grpc, http::Http, kafka::Kafka, native::Native, remoting::Remoting},

@@ -26,7 +26,7 @@ const EMPTY_RESPONSES_MAX: usize = 3;
 const OPTIONS_DELAY_MS: u64 = 100;
 
 /// Returns the verdict that comes closest in a protocol.
-fn adapt(verdict: Verdict, via: Protocol) -> Verdict {
+pub(super) fn adapt(verdict: Verdict, via: Protocol) -> Verdict {
     use {Protocol::*, Verdict::*};
     match (via, verdict) {
         (_, Accept | Reject) => verdict,

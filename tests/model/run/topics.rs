@@ -53,7 +53,10 @@ impl Run {
             return Ok(());
         };
         let changes = [(format!("queue.{queue}"), Some(self.model.topics[&topic].queues[&queue].text_with(option)))];
-        let answer = call!(self, alter_topic(&topic, &changes));
+        // The other requests are patches, which keep the options that they do not name.
+        let replaces = (self.caller().via, self.bed.endpoint().1) == (Protocol::Native, 1);
+        let sent = if replaces { changes.clone() } else { [(format!("queue.{queue}"), Some(option.to_owned()))] };
+        let answer = call!(self, alter_topic(&topic, &sent));
         self.model.alter_topic(self.caller(), &topic, &changes, &answer)?;
         if answer.is_ok() { self.try_options(Protocol::Native, (topic, queue)).await } else { Ok(()) }
     }

@@ -54,14 +54,19 @@ impl Theme {
     }
 }
 
+/// Returns the source of a seed's random values.
+pub fn runner_for(seed: u64) -> TestRunner {
+    let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(4));
+    TestRunner::new_with_rng(Config::default(), rng)
+}
+
 /// Returns the steps of a seed, each as a tree of its simpler variants.
 pub fn generate(seed: u64) -> Vec<Box<dyn ValueTree<Value = Step>>> {
     let theme = Theme::of(seed);
     let inspect = vec(any_of(kinds::inspections(), theme), 4..=8).prop_map(|steps| by_admin(Action::Inspect(steps)));
     let step = prop_oneof![6 => any_of(kinds::changes(), theme), 1 => inspect].boxed();
 
-    let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(4));
-    let mut runner = TestRunner::new_with_rng(Config::default(), rng);
+    let mut runner = runner_for(seed);
     let mut turns = in_turn(usize::try_from(seed).unwrap() * STEPS / TURN_INTERVAL);
     let steps =
         (1..=STEPS).map(|number| if number % TURN_INTERVAL == 0 { turns.next().unwrap() } else { step.clone() });

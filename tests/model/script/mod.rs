@@ -8,7 +8,7 @@ mod kinds;
 mod shrink;
 mod values;
 
-pub use generate::generate;
+pub use generate::{generate, runner_for};
 pub use shrink::shrink;
 
 use crate::spec::{

@@ -107,7 +107,7 @@ impl Acl {
         if self.is_prefix { name.starts_with(&self.name) } else { [name, "*"].contains(&&*self.name) }
     }
 
-    fn covers(&self, user: User, operation: Operation, resource: Resource, name: &str) -> bool {
+    pub(super) fn covers(&self, user: User, operation: Operation, resource: Resource, name: &str) -> bool {
         use Operation::*;
         let is_implied = matches!(
             (self.operation, operation),
@@ -122,7 +122,14 @@ impl Acl {
 }
 
 impl Model {
-    fn has_acl(&self, allows: bool, user: User, operation: Operation, resource: Resource, name: &str) -> bool {
+    pub(super) fn has_acl(
+        &self,
+        allows: bool,
+        user: User,
+        operation: Operation,
+        resource: Resource,
+        name: &str,
+    ) -> bool {
         self.acls.iter().any(|acl| acl.allows == allows && acl.covers(user, operation, resource, name))
     }
 
@@ -130,21 +137,6 @@ impl Model {
     pub fn allows(&self, user: User, operation: Operation, resource: Resource, name: &str) -> bool {
         self.consulted_rights.borrow_mut().insert((user, operation, resource, name.into()));
         self.has_acl(true, user, operation, resource, name) && !self.has_acl(false, user, operation, resource, name)
-    }
-
-    /// Like [`Self::allows`]. The retries and dead letters of a RocketMQ group belong to the group.
-    pub fn allows_topic(&self, user: User, operation: Operation, topic: &str) -> bool {
-        let Some(group) = topic.strip_suffix(".rmq-retry").or(topic.strip_suffix(".rmq-dlq")) else {
-            return self.allows(user, operation, Resource::Topic, topic);
-        };
-
-        let reads_group = self.allows(user, Operation::Read, Resource::Group, group)
-            && !self.has_acl(false, user, operation, Resource::Topic, topic);
-        match operation {
-            Operation::Read | Operation::Write => reads_group,
-            Operation::Describe => reads_group || self.allows(user, operation, Resource::Topic, topic),
-            _ => self.allows(user, operation, Resource::Topic, topic),
-        }
     }
 
     /// The objections to an operation on a topic that must exist. One that the caller may not describe can look like

@@ -9,6 +9,7 @@
 pub mod access;
 pub mod backup;
 mod cleanup;
+mod copies;
 pub mod dead_letters;
 pub mod gateway_queues;
 pub mod groups;

@@ -8,7 +8,7 @@ use super::{
     logic::Window,
     queues::BacklogReport,
     record::Record,
-    settings::{QueueOptions, Settings, Start},
+    settings::{QueueOptions, SOURCE_PREFIX, Settings, Start},
     topics::{Entry, Topic},
     transactions::State,
 };
@@ -87,6 +87,8 @@ impl Model {
             self.topics.insert(name.into(), topic);
         }
         check_settings(&self.topics[name], report)?;
+        let sources = report.settings.keys().filter_map(|setting| setting.strip_prefix(SOURCE_PREFIX));
+        self.topics.get_mut(name).unwrap().sources = sources.map(str::to_owned).collect();
 
         for (number, log) in (0..).zip(&report.logs) {
             let partition = self.partition_mut(name, number).unwrap();

@@ -116,7 +116,18 @@ impl Model {
     pub fn send_back(&mut self, caller: Caller, request: &SendBack, answer: &Answer) -> Result<()> {
         let SendBack { group, source, message, way, retries_max } = request;
         let (retry_topic, dead_letter_topic) = (format!("{group}.rmq-retry"), format!("{group}.rmq-dlq"));
+        let retries = request.retries();
+        let is_last = *way == Way::GiveUp || retries >= retries_max.unwrap_or(self.rocketmq_group(group).retries_max);
         let mut objections = self.on_group(caller, Operation::Read, group);
+        for topic in [&retry_topic].into_iter().chain(is_last.then_some(&dead_letter_topic)) {
+            objections = objections.and(self.on_group_topic(
+                caller,
+                group,
+                topic,
+                request.original_topic(),
+                *way == Way::Resend,
+            ));
+        }
         if *way != Way::Resend {
             objections = objections.and(self.on_topic(caller, Operation::Read, source));
         }
@@ -124,7 +135,6 @@ impl Model {
             return Ok(());
         }
 
-        let retries = request.retries();
         let mut copy = caller.via.shows(message).record;
         if *way != Way::Resend {
             let is_retry = *source == retry_topic;
@@ -141,7 +151,7 @@ impl Model {
         let copy = copy.with("dead-letter-group", group).with(RECONSUME_TIMES, retries + 1);
 
         self.implicit_topics.insert(retry_topic.clone(), Topic { is_implicit: true, ..Topic::default() });
-        if *way == Way::GiveUp || retries >= retries_max.unwrap_or(self.rocketmq_group(group).retries_max) {
+        if is_last {
             self.arrivals.push(Arrival::copy(&dead_letter_topic, copy, self.now));
             self.implicit_topics.insert(dead_letter_topic, Topic::for_dead_letters(false));
             return Ok(());

@@ -3,7 +3,10 @@
 use super::{DAY, HOUR, SECOND, record::Filter};
 use std::collections::BTreeMap;
 
-/// The settings of a topic, apart from its queues.
+/// The start of the settings that name the topics whose records a topic holds copies of.
+pub const SOURCE_PREFIX: &str = "copy.of.";
+
+/// The settings of a topic, apart from its queues and sources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings(pub BTreeMap<String, String>);
 
@@ -14,7 +17,8 @@ impl Settings {
     /// Reads the settings that the cluster shows. Kafka's clients may store one as `kafka.NAME`, where it applies
     /// unless `NAME` is set too.
     pub fn parse(shown: impl IntoIterator<Item = (String, String)>) -> Self {
-        let mut shown = Vec::from_iter(shown.into_iter().filter(|(name, _)| !name.starts_with("queue.")));
+        let is_own = |name: &str| !name.starts_with("queue.") && !name.starts_with(SOURCE_PREFIX);
+        let mut shown = Vec::from_iter(shown.into_iter().filter(|(name, _)| is_own(name)));
         shown.sort_by_key(|(name, _)| !name.starts_with("kafka."));
         Self(shown.into_iter().map(|(name, value)| (name.trim_start_matches("kafka.").into(), value)).collect())
     }

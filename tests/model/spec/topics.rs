@@ -18,6 +18,8 @@ pub struct Topic {
     pub settings: Settings,
     pub queues: BTreeMap<String, QueueOptions>,
     pub partitions: Vec<Partition>,
+    /// The topics whose records the cluster has copied to this one.
+    pub(super) sources: BTreeSet<String>,
     /// The number of replicas that new partitions get, if it is known.
     pub(super) replicas: Option<usize>,
     /// The number of partitions of `TOPIC.later`, which is 0 until that exists.
@@ -166,11 +168,20 @@ impl Model {
             let options = QueueOptions::parse(text).unwrap_or_default();
             let dead = options.dead_letter_topic(name, queue);
 
-            let has_rights = self.allows_topic(caller.user, Operation::Read, name)
-                & self.allows_topic(caller.user, Operation::Write, &dead)
-                & (self.topics.contains_key(&dead) || self.may_create(caller.user, &dead));
-            let is_unchanged = self.topics.get(name).is_some_and(|topic| topic.queues.get(queue) == Some(&options));
-            let is_checked = !Truth::maybe_if(is_unchanged || changed.is_none());
+            let current = self.topics.get(name).and_then(|topic| topic.queues.get(queue));
+            if current.is_some_and(|current| current.dead_letter_topic(name, queue) == dead) {
+                continue;
+            }
+
+            // A new source changes who may read the dead-letter topic.
+            let may = |operation, topic| self.allows_topic(caller.user, operation, topic);
+            let has_rights = may(Operation::Read, name)
+                & may(Operation::Write, &dead)
+                & match self.topics.get(&dead) {
+                    Some(target) => target.sources.contains(name) || may(Operation::AlterConfigs, &dead),
+                    None => self.may_create(caller.user, &dead),
+                };
+            let is_checked = !Truth::maybe_if(changed.is_none());
             objections = objections
                 .add(Reason::Denied, is_checked & !has_rights)
                 .add(Reason::Invalid, self.dead_letters_reach(&dead, name));

@@ -1,9 +1,11 @@
 //! Tests of authorization on whole nodes: a table of all native requests, revocation, and switching enforcement on.
 
+mod audit;
 mod hidden;
 mod revocation;
 mod routed;
 mod rules;
+mod storage_quotas;
 mod table;
 
 use super::{NativeClient, batch};
@@ -98,7 +100,11 @@ fn anonymous() -> Caller {
 }
 
 fn logged_in(user: &str, proof: Proof) -> Caller {
-    Caller { login: Some(Login { user: user.parse().unwrap(), proof, expires_at_ms: None }), ..anonymous() }
+    logged_in_until(user, proof, None)
+}
+
+fn logged_in_until(user: &str, proof: Proof, expires_at_ms: Option<u64>) -> Caller {
+    Caller { login: Some(Login::assumed(user.parse().unwrap(), proof, expires_at_ms)), ..anonymous() }
 }
 
 fn user(name: &str) -> Caller {

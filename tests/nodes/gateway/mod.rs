@@ -170,6 +170,7 @@ impl TestNode {
             replication_factor: 1,
             settings: Vec::new(),
             avoid: Default::default(),
+            creator: None,
         };
         controller.execute(Command::CreateTopic(create), timeout).await.unwrap();
 

@@ -108,8 +108,8 @@ async fn every_administrative_native_request_is_denied_without_manage() {
         denied.sort();
         denied.dedup();
         let expected = "AlterMoves AlterSecurity AlterTopic ApplyChange ConfigureGroup CreateTopic DeleteGroup DeleteOffsets \
-                        DeleteRecords DeleteTopic PlanChange PlanRepair PurgeQueue Repair ResetGroup RestoreOffsets RestoreQueue \
-                        RestoreRecords SetThrottle StartScrub TransferLeader ValidateTopic";
+                        DeleteRecords DeleteTopic PatchTopic PlanChange PlanRepair PurgeQueue Repair ResetGroup RestoreOffsets \
+                        RestoreQueue RestoreRecords SetThrottle StartScrub TransferLeader ValidateTopic";
         assert_eq!(denied.join(" "), expected);
     })
     .await;
@@ -128,6 +128,7 @@ async fn native_metadata_returns_only_the_requested_topics() {
             replication_factor: 1,
             settings: Vec::new(),
             avoid: Default::default(),
+            creator: None,
         };
         node.controller.execute(Command::CreateTopic(create), Duration::from_secs(1)).await.unwrap();
 

@@ -210,9 +210,14 @@ impl InboundConnection {
         let connection = &self.connection;
         let lane = self.link.lane(self.lane);
         let mut readers = FuturesUnordered::new();
+        let mut revoked = std::pin::pin!(shared.revoked(connection));
         loop {
             tokio::select! {
                 biased;
+                close = &mut revoked => {
+                    close.close_connection(connection);
+                    break;
+                }
                 stream = connection.accept_uni() => match stream {
                     Ok(stream) => readers.push(read_stream(shared, lane, self.generation, stream)),
                     Err(_) => break,

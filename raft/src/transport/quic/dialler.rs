@@ -254,6 +254,7 @@ impl Dialler {
         let writers = join_all((0..stream_count(self.lane)).map(|stream| self.write_stream(connection, stream)));
         tokio::select! {
             biased;
+            close = self.shared.revoked(connection) => close,
             close = response => close,
             _ = writers => CloseReason::Protocol { reason: "stream write failed" },
         }

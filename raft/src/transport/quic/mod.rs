@@ -53,6 +53,7 @@ use link::PeerLink;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::{Endpoint, ServerConfig, VarInt};
 use runtimes::Runtimes;
+use rustls::pki_types::CertificateDer;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -217,6 +218,8 @@ struct NetworkState {
     options: Options,
     /// This node's TLS configs; the endpoints watch for replacements.
     credentials: watch::Sender<Credentials>,
+    /// The check of connected peers, once the identity has been replaced.
+    peer_check: watch::Sender<Option<super::tls::PeerCheck>>,
     rejections: acceptor::RejectionLog,
     /// Signal that a peer rejected this node because this node runs on an older copy of its data directory.
     rejected_as_older_copy: Notify,
@@ -275,6 +278,7 @@ impl QuicNetwork {
             starts_changed: Notify::new(),
             options,
             credentials: watch::Sender::new(credentials),
+            peer_check: watch::Sender::new(None),
             rejections: acceptor::RejectionLog::default(),
             rejected_as_older_copy: Notify::new(),
             rejected_as_duplicate: Notify::new(),
@@ -370,6 +374,7 @@ impl QuicNetwork {
         let NodeIdentity { cluster_name, node, .. } = self.shared.options.identity.clone();
         let identity = NodeIdentity { cluster_name, node, ..identity.clone() };
         self.shared.credentials.send_replace(identity.credentials(&self.shared.env)?);
+        self.shared.peer_check.send_replace(Some(identity.peer_check(&self.shared.env)?));
         Ok(())
     }
 
@@ -471,6 +476,17 @@ impl Inbox for NullInbox {
 impl NetworkState {
     fn inbox(&self) -> &dyn Inbox {
         self.inbox.get().map_or(&NullInbox, |inbox| &**inbox)
+    }
+
+    /// Resolves when the certificate of a connection's peer is revoked.
+    async fn revoked(&self, connection: &quinn::Connection) -> CloseReason {
+        let chain = connection.peer_identity().and_then(|it| it.downcast::<Vec<CertificateDer<'static>>>().ok());
+        let is_revoked = |check: &Option<super::tls::PeerCheck>| {
+            check.as_ref().zip(chain.as_ref()).is_some_and(|(check, chain)| check.is_revoked(chain))
+        };
+        // `self` keeps the sender alive, so the wait does not fail.
+        let _ = self.peer_check.subscribe().wait_for(is_revoked).await;
+        CloseReason::Protocol { reason: "the peer's certificate was revoked" }
     }
 
     fn credentials(&self) -> Credentials {

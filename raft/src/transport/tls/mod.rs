@@ -103,34 +103,13 @@ impl NodeIdentity {
         }
 
         let chain = parse_certificates("node certificate", &self.cert_pem)?;
-        let mut roots = RootCertStore::empty();
-        for ca in parse_certificates("CA certificate", &self.ca_pem)? {
-            roots.add(ca).map_err(|error| pem_error("CA certificate", &error))?;
-        }
+
         let parse_key =
             || PrivateKeyDer::from_pem_slice(&self.key_pem).map_err(|error| pem_error("private key", &error));
 
-        let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls_error = |error: &dyn fmt::Display| IdentityError::Tls(error.to_string());
-
-        let revoked = CertificateRevocationListDer::pem_slice_iter(&self.ca_pem).collect::<Result<Vec<_>, _>>();
-        let revoked = revoked.map_err(|error| pem_error("revocation list", &error))?;
-        // A revocation list covers only its own CA, so certificates of a CA without a list are allowed.
-        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
-            .with_crls(revoked.clone())
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(|error| tls_error(&error))?;
-        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
-            .with_crls(revoked)
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(|error| tls_error(&error))?;
-
-        let server_verifier = verify::ServerVerifier { inner: server_verifier, cluster: self.cluster_name.clone() };
-        let client_verifier = verify::ClientVerifier { inner: client_verifier, cluster: self.cluster_name.clone() };
-
+        let (server_verifier, client_verifier) = self.verifiers()?;
         let clock = Arc::new(WallClock(env.clone()));
         server_verifier.check(&chain[0], &chain[1..], self.node, clock.now()).map_err(IdentityError::Own)?;
 
@@ -157,6 +136,63 @@ impl NodeIdentity {
         server.max_early_data_size = 0;
 
         Ok(Credentials { client: Arc::new(client), server: Arc::new(server) })
+    }
+
+    /// Checks that other nodes accept this identity when it connects to them. A single node starts without that.
+    pub fn check_as_client(&self, env: &Env) -> Result<(), IdentityError> {
+        let (chain, check) = (parse_certificates("node certificate", &self.cert_pem)?, self.peer_check(env)?);
+        let verified = check.verifier.inner.verify_client_cert(&chain[0], &chain[1..], check.clock.now());
+        verified
+            .map(drop)
+            .map_err(|error| IdentityError::Tls(format!("other nodes would reject it as a client: {error}")))
+    }
+
+    /// Returns the check of the peers that are connected when this identity replaces another.
+    pub(crate) fn peer_check(&self, env: &Env) -> Result<PeerCheck, IdentityError> {
+        Ok(PeerCheck { verifier: self.verifiers()?.1, clock: WallClock(env.clone()) })
+    }
+
+    fn verifiers(&self) -> Result<(verify::ServerVerifier, verify::ClientVerifier), IdentityError> {
+        let mut roots = RootCertStore::empty();
+        for ca in parse_certificates("CA certificate", &self.ca_pem)? {
+            roots.add(ca).map_err(|error| pem_error("CA certificate", &error))?;
+        }
+        let roots = Arc::new(roots);
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls_error = |error: &dyn fmt::Display| IdentityError::Tls(error.to_string());
+
+        let revoked = CertificateRevocationListDer::pem_slice_iter(&self.ca_pem).collect::<Result<Vec<_>, _>>();
+        let revoked = revoked.map_err(|error| pem_error("revocation list", &error))?;
+        // A revocation list covers only its own CA, so certificates of a CA without a list are allowed.
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
+            .with_crls(revoked.clone())
+            .allow_unknown_revocation_status()
+            .build()
+            .map_err(|error| tls_error(&error))?;
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
+            .with_crls(revoked)
+            .allow_unknown_revocation_status()
+            .build()
+            .map_err(|error| tls_error(&error))?;
+
+        let server_verifier = verify::ServerVerifier { inner: server_verifier, cluster: self.cluster_name.clone() };
+        let client_verifier = verify::ClientVerifier { inner: client_verifier, cluster: self.cluster_name.clone() };
+        Ok((server_verifier, client_verifier))
+    }
+}
+
+/// Finds the connected peers whose certificates have been revoked.
+pub(crate) struct PeerCheck {
+    verifier: verify::ClientVerifier,
+    clock: WallClock,
+}
+
+impl PeerCheck {
+    /// Whether a revocation list names this chain. Other faults leave a connection open: the CA may be changing.
+    pub(crate) fn is_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some((certificate, intermediates)) = chain.split_first() else { return false };
+        let verified = self.verifier.inner.verify_client_cert(certificate, intermediates, self.clock.now());
+        matches!(verified, Err(rustls::Error::InvalidCertificate(rustls::CertificateError::Revoked)))
     }
 }
 

@@ -110,6 +110,9 @@ pub struct CreateTopic {
     /// Nodes that the proposer cannot reach. They get replicas only if there are not enough other nodes.
     #[serde(rename = "a", default)]
     pub avoid: BTreeSet<NodeId>,
+    /// The user against whose quotas the topic counts. Needs feature level 4.
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
 }
 
 /// An atomic change to a topic's settings and number of partitions.

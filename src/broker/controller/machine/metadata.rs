@@ -277,6 +277,9 @@ pub struct Topic {
     /// The Raft groups of the topic's partitions, in order from partition 0.
     #[serde(rename = "p", default)]
     pub partitions: Vec<GroupId>,
+    /// The user against whose quotas the topic counts.
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
 }
 
 /// The cluster's metadata. Each node publishes immutable snapshots of it, and every change raises `version`. Snapshots

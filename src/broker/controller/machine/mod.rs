@@ -32,6 +32,7 @@ mod replicas;
 mod reply;
 mod security;
 mod settings;
+mod storage_quotas;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -49,7 +50,7 @@ pub use metadata::{Addresses, AdminState, GroupPurpose, Metadata, Node, Placemen
 pub use reassignment::Reassignment;
 pub use recovery::{RECOVER, Recover, Recoveries, Restart};
 pub use reply::{Rejection, Reply};
-pub use security::{AclIndex, CHANGE_SECURITY, ChangeSecurity, Security, User};
+pub use security::{AclIndex, CHANGE_SECURITY, ChangeSecurity, Security, Subject, User};
 pub(crate) use settings::JMS_ADDRESS_BYTES_MAX;
 pub use settings::{
     COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SETTING_NAMES, SettingError, Settings,

@@ -179,6 +179,7 @@ impl ControllerMachine {
         if let Some(topic) = after.metadata.topics.get(name) {
             let settings = settings_of(command).into_iter().filter_map(|(name, value)| value.and(Some(name))).collect();
             TopicChange { name, settings, before: &self.metadata, after: topic }.check()?;
+            self.metadata.check_partition_quotas(name, topic)?;
         }
 
         for (node, load) in after.loads.iter().filter(|(node, load)| self.loads.get(*node) != Some(*load)) {
@@ -252,7 +253,16 @@ mod tests {
             let id = TopicId([9; 16]);
             let settings = Vec::new();
             let avoid = BTreeSet::new();
-            Command::CreateTopic(CreateTopic { name, id, partitions, replication_factor, settings, avoid }).encode()
+            Command::CreateTopic(CreateTopic {
+                name,
+                id,
+                partitions,
+                replication_factor,
+                settings,
+                avoid,
+                creator: None,
+            })
+            .encode()
         };
         let capacity_of = |node| (node == NodeId(2)).then_some(10);
         let machine = machine();
@@ -281,6 +291,7 @@ mod tests {
                 replication_factor: 3,
                 settings: Vec::new(),
                 avoid: BTreeSet::new(),
+                creator: None,
             })
         };
         let mut machine = machine();
@@ -324,6 +335,7 @@ mod tests {
                 replication_factor: 3,
                 settings: vec![(name.into(), value.into())],
                 avoid: BTreeSet::new(),
+                creator: None,
             })
             .encode();
             let mut machine = ControllerMachine { feature_level: 2, ..machine() };
@@ -348,8 +360,16 @@ mod tests {
             let name = "clicks".parse().unwrap();
             let id = TopicId([9; 16]);
             let avoid = BTreeSet::new();
-            Command::CreateTopic(CreateTopic { name, id, partitions: 1, replication_factor: 3, settings, avoid })
-                .encode()
+            Command::CreateTopic(CreateTopic {
+                name,
+                id,
+                partitions: 1,
+                replication_factor: 3,
+                settings,
+                avoid,
+                creator: None,
+            })
+            .encode()
         };
         let alter = |value: Option<&str>| {
             let settings = vec![(setting.to_owned(), value.map(str::to_owned))];

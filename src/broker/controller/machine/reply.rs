@@ -174,6 +174,18 @@ pub enum Rejection {
         /// The first node that would host too many replicas.
         node: NodeId,
     },
+    /// The command would exceed a quota of partitions.
+    #[error("{scope} have {used} partitions, and {added} more would exceed their quota of {limit}")]
+    PartitionQuota {
+        /// The topics that share the quota.
+        scope: highwater_protocol::types::security::QuotaScope,
+        /// The number of their partitions.
+        used: u64,
+        /// The number of partitions that the command adds.
+        added: u64,
+        /// The quota.
+        limit: u64,
+    },
     /// A node has reported too little memory for the replicas of the topic that it would host.
     #[error("node {node} would exceed its capacity of {replica_capacity} replicas")]
     InsufficientMemory {
@@ -352,6 +364,7 @@ impl Advice for Rejection {
             Self::PartitionCountDecrease { .. } => {
                 "create a new topic with fewer partitions and copy the records".into()
             }
+            Self::PartitionQuota { .. } => "delete unused topics, or raise the quota with `highwater quota set`".into(),
             Self::NodeReplicaLimit { .. } => "add nodes, or delete unused topics".into(),
             Self::InsufficientMemory { .. } => "use fewer partitions, delete unused topics, add nodes or memory, \
                  or raise topics.replicas_max in the node's config"

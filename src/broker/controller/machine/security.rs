@@ -8,12 +8,12 @@
 mod acls;
 
 use super::{ControllerMachine, Rejection, Reply};
-pub use acls::AclIndex;
+pub use acls::{AclIndex, Subject};
 use highwater_protocol::{
     limits,
     types::security::{
-        AccessKey, AccessKeyId, EntityName, Principal, Quota, QuotaEntity, QuotaKind, ScramCredential, ScramMechanism,
-        SecurityChange, SecurityMode, Token, TokenId, UserName, Verifier,
+        AccessKey, AccessKeyId, EntityName, Principal, Quota, QuotaEntity, QuotaKind, QuotaScope, ScramCredential,
+        ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, UserName, Verifier,
     },
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -96,6 +96,9 @@ pub struct Security {
     /// Ordered by id, each with the version of the state in which it was created.
     #[serde(rename = "s", skip_serializing_if = "is_empty")]
     access_keys: Shared<Vec<Shared<(AccessKey, u64)>>>,
+    /// The quotas of topic prefixes, with their kinds, in order.
+    #[serde(rename = "p", skip_serializing_if = "is_empty")]
+    prefix_quotas: Shared<Vec<((String, QuotaKind), u64)>>,
 }
 
 fn is_empty<T: Eq>(list: &Shared<Vec<T>>) -> bool {
@@ -186,12 +189,51 @@ impl Security {
     pub fn quota_for(&self, principal: &Principal, client_id: &str, kind: QuotaKind) -> Option<(&QuotaEntity, u64)> {
         let levels = |name: &str| [Some(EntityName::Named(name.to_owned())), Some(EntityName::Default), None];
         let client_ids = levels(client_id);
-        levels(principal.name()).iter().find_map(|user| {
+        let users = levels(principal.name());
+        let users = match principal {
+            Principal::Node => &[],
+            Principal::Embedded => &users[2..],
+            _ => &users[..],
+        };
+        users.iter().find_map(|user| {
             client_ids.iter().find_map(|client_id| {
                 let quota = &self.quotas[self.find_quota(user, client_id, kind).ok()?];
                 Some((&quota.entity, quota.limit))
             })
         })
+    }
+
+    /// Returns the quotas of one kind that are set for a topic prefix or a named user.
+    pub fn named_storage_quotas(&self, kind: QuotaKind) -> impl Iterator<Item = (QuotaScope, u64)> {
+        let of_users = self.quotas().filter(move |quota| quota.kind == kind).filter_map(|quota| {
+            let Some(EntityName::Named(user)) = &quota.entity.user else { return None };
+            Some((QuotaScope::User(user.clone()), quota.limit))
+        });
+        let of_prefixes = self.prefix_quotas.iter().filter(move |((_, own), _)| *own == kind);
+        of_users.chain(of_prefixes.map(|((prefix, _), limit)| (QuotaScope::TopicPrefix(prefix.clone()), *limit)))
+    }
+
+    /// Whether any quota of this kind of storage is set.
+    pub fn has_storage_quotas(&self, kind: QuotaKind) -> bool {
+        self.quotas().any(|quota| quota.kind == kind) || self.prefix_quotas.iter().any(|((_, own), _)| *own == kind)
+    }
+
+    /// Returns the quotas of one kind that a topic counts against: its creator's, and that of each prefix of its name.
+    pub fn storage_quotas_of(&self, topic: &str, creator: Option<&str>, kind: QuotaKind) -> Vec<(QuotaScope, u64)> {
+        let of_user = creator.and_then(|user| {
+            let entities = [EntityName::Named(user.into()), EntityName::Default];
+            let index = entities.into_iter().find_map(|name| self.find_quota(&Some(name), &None, kind).ok())?;
+            Some((QuotaScope::User(user.into()), self.quotas[index].limit))
+        });
+        let of_prefixes = (1..=topic.len()).filter_map(|end| {
+            let ((prefix, _), limit) = &self.prefix_quotas[self.find_prefix_quota(topic.get(..end)?, kind).ok()?];
+            Some((QuotaScope::TopicPrefix(prefix.clone()), *limit))
+        });
+        of_user.into_iter().chain(of_prefixes).collect()
+    }
+
+    fn find_prefix_quota(&self, prefix: &str, kind: QuotaKind) -> Result<usize, usize> {
+        self.prefix_quotas.binary_search_by(|((own, own_kind), _)| (own.as_str(), *own_kind).cmp(&(prefix, kind)))
     }
 
     fn find_quota(
@@ -220,7 +262,7 @@ impl Security {
         check_limit("tokens", after.tokens.len(), limits::TOKENS_MAX)?;
         check_limit("access keys", after.access_keys.len(), limits::ACCESS_KEYS_MAX)?;
         check_limit("ACLs", after.acls.len(), limits::ACLS_MAX)?;
-        check_limit("quotas", after.quotas.len(), limits::QUOTAS_MAX)?;
+        check_limit("quotas", after.quotas.len() + after.prefix_quotas.len(), limits::QUOTAS_MAX)?;
         if after != *self {
             after.version += 1;
         }
@@ -266,6 +308,16 @@ impl Security {
                     (Ok(index), Some(quota)) => self.quotas.edit()[index] = quota,
                     (Ok(index), None) => drop(self.quotas.edit().remove(index)),
                     (Err(index), Some(quota)) => self.quotas.edit().insert(index, quota),
+                    (Err(_), None) => {}
+                }
+            }
+            SecurityChange::SetPrefixQuota { prefix, kind, limit } => {
+                match (self.find_prefix_quota(prefix, *kind), limit) {
+                    (Ok(index), Some(limit)) => self.prefix_quotas.edit()[index].1 = *limit,
+                    (Ok(index), None) => drop(self.prefix_quotas.edit().remove(index)),
+                    (Err(index), Some(limit)) => {
+                        self.prefix_quotas.edit().insert(index, ((prefix.clone(), *kind), *limit))
+                    }
                     (Err(_), None) => {}
                 }
             }

@@ -5,6 +5,10 @@
 //! some level.
 
 use super::queues::TopicQueues;
+use highwater_protocol::types::{
+    TopicName,
+    settings::{COPY_SOURCE_SETTING, copy_source},
+};
 use highwater_protocol::{
     advice::Advice,
     batch::Compression,
@@ -21,7 +25,7 @@ use highwater_protocol::{
     },
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 use thiserror::Error;
 
 pub use highwater_protocol::types::settings::{COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS};
@@ -69,11 +73,16 @@ const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] = &[
 ];
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
 const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
+/// The name pattern of the settings that name the sources of a topic's copies.
+const COPY_NAME_PATTERN: &str = "copy.of.TOPIC";
 
 /// Returns a setting's name and required feature level if older releases reject it.
 pub(super) fn feature_gate(name: &str) -> Option<(&'static str, u32)> {
     if is_queue_setting(name) {
         return Some((QUEUE_NAME_PATTERN, 2));
+    }
+    if copy_source(name).is_some() {
+        return Some((COPY_NAME_PATTERN, limits::COPY_SOURCES_SINCE));
     }
     if is_kafka_setting(name) {
         return Some((KAFKA_NAME_PATTERN, 2));
@@ -229,6 +238,17 @@ impl Settings {
         })
     }
 
+    /// Iterates over the topics of whose records this topic holds copies.
+    pub fn copy_sources(&self) -> impl Iterator<Item = &str> {
+        let from_first = self.values.range::<str, _>((Bound::Included(COPY_SOURCE_SETTING), Bound::Unbounded));
+        from_first.map_while(|(name, _)| copy_source(name))
+    }
+
+    /// Whether this topic holds copies of the records of `source`.
+    pub fn holds_copies_of(&self, source: &str) -> bool {
+        self.get(&format!("{COPY_SOURCE_SETTING}{source}")).is_some()
+    }
+
     /// Whether the topic is being restored from a backup.
     pub fn is_restoring(&self) -> bool {
         self.get(RESTORE_SETTING).is_some()
@@ -360,6 +380,18 @@ impl Settings {
         Ok(())
     }
 
+    fn set_copy_source(&mut self, name: &str, source: &str, value: Option<&str>) -> Result<(), SettingError> {
+        match value {
+            None => self.remove(name),
+            Some(value @ "true") if source.parse::<TopicName>().is_ok() => self.insert(name, value),
+            Some(value) => {
+                let expected = "the name of a topic, and the value true".into();
+                return Err(SettingError::InvalidValue { name: COPY_NAME_PATTERN, value: value.into(), expected });
+            }
+        }
+        Ok(())
+    }
+
     fn set_kafka_setting(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
         let Some(value) = value else {
             self.remove(name);
@@ -385,6 +417,9 @@ impl Settings {
         }
         if is_kafka_setting(name) {
             return self.set_kafka_setting(name, value);
+        }
+        if let Some(source) = copy_source(name) {
+            return self.set_copy_source(name, source, value);
         }
 
         // Only a restore sets its marker, so that is not among the names that users see.

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl ControllerMachine {
     pub(super) fn create_topic(&mut self, command: CreateTopic) -> Result<Reply, Rejection> {
-        let CreateTopic { name, id, partitions, replication_factor, settings, avoid } = command;
+        let CreateTopic { name, id, partitions, replication_factor, settings, avoid, creator } = command;
         self.require_cluster_id()?;
         match self.metadata.topics.get(&name) {
             Some(topic) if topic.id == id => return Ok(topic_created_reply(topic)),
@@ -32,7 +32,13 @@ impl ControllerMachine {
         validated.assign_queue_ids(&Settings::default(), self.metadata.version + 1);
 
         let groups = self.place_partitions(id, 0..partitions, replication_factor, &avoid)?;
-        let topic = Topic { id, replication_factor, settings: validated, partitions: groups.keys().copied().collect() };
+        let topic = Topic {
+            id,
+            replication_factor,
+            settings: validated,
+            partitions: groups.keys().copied().collect(),
+            creator,
+        };
         let reply = topic_created_reply(&topic);
 
         let metadata = self.edit_metadata();

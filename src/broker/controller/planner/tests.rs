@@ -81,7 +81,13 @@ impl Cluster {
         }
 
         let replication_factor = u32::try_from(placed[0].len()).unwrap();
-        let record = Topic { id, replication_factor, settings: Settings::default(), partitions: partitions.clone() };
+        let record = Topic {
+            id,
+            creator: None,
+            replication_factor,
+            settings: Settings::default(),
+            partitions: partitions.clone(),
+        };
         self.metadata.topics.insert(name(topic), record);
         partitions
     }

@@ -6,19 +6,21 @@
 //! **Invariant:** a queue that is added to an existing topic does not change how long the topic keeps its records,
 //! unless the topic is a JMS destination, or a node runs an older release.
 
+mod group_topics;
 mod jms;
 mod rocketmq;
 mod schedules;
 mod subscriptions;
 
 pub use crate::queue::history::{has_origin, set_origin};
+pub use group_topics::{Content, GroupTopic, ROCKETMQ_BATCH_BYTES};
 pub(super) use jms::add_holds;
 pub use jms::{JmsAddress, JmsKind, escape_name};
-pub use rocketmq::{GroupQueue, GroupTopic, ROCKETMQ_BATCH_BYTES};
+pub use rocketmq::GroupQueue;
 pub use schedules::Due;
 pub use subscriptions::{Subscription, SubscriptionError, SubscriptionId, SubscriptionKind};
 
-use crate::{Broker, controller::machine::Topic, operations::COMMAND_TIMEOUT};
+use crate::{Broker, controller::machine::Topic, operations::COMMAND_TIMEOUT, security::acl};
 use highwater_protocol::{
     api::{self, Code, Refused},
     limits,
@@ -49,7 +51,7 @@ impl Broker {
 
     /// Creates a topic, unless it exists. The caller's rights are not checked.
     async fn add_topic(&self, create: api::CreateTopic) -> Result<(), Refused> {
-        let operation = format!("create topic {}", create.name);
+        let operation = acl::describe_topic_creation(&create);
         match self.audited(vec![operation], self.create_topic(create)).await {
             Err(error) if error.code == Code::TopicExists => self.sync_metadata().await,
             created => created.map(drop),
@@ -63,12 +65,13 @@ impl Broker {
         group: &GroupName,
         config: Option<&QueueConfig>,
     ) -> Result<(), Refused> {
-        let (verb, change) = match config {
-            Some(config) => ("set", Setting::Queue(group, config).change()),
-            None => ("remove", unset_queue(group)),
-        };
-        let alter = api::AlterTopic { name: topic.clone(), settings: vec![change], partitions: 0 };
-        self.audited(vec![format!("{verb} queue {group} of topic {topic}")], self.alter_topic(alter)).await.map(drop)
+        let change = config.map_or_else(|| unset_queue(group), |config| Setting::Queue(group, config).change());
+        self.change_topic(api::AlterTopic { name: topic.clone(), settings: vec![change], partitions: 0 }).await
+    }
+
+    /// Alters a topic, and logs that. The caller's rights are not checked.
+    async fn change_topic(&self, alter: api::AlterTopic) -> Result<(), Refused> {
+        self.audited(acl::describe_topic_change(&alter), self.alter_topic(alter)).await.map(drop)
     }
 }
 

@@ -1,35 +1,12 @@
-//! The topics and work queues of RocketMQ's consumer groups, and which of those topics gets a failed message.
+//! The work queues of the consumer groups of RocketMQ's gRPC clients.
 
-use super::new_topic;
-use crate::{
-    Broker,
-    queue::{dead_letters, history},
-};
+use crate::Broker;
 use highwater_protocol::{
     api::{self, Code, Refused},
-    batch::RecordHeader,
-    limits::{KIB, MIB},
     types::{
-        GroupName, Position, QUEUE_ATTEMPTS_MAX, QueueConfig, QueueMode, QueueProtocol, TopicName,
-        security::Operation,
-        settings::{MAX_BATCH_BYTES, Setting},
+        GroupName, Position, QUEUE_ATTEMPTS_MAX, QueueConfig, QueueMode, QueueProtocol, TopicName, security::Operation,
     },
 };
-
-/// The `max.batch.bytes` of the topics that RocketMQ's clients create: the largest body with its key and properties.
-pub const ROCKETMQ_BATCH_BYTES: u32 = 4 * MIB + 256 * KIB;
-
-const REASON_FAILED: &str = "the RocketMQ consumer failed, and no retry was left";
-const REASON_REJECTED: &str = "the RocketMQ consumer gave up on the message";
-
-/// A topic that belongs to a consumer group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GroupTopic {
-    /// The messages that its Remoting consumers get again.
-    Retries,
-    /// The messages that its consumers have given up on.
-    DeadLetters,
-}
 
 /// What a consumer group's settings say about its queues.
 #[derive(Clone, Copy, Debug)]
@@ -54,45 +31,6 @@ fn is_group_queue(topic: &TopicName, group: &GroupName, config: &QueueConfig) ->
 }
 
 impl Broker {
-    /// Creates a topic of a consumer group, or lets it accept the largest message. Requires `Read` on the group.
-    pub async fn ensure_group_topic(&self, group: &GroupName, kind: GroupTopic) -> Result<(), Refused> {
-        self.check(Operation::Read, group.into())?;
-        let (name, mut settings) = match kind {
-            GroupTopic::Retries => (group.retry_topic(), Vec::new()),
-            GroupTopic::DeadLetters => {
-                (group.dead_letter_topic(), dead_letters::topic_settings(QueueProtocol::RocketMq, 0))
-            }
-        };
-        let name = name.map_err(|error| Refused::new(Code::BadName, error.to_string()))?;
-
-        let limit = Setting::MaxBatchBytes(ROCKETMQ_BATCH_BYTES);
-        if self.stored_topic(&name).is_err() {
-            settings.push(limit.entry());
-            self.add_topic(new_topic(&name, 1, settings)).await?;
-        }
-        // A work queue creates its dead-letter topic with the default limit.
-        if self.stored_topic(&name)?.settings.get(MAX_BATCH_BYTES).is_none() {
-            self.alter_topic(api::AlterTopic { name, settings: vec![limit.change()], partitions: 0 }).await?;
-        }
-        Ok(())
-    }
-
-    /// Adds a consumer's failure to the headers of a message, and returns the topic that its copy goes to. `attempts`
-    /// includes this one, and a consumer that gives up has no `retries_max`. Requires `Read` on the group.
-    pub async fn route_failed_message(
-        &self,
-        group: &GroupName,
-        headers: &mut Vec<RecordHeader>,
-        attempts: u32,
-        retries_max: Option<u32>,
-    ) -> Result<GroupTopic, Refused> {
-        let reason = retries_max.map_or(Some(REASON_REJECTED), |max| (attempts > max).then_some(REASON_FAILED));
-        // A dead letter needs it too: a replay for this consumer group alone goes through it.
-        self.ensure_group_topic(group, GroupTopic::Retries).await?;
-        history::add_failure(headers, attempts, reason, self.env.now_ms());
-        Ok(if reason.is_some() { GroupTopic::DeadLetters } else { GroupTopic::Retries })
-    }
-
     /// Gives a consumer group a queue on a topic, unless it has one. The queue starts at `starts`, by partition, and
     /// otherwise at `start`. Requires `Read` on the group and the topic.
     pub async fn ensure_group_queue(
@@ -113,6 +51,11 @@ impl Broker {
         config.starts = if starts.iter().any(Option::is_some) { starts } else { Vec::new() };
         // A group that consumes its own dead letters gets the default topic for further ones.
         config.spec.dead_letter = group.dead_letter_topic().ok().filter(|dead_letters| dead_letters != topic);
+        // Its dead letters will join those that the group has.
+        if let Some(dead_letters) = &config.spec.dead_letter {
+            self.record_unknown_sources(group).await?;
+            self.check(Operation::Read, dead_letters.into())?;
+        }
         config.is_hold_off = self.supports_hold_option().await;
         self.store_queue(topic, group, Some(&config)).await
     }
@@ -158,7 +101,7 @@ impl Broker {
         self.sync_metadata().await?;
         let mut queues = self.queues_named(group);
         queues.retain(|(topic, config)| is_group_queue(topic, group, config));
-        if !queues.iter().all(|(topic, _)| self.may(Operation::Describe, topic.into())) {
+        if !queues.iter().all(|(topic, _)| self.check(Operation::Describe, topic.into()).is_ok()) {
             let message =
                 format!("consumer group {group} receives from a topic that this user may not describe; ask for an ACL");
             return Err(Refused::new(Code::Denied, message).into());

@@ -49,7 +49,7 @@ impl Broker {
         let settings = schedule.changes_for(&name, &existing.settings)?;
         let partitions = if partition_count(&existing) < partitions { partitions } else { 0 };
         if partitions > 0 || !settings.is_empty() {
-            self.alter_topic(api::AlterTopic { name: name.clone(), settings, partitions }).await?;
+            self.change_topic(api::AlterTopic { name: name.clone(), settings, partitions }).await?;
         }
         Ok(name)
     }

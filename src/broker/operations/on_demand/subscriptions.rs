@@ -302,6 +302,7 @@ async fn remove_unused(broker: &Broker, key: &GroupName, queue: &GroupName) -> R
 impl Broker {
     /// Removes the shared non-durable subscriptions whose last consumer has ended with its node. Never returns.
     pub async fn sweep_subscriptions(self) {
+        let node = self.for_caller(crate::security::auth::Caller::node(&self.controller));
         let is_shared = |queue: &&GroupName| {
             let hash =
                 queue.as_str().strip_prefix(SubscriptionKind::Shared.prefix()).and_then(|it| it.rsplit('.').next());
@@ -314,7 +315,7 @@ impl Broker {
                 queues.map(|(name, _)| name).filter(is_shared).cloned().collect()
             });
             for queue in shared {
-                if let Err(error) = remove_unused(&self, &queue, &queue).await {
+                if let Err(error) = remove_unused(&node, &queue, &queue).await {
                     tracing::debug!(%queue, %error, "failed to check a shared subscription for consumers");
                     break;
                 }

@@ -21,7 +21,10 @@ impl Broker {
 
     /// Lists the topics of half messages whose destination the caller may write to: all, or `only` the one of this name.
     /// Returns the name of each, that of its destination, and its last partition.
-    pub fn half_message_topics(&self, only: Option<&TopicName>) -> Vec<(TopicName, TopicName, LastPartition)> {
+    pub(in crate::operations) fn half_message_topics(
+        &self,
+        only: Option<&TopicName>,
+    ) -> Vec<(TopicName, TopicName, LastPartition)> {
         let metadata = self.controller.metadata();
         let bound = only.map_or(Bound::Unbounded, Bound::Included);
         let schedules =

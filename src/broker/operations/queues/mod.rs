@@ -99,6 +99,8 @@ enum QueueAccess {
     Describe,
     /// Reading what depends on the contents of records: matches of a filter, or reasons of failures.
     Inspect,
+    /// Reading which records it has settled, as a backup of its topic does. Any reader may have added the queue.
+    BackUp,
     /// Leasing and settling records.
     Work,
     /// Removing records.
@@ -123,6 +125,10 @@ impl Broker {
         let (on_group, on_topic) = match access {
             QueueAccess::Describe => (Operation::Describe, Operation::Describe),
             QueueAccess::Inspect => (Operation::Describe, Operation::Read),
+            QueueAccess::BackUp if self.acls_allow(Operation::Read, topic.into()) => {
+                return self.check(Operation::Read, topic.into());
+            }
+            QueueAccess::BackUp => (Operation::Describe, Operation::Describe),
             // Removing a record from a schedule cancels it for all readers of the destination.
             QueueAccess::Work | QueueAccess::Purge if is_schedule => (Operation::Delete, Operation::Delete),
             QueueAccess::Work => (Operation::Read, Operation::Read),
@@ -131,7 +137,11 @@ impl Broker {
         if !is_schedule && group.as_str() != DEAD_LETTER_QUEUE {
             self.check(on_group, group.into())?;
         }
-        self.check(on_topic, topic.into())
+        self.check(on_topic, topic.into())?;
+        match access {
+            QueueAccess::Work if is_schedule => self.check(Operation::Read, topic.into()),
+            _ => Ok(()),
+        }
     }
 
     fn find_queue(
@@ -269,7 +279,11 @@ impl Broker {
         };
 
         let is_inspection = request.record.is_some() || request.filter.is_some();
-        let access = if is_inspection { QueueAccess::Inspect } else { QueueAccess::Describe };
+        let access = match (is_inspection, request.with_settled) {
+            (true, _) => QueueAccess::Inspect,
+            (false, true) => QueueAccess::BackUp,
+            (false, false) => QueueAccess::Describe,
+        };
 
         let descriptions = describe.partitions.iter().map(|(topic, partition)| async {
             let queue =

@@ -89,6 +89,7 @@ pub async fn run(
         biased;
         () = forwarder.watch_partitions() => {}
         () = dead_letters::delete_removed_letters(&forwarder.partitions, &forwarder.controller) => {}
+        () = dead_letters::add_sources_after_upgrade(&forwarder.controller).then(|()| std::future::pending()) => {}
     }
 }
 

@@ -36,8 +36,8 @@ const CHUNK_RESERVED_BYTES: u64 = 4 << 20;
 const UNSETTLED_RECORDS_MAX: u32 = 1 << 20;
 /// Maximum number of records that were set aside for which a leader tries again to build a copy.
 const SET_ASIDE_RETRIED_MAX: usize = 1_024;
-/// The timeout for allocating a producer id.
-const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a command of the controller.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error that ends a pass.
 #[derive(Debug, thiserror::Error)]
@@ -160,7 +160,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Looks up the queue's target. Returns `None` after it has started a producer for that target.
+    /// Looks up the queue's target. Returns `None` after it has prepared that target, or started a producer for it.
     pub(super) async fn find_route(self, position: &Position) -> Result<Option<Route>, PassError> {
         let metadata = self.node.controller.metadata();
         let TopicPartition { topic, partition } = self.handle.partition();
@@ -183,8 +183,7 @@ impl<'a> Source<'a> {
             }
 
             let Forwarder { controller, env, topic_creations, .. } = self.node;
-            let create =
-                dead_letters::create_topic(controller, &target_name, (protocol, source.replication_factor), env);
+            let create = dead_letters::create_topic(controller, &target_name, (source_name, source), protocol, env);
             let created = topic_creations.attempt(&target_name, create).await;
             return Err(PassError::Blocked(match created {
                 Ok(()) => format!("dead-letter topic {target_name} is being created"),
@@ -194,6 +193,20 @@ impl<'a> Source<'a> {
 
         if target.settings.is_restoring() {
             return Err(PassError::Blocked(format!("target topic {target_name} is being restored from a backup")));
+        }
+
+        if !is_schedule && self.node.controller.is_overfull(target.id) {
+            return Err(PassError::Blocked(format!("topic {target_name} is far over its quota of stored bytes")));
+        }
+
+        // The sources of a topic decide who may read it, so they are stored before the first copy.
+        if !is_schedule
+            && self.node.controller.feature_level() >= limits::COPY_SOURCES_SINCE
+            && !target.settings.holds_copies_of(source_name.as_str())
+        {
+            let added =
+                self.node.controller.execute(dead_letters::add_source(target_name, source_name), COMMAND_TIMEOUT).await;
+            return added.map(|_| None).map_err(|error| PassError::Blocked(error.to_api_error().message));
         }
 
         let Some(producer) = position.producer.filter(|producer| producer.topic == target.id) else {
@@ -222,7 +235,7 @@ impl<'a> Source<'a> {
 
     /// Allocates a producer id, and records in the log that its sequence numbers start at `first_ordinal`.
     pub(super) async fn start_producer(self, target: TopicPartition, first_ordinal: u64) -> Result<(), PassError> {
-        let producer = self.node.controller.allocate_producer_id(PRODUCER_ID_TIMEOUT).await;
+        let producer = self.node.controller.allocate_producer_id(COMMAND_TIMEOUT).await;
         let producer = producer.map_err(|error| PassError::Blocked(error.to_api_error().message))?;
         self.check_term()?;
 

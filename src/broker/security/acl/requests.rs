@@ -1,4 +1,4 @@
-//! The rights that each control request requires, and the audit log's entries for administrative requests.
+//! The rights that each control request requires.
 //!
 //! **Invariant:** a request without a row in [`Broker::check_request`] is rejected. Rights that concern single items of
 //! a request or a response are checked where the items are handled.
@@ -9,11 +9,11 @@ use crate::{
     security::auth::{Resource, Rights},
 };
 use highwater_protocol::{
-    api::{self, ErrorCode, Kind, Message, MoveAction, Refused},
+    api::{self, ErrorCode, Kind, Message, Refused},
     types::{
         GroupName, QueueConfig, QueueMode, TopicName,
         security::{Operation, ResourceType, SecurityChange},
-        settings::{is_queue_setting, parse_queue_setting},
+        settings::{copy_source, is_queue_setting, parse_queue_setting},
     },
 };
 use std::time::Duration;
@@ -148,19 +148,21 @@ impl Broker {
 
             M::ReadClocks(_) | M::SafeToStop(_) | M::ListUsers(_) | M::ListAcls(_) => cluster(O::Describe),
             M::ExplainAccess(it) if it.principal == self.caller().principal() => self.check_login(),
-            M::ExplainAccess(_) => cluster(O::Describe),
+            M::TraceAccess(it) if it.access.principal == self.caller().principal() && it.groups.is_empty() => {
+                self.check_login()
+            }
+            M::ExplainAccess(_) | M::TraceAccess(_) => cluster(O::Describe),
             M::ReadStatistics(_) | M::DescribeStorage(_) => cluster(O::Describe),
             M::StartScrub(_) | M::SetThrottle(_) => cluster(O::Alter),
-            M::ListQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
+            M::ListQuotas(_) | M::ListStorageQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
             M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),
             M::PlanRepair(_) | M::Repair(_) => cluster(O::Alter),
             M::AlterSecurity(it) => {
-                let is_quota = |change: &SecurityChange| matches!(change, SecurityChange::SetQuota { .. });
-                let has_quotas = it.changes.iter().any(is_quota);
+                let has_quotas = it.changes.iter().any(SecurityChange::is_quota);
                 if has_quotas {
                     cluster(O::AlterConfigs)?;
                 }
-                if has_quotas && it.changes.iter().all(is_quota) { Ok(()) } else { cluster(O::Alter) }
+                if has_quotas && it.changes.iter().all(SecurityChange::is_quota) { Ok(()) } else { cluster(O::Alter) }
             }
 
             other => Err(unexpected_message_error(other)),
@@ -179,6 +181,11 @@ impl Broker {
         if alter.partitions == 0 || !alter.settings.is_empty() {
             self.check(Operation::AlterConfigs, (&alter.name).into())?;
         }
+        // The sources of a copy decide who may read it.
+        for source in alter.settings.iter().filter_map(|(name, _)| copy_source(name)) {
+            self.check(Operation::Read, (&alter.name).into())?;
+            self.check(Operation::Read, Resource::Topic(source))?;
+        }
         let mut values = alter.settings.iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
         values.try_for_each(|(name, value)| self.check_forwarding(&alter.name, name, value))
     }
@@ -188,14 +195,18 @@ impl Broker {
         self.check(Operation::Create, if may_create_all { Resource::Cluster } else { topic.into() })
     }
 
-    /// Checks that the caller may write to a topic, and create it if it does not exist.
-    pub(crate) fn check_may_forward_to(&self, target: &TopicName) -> Result<(), Refused> {
+    /// Checks that the caller may write to a topic, and create it if it does not exist. Dead letters from a new source
+    /// change who may read it, so `is_new_source` also requires the right to alter an existing one.
+    pub(crate) fn check_may_forward_to(&self, target: &TopicName, is_new_source: bool) -> Result<(), Refused> {
         self.check(Operation::Write, target.into())?;
-        match self.controller.metadata().topics.get(target) {
-            // The target may be a schedule, which moves the records on.
-            Some(existing) => self.check_may_produce(existing.id),
-            None => self.check_may_create(target),
+        let Some(existing) = self.controller.metadata().topics.get(target).map(|topic| topic.id) else {
+            return self.check_may_create(target);
+        };
+        if is_new_source {
+            self.check(Operation::AlterConfigs, target.into())?;
         }
+        // The target may be a schedule, which moves the records on.
+        self.check_may_produce(existing)
     }
 
     /// Checks a setting if it configures a work queue or schedule. The broker will move records from `topic` to the
@@ -203,31 +214,22 @@ impl Broker {
     fn check_forwarding(&self, topic: &TopicName, setting: &str, value: &str) -> Result<(), Refused> {
         let Some((group, target, mode)) = parse_queue(topic, setting, value) else { return Ok(()) };
         let metadata = self.controller.metadata();
-        if metadata.topics.get(topic).and_then(|topic| topic.settings.get(setting)) == Some(value) {
+        // The owner of a topic may change the other options of a queue whose target is not its own.
+        let current = metadata.topics.get(topic).and_then(|topic| topic.settings.find_queue(&group));
+        let has_target = |it: &QueueConfig| it.spec.dead_letter_of(topic, &group).as_ref() == Ok(&target);
+        if current.is_some_and(|it| has_target(it) && it.is_schedule() == (mode == QueueMode::Schedule)) {
             return Ok(());
         }
+        let is_known = metadata.topics.get(&target).is_some_and(|it| it.settings.holds_copies_of(topic.as_str()));
+        let is_new_source = mode != QueueMode::Schedule && !is_known;
 
         // The records of a topic's own schedule were sent to that topic.
         let is_own_schedule = mode == QueueMode::Schedule && target.scheduled_records_topic().as_ref() == Ok(topic);
         let checked = if is_own_schedule { Ok(()) } else { self.check(Operation::Read, topic.into()) };
-        checked.and_then(|()| self.check_may_forward_to(&target)).map_err(|error| Refused {
+        checked.and_then(|()| self.check_may_forward_to(&target, is_new_source)).map_err(|error| Refused {
             message: format!("queue {group} would move records from {topic} to {target}, but {}", error.message),
             ..error
         })
-    }
-
-    /// Runs an administrative request, and logs it with its outcome.
-    pub(crate) async fn audited<T>(
-        &self,
-        operations: Vec<String>,
-        run: impl Future<Output = Result<T, Refused>>,
-    ) -> Result<T, Refused> {
-        let mut pending = PendingAudit { broker: self, operations };
-        let result = run.await;
-        for operation in std::mem::take(&mut pending.operations) {
-            self.audit.change(self.caller(), &operation, result.as_ref().map(drop));
-        }
-        result
     }
 }
 
@@ -236,21 +238,6 @@ fn changes_metadata(kind: Kind) -> bool {
     use Kind as K;
     matches!(kind, K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::ApplyChange | K::AlterMoves | K::AlterSecurity)
         || kind == K::SetThrottle
-}
-
-/// Guard that logs a request which is cancelled while it runs: it may still take effect.
-struct PendingAudit<'a> {
-    broker: &'a Broker,
-    operations: Vec<String>,
-}
-
-impl Drop for PendingAudit<'_> {
-    fn drop(&mut self) {
-        for operation in &self.operations {
-            let operation = format!("{operation} (cancelled; it may have taken effect)");
-            self.broker.audit.change(self.broker.caller(), &operation, Ok(()));
-        }
-    }
 }
 
 /// Returns the name, the dead-letter or destination topic and the mode of the queue that a setting configures. `None`
@@ -276,56 +263,11 @@ pub(crate) fn check_reserved_names(request: &Message) -> Result<(), Refused> {
             it.settings.iter().try_for_each(|(name, value)| check_queue(name, Some(value)))?;
             check(&it.name)
         }
-        Message::AlterTopic(it) => it.settings.iter().try_for_each(|(name, value)| check_queue(name, value.as_deref())),
+        Message::AlterTopic(it) | Message::PatchTopic(api::PatchTopic { changes: it }) => {
+            it.settings.iter().try_for_each(|(name, value)| check_queue(name, value.as_deref()))
+        }
         _ => Ok(()),
     }
-}
-
-/// Describes an administrative request for the audit log, with one entry for each change of the security state.
-pub(crate) fn describe_request(request: &Message) -> Vec<String> {
-    let description = match request {
-        Message::AlterSecurity(it) => {
-            return it
-                .changes
-                .iter()
-                .take(highwater_protocol::limits::SECURITY_CHANGES_MAX)
-                .map(ToString::to_string)
-                .collect();
-        }
-        Message::CreateTopic(it) => format!("create topic {}", it.name),
-        Message::AlterTopic(it) => format!("alter topic {}", it.name),
-        Message::DeleteTopic(it) => format!("delete topic {}", it.name),
-        Message::ResetGroup(it) => format!("reset offsets of consumer group {}", it.group),
-        Message::ConfigureGroup(it) => format!("change settings of consumer group {}", it.group),
-        Message::DeleteGroup(it) => format!("delete consumer group {}", it.group),
-        Message::PurgeQueue(it) => {
-            format!("purge records of queue {} in partition {} of topic {}", it.group, it.partition, it.topic)
-        }
-        Message::DeleteRecords(it) => {
-            format!("delete records before offset {} in partition {} of topic {}", it.offset, it.partition, it.topic)
-        }
-        Message::DeleteOffsets(it) => format!("delete offsets of consumer group {}", it.group),
-        Message::TransferLeader(it) => {
-            format!("transfer leadership of partition {} of topic {} to node {}", it.partition, it.topic, it.target)
-        }
-        Message::PlanChange(it) => format!("plan: {}", it.change),
-        Message::ApplyChange(it) => format!("{} ({} moves)", it.change, it.moves.len()),
-        Message::AlterMoves(it) => {
-            let moves = it.groups.as_ref().map_or("all".into(), |groups| groups.len().to_string());
-            match it.action {
-                MoveAction::Cancel => format!("cancel {moves} moves"),
-                MoveAction::Throttle(rate) => format!("throttle {moves} moves to {rate} bytes per second"),
-            }
-        }
-        Message::StartScrub(_) => "start a scrub".into(),
-        Message::SetThrottle(it) => match it.rate {
-            Some(rate) => format!("set the catch-up throttle to {rate} bytes per second"),
-            None => "reset the catch-up throttle".into(),
-        },
-        Message::Repair(it) => format!("repair with plan {:08x}", it.plan),
-        other => format!("{:?}", other.kind()),
-    };
-    vec![description]
 }
 
 #[cfg(test)]

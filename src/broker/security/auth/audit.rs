@@ -2,12 +2,12 @@
 //!
 //! **Invariants**
 //! - Text from clients is truncated, and appears only in string fields, which log formatters escape.
-//! - Each administrative request that succeeds is logged.
+//! - Each administrative request of a client that succeeds is logged. A node's own routine work is not.
 //! - The other events are limited per [`INTERVAL`], for each client and in total. Each kind of event has its own limit,
 //!   so a flood of one hides no other. The next event of a kind has the number of those that were suppressed.
 
 use super::Caller;
-use highwater_protocol::{api::Refused, clock};
+use highwater_protocol::{api::Refused, clock, types::security::Principal};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -93,6 +93,9 @@ impl Audit {
 
     /// Logs an administrative request with its outcome.
     pub fn change(&self, caller: &Caller, what: &str, result: Result<(), &Refused>) {
+        if caller.principal() == Principal::Node {
+            return;
+        }
         let operation = truncate(what, DESCRIPTION_CHARS_MAX);
         let Err(error) = result else {
             audit!("change", caller, operation, "administrative request");

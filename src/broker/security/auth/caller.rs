@@ -1,7 +1,10 @@
 //! A client's identity.
+//!
+//! **Invariant:** a gateway cannot make up rights. Only this crate builds a [`Login`] or [`Rights::Superuser`], and
+//! outside of tests it gives the latter only to the holder of the node's [`Controller`], or as the node's config says.
 
 use super::Permission;
-use crate::controller::machine::Security;
+use crate::controller::{Controller, machine::Security};
 use highwater_protocol::{
     api::{Code, ErrorCode, Kind, Refused},
     types::security::{AccessKeyId, Host, Principal, ScramMechanism, TokenId, UserName},
@@ -36,6 +39,9 @@ pub struct Caller {
     /// The client's protocol, if its gateway makes its requests over routed connections, and has counted its connection.
     #[serde(rename = "g", default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<GatewayProtocol>,
+    /// Whether a caller in a node's process is the node itself, and not the program that embeds it.
+    #[serde(rename = "n", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_node: bool,
 }
 
 /// A protocol whose gateway makes its clients' requests over routed connections.
@@ -75,6 +81,7 @@ pub enum Rights {
     Acls,
     /// ACLs do not apply.
     #[serde(rename = "s")]
+    #[non_exhaustive]
     Superuser,
 }
 
@@ -83,13 +90,16 @@ pub enum Rights {
 pub struct Login {
     /// The user.
     #[serde(rename = "u")]
-    pub user: UserName,
+    pub(crate) user: UserName,
     /// The credential that the client presented.
     #[serde(rename = "p")]
-    pub proof: Proof,
+    pub(crate) proof: Proof,
     /// Time at which that credential expires, in milliseconds since 1970.
     #[serde(rename = "e")]
-    pub expires_at_ms: Option<u64>,
+    pub(crate) expires_at_ms: Option<u64>,
+    /// The groups that the client's JWT lists, in order.
+    #[serde(rename = "g", default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) groups: Vec<UserName>,
 }
 
 /// The credential of a [`Login`], without its secret.
@@ -127,6 +137,26 @@ pub enum Proof {
 }
 
 impl Login {
+    pub(crate) fn new(user: UserName, proof: Proof, expires_at_ms: Option<u64>) -> Self {
+        Self { user, proof, expires_at_ms, groups: Vec::new() }
+    }
+
+    /// Creates a login that no credential has proven.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn assumed(user: UserName, proof: Proof, expires_at_ms: Option<u64>) -> Self {
+        Self::new(user, proof, expires_at_ms)
+    }
+
+    /// Returns the user.
+    pub fn user(&self) -> &UserName {
+        &self.user
+    }
+
+    /// Returns the credential that the client presented.
+    pub fn proof(&self) -> &Proof {
+        &self.proof
+    }
+
     /// Checks that the user is not disabled, and that a password or an access key has not changed. A connection may
     /// replace its token while its requests run, so only [`check_credential`](Self::check_credential) examines tokens.
     pub fn check_user(&self, security: &Security) -> Result<(), Refused> {
@@ -167,9 +197,25 @@ impl Login {
 }
 
 impl Caller {
-    /// Returns the caller for a client in this process, which has all permissions.
+    /// Returns the caller for a client of the program that embeds a node. The node's `Controller` is the proof.
+    pub fn embedded(_: &Controller) -> Self {
+        Self::privileged(false)
+    }
+
+    /// Returns the caller for a node's own work. The node's `Controller` is the proof.
+    pub fn node(_: &Controller) -> Self {
+        Self { client: "node".into(), ..Self::privileged(true) }
+    }
+
+    /// Like [`embedded`](Self::embedded), for tests.
+    #[cfg(any(test, feature = "testing"))]
     pub fn in_process() -> Self {
-        Self { address: "this process".into(), can_manage: true, rights: Rights::Superuser, ..Self::without_rights() }
+        Self::privileged(false)
+    }
+
+    fn privileged(is_node: bool) -> Self {
+        let address = "this process".into();
+        Self { address, can_manage: true, rights: Rights::Superuser, is_node, ..Self::without_rights() }
     }
 
     /// Returns the caller for a listener's clients, before their address and names are known.
@@ -188,12 +234,18 @@ impl Caller {
             login: None,
             rights: Rights::None,
             gateway: None,
+            is_node: false,
         }
     }
 
     /// Returns the principal whose ACLs apply to the client.
     pub fn principal(&self) -> Principal {
-        self.login.as_ref().map_or(Principal::Anonymous, |login| login.user.clone().into())
+        match (&self.login, self.rights, self.listener) {
+            (Some(login), ..) => login.user.clone().into(),
+            (None, Rights::Superuser, None) if self.is_node => Principal::Node,
+            (None, Rights::Superuser, None) => Principal::Embedded,
+            (None, ..) => Principal::Anonymous,
+        }
     }
 
     /// Returns the client's IP address, if it has one.

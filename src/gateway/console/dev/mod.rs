@@ -90,7 +90,7 @@ impl Dev {
 
         let admin = client.admin();
         env.spawn(traffic::run(self.demo.clone(), client, operations.clone()));
-        self.demo.env.spawn(async move { recorder.run(admin, env).await });
+        self.demo.env.spawn(async move { recorder.run(|timeout| admin.statistics(timeout), env).await });
         Ok(operations)
     }
 }

@@ -9,9 +9,11 @@ inputs! {
         user: Option<String>,
         /// The client id that it limits; `*` is the default for each client id.
         client_id: Option<String>,
+        /// The start of the names of the topics that it limits, instead of a user; only for partitions and stored bytes.
+        topic_prefix: Option<String>,
         /// What it limits: one of the `kinds` in the list of quotas.
         kind: String,
-        /// The limit at each node; null removes the quota.
+        /// The limit at each node, or for partitions and stored bytes in the cluster; null removes the quota.
         limit: Option<u64>,
         /// The kind again; needed only to remove the quota.
         confirm: Option<String>,
@@ -119,10 +121,14 @@ views! {
         user: Option<String>,
         /// The client id that it limits; `*` is the default for each client id.
         client_id: Option<String>,
+        /// The start of the names of the topics that it limits.
+        topic_prefix: Option<String>,
         /// What it limits.
         kind: String,
-        /// The limit at each node.
+        /// The limit at each node, or for partitions and stored bytes in the cluster.
         limit: u64,
+        /// The partitions or stored bytes that count against the limit now.
+        used: Option<u64>,
     }
 
     /// A page of users.

@@ -5,6 +5,10 @@ use crate::console::model::*;
 use highwater_protocol::types::security::{
     Acl, AclFilter, CLUSTER_NAME, EntityName, Operation, QuotaEntity, QuotaKind, ResourceType, UserName,
 };
+use highwater_protocol::{
+    api::StorageQuota,
+    types::security::{Quota, QuotaScope},
+};
 use std::{cmp::Reverse, collections::HashMap};
 
 impl Operations {
@@ -42,15 +46,31 @@ impl Operations {
     }
 
     pub(crate) async fn quotas(&self, query: ListQuery) -> Result<QuotaList> {
-        let (page, paging) = query.select(self.admin.quotas().await?, |it| format!("{} {}", it.entity, it.kind))?;
+        let (quotas, mut storage) = tokio::try_join!(self.admin.quotas(), self.admin.storage_quotas())?;
         let name = |name: EntityName| if let EntityName::Named(name) = name { name } else { "*".into() };
-        let items = page.into_iter().map(|it| QuotaView {
-            user: it.entity.user.map(name),
-            client_id: it.entity.client_id.map(name),
-            kind: it.kind.name().into(),
-            limit: it.limit,
-        });
-        Ok(QuotaList { items: items.collect(), paging, kinds: names(QuotaKind::ALL) })
+        let mut views = Vec::new();
+        for Quota { entity, kind, limit } in quotas {
+            let (user, client_id) = (entity.user.map(name), entity.client_id.map(name));
+            let is_same = |it: &mut StorageQuota| {
+                it.kind == kind && Some(&it.scope) == user.clone().map(QuotaScope::User).as_ref()
+            };
+            let used = storage.extract_if(.., is_same).next().map(|it| it.used);
+            views.push(QuotaView { user, client_id, topic_prefix: None, kind: kind.name().into(), limit, used });
+        }
+        for StorageQuota { scope, kind, limit, used, .. } in storage {
+            // The others are users under the default, which is listed once.
+            let QuotaScope::TopicPrefix(prefix) = scope else { continue };
+            let (topic_prefix, kind) = (Some(prefix), kind.name().into());
+            views.push(QuotaView { user: None, client_id: None, topic_prefix, kind, limit, used: Some(used) });
+        }
+
+        let text = |it: &QuotaView| {
+            let parts = [("user", &it.user), ("client id", &it.client_id), ("topic prefix", &it.topic_prefix)];
+            let parts = parts.into_iter().filter_map(|(what, name)| Some(format!("{what} {} ", name.as_ref()?)));
+            parts.collect::<String>() + &it.kind
+        };
+        let (items, paging) = query.select(views, text)?;
+        Ok(QuotaList { items, paging, kinds: names(QuotaKind::ALL) })
     }
 
     pub(crate) async fn set_quota(&self, input: SetQuota) -> Result<Done> {
@@ -59,7 +79,15 @@ impl Operations {
         }
         let name = |name: String| if name == "*" { EntityName::Default } else { EntityName::Named(name) };
         let entity = QuotaEntity { user: input.user.map(name), client_id: input.client_id.map(name) };
-        self.admin.set_quota(entity, input.kind.parse()?, input.limit).await?;
+        match input.topic_prefix {
+            None => self.admin.set_quota(entity, input.kind.parse()?, input.limit).await?,
+            Some(prefix) if entity == QuotaEntity::default() => {
+                self.admin.set_prefix_quota(&prefix, input.kind.parse()?, input.limit).await?
+            }
+            Some(_) => {
+                return Err(Error::invalid("a quota of a topic prefix has no user or client id", "remove one of them"));
+            }
+        }
         Ok(Done {})
     }
 

@@ -76,7 +76,7 @@ impl Operations {
             check_confirmed(input.confirm.as_deref(), &input.topic)?;
         }
         let settings = input.settings.into_iter().collect();
-        self.admin.alter_topic(&input.topic.parse()?, settings, partitions.unwrap_or(0)).await?;
+        self.admin.patch_topic(&input.topic.parse()?, settings, partitions.unwrap_or(0)).await?;
         Ok(Done {})
     }
 

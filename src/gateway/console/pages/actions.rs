@@ -6,7 +6,6 @@ use crate::console::{
     model::{Affected, AlterTopic, CreateTopic, ListQuery, NewRecord, Produce, ResetGroup, SetQuota},
     schema::from_pairs,
 };
-use highwater_protocol::types::normalize_setting;
 use minijinja::{Value, value::Serde};
 use std::collections::BTreeMap;
 
@@ -136,8 +135,7 @@ fn count(affected: Affected) -> Result<Vec<u64>, Error> {
 async fn create_topic(request: &PageRequest) -> Result<Vec<u64>, Error> {
     let mut input: CreateTopic = from_pairs(request.fields())?;
     for (name, value) in parse_lines(request.field("setting_lines"))? {
-        let value = setting_value(&name, value.trim())?;
-        input.settings.insert(name, value);
+        input.settings.insert(name, value.trim().to_owned());
     }
     request.visit.operations.create_topic(input).await.map(no_numbers)
 }
@@ -146,7 +144,7 @@ async fn alter_topic(request: &PageRequest) -> Result<Vec<u64>, Error> {
     let mut input: AlterTopic = from_pairs(request.fields())?;
     let name = request.field("setting").trim();
     if !name.is_empty() {
-        let value = setting_value(name, request.field("value").trim())?;
+        let value = request.field("value").trim().to_owned();
         input.settings.insert(name.to_owned(), Some(value).filter(|value| !value.is_empty()));
     }
     request.visit.operations.alter_topic(input).await.map(no_numbers)
@@ -157,10 +155,6 @@ async fn remove_quota(request: &PageRequest) -> Result<Vec<u64>, Error> {
     // An empty client id names another quota than an absent one.
     input.client_id = request.fields().remove("client_id");
     request.visit.operations.set_quota(input).await.map(no_numbers)
-}
-
-fn setting_value(name: &str, value: &str) -> Result<String, Error> {
-    normalize_setting(name, value).map_err(|problem| Error::invalid(problem, format!("correct the value of {name}")))
 }
 
 async fn produce(request: &PageRequest) -> Result<Vec<u64>, Error> {

@@ -160,6 +160,7 @@ impl Member {
     /// Registers the member, which continues where the group's gRPC consumers have stopped.
     async fn register(&self) -> Result<(), Error> {
         let Group { context, name, coordinator, .. } = &*self.group;
+        Box::pin(context.broker().record_unknown_sources(name)).await?;
         for topic in self.topics.iter().filter(|topic| context.broker().may(Operation::Read, (*topic).into())) {
             Box::pin(leases::hand_over(context, name, topic, None)).await?;
         }

@@ -66,6 +66,9 @@ impl Queue {
     /// failure has created yet, whose queue is empty.
     pub(super) async fn find(&self, context: &Context, operation: Operation) -> Result<Option<Arc<Topic>>, Error> {
         let broker = context.broker();
+        if let Target::Retry(group) | Target::DeadLetters(group) = &self.target {
+            Box::pin(broker.record_unknown_sources(group)).await?;
+        }
         broker.check(operation, (&self.name).into())?;
 
         let is_created_on_demand = matches!(self.target, Target::Retry(_) | Target::DeadLetters(_));

@@ -351,6 +351,7 @@ impl FuzzedMachine for ControllerMachine {
             replication_factor: 0,
             settings: vec![("retention.ms".into(), "60000".into())],
             avoid: [NodeId(3)].into(),
+            creator: None,
         };
         let group = GroupId(1_024);
 
@@ -404,7 +405,15 @@ impl FuzzedMachine for ControllerMachine {
                 let replication_factor = u32::from(input.u8() % 9);
                 let partitions = if count_choice < 252 { count_choice % 12 } else { count_choice + 747 };
                 let settings = Vec::new();
-                C::CreateTopic(controller::CreateTopic { name, id, partitions, replication_factor, settings, avoid })
+                C::CreateTopic(controller::CreateTopic {
+                    name,
+                    id,
+                    partitions,
+                    replication_factor,
+                    settings,
+                    avoid,
+                    creator: None,
+                })
             }
             2 => {
                 let value = std::str::from_utf8(input.bytes(4)).ok().map(str::to_owned);

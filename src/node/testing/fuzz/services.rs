@@ -115,6 +115,7 @@ fn fuzz_request(data: &[u8]) {
             decode_checked::<TransactionRequest>(body);
             decode_checked::<Result<TransactionResponse, Refused>>(body);
         }
+        Some(Service::SecurityVersion) => assert!(decode_checked::<u64>(&response).is_some()),
         Some(Service::Clock) => assert!(decode_checked::<ClockResponse>(&response).is_some()),
         Some(Service::Watermarks) => assert!(decode_checked::<Vec<Option<OffsetRange>>>(&response).is_some()),
         Some(Service::Transfer) => {

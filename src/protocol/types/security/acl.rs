@@ -188,6 +188,9 @@ impl Acl {
 
     pub(super) fn validate(&self) -> Result<(), InvalidSecurity> {
         check_name("resource name", &self.name)?;
+        if self.principal.is_system() {
+            return Err(InvalidSecurity::new(format!("ACLs do not apply to {}; name a user", self.principal)));
+        }
         if self.resource_type == ResourceType::Cluster && !self.covers(CLUSTER_NAME) {
             return Err(InvalidSecurity::new(format!("the name of the cluster resource is {CLUSTER_NAME}")));
         }

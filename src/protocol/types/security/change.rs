@@ -1,9 +1,10 @@
 //! Changes to the cluster's security state.
 
 use super::{
-    AccessKey, AccessKeyId, Acl, InvalidSecurity, QuotaEntity, QuotaKind, ScramCredential, ScramMechanism, Token,
-    TokenId, UserName,
+    AccessKey, AccessKeyId, Acl, InvalidSecurity, Principal, QuotaEntity, QuotaKind, ScramCredential, ScramMechanism,
+    Token, TokenId, UserName,
 };
+use crate::{limits, types::TopicName};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -94,9 +95,40 @@ pub enum SecurityChange {
     /// Removes an access key.
     #[serde(rename = "K")]
     RevokeAccessKey(AccessKeyId),
+    /// Sets or removes a quota of storage that the topics with a prefix share.
+    #[serde(rename = "p")]
+    SetPrefixQuota {
+        /// The start of the topics' names.
+        #[serde(rename = "p")]
+        prefix: String,
+        /// What is limited: partitions or stored bytes.
+        #[serde(rename = "k")]
+        kind: QuotaKind,
+        /// The limit; `None` removes the quota.
+        #[serde(rename = "l", default)]
+        limit: Option<u64>,
+    },
 }
 
 impl SecurityChange {
+    /// Whether the change sets or removes a quota.
+    pub fn is_quota(&self) -> bool {
+        matches!(self, Self::SetQuota { .. } | Self::SetPrefixQuota { .. })
+    }
+
+    /// Returns the lowest feature level whose releases can decode the change.
+    #[doc(hidden)]
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            Self::SetQuota { kind, .. } if kind.is_storage() => limits::STORAGE_QUOTAS_SINCE,
+            Self::SetPrefixQuota { .. } => limits::STORAGE_QUOTAS_SINCE,
+            Self::CreateAcl(acl) | Self::DeleteAcl(acl) if matches!(acl.principal, Principal::Group(_)) => {
+                limits::GROUP_PRINCIPALS_SINCE
+            }
+            _ => limits::SECURITY_SINCE,
+        }
+    }
+
     /// Checks everything that does not depend on the cluster's state.
     pub fn validate(&self) -> Result<(), InvalidSecurity> {
         match self {
@@ -104,10 +136,22 @@ impl SecurityChange {
             Self::CreateToken(token) => token.validate(),
             Self::CreateAccessKey(key) => key.validate(),
             Self::CreateAcl(acl) | Self::DeleteAcl(acl) => acl.validate(),
-            Self::SetQuota { kind, limit: Some(0), .. } if *kind != QuotaKind::Connections => {
+            Self::SetQuota { kind, limit: Some(0), .. } if *kind != QuotaKind::Connections && !kind.is_storage() => {
                 Err(InvalidSecurity::new(format!("a quota of {kind} must be at least 1")))
             }
+            Self::SetQuota { entity, kind, limit: Some(_) } if kind.is_storage() && entity.client_id.is_some() => {
+                Err(InvalidSecurity::new(format!(
+                    "a quota of {kind} applies to a user or a topic prefix, not to a client id"
+                )))
+            }
             Self::SetQuota { entity, .. } => entity.validate(),
+            Self::SetPrefixQuota { kind, .. } if !kind.is_storage() => Err(InvalidSecurity::new(format!(
+                "a quota of {kind} applies to a user or a client id, not to a topic prefix"
+            ))),
+            Self::SetPrefixQuota { prefix, .. } => match format!("{prefix}a").parse::<TopicName>() {
+                Ok(_) if !prefix.is_empty() => Ok(()),
+                _ => Err(InvalidSecurity::new("invalid topic prefix; use the start of a topic's name, without a star")),
+            },
             Self::SetMode(_)
             | Self::DeleteCredential { .. }
             | Self::SetDisabled { .. }
@@ -135,6 +179,12 @@ impl fmt::Display for SecurityChange {
             Self::DeleteAcl(acl) => write!(f, "delete ACL: {acl}"),
             Self::SetQuota { entity, kind, limit: Some(limit) } => write!(f, "set {kind} quota of {entity} to {limit}"),
             Self::SetQuota { entity, kind, limit: None } => write!(f, "delete {kind} quota of {entity}"),
+            Self::SetPrefixQuota { prefix, kind, limit: Some(limit) } => {
+                write!(f, "set {kind} quota of topic prefix {prefix} to {limit}")
+            }
+            Self::SetPrefixQuota { prefix, kind, limit: None } => {
+                write!(f, "delete {kind} quota of topic prefix {prefix}")
+            }
         }
     }
 }

@@ -6,6 +6,7 @@ const RETRY_SUFFIX: &str = ".rmq-retry";
 const DEAD_LETTER_SUFFIX: &str = ".rmq-dlq";
 const HALF_MESSAGES_SUFFIX: &str = ".rmq-half";
 const SCHEDULE_SUFFIX: &str = ".later";
+const QUEUE_DEAD_LETTER_SUFFIX: &str = ".dead";
 
 impl GroupName {
     /// Returns the name of the topic from which RocketMQ's consumers get this group's failed messages again.
@@ -38,21 +39,26 @@ impl TopicName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum DerivedTopic<'a> {
-    /// The retry or dead-letter topic of this consumer group, or the schedule of one of those.
+    /// The retry or dead-letter topic of this consumer group.
     OfGroup(&'a str),
     /// The half messages of this topic.
     HalfMessages(&'a str),
     /// The scheduled records of this topic, if it is a schedule at all.
     Schedule(&'a str),
+    /// The dead letters of a queue, if there is one whose `TOPIC.GROUP` is this text.
+    DeadLetters(&'a str),
 }
 
 impl<'a> DerivedTopic<'a> {
     /// Returns the role of a topic; `None` for an ordinary one.
     pub fn of(topic: &'a str) -> Option<Self> {
-        let destination = topic.strip_suffix(SCHEDULE_SUFFIX);
-        let name = destination.unwrap_or(topic);
-        let group = name.strip_suffix(RETRY_SUFFIX).or_else(|| name.strip_suffix(DEAD_LETTER_SUFFIX));
-        let half_messages = || topic.strip_suffix(HALF_MESSAGES_SUFFIX).map(Self::HalfMessages);
-        group.map(Self::OfGroup).or_else(half_messages).or(destination.map(Self::Schedule))
+        let (stem, suffix) = topic.split_at(topic.rfind('.')?);
+        match suffix {
+            RETRY_SUFFIX | DEAD_LETTER_SUFFIX => Some(Self::OfGroup(stem)),
+            HALF_MESSAGES_SUFFIX => Some(Self::HalfMessages(stem)),
+            SCHEDULE_SUFFIX => Some(Self::Schedule(stem)),
+            QUEUE_DEAD_LETTER_SUFFIX => Some(Self::DeadLetters(stem)),
+            _ => None,
+        }
     }
 }

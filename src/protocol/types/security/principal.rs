@@ -6,6 +6,8 @@ use std::{fmt, str::FromStr, sync::Arc};
 
 const ANONYMOUS: &str = "ANONYMOUS";
 const ANY: &str = "*";
+const NODE: &str = "System:node";
+const EMBEDDED: &str = "System:embedded";
 
 /// Name of a user: 1 to 249 bytes without control characters, other than `*` and `ANONYMOUS`. Case matters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -62,16 +64,29 @@ pub enum Principal {
     Anonymous,
     /// A client that has logged in, by any mechanism.
     User(UserName),
+    /// `Group:NAME`: the clients whose JWT lists this group. Only ACLs have this principal.
+    Group(UserName),
+    /// `System:node`: a node's own work. No client can assume it, and no ACL or quota applies to it.
+    Node,
+    /// `System:embedded`: a client in a node's process. No ACL or quota of a user applies to it.
+    Embedded,
 }
 
 impl Principal {
-    /// Returns the text after `User:`.
+    /// Returns the text after `User:` or `Group:`. The name of a system principal is its whole text.
     pub fn name(&self) -> &str {
         match self {
             Self::Any => ANY,
             Self::Anonymous => ANONYMOUS,
-            Self::User(user) => user.as_str(),
+            Self::User(name) | Self::Group(name) => name.as_str(),
+            Self::Node => NODE,
+            Self::Embedded => EMBEDDED,
         }
+    }
+
+    /// Whether this is a node itself, or a client in its process.
+    pub fn is_system(&self) -> bool {
+        matches!(self, Self::Node | Self::Embedded)
     }
 }
 
@@ -84,11 +99,14 @@ impl From<UserName> for Principal {
 impl FromStr for Principal {
     type Err = InvalidSecurity;
 
-    /// Parses `User:NAME`, or a bare name without a colon.
+    /// Parses `User:NAME`, `Group:NAME`, or a bare name without a colon.
     fn from_str(text: &str) -> Result<Self, InvalidSecurity> {
         let name = match text.split_once(':') {
             Some(("User", name)) => name,
-            Some(_) => return Err(InvalidSecurity::new("unsupported type of principal; use User:NAME")),
+            Some(("Group", name)) => return name.parse().map(Self::Group),
+            Some(_) if text == NODE => return Ok(Self::Node),
+            Some(_) if text == EMBEDDED => return Ok(Self::Embedded),
+            Some(_) => return Err(InvalidSecurity::new("unsupported type of principal; use User:NAME or Group:NAME")),
             None => text,
         };
         match name {
@@ -115,6 +133,10 @@ impl From<Principal> for String {
 
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "User:{}", self.name())
+        match self {
+            Self::Any | Self::Anonymous | Self::User(_) => write!(f, "User:{}", self.name()),
+            Self::Group(name) => write!(f, "Group:{name}"),
+            Self::Node | Self::Embedded => f.write_str(self.name()),
+        }
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 coded_enum! {
-    /// What a quota limits, on each node.
+    /// What a quota limits: on each node, or for the kinds of [storage](Self::is_storage) in the whole cluster.
     QuotaKind, "kind of quota" {
         /// Bytes produced per second.
         ProduceBytes = 1, "produce-bytes";
@@ -15,6 +15,38 @@ coded_enum! {
         Requests = 3, "requests";
         /// Open connections.
         Connections = 4, "connections";
+        /// Partitions of topics.
+        Partitions = 5, "partitions";
+        /// Bytes that topics store, counting one replica of each partition.
+        StoredBytes = 6, "stored-bytes";
+    }
+}
+
+impl QuotaKind {
+    /// Whether this kind limits topics: those that a user has created, or those with a prefix.
+    pub const fn is_storage(self) -> bool {
+        matches!(self, Self::Partitions | Self::StoredBytes)
+    }
+}
+
+/// The topics that share a quota of storage.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum QuotaScope {
+    /// The topics that this user has created, with their schedules and dead letters.
+    #[serde(rename = "u")]
+    User(String),
+    /// The topics whose names begin with this text.
+    #[serde(rename = "p")]
+    TopicPrefix(String),
+}
+
+impl fmt::Display for QuotaScope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::User(user) => write!(f, "the topics of user {user}"),
+            Self::TopicPrefix(prefix) => write!(f, "the topics with the prefix {prefix}"),
+        }
     }
 }
 

@@ -190,7 +190,11 @@ impl Client for Native {
     }
 
     async fn alter_topic(&mut self, topic: &str, changes: &[Change]) -> Answer {
-        self.admin().await.alter_topic(&parse(topic), changes.to_vec(), 0).await.map_err(refusal)
+        let (admin, topic) = (self.admin().await, parse(topic));
+        match self.bed.endpoint().1 {
+            1 => admin.alter_topic(&topic, changes.to_vec(), 0).await.map_err(refusal),
+            _ => admin.patch_topic(&topic, changes.to_vec(), 0).await.map_err(refusal),
+        }
     }
 
     async fn add_partitions(&mut self, topic: &str, total: u32) -> Answer {

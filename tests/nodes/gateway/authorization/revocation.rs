@@ -158,8 +158,7 @@ fn login_ends_on_every_node_when_its_credential_or_user_is_revoked_and_not_befor
         let error = fixture.request(&user("alice"), api::Metadata::default()).await.unwrap_err();
         assert_eq!(error.error_code(), ErrorCode::LOGIN_REVOKED, "even a gateway that ignores `revoked` is safe");
 
-        let mut expiring = user("bob");
-        expiring.login.as_mut().unwrap().expires_at_ms = Some(fixture.0.now_ms() + 5_000);
+        let expiring = logged_in_until("bob", Proof::Certificate, Some(fixture.0.now_ms() + 5_000));
         let mut revoked = Box::pin(fixture.broker(NODE_1, expiring).revoked());
         assert!(timeout(4 * SECOND, &mut revoked).await.is_err());
         assert_eq!(timeout(2 * SECOND, revoked).await.unwrap().error_code(), ErrorCode::LOGIN_REVOKED);
@@ -194,6 +193,29 @@ fn restarted_node_denies_everything_until_it_has_caught_up_with_the_controller()
         };
         timeout(30 * SECOND, caught_up).await.unwrap();
         assert_eq!(check(), Code::Denied);
+    });
+}
+
+#[test]
+fn node_that_is_cut_off_serves_on_its_acls_for_a_bounded_time() {
+    on_cluster(3, async |fixture| {
+        let (node, bound) = (NodeId(3), Duration::from_millis(highwater_protocol::limits::PERMISSIONS_AGE_MS_MAX));
+        fixture.change([allow("alice", Read, Topic, "orders"), ENFORCE]).await;
+        let check = |node, operation| {
+            fixture.broker(node, user("alice")).check(operation, Resource::Topic("orders")).map_err(|error| error.code)
+        };
+        sleep(2 * bound).await;
+
+        fixture.0.isolate(node);
+        sleep(bound / 2).await;
+        assert_eq!(check(node, Read), Ok(()));
+        sleep(bound / 2).await;
+        assert_eq!(check(node, Read), Err(Code::NotReady));
+        assert_eq!((check(node, Operation::Describe), check(NODE_1, Read)), (Ok(()), Ok(())));
+
+        fixture.0.heal();
+        sleep(10 * SECOND).await;
+        assert_eq!(check(node, Read), Ok(()));
     });
 }
 

@@ -26,11 +26,7 @@ async fn dial(
 #[test]
 fn routed_connection_outlives_its_first_token_and_ends_with_its_last() {
     on_cluster(3, async |fixture| {
-        let expiring_in = |ms| {
-            let mut caller = logged_in("alice", Proof::External);
-            caller.login.as_mut().unwrap().expires_at_ms = Some(fixture.0.now_ms() + ms);
-            caller
-        };
+        let expiring_in = |ms| logged_in_until("alice", Proof::External, Some(fixture.0.now_ms() + ms));
         fixture.create_topic("orders", "jobs").await;
 
         for node in [NODE_1, NodeId(2)] {

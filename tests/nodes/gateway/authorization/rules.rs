@@ -92,7 +92,15 @@ fn queue_or_schedule_moves_records_only_where_its_creator_could() {
     on_cluster(1, async |fixture| {
         fixture.create_topic("theirs", "jobs").await;
         fixture.create_topic("shared", "jobs").await;
-        let acls = [(All, "my-*"), (AlterConfigs, "theirs"), (Write, "shared"), (Write, "absent")];
+        fixture.create_topic("inbox", "jobs").await;
+        let acls = [
+            (All, "my-*"),
+            (AlterConfigs, "theirs"),
+            (Write, "shared"),
+            (AlterConfigs, "shared"),
+            (Write, "absent"),
+            (Write, "inbox"),
+        ];
         fixture.change(acls.map(|(operation, name)| allow("alice", operation, Topic, name))).await;
         fixture.change([ENFORCE]).await;
         let alice = user("alice");
@@ -104,6 +112,8 @@ fn queue_or_schedule_moves_records_only_where_its_creator_could() {
             ("my-c", "dead=theirs timeout=5s", false),
             ("my-c", "mode=schedule dead=theirs", false),
             ("my-c", "dead=absent", false),
+            // Its readers would lose it, since they may not read the new source.
+            ("my-c", "dead=inbox", false),
         ] {
             let created = fixture.request(&alice, creation(name, &[("queue.q", queue)])).await;
             assert_eq!((created.is_ok(), is_denial(&created)), (is_allowed, !is_allowed), "{queue}: {created:?}");
@@ -173,6 +183,27 @@ fn derived_topics_take_their_rights_from_their_consumer_group_or_topic() {
             let allowed = [Read, Write, Describe].map(|operation| broker.may(operation, Resource::Topic(topic)));
             assert_eq!(allowed, expected, "{name} on {topic}");
         }
+    });
+}
+
+#[test]
+fn change_of_settings_opens_no_copy_and_locks_nobody_out() {
+    on_cluster(1, async |fixture| {
+        fixture.create_topic("cards", "jobs").await;
+        let schedule = creation("cards.later", &[("queue.schedule", "mode=schedule dead=cards")]);
+        fixture.request(&Caller::in_process(), schedule).await.unwrap();
+        fixture.create_topic("mine", "jobs").await;
+        let denial = SecurityChange::CreateAcl(Acl { effect: Effect::Deny, ..acl("alice", Read, Topic, "cards") });
+        fixture.change([allow("alice", All, Topic, "*"), denial, ENFORCE]).await;
+        let alter = async |name, setting: &str, value: Option<&str>| {
+            let settings = vec![(setting.into(), value.map(Into::into))];
+            fixture.request(&user("alice"), api::AlterTopic { name: topic(name), settings, partitions: 0 }).await
+        };
+
+        alter("cards.later", "queue.schedule", None).await.unwrap();
+        assert!(!fixture.broker(NODE_1, user("alice")).may(Read, Resource::Topic("cards.later")));
+        assert!(is_denial(&alter("cards.later", "copy.of.cards", None).await));
+        assert!(is_denial(&alter("mine", "copy.of.cards", Some("true")).await));
     });
 }
 

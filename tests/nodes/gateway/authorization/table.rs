@@ -77,6 +77,7 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
 
         K::CreateTopic => (creation(name.as_str(), &[]).into(), &[(Create, Topic)]),
         K::AlterTopic => (alter.into(), &[(AlterConfigs, Topic)]),
+        K::PatchTopic => (api::PatchTopic { changes: alter }.into(), &[(AlterConfigs, Topic)]),
         K::ValidateTopic => {
             let alter = Some(api::AlterTopic { partitions: 2, ..alter });
             (api::ValidateTopic { create: None, alter }.into(), &[(Alter, Topic), (AlterConfigs, Topic)])
@@ -206,12 +207,18 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
         K::AlterSecurity => (api::AlterSecurity { changes: vec![ENFORCE] }.into(), &[(Alter, Cluster)]),
         K::ListUsers => (api::ListUsers {}.into(), &[(Describe, Cluster)]),
         K::ListAcls => (api::ListAcls::default().into(), &[(Describe, Cluster)]),
-        K::ExplainAccess => {
+        K::ExplainAccess | K::TraceAccess => {
             let (principal, host, name) = (Principal::Any, Host::Any, name.to_string());
-            let request = api::ExplainAccess { principal, host, operation: Read, resource_type: Topic, name };
-            (request.into(), &[(Describe, Cluster)])
+            let access = api::ExplainAccess { principal, host, operation: Read, resource_type: Topic, name };
+            let request = if kind == K::TraceAccess {
+                api::TraceAccess { access, groups: Vec::new() }.into()
+            } else {
+                access.into()
+            };
+            (request, &[(Describe, Cluster)])
         }
         K::ListQuotas => (api::ListQuotas {}.into(), &[(DescribeConfigs, Cluster)]),
+        K::ListStorageQuotas => (api::ListStorageQuotas {}.into(), &[(DescribeConfigs, Cluster)]),
         K::ListClients => (api::ListClients { user: None, client_id: None }.into(), &[(DescribeConfigs, Cluster)]),
 
         // The address of a reply destination cannot be guessed, and is the only right that it requires.

@@ -78,7 +78,7 @@ impl Table {
         };
         self.fixture.alter_security(needs.iter().chain(&others).map(allow).collect()).await;
 
-        let login = Some(Login { user, proof: Proof::External, expires_at_ms: None });
+        let login = Some(Login::assumed(user, Proof::External, None));
         self.fixture.connect_with(Caller { login, ..anonymous() }, Channel::Encrypted, false)
     }
 

@@ -271,11 +271,7 @@ fn client_certificate_does_not_replace_the_login_that_a_kafka_listener_requires(
     with_alice(async |fixture| {
         let mut caller = anonymous();
         let proof = highwater_broker::security::auth::Proof::Certificate;
-        caller.login = Some(highwater_broker::security::auth::Login {
-            user: "alice".parse().unwrap(),
-            proof,
-            expires_at_ms: None,
-        });
+        caller.login = Some(highwater_broker::security::auth::Login::assumed("alice".parse().unwrap(), proof, None));
 
         let mut kafka = fixture.connect_with(caller.clone(), Channel::Encrypted, true);
         kafka.client.send((1, 4), false, &super::fetch_body(0, 0)).await;

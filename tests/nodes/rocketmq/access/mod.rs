@@ -165,7 +165,7 @@ fn unacceptable_signature_is_ignored_until_acls_are_enforced() {
 fn certificate_names_the_user_but_is_not_a_required_login() {
     run(1, async |cluster: &Cluster| {
         enforce(cluster).await;
-        let login = Some(Login { user: PRODUCER.parse().unwrap(), proof: Proof::Certificate, expires_at_ms: None });
+        let login = Some(Login::assumed(PRODUCER.parse().unwrap(), Proof::Certificate, None));
         let [optional, unsigned, logged_in] = [false, true, true].map(|requires_login| {
             let caller = Caller { login: login.clone(), ..anonymous() };
             TestClient::new(cluster.gateway(1).connect_rocketmq_as(caller, Channel::Encrypted, requires_login))

@@ -153,7 +153,7 @@ fn rocketmq_consumer_needs_only_to_read_its_topic_and_group_and_loses_its_page_w
         admin.create_acls(acls.clone()).await.unwrap();
         admin.alter_security(vec![SecurityChange::SetMode(SecurityMode::Enforce)]).await.unwrap();
 
-        let login = Login { user: "alice".parse().unwrap(), proof: Proof::Certificate, expires_at_ms: None };
+        let login = Login::assumed("alice".parse().unwrap(), Proof::Certificate, None);
         let listener = Caller::for_listener(([127, 0, 0, 1], 9_876).into(), true);
         let alice = Caller { login: Some(login), address: "127.0.0.1:5000".into(), ..listener };
         let consumer = TestClient::new(cluster.gateway(1).connect_rocketmq_as(alice, Channel::Encrypted, false));

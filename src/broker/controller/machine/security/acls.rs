@@ -1,12 +1,29 @@
 //! The index of ACLs, and Kafka's rule for deciding by them: any matching `Deny` forbids, otherwise any matching `Allow`
 //! grants, otherwise the operation is forbidden.
 //!
-//! A decision takes a few binary searches among the ACLs of one principal and of `User:*`, and does not allocate.
+//! A decision takes a few binary searches among the ACLs of one principal, its groups and `User:*`, and does not allocate.
 
 use super::Shared;
 use highwater_protocol::types::security::{Acl, Effect, Host, Operation, PatternType, Principal, ResourceType};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{collections::BTreeMap, sync::Arc};
+
+/// The client for which ACLs are looked up.
+#[derive(Clone, Copy, Debug)]
+pub struct Subject<'a> {
+    /// Its principal.
+    pub principal: &'a Principal,
+    /// The principals of its groups.
+    pub groups: &'a [Principal],
+    /// Its address.
+    pub host: Host,
+}
+
+impl<'a> From<(&'a Principal, Host)> for Subject<'a> {
+    fn from((principal, host): (&'a Principal, Host)) -> Self {
+        Self { principal, groups: &[], host }
+    }
+}
 
 /// A set of ACLs. It is encoded as a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,9 +68,9 @@ impl AclIndex {
     }
 
     /// Whether the ACLs allow a client an operation on a resource.
-    pub fn allows(
+    pub fn allows<'s>(
         &self,
-        client: (&Principal, Host),
+        client: impl Into<Subject<'s>>,
         operation: Operation,
         resource_type: ResourceType,
         name: &str,
@@ -62,17 +79,18 @@ impl AclIndex {
     }
 
     /// Returns the ACL that decides an operation: a `Deny` if any matches, otherwise an `Allow`.
-    pub fn decide(
+    pub fn decide<'s>(
         &self,
-        (principal, host): (&Principal, Host),
+        client: impl Into<Subject<'s>>,
         operation: Operation,
         resource_type: ResourceType,
         name: &str,
     ) -> Option<&Acl> {
+        let client = client.into();
         let mut deciding: Option<&Acl> = None;
-        for acls in self.lists_of(principal) {
+        for acls in self.lists_of(client) {
             for_each_covering(acls, resource_type, name, |acl| {
-                if acl.applies_to(operation, host) && deciding.is_none_or(|known| acl.effect < known.effect) {
+                if acl.applies_to(operation, client.host) && deciding.is_none_or(|known| acl.effect < known.effect) {
                     deciding = Some(acl);
                 }
             });
@@ -80,10 +98,34 @@ impl AclIndex {
         deciding
     }
 
+    /// Whether an ACL for a name or a prefix allows a client an operation. Wildcards and denials are ignored.
+    pub fn allows_by_name(
+        &self,
+        client: Subject<'_>,
+        operation: Operation,
+        resource_type: ResourceType,
+        name: &str,
+    ) -> bool {
+        let mut is_allowed = false;
+        for acls in self.lists_of(client) {
+            for_each_covering(acls, resource_type, name, |acl| {
+                is_allowed |=
+                    acl.effect == Effect::Allow && acl.name != Acl::WILDCARD && acl.applies_to(operation, client.host);
+            });
+        }
+        is_allowed
+    }
+
     /// Whether the ACLs allow a client an operation on at least one resource of a type, which need not exist.
-    pub fn allows_any(&self, client: (&Principal, Host), operation: Operation, resource_type: ResourceType) -> bool {
-        let of_type = self.lists_of(client.0).flatten().filter(|acl| acl.resource_type == resource_type);
-        let mut allowing = of_type.filter(|acl| acl.effect == Effect::Allow && acl.applies_to(operation, client.1));
+    pub fn allows_any<'s>(
+        &self,
+        client: impl Into<Subject<'s>>,
+        operation: Operation,
+        resource_type: ResourceType,
+    ) -> bool {
+        let client = client.into();
+        let of_type = self.lists_of(client).flatten().filter(|acl| acl.resource_type == resource_type);
+        let mut allowing = of_type.filter(|acl| acl.effect == Effect::Allow && acl.applies_to(operation, client.host));
         // No ACL's name has a control character, so a name that ends in one stands for all that a pattern covers.
         allowing.any(|acl| match (acl.pattern_type, acl.name.as_str()) {
             (PatternType::Literal, Acl::WILDCARD) => self.allows(client, operation, resource_type, "\0"),
@@ -93,10 +135,10 @@ impl AclIndex {
         })
     }
 
-    /// Returns the ACLs of a principal, and those of `User:*`.
-    fn lists_of(&self, principal: &Principal) -> impl Iterator<Item = &[Arc<Acl>]> + use<'_> {
-        let lists = [self.by_principal.get(principal), self.by_principal.get(&Principal::Any)];
-        lists.into_iter().flatten().map(|acls| acls.as_slice())
+    /// Returns the ACLs of a client's principal, of its groups, and of `User:*`.
+    fn lists_of(&self, client: Subject<'_>) -> impl Iterator<Item = &[Arc<Acl>]> {
+        let principals = [client.principal, &Principal::Any].into_iter().chain(client.groups);
+        principals.filter_map(|principal| self.by_principal.get(principal)).map(|acls| acls.as_slice())
     }
 }
 

@@ -71,6 +71,7 @@ fn parse_command(line: &str) -> Command {
             replication_factor: numeric_option(&words, "r="),
             settings: settings(&words).map(|(name, value)| (name, value.to_owned())).collect(),
             avoid: avoid(),
+            creator: None,
         }),
         "alter" => Command::AlterTopic(AlterTopic {
             name: name(),

@@ -190,6 +190,7 @@ impl Model {
                     replication_factor: *replication_factor,
                     settings: Vec::new(),
                     avoid: BTreeSet::from([NodeId(1)]),
+                    creator: None,
                 }));
             }
             Step::Alter { name: index, partitions } => {

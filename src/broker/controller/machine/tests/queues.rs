@@ -32,7 +32,16 @@ impl Leader {
 
         let id = TopicId(u128::from(self.machine.metadata.version).to_be_bytes());
         let settings = queues.collect();
-        Command::CreateTopic(CreateTopic { name, id, partitions, replication_factor: 1, settings, avoid }).encode()
+        Command::CreateTopic(CreateTopic {
+            name,
+            id,
+            partitions,
+            replication_factor: 1,
+            settings,
+            avoid,
+            creator: None,
+        })
+        .encode()
     }
 
     fn apply(&mut self, command: &RawCommand) -> Result<(), String> {

@@ -43,11 +43,8 @@ impl Authenticator {
         let found = security.access_key(id);
         // An unknown key is verified too, so that the time of the response reveals nothing.
         let credential = SigningKey::new(found.map_or(security.decoy_key(), |(key, _)| &key.secret.0));
-        let login = found.map(|(key, version)| Login {
-            user: key.user.clone(),
-            proof: Proof::AccessKey { id: key.id.clone(), version },
-            expires_at_ms: None,
-        });
+        let login = found
+            .map(|(key, version)| Login::new(key.user.clone(), Proof::AccessKey { id: key.id.clone(), version }, None));
         // No user's name has a control character.
         Ok(Account { origin: origin_of(caller, &format!("\0{id}")), credential, login })
     }

@@ -16,6 +16,8 @@ pub struct Exchange {
     mechanism: Mechanism,
     caller: Caller,
     state: State,
+    /// Whether a wrong password of `PLAIN` leaves the caller as it is, instead of failing.
+    ignores_wrong_password: bool,
 }
 
 enum State {
@@ -44,7 +46,13 @@ pub enum Step {
 
 impl Exchange {
     pub(super) fn new(authenticator: Authenticator, mechanism: Mechanism, caller: Caller) -> Self {
-        Self { authenticator, mechanism, caller, state: State::Started }
+        Self { authenticator, mechanism, caller, state: State::Started, ignores_wrong_password: false }
+    }
+
+    /// Lets a wrong password of `PLAIN` end in [`Step::Done`] with an unchanged caller.
+    #[must_use]
+    pub fn ignoring_wrong_password(self) -> Self {
+        Self { ignores_wrong_password: true, ..self }
     }
 
     /// Handles the client's next message. An exchange ends with its second message at the latest, and also if this
@@ -76,10 +84,15 @@ impl Exchange {
                 Err(rejection) => Err(rejection),
             },
             (State::Started, Mechanism::Plain) => match messages::parse_plain(message) {
+                Ok((user, password)) if self.ignores_wrong_password => {
+                    let caller = authenticator.login_or_ignore_password(&self.caller, user, password).await?;
+                    return Ok(self.done(response, caller.unwrap_or_else(|| self.caller.clone())));
+                }
                 Ok((user, password)) => {
                     let caller = authenticator.login_with_password(&self.caller, attempt.mechanism, user, password);
                     return caller.await.map(|caller| self.done(response, caller));
                 }
+                Err(_) if self.ignores_wrong_password => return Ok(self.done(response, self.caller.clone())),
                 Err(failure) => Err(failure.into()),
             },
             (State::Started, Mechanism::OAuthBearer) => verify_bearer_message(authenticator, message).await,

@@ -6,7 +6,7 @@ use hyper::{Request, StatusCode, Uri, body::Body as _, header};
 use hyper_util::rt::TokioIo;
 use rustls::{
     ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
+    pki_types::{CertificateDer, ServerName},
 };
 use std::{future::poll_fn, path::Path, pin::Pin, sync::Arc};
 use tokio::net::TcpStream;
@@ -59,8 +59,9 @@ pub(super) async fn get(env: &Env, config: &OAuth, bytes_max: usize) -> Result<V
 /// Builds a TLS config that trusts `ca`, or else the operating system's CAs.
 fn client_config(ca: Option<&Path>) -> Result<ClientConfig, LoadError> {
     let certificates = match ca {
-        Some(ca) => CertificateDer::pem_file_iter(ca)
-            .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        Some(ca) => std::fs::read(ca)
+            .map_err(|error| error.to_string())
+            .and_then(|text| highwater_protocol::tls::pem::parse_all::<CertificateDer<'_>>(&text))
             .map_err(|error| format!("failed to read {}: {error}", ca.display()))?,
         None => rustls_native_certs::load_native_certs().certs,
     };

@@ -1,4 +1,4 @@
-//! The cached keys of the OAuth provider, from a file or an HTTPS URL.
+//! The cached keys of an OAuth provider, from a file or an HTTPS URL.
 //!
 //! **Invariants**
 //! - The keys are loaded again when a login finds them too old, or its token names an unknown key; but at most once per
@@ -8,7 +8,10 @@
 
 use super::jwt::{Jwt, KeySet};
 use crate::{config::OAuth, runtime::Env};
-use highwater_protocol::clock;
+use highwater_protocol::{
+    api::{Code, Refused},
+    clock,
+};
 use parking_lot::Mutex;
 use std::{error::Error, io::Read as _, path::Path, sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
@@ -41,36 +44,40 @@ struct State {
 }
 
 impl Jwks {
-    /// Starts to load the keys, so that a problem is logged when the node starts. Returns `None` if the config names no
-    /// source.
-    pub(super) fn start(env: &Env, config: &OAuth) -> Option<Arc<Self>> {
-        if config.jwks_file.is_none() && config.jwks_url.is_none() {
-            return None;
-        }
-
+    /// Starts to load the keys, so that a problem is logged when the node starts.
+    pub(super) fn start(env: &Env, config: &OAuth) -> Arc<Self> {
         let is_loading = watch::Sender::new(false);
         let jwks = Arc::new(Self { env: env.clone(), config: config.clone(), state: Mutex::default(), is_loading });
         jwks.load_if_due(&mut jwks.state.lock());
-        Some(jwks)
+        jwks
     }
 
-    /// Returns the keys to verify a token with, or `None` if no load has succeeded yet.
-    pub(super) async fn keys_for(self: &Arc<Self>, jwt: &Jwt<'_>) -> Option<Arc<KeySet>> {
+    /// Returns the keys to verify a token with. Fails with a retriable error if no load has succeeded yet, or if the
+    /// token's key may be newer than the last load.
+    pub(super) async fn keys_for(self: &Arc<Self>, jwt: &Jwt<'_>) -> Result<Arc<KeySet>, Refused> {
         {
             let mut state = self.state.lock();
-            let has_key = state.keys.as_ref().is_some_and(|keys| keys.has_key_for(jwt));
+            let known = state.keys.clone().filter(|keys| keys.has_key_for(jwt));
             let is_fresh = state.loaded_at.is_some_and(|at| clock::now() < at + KEYS_AGE_MAX);
-            if !has_key || !is_fresh {
+            if known.is_none() || !is_fresh {
                 self.load_if_due(&mut state);
             }
-            // While the provider is down, logins with a known key do not wait for it.
-            if has_key && (is_fresh || state.has_failed) {
-                return state.keys.clone();
+            match known {
+                // While the provider is down, logins with a known key do not wait for it.
+                Some(keys) if is_fresh || state.has_failed => return Ok(keys),
+                None if state.keys.is_some() && !*self.is_loading.borrow() => {
+                    let message = "the token's key is unknown, and the provider's keys were just loaded: try again";
+                    return Err(Refused::new(Code::NotReady, message));
+                }
+                _ => {}
             }
         }
 
         let _ = self.is_loading.subscribe().wait_for(|is_loading| !is_loading).await;
-        self.state.lock().keys.clone()
+        let keys = self.state.lock().keys.clone();
+        keys.ok_or_else(|| {
+            Refused::new(Code::NotReady, "this node has not loaded the OAuth provider's keys; see its log")
+        })
     }
 
     fn load_if_due(self: &Arc<Self>, state: &mut State) {

@@ -3,7 +3,7 @@
 //! **Invariants**
 //! - Only asymmetric algorithms exist here, and each only for its own type of key.
 //! - Keys come only from the key set: `jwk`, `jku` and `x5u` in a token are ignored.
-//! - The claims are parsed only after the signature is verified.
+//! - Before the signature is verified, the claims only select the provider whose keys are tried.
 
 use crate::config::OAuth;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -141,6 +141,8 @@ pub struct Jwt<'a> {
 pub struct Claims {
     /// The user.
     pub user: UserName,
+    /// The user's groups, in order.
+    pub groups: Vec<UserName>,
     /// The token's expiry, in milliseconds since 1970.
     pub expires_at_ms: u64,
 }
@@ -163,6 +165,11 @@ impl<'a> Jwt<'a> {
         // The parsed header can be far larger than its text, so a login that waits for keys does not keep it.
         let algorithm = header["alg"].as_str().ok_or(MALFORMED)?.to_owned();
         Ok(Self { algorithm, key_id: header["kid"].as_str().map(Into::into), signed, claims, signature })
+    }
+
+    /// Returns the issuer that the token claims to have.
+    pub fn claimed_issuer(&self) -> Option<String> {
+        decode_object(self.claims).ok()?["iss"].as_str().map(Into::into)
     }
 
     /// Verifies the signature and the claims.
@@ -193,10 +200,26 @@ impl<'a> Jwt<'a> {
             return Err(Failure("the token is not valid yet"));
         }
 
-        let name = claims[config.user_claim.as_deref().unwrap_or("sub")].as_str().filter(|name| !name.is_empty());
-        let user = name.and_then(|name| format!("{}{name}", config.user_prefix.as_deref().unwrap_or("")).parse().ok());
-        Ok(Claims { user: user.ok_or(Failure("the token has no valid user name"))?, expires_at_ms })
+        let to_name = |prefix: &Option<String>, name: &Value| {
+            let name = name.as_str().filter(|name| !name.is_empty())?;
+            format!("{}{name}", prefix.as_deref().unwrap_or("")).parse::<UserName>().ok()
+        };
+        let user = to_name(&config.user_prefix, find_claim(&claims, config.user_claim.as_deref().unwrap_or("sub")));
+        let user = user.ok_or(Failure("the token has no valid user name"))?;
+
+        // No ACL can name an invalid group, so leaving one out hides no denial.
+        let listed = config.groups_claim.as_deref().map_or(&Value::Null, |name| find_claim(&claims, name));
+        let listed = listed.as_array().map_or(std::slice::from_ref(listed), Vec::as_slice);
+        let mut groups: Vec<_> = listed.iter().filter_map(|name| to_name(&config.group_prefix, name)).collect();
+        groups.sort();
+        groups.dedup();
+        Ok(Claims { user, groups, expires_at_ms })
     }
+}
+
+/// Returns the claim of this name, or else the nested one at this path, such as `realm_access.roles`.
+fn find_claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
+    claims.get(name).unwrap_or_else(|| name.split('.').fold(claims, |value, key| &value[key]))
 }
 
 fn decode_object(part: &str) -> Result<Value, Failure> {

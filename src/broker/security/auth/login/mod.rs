@@ -30,7 +30,7 @@ use highwater_protocol::{
     types::security::{Host, ScramCredential, ScramMechanism, UserName},
 };
 use jwks::Jwks;
-use jwt::Jwt;
+use jwt::{Claims, Jwt, KeySet};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use throttle::{Origin, Throttle};
@@ -61,19 +61,20 @@ pub struct Logins {
     env: Env,
     cluster: String,
     audit: Audit,
-    jwks: Option<Arc<Jwks>>,
+    /// The keys of each OAuth provider.
+    providers: Vec<Arc<Jwks>>,
     throttle: Mutex<Throttle>,
     hash_slots: Arc<Semaphore>,
 }
 
 impl Logins {
-    /// Creates the state, and starts to load the keys of the OAuth provider, if there is one.
+    /// Creates the state, and starts to load the keys of the OAuth providers.
     pub fn new(env: &Env, config: &Config, audit: Audit) -> Arc<Self> {
         Arc::new(Self {
             env: env.clone(),
             cluster: config.cluster.name.clone(),
             audit,
-            jwks: Jwks::start(env, &config.oauth),
+            providers: config.oauth.all().map(|provider| Jwks::start(env, provider)).collect(),
             throttle: Mutex::default(),
             hash_slots: Arc::new(Semaphore::new(HASHES_MAX)),
         })
@@ -145,12 +146,19 @@ impl Authenticator {
 
     /// Makes the name in the caller's certificate its user, if that is a client certificate of this cluster.
     pub fn identify(&self, caller: Caller) -> Caller {
+        let previous = caller.login.clone();
+        let caller = self.with_certificate_user(caller);
+        if caller.login != previous {
+            self.logins.audit.login(&caller, "certificate", None);
+        }
+        caller
+    }
+
+    /// Like [`identify`](Self::identify), without an entry in the audit log.
+    pub fn with_certificate_user(&self, caller: Caller) -> Caller {
         let name = caller.certificate.as_deref().and_then(|name| name.strip_prefix(&self.logins.cluster));
         let Some(user) = name.and_then(|name| name.strip_prefix("/client/")?.parse().ok()) else { return caller };
-
-        let caller = Caller { login: Some(Login { user, proof: Proof::Certificate, expires_at_ms: None }), ..caller };
-        self.logins.audit.login(&caller, "certificate", None);
-        caller
+        Caller { login: Some(Login::new(user, Proof::Certificate, None)), ..caller }
     }
 
     /// Returns the mechanisms that a connection may use.
@@ -180,7 +188,8 @@ impl Authenticator {
         Err(Refused::new(Code::Unsupported, message))
     }
 
-    /// Logs in with a password, or with a token in its place; `user` is then the token's user, or `token`.
+    /// Logs in with a password, or with a token or a JWT in its place. For a token, `user` is its user or `token`; for a
+    /// JWT it is ignored.
     pub async fn login_with_password(
         &self,
         caller: &Caller,
@@ -191,9 +200,39 @@ impl Authenticator {
         let attempt = Attempt { caller, mechanism, started: clock::now() };
         let result = match token::id_of(password) {
             Some(_) => self.verify_bearer(password, Some(user).filter(|user| *user != "token")).await,
+            None if self.is_jwt(password) => self.verify_bearer(password, None).await,
             None => self.verify_password(caller, user, password).await,
         };
         self.conclude(attempt, result).await
+    }
+
+    /// Like [`login_with_password`](Self::login_with_password), but returns `None` for a wrong password.
+    async fn login_or_ignore_password(
+        &self,
+        caller: &Caller,
+        user: &str,
+        password: &str,
+    ) -> Result<Option<Caller>, Refused> {
+        let mechanism = Mechanism::Plain.name();
+        let issuer = self.is_jwt(password).then(|| Jwt::parse(password).ok()?.claimed_issuer()).flatten();
+        let is_own_jwt = issuer.is_some() && self.logins.providers.iter().any(|it| it.config.issuer == issuer);
+        if token::id_of(password).is_some() || is_own_jwt {
+            return self.login_with_password(caller, mechanism, user, password).await.map(Some);
+        }
+        // The failures of unknown users would throttle the other clients at their address.
+        if self.find_account(caller, user, ScramMechanism::ALL)?.login.is_none() {
+            return Ok(None);
+        }
+        match self.login_with_password(caller, mechanism, user, password).await {
+            Err(error) if matches!(error.error_code(), ErrorCode::LOGIN_FAILED | ErrorCode::LOGIN_THROTTLED) => {
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    fn is_jwt(&self, text: &str) -> bool {
+        !self.logins.providers.is_empty() && text.len() <= LOGIN_BYTES_MAX && Jwt::parse(text).is_ok()
     }
 
     /// Logs in with a token or a JWT.
@@ -223,7 +262,7 @@ impl Authenticator {
         let found = name.parse().ok().and_then(|user: UserName| {
             let (credential, version) = mechanisms.iter().find_map(|it| security.credential(&user, *it))?;
             let proof = Proof::Password { mechanism: credential.mechanism, version };
-            Some((credential.clone(), Some(Login { user, proof, expires_at_ms: None })))
+            Some((credential.clone(), Some(Login::new(user, proof, None))))
         });
         let (credential, login) = found.unwrap_or((decoy, None));
         Ok(Account { origin, credential, login })
@@ -280,7 +319,7 @@ impl Authenticator {
             let security = (self.security)()?;
             let stored = security.token(id).filter(|stored| token::matches(text, &stored.hash));
             let stored = stored.ok_or(Failure("the token is unknown or revoked, or its user is disabled"))?;
-            Login { user: stored.user.clone(), proof: Proof::Token(id), expires_at_ms: stored.expires_at_ms }
+            Login::new(stored.user.clone(), Proof::Token(id), stored.expires_at_ms)
         } else {
             self.verify_jwt(text).await?
         };
@@ -302,13 +341,24 @@ impl Authenticator {
             return Err(Failure("the token is too large").into());
         }
         let jwt = Jwt::parse(text)?;
-        let jwks = self.logins.jwks.as_ref().ok_or(Failure("this node accepts no JWTs: its config has no [oauth]"))?;
-        let keys = jwks.keys_for(&jwt).await.ok_or_else(|| {
-            Refused::new(Code::NotReady, "this node has not loaded the OAuth provider's keys; see its log")
-        })?;
+        let mut rejection = Rejection::from(match self.logins.providers.is_empty() {
+            true => Failure("this node accepts no JWTs: its config has no [oauth]"),
+            false => Failure("wrong issuer"),
+        });
 
-        let claims = jwt.verify(&keys, &jwks.config, self.logins.env.now_ms())?;
-        Ok(Login { user: claims.user, proof: Proof::External, expires_at_ms: Some(claims.expires_at_ms) })
+        let issuer = jwt.claimed_issuer();
+        for provider in self.logins.providers.iter().filter(|provider| provider.config.issuer == issuer) {
+            let keys = provider.keys_for(&jwt).await;
+            let verify = |keys: Arc<KeySet>| Ok(jwt.verify(&keys, &provider.config, self.logins.env.now_ms())?);
+            match keys.map_err(Rejection::from).and_then(verify) {
+                Ok(Claims { user, groups, expires_at_ms }) => {
+                    return Ok(Login { groups, ..Login::new(user, Proof::External, Some(expires_at_ms)) });
+                }
+                Err(_) if matches!(rejection, Rejection::Unavailable(_)) => {}
+                Err(other) => rejection = other,
+            }
+        }
+        Err(rejection)
     }
 
     /// Audits an attempt, and delays its failure.
@@ -318,6 +368,10 @@ impl Authenticator {
         let (user, reason, delay, error) = match result {
             Ok(login) if previous.is_some_and(|previous| previous.user != login.user) => {
                 (Some(login.user), "a connection cannot change its user", FAILURE_DELAY, login_failed())
+            }
+            // The requests in flight, and the routed connections, have the rights of the previous groups.
+            Ok(login) if previous.is_some_and(|previous| previous.groups != login.groups) => {
+                return Err(Refused::new(Code::NotReady, "the groups of the token have changed: connect again"));
             }
             Ok(login) => {
                 let token = match &login.proof {

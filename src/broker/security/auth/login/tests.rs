@@ -63,11 +63,28 @@ fn jwt_user_comes_from_the_configured_claim_with_its_prefix() {
     let keys = Provider::key_set(&[&provider]);
     let token = provider.issue("ada", 2_000_000);
     let renamed = OAuth { user_claim: Some("iss".into()), user_prefix: Some("sso-".into()), ..config() };
-    let expected = Claims { user: "sso-i".parse().unwrap(), expires_at_ms: 2_000_000 };
+    let expected = Claims { user: "sso-i".parse().unwrap(), groups: Vec::new(), expires_at_ms: 2_000_000 };
     assert_eq!(verify_with(&keys, &token, &renamed), Ok(expected));
 
     // A node starts even if its config was built in code without the checks of a file.
     assert!(verify_with(&keys, &token, &OAuth::default()).is_err());
+}
+
+#[test]
+fn jwt_groups_come_from_a_list_a_text_or_a_nested_claim() {
+    let keys = Provider::key_set(&[&Provider::new(1)]);
+    for (claim, value, expected) in [
+        ("groups", json!(["b", "a", "b", 7, ""]), "sso-a sso-b"),
+        ("groups", json!("a"), "sso-a"),
+        ("groups.roles", json!({ "roles": ["a"] }), "sso-a"),
+        ("other", json!(["a"]), ""),
+    ] {
+        let mut claims = claims();
+        claims["groups"] = value;
+        let config = OAuth { groups_claim: Some(claim.into()), group_prefix: Some("sso-".into()), ..config() };
+        let groups = verify_with(&keys, &Provider::new(1).sign(HEADER, &claims.to_string()), &config).unwrap().groups;
+        assert_eq!(Vec::from_iter(groups.iter().map(ToString::to_string)).join(" "), expected, "{claims}");
+    }
 }
 
 #[test]
@@ -116,7 +133,7 @@ fn jwts_of_another_implementation_verify_only_with_keys_for_their_algorithm() {
 async fn has_key(jwks: &Arc<Jwks>, provider: u8) -> bool {
     let token = Provider::new(provider).issue("ada", 0);
     let jwt = Jwt::parse(&token).unwrap();
-    jwks.keys_for(&jwt).await.is_some_and(|keys| keys.has_key_for(&jwt))
+    jwks.keys_for(&jwt).await.is_ok_and(|keys| keys.has_key_for(&jwt))
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,7 +144,7 @@ async fn rotated_keys_are_loaded_at_a_limited_rate_and_a_broken_file_changes_not
 
     let test = async {
         let env = Env::simulated(1, NOW_MS, TaskSet::default());
-        let jwks = Jwks::start(&env, &OAuth { jwks_file: Some(file.path().into()), ..config() }).unwrap();
+        let jwks = Jwks::start(&env, &OAuth { jwks_file: Some(file.path().into()), ..config() });
         assert!(!has_key(&jwks, 1).await);
 
         publish(1).unwrap();
@@ -142,6 +159,9 @@ async fn rotated_keys_are_loaded_at_a_limited_rate_and_a_broken_file_changes_not
         publish(2).unwrap();
         wait(10).await;
         assert!(has_key(&jwks, 2).await && !has_key(&jwks, 1).await);
+        let token = Provider::new(3).issue("ada", 0);
+        let error = jwks.keys_for(&Jwt::parse(&token).unwrap()).await.err().unwrap();
+        assert_eq!(error.code, highwater_protocol::api::Code::NotReady, "the key may be newer than the last load");
 
         publish(3).unwrap();
         wait(300).await;

@@ -76,7 +76,7 @@ pub use connection::cluster::Topic;
 pub use consumer::{Consumer, GroupConsumer};
 
 pub use connection::dial::Dialer;
-pub use connection::quic::QuicDialer;
+pub use connection::quic::{QuicDialer, Transport};
 #[doc(hidden)]
 pub use credentials::read_secret;
 pub use credentials::{Credentials, read_secret_file};
@@ -171,6 +171,7 @@ pub struct Builder {
     roots: Option<Roots>,
     identity: Option<Identity>,
     server_name: Option<String>,
+    transport: Option<Transport>,
     credentials: Option<Credentials>,
     host: Option<Arc<dyn Host>>,
     name: String,
@@ -197,20 +198,26 @@ impl Builder {
         self
     }
 
-    /// Connects over QUIC with these TLS settings. Superseded by [`roots`](Self::roots) and
+    /// Connects with these TLS settings. Superseded by [`roots`](Self::roots) and
     /// [`identity`](Self::identity), which do not depend on the version of `rustls`, and cannot be combined with this.
     pub fn tls(mut self, tls: rustls::ClientConfig) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Expects the nodes' certificates to be for this name instead of the host that is dialled (QUIC only).
+    /// Expects the nodes' certificates to be for this name instead of the host that is dialled.
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.server_name = Some(name.into());
         self
     }
 
-    /// Connects with this dialer instead of QUIC.
+    /// Chooses between QUIC and TCP. Default: [`Transport::Auto`].
+    pub fn transport(mut self, transport: Transport) -> Self {
+        self.transport = Some(transport);
+        self
+    }
+
+    /// Connects with this dialer instead of QUIC or TCP.
     pub fn dialer(mut self, dialer: Arc<dyn Dialer>) -> Self {
         self.dialer = Some(dialer);
         self
@@ -287,7 +294,7 @@ impl Builder {
             }
         };
 
-        let dialer = QuicDialer::new(tls)?;
+        let dialer = QuicDialer::new(tls)?.transport(self.transport.unwrap_or(Transport::Auto));
         Ok(match &self.server_name {
             Some(name) => dialer.server_name(name),
             None => dialer,
@@ -362,6 +369,7 @@ impl Client {
             roots: None,
             identity: None,
             server_name: None,
+            transport: None,
             credentials: None,
             host: None,
             name: concat!("highwater-rust/", env!("CARGO_PKG_VERSION")).into(),

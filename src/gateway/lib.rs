@@ -51,6 +51,7 @@ pub mod rocketmq;
 pub mod routing;
 #[cfg(any(feature = "rocketmq", feature = "amqp"))]
 mod schedules;
+mod sockets;
 #[cfg(any(feature = "http", feature = "kafka", feature = "rocketmq", feature = "amqp"))]
 #[doc(hidden)]
 pub mod tcp;

@@ -233,11 +233,16 @@ impl ElectionDriver {
         let has_leader = matches!(self.leader_status(clock::now(), &role, liveness), LeaderStatus::Alive);
         // Each node thus queues first the groups in which it campaigns first; their vote requests load the others.
         (is_voter && !has_leader && self.replica.shared.net.has_live_majority(&role))
-            .then(|| self.campaign_rank(&role, liveness) * self.timing().rank_step)
+            .then(|| self.campaign_rank(&role, liveness) * self.rank_step())
     }
 
     fn timing(&self) -> &Timing {
         &self.replica.shared.options.timing
+    }
+
+    /// Returns the time between the campaigns of two voters. It must let the first win, and reach the second.
+    fn rank_step(&self) -> Duration {
+        self.timing().rank_step + 2 * self.replica.shared.net.round_trip()
     }
 
     pub(super) fn handle_command(&mut self, command: &Command) {

@@ -21,6 +21,7 @@ mod commit_hold;
 mod completions;
 mod driver;
 mod election_backoff;
+mod followers;
 mod full_nodes;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
@@ -29,6 +30,7 @@ mod idleness;
 mod instance;
 mod lifecycle;
 mod load_window;
+mod log_search;
 mod mailbox;
 mod members;
 mod network;

@@ -8,8 +8,8 @@
 use super::{
     apply::DAMAGED_SNAPSHOT_OFFSET,
     codec::{DecodeError, Reply, Request, Route},
+    log_search,
     replica::SharedReplicaState,
-    stream::AppendPipeline,
     types::{Snapshot, TypeConfig, Vote},
 };
 use crate::{
@@ -24,12 +24,20 @@ use ::openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{Backoff, RPCOption, RaftNetworkFactory, v2::RaftNetworkV2},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+        TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use futures_util::{Stream, StreamExt};
-use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 /// Timeout for sending and installing an empty checkpoint; `checkpoint_timeout` adds time in proportion to the size.
 const CHECKPOINT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
@@ -55,17 +63,25 @@ pub(super) struct ReplicaClient {
     pub(super) target: ReplicaId,
     pub(super) node: NodeId,
     heartbeats_only: bool,
+    /// Whether it has [searched](super::log_search) for the end of the follower's log.
+    pub(super) has_searched: AtomicBool,
 }
 
 impl RaftNetworkFactory<TypeConfig> for ClientFactory {
     type Network = ReplicaClient;
 
     async fn new_client(&mut self, target: ReplicaId, node: &NodeId) -> ReplicaClient {
-        ReplicaClient { shared: self.0.clone(), target, node: *node, heartbeats_only: false }
+        ReplicaClient {
+            shared: self.0.clone(),
+            target,
+            node: *node,
+            heartbeats_only: false,
+            has_searched: false.into(),
+        }
     }
 
     async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &NodeId) -> ReplicaClient {
-        ReplicaClient { shared: self.0.clone(), target, node: *node, heartbeats_only: true }
+        ReplicaClient { shared: self.0.clone(), target, node: *node, heartbeats_only: true, has_searched: false.into() }
     }
 }
 
@@ -122,6 +138,17 @@ impl ReplicaClient {
         self.shared.net.rpc.try_call(to, lane, key, service, request.encode(self.route()), timeout)
     }
 
+    /// Sends a request whose response is of no interest, if the network takes it.
+    pub(super) fn notify(&self, lane: Lane, service: u8, request: &Request) {
+        let _ = self.shared.net.rpc.send_one_way(
+            self.node,
+            lane,
+            self.shared.group.0,
+            service,
+            request.encode(self.route()),
+        );
+    }
+
     async fn call(
         &self,
         lane: Lane,
@@ -149,7 +176,10 @@ impl ReplicaClient {
         term: u64,
         response: StreamAppendResult<TypeConfig>,
     ) -> Result<StreamAppendResult<TypeConfig>, ReplicaCallError> {
-        if self.shared.record_append_result(self.target, term, &response) {
+        if matches!(response, Err(StreamAppendError::Conflict(_))) {
+            self.shared.replicated_end.store(0, Relaxed);
+        }
+        if self.shared.followers.record(self.target, term, &response) {
             return Ok(response);
         }
         tracing::error!(
@@ -161,13 +191,31 @@ impl ReplicaClient {
         Err(ReplicaCallError::LogRegressed { target: self.target })
     }
 
-    async fn send_heartbeat(
+    /// Sends a heartbeat, or answers it [locally](super::followers) for a write that waits for the lease.
+    async fn heartbeat(
         &self,
         append: AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> Result<StreamAppendResult<TypeConfig>, ReplicaCallError> {
+        let (term, index) = (append.vote.leader_id.term, append.prev_log_id.map_or(0, |id| id.index));
+        if append.entries.is_empty()
+            && self.shared.net.is_alive(self.node)
+            && self.shared.followers.answers_heartbeat(self.target, term, index)
+        {
+            crate::observe::reached("heartbeat answered locally");
+            return Ok(Ok(append.prev_log_id));
+        }
+        self.send_heartbeat(Lane::Control, append, timeout).await
+    }
+
+    pub(super) async fn send_heartbeat(
+        &self,
+        lane: Lane,
+        append: AppendEntriesRequest<TypeConfig>,
+        timeout: Duration,
+    ) -> Result<StreamAppendResult<TypeConfig>, ReplicaCallError> {
         let term = append.vote.leader_id.term;
-        match self.call(Lane::Control, APPEND, Request::Heartbeat(append), timeout).await? {
+        match self.call(lane, APPEND, Request::Heartbeat(append), timeout).await? {
             Reply::Append(result) => self.validate_append_result(term, result),
             _ => Err(ReplicaCallError::UnexpectedReply),
         }
@@ -196,7 +244,7 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
         append: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Ok(self.send_heartbeat(append, option.hard_ttl()).await?.into())
+        Ok(self.heartbeat(append, option.hard_ttl()).await?.into())
     }
 
     fn stream_append<'s, S>(
@@ -209,13 +257,13 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
     {
         Box::pin(async move {
             if !self.heartbeats_only {
-                return Ok(Box::pin(AppendPipeline::new(self, input)) as AppendResponses<'s>);
+                return Ok(Box::pin(log_search::replicate(self, input)) as AppendResponses<'s>);
             }
 
             let Some(append) = input.next().await else {
                 return Ok(Box::pin(futures_util::stream::empty()) as AppendResponses<'s>);
             };
-            let response = self.send_heartbeat(append, option.hard_ttl()).await?;
+            let response = self.heartbeat(append, option.hard_ttl()).await?;
             Ok(Box::pin(futures_util::stream::iter([Ok(response)])) as AppendResponses<'s>)
         })
     }
@@ -255,7 +303,7 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
             let bytes = checkpoint.machine.len() + checkpoint.membership.len();
             // A leader that resumes its term without any entry left sends its checkpoint also to followers that have
             // everything, and its first write waits for that.
-            if !self.shared.has_acknowledged(self.target, vote.leader_id.term, checkpoint.last.index) {
+            if self.shared.followers.acknowledged(self.target, vote.leader_id.term) < Some(checkpoint.last.index) {
                 net.catch_up_limiter.admit(bytes).await;
             }
             self.call(Lane::Bulk, SNAPSHOT, Request::Snapshot { vote, checkpoint }, checkpoint_timeout(bytes)).await

@@ -39,6 +39,8 @@ use tokio::{
     time::Instant,
 };
 
+const ROUND_TRIP_AGE_MAX: Duration = Duration::from_secs(1);
+
 /// RPC access to the other nodes, and their liveness.
 pub(crate) struct NodeNetwork {
     pub(crate) node: NodeId,
@@ -55,6 +57,8 @@ pub(crate) struct NodeNetwork {
     pub(crate) warm_leaders: Arc<Semaphore>,
     pub(super) commit_holds: CommitHolds,
     pub(crate) residency: Residency,
+    /// The longest round trip, and when it was read from the network.
+    round_trip: Mutex<Option<(Instant, Duration)>>,
 }
 
 impl NodeNetwork {
@@ -68,6 +72,17 @@ impl NodeNetwork {
     /// warm.
     pub(super) fn is_crowded(&self) -> bool {
         self.warm_leaders.available_permits() == 0 || self.residency.is_crowded()
+    }
+
+    /// Returns the round trip to the most distant peer, without queues.
+    pub(super) fn round_trip(&self) -> Duration {
+        let mut cached = self.round_trip.lock();
+        if cached.is_none_or(|(read_at, _)| clock::now() - read_at > ROUND_TRIP_AGE_MAX) {
+            let longest = self.rpc.network().paths().iter().map(|path| path.round_trip_min).max();
+            // A connection that has just broken still matters for the election that follows.
+            *cached = longest.map(|longest| (clock::now(), longest)).or(*cached);
+        }
+        cached.map_or(Duration::ZERO, |(_, round_trip)| round_trip)
     }
 
     pub(super) fn is_suspected(&self, node: NodeId) -> bool {
@@ -167,6 +182,7 @@ impl RaftNode {
             heartbeat_epoch: clock::now(),
             warm_leaders: Arc::new(Semaphore::new(super::driver::WARM_LEADERS_MAX)),
             commit_holds: CommitHolds::default(),
+            round_trip: Mutex::default(),
             residency: Residency::new(directory.groups().len()),
         });
         let options = Arc::new(options);

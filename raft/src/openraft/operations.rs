@@ -27,6 +27,8 @@ use std::{
 
 /// Maximum lag, in entries, of the target of a leadership transfer; a target further behind is rejected at once.
 const TRANSFER_LAG_MAX: u64 = 1_024;
+/// The round trips of a transfer: the last entries, the request, the votes, and the new leader's first append.
+const TRANSFER_ROUND_TRIPS: u32 = 4;
 /// Timeout of a membership change, which may need two entries committed (joint consensus).
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for openraft's snapshot during compaction. No state is serialized: the snapshot is a checkpoint that the
@@ -84,9 +86,18 @@ impl Instance {
             return Err(BarrierError::NoQuorum { after: Duration::ZERO });
         }
 
+        let confirmation = async {
+            loop {
+                let local_responses = self.shared.followers.local_responses();
+                let result = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
+                if result.is_err() || self.shared.followers.local_responses() == local_responses {
+                    return result;
+                }
+                observe::reached("barrier repeated after a local response");
+            }
+        };
         let no_quorum = BarrierError::NoQuorum { after: timeout };
-        let linearizer = match tokio::time::timeout(timeout, self.raft.get_read_linearizer(ReadPolicy::ReadIndex)).await
-        {
+        let linearizer = match tokio::time::timeout(timeout, confirmation).await {
             Ok(Ok(linearizer)) => linearizer,
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 return Err(BarrierError::NotLeader { hint: leader_hint(&forward) });
@@ -103,6 +114,18 @@ impl Instance {
             Ok(Err(_)) => Err(Stopped.into()),
             Err(_) => Err(no_quorum),
         }
+    }
+
+    /// Renews the lease, without which Raft rejects writes. The followers on live nodes are not asked: the write itself
+    /// does that.
+    pub(super) async fn renew_lease(&self) {
+        if self.are_heartbeats_paused() {
+            return;
+        }
+        self.shared.followers.set_renewing_lease(true);
+        let renewal = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
+        let _ = tokio::time::timeout(self.shared.options.timing.election_max, renewal).await;
+        self.shared.followers.set_renewing_lease(false);
     }
 
     pub(crate) async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> Result<(), ChangeError> {
@@ -170,7 +193,7 @@ impl Instance {
             return Ok(());
         }
 
-        let asked_at = TypeConfig::now();
+        let (asked_at, started) = (TypeConfig::now(), crate::clock::now());
         let mut metrics = self.raft.data_metrics();
         let confirmed = async {
             // A read sends a heartbeat to every member. A plain heartbeat skips those that have just responded, and an
@@ -180,6 +203,7 @@ impl Instance {
                 let acknowledged = metrics.borrow_watched().heartbeat.as_ref().and_then(|sent| *sent.get(&to)?);
                 let matching = self.progress().and_then(|progress| progress.get(&to).copied().flatten());
                 if acknowledged.is_some_and(|sent| *sent >= asked_at)
+                    && self.shared.followers.has_responded_since(to, started)
                     && matching.is_some_and(|matching| matching.index >= last)
                 {
                     return Ok(());
@@ -188,10 +212,14 @@ impl Instance {
             }
         };
 
-        let timeout = self.shared.options.timing.transfer;
+        let timeout = self.transfer_timeout();
         let late =
             |_| TransferError::NotReady { to, why: format!("it did not respond and catch up within {timeout:?}") };
         tokio::time::timeout(timeout, confirmed).await.map_err(late)?
+    }
+
+    fn transfer_timeout(&self) -> Duration {
+        self.shared.options.timing.transfer + TRANSFER_ROUND_TRIPS * self.shared.net.round_trip()
     }
 
     pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
@@ -216,7 +244,7 @@ impl Instance {
             .await
             .map_err(|fatal| TransferError::Gone { why: fatal.to_string() })?;
 
-        let timeout = self.shared.options.timing.transfer;
+        let timeout = self.transfer_timeout();
         let transferred = roles.wait_for(|current| current.term > role.term && current.leader.is_some());
         let transferred = tokio::time::timeout(timeout, transferred).await;
         guard.finished = transferred.is_ok();

@@ -35,8 +35,8 @@ pub(super) async fn run(replica: Arc<Instance>) {
             .is_none_or(|last_proposal_at| now - last_proposal_at > replica.shared.options.timing.heartbeat)
             && is_lease_expiring(&replica)
         {
-            // The barrier renews the lease. It is tried once; if no quorum responds, Raft rejects the proposal.
-            let _ = replica.read_index_barrier().await;
+            // It is tried once; if that fails, Raft rejects the proposal.
+            replica.renew_lease().await;
         }
         last_proposal_at = Some(now);
         replica.last_activity.send_replace(now);
@@ -54,7 +54,7 @@ fn is_lease_expiring(replica: &Instance) -> bool {
         return false;
     }
 
-    // On a crowded node, a barrier for each slow proposal costs more than the few proposals that Raft rejects.
+    // On a crowded node, a renewal for each slow proposal costs more than the few proposals that Raft rejects.
     let lease = replica.shared.options.timing.election_max;
     let age_max = if replica.shared.net.is_crowded() { lease * 7 / 8 } else { lease / 2 };
     let metrics = replica.raft.data_metrics();

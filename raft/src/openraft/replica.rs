@@ -9,6 +9,7 @@ use super::{
     apply::Applier,
     completions::CompletionSender,
     driver::{self, Command},
+    followers::Followers,
     instance::{Instance, role_with},
     lifecycle,
     mailbox::Mailbox,
@@ -25,10 +26,7 @@ use crate::{
     group::{Event, HostOptions, Owner, Refusal, Role},
     log, observe,
 };
-use ::openraft::{
-    RaftLogReader as _, StorageHelper,
-    raft::{StreamAppendError, StreamAppendResult},
-};
+use ::openraft::{RaftLogReader as _, StorageHelper};
 use futures_util::future::BoxFuture;
 use openraft_rt::WatchReceiver;
 use parking_lot::Mutex;
@@ -79,8 +77,7 @@ pub(crate) struct SharedReplicaState {
     /// The voters, as last published in the role.
     pub(super) voters: Mutex<Vec<ReplicaId>>,
     leader_contact: Mutex<Option<LeaderContact>>,
-    /// Per follower, the term and the highest index that it acknowledged to this replica as leader.
-    follower_acks: Mutex<BTreeMap<ReplicaId, (u64, u64)>>,
+    pub(super) followers: Followers,
 }
 
 /// The sender, term and arrival time of the last append or heartbeat from a leader.
@@ -104,34 +101,6 @@ impl SharedReplicaState {
 
     pub(super) fn leader_contact(&self) -> Option<LeaderContact> {
         *self.leader_contact.lock()
-    }
-
-    /// Whether a follower has acknowledged the entry at `index` to this replica as the leader of `term`.
-    pub(super) fn has_acknowledged(&self, follower: ReplicaId, term: u64, index: u64) -> bool {
-        self.follower_acks.lock().get(&follower).is_some_and(|acked| acked.0 == term && acked.1 >= index)
-    }
-
-    /// Records a follower's response to an append that this replica sent in `term`. Returns false if the follower now
-    /// lacks entries that it acknowledged before, which never happens to a healthy replica.
-    pub(super) fn record_append_result(
-        &self,
-        follower: ReplicaId,
-        term: u64,
-        result: &StreamAppendResult<TypeConfig>,
-    ) -> bool {
-        let mut acked = self.follower_acks.lock();
-        let acked_index = acked.get(&follower).filter(|(acked_term, _)| *acked_term == term).map(|(_, index)| *index);
-        match result {
-            Ok(Some(matching)) => {
-                acked.insert(follower, (term, acked_index.unwrap_or(0).max(matching.index)));
-                true
-            }
-            Err(StreamAppendError::Conflict(conflict)) => {
-                self.replicated_end.store(0, Relaxed);
-                acked_index.is_none_or(|acked_index| conflict.index > acked_index)
-            }
-            Ok(None) | Err(StreamAppendError::HigherVote(_)) => true,
-        }
     }
 }
 
@@ -278,7 +247,7 @@ impl Replica {
             usage: Usage::default(),
             unflushed_appends: 0.into(),
             leader_contact: Mutex::default(),
-            follower_acks: Mutex::default(),
+            followers: Followers::default(),
         });
 
         let mut applier = Applier::start(shared.clone()).await?;

@@ -47,7 +47,7 @@ use tokio::time::{Instant, Sleep};
 
 /// Timeout of an append: far above the time after which the failure detector suspects a node, and above the time that
 /// a full send queue takes to drain over a slow network.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between retries while a connection's send queue is full. Either the queue drains, or the connection and this
 /// stream end.
 const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
@@ -141,8 +141,8 @@ impl<'c, S> AppendPipeline<'c, S> {
         }
     }
 
-    /// Whether an append is for a voter that may be in sync, so that commits may wait for it. A new leader sends such a
-    /// voter a few old entries, each in a new stream, to find the end of its log, and then the last ones in order.
+    /// Whether an append is for a voter that may be in sync, so that commits may wait for it. That is the first of a stream,
+    /// or one of the last entries.
     fn may_hold_up_commits(&self, append: &AppendEntriesRequest<TypeConfig>) -> bool {
         let (shared, target) = (&self.client.shared, self.client.target);
         let [previous, commit] = [append.prev_log_id, append.leader_commit].map(|id| id.map_or(0, |id| id.index));

@@ -11,7 +11,7 @@ pub mod rpc;
 pub mod tls;
 
 use crate::{BootId, NodeId, Payload};
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 /// The connection to a peer that a message takes. Lanes never block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,6 +47,14 @@ impl fmt::Display for Lane {
 pub trait Network: Send + Sync + 'static {
     /// Sends a message; `key` chooses the stream within the lane (a Raft group passes its id).
     fn send(&self, to: NodeId, lane: Lane, key: u64, message: Payload) -> Result<(), SendError>;
+    /// Like `send`, for a message that may overtake all others, such as a response.
+    fn send_unordered(&self, to: NodeId, lane: Lane, key: u64, message: Payload) -> Result<(), SendError> {
+        self.send(to, lane, key, message)
+    }
+    /// Returns the statistics of the path to each connected peer, if the network has any.
+    fn paths(&self) -> Vec<Path> {
+        Vec::new()
+    }
     /// Sets the peers' addresses. Called at start and when the cluster changes; a peer that is left out is
     /// disconnected.
     fn set_peers(&self, peers: Vec<Peer>);
@@ -57,6 +65,26 @@ pub trait Network: Send + Sync + 'static {
     fn disconnect(&self, peer: NodeId, lane: Lane);
     /// Sets the id of this node's cluster, after which nodes of other clusters cannot connect. Later calls are ignored.
     fn set_cluster_id(&self, _id: [u8; 16]) {}
+}
+
+/// The path to a peer, as the connection of the data lane has seen it since it was established.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Path {
+    /// The peer's node id.
+    pub node: NodeId,
+    /// The smoothed round trip, which includes queues.
+    pub round_trip: Duration,
+    /// The shortest round trip.
+    pub round_trip_min: Duration,
+    /// The number of packets that were sent, without the probes for larger packets.
+    pub sent_packets: u64,
+    /// The number of those that were lost.
+    pub lost_packets: u64,
+    /// The congestion window, in bytes.
+    pub window_bytes: u64,
+    /// The size of packets, in bytes.
+    pub packet_bytes: u16,
 }
 
 /// A peer's addresses.

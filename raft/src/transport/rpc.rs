@@ -459,7 +459,7 @@ impl ReplyRoute {
     fn send(self, kind: MessageKind, body: &Payload) {
         let Some(shared) = self.shared.upgrade() else { return };
         let header = Header { kind, ..self.header };
-        if shared.network.send(self.to, self.lane, header.key, header.prepend_to(body)).is_err() {
+        if shared.network.send_unordered(self.to, self.lane, header.key, header.prepend_to(body)).is_err() {
             shared.report_lost_response(self.to, self.lane, self.header);
         }
     }

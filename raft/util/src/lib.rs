@@ -3,6 +3,10 @@
 
 mod backoff;
 mod bugs;
+#[cfg(feature = "quic")]
+mod congestion;
+#[cfg(feature = "quic")]
+pub mod quic;
 
 pub use backoff::Backoff;
 pub use bugs::{Bug, StorageBug};

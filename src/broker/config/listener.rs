@@ -12,7 +12,7 @@ use std::{collections::HashMap, net::SocketAddr, path::PathBuf};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Protocol {
-    /// Highwater's native protocol, over QUIC (UDP).
+    /// Highwater's native protocol, over QUIC (UDP), and over TCP on the same port number.
     Native,
     /// Apache Kafka's protocol, over TCP, with or without TLS: see [`TlsMode`].
     Kafka,
@@ -115,6 +115,8 @@ pub struct Listener {
     pub client_ca: Option<PathBuf>,
     /// Patterns that derive a user from a certificate of `client_ca`, such as `cn:{user}`. The first match applies.
     pub certificate_users: Vec<String>,
+    /// Whether a native listener also accepts TLS over TCP, on the same port number.
+    pub tcp: bool,
     /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete consumer
     /// groups, move leaderships.
     pub manage: bool,
@@ -144,6 +146,7 @@ impl Listener {
             superuser: false,
             client_ca: None,
             certificate_users: Vec::new(),
+            tcp: true,
             manage: true,
             console: false,
             console_hosts: Vec::new(),
@@ -262,6 +265,8 @@ struct ListenerTable {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     certificate_users: Vec<String>,
     #[serde(default = "default_true", skip_serializing_if = "is_true")]
+    tcp: bool,
+    #[serde(default = "default_true", skip_serializing_if = "is_true")]
     manage: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     console: bool,
@@ -292,6 +297,7 @@ impl From<ListenerTable> for Listener {
             superuser: table.superuser,
             client_ca: table.client_ca,
             certificate_users: table.certificate_users,
+            tcp: table.tcp,
             manage: table.manage,
             console: table.console,
             console_hosts: table.console_hosts,
@@ -318,6 +324,7 @@ impl From<Listener> for ListenerTable {
             superuser,
             client_ca,
             certificate_users,
+            tcp,
             manage,
             console,
             console_hosts,
@@ -336,6 +343,7 @@ impl From<Listener> for ListenerTable {
             superuser,
             client_ca,
             certificate_users,
+            tcp,
             manage,
             console,
             console_hosts,

@@ -11,6 +11,6 @@ impl Broker {
 
         let offset_of = |node: NodeId| offsets.iter().find(|(other, _)| *other == node).map(|(_, ms)| *ms);
         let offsets_ms = nodes.into_iter().map(|node| (node, offset_of(node))).collect();
-        Clocks { now_ms: self.env.now_ms(), offsets_ms }
+        Clocks { now_ms: self.env.now_ms(), offsets_ms, paths: self.peer_client.paths() }
     }
 }

@@ -48,6 +48,11 @@ impl Broker {
         })
     }
 
+    /// Returns the listeners in this node's config.
+    pub fn listeners(&self) -> &[Listener] {
+        &self.config.listeners.0
+    }
+
     /// Returns the caller for a listener's clients. They are superusers if the node's own config says so.
     pub fn caller_for_listener(&self, listener: &Listener) -> Caller {
         let is_local = listener.bind.ip().is_loopback() && listener.advertised().is_loopback();

@@ -20,6 +20,7 @@ use crate::{
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
+use highwater_protocol::api::PeerPath;
 use highwater_protocol::types::NodeId;
 use highwater_raft::{
     Payload,
@@ -40,6 +41,18 @@ impl Peers {
 }
 
 impl PeerClient for Peers {
+    fn paths(&self) -> Vec<PeerPath> {
+        let describe = |path: highwater_raft::transport::Path| PeerPath {
+            node: path.node.into(),
+            round_trip_us: u64::try_from(path.round_trip.as_micros()).unwrap_or(u64::MAX),
+            sent_packets: path.sent_packets,
+            lost_packets: path.lost_packets,
+            window_bytes: path.window_bytes,
+            packet_bytes: path.packet_bytes,
+        };
+        self.0.rpc().network().paths().into_iter().map(describe).collect()
+    }
+
     fn send_request(
         &self,
         to: NodeId,

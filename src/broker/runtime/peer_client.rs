@@ -83,6 +83,11 @@ pub trait PeerClient: Send + Sync + 'static {
 
     /// Returns the ids of the other nodes that this node considers alive, in ascending order.
     fn live_peers(&self) -> Vec<NodeId>;
+
+    /// Describes the network paths to the connected nodes.
+    fn paths(&self) -> Vec<highwater_protocol::api::PeerPath> {
+        Vec::new()
+    }
 }
 
 /// The failure of a broker-to-broker request.

@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use highwater_broker::config::{Config, Protocol};
 use highwater_client::Client;
 use highwater_protocol::{
+    api::PeerPath,
     limits,
     tls::{self, Identity, Roots},
     types::NodeId,
@@ -17,12 +18,16 @@ use std::time::Duration;
 const SKEW_MS_WANTED: u64 = 500;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Each node of the cluster, with the milliseconds by which its clock is ahead of this machine's, if it responded.
-pub(super) struct NodeClocks(Vec<(NodeId, Option<i64>)>);
+pub(super) struct NodeClocks {
+    /// Each node of the cluster, with the milliseconds by which its clock is ahead of this machine's, if it responded.
+    offsets_ms: Vec<(NodeId, Option<i64>)>,
+    /// The paths from the node that has responded.
+    pub(super) paths: Vec<PeerPath>,
+}
 
 impl NodeClocks {
     pub(super) fn nodes(&self) -> Vec<NodeId> {
-        self.0.iter().map(|(node, _)| *node).collect()
+        self.offsets_ms.iter().map(|(node, _)| *node).collect()
     }
 }
 
@@ -52,13 +57,13 @@ pub(super) async fn read(context: &CommandContext, config: &Config, is_running: 
     anyhow::ensure!(!clocks.offsets_ms.is_empty(), "wait until the node has joined its cluster");
     let ahead_ms = clocks.now_ms.wrapping_sub(now_ms).cast_signed();
     let offsets = clocks.offsets_ms.into_iter().map(|(node, ms)| (node, ms.map(|ms| ms.saturating_add(ahead_ms))));
-    Ok(NodeClocks(offsets.collect()))
+    Ok(NodeClocks { offsets_ms: offsets.collect(), paths: clocks.paths })
 }
 
 pub(super) fn check(clocks: anyhow::Result<NodeClocks>) -> Vec<Finding> {
     let skew = Check::new("clocks", format!("within {SKEW_MS_WANTED} ms"));
-    let NodeClocks(nodes) = match clocks {
-        Ok(clocks) => clocks,
+    let nodes = match clocks {
+        Ok(clocks) => clocks.offsets_ms,
         Err(error) => return vec![skew.result(Status::Skipped, "not compared", format!("{error:#}"))],
     };
 

@@ -9,6 +9,7 @@ mod clocks;
 mod disk;
 mod limits;
 mod network;
+mod paths;
 
 pub(crate) use certificates::unusable_files;
 
@@ -121,6 +122,7 @@ async fn examine(context: &CommandContext, config: &Config) -> Vec<Finding> {
     let members = clocks.as_ref().ok().map(clocks::NodeClocks::nodes);
     findings.extend(network::check(config, credentials.ok().as_ref(), is_running, members.as_deref()).await);
     findings.extend(network::seeds(config, members.as_deref()));
+    findings.extend(clocks.iter().flat_map(|clocks| &clocks.paths).map(paths::check));
     findings.extend(clocks::check(clocks));
     findings
 }

@@ -1,22 +1,55 @@
-//! Connections from a client to nodes over QUIC, the default transport.
+//! Connections from a client to nodes over QUIC, the default transport, and over TCP where UDP is blocked.
 
 use super::dial::{Dialer, dial_first_reachable};
 use crate::error::ConnectError;
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
-    types::NodeId,
+    types::{CauseTag, NodeId},
     wire::{
         Connection, StreamClosed,
         quic::{self, NetworkPath},
+        tcp,
     },
 };
 use quinn::{ClientConfig, Endpoint, EndpointConfig, TokioRuntime};
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
-/// Dialer over QUIC, with one UDP socket per address family.
+/// Time without a response over QUIC after which TCP is tried too.
+const FALLBACK_DELAY: Duration = Duration::from_millis(500);
+
+/// The transport between a client and the nodes. Both use the same port number and the same certificates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Transport {
+    /// QUIC, or TCP if a node does not respond to UDP.
+    Auto,
+    /// QUIC only.
+    Quic,
+    /// TLS over TCP only.
+    Tcp,
+}
+
+impl std::str::FromStr for Transport {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "auto" => Ok(Self::Auto),
+            "quic" => Ok(Self::Quic),
+            "tcp" => Ok(Self::Tcp),
+            _ => Err(format!("unknown transport {text:?}; use auto, quic or tcp")),
+        }
+    }
+}
+
+/// Dialer over QUIC, with one UDP socket per address family. It can [also use TCP](Self::transport).
 pub struct QuicDialer {
     endpoints: Endpoints,
     server_name: Option<String>,
@@ -34,16 +67,72 @@ struct Endpoints {
     v6: Option<Endpoint>,
     loopback_config: ClientConfig,
     network_config: ClientConfig,
+    transport: Transport,
+    tcp_config: Arc<rustls::ClientConfig>,
+    /// Whether the last connection has fallen back to TCP. The next then tries both transports at once.
+    has_fallen_back: Arc<AtomicBool>,
 }
 
+type Connected = Result<Arc<dyn Connection>, Vec<StreamClosed>>;
+
 impl Endpoints {
+    fn new(
+        v4: Endpoint,
+        v6: Option<Endpoint>,
+        mut tls: rustls::ClientConfig,
+        prepare: impl Fn(&mut ClientConfig),
+    ) -> Result<Self, ConnectError> {
+        let config = |path| {
+            let config = quic::client_config(tls.clone(), path);
+            let mut config = config.map_err(|error| ConnectError::Setup { why: error.to_string() })?;
+            prepare(&mut config);
+            Ok(config)
+        };
+        let (loopback_config, network_config) = (config(NetworkPath::Loopback)?, config(NetworkPath::Remote)?);
+
+        tls.alpn_protocols = vec![highwater_protocol::tls::ALPN_NATIVE.to_vec()];
+        let (transport, tcp_config) = (Transport::Quic, Arc::new(tls));
+        Ok(Self { v4, v6, loopback_config, network_config, transport, tcp_config, has_fallen_back: Arc::default() })
+    }
+
     /// Connects to the first of these socket addresses that responds; `name` is the server name that its certificate
     /// must have.
-    async fn connect(
-        &self,
-        addresses: impl IntoIterator<Item = SocketAddr>,
-        name: &str,
-    ) -> Result<Arc<dyn Connection>, Vec<StreamClosed>> {
+    async fn connect(&self, addresses: &[SocketAddr], name: &str) -> Connected {
+        let fall_back = async {
+            if !self.has_fallen_back.load(Relaxed) {
+                tokio::time::sleep(FALLBACK_DELAY).await;
+            }
+            let connected = self.connect_tcp(addresses, name).await;
+            // A node of an earlier release, or one that is starting, may still respond over QUIC.
+            match &connected {
+                Err(errors) if !errors.iter().any(is_about_certificates) => std::future::pending().await,
+                _ => connected,
+            }
+        };
+
+        let (connected, has_fallen_back) = match self.transport {
+            Transport::Quic => return self.connect_quic(addresses, name).await,
+            Transport::Tcp => return self.connect_tcp(addresses, name).await,
+            Transport::Auto => tokio::select! {
+                biased;
+                connected = self.connect_quic(addresses, name) => (connected, false),
+                connected = fall_back => (connected, true),
+            },
+        };
+        if !self.has_fallen_back.swap(has_fallen_back, Relaxed) && has_fallen_back {
+            tracing::info!(node = name, "no response over UDP; connecting over TCP");
+        }
+        connected
+    }
+
+    async fn connect_tcp(&self, addresses: &[SocketAddr], name: &str) -> Connected {
+        let connect = async |socket: SocketAddr| {
+            Ok(Arc::new(tcp::connect(self.tcp_config.clone(), socket, name).await?) as Arc<dyn Connection>)
+        };
+        dial_first_reachable(addresses.to_vec(), connect).await
+    }
+
+    async fn connect_quic(&self, addresses: &[SocketAddr], name: &str) -> Connected {
         let connect = async |socket: SocketAddr| {
             let endpoint = if socket.is_ipv4() { Some(&self.v4) } else { self.v6.as_ref() };
             let endpoint =
@@ -54,8 +143,12 @@ impl Endpoints {
             };
             Ok(Arc::new(quic::connect(endpoint, config, socket, name).await?) as Arc<dyn Connection>)
         };
-        dial_first_reachable(addresses, connect).await
+        dial_first_reachable(addresses.to_vec(), connect).await
     }
+}
+
+fn is_about_certificates(StreamClosed(reason): &StreamClosed) -> bool {
+    [CauseTag::UntrustedCertificate, CauseTag::CertificateRequired].iter().any(|tag| tag.is_in(reason))
 }
 
 impl QuicDialer {
@@ -66,7 +159,6 @@ impl QuicDialer {
     /// Returns [`ConnectError::Setup`] if the TLS settings cannot be used for QUIC, or no IPv4 UDP socket can be bound.
     pub fn new(tls: rustls::ClientConfig) -> Result<Self, ConnectError> {
         let setup_error = |reason: String| ConnectError::Setup { why: reason };
-        let config = |path| quic::client_config(tls.clone(), path).map_err(|e| setup_error(e.to_string()));
         let endpoint = |address: SocketAddr| {
             let mut config = EndpointConfig::default();
             quic::allow_large_packets(&mut config);
@@ -78,13 +170,7 @@ impl QuicDialer {
         // This socket is optional, as the machine may not support IPv6.
         let v6 = endpoint((Ipv6Addr::UNSPECIFIED, 0).into()).ok();
 
-        let endpoints = Endpoints {
-            v4,
-            v6,
-            loopback_config: config(NetworkPath::Loopback)?,
-            network_config: config(NetworkPath::Remote)?,
-        };
-        Ok(Self { endpoints, server_name: None })
+        Ok(Self { endpoints: Endpoints::new(v4, v6, tls, |_| ())?, server_name: None })
     }
 
     /// Creates a dialer over an existing QUIC endpoint, such as that of a simulated network. `prepare` may change the
@@ -97,16 +183,14 @@ impl QuicDialer {
         tls: rustls::ClientConfig,
         prepare: impl Fn(&mut ClientConfig),
     ) -> Result<Self, ConnectError> {
-        let config = |path| {
-            let config = quic::client_config(tls.clone(), path);
-            let mut config = config.map_err(|error| ConnectError::Setup { why: error.to_string() })?;
-            prepare(&mut config);
-            Ok(config)
-        };
+        Ok(Self { endpoints: Endpoints::new(endpoint, None, tls, prepare)?, server_name: None })
+    }
 
-        let loopback_config = config(NetworkPath::Loopback)?;
-        let network_config = config(NetworkPath::Remote)?;
-        Ok(Self { endpoints: Endpoints { v4: endpoint, v6: None, loopback_config, network_config }, server_name: None })
+    /// Chooses the transport. Default: QUIC only.
+    #[must_use]
+    pub fn transport(mut self, transport: Transport) -> Self {
+        self.endpoints.transport = transport;
+        self
     }
 
     /// Expects the nodes' certificates to be for this name instead of the host that is dialled.
@@ -137,7 +221,7 @@ impl Dialer for QuicDialer {
             let resolved = tokio::net::lookup_host(&address)
                 .await
                 .map_err(|e| StreamClosed(format!("failed to resolve {address}: {e}")))?;
-            endpoints.connect(resolved, &name).await.map_err(|errors| {
+            endpoints.connect(&Vec::from_iter(resolved), &name).await.map_err(|errors| {
                 let errors: Vec<_> = errors.into_iter().map(|StreamClosed(reason)| reason).collect();
                 StreamClosed(if errors.is_empty() {
                     format!("{address} did not resolve to any IP address")
@@ -163,7 +247,7 @@ impl Dialer for QuicDialer {
 mod tests {
     use super::*;
     use highwater_protocol::tls::{self, Authority, ClientCertificates};
-    use std::{net::UdpSocket, time::Duration};
+    use std::net::UdpSocket;
 
     /// UDP does not report that an address has no listener, and `localhost` may resolve to `::1` first.
     #[tokio::test]
@@ -181,7 +265,7 @@ mod tests {
         let dialer = QuicDialer::new(tls::client_config(&roots, None).unwrap()).unwrap();
         let addresses = [unresponsive.local_addr().unwrap(), node.local_addr().unwrap()];
         let (connected, _accepted) = tokio::join!(
-            tokio::time::timeout(Duration::from_secs(5), dialer.endpoints.connect(addresses, "localhost")),
+            tokio::time::timeout(Duration::from_secs(5), dialer.endpoints.connect(&addresses, "localhost")),
             tokio::time::timeout(Duration::from_secs(5), async { node.accept().await.unwrap().await }),
         );
         assert!(connected.expect("connect timed out").is_ok());

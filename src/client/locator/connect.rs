@@ -15,7 +15,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 /// | `highwater-dev/dev.toml`, `node-1.toml` | The file that `highwater dev` writes, or a node's config. |
 /// | `@shop` | The profile `~/.config/highwater/clusters/shop.toml`, a file with the line `locator = "..."`. |
 ///
-/// The parameters are `ca`, `certificate` and `key`, `user` and `secret_file`, `token_file`, and `server_name`.
+/// The parameters are `ca`, `certificate` and `key`, `user` and `secret_file`, `token_file`, `server_name`, and
+/// `transport`.
 ///
 /// Nodes are always verified. If the locator names no CA, it is that of `$HIGHWATER_CA`, of this user's
 /// `highwater dev` at these addresses, or of `$HIGHWATER_CLUSTER`, in this order.
@@ -95,6 +96,7 @@ impl Target {
             builder.credentials = self.credentials()?;
         }
         builder.server_name = builder.server_name.or_else(|| self.access.server_name.clone());
+        builder.transport = builder.transport.or(self.access.transport);
 
         let is_single_threaded = Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
         if is_single_threaded && builder.host.is_none() && builder.dialer.is_none() {

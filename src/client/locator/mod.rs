@@ -64,6 +64,7 @@ pub struct Access {
     secret_file: Option<PathBuf>,
     token_file: Option<PathBuf>,
     server_name: Option<String>,
+    transport: Option<crate::Transport>,
 }
 
 /// The form of a locator.

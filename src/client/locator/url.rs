@@ -8,8 +8,8 @@ use std::{
 };
 
 const SCHEME: &str = "highwater://";
-const PARAMETERS_ADVICE: &str = "use the parameters ca, certificate, key, user, secret_file, token_file and \
-                                 server_name; keep secrets in files";
+const PARAMETERS_ADVICE: &str = "use the parameters ca, certificate, key, user, secret_file, token_file, \
+                                 server_name and transport; keep secrets in files";
 
 /// Parses a node's address for clients, `HOST` or `HOST:PORT`, into `host:port`.
 pub fn parse_server_address(text: &str) -> Result<String, String> {
@@ -76,6 +76,7 @@ fn parse_query(query: &str, directory: &Path, target: &mut Target) -> Result<(),
             "secret_file" => access.secret_file = Some(directory.join(value)),
             "token_file" => access.token_file = Some(directory.join(value)),
             "server_name" => access.server_name = Some(value),
+            "transport" => access.transport = Some(value.parse()?),
             _ => return Err(format!("unknown parameter {name}")),
         }
     }

@@ -3,7 +3,7 @@
 use super::{
     apis,
     error::{ApiError, ErrorCode, ErrorScope},
-    fetch::follower::FollowerRedirects,
+    fetch::{follower::FollowerRedirects, session::FetchSession},
     group_id,
     handler::CloseReason,
     produce::sequences::SequenceTracker,
@@ -26,7 +26,7 @@ use highwater_protocol::{
     types::{NodeId, TopicId, TopicName, TopicPartition, security::Operation},
 };
 use std::{
-    cell::{OnceCell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::BTreeMap,
     rc::Rc,
     sync::Arc,
@@ -48,6 +48,8 @@ pub(super) struct Client {
     /// The share sessions that the connection has opened, and keeps alive.
     pub(super) share_sessions: Rc<RefCell<Vec<Arc<ShareSession>>>>,
     pub(super) sequences: Rc<RefCell<SequenceTracker>>,
+    /// Absent while a fetch uses it.
+    pub(super) fetch_session: Rc<Cell<Option<FetchSession>>>,
     pub(super) redirector: Redirector,
     pub(super) follower_redirects: FollowerRedirects,
     /// The index of the Kafka listener that the client connected to. For other nodes, the client is given the listener
@@ -72,6 +74,7 @@ impl Client {
             gateway,
             share_sessions: Rc::default(),
             sequences: Rc::default(),
+            fetch_session: Rc::default(),
             redirector: Redirector::default(),
             follower_redirects: FollowerRedirects::default(),
             listener_index,
@@ -84,6 +87,7 @@ impl Client {
         let mut client = Self::new(self.broker.for_caller(caller), self.gateway.clone(), self.listener_index);
         client.share_sessions = self.share_sessions.clone();
         client.sequences = self.sequences.clone();
+        client.fetch_session = self.fetch_session.clone();
         client
     }
 

@@ -61,6 +61,7 @@ pub enum ErrorCode {
     NonEmptyGroup = 68,
     GroupIdNotFound = 69,
     FetchSessionIdNotFound = 70,
+    InvalidFetchSessionEpoch = 71,
     ListenerNotFound = 72,
     FencedLeaderEpoch = 74,
     UnknownLeaderEpoch = 75,

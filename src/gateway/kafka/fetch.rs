@@ -3,6 +3,7 @@
 mod aborted;
 pub(super) mod encode;
 pub(super) mod follower;
+pub(super) mod session;
 
 use super::{
     client::{Client, to_broker_id, to_kafka_epoch, to_kafka_offset},
@@ -21,6 +22,7 @@ use highwater_protocol::{
     clock,
     types::{NodeId, Position, TopicId, TopicPartition, security::Operation},
 };
+use session::FetchSession;
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 /// The first version that names topics by their ids.
@@ -55,15 +57,18 @@ async fn handle_fetch(
     client: &Client,
     version: i16,
     correlation_id: i32,
-    request: FetchRequest,
+    mut request: FetchRequest,
 ) -> Result<Option<EncodedResponse>, CloseReason> {
     let received = clock::now();
-    if request.session_id != 0 && request.session_epoch > 0 {
-        // Kafka's fetch sessions are never opened: this error makes the client fall back from an incremental fetch to a
-        // full one.
-        let chunks = encode::encode_response(correlation_id, version, 0, ErrorCode::FetchSessionIdNotFound, &mut [])?;
-        return Ok(Some(EncodedResponse { chunks, permit: None }));
-    }
+    let new_id = || i32::try_from(client.env.random_u64() >> 34).unwrap_or(0) + 1;
+    let (mut session, requested) = match FetchSession::resume(client.fetch_session.take(), &mut request, new_id) {
+        Ok(resumed) => resumed,
+        // The client starts again with a full fetch.
+        Err(code) => {
+            let chunks = encode::encode_response(correlation_id, version, 0, (code, 0), &mut [])?;
+            return Ok(Some(EncodedResponse { chunks, permit: None }));
+        }
+    };
 
     let reads_committed = request.isolation_level == READ_COMMITTED;
     let unsigned = |n: i32| u32::try_from(n).unwrap_or(0);
@@ -71,16 +76,16 @@ async fn handle_fetch(
     let mut wait_ms_max = if request.min_bytes <= 0 { 0 } else { unsigned(request.max_wait_ms) };
     let mut topics = Vec::new();
     let mut to_fetch = Vec::new();
-    for topic in request.topics {
+    for (name, topic_id, requested) in requested {
         let id = match version {
-            ..TOPIC_ID_MIN_VERSION => client.topic_by_name(Operation::Read, &topic.topic),
-            TOPIC_ID_MIN_VERSION.. => client.topic_by_id(Operation::Read, topic.topic_id),
+            ..TOPIC_ID_MIN_VERSION => client.topic_by_name(Operation::Read, &name),
+            TOPIC_ID_MIN_VERSION.. => client.topic_by_id(Operation::Read, topic_id),
         };
         let id = id.map_err(|error| error.0);
-        let is_offsets_topic = id.is_err() && client.is_offsets_topic(&topic.topic, topic.topic_id);
+        let is_offsets_topic = id.is_err() && client.is_offsets_topic(&name, topic_id);
 
         let mut partitions = Vec::new();
-        for partition in topic.partitions {
+        for partition in requested {
             let mut data = FetchPartitionData { partition: partition.partition, ..FetchPartitionData::default() };
             if is_offsets_topic {
                 data.set_watermarks(0, 0, 0);
@@ -110,12 +115,12 @@ async fn handle_fetch(
             }
             partitions.push(data);
         }
-        topics.push(FetchTopicData { name: topic.topic, id: topic.topic_id, partitions });
+        topics.push(FetchTopicData { name, id: topic_id, partitions });
     }
 
     let (mut results, permit, throttle_ms) = match to_fetch.is_empty() {
         true => {
-            let delay_ms = if topics.is_empty() { 0 } else { wait_ms_max.min(BACKOFF_MS.into()) };
+            let delay_ms = if topics.is_empty() && session.is_none() { 0 } else { wait_ms_max.min(BACKOFF_MS.into()) };
             tokio::time::sleep(Duration::from_millis(delay_ms.into())).await;
             Default::default()
         }
@@ -146,7 +151,10 @@ async fn handle_fetch(
     metering::record(client, metering::FETCH, received, errors.find(|code| *code != 0));
 
     let throttle_ms = throttle_ms.max(client.throttle_time_ms(metering::FETCH));
-    let chunks = encode::encode_response(correlation_id, version, throttle_ms, ErrorCode::None, &mut topics)?;
+    session.iter_mut().for_each(|session| session.keep_news(&mut topics));
+    let outcome = (ErrorCode::None, session.as_ref().map_or(0, |session| session.id));
+    client.fetch_session.set(session);
+    let chunks = encode::encode_response(correlation_id, version, throttle_ms, outcome, &mut topics)?;
     Ok(Some(EncodedResponse { chunks, permit }))
 }
 

@@ -1,4 +1,4 @@
-//! Listener for the native protocol over QUIC.
+//! Listener for the native protocol over QUIC, and over TCP on the same port number.
 
 use crate::revocation::{Chain, ClientTrust, TrustWatch};
 use crate::{Certificates, Gateway, ListenError, clients::ConnectionSlot};
@@ -14,18 +14,24 @@ use highwater_broker::{
 use highwater_protocol::{
     limits,
     tls::Identity,
-    wire::Connection as _,
-    wire::quic::{self, NetworkPath, QuicConnection, server_config},
+    wire::{
+        Connection,
+        quic::{self, NetworkPath, QuicConnection, server_config},
+        tcp,
+    },
 };
 use highwater_raft::env::{RandomConnectionIdGenerator, is_stray_packet};
 use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
-use tokio::time::timeout;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
 
-/// Timeout for a connection's QUIC handshake.
+/// Timeout for a connection's handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A QUIC listener for the native protocol.
+/// A listener for the native protocol.
 pub struct NativeListener {
     endpoint: Endpoint,
 }
@@ -63,6 +69,7 @@ impl Gateway {
             ))
         };
         let tls = certificates.server_config(identity, listener)?;
+        let tcp_tls = Arc::new(ArcSwap::from_pointee(tls.clone()));
         let (loopback, network) = quic_configs(tls).map_err(|error| bind_error(&error))?;
 
         let env = &self.0.env;
@@ -83,7 +90,9 @@ impl Gateway {
         let loopback = Arc::new(ArcSwap::new(loopback));
         let current_loopback = loopback.clone();
         let listening = endpoint.clone();
-        let install = move |tls| {
+        let current_tcp_tls = tcp_tls.clone();
+        let install = move |tls: rustls::ServerConfig| {
+            current_tcp_tls.store(Arc::new(tls.clone()));
             if let Ok((loopback, network)) = quic_configs(tls) {
                 current_loopback.store(loopback);
                 listening.set_server_config(Some((*network).clone()));
@@ -99,6 +108,13 @@ impl Gateway {
         let listening = endpoint.clone();
         let caller = self.0.broker.caller_for_listener(listener);
         let policy = ClientPolicy { caller, requires_login: listener.require_login, trust };
+        if let Some(socket) = endpoint.local_addr().ok().and_then(|address| self.bind_native_tcp(listener, address)) {
+            let policy = policy.clone();
+            let accepting = self.clone().accept_sockets(socket, move |gateway, socket, address, slot| {
+                gateway.handshake_native_tcp((socket, address), tcp_tls, slot, policy)
+            });
+            env.spawn(run_critical(env.clone(), "the native listener on TCP", accepting));
+        }
         let env = env.clone();
         self.spawn_on_arbiter(move || {
             run_critical(env, "the native listener", gateway.accept_native(listening, loopback, policy))
@@ -106,22 +122,40 @@ impl Gateway {
         Ok(NativeListener { endpoint })
     }
 
+    /// Binds the TCP port, if it is free. Configs of earlier releases may use it otherwise, so that is no error.
+    fn bind_native_tcp(&self, listener: &Listener, address: SocketAddr) -> Option<TcpListener> {
+        let bind = || {
+            let mut others = self.0.broker.listeners().iter().filter(|other| !other.protocol().uses_udp());
+            if others.any(|other| other.bind.port() == address.port()) {
+                return Err(io::Error::other("another listener has this port"));
+            }
+            let socket = std::net::TcpListener::bind(address)?;
+            socket.set_nonblocking(true)?;
+            TcpListener::from_std(socket)
+        };
+        let bound = (listener.tcp && !self.0.env.is_simulated()).then(bind)?;
+        let warn = |error: &io::Error| {
+            tracing::warn!(listener = %address, %error, "native clients cannot use TCP; free the port, or set tcp = false");
+        };
+        bound.inspect_err(warn).ok()
+    }
+
     async fn accept_native(self, endpoint: Endpoint, loopback: Arc<ArcSwap<ServerConfig>>, policy: ClientPolicy) {
         let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
         loop {
-            tokio::select! {
-                            biased;
-                            () = &mut draining => return endpoint.set_server_config(None),
-                            incoming = endpoint.accept() => match incoming {
-                                Some(incoming) => {
-                                    let is_loopback = NetworkPath::for_address(incoming.remote_address()) == NetworkPath::Loopback;
-                                    let trust = policy.trust.watch();
+            let incoming = tokio::select! {
+                biased;
+                () = &mut draining => return endpoint.set_server_config(None),
+                incoming = endpoint.accept() => incoming,
+            };
+            // The node would keep leading partitions that no client can reach.
+            let Some(incoming) = incoming else {
+                return self.0.env.fail("the native listener stopped: socket failed".into());
+            };
+
+            let is_loopback = NetworkPath::for_address(incoming.remote_address()) == NetworkPath::Loopback;
+            let trust = policy.trust.watch();
             self.admit(incoming, is_loopback.then(|| loopback.load_full()), (policy.clone(), trust));
-                                }
-                                // The node would keep leading partitions that no client can reach.
-                                None => return self.0.env.fail("the native listener stopped: socket failed".into()),
-                            },
-                        }
         }
     }
 
@@ -161,25 +195,56 @@ impl Gateway {
             Ok(connection) => {
                 let window = window_bytes(&self.0.pools, self.connections());
                 let chain = connection.peer_identity().and_then(|it| it.downcast::<Chain>().ok());
-                let certificate = chain.as_ref().and_then(|chain| trust.name_in(chain));
-                let caller = self.0.broker.authenticator().identify(Caller { address, certificate, ..policy.caller });
                 let connection = Arc::new(QuicConnection::new(connection).with_window(window));
-
-                let (closing, address) = (connection.clone(), caller.address.clone());
-                let close_if_revoked = async move {
-                    if let Some(chain) = chain {
-                        closing.close(&trust.revoked(*chain, address).await);
-                    }
-                    std::future::pending().await
-                };
-                tokio::select! {
-                    biased;
-                    () = close_if_revoked => {}
-                    () = self.serve_native_client(connection, slot, caller, policy.requires_login) => {}
-                }
+                self.serve_verified(connection, (address, chain.map(|chain| *chain)), slot, (policy, trust)).await;
             }
             Err(HandshakeError::Rejected(reason)) => self.0.clients.record_rejection("handshake", &address, &reason),
             Err(HandshakeError::Abandoned(reason)) => tracing::debug!(address, reason, "QUIC handshake abandoned"),
+        }
+    }
+
+    async fn handshake_native_tcp(
+        self,
+        (socket, address): (TcpStream, SocketAddr),
+        tls: Arc<ArcSwap<rustls::ServerConfig>>,
+        slot: ConnectionSlot,
+        policy: ClientPolicy,
+    ) {
+        let (trust, address) = (policy.trust.watch(), address.to_string());
+        let accept = tcp::accept(socket, tls.load_full(), window_bytes(&self.0.pools, self.connections()));
+        match timeout(HANDSHAKE_TIMEOUT, accept).await {
+            Ok(Ok((connection, chain))) => {
+                self.serve_verified(Arc::new(connection), (address, chain), slot, (policy, trust)).await;
+            }
+            Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
+                self.0.clients.record_rejection("handshake", &address, &error.to_string());
+            }
+            // Health checks only connect, and a client drops TCP when QUIC succeeds.
+            _ => tracing::debug!(address, "TCP handshake abandoned"),
+        }
+    }
+
+    /// Serves a client whose handshake is complete, for as long as its certificate is accepted.
+    async fn serve_verified(
+        self,
+        connection: Arc<dyn Connection>,
+        (address, chain): (String, Option<Chain>),
+        slot: ConnectionSlot,
+        (policy, trust): (ClientPolicy, TrustWatch),
+    ) {
+        let certificate = chain.as_ref().and_then(|chain| trust.name_in(chain));
+        let caller = Caller { address: address.clone(), certificate, ..policy.caller };
+        let caller = self.0.broker.authenticator().identify(caller);
+        let close_if_revoked = async {
+            if let Some(chain) = chain {
+                connection.close(&trust.revoked(chain, address).await);
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = close_if_revoked => {}
+            () = self.serve_native_client(connection.clone(), slot, caller, policy.requires_login) => {}
         }
     }
 }

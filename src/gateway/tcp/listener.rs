@@ -1,5 +1,4 @@
-//! The accept loop of a TCP listener. Each connection takes a slot of the node's limit, and runs on an arbiter from its
-//! TLS handshake on.
+//! A TCP listener with optional TLS and SASL.
 
 use super::{Sasl, Stream, Tls};
 use crate::{Certificates, Gateway, ListenError, clients::ConnectionSlot};
@@ -12,8 +11,6 @@ use highwater_broker::{
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 
-/// The delay after a failed accept, for example when file descriptors run out.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Longest wait for a client's first byte, unless the listener requires a login.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -50,50 +47,15 @@ impl Gateway {
         let socket = TcpListener::bind(listener.bind).await.map_err(bind_error)?;
         let address = socket.local_addr().map_err(bind_error)?;
 
-        let accepting =
-            self.clone().accept_tcp(socket, Arc::new(Shared { address, config: listener.clone(), tls, serve }));
+        let shared = Arc::new(Shared { address, config: listener.clone(), tls, serve });
+        let accepting = self.clone().accept_sockets(socket, move |gateway, socket, client, slot| {
+            gateway.handshake_tcp(socket, client, slot, shared)
+        });
         self.0.env.spawn(run_critical(self.0.env.clone(), task_name, accepting));
         Ok(address)
     }
 
-    async fn accept_tcp(self, socket: TcpListener, shared: Arc<Shared>) {
-        let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                () = &mut draining => return,
-                accepted = socket.accept() => accepted,
-            };
-            let (stream, address) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::debug!(%error, listener = %shared.address, "failed to accept connection");
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                    continue;
-                }
-            };
-
-            match self.0.clients.admit(Some(address.ip())) {
-                Ok(slot) => {
-                    let gateway = self.clone();
-                    let shared = shared.clone();
-                    // Detached from this runtime, so that only the connection's arbiter polls the socket.
-                    let Ok(stream) = stream.into_std() else { continue };
-                    self.spawn_on_arbiter(move || gateway.handshake_tcp(stream, address, slot, shared));
-                }
-                Err(reason) => self.0.clients.record_rejection("too_many", &address.to_string(), reason),
-            }
-        }
-    }
-
-    async fn handshake_tcp(
-        self,
-        socket: std::net::TcpStream,
-        address: SocketAddr,
-        slot: ConnectionSlot,
-        shared: Arc<Shared>,
-    ) {
-        let Ok(socket) = TcpStream::from_std(socket) else { return };
+    async fn handshake_tcp(self, socket: TcpStream, address: SocketAddr, slot: ConnectionSlot, shared: Arc<Shared>) {
         // Each response is written in one go, so Nagle's algorithm would only delay them.
         let _ = socket.set_nodelay(true);
 

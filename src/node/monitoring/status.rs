@@ -9,6 +9,7 @@ use highwater_broker::{
     metrics::{Metrics, PeerStateLabel, PoolLabel, ReasonLabel},
     partition::{Role, TailBudget},
     peer::Peers,
+    runtime::PeerClient as _,
     runtime::{Phase, PhaseTracker},
 };
 use highwater_gateway::{Gateway, Health};
@@ -129,6 +130,7 @@ impl NodeHealth {
             metrics.pool_size_bytes.get_or_create(&PoolLabel { pool }).set(gauge(size));
         }
 
+        metrics.paths.sample(&Peers::new(self.host.clone()).paths());
         let liveness = self.host.liveness();
         let liveness = liveness.borrow();
         let state_label = |state: &State| match state {

@@ -1,5 +1,5 @@
 //! The native protocol: its frames, and the ordered streams that carry them. Client and gateway share it; only `quic`
-//! uses sockets.
+//! and `tcp` use sockets.
 //!
 //! ```text
 //! 0         1      2       4                8             12         16
@@ -8,7 +8,7 @@
 //! All integers are big-endian. Messages are maps with one-letter names: a reader skips unknown fields and gives
 //! missing ones their defaults, so versions N and N−1 understand each other.
 //!
-//! A client opens a QUIC connection (ALPN `highwater/1`), then streams. The first frame of a connection's first stream
+//! A client opens a connection (ALPN `highwater/1`), then streams. The first frame of a connection's first stream
 //! is [`Hello`]; requests may follow on any stream. **Responses on one stream arrive in the order of its requests**, so
 //! produce, each long poll and each subscription have streams of their own. After [`Subscribe`] the broker sends
 //! [`Delivery`] frames on that stream within the credit (records and bytes) that the client granted.
@@ -19,10 +19,14 @@
 
 mod frame;
 #[cfg(feature = "net")]
+mod framing;
+#[cfg(feature = "net")]
 pub mod quic;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
 mod stream;
+#[cfg(feature = "net")]
+pub mod tcp;
 #[cfg(test)]
 mod tests;
 

@@ -419,7 +419,12 @@ pub fn samples() -> Vec<Message> {
         ValidateTopic { create: None, alter: Some(AlterTopic { name: name(), settings: Vec::new(), partitions: 6 }) }
             .into(),
         ReadClocks {}.into(),
-        Clocks { now_ms: 1_700_000_000_000, offsets_ms: vec![(NodeId(1), Some(-3)), (NodeId(2), None)] }.into(),
+        Clocks {
+            now_ms: 1_700_000_000_000,
+            offsets_ms: vec![(NodeId(1), Some(-3)), (NodeId(2), None)],
+            paths: Vec::new(),
+        }
+        .into(),
         OpenReplyDestination {}.into(),
         ReplyDestinationOpened { address: REPLY_ADDRESS, id_seed: (1, 1 << 40) }.into(),
         ReceiveReplies { address: REPLY_ADDRESS, wait_ms: 1_000 }.into(),

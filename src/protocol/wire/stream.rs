@@ -1,5 +1,5 @@
 //! The transport interface between a client and a gateway: a connection opens streams, and a stream carries frames both
-//! ways, in order. It is implemented by QUIC (`wire::quic`) and by in-memory channels (in-process clients, simulation).
+//! ways, in order. It is implemented by QUIC, by TCP, and by in-memory channels (in-process clients, simulation).
 
 use super::{Frame, Header};
 use crate::{

@@ -44,7 +44,7 @@ impl ElectionDriver {
                 return Some(until.min(self.look_for_leader(instance, now, role).await));
             }
             LeaderStatus::Dead if self.campaigns_first => Duration::ZERO,
-            LeaderStatus::Dead => self.campaign_rank(role, liveness) * self.backoff.scale(self.timing().rank_step),
+            LeaderStatus::Dead => self.campaign_rank(role, liveness) * self.backoff.scale(self.rank_step()),
         };
 
         let lease = self.timing().election_max;

@@ -2,9 +2,9 @@
 
 use super::{Options, StartError};
 use crate::transport::{Lane, tls::Credentials};
+use highwater_util::quic::{self, INITIAL_WINDOW, PACKET_BYTES_MAX};
 use quinn::{
-    AckFrequencyConfig, ClientConfig, EndpointConfig, MtuDiscoveryConfig, ServerConfig, TransportConfig, VarInt,
-    congestion::CubicConfig,
+    ClientConfig, EndpointConfig, ServerConfig, TransportConfig, VarInt,
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
 use std::{
@@ -16,29 +16,14 @@ use std::{
 
 /// Requested size of each socket buffer, in bytes: with the usual 208 KiB, QUIC's own bursts lose packets.
 pub(super) const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// Flow control window of one stream, in bytes. A larger window only adds queueing.
-const STREAM_WINDOW: u32 = 1 << 20;
-/// Flow control window of one stream, in bytes, when the system granted smaller socket buffers than requested.
-const STREAM_WINDOW_SMALL: u32 = 256 << 10;
-/// Initial congestion window over loopback, in bytes. With a large MTU, quinn's default of 12,000 B would let nothing
-/// be sent at all.
-const INITIAL_WINDOW_LOOPBACK: u64 = 1 << 20;
-/// Initial congestion window to other machines, in bytes. It is small because the path may be narrow, and doubles with
-/// each round trip.
-const INITIAL_WINDOW: u64 = 128 << 10;
-/// Initial RTT estimate over loopback.
-const INITIAL_RTT_LOOPBACK: Duration = Duration::from_millis(1);
-/// Initial RTT estimate to other machines; QUIC resends the first packet after three times this. The value is a
-/// compromise: sites are some 10 to 100 ms apart, but within a site a lost first packet costs that whole wait.
-const INITIAL_RTT: Duration = Duration::from_millis(30);
+/// Flow control window of one stream, and the most bytes that a data or bulk connection buffers for sending. Congestion
+/// control decides how much of it is used.
+const STREAM_WINDOW: u32 = 16 << 20;
+/// The most bytes in flight on a short path, as a fraction of the socket buffer that the system has granted.
+const BURSTS_PER_SOCKET_BUFFER: usize = 2;
+const BURST_BYTES_MIN: usize = 512 << 10;
 /// The largest MTU, in bytes, that segmentation offload can carry: ten segments must fit one UDP datagram.
 const MTU_WITH_OFFLOAD_MAX: u16 = 6550;
-
-/// Number of packets that may arrive before an acknowledgement is due. Most acknowledgements then travel with an
-/// response, not in their own packet.
-const PACKETS_PER_ACK: u32 = 8;
-/// Maximum delay of an acknowledgement.
-const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,16 +33,16 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Mtu {
     /// UDP payload size, in bytes, that the path is known to carry.
     pub initial: u16,
-    /// Whether to probe for larger payloads, up to Ethernet's 1452 bytes.
+    /// Whether to probe for larger payloads, up to the 6500 bytes of `JUMBO`.
     pub discover: bool,
     /// Whether to use the kernel's segmentation offload.
     pub offload: bool,
 }
 
 impl Mtu {
-    /// Packet sizes that are safe on any path, with probing up to Ethernet's size.
+    /// Packet sizes that are safe on any path, with probing for the largest that the path carries.
     pub const INTERNET: Mtu = Mtu { initial: 1200, discover: true, offload: true };
-    /// Packet sizes for loopback and for networks with 9000 B frames, which take half the CPU per byte of `INTERNET`.
+    /// Packet sizes for loopback, which take half the CPU per byte of those on Ethernet.
     pub const JUMBO: Mtu = Mtu { initial: 6500, discover: false, offload: true };
 
     fn validate(self) -> Result<(), StartError> {
@@ -75,9 +60,9 @@ impl Mtu {
     }
 }
 
-/// The stream window and packet sizes from which the QUIC configs of a node's endpoints are built.
+/// The burst and packet sizes from which the QUIC configs of a node's endpoints are built.
 pub(super) struct QuicProfile {
-    stream_window: u32,
+    burst_bytes: u64,
     mtu: Mtu,
     mtu_loopback: Mtu,
 }
@@ -86,49 +71,38 @@ impl QuicProfile {
     pub(super) fn new(options: &Options, granted: usize) -> Result<Self, StartError> {
         options.mtu.validate()?;
         options.mtu_loopback.validate()?;
-        let stream_window = if granted < SOCKET_BUFFER_BYTES { STREAM_WINDOW_SMALL } else { STREAM_WINDOW };
-        Ok(QuicProfile { stream_window, mtu: options.mtu, mtu_loopback: options.mtu_loopback })
+        let burst_bytes = (granted.min(SOCKET_BUFFER_BYTES) / BURSTS_PER_SOCKET_BUFFER).max(BURST_BYTES_MIN) as u64;
+        Ok(QuicProfile { burst_bytes, mtu: options.mtu, mtu_loopback: options.mtu_loopback })
     }
 
     fn transport_config(&self, lane: Lane, remote: SocketAddr) -> Arc<TransportConfig> {
-        let (mtu, rtt, window) = match remote.ip().to_canonical().is_loopback() {
-            true => (self.mtu_loopback, INITIAL_RTT_LOOPBACK, INITIAL_WINDOW_LOOPBACK),
-            false => (self.mtu, INITIAL_RTT, INITIAL_WINDOW),
-        };
-        let streams = super::stream_count(lane);
+        let is_loopback = remote.ip().to_canonical().is_loopback();
+        let mtu = if is_loopback { self.mtu_loopback } else { self.mtu };
+        let send_window = if lane == Lane::Control { self.burst_bytes } else { STREAM_WINDOW.into() };
 
-        let mut cubic = CubicConfig::default();
-        cubic.initial_window(window);
-        let mut ack_frequency = AckFrequencyConfig::default();
-        ack_frequency.ack_eliciting_threshold(VarInt::from_u32(PACKETS_PER_ACK)).max_ack_delay(Some(ACK_DELAY_MAX));
-
-        let mut transport = TransportConfig::default();
+        let mut transport = quic::transport_config(is_loopback, self.burst_bytes);
         transport
             .max_concurrent_bidi_streams(VarInt::from_u32(1))
             .max_concurrent_uni_streams(VarInt::from_u32(8))
-            .stream_receive_window(VarInt::from_u32(self.stream_window))
-            .receive_window(VarInt::from_u32(self.stream_window * 4))
-            .send_window(u64::from(self.stream_window) * u64::try_from(streams).unwrap_or(1))
+            .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
+            .receive_window(VarInt::from_u32(2 * STREAM_WINDOW))
+            .send_window(send_window)
             // Without fairness, a stream that always has data starves the other stream, and with it half of the Raft
             // groups.
             .send_fairness(true)
-            .datagram_receive_buffer_size(None)
-            .initial_rtt(rtt)
             .max_idle_timeout(quinn::IdleTimeout::try_from(IDLE_TIMEOUT).ok())
             .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
-            .ack_frequency_config(Some(ack_frequency))
-            .congestion_controller_factory(Arc::new(cubic))
             .initial_mtu(mtu.initial)
             // Without discovery nothing raises the MTU again, so a few losses would leave packets small for good.
             .min_mtu(if mtu.discover { Mtu::INTERNET.initial } else { mtu.initial })
-            .mtu_discovery_config(mtu.discover.then(MtuDiscoveryConfig::default))
+            .mtu_discovery_config(mtu.discover.then(quic::mtu_discovery))
             .enable_segmentation_offload(mtu.offload);
         Arc::new(transport)
     }
 
     pub(super) fn endpoint_config(&self) -> Result<EndpointConfig, StartError> {
         let mut config = EndpointConfig::default();
-        let largest = self.mtu.initial.max(self.mtu_loopback.initial).max(1472);
+        let largest = self.mtu.initial.max(self.mtu_loopback.initial).max(PACKET_BYTES_MAX);
         config.max_udp_payload_size(largest).map_err(|error| StartError::Tls(error.to_string()))?;
         Ok(config)
     }
@@ -189,7 +163,7 @@ pub(super) fn warn_if_buffers_small(granted: usize) {
         tracing::warn!(
             granted,
             wanted = SOCKET_BUFFER_BYTES,
-            "UDP socket buffers are smaller than requested, so flow control windows are reduced; run: \
+            "UDP socket buffers are smaller than requested, so less data is sent at once; run: \
              sysctl -w net.core.rmem_max={SOCKET_BUFFER_BYTES} net.core.wmem_max={SOCKET_BUFFER_BYTES}"
         );
     }

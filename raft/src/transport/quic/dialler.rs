@@ -8,7 +8,6 @@ use super::{
     config::QuicProfile,
     hello::{self, CloseReason, Hello, HelloResponse, VERSION, describe_error, lane_number},
     link::{LaneLink, PeerLink},
-    stream_count,
 };
 use crate::clock;
 use crate::transport::{Lane, tls::dns_name};
@@ -251,7 +250,8 @@ impl Dialler {
             }
         };
 
-        let writers = join_all((0..stream_count(self.lane)).map(|stream| self.write_stream(connection, stream)));
+        let writers =
+            join_all((0..self.lane().outbox.stream_count()).map(|stream| self.write_stream(connection, stream)));
         tokio::select! {
             biased;
             close = self.shared.revoked(connection) => close,
@@ -294,6 +294,7 @@ impl Dialler {
     async fn write_stream(&self, connection: &Connection, stream: usize) {
         let outbox = &self.lane().outbox;
         let Ok(mut sender) = connection.open_uni().await else { return };
+        let _ = sender.set_priority(outbox.is_urgent(stream).into());
         let mut not_before = clock::now();
         loop {
             let mut batch = outbox.next_batch(stream).await;

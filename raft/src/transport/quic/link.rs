@@ -13,7 +13,7 @@
 use super::{NetworkState, hello::CloseReason, outbox::Outbox, stream_count};
 use crate::{
     BootId, NodeId, clock,
-    transport::{Inbox, Lane, Peer},
+    transport::{Inbox, Lane, Path, Peer},
 };
 use bytes::Bytes;
 use highwater_util::Bug;
@@ -207,6 +207,19 @@ impl LaneLink {
 
     pub(super) fn has_outbound(&self) -> bool {
         lock(&self.handles).outbound.is_some()
+    }
+
+    pub(super) fn path(&self) -> Option<Path> {
+        let path = lock(&self.handles).outbound.as_ref()?.stats().path;
+        Some(Path {
+            node: self.node,
+            round_trip: path.rtt,
+            round_trip_min: path.min_rtt,
+            sent_packets: path.sent_packets.saturating_sub(path.sent_plpmtud_probes),
+            lost_packets: path.lost_packets,
+            window_bytes: path.cwnd,
+            packet_bytes: path.current_mtu,
+        })
     }
 
     pub(super) fn last_error(&self) -> Option<String> {

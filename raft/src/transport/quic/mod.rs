@@ -6,7 +6,7 @@
 //! bulk run on the caller's runtime, or on those given to [`QuicNetwork::start_on`].
 //!
 //! ```text
-//!  send ─▶ outbox (bytes bounded) ─▶ writer per stream: 1 control │ 2 data │ 1 bulk ─▶ QUIC ─▶ reader ─▶ inbox
+//!  send ─▶ outbox (bytes bounded) ─▶ writer per stream: 1 control │ 3 data │ 1 bulk ─▶ QUIC ─▶ reader ─▶ inbox
 //! ```
 //!
 //! **Invariant:** HELLO is the first message of a connection, and its node is the one that the certificate proves;
@@ -38,7 +38,7 @@ pub use starts::{BOOTS_MAX, Boots};
 pub use crate::released::quic::*;
 
 use super::{
-    Inbox, Lane, Network, Peer, SendError,
+    Inbox, Lane, Network, Path, Peer, SendError,
     tls::{Credentials, IdentityError, NodeIdentity},
 };
 use crate::{
@@ -173,7 +173,7 @@ pub enum StartError {
     Thread(io::Error),
 }
 
-/// Returns the number of QUIC streams that a lane's messages are spread over. Each stream costs a writer and a reader:
+/// Returns the number of QUIC streams that a lane's ordered messages are spread over. Each stream costs a writer and a reader:
 /// four streams take 3 to 8 % more CPU than two.
 fn stream_count(lane: Lane) -> usize {
     match lane {
@@ -443,6 +443,17 @@ impl Network for QuicNetwork {
             Some(link) => link.lane(lane).outbox.push(key, message),
             None => Err(SendError::UnknownPeer { node: to }),
         }
+    }
+
+    fn send_unordered(&self, to: NodeId, lane: Lane, key: u64, message: Payload) -> Result<(), SendError> {
+        match self.shared.links.load().get(&to) {
+            Some(link) => link.lane(lane).outbox.push_unordered(key, message),
+            None => Err(SendError::UnknownPeer { node: to }),
+        }
+    }
+
+    fn paths(&self) -> Vec<Path> {
+        self.shared.links.load().values().filter_map(|link| link.lane(Lane::Data).path()).collect()
     }
 
     fn set_peers(&self, peers: Vec<Peer>) {

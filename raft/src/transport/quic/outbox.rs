@@ -1,7 +1,11 @@
 //! The send queue for one peer and lane (the control, data or bulk connection).
 //!
 //! **Invariant:** `queued_bytes` is the total size of the messages that were accepted and neither written nor dropped.
-//! It exceeds the limit only for a single message that was accepted when nothing else was queued.
+//! It exceeds the limit only for a single message that was accepted when nothing else was queued, and by the urgent
+//! messages.
+//!
+//! A lane with several streams has one more, for *urgent* messages: small ones that need no order, mostly the responses
+//! to appends. QUIC sends it first, so they do not wait behind payloads.
 
 use crate::{NodeId, Payload, transport::SendError};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -14,6 +18,10 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Size in bytes from which a part of a `Payload` goes to QUIC without a copy. Smaller parts are copied into one
 /// buffer, because QUIC walks its list of chunks for each packet.
 const ZERO_COPY_BYTES_MIN: usize = 16 << 10;
+/// Size limit of an urgent message, in bytes.
+const URGENT_BYTES_MAX: usize = 1 << 10;
+/// The fraction of the limit by which urgent messages may exceed it.
+const URGENT_RESERVE_DIVISOR: usize = 16;
 /// Size in bytes of the length prefix of each message.
 pub(super) const FRAME_HEADER_BYTES: usize = 4;
 
@@ -21,6 +29,7 @@ pub(super) struct Outbox {
     node: NodeId,
     limit: usize,
     message_max: usize,
+    ordered_streams: usize,
     state: Mutex<OutboxState>,
     /// A signal per QUIC stream, which wakes that stream's writer when a message is queued.
     writer_wakeups: Vec<Notify>,
@@ -45,12 +54,14 @@ pub(super) struct Batch {
 }
 
 impl Outbox {
-    pub(super) fn new(node: NodeId, streams: usize, limit: usize, message_max: usize, on_demand: bool) -> Self {
+    pub(super) fn new(node: NodeId, ordered_streams: usize, limit: usize, message_max: usize, on_demand: bool) -> Self {
+        let streams = ordered_streams + usize::from(ordered_streams > 1);
         let queues = (0..streams).map(|_| VecDeque::new()).collect();
         Outbox {
             node,
             limit,
             message_max,
+            ordered_streams,
             state: Mutex::new(OutboxState { is_open: on_demand, on_demand, queued_bytes: 0, queues }),
             writer_wakeups: (0..streams).map(|_| Notify::new()).collect(),
             message_queued: Notify::new(),
@@ -61,7 +72,27 @@ impl Outbox {
         self.state.lock()
     }
 
+    pub(super) fn stream_count(&self) -> usize {
+        self.writer_wakeups.len()
+    }
+
+    pub(super) fn is_urgent(&self, stream: usize) -> bool {
+        stream >= self.ordered_streams
+    }
+
     pub(super) fn push(&self, key: u64, message: Payload) -> Result<(), SendError> {
+        self.push_to(stream_for_key(key, self.ordered_streams), self.limit, message)
+    }
+
+    pub(super) fn push_unordered(&self, key: u64, message: Payload) -> Result<(), SendError> {
+        let last = self.stream_count() - 1;
+        match self.is_urgent(last) && message.len() <= URGENT_BYTES_MAX {
+            true => self.push_to(last, self.limit.saturating_add(self.limit / URGENT_RESERVE_DIVISOR), message),
+            false => self.push(key, message),
+        }
+    }
+
+    fn push_to(&self, stream: usize, limit: usize, message: Payload) -> Result<(), SendError> {
         let bytes = message.len();
         let mut state = self.state();
         if !state.is_open {
@@ -70,12 +101,11 @@ impl Outbox {
         if bytes > self.message_max {
             return Err(SendError::TooLarge { node: self.node, bytes, limit: self.message_max });
         }
-        if state.queued_bytes > 0 && state.queued_bytes + bytes > self.limit {
+        if state.queued_bytes > 0 && state.queued_bytes + bytes > limit {
             return Err(SendError::Full { node: self.node, waiting: state.queued_bytes, limit: self.limit });
         }
 
         state.queued_bytes += bytes;
-        let stream = stream_for_key(key, state.queues.len());
         state.queues[stream].push_back(message);
         drop(state);
 
@@ -281,6 +311,8 @@ mod tests {
         outbox.mark_written(200);
         outbox.push(2, message(60)).unwrap();
         assert_eq!(outbox.push(2, message(41)), full(60));
+        outbox.push_unordered(2, message(41)).unwrap();
+        assert_eq!(outbox.take_messages(4).len(), 1, "an urgent message should pass a full queue");
 
         let too_large = SendError::TooLarge { node: NodeId(2), bytes: 1001, limit: 1000 };
         assert_eq!(outbox.push(2, message(1001)), Err(too_large));

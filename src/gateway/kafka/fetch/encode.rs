@@ -183,15 +183,14 @@ pub(super) fn encode_response(
     correlation_id: i32,
     version: i16,
     throttle_ms: i32,
-    error: ErrorCode,
+    (error, session_id): (ErrorCode, i32),
     topics: &mut [FetchTopicData],
 ) -> Result<Vec<Bytes>, &'static str> {
     let mut out = ResponseWriter::new(correlation_id, version);
     out.framing.put_i32(throttle_ms);
     if version >= 7 {
         out.framing.put_i16(error.into());
-        // No session: each fetch names all its partitions.
-        out.framing.put_i32(0);
+        out.framing.put_i32(session_id);
     }
 
     out.put_length(topics.len())?;
@@ -266,7 +265,7 @@ mod tests {
             let expected = wire::encode::<FetchRequest>(77, version, &response).unwrap();
 
             let mut topics = [FetchTopicData { name, id, partitions: parts }];
-            let written = encode_response(77, version, 5, ErrorCode::None, &mut topics).unwrap().concat();
+            let written = encode_response(77, version, 5, (ErrorCode::None, 0), &mut topics).unwrap().concat();
             assert_eq!(written, expected, "version {version}");
         }
     }

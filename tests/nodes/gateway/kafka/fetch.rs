@@ -112,16 +112,41 @@ fn kafka_fetch_waits_until_its_partitions_have_min_bytes_or_its_wait_is_over() {
 }
 
 #[test]
-fn kafka_fetch_opens_no_session_and_an_incremental_fetch_is_rejected() {
+fn kafka_fetch_session_returns_only_the_partitions_with_news() {
     on_one_node(async |fixture| {
         let mut kafka = fill(&fixture).await;
-        for (session_id, session_epoch, code, topics) in
-            [(0, 0, 0, 1), (5, 0, 0, 1), (5, -1, 0, 1), (5, 1, FETCH_SESSION_ID_NOT_FOUND, 0)]
-        {
-            let mut request = kafka.fetch_request(12, &[(ORDERS_0, 0)]);
-            (request.session_id, request.session_epoch) = (session_id, session_epoch);
-            let response = kafka.request(12, request).await;
-            assert_eq!((response.error_code, response.session_id, response.responses.len()), (code, 0, topics));
+        for version in [7, 13] {
+            let mut id = 0;
+            // The epoch, the listed and the forgotten partitions, the partition that gets a record before, and the
+            // numbers of the partitions in the response.
+            let end = if version == 7 { 4 } else { 6 };
+            for (epoch, listed, forgets, written, expected) in [
+                (0, &[(ORDERS_0, 0), (ORDERS_1, end)][..], false, None, Ok(vec![0, 1])),
+                (1, &[(ORDERS_0, 4)], false, None, Ok(vec![])),
+                (2, &[], false, Some(ORDERS_1), Ok(vec![1])),
+                (3, &[(ORDERS_0, 2)], false, None, Ok(vec![0, 1])),
+                (4, &[(ORDERS_0, 4)], true, Some(ORDERS_1), Ok(vec![])),
+                (4, &[], false, None, Err(INVALID_FETCH_SESSION_EPOCH)),
+                (5, &[], false, None, Err(FETCH_SESSION_ID_NOT_FOUND)),
+            ] {
+                if let Some(partition) = written {
+                    kafka.produce(&[(partition, records("x"))]).await;
+                }
+                let mut request = kafka.fetch_request(version, listed);
+                (request.session_id, request.session_epoch, request.max_wait_ms) = (id, epoch, 10);
+                if forgets {
+                    request.forgotten_topics_data = vec![Default::default()];
+                    let (topic, forgotten) = (&request.topics[0], &mut request.forgotten_topics_data[0]);
+                    (forgotten.topic, forgotten.topic_id, forgotten.partitions) =
+                        (topic.topic.clone(), topic.topic_id, vec![1]);
+                }
+
+                let response = kafka.request(version, request).await;
+                let numbers = response.responses.iter().flat_map(|it| &it.partitions).map(|it| it.partition_index);
+                let outcome = if response.error_code == 0 { Ok(numbers.collect()) } else { Err(response.error_code) };
+                assert_eq!(outcome, expected, "version {version}, epoch {epoch}");
+                id = id.max(response.session_id);
+            }
         }
     });
 }

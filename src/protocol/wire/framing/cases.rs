@@ -1,51 +1,9 @@
-//! Tests of frames over real QUIC connections.
+//! The tests that each transport must pass. The parent module has its `connected_pair`.
 
 use super::*;
-use crate::api::{Done, Hello, Kind, Produced};
-
-struct ConnectedPair {
-    client: QuicConnection,
-    server: QuicConnection,
-    _endpoints: [quinn::Endpoint; 2],
-}
-
-async fn connected_pair() -> ConnectedPair {
-    let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let key = rustls::pki_types::PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-
-    let server = rustls::ServerConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![certified.cert.der().clone()], key)
-        .unwrap();
-
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(certified.cert.der().clone()).unwrap();
-    let client = rustls::ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-
-    let bind_address = SocketAddr::from(([127, 0, 0, 1], 0));
-    let listener = quinn::Endpoint::server(server_config(server, NetworkPath::Remote).unwrap(), bind_address).unwrap();
-    let client_endpoint = quinn::Endpoint::client(bind_address).unwrap();
-    let config = client_config(client, NetworkPath::Remote).unwrap();
-    let address = listener.local_addr().unwrap();
-    let (connected, accepted) = tokio::join!(connect(&client_endpoint, config, address, "localhost"), async {
-        listener.accept().await.unwrap().await.unwrap()
-    });
-    ConnectedPair {
-        client: connected.unwrap(),
-        server: QuicConnection::new(accepted),
-        _endpoints: [listener, client_endpoint],
-    }
-}
 
 #[tokio::test]
-async fn quic_stream_delivers_frames_of_any_size_intact_and_in_order() {
+async fn stream_delivers_frames_of_any_size_intact_and_in_order() {
     let pair = connected_pair().await;
     let mut client = pair.client.open().await.unwrap();
     let sizes = [0_usize, 1, 15, 16 << 10, 100, 3 << 20, 7];
@@ -94,36 +52,36 @@ async fn message_size_limit_is_higher_for_responses_than_requests() {
 }
 
 #[tokio::test]
-async fn quic_stream_loses_no_data_when_a_receive_is_cancelled_mid_frame() {
+async fn stream_loses_no_data_when_a_receive_is_cancelled_mid_frame() {
     let pair = connected_pair().await;
-    let (mut send, _receive) = pair.client.connection.open_bi().await.unwrap();
+    let (mut send, _receive) = pair.client.open_bytes().await.unwrap();
     let frame = Frame::new(5, Produced::default()).with_body(vec![Bytes::from(vec![3; 1000])]);
     let bytes: Vec<u8> = encode_chunks(vec![frame.clone()]).concat();
-    send.write_all(&bytes[..20]).await.unwrap();
+    write_all(&mut send, &bytes[..20]).await;
     let mut server = pair.server.accept().await.unwrap();
 
     let early = tokio::time::timeout(Duration::from_millis(50), server.receiver.receive()).await;
     assert!(early.is_err(), "a partial frame must not be returned");
 
-    send.write_all(&bytes[20..]).await.unwrap();
+    write_all(&mut send, &bytes[20..]).await;
     assert_eq!(server.receiver.receive().await.unwrap(), frame);
 }
 
 #[tokio::test]
 async fn receiving_a_partial_frame_times_out_only_when_data_stops_arriving() {
     let pair = connected_pair().await;
-    let (mut send, _receive) = pair.client.connection.open_bi().await.unwrap();
+    let (mut send, _receive) = pair.client.open_bytes().await.unwrap();
     let frame = Frame::new(5, Produced::default()).with_body(vec![Bytes::from(vec![3; 1000])]);
     let bytes: Vec<u8> = encode_chunks(vec![frame.clone()]).concat();
-    send.write_all(&bytes[..20]).await.unwrap();
+    write_all(&mut send, &bytes[..20]).await;
 
-    let (_, stream) = pair.server.connection.accept_bi().await.unwrap();
-    let mut server = pair.server.receiver(stream);
+    let (_, stream) = pair.server.accept_bytes().await.unwrap();
+    let mut server = Receiver::new(Side::Node, stream);
     server.stall_timeout = Duration::from_secs(3600);
     let dropped = tokio::time::timeout(Duration::from_millis(50), server.receive()).await;
     assert!(dropped.is_err(), "a partial frame must not be returned");
 
-    send.write_all(&bytes[20..40]).await.unwrap();
+    write_all(&mut send, &bytes[20..40]).await;
     while server.progress().0 < 40 {
         let _ = tokio::time::timeout(Duration::from_millis(1), server.receive()).await;
     }
@@ -140,24 +98,24 @@ async fn receiving_a_partial_frame_times_out_only_when_data_stops_arriving() {
 #[tokio::test]
 async fn read_timeout_for_a_partial_frame_excludes_time_before_the_receiver_began_reading_it() {
     let pair = connected_pair().await;
-    let (mut send, _receive) = pair.client.connection.open_bi().await.unwrap();
+    let (mut send, _receive) = pair.client.open_bytes().await.unwrap();
     let frame = Frame::new(5, Produced::default());
     let bytes = [frame.encode_without_body(), frame.encode_without_body()].concat();
-    send.write_all(&bytes[..bytes.len() - 1]).await.unwrap();
-    let (_, stream) = pair.server.connection.accept_bi().await.unwrap();
-    let mut server = pair.server.receiver(stream);
+    write_all(&mut send, &bytes[..bytes.len() - 1]).await;
+    let (_, stream) = pair.server.accept_bytes().await.unwrap();
+    let mut server = Receiver::new(Side::Node, stream);
     assert_eq!(server.receive().await.unwrap(), frame);
 
     server.last_received_at -= READ_STALL_TIMEOUT;
     let result = tokio::time::timeout(Duration::from_millis(50), server.receive()).await;
     assert!(result.is_err(), "{result:?}");
 
-    send.write_all(&bytes[bytes.len() - 1..]).await.unwrap();
+    write_all(&mut send, &bytes[bytes.len() - 1..]).await;
     assert_eq!(server.receive().await.unwrap(), frame);
 }
 
 #[tokio::test]
-async fn cancelling_a_send_mid_frame_resets_its_quic_stream_but_keeps_the_connection_usable() {
+async fn cancelling_a_send_mid_frame_resets_its_stream_but_keeps_the_connection_usable() {
     let pair = connected_pair().await;
     let mut client = pair.client.open().await.unwrap();
     let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 8 << 20])]);
@@ -178,8 +136,8 @@ async fn cancelling_a_send_mid_frame_resets_its_quic_stream_but_keeps_the_connec
 #[tokio::test]
 async fn peer_that_stops_reading_is_disconnected() {
     let pair = connected_pair().await;
-    let (stream, _receive) = pair.client.connection.open_bi().await.unwrap();
-    let mut client = pair.client.sender(stream);
+    let (stream, _receive) = pair.client.open_bytes().await.unwrap();
+    let mut client = Sender::new(stream);
     client.stall_timeout = Duration::ZERO;
     let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 16 << 20])]);
     let reason = "write timed out: peer read nothing for 0 s";
@@ -188,7 +146,7 @@ async fn peer_that_stops_reading_is_disconnected() {
 }
 
 #[tokio::test]
-async fn quic_receiver_discards_a_frame_that_fails_admission_and_reads_the_next_one_intact() {
+async fn receiver_discards_a_frame_that_fails_admission_and_reads_the_next_one_intact() {
     let pair = connected_pair().await;
     let mut client = pair.client.open().await.unwrap();
     let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 1 << 20])]);
@@ -204,7 +162,7 @@ async fn quic_receiver_discards_a_frame_that_fails_admission_and_reads_the_next_
 }
 
 #[tokio::test]
-async fn quic_receiver_rechecks_admission_as_a_frame_arrives_and_can_reject_it_midway() {
+async fn receiver_rechecks_admission_as_a_frame_arrives_and_can_reject_it_midway() {
     let pair = connected_pair().await;
     let mut client = pair.client.open().await.unwrap();
     let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 1 << 20])]);
@@ -233,7 +191,7 @@ async fn quic_receiver_rechecks_admission_as_a_frame_arrives_and_can_reject_it_m
 }
 
 #[tokio::test]
-async fn closing_a_quic_connection_sends_the_reason_to_the_peer() {
+async fn closing_a_connection_sends_the_reason_to_the_peer() {
     let pair = connected_pair().await;
     let mut client = pair.client.open().await.unwrap();
     client.sender.send(vec![Frame::new(0, Hello::default())]).await.unwrap();
@@ -260,9 +218,9 @@ async fn malformed_frame_closes_connection_with_reason() {
 
     for (bytes, reason) in cases {
         let pair = connected_pair().await;
-        let (mut send, _receive) = pair.client.connection.open_bi().await.unwrap();
-        send.write_all(&bytes).await.unwrap();
-        send.finish().unwrap();
+        let (mut send, _receive) = pair.client.open_bytes().await.unwrap();
+        write_all(&mut send, &bytes).await;
+        drop(send);
 
         let mut server = pair.server.accept().await.unwrap();
         let error = server.receiver.receive().await.unwrap_err();
@@ -292,18 +250,4 @@ async fn unread_stream_holds_up_no_other_once_the_receive_window_is_widened() {
     client.sender.send(vec![Frame::new(2, Done {})]).await.unwrap();
     assert_eq!(pair.server.accept().await.unwrap().receiver.receive().await.unwrap().correlation_id, 2);
     assert!(held[0].1.receiver.receive().await.unwrap() == large, "a peeked frame should arrive intact");
-}
-
-#[test]
-fn tls_alert_decides_the_cause_of_a_closed_connection_whatever_its_reason() {
-    let describe = |alert: u8| {
-        let error_code = quinn::TransportErrorCode::crypto(alert);
-        let close = quinn::ConnectionClose { error_code, frame_type: None, reason: Bytes::from_static(b"reworded") };
-        map_connection_error(ConnectionError::ConnectionClosed(close)).0
-    };
-    let (handshake_failure, unknown_ca) = (40, 48);
-
-    assert!(CauseTag::UntrustedCertificate.is_in(&describe(unknown_ca)));
-    assert!(CauseTag::CertificateRequired.is_in(&describe(CERTIFICATE_REQUIRED_ALERT)));
-    assert!(!CauseTag::UntrustedCertificate.is_in(&describe(handshake_failure)));
 }

@@ -1,0 +1,46 @@
+//! The QUIC settings that depend on the network path, for clients and nodes alike.
+
+use crate::congestion::Settings;
+use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
+use std::{sync::Arc, time::Duration};
+
+/// The largest packet, in bytes. Segmentation offload sends ten packets as one datagram, so larger ones would be lost.
+pub const PACKET_BYTES_MAX: u16 = 6500;
+/// Initial congestion window to other machines, in bytes. It is small because the path may be narrow, and doubles with
+/// each round trip.
+pub const INITIAL_WINDOW: u64 = 128 << 10;
+const INITIAL_WINDOW_LOOPBACK: u64 = 1 << 20;
+/// Initial estimate of the round trip to other machines; QUIC resends the first packet after three times this. It is a
+/// compromise: sites are some 10 to 100 ms apart, but within a site a lost first packet costs that whole wait.
+const INITIAL_ROUND_TRIP: Duration = Duration::from_millis(30);
+const INITIAL_ROUND_TRIP_LOOPBACK: Duration = Duration::from_millis(1);
+
+/// Number of packets that may arrive before an acknowledgement is due.
+pub(crate) const PACKETS_PER_ACK: u32 = 8;
+const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
+
+/// Returns the settings of congestion control and acknowledgements. Up to `burst_bytes` are in flight on any path, and
+/// more only as far as its round trip needs them. That should fit into the receiver's socket buffer.
+pub fn transport_config(is_loopback: bool, burst_bytes: u64) -> TransportConfig {
+    let (round_trip, initial_window) = match is_loopback {
+        true => (INITIAL_ROUND_TRIP_LOOPBACK, INITIAL_WINDOW_LOOPBACK),
+        false => (INITIAL_ROUND_TRIP, INITIAL_WINDOW),
+    };
+    let mut ack_frequency = AckFrequencyConfig::default();
+    ack_frequency.ack_eliciting_threshold(VarInt::from_u32(PACKETS_PER_ACK)).max_ack_delay(Some(ACK_DELAY_MAX));
+
+    let mut transport = TransportConfig::default();
+    transport
+        .initial_rtt(round_trip)
+        .ack_frequency_config(Some(ack_frequency))
+        .congestion_controller_factory(Arc::new(Settings { initial_window, burst_bytes }))
+        .datagram_receive_buffer_size(None);
+    transport
+}
+
+/// Returns the settings of a search for the largest packet of a path, which also finds jumbo frames.
+pub fn mtu_discovery() -> MtuDiscoveryConfig {
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery.upper_bound(PACKET_BYTES_MAX);
+    discovery
+}

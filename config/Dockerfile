@@ -15,7 +15,7 @@ COPY --from=build /source/target/release/highwater /usr/local/bin/highwater
 
 USER 65532:65532
 WORKDIR /var/lib/highwater
-EXPOSE 7420/udp 7421/udp 7422/udp 7423/tcp 9092/tcp 9876/tcp 8081/tcp 5672/tcp
+EXPOSE 7420/udp 7420/tcp 7421/udp 7422/udp 7423/tcp 9092/tcp 9876/tcp 8081/tcp 5672/tcp
 HEALTHCHECK --interval=10s --start-period=10m CMD ["curl", "-fsS", "http://127.0.0.1:7423/health/ready"]
 ENTRYPOINT ["highwater"]
 CMD ["serve", "--config", "/etc/highwater/node.toml"]

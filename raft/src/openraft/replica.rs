@@ -18,7 +18,7 @@ use super::{
     runtime,
     serve::InboundRequest,
     store::{LogStore, UnappliedEntries},
-    types::{StoredMembership, TypeConfig},
+    types::StoredMembership,
 };
 use crate::{
     BootId, GroupId, NodeId, Payload, ReplicaId,
@@ -31,7 +31,6 @@ use futures_util::future::BoxFuture;
 use openraft_rt::WatchReceiver;
 use parking_lot::Mutex;
 use std::{
-    collections::BTreeMap,
     future::Future,
     io,
     ops::Deref,

@@ -153,6 +153,7 @@ mod tests {
 
     /// Returns whether a path counts as congested after 2,000 packets, which are sent at intervals of 1 ms.
     fn is_congested(round_trip_ms: impl Fn(u64) -> u64, loses_one_of: u64) -> bool {
+        #[allow(clippy::disallowed_methods, reason = "any instant will do")]
         let start = Instant::now();
         let mut path = Path::new(start);
         for packet in 1..=2_000 {

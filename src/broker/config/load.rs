@@ -122,6 +122,7 @@ impl Config {
             key: Some("listener.key".into()),
             client_ca: Some("clients.pem".into()),
             certificate_users: vec!["cn:{user}".into()],
+            tcp: false,
             manage: false,
             require_login: true,
             superuser: true,

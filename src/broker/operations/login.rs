@@ -70,7 +70,7 @@ impl Broker {
     /// Logs credentials that are ignored only because the ACLs are not enforced, if the cluster has security state.
     pub fn log_ignored_login(&self, caller: &Caller, mechanism: &str) {
         if !self.controller.with_metadata(|metadata| metadata.security.is_unused()) {
-            self.audit.would_deny(caller, &"login", &format_args!("{mechanism} (wrong, or not verifiable)"));
+            self.audit.would_deny(caller, &"login", &format_args!("credentials: {mechanism}"));
         }
     }
 

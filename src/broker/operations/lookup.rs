@@ -5,7 +5,6 @@ use crate::{
     Broker,
     config::Protocol,
     partition::{Role, Watermarks},
-    security::auth::Resource,
 };
 use highwater_protocol::{
     api::{Code, NodeState, Refused},

@@ -15,7 +15,7 @@ use highwater_protocol::{
     clock, limits,
     types::{AckLevel, QueueMode, TopicId, TopicPartition, security::Operation},
 };
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// Timeout of a produce request that specifies none.

@@ -224,6 +224,24 @@ impl Broker {
         )
     }
 
+    /// Checks that a caller who may read all consumer groups may add a source to the topics of one. Its members could
+    /// no longer read those, unless they may read that source.
+    pub(crate) fn check_locks_out_no_member(&self, group: &GroupName, source: &str) -> Result<(), Refused> {
+        let name = kafka_group::acl_name(group.as_str());
+        if !self.controller.metadata().security.acls().has_member_without(&name, source) {
+            return Ok(());
+        }
+        self.check(Operation::Alter, Resource::Cluster).map_err(|error| match error.code {
+            Code::Denied => {
+                let message = format!(
+                    "consumer group {group} belongs to users who may not read topic {source}; use another group"
+                );
+                Refused::with_error_code(ErrorCode::GROUP_DENIED, message)
+            }
+            _ => error,
+        })
+    }
+
     /// Like [`acls_allow`](Self::acls_allow), for at least one resource of a type.
     fn acls_allow_any(&self, operation: Operation, resource_type: ResourceType) -> bool {
         self.controller.metadata().security.acls().allows_any(self.identity.client(), operation, resource_type)

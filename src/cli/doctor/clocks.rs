@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     fn check_second_node(offset_ms: Option<i64>) -> Vec<Finding> {
-        check(Ok(NodeClocks(vec![(NodeId(1), Some(2)), (NodeId(2), offset_ms)])))
+        check(Ok(NodeClocks { offsets_ms: vec![(NodeId(1), Some(2)), (NodeId(2), offset_ms)], paths: Vec::new() }))
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::tcp::{FrameSource, Sasl, StreamEnded, WriteBatch};
 use bytes::{Bytes, BytesMut};
 use highwater_broker::{
     Broker,
-    security::auth::{LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
+    security::auth::{LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Proof},
 };
 use highwater_protocol::{
     api::Refused,
@@ -74,6 +74,7 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Handshake<'_, R, W> {
         let SaslFrame::Init { mechanism, response } = self.read_frame().await? else {
             return Err(StreamEnded::rejected("unexpected SASL frame; expected sasl-init"));
         };
+        let hides_scram = self.sasl.ignores_foreign_credentials();
         let result = match mechanism.as_str() {
             CRAM_MD5 if unchecked.contains(&CRAM_MD5) => {
                 let challenge = format!("<{:032x}@highwater>", u128::from_le_bytes(sasl::random_bytes()));
@@ -91,6 +92,13 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Handshake<'_, R, W> {
             }
             name => self.exchange(name, response).await?,
         };
+
+        let has_token =
+            self.sasl.caller().login.as_ref().is_some_and(|it| matches!(it.proof(), Proof::Token(_) | Proof::External));
+        if hides_scram && has_token && mechanism == Mechanism::Plain.name() {
+            let problem = "a token in PLAIN, to which Qpid JMS prefers SCRAM; set amqp.saslMechanisms=XOAUTH2";
+            self.broker.log_ignored_login(self.sasl.caller(), problem);
+        }
 
         let outcome = match &result {
             Ok(data) => SaslFrame::Outcome { code: SaslCode::Ok, data: data.clone() },

@@ -24,7 +24,7 @@ use axum::{
     middleware::Next,
     response::{IntoResponse as _, Redirect, Response},
 };
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::OptionFuture};
 use highwater_broker::{
     config::Listener,
     security::auth::{Caller, LOGIN_BYTES_MAX},
@@ -168,9 +168,14 @@ pub(super) async fn require(
         request.method() == Method::GET && !api::contains(uri.path()) && !is_live_update(request.headers());
 
     match admit(&console, &peer, request, is_page_view).await {
-        Ok(request) => {
+        Ok((request, caller)) => {
             peer.is_being_served.store(true, Relaxed);
-            let response = next.run(request).await;
+            // A long poll ends with its credential.
+            let response = tokio::select! {
+                biased;
+                response = next.run(request) => response,
+                Some(revoked) = OptionFuture::from(caller.map(|it| it.revoked())) => Error::from(revoked).respond(uri.path()),
+            };
             peer.is_being_served.store(false, Relaxed);
             response
         }
@@ -185,13 +190,21 @@ pub(super) async fn require(
     }
 }
 
-async fn admit(console: &Console, peer: &Peer, request: Request, is_page_view: bool) -> Result<Request> {
+/// Returns the request with its [`Visit`], and a handle of its caller if that has logged in.
+async fn admit(
+    console: &Console,
+    peer: &Peer,
+    request: Request,
+    is_page_view: bool,
+) -> Result<(Request, Option<highwater_broker::Broker>)> {
     let (mut parts, mut body) = request.into_parts();
     let is_api = api::contains(parts.uri.path());
 
+    let mut broker = None;
     let (operations, user, node, csrf_token) = match &console.access {
         Access::Login(logins) => {
             let (caller, csrf_token) = logins.identify(peer, &parts.headers, is_api).await?;
+            broker = Some(logins.gateway.0.broker.for_caller(caller.clone()));
             let user = caller.login.as_ref().map(|login| login.user().to_string());
             (logins.operations_for(&caller), user, Some(logins.gateway.0.broker.node().0), csrf_token)
         }
@@ -227,7 +240,7 @@ async fn admit(console: &Console, peer: &Peer, request: Request, is_page_view: b
         cluster_name: cluster_name.unwrap_or_default(),
         node,
     });
-    Ok(Request::from_parts(parts, body))
+    Ok((Request::from_parts(parts, body), broker))
 }
 
 async fn parse_form(body: Bytes) -> HashMap<String, String> {

@@ -72,7 +72,7 @@ struct RouterState {
 
 /// Work for [`Acceptor::run`].
 enum Event {
-    Connected(Accepted),
+    Connected(Box<Accepted>),
     /// A link was started; the future maintains it until it fails.
     LinkStarted(BoxFuture<'static, ()>),
 }
@@ -101,7 +101,7 @@ impl Acceptor {
                 biased;
                 Some(()) = links.next() => {}
                 event = self.0.recv() => match event {
-                    Some(Event::Connected(accepted)) => serve(accepted),
+                    Some(Event::Connected(accepted)) => serve(*accepted),
                     Some(Event::LinkStarted(maintenance)) => links.push(maintenance),
                     None => return,
                 },
@@ -158,7 +158,7 @@ impl Router {
             let (sender, receiver) = watch::channel(Bytes::new());
             let refreshes = Refreshes(receiver);
             let accepted = Accepted { from: to, caller: caller.clone(), refreshes, connection: Arc::new(server) };
-            let sent = state.events.send(Event::Connected(accepted));
+            let sent = state.events.send(Event::Connected(Box::new(accepted)));
             sent.map_err(|_| StreamClosed(format!("node {to} is shutting down")))?;
             return Ok((Arc::new(client), RefreshSender::Local(sender)));
         }
@@ -228,7 +228,7 @@ impl RouterState {
         match decode(caller) {
             // If the node is closing, the connection is dropped, which closes it.
             Ok(caller) => {
-                let _ = self.events.send(Event::Connected(Accepted { from, caller, refreshes, connection }));
+                let _ = self.events.send(Event::Connected(Box::new(Accepted { from, caller, refreshes, connection })));
             }
             Err(error) => connection.close(&format!("failed to decode the caller of a routed connection: {error}")),
         }

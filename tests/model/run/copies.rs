@@ -224,9 +224,11 @@ impl Run {
     async fn replace_acls(&mut self, new: BTreeSet<Acl>) -> Result<()> {
         self.bed.call.set(Call::ADMIN);
         let is_old = |acl: &Acl| acl.user.is_some_and(|user| user != User::Admin);
-        let deleted = self.model.acls.extract_if(.., is_old).map(|acl| SecurityChange::DeleteAcl(from_acl(&acl)));
+        let deleted =
+            self.model.acls.iter().filter(|acl| is_old(acl)).map(|acl| SecurityChange::DeleteAcl(from_acl(acl)));
         let changes = deleted.chain(new.iter().map(|acl| SecurityChange::CreateAcl(from_acl(acl)))).collect();
         self.native.admin().await.alter_security(changes).await?;
+        self.model.acls.retain(|acl| !is_old(acl));
         self.model.acls.extend(new);
         self.bed.wait_for_metadata().await;
         Ok(())

@@ -99,7 +99,13 @@ impl Model {
         let source = Some(source).filter(|it| self.topics.contains_key(*it));
         // The first message also needs these rights on the other topics of the group.
         let is_first = !is_member && !self.topics.contains_key(topic);
+        // A stranger must not add a source that the members may not read.
+        let members = User::ALL.into_iter().filter(|user| !is_member && self.is_member(*user, group));
+        let locks_out = members
+            .flat_map(|user| self.topics.keys().map(move |it| (user, it)))
+            .any(|(user, topic)| !self.allows(user, Operation::Read, Resource::Topic, topic));
         Objections::default()
+            .add(Reason::Denied, Truth::maybe_if(locks_out && caller.user != User::Admin))
             .add(Reason::Denied, self.sources_of(topic).chain(source).filter(|it| lacks(it)).count() > 0)
             .add(Reason::Denied, Truth::maybe_if(is_first && self.topics.keys().any(|it| lacks(it))))
     }

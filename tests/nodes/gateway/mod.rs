@@ -9,6 +9,7 @@ mod login;
 mod native;
 mod requests;
 mod task_failures;
+mod transports;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;

@@ -10,6 +10,7 @@ mod move_throttle;
 mod request_counts;
 mod restarts;
 mod restored_disk;
+mod round_trips;
 mod streams;
 mod unknown_peers;
 mod unloading;

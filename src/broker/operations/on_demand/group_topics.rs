@@ -101,6 +101,9 @@ impl Broker {
             if content == Content::Sent && !is_member {
                 self.check(Operation::Write, source.into())?;
             }
+            if !is_member && !existing.as_ref().is_some_and(|it| it.holds_copies_of(source.as_str())) {
+                self.check_locks_out_no_member(group, source.as_str())?;
+            }
         }
 
         let is_complete = |settings: &Settings| sources.iter().all(|it| settings.holds_copies_of(it.as_str()));

@@ -14,7 +14,7 @@ use highwater_protocol::{
     api::AccessStep,
     limits,
     types::{
-        NAME_BYTES_MAX, kafka_group,
+        DEAD_LETTER_QUEUE, NAME_BYTES_MAX, kafka_group,
         security::{DerivedTopic, Effect, Operation, ResourceType},
     },
 };
@@ -119,10 +119,16 @@ impl<'a> Decision<'a> {
                 Role::Schedule(parent)
             }
             Some(DerivedTopic::DeadLetters(stem)) => {
+                // Its queue may have been removed before topics had sources.
+                let is_of_earlier_release = settings.is_some_and(|it| {
+                    it.copy_sources().next().is_none()
+                        && it.queue_configs().any(|(group, _)| group.as_str() == DEAD_LETTER_QUEUE)
+                });
                 let is_parent = |(topic, group): &(&str, &str)| {
                     let queue = self.settings_of(topic).and_then(|it| it.find_queue(&group.parse().ok()?));
                     queue.is_some_and(|queue| queue.spec.dead_letter.as_ref().is_none_or(|it| it.as_str() == name))
                         || settings.is_some_and(|it| it.holds_copies_of(topic))
+                        || (is_of_earlier_release && self.settings_of(topic).is_some())
                 };
                 match splits(stem).find(is_parent) {
                     Some((parent, _)) => Role::DeadLetters(parent),

@@ -123,6 +123,9 @@ impl Operations {
     pub(crate) async fn delete_user(&self, input: DeleteUser) -> Result<Done> {
         let user: UserName = input.user.parse()?;
         check_confirmed(Some(&input.confirm), user.as_str())?;
+        if !self.admin.users().await?.users.iter().any(|it| it.name == user) {
+            return Err(Error::not_found(format!("user {user} does not exist"), "check the name"));
+        }
         self.admin.delete_user(&user).await?;
         Ok(Done {})
     }

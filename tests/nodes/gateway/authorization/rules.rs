@@ -208,6 +208,28 @@ fn change_of_settings_opens_no_copy_and_locks_nobody_out() {
 }
 
 #[test]
+fn right_on_all_groups_cannot_lock_the_members_of_one_out_of_its_retries() {
+    use highwater_broker::operations::on_demand::{Content, GroupTopic};
+    on_cluster(1, async |fixture| {
+        fixture.create_topic("other", "jobs").await;
+        fixture
+            .change([
+                allow("alice", Read, Group, "shop*"),
+                allow("eve", Read, Group, "*"),
+                allow("eve", Read, Topic, "other"),
+                ENFORCE,
+            ])
+            .await;
+        let (eve, source) = (fixture.broker(NODE_1, user("eve")), topic("other"));
+        for (name, is_allowed) in [("shop-billing", false), ("mine", true)] {
+            let prepared =
+                eve.ensure_group_topic(&group(name), GroupTopic::Retries, Some(&source), Content::Stored).await;
+            assert_eq!(prepared.is_ok(), is_allowed, "{name}: {prepared:?}");
+        }
+    });
+}
+
+#[test]
 fn forbidden_topics_fail_alone_in_batch_requests_and_are_hidden_in_descriptions() {
     on_cluster(1, async |fixture| {
         let mine = fixture.create_topic("mine", "jobs").await;

@@ -118,7 +118,7 @@ fn kafka_acl_requests_create_find_and_delete_acls_with_a_result_for_each_item() 
         for_tokens.resource_type = 6;
         let valid =
             [acl("User:alice", "a-", 4), acl("User:bob", "a-", 4), acl("User:*", "a-1", 3), acl("User:bob", "*", 3)];
-        let invalid = [acl("Group:admins", "x", 3), acl("User:bob", "x", 2), acl("User:bob", "", 3), for_tokens];
+        let invalid = [acl("Role:admins", "x", 3), acl("User:bob", "x", 2), acl("User:bob", "", 3), for_tokens];
         assert_eq!(kafka.create_acls([valid, invalid].concat()).await, [[0; 4], [INVALID_REQUEST; 4]].concat());
 
         let filter = |pattern_type, name: Option<&str>, principal: Option<&str>| {

@@ -63,7 +63,7 @@ async fn config_that_would_be_ignored_with_harm_is_rejected_through_both_protoco
             ("cleanup.policy", "compress"),
             ("remote.storage.enable", "true"),
             ("min.insync.replicas", "2"),
-            ("message.timestamp.before.max.ms", "1h"),
+            ("message.timestamp.before.max.ms", "soon"),
         ] {
             let configs = vec![message!(CreatableTopicConfig { name: name.into(), value: Some(value.into()) })];
             for validate_only in [true, false] {

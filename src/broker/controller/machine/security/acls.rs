@@ -116,6 +116,15 @@ impl AclIndex {
         is_allowed
     }
 
+    /// Whether a principal that may read a consumer group by its name or a prefix may not read a topic.
+    pub fn has_member_without(&self, group: &str, topic: &str) -> bool {
+        self.by_principal.keys().filter(|principal| **principal != Principal::Any).any(|principal| {
+            let member = Subject::from((principal, Host::Any));
+            self.allows_by_name(member, Operation::Read, ResourceType::Group, group)
+                && !self.allows(member, Operation::Read, ResourceType::Topic, topic)
+        })
+    }
+
     /// Whether the ACLs allow a client an operation on at least one resource of a type, which need not exist.
     pub fn allows_any<'s>(
         &self,

@@ -34,7 +34,10 @@ use jwt::{Claims, Jwt, KeySet};
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use throttle::{Origin, Throttle};
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
+};
 
 /// Size limit of a message from a client that has not logged in, in bytes.
 pub const LOGIN_BYTES_MAX: usize = 64 << 10;
@@ -219,16 +222,30 @@ impl Authenticator {
         if token::id_of(password).is_some() || is_own_jwt {
             return self.login_with_password(caller, mechanism, user, password).await.map(Some);
         }
-        // The failures of unknown users would throttle the other clients at their address.
-        if self.find_account(caller, user, ScramMechanism::ALL)?.login.is_none() {
+        // Failures are not counted, since they would throttle the clients that have their new passwords. Whoever could
+        // guess a password now could also change it.
+        let Account { credential, login: Some(login), .. } = self.find_account(caller, user, ScramMechanism::ALL)?
+        else {
             return Ok(None);
+        };
+        let attempt = Attempt { caller, mechanism, started: clock::now() };
+        match self.password_matches(self.hash_slot().await?, credential, password).await {
+            true => self.conclude(attempt, Ok(login)).await.map(Some),
+            false => Ok(None),
         }
-        match self.login_with_password(caller, mechanism, user, password).await {
-            Err(error) if matches!(error.error_code(), ErrorCode::LOGIN_FAILED | ErrorCode::LOGIN_THROTTLED) => {
-                Ok(None)
-            }
-            result => result.map(Some),
-        }
+    }
+
+    /// Waits for one of the places that limit how many passwords are hashed at once.
+    async fn hash_slot(&self) -> Result<OwnedSemaphorePermit, Refused> {
+        let slot = tokio::time::timeout(LOGIN_TIMEOUT, self.logins.hash_slots.clone().acquire_owned()).await;
+        slot.ok()
+            .and_then(Result::ok)
+            .ok_or_else(|| Refused::new(Code::Overloaded, "too many logins are in progress; try again"))
+    }
+
+    async fn password_matches(&self, slot: OwnedSemaphorePermit, credential: ScramCredential, password: &str) -> bool {
+        let password = password.to_owned();
+        self.logins.env.compute(move || (scram::password_matches(&credential, password.as_bytes()), slot)).await.0
     }
 
     fn is_jwt(&self, text: &str) -> bool {
@@ -272,15 +289,11 @@ impl Authenticator {
         let account = self.find_account(caller, user, ScramMechanism::ALL)?;
         self.check_throttle(&account)?;
 
-        let slot = tokio::time::timeout(LOGIN_TIMEOUT, self.logins.hash_slots.clone().acquire_owned()).await;
-        let slot = slot.map_err(|_| Refused::new(Code::Overloaded, "too many logins are in progress; try again"))?;
+        let slot = self.hash_slot().await?;
         // The attempts ahead of this one may have reached the limit.
         self.check_throttle(&account)?;
 
-        let credential = account.credential.clone();
-        let password = password.to_owned();
-        let hashed = self.logins.env.compute(move || (scram::password_matches(&credential, password.as_bytes()), slot));
-        let (matches, _slot) = hashed.await;
+        let matches = self.password_matches(slot, account.credential.clone(), password).await;
         self.record_password(account, if matches { Ok(()) } else { Err(Failure::WRONG_PASSWORD) })
     }
 

@@ -1,22 +1,26 @@
 """How the driver configures brokers and reads their output, without a real one. `check` runs these tests."""
-import sys
 import tempfile
+import tomllib
 import unittest
 from pathlib import Path
 
-from brokers.base import Failure, Setup, to_sample
-from brokers.highwater import Highwater, without_wal_file_size
+from brokers.base import Setup, to_sample
+from brokers.highwater import Highwater
 from brokers.minimal import Minimal
-from plan import LISTENER, READ, produce
+from clients import NotRun
+from network import ADDRESSES, Host, Network
+from plan import HIGHWATER, LISTENER, OVER_TCP, READ, STEADY, Link, produce
 
 
 class Configuration(unittest.TestCase):
-    def test_only_the_size_of_wal_files_is_removed_from_a_dev_config(self):
-        config = "[log]\nwal_file_bytes = 8388608\nwal_files_max = 4\n"
-        self.assertEqual(without_wal_file_size(config), "[log]\nwal_files_max = 4\n")
+    def test_highwater_node_binds_only_the_address_of_its_host(self):
+        with tempfile.TemporaryDirectory() as work:
+            setup = Setup(Path(work), 0, Network(Link(), tuple(map(Host, ADDRESSES))))
+            config = tomllib.loads(Highwater("highwater", setup, Path("unused")).config(1))
 
-    def test_dev_config_without_the_size_fails_the_subject(self):
-        self.assertRaises(Failure, without_wal_file_size, "[log]\n")
+        binds = [config["node"]["peer_bind"], config["node"]["control_bind"], *(it["bind"] for it in config["listener"])]
+        self.assertEqual({it.split(":")[0] for it in binds}, {ADDRESSES[1]})
+        self.assertEqual(config["cluster"]["seeds"][1], {"id": 2, "peer": binds[0], "control": binds[1]})
 
     def test_only_minimal_tls_gets_a_certificate(self):
         with tempfile.TemporaryDirectory() as work:
@@ -24,25 +28,22 @@ class Configuration(unittest.TestCase):
             self.assertEqual(options, [[], [f"-certificate={work}/minimal-tls/data/certificate.pem"]])
 
 
-class FirstStartOfDev(unittest.TestCase):
-    def broker_with(self, on_interrupt):
+class Transport(unittest.TestCase):
+    def broker_with(self, on_tcp):
         work = Path(self.enterContext(tempfile.TemporaryDirectory()))
         broker = Highwater("highwater", Setup(work, 0), work / "mock")
-        self.addCleanup(broker.stop)
-        ready = f"kafka {','.join(broker.servers)}"
-        handler = f"signal.signal(signal.SIGINT, {on_interrupt})"
-        broker.binary.write_text(f"#!{sys.executable}\nimport signal, sys, time\n{handler}\nprint({ready!r}, flush=True)\ntime.sleep(60)\n")
+        script = f"""case $2 in *'&transport=tcp') {on_tcp} ;; *) rate=1 ;; esac; printf '{{"second_read_mb_per_s": %s}}' $rate"""
+        broker.binary.write_text(f"#!/bin/sh\n{script}\n")
         broker.binary.chmod(0o755)
         broker.data.mkdir()
         return broker
 
-    def test_dev_that_does_not_stop_fails_only_its_subject(self):
-        broker = self.broker_with("signal.SIG_IGN")
-        broker.start_dev()
-        self.assertRaises(Failure, broker.interrupt_dev, 0.1)
+    def test_only_the_tcp_subject_selects_tcp(self):
+        broker = self.broker_with("rate=2")
+        self.assertEqual([broker.measure(it, READ, 1, "").value for it in (HIGHWATER, OVER_TCP)], [1, 2])
 
-    def test_dev_without_node_configs_is_not_measured(self):
-        self.assertRaises(FileNotFoundError, self.broker_with("lambda *_: sys.exit(0)").launch)
+    def test_binary_that_rejects_tcp_is_skipped(self):
+        self.assertRaises(NotRun, self.broker_with("exit 1").measure, OVER_TCP, READ, 1, "")
 
 
 class Output(unittest.TestCase):
@@ -50,3 +51,6 @@ class Output(unittest.TestCase):
         output = '{"acks_per_s": 1, "client_cpu_us_per_record": 2, "second_read_mb_per_s": 3, "client_cpu_ms_per_mb": 4}'
         samples = [to_sample(LISTENER, case, output) for case in (produce(1, 1000), READ)]
         self.assertEqual([(it.value, it.client_cpu) for it in samples], [(1, 2), (3, 4)])
+
+    def test_value_of_the_open_loop_is_its_p99(self):
+        self.assertEqual(to_sample(LISTENER, STEADY, '{"p50_ms": 5, "p99_ms": 9}').value, 9)

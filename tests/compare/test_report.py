@@ -9,16 +9,17 @@ from xml.etree import ElementTree
 
 import chart
 import report
-from plan import HIGHWATER, SUBJECTS, produce
+from plan import HIGHWATER, SUBJECTS, Link, produce
 from results import Results, Sample, Summary
 from targets import TARGETS, evaluate
 
 REPOSITORY = Path(__file__).parents[2]
+ETHERNET = Link()
 
 
-def run_with(case, **values_by_subject):
-    results = Results("2030-01-02", "2 cores", 3, 2, 40, versions={it.broker: "1.0" for it in SUBJECTS})
-    results.samples = [Sample(subject, case, value, 1, 2) for subject, values in values_by_subject.items() for value in values]
+def run_with(case, link=ETHERNET, **values_by_subject):
+    results = Results("2030-01-02", "2 cores", 3, 2, 40, link=link, versions={it.broker: "1.0" for it in SUBJECTS})
+    results.samples = [Sample(subject.replace("_", "-"), case, value, 1, 2) for subject, values in values_by_subject.items() for value in values]
     return results
 
 
@@ -42,47 +43,43 @@ class Targets(unittest.TestCase):
         self.assertEqual(results.summary(HIGHWATER, produce(1, 64)), Summary(140, 10, 900, 1, 2))
         self.assertIsNone(results.summary(HIGHWATER, produce(12, 64)))
 
-    def test_best_durable_peer_has_the_best_median_and_is_replicated_and_synced(self):
-        (verdict,) = verdicts(run_with("1x64", highwater=[400], nats=[50, 60, 999], rabbitmq=[100], kafka=[500], artemis=[600]))
-        self.assertEqual((verdict.compared_with.name, verdict.result, verdict.is_met), ("rabbitmq", 4, True))
-        self.assertIn("Best durable peer: RabbitMQ (2 not measured)", report.verdict_row(verdict))
+    def test_target_has_a_verdict_only_on_its_own_link(self):
+        links = (None, Link(), Link(20), Link(20, 0.5), Link(20, 0.5, 400))
+        results = [[it.result for it in verdicts(run_with("1x1000", link, highwater=[90], nats=[45], loopback=[100]))] for link in links]
+        self.assertEqual(results, [[], [0.9], [], [2], []])
 
     def test_ratio_just_below_its_target_is_missed_and_not_rounded_up(self):
-        (verdict,) = verdicts(run_with("1000x1000", highwater=[3999], baseline=[1000]))
-        self.assertEqual(report.verdict_row(verdict)[3:6], ["3.99×", "At least 4×", "MISSED"])
+        (verdict,) = verdicts(run_with("1000x1000", highwater=[1499], baseline=[1000]))
+        self.assertEqual(report.verdict_row(verdict)[4:], ["1.49×", "At least 1.5×", "MISSED"])
 
-    def test_reading_is_compared_with_kafka_and_the_baseline(self):
-        found = verdicts(run_with("read", highwater=[900], listener=[600], kafka=[500], baseline=[500]))
-        outcomes = [(it.target.subject.name, it.compared_with.name, it.is_met) for it in found]
-        self.assertEqual(outcomes, [("highwater", "kafka", True), ("listener", "kafka", False), ("highwater", "baseline", False)])
+    def test_delivery_has_an_upper_bound_and_is_not_rounded_down(self):
+        rows = [report.verdict_row(*verdicts(run_with("steady", listener=[it], baseline_listener=[1000])))[4:] for it in (500, 501)]
+        self.assertEqual(rows, [["0.50×", "At most 0.5×", "met"], ["0.51×", "At most 0.5×", "MISSED"]])
+
+    def test_reading_over_each_transport_is_compared_with_kafka(self):
+        found = verdicts(run_with("read", highwater=[800], tcp=[800], kafka=[1000]))
+        self.assertEqual([(it.target.subject.name, it.is_met) for it in found], [("highwater", True), ("tcp", False)])
+
+    def test_every_case_with_a_baseline_has_a_ratio(self):
+        _, row = report.tables(run_with("12x64", highwater=[90], baseline=[100]))["Against the baseline"]
+        self.assertEqual(row, ["Highwater", "12 partitions, 64 in flight", "0.90×", "more"])
 
     def test_idle_memory_has_an_upper_bound(self):
         self.assertEqual([verdicts(run_with("idle", highwater=[it]))[0].is_met for it in (32, 33)], [True, False])
 
     def test_target_without_a_usable_peer_has_no_verdict(self):
-        self.assertEqual(verdicts(run_with("1x1", highwater=[400], baseline=[0])), [])
+        self.assertEqual(verdicts(run_with("100x1000", highwater=[400], baseline=[0])), [])
 
 
 class MinimalReplication(unittest.TestCase):
     def setUp(self):
         self.results = run_with("1x1000", highwater=[300], baseline=[50], nats=[100], rabbitmq=[80], minimal=[900], **{"minimal-tls": [600]})
 
-    def column(self):
-        header, *rows = report.tables(self.results)["Targets"]
-        self.assertEqual(header[-1], "Minimal replication with TLS ÷ peer")
-        return [(row[1], row[2], row[-1]) for row in rows if row[-1] != report.ABSENT]
-
-    def test_column_has_the_ratio_with_tls_to_the_best_durable_peer_only(self):
-        self.assertEqual(self.column(), [("1 partition, 1,000 in flight", "Best durable peer: NATS (2 not measured)", "6.00×")])
-
-    def test_twelve_partitions_use_the_figure_for_one_against_their_own_peer(self):
-        self.results.samples += run_with("12x1000", nats=[40], rabbitmq=[50]).samples + run_with("12x64", nats=[10]).samples
-        self.assertEqual(self.column()[1:], [("12 partitions, 1,000 in flight", "Best durable peer: RabbitMQ (2 not measured)", "12.00×")])
-
     def test_references_are_labelled_in_the_charts_and_absent_from_the_readme(self):
         self.assertEqual(chart.terminal(self.results).count("(reference, not a broker)"), 2)
         # The legend and two bars.
         self.assertEqual(chart.svg(self.results).count(chart.REFERENCE), 3)
+        self.results.samples += run_with("12x1000", highwater=[300], minimal=[900]).samples
         self.assertNotIn("Minimal", report.readme_summary(self.results))
 
 
@@ -100,20 +97,22 @@ class ClientCpu(unittest.TestCase):
             ["Kafka, no fsync", "–", "–", "0.75"],
         ])
 
-    def test_results_saved_without_cpu_time_or_references_are_reported(self):
+    def test_results_saved_without_cpu_time_or_link_are_reported(self):
         document = json.loads(report.as_json(run_with("1x1000", highwater=[300], listener=[200], nats=[100])))
         for sample in document["samples"]:
             del sample["client_cpu"]
+        del document["link"], document["capacity"]
         document["versions"] = {"highwater": "1.0", "nats": "1.0"}
 
         page = report.as_markdown(Results.from_json(document))
-        self.assertIn("| 3.00× | At least 5× | **missed** | – |", page)
+        self.assertIn("| Highwater ÷ best durable peer | 3.00× |", page)
+        self.assertIn("loopback.", page)
         self.assertNotIn("CPU time of the Kafka client", page)
 
 
 class Report(unittest.TestCase):
     def setUp(self):
-        self.results = run_with("1x64", highwater=[4000], nats=[1000])
+        self.results = run_with("12x64", highwater=[4000], nats=[1000])
         self.results.skipped.append("kafka: mvn is not installed")
 
     def test_saved_json_gives_the_same_results(self):
@@ -146,23 +145,23 @@ class Report(unittest.TestCase):
         self.assertEqual(report.spread(results), "Single rounds ranged from 50% to 150% of their median.")
 
     def test_update_writes_no_targets_baseline_or_hashes(self):
-        results = run_with("1x1", highwater=[400], baseline=[300], nats=[200])
+        results = run_with("1x1", highwater=[400], baseline=[300], baseline_listener=[300], nats=[200])
         results.versions["highwater"] = "0.1.3, binary 54e723b2"
         with copy_of_pages() as copy:
             report.update_docs(results, copy)
             written = "".join((copy / page).read_text() for page in (report.PAGE, report.CHART, "README.md"))
 
         self.assertIn("| Highwater | 0.1.3 |", written)
-        for text in ("Targets", "At least", "Highwater, baseline", "54e723b2"):
+        for text in ("Targets", "At least", "Highwater, baseline", "Baseline, Kafka", "54e723b2"):
             self.assertIn(text, report.as_text(results))
             self.assertNotIn(text, written)
 
     def test_update_replaces_only_the_earlier_results_in_the_real_pages(self):
         with copy_of_pages() as copy:
-            report.update_docs(run_with("1x64", highwater=[7_654_321]), copy)
+            report.update_docs(run_with("12x64", highwater=[7_654_321]), copy)
             report.update_docs(self.results, copy)
 
-            for page, row in ((report.PAGE, "| NATS | 1,000 |"), ("README.md", "| ÷ NATS (1.0) | – | 4.00× | – |")):
+            for page, row in ((report.PAGE, "| NATS | 1,000 |"), ("README.md", "| ÷ NATS (1.0) | None | – | 4.00× | – |")):
                 old, new = (REPOSITORY / page).read_text(), (copy / page).read_text()
                 self.assertIn(row, new)
                 self.assertNotIn("7,654,321", new)

@@ -1,7 +1,7 @@
 """Bar charts of the medians, for a terminal and as SVG. Each case has a panel with its own scale, which starts at zero."""
 from html import escape
 
-from plan import BASELINE, GRID, HIGHWATER, IDLE, LISTENER, MANY_PARTITIONS, MINIMAL, READ, SUBJECTS, Case, Kind, Subject
+from plan import IDLE, MINIMAL, OWN_SUBJECTS, PRODUCE, READ, STEADY, SUBJECTS, Case, Subject
 from results import Results
 
 BAR_COLUMNS = 40
@@ -13,11 +13,11 @@ LEGEND = {OWN: "Highwater", DURABLE: "Replicated and synced", REFERENCE: "Refere
 
 
 def panels(results: Results) -> list[tuple[Case, dict[Subject, float]]]:
-    return [(case, medians) for case in (*GRID, MANY_PARTITIONS, READ, IDLE) if (medians := results.medians(SUBJECTS, case))]
+    return [(case, medians) for case in (*PRODUCE, READ, STEADY, IDLE) if (medians := results.medians(SUBJECTS, case))]
 
 
 def heading(case: Case) -> str:
-    return f"{case.title} ({case.kind.value}{', less is better' * (case.kind is Kind.IDLE)})"
+    return f"{case.title} ({case.kind.value}{', less is better' * case.kind.is_less_better})"
 
 
 def length(value: float, medians: dict[Subject, float], longest: int) -> int:
@@ -25,7 +25,7 @@ def length(value: float, medians: dict[Subject, float], longest: int) -> int:
 
 
 def color(subject: Subject) -> str:
-    if subject in (HIGHWATER, LISTENER, BASELINE):
+    if subject in OWN_SUBJECTS:
         return OWN
     if subject in MINIMAL:
         return REFERENCE

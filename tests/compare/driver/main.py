@@ -3,21 +3,26 @@ import argparse
 import datetime
 import fcntl
 import json
+import math
 import os
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import chart
 import machine
+import network
 import report
 from brokers import PEERS, Broker, Highwater
-from brokers.base import SOURCES, Failure, Setup, execute
+from brokers.base import SOURCES, Setup
 from clients import NotRun, require_programs
-from plan import BASELINE, CASES, SUBJECTS
+from commands import Failure, execute
+from plan import BASELINE, CASES, DISTANT, ON_LOOPBACK, SUBJECTS, Link
 from results import Results
-from rounds import Job, Run
+from rounds import Job, Run, one_line
 
 FORMATS = {"table": report.as_text, "markdown": report.as_markdown, "json": report.as_json, "svg": chart.svg}
 INTERRUPTED = 130
@@ -38,6 +43,15 @@ def at_least(lowest: int) -> Callable[[str], int]:
     return integer
 
 
+def below(limit: float) -> Callable[[str], float]:
+    def number(text: str) -> float:
+        if not 0 <= float(text) < limit:
+            raise argparse.ArgumentTypeError(f"must be at least 0 and below {limit:g}")
+        return float(text)
+
+    return number
+
+
 def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     subjects, cases = [it.name for it in SUBJECTS], [it.name for it in CASES]
     parser = argparse.ArgumentParser(prog="tests/compare/run", description="Compares Highwater with other brokers on this machine, which should be idle.")
@@ -46,22 +60,51 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     source.add_argument("--from", dest="saved", type=Path, metavar="FILE", help="report the JSON of an earlier run instead of measuring")
     parser.add_argument("--baseline", type=executable, metavar="BINARY", help="an earlier build to compare with")
     parser.add_argument("--subjects", nargs="+", choices=subjects, default=subjects, metavar="NAME", help=f"default: {' '.join(subjects)}")
-    parser.add_argument("--cases", nargs="+", choices=cases, default=cases, metavar="NAME", help=f"default: {' '.join(cases)}; 12x64 is 12 partitions with 64 records in flight")
+    parser.add_argument(
+        "--cases", nargs="+", choices=cases, default=[it for it in cases if it != DISTANT.name], metavar="NAME",
+        help=f"{' '.join(cases)}; default: all but {DISTANT.name}; 12x64 is 12 partitions with 64 records in flight",
+    )
+    parser.add_argument("--delay", type=below(1000), default=0, metavar="MS", help="round trip between two hosts; that from the client is half as long")
+    parser.add_argument("--loss", type=below(100), default=0, metavar="PERCENT", help="packets lost in each direction")
+    parser.add_argument("--bandwidth", type=below(math.inf), default=0, metavar="MBIT", help="Mbit/s to and from each host; default: unlimited")
+    parser.add_argument("--loopback", action="store_true", help="run everything on loopback instead of in network namespaces")
     parser.add_argument("--rounds", type=at_least(1), default=5, metavar="N", help="default: %(default)s")
     parser.add_argument("--seconds", type=at_least(1), default=2, metavar="N", help="length of each measurement; default: %(default)s")
     parser.add_argument("--warm-up", type=at_least(0), default=40, metavar="SECONDS", help="for each cluster of JVMs; default: %(default)s")
     parser.add_argument("-o", "--output", choices=FORMATS, default="table", help="default: %(default)s")
     parser.add_argument("--update-docs", action="store_true", help="replace the results in README.md and on the benchmark page, without targets and the baseline")
-    return parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
+    args.link = Link(args.delay, args.loss, args.bandwidth)
+    if args.loopback and args.link != Link():
+        parser.error("--delay, --loss and --bandwidth need network namespaces; remove --loopback")
+    return args
+
+
+def connect(link: Link, load: Path, stack: ExitStack, results: Results) -> network.Network:
+    """Returns hosts in namespaces that last as long as `stack`, or else loopback."""
+    try:
+        hosts = stack.enter_context(network.namespaces(link, load))
+    except (Failure, OSError) as error:
+        results.skipped.append(f"network namespaces, so the run uses loopback without delay, loss or a bandwidth limit: {one_line(error)}")
+        print(f"skipped {results.skipped[-1]}", file=sys.stderr)
+        return network.LOOPBACK
+
+    results.link, results.capacity = link, network.capacity(hosts, load)
+    print(network.describe(link), results.capacity, sep="\n", file=sys.stderr)
+    return hosts
 
 
 def select_jobs(args: argparse.Namespace, setup: Setup) -> dict[Broker, list[Job]]:
-    subjects = [it for it in SUBJECTS if it.name in args.subjects and (args.baseline or it != BASELINE)]
+    subjects = [it for it in SUBJECTS if it.name in args.subjects and (args.baseline or it.broker != BASELINE.broker)]
+    if setup.network == network.LOOPBACK:
+        subjects = [it for it in subjects if it != ON_LOOPBACK]
     by_name: dict[str, list[Job]] = {}
     for subject in subjects:
         by_name.setdefault(subject.broker, []).extend((subject, case) for case in subject.cases if case.name in args.cases)
 
     def create(name: str) -> Broker:
+        if name == ON_LOOPBACK.broker:
+            return Highwater(name, replace(setup, network=network.LOOPBACK), args.binary)
         return PEERS[name](name, setup) if name in PEERS else Highwater(name, setup, args.baseline if name == BASELINE.broker else args.binary)
 
     return {create(name): sorted(jobs, key=lambda job: CASES.index(job[1])) for name, jobs in by_name.items() if jobs}
@@ -69,22 +112,23 @@ def select_jobs(args: argparse.Namespace, setup: Setup) -> dict[Broker, list[Job
 
 def measure(args: argparse.Namespace, work: Path) -> tuple[Results, bool]:
     """Returns the results, and whether the run reached its end."""
-    setup = Setup(work, machine.measure_sync_seconds(work))
-    jobs = select_jobs(args, setup)
-    if not jobs:
-        raise Failure("the selected subjects run none of the selected cases; the subject `baseline` also needs --baseline")
-
     print("building the load", file=sys.stderr)
     require_programs("go")
     execute(["go", "build", "-buildvcs=false", "-o", work / "load", "."], cwd=SOURCES / "load")
 
-    results = Results(datetime.date.today().isoformat(), machine.describe(work, setup.sync_seconds), args.rounds, args.seconds, args.warm_up)
+    sync_seconds = machine.measure_sync_seconds(work)
+    results = Results(datetime.date.today().isoformat(), machine.describe(work, sync_seconds), args.rounds, args.seconds, args.warm_up)
     is_complete = True
-    try:
-        Run(jobs, results).run()
-    except KeyboardInterrupt:
-        results.failures.append("the run was interrupted, so some figures have fewer rounds")
-        is_complete = False
+    with ExitStack() as stack:
+        hosts = network.LOOPBACK if args.loopback else connect(args.link, work / "load", stack, results)
+        jobs = select_jobs(args, Setup(work, sync_seconds, hosts))
+        if not jobs:
+            raise Failure("the selected subjects run none of the selected cases; the baseline also needs --baseline, and `loopback` needs namespaces")
+        try:
+            Run(jobs, results).run()
+        except KeyboardInterrupt:
+            results.failures.append("the run was interrupted, so some figures have fewer rounds")
+            is_complete = False
 
     saved = work / f"results-{datetime.datetime.now():%Y%m%d-%H%M%S}.json"
     saved.write_text(report.as_json(results))

@@ -1,4 +1,4 @@
-"""What is measured: the cases, and the subjects that run them."""
+"""What is measured: the cases, the subjects that run them, and the link between the hosts."""
 from dataclasses import dataclass
 from enum import Enum
 
@@ -9,6 +9,22 @@ class Kind(Enum):
     PRODUCE = "acks/s"
     READ = "MB/s"
     IDLE = "MB"
+    STEADY = "ms at p99"
+
+    @property
+    def is_less_better(self) -> bool:
+        return self in (Kind.IDLE, Kind.STEADY)
+
+
+@dataclass(frozen=True)
+class Link:
+    """What the network between hosts adds to plain Ethernet. Zero adds nothing."""
+
+    # The round trip between two hosts. That from the client is half as long.
+    delay_ms: float = 0
+    loss_percent: float = 0
+    # What each host can send, and receive, per second.
+    megabits: float = 0
 
 
 @dataclass(frozen=True)
@@ -27,11 +43,17 @@ def produce(partitions: int, inflight: int) -> Case:
 
 GRID = tuple(produce(partitions, inflight) for partitions in (1, 12) for inflight in (1, 64, 1000))
 SATURATED = (produce(1, 1000), produce(12, 1000))
-MANY_PARTITIONS = produce(1000, 1000)
+# Fills a long round trip. It is not run by default.
+DISTANT = produce(1, 4000)
+MANY_PARTITIONS = (produce(100, 1000), produce(1000, 1000))
+PRODUCE = (*GRID, DISTANT, *MANY_PARTITIONS)
 READ = Case("read", "Reading from memory", Kind.READ)
 IDLE = Case("idle", "Memory of an idle node", Kind.IDLE)
-# In the order of a turn. Removing 1,000 partitions keeps the nodes busy, so that case comes last.
-CASES = (IDLE, *GRID, READ, MANY_PARTITIONS)
+# An open loop through a Kafka client. Its value is the p99 of the time from when a record is due until its delivery.
+STEADY_RATE = 5000
+STEADY = Case("steady", f"{STEADY_RATE:,}/s over 100 partitions", Kind.STEADY, partitions=100)
+# In the order of a turn. Removing many partitions keeps the nodes busy, so those cases come last.
+CASES = (IDLE, *GRID, DISTANT, READ, STEADY, *MANY_PARTITIONS)
 # Fits the cache of a Highwater node.
 READ_MEGABYTES = 200
 
@@ -48,25 +70,34 @@ class Subject:
     cases: tuple[Case, ...]
     # Whether it is replicated and syncs before it acknowledges, and so competes for "best durable peer".
     is_durable_peer: bool = False
+    # Which connections use TLS.
+    tls: str = "None"
 
 
 MAJORITY = "Synced on two of three nodes"
-HIGHWATER = Subject("highwater", "highwater", "Highwater", MAJORITY, CASES)
-LISTENER = Subject("listener", "highwater", "Highwater, Kafka listener", MAJORITY, (*SATURATED, READ))
-BASELINE = Subject("baseline", "baseline", "Highwater, baseline", MAJORITY, (IDLE, produce(1, 1), produce(1, 1000), READ, MANY_PARTITIONS))
-KAFKA = Subject("kafka", "kafka", "Kafka, no fsync", "Not durable: in the page cache of three nodes", (*SATURATED, READ))
-MINIMAL_TLS = Subject("minimal-tls", "minimal-tls", "Minimal replication, TLS", MAJORITY, GRID[:3])
+ALL, BETWEEN_NODES = "All connections", "Between nodes"
+NATIVE_CASES, KAFKA_CASES = (IDLE, *PRODUCE, READ), (*SATURATED, DISTANT, READ, STEADY)
+HIGHWATER = Subject("highwater", "highwater", "Highwater", MAJORITY, NATIVE_CASES, tls=ALL)
+OVER_TCP = Subject("tcp", "highwater", "Highwater, TCP client", MAJORITY, (READ,), tls=ALL)
+LISTENER = Subject("listener", "highwater", "Highwater, Kafka listener", MAJORITY, KAFKA_CASES, tls=BETWEEN_NODES)
+ON_LOOPBACK = Subject("loopback", "loopback", "Highwater, loopback", MAJORITY, (produce(1, 1000), READ), tls=ALL)
+BASELINE = Subject("baseline", "baseline", "Highwater, baseline", MAJORITY, NATIVE_CASES, tls=ALL)
+BASELINE_LISTENER = Subject("baseline-listener", "baseline", "Baseline, Kafka listener", MAJORITY, KAFKA_CASES, tls=BETWEEN_NODES)
+OWN_SUBJECTS = (HIGHWATER, OVER_TCP, LISTENER, ON_LOOPBACK, BASELINE, BASELINE_LISTENER)
+LISTENERS = (LISTENER, BASELINE_LISTENER)
+NATS = Subject("nats", "nats", "NATS", MAJORITY, (IDLE, *GRID, DISTANT), is_durable_peer=True)
+KAFKA = Subject("kafka", "kafka", "Kafka, no fsync", "Not durable: in the page cache of three nodes", KAFKA_CASES)
+MINIMAL_TLS = Subject("minimal-tls", "minimal-tls", "Minimal replication, TLS", MAJORITY, GRID[:3], tls=ALL)
 # Not brokers: they only replicate and sync bytes, to estimate the machine's highest durable rate.
 MINIMAL = (Subject("minimal", "minimal", "Minimal replication, TCP", MAJORITY, GRID[:3]), MINIMAL_TLS)
 SUBJECTS = (
-    HIGHWATER,
-    LISTENER,
-    BASELINE,
-    Subject("nats", "nats", "NATS", MAJORITY, (IDLE, *GRID), is_durable_peer=True),
-    Subject("kafka-fsync", "kafka", "Kafka, fsync", "Synced on all in-sync replicas, normally three", (IDLE, *GRID), is_durable_peer=True),
+    *OWN_SUBJECTS,
+    NATS,
+    Subject("kafka-fsync", "kafka", "Kafka, fsync", "Synced on all in-sync replicas, normally three", (IDLE, *GRID, STEADY), is_durable_peer=True),
     Subject("rabbitmq", "rabbitmq", "RabbitMQ", MAJORITY, (IDLE, *GRID), is_durable_peer=True),
     Subject("rocketmq", "rocketmq", "RocketMQ", "Synced on the master, and received by one of two replicas", (IDLE, *GRID), is_durable_peer=True),
     KAFKA,
-    Subject("artemis", "artemis", "Artemis, one node", "Not replicated: synced on its only node", (IDLE, *GRID[:3])),
+    Subject("artemis", "artemis", "Artemis, one node", "Not replicated: synced on its only node", (IDLE, *GRID)),
     *MINIMAL,
 )
+DURABLE_PEERS = tuple(it for it in SUBJECTS if it.is_durable_peer)

@@ -12,24 +12,30 @@ from pathlib import Path
 from statistics import median
 
 import chart
-from plan import BASELINE, CASES, GRID, HIGHWATER, IDLE, KAFKA, LISTENER, MANY_PARTITIONS, MINIMAL, READ, SATURATED, SUBJECTS, Case, Kind
+import network
+from plan import (
+    BASELINE, BASELINE_LISTENER, CASES, DURABLE_PEERS, GRID, HIGHWATER, IDLE, KAFKA, LISTENER, MINIMAL, OWN_SUBJECTS, PRODUCE, READ,
+    SATURATED, STEADY, SUBJECTS, Case, Kind, Link,
+)
 from results import Results, Summary
-from targets import DURABLE_PEERS, TARGETS, Verdict, evaluate
+from targets import TARGETS, Verdict, evaluate
 
 # The first row is the header.
 Table = list[list[str]]
 BEGIN, END = "<!-- begin: tests/compare/run --update-docs -->\n", "<!-- end: tests/compare/run --update-docs -->\n"
 PAGE, CHART = Path("docs/internals/benchmarks.md"), Path("docs/internals/comparison.svg")
 ABSENT = "–"
-PRODUCE = (*GRID, MANY_PARTITIONS)
 THROUGHPUT = "Acknowledgements per second, by partitions × records in flight"
+DELIVERY = "Delivery to a consumer group in ms, p50 / p99"
 # Follows Highwater's version in the results, to tell builds apart.
 BINARY_HASH = re.compile(r", binary [0-9a-f]+$")
 
 
-def format_ratio(ratio: float) -> str:
-    """Rounds down, so that a missed target never looks reached."""
-    return f"{math.floor(round(ratio * 100, 6)) / 100:.2f}×"
+def format_ratio(ratio: float | None, is_less_better: bool = False) -> str:
+    """Rounds towards the worse side, so that a missed target never looks reached."""
+    if ratio is None:
+        return ABSENT
+    return f"{(math.ceil if is_less_better else math.floor)(round(ratio * 100, 6)) / 100:.2f}×"
 
 
 def format_latency(summary: Summary) -> str:
@@ -41,7 +47,14 @@ def format_range(summary: Summary) -> str:
 
 
 def column_title(case: Case) -> str:
-    return f"{case.partitions:,} × {case.inflight:,}" if case.kind is Kind.PRODUCE else f"{case.title}, {case.kind.value}"
+    if case.kind is Kind.PRODUCE:
+        return f"{case.partitions:,} × {case.inflight:,}"
+    return case.title if case.kind is Kind.STEADY else f"{case.title}, {case.kind.value}"
+
+
+def link_options(link: Link) -> str:
+    options = {"delay": link.delay_ms, "loss": link.loss_percent, "bandwidth": link.megabits}
+    return " ".join(f"--{name} {value:g}" for name, value in options.items() if value) or "Default"
 
 
 def figures(results: Results, cases: tuple[Case, ...], cell: Callable[[Summary], str]) -> Table:
@@ -68,21 +81,23 @@ def client_cpu(results: Results) -> Table:
 
 
 def verdict_row(verdict: Verdict) -> list[str]:
-    target = verdict.target
-    against = "Best durable peer" if len(target.against) > 1 else "".join(it.title for it in target.against)
-    if len(target.against) > 1 and verdict.compared_with:
-        against += f": {verdict.compared_with.title}"
-    if verdict.missing:
-        against += f" ({len(verdict.missing)} not measured)"
-
-    bound = f"At least {target.bound:g}×" if target.against else f"At most {target.bound:g} {target.case.kind.value}"
+    target, kind = verdict.target, verdict.target.case.kind
+    bound = f"At {'most' if kind.is_less_better else 'least'} {target.bound:g}{'×' if target.against else f' {kind.value}'}"
     if verdict.result is None:
         outcome = [ABSENT, bound, "not measured"]
     else:
-        result = format_ratio(verdict.result) if target.against else f"{verdict.result:.1f} {target.case.kind.value}"
+        result = format_ratio(verdict.result, kind.is_less_better) if target.against else f"{verdict.result:.1f} {kind.value}"
         outcome = [result, bound, "met" if verdict.is_met else "MISSED"]
-    minimal = ABSENT if verdict.minimal_ratio is None else format_ratio(verdict.minimal_ratio)
-    return [target.subject.title, target.case.title, against or ABSENT, *outcome, minimal]
+    return [target.subject.title, target.case.title, link_options(target.link), target.against.title if target.against else ABSENT, *outcome]
+
+
+def baseline_ratios(results: Results) -> Table:
+    table = [["Subject", "Case", "Ratio", "Better is"]]
+    for subject, baseline in ((HIGHWATER, BASELINE), (LISTENER, BASELINE_LISTENER)):
+        for case in subject.cases:
+            if (ratio := results.ratio(subject, baseline, case)) is not None:
+                table.append([subject.title, case.title, format_ratio(ratio, case.kind.is_less_better), "less" if case.kind.is_less_better else "more"])
+    return table
 
 
 def peer_ratios(results: Results) -> list[str]:
@@ -108,9 +123,13 @@ def main_tables(results: Results) -> dict[str, Table]:
         throughput.append(ratios)
 
     return with_rows({
-        "Subjects": [["Subject", "Version", "An acknowledged record is"], *([it.title, results.versions[it.broker], it.durability] for it in measured)],
+        "Subjects": [
+            ["Subject", "Version", "TLS", "An acknowledged record is"],
+            *([it.title, results.versions[it.broker], it.tls, it.durability] for it in measured),
+        ],
         THROUGHPUT: throughput,
         "Latency in ms, p50 / p99": figures(results, PRODUCE, format_latency),
+        DELIVERY: figures(results, (STEADY,), format_latency),
         "Reading and memory": figures(results, (READ, IDLE), lambda it: f"{it.value:,.0f}"),
     })
 
@@ -119,9 +138,10 @@ def tables(results: Results) -> dict[str, Table]:
     """Returns all tables that have rows, by caption."""
     return main_tables(results) | with_rows({
         "CPU time of the Kafka client": client_cpu(results),
-        "Slowest and fastest round": figures(results, (*PRODUCE, READ), format_range),
+        "Slowest and fastest round": figures(results, (*PRODUCE, READ, STEADY), format_range),
+        "Against the baseline": baseline_ratios(results),
         "Targets": [
-            ["Subject", "Case", "Against", "Result", "Target", "Verdict", "Minimal replication with TLS ÷ peer"],
+            ["Subject", "Case", "Link", "Against", "Result", "Target", "Verdict"],
             *(verdict_row(evaluate(it, results)) for it in TARGETS),
         ],
     })
@@ -135,7 +155,7 @@ def conditions(results: Results) -> str:
     ]
     if results.busy_shares:
         sentences.append(f"Before a turn, {median(results.busy_shares):.0%} of its CPU time was in use (median).")
-    return textwrap.fill(" ".join(sentences), 120)
+    return textwrap.fill(" ".join([*sentences, network.describe(results.link), results.capacity]), 120)
 
 
 def spread(results: Results) -> str:
@@ -153,9 +173,9 @@ def problems(results: Results) -> str:
 
 
 def text_table(table: Table) -> str:
-    widths = [max(map(len, column)) for column in zip(*table)]
-    is_numeric = [all(cell[0].isdigit() or cell == ABSENT for cell in column[1:]) for column in zip(*table)]
-    lines = ([cell.rjust(width) if right else cell.ljust(width) for cell, width, right in zip(row, widths, is_numeric)] for row in table)
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    is_numeric = [all(cell[0].isdigit() or cell == ABSENT for cell in column[1:]) for column in zip(*table, strict=True)]
+    lines = ([cell.rjust(width) if right else cell.ljust(width) for cell, width, right in zip(row, widths, is_numeric, strict=True)] for row in table)
     return "\n".join("  " + "  ".join(cells).rstrip() for cells in lines)
 
 
@@ -188,12 +208,11 @@ def as_json(results: Results) -> str:
         {
             "subject": it.target.subject.name,
             "case": it.target.case.name,
-            "against": it.compared_with and it.compared_with.name,
-            "not_measured": [subject.name for subject in it.missing],
-            "at_least" if it.target.against else "at_most": it.target.bound,
+            "link": asdict(it.target.link),
+            "against": it.target.against and it.target.against.name,
+            "at_most" if it.target.case.kind.is_less_better else "at_least": it.target.bound,
             "result": it.result,
             "is_met": it.is_met,
-            "minimal_replication": it.minimal_ratio,
         }
         for it in (evaluate(target, results) for target in TARGETS)
     ]
@@ -201,7 +220,7 @@ def as_json(results: Results) -> str:
 
 
 def for_docs(results: Results) -> Results:
-    samples = [it for it in results.samples if it.subject != BASELINE.name]
+    samples = [it for it in results.samples if it.subject not in (BASELINE.name, BASELINE_LISTENER.name)]
     versions = {broker: BINARY_HASH.sub("", version) for broker, version in results.versions.items()}
     return replace(results, samples=samples, versions=versions)
 
@@ -213,21 +232,21 @@ def benchmark_section(results: Results) -> str:
 
 
 def readme_summary(results: Results) -> str:
-    cases = GRID[:3]
+    cases = GRID[3:]
     own = [results.summary(HIGHWATER, case) for case in cases]
     table = [
-        ["One partition", *(f"{case.inflight:,} in flight" for case in cases)],
-        ["Highwater, records/s", *(f"{it.value:,.0f}" if it else ABSENT for it in own)],
+        [f"{cases[0].partitions} partitions", "TLS", *(f"{case.inflight:,} in flight" for case in cases)],
+        ["Highwater, records/s", HIGHWATER.tls, *(f"{it.value:,.0f}" if it else ABSENT for it in own)],
     ]
-    for subject in (it for it in SUBJECTS if it.broker not in ("highwater", "baseline") and it not in MINIMAL):
-        pairs = zip(own, (results.summary(subject, case) for case in cases))
-        cells = [format_ratio(ours.value / theirs.value) if ours and theirs and theirs.value else ABSENT for ours, theirs in pairs]
+    for subject in (it for it in SUBJECTS if it not in (*OWN_SUBJECTS, *MINIMAL)):
+        cells = [format_ratio(results.ratio(HIGHWATER, subject, case)) for case in cases]
         if set(cells) != {ABSENT}:
-            table.append([f"÷ {subject.title} ({results.versions[subject.broker]})", *cells])
+            table.append([f"÷ {subject.title} ({results.versions[subject.broker]})", subject.tls, *cells])
 
     return paragraphs(
         "Acknowledged records of 1 KiB per second, and that rate divided by each other broker's. Unless noted, each broker has "
-        f"three nodes and syncs to disk before it acknowledges. The client and all nodes share one machine: {results.machine}.",
+        f"three nodes and syncs to disk before it acknowledges. The client and all nodes share one machine: {results.machine}. "
+        + network.describe(results.link),
         markdown_table(table),
         f"Absolute figures vary widely between machines, and the ratios with the load. [Benchmarks]({PAGE}) has the method and "
         "all figures, and `tests/compare/run` repeats the run.",

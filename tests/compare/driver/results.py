@@ -3,7 +3,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
-from plan import Case, Subject
+from plan import Case, Link, Subject
 
 
 @dataclass(frozen=True)
@@ -39,6 +39,10 @@ class Results:
     seconds: int
     warm_up_seconds: int
     minutes: float = 0
+    # Absent on loopback.
+    link: Link | None = None
+    # A sentence that says what the link carried.
+    capacity: str = ""
     # By broker.
     versions: dict[str, str] = field(default_factory=dict)
     samples: list[Sample] = field(default_factory=list)
@@ -50,7 +54,8 @@ class Results:
 
     @classmethod
     def from_json(cls, document: dict[str, Any]) -> "Results":
-        fields = {name: document[name] for name in cls.__dataclass_fields__}
+        fields = {name: document[name] for name in cls.__dataclass_fields__ if name in document}
+        fields["link"] = fields.get("link") and Link(**fields["link"])
         fields["samples"] = [Sample(**sample) for sample in fields["samples"]]
         return cls(**fields)
 
@@ -63,6 +68,10 @@ class Results:
         p99_ms = median_of_known([it.p99_ms for it in samples])
         client_cpu = median_of_known([it.client_cpu for it in samples])
         return Summary(median(values), min(values), max(values), p50_ms, p99_ms, client_cpu)
+
+    def ratio(self, subject: Subject, other: Subject, case: Case) -> float | None:
+        ours, theirs = self.summary(subject, case), self.summary(other, case)
+        return ours.value / theirs.value if ours and theirs and theirs.value else None
 
     def medians(self, subjects: tuple[Subject, ...], case: Case) -> dict[Subject, float]:
         """Leaves out the subjects without a sample."""

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 
 import machine
 from brokers import Broker
-from brokers.base import Failure
 from clients import NotRun
+from commands import Failure
 from plan import IDLE, Case, Subject
 from results import Results, Sample
 
@@ -67,8 +67,11 @@ class Run:
         # The builds of tests/interop fail with an assertion.
         except (NotRun, Failure, AssertionError, OSError) as error:
             self.brokers.remove(broker)
-            self.results.skipped.append(f"{broker.name}: {one_line(error)}")
-            self.progress(f"skipped {self.results.skipped[-1]}")
+            self.record_skip(broker.name, error)
+
+    def record_skip(self, what: str, error: Exception) -> None:
+        self.results.skipped.append(f"{what}: {one_line(error)}")
+        self.progress(f"skipped {self.results.skipped[-1]}")
 
     def record_failure(self, what: str, error: Exception) -> None:
         self.results.failures.append(f"{what}: {one_line(error)}")
@@ -123,12 +126,16 @@ class Run:
         for subject, case in self.loads(broker):
             try:
                 sample = self.measure(broker, subject, case)
+            except NotRun as error:
+                self.jobs[broker].remove((subject, case))
+                self.record_skip(subject.name, error)
+                continue
             except Failure as error:
                 self.record_failure(f"{subject.name}, {case.title}, {label}", error)
                 broker.wait_until_writable()
                 continue
             self.results.samples.append(sample)
-            self.progress(f"{label}  {subject.name:<12}{case.title:<34}{sample.value:>9,.0f} {case.kind.value}")
+            self.progress(f"{label}  {subject.name:<18}{case.title:<34}{sample.value:>9,.0f} {case.kind.value}")
 
         if broker.is_paused_between_turns:
             broker.signal_all(signal.SIGSTOP)

@@ -5,7 +5,7 @@ import org.apache.rocketmq.broker.BrokerStartup;
 import org.apache.rocketmq.store.DefaultMessageStore;
 import org.apache.rocketmq.store.ha.DefaultHAService;
 
-/** Starts a broker whose replication port listens on the loopback address, for which RocketMQ has no setting. */
+/** Starts a broker whose replication port listens only on `compare.address`, for which RocketMQ has no setting. */
 public class RocketMq extends DefaultHAService {
     public static void main(String[] args) {
         try {
@@ -25,7 +25,7 @@ public class RocketMq extends DefaultHAService {
         // The broker applies this setting before the service exists, and otherwise needs a name server for it.
         updateHaMasterAddress(store.getMessageStoreConfig().getHaMasterAddress());
 
-        var address = new InetSocketAddress("127.0.0.1", store.getMessageStoreConfig().getHaListenPort());
+        var address = new InetSocketAddress(System.getProperty("compare.address"), store.getMessageStoreConfig().getHaListenPort());
         try {
             field(AcceptSocketService.class, "socketAddressListen").set(acceptSocketService, address);
         } catch (ReflectiveOperationException error) {

@@ -18,9 +18,9 @@ type kafkaTopic struct {
 	client  *kgo.Client
 }
 
-func createKafka(servers []string) (topic, error) {
+func newProducer(servers []string) (*kgo.Client, error) {
 	// The defaults include acks=all and idempotence.
-	client, err := kgo.NewClient(
+	return kgo.NewClient(
 		kgo.SeedBrokers(servers...),
 		kgo.DisableClientMetrics(),
 		kgo.RecordPartitioner(kgo.ManualPartitioner()),
@@ -31,6 +31,10 @@ func createKafka(servers []string) (topic, error) {
 		kgo.RetryBackoffFn(func(int) time.Duration { return 50 * time.Millisecond }),
 		kgo.UnknownTopicRetries(-1),
 	)
+}
+
+func createKafka(servers []string) (topic, error) {
+	client, err := newProducer(servers)
 	if err != nil {
 		return nil, err
 	}

@@ -1,6 +1,7 @@
 // The load for other brokers and for Highwater's Kafka listener. It runs the loops of `highwater bench produce` and
 // `highwater bench consume` on a temporary topic, and prints one JSON object with the same keys. Any error fails the run.
-// With -node, it runs a node of the minimal replicator instead.
+// With -rate, it runs an open loop instead. It is also a node of the minimal replicator, the emulated network's switch,
+// and both ends of the TCP stream that measures the network.
 package main
 
 import (
@@ -33,6 +34,14 @@ var (
 	megabytes  = flag.Int("read", 0, "Kafka: megabytes to write and then read, instead of the closed loop")
 	linger     = flag.Duration("linger", 0, "Kafka: how long a batch waits for more records")
 	fsync      = flag.Bool("fsync", false, "Kafka: set flush.messages=1")
+	rate       = flag.Int("rate", 0, "Kafka: records per second to a consumer group, instead of the closed loop")
+
+	isSwitch      = flag.Bool("switch", false, "forward packets between the IP addresses of -servers instead of the load")
+	delay         = flag.Duration("delay", 0, "switch: round trip between two hosts")
+	loss          = flag.Float64("loss", 0, "switch: percentage of packets to drop")
+	bandwidth     = flag.Float64("bandwidth", 0, "switch: Mbit/s to and from each host; 0 is unlimited")
+	sendStream    = flag.Bool("send-stream", false, "listen on -servers, and send one TCP stream")
+	receiveStream = flag.Bool("receive-stream", false, "measure the TCP stream from -servers")
 
 	node              = flag.Int("node", -1, "minimal: run this node of -servers instead of the load; 0 is the leader")
 	certificate       = flag.String("certificate", "", "minimal: use TLS with the certificate and key in this file")
@@ -70,6 +79,12 @@ func main() {
 	switch {
 	case *createCertificate:
 		err = writeCertificate(*certificate)
+	case *isSwitch:
+		err = serveSwitch(strings.Split(*serverList, ","))
+	case *sendStream:
+		err = serveStream(*serverList)
+	case *receiveStream:
+		err = measureStream(*serverList)
 	case *node >= 0:
 		err = serveMinimal(strings.Split(*serverList, ","), *node)
 	default:
@@ -94,6 +109,8 @@ func run() error {
 	var result map[string]float64
 	if kafka, ok := topic.(*kafkaTopic); ok && *megabytes > 0 {
 		result, err = kafka.writeAndRead()
+	} else if ok && *rate > 0 {
+		result, err = kafka.steady()
 	} else {
 		result, err = produce(topic)
 	}
@@ -135,11 +152,15 @@ func produce(topic topic) (map[string]float64, error) {
 	result := map[string]float64{"acks_per_s": float64(len(latencies)) / duration.Seconds()}
 	if len(latencies) > 0 {
 		slices.Sort(latencies)
-		result["p50_ms"] = latencies[len(latencies)/2].Seconds() * 1000
-		result["p99_ms"] = latencies[len(latencies)*99/100].Seconds() * 1000
+		result["p50_ms"] = percentileMs(latencies, 50)
+		result["p99_ms"] = percentileMs(latencies, 99)
 		result["client_cpu_us_per_record"] = (<-cpuAtEnd - <-cpuAtStart).Seconds() * 1e6 / float64(len(latencies))
 	}
 	return result, nil
+}
+
+func percentileMs(sorted []time.Duration, percent int) float64 {
+	return sorted[len(sorted)*percent/100].Seconds() * 1000
 }
 
 // cpuTime returns the user and system time of this process so far.

@@ -34,5 +34,5 @@ class Artemis(JavaBroker):
         # `artemis create` also sets the journal's buffer timeout to the disk's sync time.
         buffer_seconds = min(self.setup.sync_seconds, BUFFER_SECONDS_MAX)
         config = CONFIG.format(server=self.servers[0], sync_nanoseconds=round(buffer_seconds * 1e9))
-        self.spawn("node", self.java("-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "Artemis", self.write("broker.xml", config)))
+        self.spawn("node", 0, self.java("-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "Artemis", self.write("broker.xml", config)))
         self.wait_for_output("node", "broker started")

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,21 +16,17 @@ from typing import Any
 
 import machine
 from clients import require_programs
+from commands import Command, Failure, execute
 from java import compile_java
-from plan import READ_MEGABYTES, Case, Kind, Subject
+from network import LOOPBACK, NODES, Network
+from plan import READ_MEGABYTES, STEADY_RATE, Case, Kind, Subject
 from results import Sample
 
 SOURCES = Path(__file__).parents[2]
-NODES = (0, 1, 2)
 TIMEOUT_SECONDS = 180
 # For the failure detectors of brokers that are paused during the turns of others.
 DAY_MS = 86_400_000
-
-Command = Sequence[str | Path]
-
-
-class Failure(Exception):
-    """A broker or a measurement failed, and the run continues without it."""
+VALUE_KEYS = {Kind.PRODUCE: "acks_per_s", Kind.READ: "second_read_mb_per_s", Kind.STEADY: "p99_ms"}
 
 
 @dataclass(frozen=True)
@@ -38,18 +34,7 @@ class Setup:
     work: Path
     # The time of one sync of the disk.
     sync_seconds: float
-
-
-def execute(command: Command, env: dict[str, str] | None = None, cwd: Path | None = None, timeout: float | None = None) -> str:
-    """Runs a program, and returns its output."""
-    program = Path(command[0]).name
-    try:
-        process = subprocess.run(command, env=os.environ | (env or {}), cwd=cwd, timeout=timeout, capture_output=True, text=True)
-    except subprocess.TimeoutExpired:
-        raise Failure(f"{program} timed out after {timeout} s") from None
-    if process.returncode != 0:
-        raise Failure(f"{program}: {(process.stderr or process.stdout)[-300:]}")
-    return process.stdout
+    network: Network = LOOPBACK
 
 
 def find(pattern: str, text: str) -> str:
@@ -61,7 +46,7 @@ def find(pattern: str, text: str) -> str:
 def to_sample(subject: Subject, case: Case, output: str, options: str = "") -> Sample:
     """Parses the output of `highwater bench` or of the Go load."""
     figures: dict[str, Any] = json.loads(output)
-    value = figures["second_read_mb_per_s" if case.kind is Kind.READ else "acks_per_s"]
+    value = figures[VALUE_KEYS[case.kind]]
     client_cpu = figures.get("client_cpu_ms_per_mb" if case.kind is Kind.READ else "client_cpu_us_per_record")
     return Sample(subject.name, case.name, value, figures.get("p50_ms"), figures.get("p99_ms"), options, client_cpu)
 
@@ -76,6 +61,7 @@ class Broker(ABC):
 
     def __init__(self, name: str, setup: Setup) -> None:
         self.name, self.setup = name, setup
+        self.hosts = setup.network.hosts
         self.home = setup.work / name
         self.data = self.home / "data"
         self.home.mkdir(exist_ok=True)
@@ -90,11 +76,16 @@ class Broker(ABC):
     def launch(self) -> None:
         """Starts the nodes in an empty `data` directory, and waits until each is ready."""
 
+    def addresses(self, port_offset: int) -> list[str]:
+        """Returns an address on each node's host. The ports differ, because on loopback the hosts are the same."""
+        return [f"{self.hosts[node].address}:{self.port + port_offset + node}" for node in NODES]
+
     @property
     def servers(self) -> list[str]:
-        return [f"127.0.0.1:{self.port + node}" for node in NODES]
+        return self.addresses(0)
 
-    def spawn(self, name: str, command: Command, env: dict[str, str] | None = None) -> None:
+    def spawn(self, name: str, node: int, command: Command, env: dict[str, str] | None = None) -> None:
+        command = [*self.hosts[node].prefix, *command]
         log = self.home / f"{name}.log"
         with log.open("w") as output:
             self.processes[log] = subprocess.Popen(command, cwd=self.data, env=os.environ | (env or {}), stdout=output, stderr=output)
@@ -139,15 +130,19 @@ class Broker(ABC):
         self.processes.clear()
         shutil.rmtree(self.data, ignore_errors=True)
 
-    def wait_until_writable(self) -> None:
-        def accepts_a_record() -> bool:
+    def wait_until_success(self, what: str, probe: Callable[[], object]) -> None:
+        def succeeds() -> bool:
             try:
-                return bool(self.load(["-duration=1ms"]))
+                probe()
             except Failure as error:
                 (self.home / "probe.log").write_text(str(error))
                 return False
+            return True
 
-        self.wait_until("the first acknowledgement", accepts_a_record)
+        self.wait_until(what, succeeds)
+
+    def wait_until_writable(self) -> None:
+        self.wait_until_success("the first acknowledgement", lambda: self.load(["-duration=1ms"]))
 
     def idle_megabytes(self) -> float:
         """Returns the resident memory of the largest process."""
@@ -158,12 +153,16 @@ class Broker(ABC):
         return [""]
 
     def load(self, arguments: list[str]) -> str:
-        return execute([self.setup.work / "load", f"-protocol={self.protocol}", f"-servers={','.join(self.servers)}", *arguments])
+        target = [f"-protocol={self.protocol}", f"-servers={','.join(self.servers)}"]
+        return execute([self.setup.work / "load", *target, *arguments], prefix=self.setup.network.client.prefix)
 
     def measure(self, subject: Subject, case: Case, seconds: int, options: str) -> Sample:
         arguments = [f"-partitions={case.partitions}", f"-inflight={case.inflight}", "-warm=500ms", f"-duration={seconds}s"]
         if case.kind is Kind.READ:
             arguments = [f"-read={READ_MEGABYTES}"]
+        if case.kind is Kind.STEADY:
+            # A p99 needs more time than a rate.
+            arguments = [f"-partitions={case.partitions}", f"-rate={STEADY_RATE}", "-warm=3s", f"-duration={3 * seconds}s"]
         return to_sample(subject, case, self.load(arguments + options.split()), options)
 
 

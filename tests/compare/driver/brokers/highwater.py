@@ -1,25 +1,26 @@
-"""`highwater dev` with the WAL files of production. The native client is `highwater bench` of the same binary."""
+"""Three nodes of `highwater serve` with default settings. The native client is `highwater bench` of the same binary."""
 import hashlib
-import re
-import shutil
-import signal
-import subprocess
-from contextlib import suppress
 from pathlib import Path
 
-from plan import LISTENER, MANY_PARTITIONS, READ_MEGABYTES, Case, Kind, Subject
+from clients import NotRun
+from commands import Failure, execute
+from network import NODES
+from plan import LISTENERS, MANY_PARTITIONS, OVER_TCP, READ_MEGABYTES, Case, Kind, Subject
 from results import Sample
 
-from .base import NODES, TIMEOUT_SECONDS, Broker, Failure, Setup, execute, to_sample
+from .base import TIMEOUT_SECONDS, Broker, Setup, to_sample
 from .kafka import linger_options
 
-
-def without_wal_file_size(config: str) -> str:
-    """Removes the small size of WAL files that `dev` writes into a node's config, so that the default applies."""
-    changed, count = re.subn(r"(?m)^wal_file_bytes = .*\n", "", config)
-    if count != 1:
-        raise Failure("the config of `highwater dev` does not set wal_file_bytes")
-    return changed
+# Offsets from the broker's first port. The Kafka listeners have none.
+NATIVE, PEER, CONTROL = 10, 20, 30
+CONFIG = """cluster = {{ name = "highwater", seeds = [{seeds}] }}
+node = {{ id = {id}, data_dir = "node{id}", peer_bind = "{peer}", control_bind = "{control}" }}
+listener = [
+  {{ kind = "native", bind = "{native}", anonymous = true }},
+  {{ kind = "kafka", bind = "{kafka}", anonymous = true }},
+]
+tls = {{ ca = "certs/ca.pem", certificate = "certs/node-{id}.pem", key = "certs/node-{id}.key" }}
+"""
 
 
 class Highwater(Broker):
@@ -29,50 +30,50 @@ class Highwater(Broker):
     def __init__(self, name: str, setup: Setup, binary: Path) -> None:
         super().__init__(name, setup)
         self.binary = binary
+        # The user's own profiles must not apply.
+        self.env = {"XDG_CONFIG_HOME": str(self.data)}
 
     def install(self) -> str:
         # Builds of different commits have the same version.
         digest = hashlib.sha256(self.binary.read_bytes()).hexdigest()
         return f"{execute([self.binary, '--version']).split()[1]}, binary {digest[:8]}"
 
+    def config(self, node: int) -> str:
+        peers, controls = self.addresses(PEER), self.addresses(CONTROL)
+        seeds = ", ".join(f'{{ id = {it + 1}, peer = "{peers[it]}", control = "{controls[it]}" }}' for it in NODES)
+        native = self.addresses(NATIVE)[node]
+        return CONFIG.format(seeds=seeds, id=node + 1, peer=peers[node], control=controls[node], native=native, kafka=self.servers[node])
+
     def launch(self) -> None:
-        # `dev` has no option for the nodes' configs, so a first start only writes them.
-        self.start_dev()
-        self.interrupt_dev(TIMEOUT_SECONDS)
+        execute([self.binary, "cert", "ca", "--out", "certs"], self.env, self.data)
         for node in NODES:
-            config = self.data / f"dev/node-{node + 1}.toml"
-            config.write_text(without_wal_file_size(config.read_text()))
-            shutil.rmtree(config.with_suffix(""))
-        self.start_dev()
+            execute([self.binary, "cert", "node", "--out", "certs", "--node", str(node + 1), "--host", self.hosts[node].address], self.env, self.data)
+        for node in NODES:
+            self.spawn(f"node{node}", node, [self.binary, "serve", "--config", self.write(f"node{node}.toml", self.config(node))], self.env)
+        self.wait_until_success("a healthy cluster", lambda: self.run_client("cluster status"))
 
-    def interrupt_dev(self, timeout: float) -> None:
-        (process,) = self.processes.values()
-        process.send_signal(signal.SIGINT)
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(timeout)
-        if process.returncode != 0:
-            raise Failure(f"`highwater dev` did not stop in order; see the logs in {self.home}")
-
-    def start_dev(self) -> None:
-        ports = ["--kafka-port", str(self.port), "--port", str(self.port + 10)]
-        # `dev` writes a profile for other commands, which must not reach the user's own directory.
-        self.spawn("dev", [self.binary, "dev", "--data-dir", self.data / "dev", "--no-restart", *ports], {"XDG_CONFIG_HOME": str(self.data)})
-        self.wait_for_output("dev", f"kafka {','.join(self.servers)}")
-
-    def wait_until_writable(self) -> None:
-        """`dev` has already waited for the cluster."""
+    def run_client(self, arguments: str, url_options: str = "", seconds: int = 0) -> str:
+        url = f"highwater://{','.join(self.addresses(NATIVE))}?ca=certs/ca.pem{url_options}"
+        command = [str(self.binary), "--cluster", url, "-o", "json", *arguments.split()]
+        return execute(command, self.env, self.data, seconds + TIMEOUT_SECONDS, self.setup.network.client.prefix)
 
     def client_options(self, subject: Subject, case: Case) -> list[str]:
-        return linger_options(case) if subject == LISTENER else [""]
+        return linger_options(case) if subject in LISTENERS else [""]
 
     def measure(self, subject: Subject, case: Case, seconds: int, options: str) -> Sample:
-        if subject == LISTENER:
+        if subject in LISTENERS:
             return super().measure(subject, case, seconds, options)
 
+        url_options = "&transport=tcp" if subject == OVER_TCP else ""
+        if url_options:
+            try:
+                self.run_client("topic list", url_options)
+            except Failure as error:
+                raise NotRun(f"this binary does not connect over TCP: {error}") from None
+
         # Many partitions take longer to elect their leaders, and their acknowledgements come in bursts.
-        warm_up, seconds = (3, 2 * seconds) if case == MANY_PARTITIONS else (1, seconds)
+        warm_up, seconds = (3, 2 * seconds) if case in MANY_PARTITIONS else (1, seconds)
         arguments = f"produce --partitions {case.partitions} --inflight {case.inflight} --warm {warm_up} --seconds {seconds}"
         if case.kind is Kind.READ:
             arguments = f"consume --megabytes {READ_MEGABYTES}"
-        command = [str(self.binary), "--cluster", str(self.data / "dev/dev.toml"), "-o", "json", "bench", *arguments.split()]
-        return to_sample(subject, case, execute(command, {"XDG_CONFIG_HOME": str(self.data)}, timeout=seconds + TIMEOUT_SECONDS))
+        return to_sample(subject, case, self.run_client(f"bench {arguments}", url_options, seconds))

@@ -1,13 +1,17 @@
 """Apache Kafka from Maven: three nodes, each both broker and controller."""
+from commands import execute
+from network import NODES
 from plan import KAFKA, Case, Kind, Subject
 
-from .base import DAY_MS, NODES, JavaBroker, execute
+from .base import DAY_MS, JavaBroker
 
 CLUSTER_ID = "Y29tcGFyZS1jbHVzdGVyIQ"
 
 
 def linger_options(case: Case) -> list[str]:
     """Whether waiting for fuller batches pays depends on the load and the machine."""
+    if case.kind is Kind.STEADY:
+        return ["-linger=1ms"]
     return ["-linger=0", "-linger=1ms"] if case.kind is Kind.PRODUCE and case.inflight > 1 else ["-linger=0"]
 
 
@@ -18,7 +22,7 @@ class Kafka(JavaBroker):
         return self.install_jars("kafka_2.13")
 
     def launch(self) -> None:
-        controllers = [f"127.0.0.1:{self.port + 10 + node}" for node in NODES]
+        controllers = self.addresses(10)
         configs = [
             self.write_properties(f"node{node}.properties", {
                 "process.roles": "broker,controller",
@@ -46,7 +50,7 @@ class Kafka(JavaBroker):
             execute(self.java("-XX:TieredStopAtLevel=1", "kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", config))
         logging = ["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-Dorg.slf4j.simpleLogger.log.kafka.server.KafkaRaftServer=info"]
         for node in NODES:
-            self.spawn(f"node{node}", self.java(*logging, "kafka.Kafka", configs[node]))
+            self.spawn(f"node{node}", node, self.java(*logging, "kafka.Kafka", configs[node]))
         for node in NODES:
             self.wait_for_output(f"node{node}", "Kafka Server started")
 

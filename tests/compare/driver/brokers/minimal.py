@@ -1,7 +1,9 @@
 """The minimal replicator, which is part of the Go load. It is a reference, not a broker."""
+from commands import execute
+from network import NODES
 from plan import MINIMAL_TLS
 
-from .base import NODES, Broker, execute, find
+from .base import Broker, find
 
 
 class Minimal(Broker):
@@ -21,7 +23,7 @@ class Minimal(Broker):
             execute([program, "-create-certificate", *self.tls_options])
         # The first node is the leader, which connects to the others when it starts.
         for node in reversed(NODES):
-            self.spawn(f"node{node}", [program, f"-node={node}", f"-servers={','.join(self.servers)}", *self.tls_options])
+            self.spawn(f"node{node}", node, [program, f"-node={node}", f"-servers={','.join(self.servers)}", *self.tls_options])
             self.wait_for_output(f"node{node}", "listening")
 
     def load(self, arguments: list[str]) -> str:

@@ -1,7 +1,10 @@
 """NATS JetStream, built from its Go module."""
 import json
 
-from .base import NODES, Broker, execute
+from commands import execute
+from network import NODES
+
+from .base import Broker
 
 VERSION = "2.15.3"
 
@@ -16,7 +19,7 @@ class Nats(Broker):
         return VERSION
 
     def launch(self) -> None:
-        routes = [f"127.0.0.1:{self.port + 10 + node}" for node in NODES]
+        routes = self.addresses(10)
         for node in NODES:
             config = {
                 "server_name": f"node{node}",
@@ -24,6 +27,6 @@ class Nats(Broker):
                 "jetstream": {"store_dir": f"node{node}", "sync_interval": "always"},
                 "cluster": {"name": "compare", "listen": routes[node], "routes": [f"nats://{it}" for it in routes]},
             }
-            self.spawn(f"node{node}", [self.home / "nats-server", "-c", self.write(f"node{node}.conf", json.dumps(config, indent=2))])
+            self.spawn(f"node{node}", node, [self.home / "nats-server", "-c", self.write(f"node{node}.conf", json.dumps(config, indent=2))])
         for node in NODES:
             self.wait_for_output(f"node{node}", "metadata leader")

@@ -1,5 +1,7 @@
 """Apache RocketMQ from Maven: a master and two replicas. The load knows the master, so there is no name server."""
-from .base import DAY_MS, NODES, JavaBroker
+from network import NODES
+
+from .base import DAY_MS, JavaBroker
 
 OPTIONS = [
     "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
@@ -16,7 +18,7 @@ class RocketMq(JavaBroker):
 
     @property
     def servers(self) -> list[str]:
-        return [f"127.0.0.1:{self.port + 2}"]
+        return [f"{self.hosts[0].address}:{self.port + 2}"]
 
     def install(self) -> str:
         return self.install_jars("rocketmq-broker", "RocketMq")
@@ -25,16 +27,17 @@ class RocketMq(JavaBroker):
         for node in NODES:
             # A broker also listens two ports below its own.
             port = self.port + 10 * node + 2
+            address = self.hosts[node].address
             role: dict[str, object] = {"brokerRole": "SYNC_MASTER", "flushDiskType": "SYNC_FLUSH"}
             if node > 0:
                 # A replica acknowledges before it syncs in either mode.
-                role = {"brokerRole": "SLAVE", "flushDiskType": "ASYNC_FLUSH", "haMasterAddress": f"127.0.0.1:{self.port + 3}"}
+                role = {"brokerRole": "SLAVE", "flushDiskType": "ASYNC_FLUSH", "haMasterAddress": f"{self.hosts[0].address}:{self.port + 3}"}
             config = self.write_properties(f"node{node}.properties", role | {
                 "brokerName": "compare",
                 "brokerId": node,
-                "bindAddress": "127.0.0.1",
-                "brokerIP1": "127.0.0.1",
-                "brokerIP2": "127.0.0.1",
+                "bindAddress": address,
+                "brokerIP1": address,
+                "brokerIP2": address,
                 "listenPort": port,
                 "haListenPort": port + 1,
                 "fetchNamesrvAddrByAddressServer": "false",
@@ -47,6 +50,6 @@ class RocketMq(JavaBroker):
                 "haTransferBatchSize": 1 << 20,
                 "haHousekeepingInterval": DAY_MS,
             })
-            self.spawn(f"node{node}", self.java(*OPTIONS, "RocketMq", "-c", config), {"ROCKETMQ_HOME": str(self.data)})
+            self.spawn(f"node{node}", node, self.java(*OPTIONS, f"-Dcompare.address={address}", "RocketMq", "-c", config), {"ROCKETMQ_HOME": str(self.data)})
         for node in NODES:
             self.wait_for_output(f"node{node}", "boot success")

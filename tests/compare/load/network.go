@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"runtime"
 	"slices"
 	"syscall"
 	"time"
@@ -22,6 +23,9 @@ const roundTrips = 9
 // serveSwitch creates the TUN devices port0, port1, … for the addresses, and forwards packets between them until its
 // input ends. The last address is the client, which has no delay and no bandwidth limit of its own.
 func serveSwitch(addresses []string) error {
+	// A wire that sleeps in a system call keeps its processor for a while. Each address has two wires and a reader.
+	runtime.GOMAXPROCS(3 * len(addresses))
+
 	devices, settings := make([]*os.File, len(addresses)), make([]link.Settings, len(addresses))
 	inbound := map[netip.Addr]*link.Wire{}
 	for index, address := range addresses {

@@ -155,13 +155,10 @@ impl Group {
         Ok(self.newest_segments(u64::MAX).await?.1)
     }
 
-    /// Like [`bytes`](Self::bytes), without the records below the log start. Their share of a segment is estimated from
-    /// their number.
-    pub async fn bytes_from_start(&self) -> io::Result<u64> {
-        let (start, end) = {
-            let state = self.shared.state();
-            (state.start_offset, state.next_offset)
-        };
+    /// Like [`bytes`](Self::bytes), without the records below the offset `start`. Their share of a segment is estimated
+    /// from their number.
+    pub async fn bytes_from(&self, start: u64) -> io::Result<u64> {
+        let end = self.shared.state().next_offset;
         let share = |bytes: u64, first: u64, end: u64| match start > first {
             true => u64::try_from(
                 u128::from(bytes) * u128::from(end.saturating_sub(start))

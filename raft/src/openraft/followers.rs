@@ -1,7 +1,7 @@
 //! What a leader knows of its followers from their responses, and the responses that it can therefore give itself.
 //!
-//! openraft takes each response for proof that the follower still accepts this leader. A *local* response proves no such
-//! thing, so it may renew the lease that admits writes, but must never confirm a read.
+//! openraft takes each response for proof that the follower still accepts this leader. A *local* response proves no
+//! such thing, so it may renew the lease that admits writes, but must never confirm a read.
 //!
 //! **Invariant:** a local response claims only entries that the follower has acknowledged in this term.
 //! **Invariant:** each local response is counted before openraft gets it. A read barrier that overlaps one is repeated.

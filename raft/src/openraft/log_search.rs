@@ -30,7 +30,7 @@ type Append = AppendEntriesRequest<TypeConfig>;
 /// What becomes of the first append of a stream.
 enum Start {
     /// The follower has its entries, up to this one.
-    Known(LogId),
+    Known(Option<LogId>),
     /// It is sent, without the entries that the follower has.
     Send(Append),
 }
@@ -45,7 +45,7 @@ pub(super) fn replicate<S: Stream<Item = Append> + Unpin + Send + 'static>(
         match client.start_with(first).await {
             Ok(Start::Send(first)) => AppendPipeline::new(client, iter([first]).chain(input)).right_stream(),
             // openraft continues in a new stream.
-            Ok(Start::Known(last)) => iter(Some(Ok(Ok(Some(last))))).left_stream(),
+            Ok(Start::Known(last)) => iter(Some(Ok(Ok(last)))).left_stream(),
             Err(error) => iter(Some(Err(error.into()))).left_stream(),
         }
     };
@@ -62,25 +62,26 @@ fn probes(doubtful: &Range<u64>) -> impl Iterator<Item = u64> {
 impl ReplicaClient {
     async fn start_with(&self, mut append: Append) -> Result<Start, ReplicaCallError> {
         let (shared, term) = (&self.shared, append.vote.leader_id.term);
-        let Some(last) = append.entries.last().map(|entry| entry.log_id) else { return Ok(Start::Send(append)) };
+        let last = append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id);
+        let ends_log = shared.log.last().map(|end| end.index) <= last.map(|last| last.index);
+        if append.entries.is_empty() && ends_log {
+            return Ok(Start::Send(append));
+        }
         if shared.net.is_suspected(self.node) {
             return Err(ReplicaCallError::Suspected { node: self.node });
         }
 
-        let ends_log = shared.log.last().is_none_or(|end| end.index <= last.index);
         let is_new_group = ends_log && append.entries.iter().all(|it| !matches!(it.payload, EntryPayload::Normal(_)));
-        if !is_new_group
-            && !self.has_searched.load(Relaxed)
-            && shared.followers.acknowledged(self.target, term).is_none()
-        {
+        let acknowledged = || shared.followers.acknowledged(self.target, term);
+        if !is_new_group && !self.has_searched.load(Relaxed) && acknowledged().is_none() {
             self.search(&append).await?;
             self.has_searched.store(true, Relaxed);
         }
 
-        let Some(known) = shared.followers.acknowledged(self.target, term) else { return Ok(Start::Send(append)) };
+        let Some(known) = acknowledged() else { return Ok(Start::Send(append)) };
         let count = append.entries.partition_point(|entry| entry.log_id.index <= known);
         append.prev_log_id = append.entries.drain(..count).next_back().map(|entry| entry.log_id).or(append.prev_log_id);
-        if !append.entries.is_empty() {
+        if last.is_some_and(|last| last.index > known) {
             return Ok(Start::Send(append));
         }
 

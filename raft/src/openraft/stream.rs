@@ -141,8 +141,8 @@ impl<'c, S> AppendPipeline<'c, S> {
         }
     }
 
-    /// Whether an append is for a voter that may be in sync, so that commits may wait for it. That is the first of a stream,
-    /// or one of the last entries.
+    /// Whether an append is for a voter that may be in sync, so that commits may wait for it. That is the first of a
+    /// stream, or one of the last entries.
     fn may_hold_up_commits(&self, append: &AppendEntriesRequest<TypeConfig>) -> bool {
         let (shared, target) = (&self.client.shared, self.client.target);
         let [previous, commit] = [append.prev_log_id, append.leader_commit].map(|id| id.map_or(0, |id| id.index));

@@ -136,8 +136,8 @@ impl Broker {
         self.node_client()?.cancel(&schedule, position).await
     }
 
-    /// Waits until half messages of a producer group are due for a check, in `topic` or in any topic that the caller may
-    /// write to. Each counts as checked once it is returned. The callers on one node take turns.
+    /// Waits until half messages of a producer group are due for a check, in `topic` or in any topic that the caller
+    /// may write to. Each counts as checked once it is returned. The callers on one node take turns.
     pub async fn half_messages_to_check(&self, producer_group: &str, topic: Option<&TopicName>) -> Vec<HalfMessage> {
         let principal = self.caller().principal().to_string();
         let turns = self.check_turns.find(format!("{principal}\n{topic:?}\n{producer_group}"));

@@ -1,7 +1,8 @@
 //! Quotas of stored bytes, and the use of all quotas of storage. The controller's leader checks those of partitions.
 //!
 //! Each node measures the topics that have such a quota, about once a second, and rejects produce requests for those
-//! that are over it. Due records are still forwarded, and dead letters wait in their queues at worst, so nothing is lost.
+//! that are over it. Due records are still forwarded, and dead letters wait in their queues at worst, so nothing is
+//! lost.
 
 use crate::{
     Broker,

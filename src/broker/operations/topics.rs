@@ -19,8 +19,8 @@ use highwater_protocol::{
         kafka_config::find_config,
         normalize_setting,
         queue_options::keep_other_queue_options,
-        security::Operation,
-        settings::{TopicSettings as _, is_queue_setting, stored_kafka_config},
+        security::{DerivedTopic, Operation},
+        settings::{Setting, TopicSettings as _, is_queue_setting, parse_queue_setting, stored_kafka_config},
     },
 };
 use std::{
@@ -231,17 +231,14 @@ impl Broker {
         Ok(Command::AlterTopic(AlterTopic { name, settings, partitions, avoid }))
     }
 
-    /// Returns the setting that keeps the records of a schedule as protected as its parent, if a change ends the schedule.
+    /// Returns the setting that keeps the records of a schedule as protected as its parent, if a change ends the
+    /// schedule.
     fn source_of_former_schedule(
         &self,
         name: &TopicName,
-        current: &crate::controller::machine::Settings,
+        current: &Settings,
         changes: &[(String, Option<String>)],
     ) -> Option<(String, Option<String>)> {
-        use highwater_protocol::types::{
-            security::DerivedTopic,
-            settings::{Setting, parse_queue_setting},
-        };
         let Some(DerivedTopic::Schedule(parent)) = DerivedTopic::of(name.as_str()) else { return None };
         let ends_schedule = |(setting, value): &(String, Option<String>)| {
             let queue = value.as_ref().and_then(|value| parse_queue_setting(setting, value));

@@ -199,7 +199,8 @@ impl Broker {
         self.may(Operation::Describe, topic) || self.may(Operation::DescribeConfigs, topic)
     }
 
-    /// Like [`may_look_up`](Self::may_look_up), for an existing topic that the caller has named. The mode `audit` logs it.
+    /// Like [`may_look_up`](Self::may_look_up), for an existing topic that the caller has named. The mode `audit` logs
+    /// it.
     pub(crate) fn may_look_up_named(&self, topic: &str) -> bool {
         let (resource, is_audited) = (Resource::Topic(topic), self.assumed_security_mode() == SecurityMode::Audit);
         if is_audited && !self.acls_allow(Operation::DescribeConfigs, resource) {

@@ -10,7 +10,8 @@ use std::{fmt, process::ExitCode};
 /// Subcommands of `highwater quota`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Limit what a user or client id may use of each node, or what topics may store; limits that are not given stay as they are
+    /// Limit what a user or client id may use of each node, or what topics may store; limits that are not given stay as
+    /// they are
     Set {
         #[command(flatten)]
         entity: EntityArgs,

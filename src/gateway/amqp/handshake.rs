@@ -124,7 +124,8 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Handshake<'_, R, W> {
         }
 
         let mut unchecked = Vec::from_iter(self.sasl.caller().certificate.as_ref().map(|_| EXTERNAL));
-        // Otherwise Qpid JMS falls back to `ANONYMOUS`, and nothing would show that enforcement will check its password.
+        // Otherwise Qpid JMS falls back to `ANONYMOUS`, and nothing would show that enforcement will check its
+        // password.
         if checked.is_empty() && self.broker.assumed_security_mode() == SecurityMode::Audit {
             unchecked.push(CRAM_MD5);
         }

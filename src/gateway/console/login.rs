@@ -171,10 +171,11 @@ pub(super) async fn require(
         Ok((request, caller)) => {
             peer.is_being_served.store(true, Relaxed);
             // A long poll ends with its credential.
+            let revoked = OptionFuture::from(caller.map(|it| it.revoked()));
             let response = tokio::select! {
                 biased;
                 response = next.run(request) => response,
-                Some(revoked) = OptionFuture::from(caller.map(|it| it.revoked())) => Error::from(revoked).respond(uri.path()),
+                Some(revoked) = revoked => Error::from(revoked).respond(uri.path()),
             };
             peer.is_being_served.store(false, Relaxed);
             response

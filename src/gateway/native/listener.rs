@@ -113,7 +113,8 @@ impl Gateway {
             let accepting = self.clone().accept_sockets(socket, move |gateway, socket, address, slot| {
                 gateway.handshake_native_tcp((socket, address), tcp_tls, slot, policy)
             });
-            env.spawn(run_critical(env.clone(), "the native listener on TCP", accepting));
+            let env = env.clone();
+            self.spawn_on_arbiter(move || run_critical(env, "the native listener on TCP", accepting));
         }
         let env = env.clone();
         self.spawn_on_arbiter(move || {
@@ -135,7 +136,8 @@ impl Gateway {
         };
         let bound = (listener.tcp && !self.0.env.is_simulated()).then(bind)?;
         let warn = |error: &io::Error| {
-            tracing::warn!(listener = %address, %error, "native clients cannot use TCP; free the port, or set tcp = false");
+            let advice = "free the port, or set tcp = false";
+            tracing::warn!(listener = %address, %error, "native clients cannot use TCP; {advice}");
         };
         bound.inspect_err(warn).ok()
     }

@@ -255,8 +255,8 @@ fn parse_batches(body: Bytes) -> Result<Vec<Batch>, Refused> {
     })
 }
 
-/// Removes from a response what the clients of protocol versions 1 and 2 cannot parse: the queue option `hold`, ACLs for
-/// groups, quotas of storage, and system principals.
+/// Removes from a response what the clients of protocol versions 1 and 2 cannot parse: the queue option `hold`, ACLs
+/// for groups, quotas of storage, and system principals.
 fn for_older_client(mut message: Message) -> Message {
     match &mut message {
         Message::MetadataAnswer(response) => {

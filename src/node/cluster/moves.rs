@@ -117,8 +117,8 @@ pub(crate) fn usage_handler(manager: ReplicaManager, controller: Controller) -> 
     Arc::new(move |request: Bytes| {
         let metadata = controller.metadata();
         let mut logs = manager.logs();
-        let scope = decode(&request).unwrap_or(Scope::All);
-        match scope {
+        let mut starts = BTreeMap::new();
+        match decode(&request).unwrap_or(Scope::All) {
             Scope::All => {}
             Scope::Moving => {
                 logs.retain(|group, _| metadata.groups.get(group).is_some_and(|it| it.reassignment.is_some()))
@@ -126,6 +126,9 @@ pub(crate) fn usage_handler(manager: ReplicaManager, controller: Controller) -> 
             Scope::WithQuota => {
                 let limited = metadata.partitions_with_byte_quota();
                 logs.retain(|group, _| limited.contains(group));
+                // Deleted records count no longer, even before retention has removed their files.
+                let hosted = manager.hosted_replicas().into_iter().filter(|(group, _)| limited.contains(group));
+                starts.extend(hosted.filter_map(|(group, it)| Some((group, it.handle?.watermarks().log_start))));
             }
         }
 
@@ -133,7 +136,10 @@ pub(crate) fn usage_handler(manager: ReplicaManager, controller: Controller) -> 
         Box::pin(async move {
             let mut replicas = Vec::with_capacity(logs.len());
             for (group, log) in logs {
-                let bytes = if scope == Scope::WithQuota { log.bytes_from_start().await } else { log.bytes().await };
+                let bytes = match starts.get(&group) {
+                    Some(start) => log.bytes_from(*start).await,
+                    None => log.bytes().await,
+                };
                 replicas.extend(bytes.ok().map(|bytes| (group.0, bytes)));
             }
             encode(&Usage { free_bytes, replicas })

@@ -20,7 +20,7 @@ use h2::{
     client::{ResponseFuture, SendRequest},
     server::SendResponse,
 };
-use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Uri};
 use rustls::pki_types::{CertificateDer, ServerName};
 use std::{
     future::{pending, poll_fn},
@@ -203,10 +203,7 @@ fn spawn_driver(
         tokio::select! {
             biased;
             StreamClosed(reason) = closing.closed() => {
-                let text = reason.replace(char::is_control, " ");
-                let mut trailers = HeaderMap::new();
-                trailers.extend(HeaderValue::from_bytes(text.as_bytes()).map(|it| (http::HeaderName::from_static(REASON_HEADER), it)));
-                let _ = control.send_trailers(trailers);
+                let _ = control.send_trailers(trailers_with(&reason));
                 let _ = timeout(LINGER, connection).await;
             }
             reason = &mut peer_reason => closing.close(&reason),
@@ -220,6 +217,11 @@ fn spawn_driver(
         }
     });
     shared
+}
+
+fn trailers_with(reason: &str) -> HeaderMap {
+    let value = HeaderValue::from_bytes(reason.replace(char::is_control, " ").as_bytes());
+    HeaderMap::from_iter(value.map(|value| (HeaderName::from_static(REASON_HEADER), value)))
 }
 
 /// Sends pings until one is not answered in time.

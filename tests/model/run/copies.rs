@@ -69,8 +69,8 @@ const READINGS: [Reading; 16] = [
     Reading::Fetch(Remoting),
     Reading::Fetch(Http),
     Reading::SearchByKey,
+    Reading::Acquire(Http, "spare"),
     Reading::Acquire(Native, "dlq"),
-    Reading::Acquire(Http, "dlq"),
     Reading::Acquire(Kafka, SHARE_GROUP),
     Reading::Acquire(Grpc, "ship"),
     Reading::Acquire(Amqp, "jms"),
@@ -190,7 +190,7 @@ impl Run {
             NewTopic { name: name.into(), partitions: 1, replicas: 1, settings: settings.collect() }
         };
         let cards = topic(TOPIC, &[("billing", ""), ("mail", "dead=failures")]);
-        let topics = [topic("failures", &[("again", ""), ("dlq", "")]), cards];
+        let topics = [topic("failures", &[("again", ""), ("spare", "")]), cards];
         ensure!(call!(self, create_topics(&topics)).iter().all(Result::is_ok));
         let messages = [self.marked(TOPIC, MARK, None), self.marked(TOPIC, MARK, Some(DAY))];
         ensure!(call!(self, send(&messages)).iter().all(Result::is_ok));

@@ -267,12 +267,14 @@ impl Run {
             });
             records
         };
-        let objections = self.model.on_queue(
-            self.caller(),
-            if is_jms { Operation::Read } else { Operation::Describe },
-            &topic,
-            &queue,
-        );
+        // The native client only reads the topic, and skips what the queue has settled.
+        let objections = match is_jms {
+            true => self.model.on_queue(self.caller(), Operation::Read, &topic, &queue),
+            false => self
+                .model
+                .on_topic(self.caller(), Operation::Read, &topic)
+                .and(self.model.on_queue(self.caller(), Operation::Describe, &topic, &queue).optional()),
+        };
         let before = records(&self.model, Truth::is_possible);
         // The native client reads nothing from an empty queue.
         let objections = if before.is_empty() && !is_jms { objections.optional() } else { objections };
@@ -291,8 +293,11 @@ impl Run {
 
         self.judge_read(|model, _| {
             let after = model.figures(&topic, &queue);
+            // A lease that has just ended may not count any more.
+            let ending = model.leases.keys().filter(|id| !model.is_held(**id).is_certain()).count() as u64;
             let agrees = |(name, figure): (&&str, &u64)| {
-                Window::at(before[name]).union(Window::at(after[name])).contains(*figure)
+                let lowest = after[name].saturating_sub(if *name == "leased" { ending } else { 0 });
+                Window::at(before[name]).union(Window { earliest: lowest, latest: after[name] }).contains(*figure)
             };
             ensure!(figures.iter().all(agrees), "the queue has {after:?}");
             Ok(())

@@ -141,7 +141,7 @@ impl Model {
 
     /// The objections to an operation on a topic that must exist. One that the caller may not describe can look like
     /// one that does not exist, and clients need not get as far as the operation.
-    pub(super) fn on_topic(&self, caller: Caller, operation: Operation, topic: &str) -> Objections {
+    pub fn on_topic(&self, caller: Caller, operation: Operation, topic: &str) -> Objections {
         let is_hidden = Truth::maybe_if(!self.allows_topic(caller.user, Operation::Describe, topic));
         Objections::default()
             .add(Reason::Denied, is_hidden | !self.allows_topic(caller.user, operation, topic))

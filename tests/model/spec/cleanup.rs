@@ -4,6 +4,7 @@ use super::{
     DAY, Deadline, Model, SECOND, SEGMENT_BYTES, Witness,
     dead_letters::LIST,
     logic::{Truth, Window},
+    queues::State,
     topics::{Entry, Partition, Topic},
 };
 use anyhow::{Result, ensure};
@@ -31,7 +32,11 @@ impl Model {
     }
 
     fn is_kept_by_queue(&self, topic: &Topic, partition: &Partition, offset: u64) -> Truth {
+        // Any queue may protect the records that are in use.
+        let mut jobs = partition.backlogs.values().filter_map(|backlog| backlog.jobs.get(&offset));
+        let is_in_use = jobs.any(|job| matches!(job.state, State::Leased(..) | State::PendingDeadLetter));
         self.is_needed_by(|queue| topic.settings.is_held_by(&topic.queues[queue]), partition, offset)
+            | Truth::maybe_if(is_in_use)
     }
 
     /// Returns the offsets up to which retention must and may remove a partition's records.

@@ -158,12 +158,14 @@ impl Model {
         is_idle && !self.rocketmq_groups.contains_key(name)
     }
 
-    /// A list has the groups that the caller may describe.
+    /// A list has the groups that the caller may describe, or all if it may describe the cluster.
     pub fn list_groups(&self, caller: Caller, answer: &Answer<BTreeSet<String>>) -> Result<()> {
         let listed = Objections::default().judge(answer)?.unwrap();
         for name in self.groups.keys() {
-            let is_listed =
-                !self.lacks_group(name) & self.allows(caller.user, Operation::Describe, Resource::Group, name);
+            let may_describe = |resource, name| self.allows(caller.user, Operation::Describe, resource, name);
+            let is_visible =
+                may_describe(Resource::Group, name) || may_describe(Resource::Cluster, super::access::CLUSTER);
+            let is_listed = !self.lacks_group(name) & is_visible;
             ensure!(is_listed.allows(listed.contains(name)), "{name} must be listed: {is_listed:?}");
         }
         Ok(())

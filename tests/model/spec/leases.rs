@@ -229,7 +229,7 @@ impl Model {
     }
 
     /// Whether a lease still holds its record.
-    pub(super) fn is_held(&self, id: LeaseId) -> Truth {
+    pub fn is_held(&self, id: LeaseId) -> Truth {
         self.job_of(id)
             .filter(|job| matches!(job.state, State::Leased(own, _) if own == id))
             .map_or(Truth::No, |it| it.is_leased(self.now))

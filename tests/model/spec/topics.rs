@@ -273,6 +273,8 @@ impl Model {
         let mut objections = self.on_topic(caller, Operation::Describe, name);
         if caller.via == Protocol::Kafka {
             objections = objections.and(self.on_topic(caller, Operation::DescribeConfigs, name));
+        } else if self.topics.contains_key(name) && self.allows_topic(caller.user, Operation::DescribeConfigs, name) {
+            objections = objections.optional();
         }
         let Some(described) = objections.judge(answer)? else { return Ok(()) };
 

@@ -299,6 +299,10 @@ async fn test_node() -> TestNode {
 
 /// Returns the certificates of node 1.
 fn certificates(authority: &tls::Authority) -> Certificates {
+    certificates_of("test", authority)
+}
+
+fn certificates_of(cluster: &str, authority: &tls::Authority) -> Certificates {
     let issued = authority.issue_node(NodeId(1), &[], 10).unwrap();
     let pem = tls::Pem {
         ca: authority.certificate_pem().to_owned(),
@@ -306,7 +310,7 @@ fn certificates(authority: &tls::Authority) -> Certificates {
         key: issued.key_pem,
     };
     let mut config = config::Config::default();
-    config.cluster.name = "test".into();
+    config.cluster.name = cluster.into();
     Certificates::new(&config, Some(pem))
 }
 

@@ -29,11 +29,12 @@ async fn without_udp(node: SocketAddr) -> SocketAddr {
 async fn client_falls_back_to_tcp_and_gets_the_same_records_logins_and_errors() {
     run_local(async {
         let node = TestNode::new(Env::real(), config::Pools::default()).await;
-        let authority = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
+        let cluster = config::Config::default().cluster.name;
+        let authority = tls::Authority::create(&cluster, 100, Env::real().now_ms()).unwrap();
         let listen = async |change: fn(&mut Listener)| {
             let mut config = listener(ListenerKind::Native, [127, 0, 0, 1]);
             change(&mut config);
-            let native = node.gateway.listen_native(&config, &certificates(&authority)).unwrap();
+            let native = node.gateway.listen_native(&config, &certificates_of(&cluster, &authority)).unwrap();
             let builder = Client::builder().bootstrap(without_udp(native.local_addr().unwrap()).await.to_string());
             builder.roots(authority.roots().unwrap()).server_name("localhost").dial_timeout(Duration::from_secs(30))
         };

@@ -173,8 +173,8 @@ pub enum StartError {
     Thread(io::Error),
 }
 
-/// Returns the number of QUIC streams that a lane's ordered messages are spread over. Each stream costs a writer and a reader:
-/// four streams take 3 to 8 % more CPU than two.
+/// Returns the number of QUIC streams that a lane's ordered messages are spread over. Each stream costs a writer and a
+/// reader: four streams take 3 to 8 % more CPU than two.
 fn stream_count(lane: Lane) -> usize {
     match lane {
         Lane::Data => 2,

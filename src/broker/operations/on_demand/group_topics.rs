@@ -1,6 +1,7 @@
 //! The retry and dead-letter topics of RocketMQ's consumer groups, and which of them gets a failed message.
 //!
-//! **Invariant:** such a topic names the source of a message before it gets its copy. The sources decide who may read it.
+//! **Invariant:** such a topic names the source of a message before it gets its copy. The sources decide who may read
+//! it.
 
 use super::new_topic;
 use crate::{
@@ -73,9 +74,9 @@ impl Broker {
         Ok(if reason.is_some() { GroupTopic::DeadLetters } else { GroupTopic::Retries })
     }
 
-    /// Prepares a topic of a consumer group for a message from `source`. Requires `Read` on the group and on all sources.
-    /// Without an ACL that names the group, the first message also requires `Read` on all the group's topics, and
-    /// content that the client has sent requires `Write` on them.
+    /// Prepares a topic of a consumer group for a message from `source`. Requires `Read` on the group and on all
+    /// sources. Without an ACL that names the group, the first message also requires `Read` on all the group's topics,
+    /// and content that the client has sent requires `Write` on them.
     pub async fn ensure_group_topic(
         &self,
         group: &GroupName,
@@ -120,7 +121,8 @@ impl Broker {
             self.add_topic(new_topic(&name, 1, settings)).await?;
         }
 
-        // Another client may have created it first, and a work queue creates its dead-letter topic with the default limit.
+        // Another client may have created it first, and a work queue creates its dead-letter topic with the default
+        // limit.
         let settings = self.stored_topic(&name)?.settings;
         let missing = sources.iter().filter(|source| !settings.holds_copies_of(source.as_str())).map(Setting::CopyOf);
         let changes: Vec<_> =

@@ -110,7 +110,10 @@ impl Broker {
             M::DescribeGroup(it) => group(O::Describe, &it.group),
             M::Join(it) => {
                 group(O::Read, &it.group)?;
-                it.topics.iter().try_for_each(|topic| self.check(O::Read, topic.into()))
+                // A member would get no partitions of a topic that an ACL hides.
+                it.topics.iter().try_for_each(|topic| {
+                    self.check(O::Read, topic.into()).and_then(|()| self.check(O::Describe, topic.into()))
+                })
             }
             M::Heartbeat(it) => group(O::Read, &it.group),
             M::Leave(it) => group(O::Read, &it.group),

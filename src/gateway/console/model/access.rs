@@ -9,7 +9,8 @@ inputs! {
         user: Option<String>,
         /// The client id that it limits; `*` is the default for each client id.
         client_id: Option<String>,
-        /// The start of the names of the topics that it limits, instead of a user; only for partitions and stored bytes.
+        /// The start of the names of the topics that it limits, instead of a user; only for partitions and stored
+        /// bytes.
         topic_prefix: Option<String>,
         /// What it limits: one of the `kinds` in the list of quotas.
         kind: String,

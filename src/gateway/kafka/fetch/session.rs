@@ -108,8 +108,8 @@ impl FetchSession {
         runs.map(|run| (run[0].name.clone(), run[0].id, run.iter().map(|it| it.request.clone()).collect())).collect()
     }
 
-    /// Removes the partitions without news from the results of [`topics`](Self::topics). Those with records are read last
-    /// next time, so that they cannot starve the others.
+    /// Removes the partitions without news from the results of [`topics`](Self::topics). Those with records are read
+    /// last next time, so that they cannot starve the others.
     pub(super) fn keep_news(&mut self, results: &mut Vec<FetchTopicData>) {
         let (mut members, mut served) = (std::mem::take(&mut self.partitions).into_iter(), Vec::new());
         let mut has_news = |data: &FetchPartitionData| {

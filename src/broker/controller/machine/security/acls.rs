@@ -1,7 +1,8 @@
 //! The index of ACLs, and Kafka's rule for deciding by them: any matching `Deny` forbids, otherwise any matching `Allow`
 //! grants, otherwise the operation is forbidden.
 //!
-//! A decision takes a few binary searches among the ACLs of one principal, its groups and `User:*`, and does not allocate.
+//! A decision takes a few binary searches among the ACLs of one principal, its groups and `User:*`, and does not
+//! allocate.
 
 use super::Shared;
 use highwater_protocol::types::security::{Acl, Effect, Host, Operation, PatternType, Principal, ResourceType};

@@ -191,8 +191,8 @@ impl Authenticator {
         Err(Refused::new(Code::Unsupported, message))
     }
 
-    /// Logs in with a password, or with a token or a JWT in its place. For a token, `user` is its user or `token`; for a
-    /// JWT it is ignored.
+    /// Logs in with a password, or with a token or a JWT in its place. For a token, `user` is its user or `token`; for
+    /// a JWT it is ignored.
     pub async fn login_with_password(
         &self,
         caller: &Caller,

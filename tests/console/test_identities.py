@@ -120,6 +120,9 @@ class Identities(OwnCaTestCase):
     def test_checks_name_a_certificate_with_which_a_node_cannot_connect_to_its_peers(self):
         self.shell('sign it ca "${NODE%,clientAuth}" $P256')
         self.configure(node="it")
+        config = self.home / "node.toml"
+        peer = f'{{ id = 2, peer = "127.0.0.1:{self.port + 8}", control = "127.0.0.1:{self.port + 9}" }}'
+        config.write_text(config.read_text().replace(" }]", f" }}, {peer}]", 1))
         self.assert_checks_name("it.pem")
 
     def test_checks_name_each_ca_or_revocation_list_on_which_the_node_fails(self):

@@ -190,7 +190,7 @@ impl Run {
             NewTopic { name: name.into(), partitions: 1, replicas: 1, settings: settings.collect() }
         };
         let cards = topic(TOPIC, &[("billing", ""), ("mail", "dead=failures")]);
-        let topics = [topic("failures", &[("again", ""), ("spare", "")]), cards];
+        let topics = [topic("failures", &[("again", ""), ("spare", ""), ("dlq", "")]), cards];
         ensure!(call!(self, create_topics(&topics)).iter().all(Result::is_ok));
         let messages = [self.marked(TOPIC, MARK, None), self.marked(TOPIC, MARK, Some(DAY))];
         ensure!(call!(self, send(&messages)).iter().all(Result::is_ok));

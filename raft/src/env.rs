@@ -5,13 +5,19 @@
 //! spawns, through any library, joins the same set, so that a crash drops every task of the node.
 
 mod log_limiter;
+mod poll_counts;
 mod quic;
 #[doc(hidden)]
 pub mod supervisor;
+mod task_group;
 mod udp;
 
 pub(crate) use log_limiter::LogLimiter;
+#[doc(hidden)]
+pub use poll_counts::PollCounts;
 pub use quic::{Datagrams, RandomConnectionIdGenerator, Socket, is_stray_packet};
+#[doc(hidden)]
+pub use task_group::TaskGroup;
 
 #[doc(hidden)]
 pub use crate::released::env::*;
@@ -447,6 +453,7 @@ impl<F: Future> Future for TaggedFuture<F> {
             self.delay = None;
         }
 
+        poll_counts::count_poll_by_runtime();
         let previous = CURRENT.replace(Some(self.set.clone()));
         let poll = self.future.as_mut().poll(cx);
         CURRENT.replace(previous);

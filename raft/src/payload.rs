@@ -5,38 +5,58 @@ use std::{fmt, ops::Range, sync::Arc};
 
 /// A sequence of bytes that lies in one or more reference-counted parts. Clones share; `Debug` prints lengths only.
 #[derive(Clone, Default)]
-pub struct Payload {
-    parts: Arc<[Bytes]>,
-    len: usize,
+pub struct Payload(Parts);
+
+#[derive(Clone, Default)]
+enum Parts {
+    #[default]
+    None,
+    /// All that comes from the network or the disk has one part, which needs no list.
+    One(Bytes),
+    Many {
+        parts: Arc<[Bytes]>,
+        len: usize,
+    },
 }
 
 impl Payload {
     /// Creates a payload that is the concatenation of `parts`, without copying them.
     pub fn new(parts: impl IntoIterator<Item = Bytes>) -> Self {
-        let parts: Arc<[Bytes]> = parts.into_iter().collect();
+        let mut parts = parts.into_iter();
+        let Some(first) = parts.next() else { return Self::default() };
+        let Some(second) = parts.next() else { return first.into() };
+        let parts: Arc<[Bytes]> = [first, second].into_iter().chain(parts).collect();
         let len = parts.iter().map(Bytes::len).sum();
-        Self { parts, len }
+        Self(Parts::Many { parts, len })
     }
 
     /// Length in bytes of all parts together.
     pub fn len(&self) -> usize {
-        self.len
+        match &self.0 {
+            Parts::None => 0,
+            Parts::One(part) => part.len(),
+            Parts::Many { len, .. } => *len,
+        }
     }
 
     /// Whether the payload has no bytes.
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.len() == 0
     }
 
     /// The parts, in order.
     pub fn parts(&self) -> &[Bytes] {
-        &self.parts
+        match &self.0 {
+            Parts::None => &[],
+            Parts::One(part) => std::slice::from_ref(part),
+            Parts::Many { parts, .. } => parts,
+        }
     }
 
     /// The bytes of `range` as one slice: shared when they lie in one part, else copied. `None` when out of range.
     pub fn slice(&self, range: Range<usize>) -> Option<Bytes> {
         let mut reader =
-            Reader { parts: &self.parts, offset: range.start, remaining: self.len.checked_sub(range.start)? };
+            Reader { parts: self.parts(), offset: range.start, remaining: self.len().checked_sub(range.start)? };
         while let Some((first, rest)) = reader.parts.split_first().filter(|(first, _)| reader.offset >= first.len()) {
             (reader.parts, reader.offset) = (rest, reader.offset - first.len());
         }
@@ -45,12 +65,12 @@ impl Payload {
 
     /// Returns a reader positioned at the start.
     pub fn reader(&self) -> Reader<'_> {
-        Reader { parts: &self.parts, offset: 0, remaining: self.len }
+        Reader { parts: self.parts(), offset: 0, remaining: self.len() }
     }
 
     /// All bytes as one slice: shared when there is one part.
     pub fn contiguous(&self) -> Bytes {
-        self.slice(0..self.len).unwrap_or_default()
+        self.slice(0..self.len()).unwrap_or_default()
     }
 }
 
@@ -97,20 +117,20 @@ impl Reader<'_> {
 
 impl From<Bytes> for Payload {
     fn from(bytes: Bytes) -> Self {
-        Self::new([bytes])
+        Self(Parts::One(bytes))
     }
 }
 
 impl PartialEq for Payload {
     fn eq(&self, other: &Self) -> bool {
-        self.len == other.len && self.contiguous() == other.contiguous()
+        self.len() == other.len() && self.contiguous() == other.contiguous()
     }
 }
 impl Eq for Payload {}
 
 impl fmt::Debug for Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Payload({} B in {})", self.len, self.parts.len())
+        write!(f, "Payload({} B in {})", self.len(), self.parts().len())
     }
 }
 

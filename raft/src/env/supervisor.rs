@@ -13,7 +13,7 @@ use futures_util::FutureExt as _;
 use highwater_util::Backoff;
 use std::{
     any::Any,
-    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    panic::{AssertUnwindSafe, catch_unwind},
     time::Duration,
 };
 
@@ -39,23 +39,6 @@ pub async fn catch_panic<T>(name: &'static str, task: impl Future<Output = T>) -
     let task = async move { task.await };
 
     AssertUnwindSafe(task).catch_unwind().await.map_err(|panic| describe_panic(name, &*panic))
-}
-
-/// Wraps a task so that a panic is passed to `report` and then resumed.
-pub(crate) fn report_panic<F: Future, R: FnOnce(String)>(
-    name: &'static str,
-    task: F,
-    report: R,
-) -> impl Future<Output = F::Output> + use<F, R> {
-    #[cfg(feature = "testing")]
-    let task = testing::killable(name, task);
-
-    AssertUnwindSafe(task).catch_unwind().map(move |result| {
-        result.unwrap_or_else(|panic| {
-            report(describe_panic(name, &*panic));
-            resume_unwind(panic)
-        })
-    })
 }
 
 /// Runs a task that cannot be restarted: a panic in it fails the node.

@@ -5,6 +5,7 @@
 
 use crate::{
     NodeId, Payload, ReplicaId,
+    env::TaskGroup,
     log::{LogId, Stamp},
     machine::Damaged,
 };
@@ -17,6 +18,12 @@ use tokio::sync::oneshot;
 pub trait Owner: Send + Sync + 'static {
     /// Receives one event of the group.
     fn event(&self, event: Event);
+
+    /// Returns the task group that the owner runs in, so that Raft's tasks can join it.
+    #[doc(hidden)]
+    fn task_group(&self) -> Option<TaskGroup> {
+        None
+    }
 }
 
 /// An event of a Raft group.

@@ -10,6 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::Arc,
+    time::Duration,
 };
 use tokio::sync::watch;
 
@@ -36,6 +37,12 @@ impl Group {
     /// number of the caller's choice, to be matched to this call.
     pub fn propose(&self, proposal: u64, term: u64, payload: Payload) {
         self.replica.propose(QueuedProposal { id: proposal, term, payload });
+    }
+
+    /// Returns the round trip to the most distant node, without queues; `None` until one is measured.
+    #[doc(hidden)]
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.replica.round_trip()
     }
 
     /// Subscribes to this replica's view of the group: term, leader and members.

@@ -30,6 +30,7 @@ use ::openraft::{
     storage::{EntryResponder, RaftStateMachine},
 };
 use futures_util::{Stream, TryStreamExt};
+use smallvec::SmallVec;
 use std::{io, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 
@@ -203,7 +204,7 @@ impl Applier {
     /// `self.metadata`. Also returns whether a boundary was reached.
     fn next_chunk(&mut self, entries: &mut impl Iterator<Item = log::Entry>) -> io::Result<(Vec<Committed>, bool)> {
         let limit = self.shared.log.boundary_bytes();
-        let mut chunk = Vec::new();
+        let mut chunk = Vec::with_capacity(entries.size_hint().0);
         for entry in entries {
             let index = entry.index;
             let term = entry.term;
@@ -305,7 +306,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
     {
         // The entries carry no payload: they only give the committed range and the responders that wait for it.
         let mut range: Option<(u64, u64)> = None;
-        let mut responders = Vec::new();
+        let mut responders = SmallVec::<[_; 2]>::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
             range = Some((range.map_or(index, |(from, _)| from), index + 1));

@@ -14,6 +14,7 @@ use ::openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Kind byte of a blank log entry, which a new leader appends. The next two are the kind bytes of a proposal and of a
@@ -343,7 +344,7 @@ fn encode_append(mut header: BytesMut, append: &AppendEntriesRequest<TypeConfig>
     header.put_u32_le(len_as_u32(append.entries.len()));
     header.reserve(append.entries.len() * 13);
 
-    let mut contents = Vec::with_capacity(append.entries.len());
+    let mut contents = SmallVec::<[Payload; 4]>::with_capacity(append.entries.len());
     for entry in &append.entries {
         let (kind, payload) = encode_content(&entry.payload);
         header.put_u64_le(entry.log_id.leader_id.term);
@@ -367,7 +368,7 @@ fn take_append(body: &mut Bytes) -> Result<AppendEntriesRequest<TypeConfig>, Dec
     }
 
     let first_index = prev_log_id.as_ref().map_or(0, |prev| prev.index + 1);
-    let mut headers = Vec::with_capacity(count);
+    let mut headers = SmallVec::<[_; 4]>::with_capacity(count);
     for _ in 0..count {
         headers.push((take_term(body)?, body.try_get_u8()?, body.try_get_u32_le()? as usize));
     }

@@ -41,6 +41,7 @@ use crate::{
 };
 use futures_util::future::OptionFuture;
 use highwater_util::Bug;
+use openraft_rt::{WatchReceiver as _, WatchSender as _};
 use std::{
     collections::BTreeMap,
     convert::Infallible,
@@ -184,7 +185,7 @@ impl ElectionDriver {
             instance.is_driver_idle.store(false, Relaxed);
             let role = roles.borrow_and_update().clone();
             let current_liveness = liveness.borrow_and_update().clone();
-            last_activity.borrow_and_update();
+            drop(last_activity.borrow_and_update());
             let wake_at = self.step(instance, clock::now(), &role, current_liveness).await;
 
             let is_hopeless = || !role.leading && !instance.shared.net.has_live_majority(&role);
@@ -256,7 +257,7 @@ impl ElectionDriver {
 
     /// Sends due heartbeats or starts a due election; returns when to run next.
     async fn step(&mut self, instance: &Instance, now: Instant, role: &Role, liveness: LivenessMap) -> Option<Instant> {
-        let applied_term = self.replica.shared.applied.borrow().map(|applied_term| applied_term.term);
+        let applied_term = self.replica.shared.applied.get().map(|applied_term| applied_term.term);
         self.backoff.update(now, role.term, applied_term);
 
         let next = if role.leading {

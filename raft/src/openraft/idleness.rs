@@ -92,7 +92,7 @@ impl Instance {
         let role = self.current_role();
         let members = self.members();
         let metrics = self.raft.data_metrics().borrow_watched().clone();
-        let is_all_applied = *self.shared.applied.borrow() == log.last();
+        let is_all_applied = self.shared.applied.get() == log.last();
         let is_stable = match (role.leading, members.voters.contains(&self.shared.replica)) {
             // A leader that resumes its term reads old entries.
             (true, true) => role.ready && is_all_applied && log.damaged().is_empty(),

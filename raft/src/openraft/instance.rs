@@ -19,13 +19,14 @@ use highwater_util::Bug;
 use openraft_rt::WatchReceiver;
 use parking_lot::Mutex;
 use std::{
-    future::Future,
+    future::{Future, poll_fn},
     io,
     ops::Deref,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
+    task::Poll,
     time::Duration,
 };
 use tokio::{sync::watch, time::Instant};
@@ -36,7 +37,7 @@ pub(crate) struct Instance {
     pub(super) raft: Raft,
     pub(super) loaded_at: Instant,
     /// Time of the last proposal or membership change. The driver of an idle group waits for this value to change.
-    pub(super) last_activity: watch::Sender<Instant>,
+    pub(super) last_activity: super::watch::Sender<Instant>,
     /// The time until which this replica, a leader without a quorum, sends no heartbeats, so that its followers' leases
     /// expire.
     pub(super) heartbeats_paused_until: Mutex<Option<Instant>>,
@@ -44,8 +45,8 @@ pub(crate) struct Instance {
     pub(super) is_driver_idle: AtomicBool,
     /// The index below which a purge was requested. openraft postpones it while replication needs the entries.
     pub(super) purge_end: AtomicU64,
-    panic_report: runtime::PanicReport,
-    stop: watch::Sender<bool>,
+    scope: Arc<runtime::Scope>,
+    is_stopped: Arc<AtomicBool>,
 }
 
 impl Deref for Instance {
@@ -72,8 +73,8 @@ impl Instance {
         let returned = applier.return_on_drop();
         let network = ClientFactory(shared.clone());
         let raft = Raft::new(shared.replica, Arc::new(config), network, LogStore(shared.clone()), applier);
-        let panic_report = runtime::PanicReport::default();
-        let raft = runtime::with_panic_report(panic_report.clone(), raft).await.map_err(io::Error::other)?;
+        let scope = Arc::new(runtime::Scope { tasks: replica.tasks.clone(), panic_report: Default::default() });
+        let raft = scope.enter(raft).await.map_err(io::Error::other)?;
 
         let now = clock::now();
         // A leader that is loaded for something other than a proposal needs no heartbeats.
@@ -82,12 +83,12 @@ impl Instance {
             replica,
             raft,
             loaded_at: now,
-            last_activity: watch::Sender::new(last_activity),
+            last_activity: super::watch::Sender::new(last_activity),
             heartbeats_paused_until: Mutex::default(),
             is_driver_idle: AtomicBool::new(false),
             purge_end: 0.into(),
-            panic_report,
-            stop: watch::Sender::new(false),
+            scope,
+            is_stopped: Arc::default(),
         });
         Ok(Loaded { instance, applier: returned })
     }
@@ -96,10 +97,10 @@ impl Instance {
     pub(super) fn serve(self: &Arc<Self>) {
         self.shared.net.residency.record_load(self.shared.group);
         self.set_role(self.current_role());
-        self.spawn_critical("Raft monitor", monitor_raft(self.clone(), self.panic_report.subscribe()));
+        self.spawn_critical("Raft monitor", monitor_raft(self.clone(), self.scope.panic_report.subscribe()));
         self.spawn_critical("checkpoint task", serve_checkpoint_requests(self.clone()));
         self.spawn_critical("proposer", proposer::run(self.clone()));
-        self.spawn_critical("Raft request server", serve::serve(self.clone()));
+        self.spawn_critical("Raft request server", self.scope.enter(serve::serve(self.clone())));
         self.state.send_replace(State::Loaded(self.clone()));
     }
 
@@ -107,21 +108,17 @@ impl Instance {
         self.spawn(self.replica.supervise(name, task));
     }
 
-    /// Runs a task on the current runtime, and drops the task when this instance is stopped.
+    /// Runs a task in the replica's task group, and drops the task when this instance is stopped.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut stop = self.stop.subscribe();
-        self.env.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = stop.wait_for(|stop| *stop) => {}
-                () = task => {}
-            }
-        });
+        let (is_stopped, mut task) = (self.is_stopped.clone(), Box::pin(task));
+        self.tasks
+            .spawn(poll_fn(move |cx| if is_stopped.load(Relaxed) { Poll::Ready(()) } else { task.as_mut().poll(cx) }));
     }
 
     /// Ends the helper tasks. The instance then no longer counts as loaded.
     pub(super) fn stop_tasks(&self) {
-        if !self.stop.send_replace(true) {
+        if !self.is_stopped.swap(true, Relaxed) {
+            self.tasks.wake_all();
             self.shared.net.residency.record_unload(self.shared.group);
         }
     }
@@ -146,7 +143,7 @@ impl Instance {
         Role {
             leader: self.current_leader(&metrics, leading),
             leading,
-            ready: leading && self.shared.applied.borrow().is_some_and(|applied| applied.term == term),
+            ready: leading && self.shared.applied.get().is_some_and(|applied| applied.term == term),
             ..role_with(term, &metrics.membership_config)
         }
     }

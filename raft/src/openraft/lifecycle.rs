@@ -92,7 +92,7 @@ async fn run_until_unloaded(driver: &mut ElectionDriver, loaded: Loaded) -> Resu
     driver.suspend();
 
     let shared = &instance.shared;
-    let applied = *shared.applied.borrow();
+    let applied = shared.applied.get();
     let last = shared.log.last();
     instance.stop_tasks();
     instance.raft.shutdown().await.map_err(|error| error.to_string())?;
@@ -118,10 +118,9 @@ async fn run_until_unloaded(driver: &mut ElectionDriver, loaded: Loaded) -> Resu
     shared.replicated_end.store(replicated.map_or(0, |last| last.index + 1), Relaxed);
     instance.is_leader_awaited.store(false, Relaxed);
 
-    let is_outdated =
-        role != *instance.role.borrow() || applied != *shared.applied.borrow() || last != shared.log.last();
+    let is_outdated = role != *instance.role.borrow() || applied != shared.applied.get() || last != shared.log.last();
     debug_assert!(is_outdated || !role.leading || applied == last, "an unloaded leader has applied its whole log");
-    debug_assert_eq!(applier.applied_index(), shared.applied.borrow().map(|applied| applied.index));
+    debug_assert_eq!(applier.applied_index(), shared.applied.get().map(|applied| applied.index));
     Ok(Unloaded { applier, is_new: false, was_leading: role.leading, followers, is_outdated })
 }
 
@@ -133,7 +132,7 @@ impl Instance {
             true => self.raft.data_metrics().borrow_watched().last_quorum_acked.is_some(),
             false => self.shared.leader_contact().is_some_and(|contact| contact.received_at >= self.loaded_at),
         };
-        let has_committed = self.shared.applied.borrow().is_some_and(|applied| applied.term == role.term);
+        let has_committed = self.shared.applied.get().is_some_and(|applied| applied.term == role.term);
         (is_in_contact && has_committed) || !self.shared.net.has_live_majority(&role)
     }
 

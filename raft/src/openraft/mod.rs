@@ -33,6 +33,7 @@ mod load_window;
 mod log_search;
 mod mailbox;
 mod members;
+mod mpsc;
 mod network;
 mod node;
 mod operations;

@@ -16,7 +16,7 @@ use crate::{
     NodeId, Payload, ReplicaId, log,
     transport::{
         Lane, SendError,
-        rpc::{APPEND, CallError, ELECT, SNAPSHOT, VOTE},
+        rpc::{APPEND, CallError, ELECT, PendingCall, SNAPSHOT, VOTE},
     },
 };
 use ::openraft::{
@@ -125,17 +125,9 @@ impl ReplicaClient {
         Route { group: self.shared.group, from: self.shared.replica, to: self.target }
     }
 
-    /// Sends a request at once; the returned future waits for the response.
-    pub(super) fn send(
-        &self,
-        lane: Lane,
-        service: u8,
-        request: &Request,
-        timeout: Duration,
-    ) -> Result<impl Future<Output = Result<Payload, CallError>> + Send + use<>, SendError> {
-        let to = self.node;
-        let key = self.shared.group.0;
-        self.shared.net.rpc.try_call(to, lane, key, service, request.encode(self.route()), timeout)
+    /// Sends a request at once. The returned future waits for the response, without a timeout.
+    pub(super) fn send(&self, lane: Lane, service: u8, request: &Request) -> Result<PendingCall, SendError> {
+        self.shared.net.rpc.start_call(self.node, lane, self.shared.group.0, service, request.encode(self.route()))
     }
 
     /// Sends a request whose response is of no interest, if the network takes it.
@@ -156,7 +148,8 @@ impl ReplicaClient {
         request: Request,
         timeout: Duration,
     ) -> Result<Reply, ReplicaCallError> {
-        let response = self.send(lane, service, &request, timeout).map_err(CallError::from)?;
+        let (key, message) = (self.shared.group.0, request.encode(self.route()));
+        let response = self.shared.net.rpc.call(self.node, lane, key, service, message, timeout);
         self.decode_reply(&response.await?)
     }
 

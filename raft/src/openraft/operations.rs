@@ -17,6 +17,7 @@ use ::openraft::{
     type_config::TypeConfigExt as _,
 };
 use openraft_rt::WatchReceiver;
+use openraft_rt::WatchSender as _;
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
@@ -108,7 +109,7 @@ impl Instance {
 
         let index = linearizer.read_log_id().index();
         let mut applied = self.shared.applied.subscribe();
-        let caught_up = applied.wait_for(|applied| applied.is_some_and(|applied| applied.index >= index));
+        let caught_up = applied.wait_until(|applied| applied.is_some_and(|applied| applied.index >= index));
         match tokio::time::timeout(timeout, caught_up).await {
             Ok(Ok(_)) => Ok(index),
             Ok(Err(_)) => Err(Stopped.into()),
@@ -285,7 +286,7 @@ impl Instance {
             }
         }
 
-        debug_assert!(*self.shared.applied.borrow() >= Some(upto), "only applied entries are purged");
+        debug_assert!(self.shared.applied.get() >= Some(upto), "only applied entries are purged");
         self.purge_end.fetch_max(upto.index + 1, Relaxed);
         self.raft.trigger().purge_log(upto.index).await.map_err(io::Error::other)
     }

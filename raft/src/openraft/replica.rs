@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     BootId, GroupId, NodeId, Payload, ReplicaId,
-    env::{Env, supervisor},
+    env::{Env, TaskGroup, supervisor},
     group::{Event, HostOptions, Owner, Refusal, Role},
     log, observe,
 };
@@ -67,7 +67,7 @@ pub(crate) struct SharedReplicaState {
     pub(super) replicated_end: AtomicU64,
     /// Channel for the log's flush completions.
     pub(super) completions: CompletionSender,
-    pub(super) applied: watch::Sender<Option<log::LogId>>,
+    pub(super) applied: super::watch::Sender<Option<log::LogId>>,
     /// Notified when the last applied entry is of a new term.
     pub(super) term_applied: Notify,
     pub(super) usage: Usage,
@@ -202,6 +202,8 @@ pub(crate) struct Replica {
     stop_requested: Notify,
     /// Whether the owner was notified that this replica failed.
     failed: AtomicBool,
+    /// All tasks of the replica and of its instances.
+    pub(super) tasks: TaskGroup,
     pub(super) env: Env,
 }
 
@@ -232,7 +234,7 @@ impl Replica {
         let shared = Arc::new(SharedReplicaState {
             group,
             replica,
-            applied: watch::Sender::new(None),
+            applied: super::watch::Sender::new(None),
             log,
             owner,
             options,
@@ -262,6 +264,7 @@ impl Replica {
         let membership = memberships.map_err(io::Error::other)?.effective().clone();
 
         let this = Arc::new(Replica {
+            tasks: shared.owner.task_group().unwrap_or_else(|| TaskGroup::new(&env)),
             shared,
             role: watch::Sender::default(),
             state: watch::Sender::new(State::Unloaded),
@@ -288,7 +291,7 @@ impl Replica {
 
         let guard = StopOnDrop(this.clone());
         let lifecycle = this.supervise("election driver", lifecycle::run(this.clone(), applier, led_term));
-        this.env.spawn(async move {
+        this.tasks.spawn(async move {
             tokio::select! {
                 biased;
                 () = guard.0.stop_requested.notified() => {}
@@ -411,6 +414,10 @@ impl Replica {
         self.proposals.shrink();
         self.messages.shrink();
         self.checkpoint_requests.shrink();
+    }
+
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        Some(self.shared.net.round_trip()).filter(|round_trip| !round_trip.is_zero())
     }
 
     pub(crate) fn keep_loaded(&self) {

@@ -1,14 +1,20 @@
-//! The async runtime given to openraft: tokio, with four changes. Tasks that openraft spawns join the `TaskSet` of the
-//! spawning task, so that a simulated crash drops them too. A panic in such a task is reported ([`with_panic_report`]),
-//! since tasks that wait for it would not notice. Random numbers come from a seed that `Env` supplies. Watch channels
-//! are the cheaper ones of the module `watch`.
+//! The async runtime given to openraft: tokio, with four changes. Tasks that openraft spawns join their replica's
+//! [`TaskGroup`]. A panic in such a task is reported, since tasks that wait for it would not notice. Random numbers come
+//! from a seed that `Env` supplies. Channels are the cheaper ones of the modules `mpsc` and `watch`.
 
-use crate::env::{Env, TaskSet, supervisor};
+use crate::env::{Env, TaskGroup, supervisor};
 use futures_util::FutureExt;
 use openraft_rt::{AsyncRuntime, OptionalSend, deterministic_rng::DeterministicRng};
 use openraft_rt_tokio::TokioRuntime;
-use std::{cell::Cell, future::Future, time::Duration};
-use tokio::sync::watch;
+use std::{
+    cell::Cell,
+    future::Future,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::sync::{oneshot, watch};
 
 type Rng = <DeterministicRng<TokioRuntime> as AsyncRuntime>::ThreadLocalRng;
 
@@ -19,13 +25,21 @@ thread_local! {
 /// A channel that holds the message of the first panic in any openraft task of one replica.
 pub(super) type PanicReport = watch::Sender<Option<String>>;
 
-tokio::task_local! {
-    static PANIC_REPORT: PanicReport;
+/// What the openraft tasks of one replica share.
+pub(super) struct Scope {
+    pub(super) tasks: TaskGroup,
+    pub(super) panic_report: PanicReport,
 }
 
-/// Runs `start` so that all tasks that openraft spawns from it, directly or not, report a panic to `panic_report`.
-pub(super) async fn with_panic_report<T>(panic_report: PanicReport, start: impl Future<Output = T>) -> T {
-    PANIC_REPORT.scope(panic_report, start).await
+tokio::task_local! {
+    static SCOPE: Arc<Scope>;
+}
+
+impl Scope {
+    /// Runs `future` so that all tasks that openraft spawns from it, directly or not, are in this scope.
+    pub(super) fn enter<F: Future>(self: &Arc<Self>, future: F) -> impl Future<Output = F::Output> + use<F> {
+        SCOPE.scope(self.clone(), future)
+    }
 }
 
 /// Seeds openraft's random numbers (election timeouts) on this thread.
@@ -42,30 +56,35 @@ impl std::fmt::Debug for Runtime {
     }
 }
 
-fn spawn<T>(future: T) -> <TokioRuntime as AsyncRuntime>::JoinHandle<T::Output>
-where
-    T: Future + OptionalSend + 'static,
-    T::Output: OptionalSend + 'static,
-{
-    match TaskSet::current() {
-        Some(set) => {
-            let handle = TokioRuntime::spawn(set.tag(future));
-            set.track(handle.abort_handle());
-            handle
-        }
-        None => TokioRuntime::spawn(future),
+/// Why a task has no output.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JoinError {
+    #[error("{0}")]
+    Panicked(String),
+    #[error("the task was cancelled")]
+    Cancelled,
+}
+
+/// The output of a task. Dropping it leaves the task running.
+pub(crate) struct JoinHandle<T>(oneshot::Receiver<Result<T, String>>);
+
+impl<T> Future for JoinHandle<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.poll_unpin(cx).map(|output| output.map_err(|_| JoinError::Cancelled)?.map_err(JoinError::Panicked))
     }
 }
 
 impl AsyncRuntime for Runtime {
-    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type JoinError = JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = Rng;
-    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Mpsc = super::mpsc::Mpsc;
     type Watch = super::watch::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
@@ -75,16 +94,25 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        match PANIC_REPORT.try_with(Clone::clone) {
-            Ok(panic_report) => {
-                let sender = panic_report.clone();
-                let report = move |reason| {
-                    sender.send_if_modified(|first| first.is_none() && first.replace(reason).is_none());
-                };
-                spawn(PANIC_REPORT.scope(panic_report, supervisor::report_panic("openraft task", future, report)))
+        let (sender, output) = oneshot::channel();
+        // Each future that wraps the task would otherwise have room for a copy of it.
+        let future = Box::pin(future);
+        let task = async move {
+            let output = supervisor::catch_panic("openraft task", future).await;
+            if let Err(reason) = &output {
+                let keep_first =
+                    |first: &mut Option<String>| first.is_none() && first.replace(reason.clone()).is_none();
+                let _ = SCOPE.try_with(|scope| scope.panic_report.send_if_modified(keep_first));
             }
-            Err(_) => spawn(future),
+            let _ = sender.send(output);
+        };
+
+        match SCOPE.try_with(Arc::clone) {
+            Ok(scope) => scope.tasks.spawn(scope.enter(task)),
+            // Only openraft's tests of a runtime spawn outside of a replica.
+            Err(_) => drop(TokioRuntime::spawn(task)),
         }
+        JoinHandle(output)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -104,7 +132,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
-        TokioRuntime::is_panic(join_error)
+        matches!(join_error, JoinError::Panicked(_))
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {

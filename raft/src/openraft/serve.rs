@@ -14,6 +14,7 @@ use super::{
     driver::Command,
     instance::Instance,
     mailbox::Mailbox,
+    mpsc::{self, Mpsc},
     replica::{LeaderContact, Replica, UsageGuard},
     types::{Snapshot, TypeConfig},
 };
@@ -25,10 +26,16 @@ use ::openraft::{
     errors::Fatal,
     raft::{AppendEntriesRequest, StreamAppendResult},
 };
-use futures_util::{Stream, StreamExt};
+use futures_util::stream::{self, BoxStream, Fuse, StreamExt};
+use openraft_rt::Mpsc as _;
 use parking_lot::{Mutex, MutexGuard};
-use std::{collections::BTreeMap, pin::pin, sync::Arc};
-use tokio::sync::mpsc;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    future::poll_fn,
+    pin::pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
 
 /// The router of incoming messages to the replicas hosted here.
 #[derive(Default)]
@@ -86,8 +93,48 @@ impl Service for Demux {
 struct InboundStream {
     from: ReplicaId,
     id: u64,
-    requests: mpsc::UnboundedSender<AppendEntriesRequest<TypeConfig>>,
-    reply_senders: mpsc::UnboundedSender<ReplySender>,
+    requests: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
+    acks: Fuse<BoxStream<'static, Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>>>,
+    /// One for each request that has no reply yet.
+    reply_senders: VecDeque<ReplySender>,
+}
+
+impl InboundStream {
+    fn accept(replica: &Instance, from: ReplicaId, id: u64) -> Self {
+        let (requests, receiver) = Mpsc::channel(0);
+        let acks = replica.raft.stream_append(stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+        Self { from, id, requests, acks: acks.boxed().fuse(), reply_senders: VecDeque::new() }
+    }
+
+    /// Sends the replies that Raft has. Is ready when every request has one.
+    fn poll_replies(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while !self.reply_senders.is_empty() {
+            let reply = match ready!(self.acks.poll_next_unpin(cx)) {
+                Some(Ok(result)) => Reply::Append(result),
+                Some(Err(_)) => Reply::Stopped,
+                None => Reply::StreamClosed,
+            };
+            self.reply_senders.pop_front().into_iter().for_each(|sender| sender.send(reply.encode()));
+        }
+        Poll::Ready(())
+    }
+}
+
+/// Ends the incoming stream. The requests that it has accepted still get their replies.
+fn end_stream(replica: &Instance, incoming: Option<InboundStream>) {
+    if let Some(mut ended) = incoming.filter(|ended| !ended.reply_senders.is_empty()) {
+        replica.spawn(poll_fn(move |cx| ended.poll_replies(cx)));
+    }
+}
+
+/// Waits for the next message, and sends the replies of the incoming stream meanwhile.
+async fn next_message(replica: &Instance, incoming: &mut Option<InboundStream>) -> Option<InboundRequest> {
+    let mut message = pin!(replica.messages.recv());
+    poll_fn(|cx| {
+        let _ = incoming.as_mut().map(|incoming| incoming.poll_replies(cx));
+        message.as_mut().poll(cx)
+    })
+    .await
 }
 
 /// Whether an unloaded replica has a message that needs its instance. Requests for an election are passed to the
@@ -112,7 +159,7 @@ pub(super) fn needs_instance(replica: &Replica) -> bool {
 /// Serves the messages for one replica until their mailbox closes.
 pub(super) async fn serve(replica: Arc<Instance>) {
     let mut incoming = None;
-    while let Some(InboundRequest { from, message, reply_sender }) = replica.messages.recv().await {
+    while let Some(InboundRequest { from, message, reply_sender }) = next_message(&replica, &mut incoming).await {
         let (route, request) = match Request::decode(&message) {
             Ok(decoded) => decoded,
             Err(error) => {
@@ -140,7 +187,7 @@ pub(super) async fn serve(replica: Arc<Instance>) {
 
         if let Request::Append { append, .. } | Request::Heartbeat(append) = &request {
             if replica.shared.net.is_disk_stalled(from) {
-                incoming = None;
+                end_stream(&replica, incoming.take());
                 reply_sender.send(Reply::Stopped.encode());
                 continue;
             }
@@ -159,18 +206,15 @@ pub(super) async fn serve(replica: Arc<Instance>) {
 
         match request {
             Request::Append { append, .. } if replica.lacks_space_for(&append) => {
-                incoming = None;
+                end_stream(&replica, incoming.take());
                 reply_sender.send(Reply::Stopped.encode());
             }
-            Request::Append { stream_id: stream, append } => {
-                let current = incoming
-                    .take()
-                    .filter(|current: &InboundStream| current.from == route.from && current.id == stream);
-                let current = current.unwrap_or_else(|| accept_stream(&replica, route.from, stream));
-                // Both channels live as long as `current`; requests to a closed stream get the reply `StreamClosed`.
-                let _ = current.requests.send(append);
-                let _ = current.reply_senders.send(reply_sender);
-                incoming = Some(current);
+            Request::Append { stream_id, append } => {
+                end_stream(&replica, incoming.take_if(|current| (current.from, current.id) != (route.from, stream_id)));
+                let current = incoming.get_or_insert_with(|| InboundStream::accept(&replica, route.from, stream_id));
+                // A request to a stream that Raft has closed gets the reply `StreamClosed`.
+                current.requests.force_send(append);
+                current.reply_senders.push_back(reply_sender);
             }
             Request::Elect { term } => {
                 let _ = replica.commands.send(Command::Elect { term });
@@ -182,29 +226,6 @@ pub(super) async fn serve(replica: Arc<Instance>) {
                 replica.spawn(handler);
             }
         }
-    }
-}
-
-fn accept_stream(replica: &Arc<Instance>, from: ReplicaId, id: u64) -> InboundStream {
-    let (requests, mut request_receiver) = mpsc::unbounded_channel();
-    let (reply_senders, pending_replies) = mpsc::unbounded_channel();
-    let acks = replica.raft.stream_append(futures_util::stream::poll_fn(move |cx| request_receiver.poll_recv(cx)));
-    replica.spawn(send_append_replies(acks, pending_replies));
-    InboundStream { from, id, requests, reply_senders }
-}
-
-async fn send_append_replies(
-    acks: impl Stream<Item = Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>>,
-    mut pending_replies: mpsc::UnboundedReceiver<ReplySender>,
-) {
-    let mut acks = pin!(acks.fuse());
-    while let Some(reply_sender) = pending_replies.recv().await {
-        let reply = match acks.next().await {
-            Some(Ok(result)) => Reply::Append(result),
-            Some(Err(_)) => Reply::Stopped,
-            None => Reply::StreamClosed,
-        };
-        reply_sender.send(reply.encode());
     }
 }
 

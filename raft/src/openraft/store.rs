@@ -18,6 +18,7 @@ use ::openraft::{
 };
 use highwater_util::Bug;
 use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 use std::{
     collections::BTreeMap,
     fmt::Debug,
@@ -170,11 +171,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let items: Vec<io::Result<Entry>> = match self.entry_headers(self.clamp_range(&range)) {
-            Ok(headers) => headers.into_iter().map(Ok).collect(),
-            Err(error) => vec![Err(error)],
+        let (headers, error) = match self.entry_headers(self.clamp_range(&range)) {
+            Ok(headers) => (headers, None),
+            Err(error) => (Vec::new(), Some(Err(error))),
         };
-        futures_util::stream::iter(items)
+        futures_util::stream::iter(headers.into_iter().map(Ok).chain(error))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -282,7 +283,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let shared = &self.0;
-        let mut append_events = Vec::new();
+        let mut append_events = SmallVec::<[Event; 2]>::new();
         let mut batch = Vec::new();
         for entry in entries {
             shared.unapplied.record(&entry);

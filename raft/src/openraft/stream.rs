@@ -26,7 +26,7 @@ use crate::{
     Payload, clock,
     transport::{
         Lane, SendError,
-        rpc::{APPEND, CallError},
+        rpc::{APPEND, CallError, PendingCall},
     },
 };
 use ::openraft::{
@@ -61,6 +61,8 @@ pub(super) struct AppendPipeline<'c, S> {
     input: Option<S>,
     in_flight: VecDeque<InFlightAppend>,
     in_flight_bytes: usize,
+    /// Fires no later than the timeout of the oldest append in flight.
+    timeout_timer: Pin<Box<Sleep>>,
     term: u64,
     /// The newest append without entries, held back until the timer `hold_timer` fires or a later append replaces it.
     held_commit: Option<(AppendEntriesRequest<TypeConfig>, CommitHold)>,
@@ -84,10 +86,8 @@ pub(super) struct AppendPipeline<'c, S> {
     has_sent_entries: bool,
 }
 
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Payload, CallError>> + Send>>;
-
 struct InFlightAppend {
-    response: ResponseFuture,
+    response: Result<PendingCall, SendError>,
     bytes: usize,
     sent_at: Instant,
     /// The index of the damaged entry that the append asks about.
@@ -105,6 +105,7 @@ impl<'c, S> AppendPipeline<'c, S> {
             input: Some(input),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
+            timeout_timer: Box::pin(tokio::time::sleep(APPEND_TIMEOUT)),
             term: 0,
             held_commit: None,
             hold_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -162,8 +163,7 @@ impl<'c, S> AppendPipeline<'c, S> {
         };
 
         let request = Request::Append { stream_id: self.stream_id, append };
-        let response: ResponseFuture = match self.client.send(self.lane, APPEND, &request, APPEND_TIMEOUT) {
-            Ok(response) => Box::pin(response),
+        let response = match self.client.send(self.lane, APPEND, &request) {
             Err(SendError::Full { .. }) => {
                 if let Request::Append { append, .. } = request {
                     self.awaiting_capacity = original.or(Some(append));
@@ -171,7 +171,7 @@ impl<'c, S> AppendPipeline<'c, S> {
                 }
                 return;
             }
-            Err(error) => Box::pin(std::future::ready(Err(error.into()))),
+            response => response,
         };
 
         if !self.pacer.is_move() {
@@ -247,6 +247,27 @@ impl<'c, S> AppendPipeline<'c, S> {
         self.in_flight.clear();
     }
 
+    /// Takes the oldest append in flight once it has a response, or has failed.
+    fn poll_response(&mut self, cx: &mut Context<'_>) -> Option<(InFlightAppend, Result<Payload, CallError>)> {
+        let first = self.in_flight.front_mut()?;
+        let mut response = match &mut first.response {
+            Ok(call) => Pin::new(call).poll(cx),
+            Err(error) => Poll::Ready(Err(error.clone().into())),
+        };
+
+        let deadline = first.sent_at + APPEND_TIMEOUT;
+        while response.is_pending() && self.timeout_timer.as_mut().poll(cx).is_ready() {
+            if self.timeout_timer.deadline() >= deadline {
+                response = Poll::Ready(Err(CallError::TimedOut { node: self.client.node, after: APPEND_TIMEOUT }));
+            } else {
+                self.timeout_timer.as_mut().reset(deadline);
+            }
+        }
+
+        let Poll::Ready(response) = response else { return None };
+        Some((self.in_flight.pop_front()?, response))
+    }
+
     fn handle_response(
         &mut self,
         response: Result<Payload, CallError>,
@@ -279,13 +300,10 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
         let this = &mut *self;
         loop {
             // Read responses first, so that nothing is sent after an error that has already arrived.
-            if let Some(first) = this.in_flight.front_mut()
-                && let Poll::Ready(response) = first.response.as_mut().poll(cx)
-            {
+            if let Some((first, response)) = this.poll_response(cx) {
                 this.in_flight_bytes -= first.bytes;
                 this.round_trip = clock::now() - first.sent_at;
-                let damaged_index = this.in_flight.pop_front().and_then(|append| append.damaged_index);
-                let result = this.handle_response(response, damaged_index);
+                let result = this.handle_response(response, first.damaged_index);
                 if std::mem::take(&mut this.is_probing) && matches!(result, Ok(Ok(_))) {
                     continue;
                 }

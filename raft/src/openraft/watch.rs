@@ -79,29 +79,47 @@ impl Watches for Watch {
     type Ref<'a, T: OptionalSend + 'a> = RwLockReadGuard<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Sender<T>, Receiver<T>) {
-        let sender = Sender(Arc::new(ChannelState {
-            value: RwLock::new(init),
-            version: AtomicU64::new(0),
-            senders: AtomicUsize::new(1),
-            receivers: AtomicUsize::new(0),
-            waiters: Waiters::default(),
-        }));
+        let sender = Sender::new(init);
         let receiver = sender.subscribe();
         (sender, receiver)
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
-    fn send(&self, mut value: T) -> Result<(), SendError<T>> {
-        // The count is only a hint: receivers may be added or dropped meanwhile.
-        if self.0.receivers.load(Relaxed) == 0 {
-            return Err(SendError(value));
-        }
-        // The old value is dropped when all locks are free.
+impl<T: OptionalSend + OptionalSync> Sender<T> {
+    pub(super) fn new(value: T) -> Self {
+        Self(Arc::new(ChannelState {
+            value: RwLock::new(value),
+            version: AtomicU64::new(0),
+            senders: AtomicUsize::new(1),
+            receivers: AtomicUsize::new(0),
+            waiters: Waiters::default(),
+        }))
+    }
+
+    pub(super) fn get(&self) -> T
+    where
+        T: Copy,
+    {
+        *self.0.read()
+    }
+
+    /// Sends a value even if there is no receiver, and returns the previous one.
+    pub(super) fn send_replace(&self, mut value: T) -> T {
         self.send_if_modified(|old| {
             mem::swap(old, &mut value);
             true
         });
+        value
+    }
+}
+
+impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
+    fn send(&self, value: T) -> Result<(), SendError<T>> {
+        // The count is only a hint: receivers may be added or dropped meanwhile.
+        if self.0.receivers.load(Relaxed) == 0 {
+            return Err(SendError(value));
+        }
+        drop(self.send_replace(value));
         Ok(())
     }
 

@@ -20,16 +20,18 @@
 use super::{Inbox, Lane, Network, SendError};
 use crate::{BootId, NodeId, Payload, clock, env::Env};
 use arc_swap::ArcSwap;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     future::Future,
+    pin::Pin,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    task::{Context, Poll},
     time::Duration,
 };
 use tokio::sync::oneshot;
@@ -54,6 +56,8 @@ pub const ROUTING: u8 = 7;
 
 /// Size in bytes of the header in front of each body.
 pub const HEADER_BYTES: usize = 20;
+/// Size in bytes up to which a body is copied behind its header, which takes fewer allocations than sharing it.
+const COPIED_BODY_BYTES_MAX: usize = 128;
 /// Maximum number of lost responses remembered per peer and lane, to notify their callers later.
 const LOST_RESPONSES_MAX: usize = 4096;
 
@@ -201,23 +205,29 @@ impl Rpc {
         body: Payload,
         deadline: Duration,
     ) -> Result<impl Future<Output = Result<Payload, CallError>> + Send + use<>, SendError> {
+        let response = self.start_call(to, lane, key, service, body)?;
+        let expires_at = clock::now() + deadline;
+        let timed_out = CallError::TimedOut { node: to, after: deadline };
+        Ok(async move { tokio::time::timeout_at(expires_at, response).await.unwrap_or(Err(timed_out)) })
+    }
+
+    /// Sends a request like `try_call`, for a caller that watches the deadline itself.
+    pub(crate) fn start_call(
+        &self,
+        to: NodeId,
+        lane: Lane,
+        key: u64,
+        service: u8,
+        body: Payload,
+    ) -> Result<PendingCall, SendError> {
         let id = self.shared.next_id.fetch_add(1, Relaxed);
         let (sender, response) = oneshot::channel();
         self.shared.pending().entry((to, lane)).or_default().insert(id, sender);
-        let pending = PendingCallGuard { shared: self.shared.clone(), destination: (to, lane), id };
+        let call = PendingCall { shared: self.shared.clone(), destination: (to, lane), id, response };
 
         let header = Header { kind: MessageKind::Call, service, id, key };
         self.shared.network.send(to, lane, key, header.prepend_to(&body))?;
-
-        let expires_at = clock::now() + deadline;
-        Ok(async move {
-            let _pending = pending;
-            match tokio::time::timeout_at(expires_at, response).await {
-                Ok(Ok(result)) => result,
-                Ok(Err(_)) => Err(CallError::Down { node: to, lane }),
-                Err(_) => Err(CallError::TimedOut { node: to, after: deadline }),
-            }
-        })
+        Ok(call)
     }
 
     /// Sends a message that has no response.
@@ -271,16 +281,28 @@ impl Rpc {
     }
 }
 
-/// Guard of a call's entry in the pending table; removes it when the caller stops waiting.
-struct PendingCallGuard {
+/// The response to a call. Dropping it forgets the call.
+pub(crate) struct PendingCall {
     shared: Arc<RpcState>,
     destination: (NodeId, Lane),
     id: u64,
+    response: oneshot::Receiver<Result<Payload, CallError>>,
 }
 
-impl Drop for PendingCallGuard {
+impl Future for PendingCall {
+    type Output = Result<Payload, CallError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let (node, lane) = self.destination;
+        Pin::new(&mut self.response).poll(cx).map(|result| result.unwrap_or(Err(CallError::Down { node, lane })))
+    }
+}
+
+impl Drop for PendingCall {
     fn drop(&mut self) {
-        if let Some(calls) = self.shared.pending().get_mut(&self.destination) {
+        if !self.response.is_terminated()
+            && let Some(calls) = self.shared.pending().get_mut(&self.destination)
+        {
             calls.remove(&self.id);
         }
     }
@@ -490,13 +512,18 @@ struct Header {
 
 impl Header {
     fn prepend_to(&self, body: &Payload) -> Payload {
-        let mut header = BytesMut::with_capacity(HEADER_BYTES);
+        let is_copied = body.len() <= COPIED_BODY_BYTES_MAX;
+        let mut header = Vec::with_capacity(HEADER_BYTES + if is_copied { body.len() } else { 0 });
         header.put_u8(self.kind as u8);
         header.put_u8(self.service);
         header.put_u16_le(0);
         header.put_u64_le(self.id);
         header.put_u64_le(self.key);
-        Payload::new(std::iter::once(header.freeze()).chain(body.parts().iter().cloned()))
+        if is_copied {
+            body.parts().iter().for_each(|part| header.put_slice(part));
+            return Bytes::from(header).into();
+        }
+        Payload::new(std::iter::once(header.into()).chain(body.parts().iter().cloned()))
     }
 
     fn split(message: &Payload) -> Option<(Header, Payload)> {
@@ -523,7 +550,7 @@ fn skip_prefix(message: &Payload, mut skip: usize) -> Payload {
         skip -= skipped;
         (skipped < part.len()).then(|| part.slice(skipped..))
     });
-    Payload::new(parts.collect::<Vec<Bytes>>())
+    Payload::new(parts)
 }
 
 /// Fuzzes headers. Checks that a split message can be joined and split again with the same result.

@@ -7,7 +7,10 @@
 //! whatever causes that turn.
 
 use crate::runtime::Wake;
-use highwater_raft::group::{BarrierError, Event, Owner};
+use highwater_raft::{
+    env::TaskGroup,
+    group::{BarrierError, Event, Owner},
+};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 
@@ -15,6 +18,7 @@ use std::collections::VecDeque;
 pub struct EventQueue {
     state: Mutex<Option<QueueState>>,
     wake: Wake,
+    tasks: TaskGroup,
 }
 
 #[derive(Default)]
@@ -36,8 +40,8 @@ pub(super) enum ReplicaEvent {
 }
 
 impl EventQueue {
-    pub(super) fn new(wake: Wake) -> Self {
-        Self { state: Mutex::new(Some(QueueState::default())), wake }
+    pub(super) fn new(wake: Wake, tasks: TaskGroup) -> Self {
+        Self { state: Mutex::new(Some(QueueState::default())), wake, tasks }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<QueueState>> {
@@ -108,5 +112,9 @@ impl EventQueue {
 impl Owner for EventQueue {
     fn event(&self, event: Event) {
         self.push(ReplicaEvent::Raft(event));
+    }
+
+    fn task_group(&self) -> Option<TaskGroup> {
+        Some(self.tasks.clone())
     }
 }

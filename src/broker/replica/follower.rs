@@ -27,8 +27,7 @@ pub(super) struct FollowerActor<D: ReplicaLogic> {
 
 impl<D: ReplicaLogic> FollowerActor<D> {
     pub(super) fn start(replica: Replica<D>) {
-        let env = replica.env.clone();
-        runtime::start(&env, move |context: &mut Context<Self>| {
+        replica.actors.clone().start(move |context: &mut Context<Self>| {
             replica.address.set_recipient(Some(context.address().recipient()));
             replica.wake.set_target(context.address().recipient());
             Self { wake: replica.wake.clone(), replica: Some(replica), requests: VecDeque::new(), timer: None }

@@ -6,7 +6,7 @@ use super::{
     follower::{FollowerActor, panic_reason, run_turn},
     turn::{LeaderState, Transition},
 };
-use crate::runtime::{self, Turn};
+use crate::runtime::Turn;
 use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
 use std::{
     collections::VecDeque,
@@ -28,8 +28,7 @@ impl<D: ReplicaLogic> LeaderActor<D> {
             Ok(leading) => leading,
             Err(panic) => return replica.stop(Some(panic_reason(&*panic))),
         };
-        let env = replica.env.clone();
-        runtime::start(&env, move |context: &mut Context<Self>| {
+        replica.actors.clone().start(move |context: &mut Context<Self>| {
             replica.address.set_recipient(Some(context.address().recipient()));
             replica.wake.set_target(context.address().recipient());
             Self { replica: Some(replica), leading, requests: VecDeque::new(), timer: None }

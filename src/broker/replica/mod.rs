@@ -23,6 +23,7 @@
 //! - A replica that has resigned does not lead again in the same term: its proposal numbers would repeat.
 //! - The node is notified of every failure of the actor: a replica without an actor would silently stall Raft.
 
+mod actors;
 mod address;
 mod events;
 mod follower;
@@ -43,6 +44,7 @@ pub use logic::{AppliedEntry, EntryAnnotation, Outbox, Outcome, RaftStatus, Repl
 pub use sequence::ProposalSequence;
 
 use crate::runtime::{Env, Wake};
+use actors::ActorSequence;
 use follower::FollowerActor;
 use highwater_raft::{
     GroupId, Payload, ReplicaId,
@@ -53,6 +55,7 @@ use std::{
     pin::Pin,
     rc::Rc,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 use tokio::sync::watch;
 
@@ -63,6 +66,10 @@ pub trait Consensus: Send + Sync + 'static {
     /// Confirms with a quorum that this replica still leads, and waits until earlier commits are applied. See
     /// [`Group::barrier`].
     fn barrier(&self) -> Pin<Box<dyn Future<Output = Result<u64, BarrierError>> + Send>>;
+    /// Returns the network's share of the time that a commit takes, if it is known.
+    fn round_trip(&self) -> Option<Duration> {
+        None
+    }
 }
 
 impl Consensus for Group {
@@ -73,6 +80,10 @@ impl Consensus for Group {
     fn barrier(&self) -> Pin<Box<dyn Future<Output = Result<u64, BarrierError>> + Send>> {
         let group = self.clone();
         Box::pin(async move { group.barrier().await })
+    }
+
+    fn round_trip(&self) -> Option<Duration> {
+        Group::round_trip(self)
     }
 }
 
@@ -97,6 +108,7 @@ pub struct Replica<D: ReplicaLogic> {
     stopped: bool,
     events: Arc<EventQueue>,
     wake: Wake,
+    actors: ActorSequence,
     address: ActorAddress<D::Request>,
     consensus: Arc<OnceLock<Arc<dyn Consensus>>>,
     env: Env,
@@ -172,7 +184,8 @@ pub fn start<D: ReplicaLogic>(
     identity: ReplicaIdentity,
 ) -> ReplicaHandle {
     let wake = Wake::default();
-    let events = Arc::new(EventQueue::new(wake.clone()));
+    let (actors, tasks) = ActorSequence::spawn(env);
+    let events = Arc::new(EventQueue::new(wake.clone(), tasks));
     let consensus = Arc::default();
     let (running_sender, running) = watch::channel(());
     let replica_handle = ReplicaHandle { events: events.clone(), consensus: Arc::clone(&consensus), running };
@@ -190,6 +203,7 @@ pub fn start<D: ReplicaLogic>(
         stopped: false,
         events,
         wake,
+        actors,
         address,
         consensus,
         env: env.clone(),

@@ -1,5 +1,6 @@
 //! The proposal queue in front of Raft, for one term. At most one proposal is not yet handed to the log; commands that
 //! arrive meanwhile join the next entry. Proposals that were rejected or skipped are proposed again in order.
+//! While commits wait for a busy CPU or disk, a small entry also waits until the one before it is applied.
 //!
 //! Each entry carries a number `n` that counts the term's proposals; apply skips an entry whose `n` is not the next. A
 //! *slot* is the request that waits for a command's outcome. A *barrier* is a read-index round, in which a quorum
@@ -14,14 +15,21 @@
 //! **Invariant:** nothing is proposed again while the outcome of any proposal is pending.
 
 use super::logic::ReplicaLogic;
+use highwater_protocol::clock;
 use highwater_raft::machine::Command;
 use highwater_util::Bug;
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
+use tokio::time::Instant;
 
 /// Limit on the bytes of commands in one entry. A single larger command makes an entry of its own.
 pub(super) const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Limit on the number of commands in one entry.
 const ENTRY_COMMANDS_MAX: usize = 4_096;
+/// Bytes and number of commands from which an entry is worth its cost, and is not held back.
+const HELD_BYTES_MAX: usize = 32 << 10;
+const HELD_COMMANDS_MAX: usize = 64;
+/// Time by which a commit must exceed two round trips for the nodes to count as busy.
+const BUSY_DELAY_MIN: Duration = Duration::from_millis(2);
 
 pub(super) struct ProposalQueue<D: ReplicaLogic> {
     waiting: VecDeque<(Command, D::Slot)>,
@@ -30,11 +38,14 @@ pub(super) struct ProposalQueue<D: ReplicaLogic> {
     /// Whether a proposal's outcome is unknown. Nothing more is proposed then: the term is over, as Raft will soon
     /// report.
     halted: bool,
+    /// The time from proposing the last applied entry to applying it.
+    commit_time: Duration,
 }
 
 struct InFlightProposal<D: ReplicaLogic> {
     proposal: u64,
     n: u64,
+    proposed_at: Instant,
     handed_over: bool,
     index: Option<u64>,
     failed: bool,
@@ -51,7 +62,13 @@ pub(super) struct Proposal {
 
 impl<D: ReplicaLogic> Default for ProposalQueue<D> {
     fn default() -> Self {
-        Self { waiting: VecDeque::new(), in_flight: VecDeque::new(), needs_requeue: false, halted: false }
+        Self {
+            waiting: VecDeque::new(),
+            in_flight: VecDeque::new(),
+            needs_requeue: false,
+            halted: false,
+            commit_time: Duration::ZERO,
+        }
     }
 }
 
@@ -88,6 +105,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.in_flight.push_back(InFlightProposal {
             proposal,
             n,
+            proposed_at: clock::now(),
             handed_over: false,
             index: None,
             failed: false,
@@ -96,6 +114,16 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
             slots,
         });
         Some(Proposal { n, commands })
+    }
+
+    /// Whether the waiting commands should wait for more, until the entries in flight are applied. A small entry costs
+    /// nearly as much as a large one, so more of them would make busy nodes busier. Distance alone holds nothing back.
+    pub(super) fn should_hold(&self, round_trip: impl FnOnce() -> Option<Duration>) -> bool {
+        !self.in_flight.is_empty()
+            && self.commit_time > BUSY_DELAY_MIN
+            && (1..HELD_COMMANDS_MAX).contains(&self.waiting.len())
+            && self.waiting.iter().map(|(command, _)| command.body.len()).sum::<usize>() < HELD_BYTES_MAX
+            && round_trip().is_some_and(|round_trip| self.commit_time > 2 * round_trip + BUSY_DELAY_MIN)
     }
 
     /// Whether commands are waiting to be proposed.
@@ -133,7 +161,9 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
             position == Some(0) || Bug::Unfenced.is_injected(),
             "applied proposal {n} is not the oldest in-flight proposal"
         );
-        position.and_then(|position| self.in_flight.remove(position)).map(|entry| entry.slots).unwrap_or_default()
+        let Some(entry) = position.and_then(|position| self.in_flight.remove(position)) else { return Vec::new() };
+        self.commit_time = clock::now() - entry.proposed_at;
+        entry.slots
     }
 
     /// Records that apply skipped entry `n` of this term.

@@ -128,6 +128,8 @@ impl ReplicaLogic for RecordingLogic {
     }
 }
 
+const ROUND_TRIP: Duration = Duration::from_millis(20);
+
 /// A mock Raft that collects proposals and read barriers (checks of leadership); the test decides their outcomes.
 #[derive(Default)]
 struct MockRaft {
@@ -144,6 +146,10 @@ impl Consensus for MockRaft {
         let (sender, receiver) = oneshot::channel();
         self.barriers.lock().push(sender);
         Box::pin(async move { receiver.await.unwrap() })
+    }
+
+    fn round_trip(&self) -> Option<Duration> {
+        Some(ROUND_TRIP)
     }
 }
 
@@ -239,6 +245,32 @@ impl Harness {
 
 async fn run_local(test: impl Future<Output = ()>) {
     LocalSet::new().run_until(test).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_holds_a_small_entry_back_only_while_commits_take_longer_than_the_network_explains() {
+    let large: &str = "x".repeat(32 << 10).leak();
+    for (round_trips, request, is_held) in [(3, "c", true), (2, "c", false), (3, large, false), (3, "flush c", false)] {
+        run_local(async {
+            let mut harness = Harness::new().await;
+            harness.set_role(3, true).await;
+            let propose = async |harness: &mut Harness, request| {
+                harness.send_requests(&[request]).await;
+                let (id, _, payload) = harness.take_proposals().pop()?;
+                Some((harness.hand_over(id).await, payload))
+            };
+
+            let (index, payload) = propose(&mut harness, "a").await.unwrap();
+            tokio::time::sleep(ROUND_TRIP * round_trips).await;
+            harness.commit(3, index, payload).await;
+            let (index, payload) = propose(&mut harness, "b").await.expect("no entry is in flight");
+            assert_eq!(propose(&mut harness, request).await.is_none(), is_held, "{round_trips} {request:.9}");
+
+            harness.commit(3, index, payload).await;
+            assert_eq!(harness.take_proposals().len(), usize::from(is_held));
+        })
+        .await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

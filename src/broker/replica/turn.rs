@@ -215,9 +215,12 @@ impl<D: ReplicaLogic> Replica<D> {
 
         let eager = leader.filter(|_| stays).is_some_and(|leader| {
             leader.enqueue(std::mem::take(&mut output.outbox));
-            self.propose(leader);
+            let is_held = !leader.flush_wanted && leader.proposals.should_hold(|| self.consensus.get()?.round_trip());
+            if !is_held {
+                self.propose(leader);
+            }
             self.start_barrier(leader);
-            leader.flush_wanted || leader.proposals.has_waiting()
+            leader.flush_wanted || (!is_held && leader.proposals.has_waiting())
         });
         self.events.set_wake_on_every_event(eager);
 

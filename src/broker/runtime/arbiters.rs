@@ -8,7 +8,7 @@ use highwater_protocol::{
     advice::{Advice, Reaction},
     clock,
 };
-use highwater_raft::env::Env;
+use highwater_raft::env::{Env, LocalFuture};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     cell::Cell,
@@ -290,15 +290,24 @@ impl Arbiter {
 /// Starts an actor on the current arbiter, as a task of the node (so that a simulated crash drops it). An actor that
 /// panics is dropped; its dependants learn of it through `Drop`.
 pub fn start<A: Actor<Context = Context<A>>>(env: &Env, create: impl FnOnce(&mut Context<A>) -> A) -> Addr<A> {
+    let (address, task) = create_task(create);
+    env.spawn_local(task);
+    address
+}
+
+/// Creates an actor as [`start`] does, and returns its task for the caller to run.
+pub(crate) fn create_task<A: Actor<Context = Context<A>>>(
+    create: impl FnOnce(&mut Context<A>) -> A,
+) -> (Addr<A>, LocalFuture) {
     let mut context = Context::new();
     let actor = create(&mut context);
     let address = context.address();
-    env.spawn_local(async move {
+    let task = async move {
         if let Err(why) = catch_panic(std::any::type_name::<A>(), context.into_future(actor)).await {
             tracing::error!(error = why, "actor panicked; please report this bug");
         }
-    });
-    address
+    };
+    (address, Box::pin(task))
 }
 
 #[cfg(test)]

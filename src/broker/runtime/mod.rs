@@ -19,6 +19,7 @@ mod phase;
 mod slot;
 mod wake;
 
+pub(crate) use arbiters::create_task;
 pub use arbiters::{Arbiters, ArbitersError, start};
 pub use fairness::{Claim, Evicted, is_slow_transfer};
 #[cfg(any(test, feature = "testing"))]

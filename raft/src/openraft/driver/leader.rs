@@ -8,7 +8,7 @@ use crate::{
     openraft::{heartbeat_history::Heartbeat, instance::Instance, types::LogId},
 };
 use highwater_util::Bug;
-use openraft_rt::{Instant as _, WatchReceiver};
+use openraft_rt::{Instant as _, WatchReceiver, WatchSender as _};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -187,7 +187,7 @@ impl ElectionDriver {
     /// Whether this leader sends heartbeats. One that has no response to its last proposal always does, so that it
     /// notices the loss of its quorum.
     fn is_active(&mut self, instance: &Instance, now: Instant) -> bool {
-        let quiet_time = now - *instance.last_activity.borrow();
+        let quiet_time = now - instance.last_activity.get();
         if quiet_time >= self.timing().idle {
             self.warm_permit = None;
             return Self::has_uncommitted(instance);

@@ -174,11 +174,13 @@ pub enum StartError {
 }
 
 /// Returns the number of QUIC streams that a lane's ordered messages are spread over. Each stream costs a writer and a
-/// reader: four streams take 3 to 8 % more CPU than two.
+/// reader: four streams take 3 to 8 % more CPU than two. The bulk lane has more, so that a large snapshot holds up the
+/// messages of few other Raft groups.
 fn stream_count(lane: Lane) -> usize {
     match lane {
+        Lane::Control => 1,
         Lane::Data => 2,
-        Lane::Control | Lane::Bulk => 1,
+        Lane::Bulk => 4,
     }
 }
 

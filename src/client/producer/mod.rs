@@ -71,6 +71,7 @@ impl Builder {
             in_flight_max: IN_FLIGHT_MAX,
             delivery_timeout: Duration::from_secs(120),
             idempotent: true,
+            has_remote_senders: false,
         };
         Self { client, settings, ack: AckLevel::default(), buffer_bytes: 32 << 20, trace_source: None }
     }
@@ -93,6 +94,13 @@ impl Builder {
     /// Sets the compression of batches. Default: the topic's `compression`, or none.
     pub fn compression(mut self, compression: Compression) -> Self {
         self.settings.compression = Some(compression);
+        self
+    }
+
+    /// Tunes batching for a gateway, whose clients send their next records a round trip after an acknowledgement.
+    #[doc(hidden)]
+    pub fn for_remote_senders(mut self) -> Self {
+        self.settings.has_remote_senders = true;
         self
     }
 

@@ -61,6 +61,8 @@ pub(super) struct BatchSettings {
     pub(super) in_flight_max: usize,
     pub(super) delivery_timeout: Duration,
     pub(super) idempotent: bool,
+    /// Whether the records come from senders at the other end of a connection.
+    pub(super) has_remote_senders: bool,
 }
 
 /// Id and epoch of an idempotent producer.
@@ -170,6 +172,8 @@ pub(super) struct SendWindow {
     wake: Arc<Notify>,
     /// The tasks that the last acknowledgement has woken and that have not resumed yet.
     resuming: Weak<BatchWaiters>,
+    /// The number of records that remote senders are expected to have ready by this time.
+    expected: Option<(u32, Instant)>,
 }
 
 impl SendWindow {
@@ -196,6 +200,7 @@ impl SendWindow {
             consecutive_holds: 0,
             wake: Arc::default(),
             resuming: Weak::new(),
+            expected: None,
         }
     }
 
@@ -273,7 +278,8 @@ impl SendWindow {
         let receipt = Receipt::new(entry.outcome_future.clone(), index, self.destination.clone(), &entry.waiters);
         let is_new_or_closed = index == 0 || entry.closed;
         let added = index..entry.record_count();
-        Ok((receipt, is_new_or_closed || added.contains(&self.newest_in_flight_records())))
+        let is_complete = self.expected.is_some_and(|(records, _)| added.contains(&(records - 1)));
+        Ok((receipt, is_new_or_closed || is_complete || added.contains(&self.newest_in_flight_records())))
     }
 
     fn start_batch(&mut self, builder: Builder, now: Instant) {
@@ -377,7 +383,8 @@ impl SendWindow {
             // acknowledged.
             Some(entry) if entry.id - front >= span_max => NextSend::Never,
             Some(entry) if entry.closed || entry.attempts > 0 => NextSend::Now,
-            Some(entry) => match entry.created_at + self.linger_of(entry) {
+            Some(entry) => match (entry.created_at + self.linger_of(entry)).max(self.expected_by(entry).unwrap_or(now))
+            {
                 at if at <= now => NextSend::Now,
                 at => NextSend::At(at),
             },
@@ -390,6 +397,18 @@ impl SendWindow {
     fn linger_of(&self, entry: &PendingBatch) -> Duration {
         let is_coalescing = self.resuming.strong_count() > 0 || entry.record_count() <= self.newest_in_flight_records();
         if is_coalescing { self.settings.linger.max(COALESCING_DELAY_MAX) } else { self.settings.linger }
+    }
+
+    /// Expects remote senders to replace most of their unacknowledged records, the oldest of which are being
+    /// acknowledged after `latency`. They do so one by one, and the first alone would make a small batch.
+    fn expect_records(&mut self, latency: Duration, now: Instant) {
+        let records = self.entries.iter().map(PendingBatch::record_count).sum::<u32>() * 3 / 4;
+        self.expected = (records > 1).then(|| (records, now + latency.min(COALESCING_DELAY_MAX)));
+    }
+
+    /// Returns the time until which an open batch waits for the expected records, unless it has them.
+    fn expected_by(&self, entry: &PendingBatch) -> Option<Instant> {
+        self.expected.filter(|(records, _)| entry.record_count() < *records).map(|(_, by)| by)
     }
 
     /// Returns the number of records in the newest batch in flight; 0 if there is none.

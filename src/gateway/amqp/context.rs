@@ -92,7 +92,8 @@ impl Context {
 
     /// Returns the caller's idempotent producer.
     pub(super) fn producer(&self) -> &Producer {
-        self.producer.get_or_init(|| self.client().producer().delivery_timeout(DELIVERY_TIMEOUT).build())
+        self.producer
+            .get_or_init(|| self.client().producer().for_remote_senders().delivery_timeout(DELIVERY_TIMEOUT).build())
     }
 
     /// Returns this node's broker, with the caller's rights.

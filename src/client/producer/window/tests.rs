@@ -28,6 +28,7 @@ fn new_window(idempotent: bool) -> SendWindow {
         in_flight_max: 5,
         delivery_timeout: Duration::from_secs(120),
         idempotent,
+        has_remote_senders: false,
     };
     let mut window =
         SendWindow::new(settings, Arc::new(Destination { topic: Arc::new(topic), partition: 0 }), Arc::default());
@@ -202,4 +203,32 @@ fn next_batch_waits_until_the_tasks_that_awaited_the_last_acknowledgement_have_r
     assert!((&mut second).now_or_never().is_some());
     assert_eq!(window.next_send(now), NextSend::Now);
     assert!(window.wake_signal().notified().now_or_never().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_waits_for_most_of_the_remote_senders_that_were_just_acknowledged() {
+    let latency = Duration::from_millis(3);
+    for senders in [1, 2, 8] {
+        let mut window = new_window(true);
+        (window.settings.batch_bytes, window.settings.has_remote_senders) = (1 << 20, true);
+        let buffer = Arc::new(Semaphore::new(100));
+        let push = |window: &mut SendWindow| {
+            let permit = buffer.clone().try_acquire_owned().unwrap();
+            let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
+            window.push(&record, permit, Instant::now()).unwrap().1
+        };
+
+        (0..senders).for_each(|_| _ = push(&mut window));
+        let batch = window.take_next_batch(Instant::now()).unwrap();
+        tokio::time::advance(latency).await;
+        window.handle_result(batch.id, LEADER, ProduceResult::Acked(Produced::default()));
+
+        let now = Instant::now();
+        for _ in 1..senders * 3 / 4 {
+            push(&mut window);
+            assert_eq!(window.next_send(now), NextSend::At(now + latency));
+        }
+        assert!(push(&mut window), "the sender must be woken");
+        assert_eq!(window.next_send(now), NextSend::Now, "{senders} senders");
+    }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// Limit on a page's payload bytes, unless a single entry is larger.
-const PAGE_BYTES_MAX: usize = 1 << 20;
+pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// A request for the log entries of a Raft group with the indexes `from..to`. Releases before 0.1.3 ignore the other
 /// fields.

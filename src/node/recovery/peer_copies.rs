@@ -1,7 +1,7 @@
 //! The client of the [entries service](super::entries_service): it asks the other nodes of a Raft group in turn.
 
-use super::entries_service::{EntriesPage, EntriesRequest};
-use futures_util::future::{BoxFuture, FutureExt};
+use super::entries_service::{EntriesPage, EntriesRequest, PAGE_BYTES_MAX};
+use futures_util::future::{BoxFuture, FutureExt, join_all};
 use highwater_broker::{
     controller::Controller,
     runtime::{PeerClient, Service},
@@ -16,6 +16,8 @@ use std::{ops::Range, sync::Arc, time::Duration};
 
 /// The timeout for fetching one page from a peer.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of pages that a repair requests at once.
+const PAGES_IN_FLIGHT: usize = 4;
 
 pub(super) struct PeerReader {
     pub(super) controller: Controller,
@@ -29,6 +31,17 @@ pub(super) enum Fetched {
     Entries(Vec<Applied>),
     /// No peer has supplied the entries below `end`. With `is_certain`, each has said that it has no intact copy.
     Missing { end: u64, is_certain: bool },
+}
+
+impl Fetched {
+    /// Adds the entries of a later page that continue these.
+    fn followed_by(mut self, later: Self) -> Self {
+        if let (Self::Entries(entries), Self::Entries(later)) = (&mut self, later) {
+            let next = entries.last().map(|last| last.entry.index + 1);
+            entries.extend(later.into_iter().skip_while(|applied| Some(applied.entry.index) != next));
+        }
+        self
+    }
 }
 
 impl PeerReader {
@@ -47,6 +60,18 @@ impl PeerReader {
                 entries => entries,
             },
         }
+    }
+
+    /// Fetches several pages at once, whose entries are expected to have `entry_bytes` bytes each.
+    pub(super) async fn fetch_ahead(&self, request: &EntriesRequest, entry_bytes: usize) -> Fetched {
+        // The pages overlap a little, so that larger entries leave no gap between them.
+        let step = (PAGE_BYTES_MAX / entry_bytes.max(1) * 7 / 8).max(1);
+        let starts = (request.from..request.to).step_by(step).take(PAGES_IN_FLIGHT);
+        let pages = join_all(starts.map(async |from| self.fetch(&EntriesRequest { from, ..*request }).await)).await;
+        pages
+            .into_iter()
+            .reduce(Fetched::followed_by)
+            .unwrap_or(Fetched::Missing { end: request.to, is_certain: false })
     }
 
     /// Returns the index below which a peer has purged a group's entries. Retention has removed their records, so this
@@ -168,6 +193,19 @@ mod tests {
         for indexes in [&[][..], &[6], &[5, 4], &[5, 5], &[5, 7], &[5, u64::MAX], &[5, 6, 7, 8]] {
             assert_eq!(count(indexes), None, "{indexes:?}");
         }
+    }
+
+    #[test]
+    fn pages_are_joined_without_repetitions_and_up_to_the_first_gap() {
+        let page = |indexes: Range<u64>| {
+            let entry = |index| Entry { index, term: 2, kind: 1, payload: Default::default() };
+            Fetched::Entries(indexes.map(|index| Applied { entry: entry(index), stamp: Stamp::default() }).collect())
+        };
+        let missing = || Fetched::Missing { end: 9, is_certain: true };
+        assert_eq!(page(5..8).followed_by(page(7..10)).followed_by(page(10..12)), page(5..12));
+        assert_eq!(page(5..8).followed_by(page(6..7)).followed_by(page(9..12)), page(5..8));
+        assert_eq!(page(5..8).followed_by(missing()), page(5..8));
+        assert_eq!(missing().followed_by(page(9..12)), missing());
     }
 
     #[test]

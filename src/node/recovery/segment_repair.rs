@@ -125,8 +125,14 @@ async fn repair_entries(peers: &PeerReader, log: &log::Group, raft_group: &str) 
         let accepts_unapplied = damage.offsets.is_none();
         let mut request =
             EntriesRequest { group: log.id().0, from, to, accepts_unapplied, ..EntriesRequest::default() };
+        // The average size of the entries in the previous response.
+        let mut entry_bytes = None;
         while request.from < to {
-            request.from = match peers.fetch(&request).await {
+            let response = match entry_bytes.take() {
+                Some(entry_bytes) => peers.fetch_ahead(&request, entry_bytes).await,
+                None => peers.fetch(&request).await,
+            };
+            request.from = match response {
                 Fetched::Missing { end, is_certain } => {
                     lost.extend(is_certain.then_some(request.from..end));
                     end
@@ -138,7 +144,9 @@ async fn repair_entries(peers: &PeerReader, log: &log::Group, raft_group: &str) 
                         .truncate(entries.iter().take_while(|it| log.has_terms_of(std::slice::from_ref(it))).count());
                     lost.extend(entries.is_empty().then_some(request.from..to));
                     let end = entries.last().map_or(to, |last| last.entry.index + 1);
-                    bytes += entries.iter().map(|applied| applied.entry.payload.len()).sum::<usize>();
+                    let new_bytes = entries.iter().map(|applied| applied.entry.payload.len()).sum::<usize>();
+                    entry_bytes = new_bytes.checked_div(entries.len());
+                    bytes += new_bytes;
                     fetched.append(&mut entries);
                     end
                 }

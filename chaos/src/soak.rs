@@ -66,6 +66,9 @@ pub struct SeedArgs {
     /// Make half of the faults bit errors, bad sectors and lost files, in small files
     #[arg(long)]
     pub damage: bool,
+    /// Run QUIC in all seeds, with round trips of 2 to 100 ms and 0.5% loss between the nodes
+    #[arg(long)]
+    pub distant: bool,
     /// Run every N-th seed with QUIC and TLS over simulated UDP; 1: all, 0: none
     #[arg(long, default_value_t = sim::FULL_MODE_SEED_INTERVAL, value_name = "N")]
     pub full_every: u64,
@@ -82,6 +85,7 @@ impl SeedArgs {
         let options = if self.transactions { options.with_transactions() } else { options };
         let options = if self.unloading || seed % 5 == 3 { options.with_unloading() } else { options };
         let options = if self.damage { options.with_damage() } else { options };
+        let options = if self.distant { options.with_distant_nodes() } else { options };
         let options = if self.amqp { options.with_amqp() } else { options };
         let options = if self.subscriptions { options.with_subscriptions() } else { options };
         if self.uneven { options.with_perturbations() } else { options }
@@ -98,7 +102,7 @@ impl SeedArgs {
         command.args(["sim", "--totals"]).args(self.brief.then_some("--brief")).args(self.uneven.then_some("--uneven"));
         command.args(self.membership.then_some("--membership")).args(self.compaction.then_some("--compaction"));
         command.args(self.transactions.then_some("--transactions")).args(self.amqp.then_some("--amqp"));
-        command.args(self.subscriptions.then_some("--subscriptions"));
+        command.args(self.subscriptions.then_some("--subscriptions")).args(self.distant.then_some("--distant"));
         command.args(self.unloading.then_some("--unloading")).args(self.damage.then_some("--damage"));
         for (name, number) in ["--seed", "--runs", "--jobs", "--seconds", "--full-every"].into_iter().zip(&numbers) {
             command.args([name, number]);

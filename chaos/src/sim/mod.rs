@@ -19,6 +19,8 @@
 mod admins;
 mod clients;
 mod compaction;
+#[cfg(test)]
+mod cost;
 mod coverage;
 mod faults;
 mod final_checks;
@@ -201,6 +203,12 @@ impl Options {
     /// Returns these options with replicas that are unloaded as soon as they are idle.
     pub fn with_unloading(self) -> Self {
         Self { schedule: Arc::new(FaultSchedule { unloading: true, ..FaultSchedule::clone(&self.schedule) }), ..self }
+    }
+
+    /// Runs QUIC between nodes that have long, unequal round trips, and lose datagrams.
+    pub fn with_distant_nodes(self) -> Self {
+        let schedule = FaultSchedule { distant: true, ..FaultSchedule::clone(&self.schedule) };
+        Self { schedule: Arc::new(schedule), full_mode: true, ..self }
     }
 
     /// Returns these options with damage as half of the faults, and with small files, some of which are shared. Half

@@ -24,6 +24,7 @@ use highwater_raft::{
     transport::Lane,
 };
 use std::{
+    cell::Cell,
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
     sync::Arc,
@@ -34,6 +35,11 @@ use std::{
 pub(super) const NATIVE_PORT: u16 = 7420;
 pub(super) const PEER_PORT: u16 = 7421;
 pub(super) const CONTROL_PORT: u16 = 7422;
+
+/// One-way delays from distant nodes to the middle of the network, so that round trips take 2 to 100 ms.
+const DISTANCES_MS: [u64; 5] = [0, 1, 10, 25, 25];
+/// Datagrams that are lost between distant nodes, per thousand.
+const DISTANT_LOSS: u16 = 5;
 
 /// The network of one simulation, in one of the two modes.
 pub(super) enum Net {
@@ -51,6 +57,10 @@ pub(super) struct Lan {
     /// First byte of all IP addresses: 127 (loopback) makes QUIC send large packets without MTU discovery, 10 small
     /// ones with it.
     first_octet: u8,
+    /// The seed of the nodes' distances, if they are distant.
+    distance_seed: Option<u64>,
+    /// The quality of links that have no fault of their own.
+    quality: Cell<NetworkQuality>,
 }
 
 /// A client's transport to the nodes. Clones share it.
@@ -98,7 +108,16 @@ impl Net {
         let node_id_max = options.node_id_max();
         let nodes = (1..=node_id_max).map(|node| (types::NodeId(node), host_address(first_octet, 0, node)));
         let certificates = Certificates::new("sim", seed, nodes);
-        Net::Full(Lan { wire: Wire::new(seed, LinkQuality::HEALTHY), certificates, nodes: node_id_max, first_octet })
+        let lan = Lan {
+            wire: Wire::new(seed, LinkQuality::HEALTHY),
+            certificates,
+            nodes: node_id_max,
+            first_octet,
+            distance_seed: options.schedule.distant.then_some(options.seed),
+            quality: Cell::default(),
+        };
+        lan.set_quality(NetworkQuality::default());
+        Net::Full(lan)
     }
 
     /// Creates the transport of the client with id `process`. Its tasks belong to no node, so no node's crash ends
@@ -160,7 +179,10 @@ impl Net {
     pub(super) fn heal(&self) {
         match self {
             Net::Frames(hub) => hub.heal(),
-            Net::Full(lan) => lan.wire.heal(),
+            Net::Full(lan) => {
+                lan.wire.heal();
+                lan.set_quality(lan.quality.get());
+            }
         }
     }
 
@@ -189,7 +211,7 @@ impl Net {
                 });
                 hub.break_one_in(quality.break_one_in);
             }
-            Net::Full(lan) => lan.wire.set_quality(quality.link_quality()),
+            Net::Full(lan) => lan.set_quality(quality),
         }
     }
 
@@ -201,7 +223,7 @@ impl Net {
         }
         let matching_nodes = |node: u32| if node == 0 { 1..=lan.nodes } else { node..=node };
         for (from, to) in matching_nodes(from).flat_map(|from| matching_nodes(to).map(move |to| (from, to))) {
-            lan.wire.set_quality_of(lan.node_address(from), lan.node_address(to), quality.link_quality());
+            lan.set_link_quality(from, to, quality);
         }
     }
 
@@ -216,6 +238,11 @@ impl Net {
             (coverage::DATAGRAM_DELAYED, counts.late),
             (coverage::DATAGRAM_BLOCKED, counts.blocked),
         ]
+    }
+
+    #[cfg(test)]
+    pub(super) fn datagrams_delivered(&self) -> u64 {
+        if let Net::Full(lan) = self { lan.wire.counts().delivered } else { 0 }
     }
 
     /// In frames mode: breaks clients' connections to a node.
@@ -304,6 +331,26 @@ impl Lan {
     fn unblock_client(&self, client: IpAddr, node: u32) {
         self.wire.unblock(client, self.node_address(node));
         self.wire.unblock(self.node_address(node), client);
+    }
+
+    fn set_link_quality(&self, from: u32, to: u32, quality: NetworkQuality) {
+        let mut quality = quality.link_quality();
+        if let Some(seed) = self.distance_seed {
+            let distance_of = |node| DISTANCES_MS.iter().cycle().nth((seed % 5) as usize + node as usize);
+            quality.delay += Duration::from_millis([from, to].into_iter().filter_map(distance_of).sum());
+            quality.lost += DISTANT_LOSS;
+        }
+        self.wire.set_quality_of(self.node_address(from), self.node_address(to), quality);
+    }
+
+    fn set_quality(&self, quality: NetworkQuality) {
+        self.quality.set(quality);
+        self.wire.set_quality(quality.link_quality());
+        if self.distance_seed.is_some() {
+            for from in 1..=self.nodes {
+                (1..=self.nodes).for_each(|to| self.set_link_quality(from, to, quality));
+            }
+        }
     }
 }
 

@@ -382,7 +382,7 @@ fn disk_limits(options: &Options) -> SimLimits {
 }
 
 /// Builds a node's config, with log files and segments small enough to be recycled and sealed within a run.
-fn node_config(options: &Options, net: &Net, id: u32, seeds: &[u32]) -> Config {
+pub(super) fn node_config(options: &Options, net: &Net, id: u32, seeds: &[u32]) -> Config {
     let to_u16 = |n: u32| u16::try_from(n).expect("node count fits in u16");
     let mut config = Config::local(to_u16(id), to_u16(options.node_id_max()));
     config.cluster.seeds.retain(|seed| seeds.contains(&seed.id.0));

@@ -125,6 +125,9 @@ pub struct FaultSchedule {
     /// Whether nodes unload each replica as soon as it is idle, and the producers pause now and then.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unloading: bool,
+    /// In full mode: whether the links between nodes have long, unequal round trips, and lose datagrams.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub distant: bool,
 }
 
 impl Default for FaultSchedule {
@@ -162,6 +165,7 @@ impl Default for FaultSchedule {
             subscriptions: false,
             transactions: false,
             unloading: false,
+            distant: false,
         }
     }
 }

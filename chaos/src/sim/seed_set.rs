@@ -371,6 +371,7 @@ mod tests {
                 subscriptions: false,
                 unloading: false,
                 damage: false,
+                distant: false,
                 full_every: super::super::FULL_MODE_SEED_INTERVAL,
             };
             let mut full = (0, 0);

@@ -22,7 +22,7 @@ class Options(unittest.TestCase):
         self.assertEqual(main.parse_arguments([sys.executable]).link, Link())
 
     def test_impossible_links_are_rejected(self) -> None:
-        for options in ("--loss 100", "--loss nan", "--delay -1", "--bandwidth inf", "--loopback --delay 20"):
+        for options in ("--loss 100", "--loss nan", "--delay -1", "--bandwidth inf", "--loopback --delay 20", "--beside-tcp"):
             with self.subTest(options), redirect_stderr(io.StringIO()), self.assertRaises(SystemExit):
                 main.parse_arguments([sys.executable, *options.split()])
 

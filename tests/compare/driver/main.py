@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
+import bottleneck
 import chart
 import machine
 import network
@@ -20,7 +21,7 @@ from brokers import PEERS, Broker, Highwater
 from brokers.base import SOURCES, Setup
 from clients import NotRun, require_programs
 from commands import Failure, execute
-from plan import BASELINE, CASES, DISTANT, ON_LOOPBACK, SUBJECTS, Link
+from plan import BASELINE, CASES, DISTANT, HIGHWATER, ON_LOOPBACK, SUBJECTS, Link
 from results import Results
 from rounds import Job, Run, one_line
 
@@ -67,6 +68,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--delay", type=below(1000), default=0, metavar="MS", help="round trip between two hosts; that from the client is half as long")
     parser.add_argument("--loss", type=below(100), default=0, metavar="PERCENT", help="packets lost in each direction")
     parser.add_argument("--bandwidth", type=below(math.inf), default=0, metavar="MBIT", help="Mbit/s to and from each host; default: unlimited")
+    parser.add_argument("--beside-tcp", action="store_true", help="only measure how Highwater and a TCP stream share the --bandwidth")
     parser.add_argument("--loopback", action="store_true", help="run everything on loopback instead of in network namespaces")
     parser.add_argument("--rounds", type=at_least(1), default=5, metavar="N", help="default: %(default)s")
     parser.add_argument("--seconds", type=at_least(1), default=2, metavar="N", help="length of each measurement; default: %(default)s")
@@ -77,6 +79,8 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     args.link = Link(args.delay, args.loss, args.bandwidth)
     if args.loopback and args.link != Link():
         parser.error("--delay, --loss and --bandwidth need network namespaces; remove --loopback")
+    if args.beside_tcp and not (args.binary and args.bandwidth):
+        parser.error("--beside-tcp needs a binary and --bandwidth")
     return args
 
 
@@ -110,12 +114,21 @@ def select_jobs(args: argparse.Namespace, setup: Setup) -> dict[Broker, list[Job
     return {create(name): sorted(jobs, key=lambda job: CASES.index(job[1])) for name, jobs in by_name.items() if jobs}
 
 
-def measure(args: argparse.Namespace, work: Path) -> tuple[Results, bool]:
-    """Returns the results, and whether the run reached its end."""
+def build_load(work: Path) -> None:
     print("building the load", file=sys.stderr)
     require_programs("go")
     execute(["go", "build", "-buildvcs=false", "-o", work / "load", "."], cwd=SOURCES / "load")
 
+
+def measure_beside_tcp(args: argparse.Namespace, work: Path) -> None:
+    with network.namespaces(args.link, work / "load") as hosts:
+        print(network.describe(args.link), network.capacity(hosts, work / "load"), sep="\n", flush=True)
+        broker = Highwater(HIGHWATER.broker, Setup(work, 0, hosts), args.binary)
+        print(bottleneck.measure(broker, hosts, work / "load"))
+
+
+def measure(args: argparse.Namespace, work: Path) -> tuple[Results, bool]:
+    """Returns the results, and whether the run reached its end."""
     sync_seconds = machine.measure_sync_seconds(work)
     results = Results(datetime.date.today().isoformat(), machine.describe(work, sync_seconds), args.rounds, args.seconds, args.warm_up)
     is_complete = True
@@ -156,6 +169,10 @@ def main() -> int:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise Failure(f"another comparison is running in {work}; wait for it to end") from None
+            build_load(work)
+            if args.beside_tcp:
+                measure_beside_tcp(args, work)
+                return 0
             results, is_complete = measure(args, work)
 
     print(FORMATS[args.output](results), end="")

@@ -81,12 +81,18 @@ def namespaces(link: Link, load: Path) -> Iterator[Network]:
         yield Network(link, tuple(hosts), client)
 
 
+def measure_stream(sender: Host, receiver: Host, load: Path, warm_up_seconds: int, seconds: int) -> dict[str, float]:
+    """Returns `round_trip_ms` and `mb_per_s` of one TCP stream."""
+    server = f"-servers={sender.address}:{STREAM_PORT}"
+    with running([*sender.prefix, load, "-send-stream", server]):
+        output = execute([load, "-receive-stream", server, f"-warm={warm_up_seconds}s", f"-duration={seconds}s"], prefix=receiver.prefix)
+    return dict(json.loads(output))
+
+
 def capacity(network: Network, load: Path) -> str:
     """Measures one TCP stream between two hosts, and returns a sentence with the result."""
     sender, receiver, _ = network.hosts
-    server = f"-servers={sender.address}:{STREAM_PORT}"
-    with running([*sender.prefix, load, "-send-stream", server]):
-        figures = json.loads(execute([load, "-receive-stream", server, "-warm=1s", "-duration=2s"], prefix=receiver.prefix))
+    figures = measure_stream(sender, receiver, load, 1, 2)
     algorithm = execute(["cat", "/proc/sys/net/ipv4/tcp_congestion_control"], prefix=sender.prefix).strip()
     return f"Between two hosts, a round trip took {figures['round_trip_ms']:.2f} ms, and one TCP stream ({algorithm}) carried {figures['mb_per_s']:,.0f} MB/s."
 

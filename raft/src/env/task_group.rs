@@ -140,7 +140,7 @@ impl<F: Future<Output = ()> + Unpin> Task<F> {
         state.is_queued.swap(false, AcqRel);
         let poll = catch_unwind(AssertUnwindSafe(|| Pin::new(future).poll(&mut Context::from_waker(waker))));
         if !matches!(poll, Ok(Poll::Pending)) {
-            *slot = None;
+            let _ = catch_unwind(AssertUnwindSafe(|| drop(slot.take())));
         }
     }
 }

@@ -95,10 +95,18 @@ fn free_ports(config: &Config) -> Finding {
     let problem =
         udp.chain(tcp).find_map(|(address, protocol, error)| Some(format!("{address}/{protocol}: {}", error?)));
 
+    // A node starts without these.
+    let mut native = config.listeners.0.iter().filter(|listener| listener.protocol().uses_udp() && listener.tcp);
+    let native_tcp_problem =
+        native.find_map(|it| Some(format!("{}/TCP: {}", it.bind, TcpListener::bind(it.bind).err()?)));
+
     let check = Check::new("ports", "free");
-    match problem {
-        None => check.passed("free"),
-        Some(problem) => {
+    match (problem, native_tcp_problem) {
+        (None, None) => check.passed("free"),
+        (None, Some(problem)) => {
+            check.result(Status::Warning, problem, "free the port for native clients without UDP, or set tcp = false")
+        }
+        (Some(problem), _) => {
             check.result(Status::Failed, problem, "bind an address of this machine, with a port that is not in use")
         }
     }
@@ -141,6 +149,7 @@ async fn handshake(credentials: &Credentials, name: &str, remote: SocketAddr) ->
 mod tests {
     use super::*;
     use crate::doctor::certificates::{load_credentials, tests::certified_config};
+    use highwater_broker::config::{Listener, ListenerKind};
     use highwater_raft::env::Env;
     use quinn::crypto::rustls::QuicServerConfig;
 
@@ -201,5 +210,19 @@ mod tests {
         let mut config = Config::default();
         (config.node.peer_bind, config.node.control_bind) = (ANY_PORT, taken.local_addr().unwrap());
         assert_eq!((is_peer_port_in_use(&config), free_ports(&config).status), (false, Status::Failed));
+    }
+
+    #[test]
+    fn doctor_warns_if_native_clients_could_not_use_tcp() {
+        // The same port number must be free for UDP.
+        let mut sockets = std::iter::repeat_with(|| TcpListener::bind(ANY_PORT).unwrap());
+        let taken = sockets.find(|socket| UdpSocket::bind(socket.local_addr().unwrap()).is_ok()).unwrap();
+        let mut config = Config::default();
+        (config.node.peer_bind, config.node.control_bind) = (ANY_PORT, ANY_PORT);
+        config.listeners.0 = vec![Listener::new(ListenerKind::Native, taken.local_addr().unwrap())];
+        assert_eq!(free_ports(&config).status, Status::Warning);
+
+        config.listeners.0[0].tcp = false;
+        assert_eq!(free_ports(&config).status, Status::Ok);
     }
 }

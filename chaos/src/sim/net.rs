@@ -54,8 +54,8 @@ pub(super) struct Lan {
     wire: Wire,
     certificates: Certificates,
     nodes: u32,
-    /// First byte of all IP addresses: 127 (loopback) makes QUIC send large packets without MTU discovery, 10 small
-    /// ones with it.
+    /// First byte of all IP addresses: 127 gives QUIC its initial window and round trip for loopback, 10 those for
+    /// other paths.
     first_octet: u8,
     /// The seed of the nodes' distances, if they are distant.
     distance_seed: Option<u64>,

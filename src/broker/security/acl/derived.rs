@@ -6,7 +6,8 @@
 //! **Invariants**
 //! - Reading a copy requires the right to read its parent and each of its sources.
 //! - An ACL that denies an operation on a parent denies it on the copy.
-//! - The *owner* of a parent, who may alter its settings, has its rights on the copy too, whoever has caused that.
+//! - The *owner* of a parent, who may alter its settings, has its rights on the copy too, even if another user has
+//!   caused the copy.
 //! - A right on a consumer group alone opens no records.
 
 use crate::controller::machine::{AclIndex, Metadata, Settings, Subject};

@@ -222,8 +222,8 @@ impl Authenticator {
         if token::id_of(password).is_some() || is_own_jwt {
             return self.login_with_password(caller, mechanism, user, password).await.map(Some);
         }
-        // Failures are not counted, since they would throttle the clients that have their new passwords. Whoever could
-        // guess a password now could also change it.
+        // Failures are not counted, since they would throttle the clients that have their new passwords. A client that
+        // could guess a password now could also change it.
         let Account { credential, login: Some(login), .. } = self.find_account(caller, user, ScramMechanism::ALL)?
         else {
             return Ok(None);

@@ -108,7 +108,7 @@ pub trait Inbox: Send + Sync + 'static {
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane);
     /// Reports that the lane to or from the peer broke: responses that were expected over it will not come.
     fn down(&self, peer: NodeId, lane: Lane);
-    /// Reports a message that was queued for a connection that never came up. The peer gets no `down`, and may be
+    /// Reports a message that was sent over a connection that never came up. The peer gets no `down`, and may be
     /// waiting for the message.
     fn lost(&self, _peer: NodeId, _lane: Lane, _message: &Payload) {}
 }

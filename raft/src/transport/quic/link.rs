@@ -244,6 +244,7 @@ impl LaneLink {
     pub(super) fn on_outbound_established(&self, boot: BootId, inbox: &dyn Inbox) {
         let mut status = lock(&self.status);
         status.outbound = Some(boot);
+        self.outbox.confirm();
         self.notify_if_up(&mut status, inbox);
     }
 
@@ -251,16 +252,14 @@ impl LaneLink {
     pub(super) fn on_outbound_lost(&self, inbox: &dyn Inbox) {
         let mut status = lock(&self.status);
         lock(&self.handles).outbound = None;
-        let (had_unwritten, queued) = self.outbox.close();
-        let was_established = status.outbound.take().is_some();
+        let (had_unwritten, unnoticed) = self.outbox.close();
+        status.outbound = None;
 
         if had_unwritten | std::mem::take(&mut status.outbox_opened) {
             status.up = false;
             inbox.down(self.node, self.lane);
         }
-        if !was_established {
-            queued.iter().for_each(|message| inbox.lost(self.node, self.lane, message));
-        }
+        unnoticed.iter().for_each(|message| inbox.lost(self.node, self.lane, message));
     }
 
     /// Registers an inbound connection after a valid HELLO. Returns the connection's generation, which `deliver` and

@@ -43,6 +43,8 @@ struct OutboxState {
     on_demand: bool,
     queued_bytes: usize,
     queues: Vec<VecDeque<Payload>>,
+    /// The messages that were written before the peer has accepted the connection; `None` once it has.
+    unconfirmed: Option<Vec<Payload>>,
 }
 
 /// Framed messages, as the chunks of one write to a QUIC stream.
@@ -57,12 +59,13 @@ impl Outbox {
     pub(super) fn new(node: NodeId, ordered_streams: usize, limit: usize, message_max: usize, on_demand: bool) -> Self {
         let streams = ordered_streams + usize::from(ordered_streams > 1);
         let queues = (0..streams).map(|_| VecDeque::new()).collect();
+        let unconfirmed = Some(Vec::new());
         Outbox {
             node,
             limit,
             message_max,
             ordered_streams,
-            state: Mutex::new(OutboxState { is_open: on_demand, on_demand, queued_bytes: 0, queues }),
+            state: Mutex::new(OutboxState { is_open: on_demand, on_demand, queued_bytes: 0, queues, unconfirmed }),
             writer_wakeups: (0..streams).map(|_| Notify::new()).collect(),
             message_queued: Notify::new(),
         }
@@ -119,14 +122,22 @@ impl Outbox {
         self.state().is_open = true;
     }
 
+    /// Records that the peer has accepted the connection, and so will notice its loss.
+    pub(super) fn confirm(&self) {
+        self.state().unconfirmed = None;
+    }
+
     /// Empties the queues, and stops accepting messages unless the lane connects on demand. Returns whether any bytes
-    /// were unwritten (also in a batch that a writer had taken), and the messages that were queued.
+    /// were unwritten (also in a batch that a writer had taken), and the messages whose loss the peer cannot notice:
+    /// all of them, if it has not accepted the connection.
     pub(super) fn close(&self) -> (bool, Vec<Payload>) {
         let mut state = self.state();
         let had_unwritten = state.queued_bytes > 0;
         state.is_open = state.on_demand;
         state.queued_bytes = 0;
-        (had_unwritten, state.queues.iter_mut().flat_map(std::mem::take).collect())
+        let queued: Vec<_> = state.queues.iter_mut().flat_map(std::mem::take).collect();
+        let written = state.unconfirmed.replace(Vec::new());
+        (had_unwritten, written.map_or_else(Vec::new, |written| [written, queued].concat()))
     }
 
     pub(super) fn queued_bytes(&self) -> usize {
@@ -155,6 +166,9 @@ impl Outbox {
         {
             bytes += message.len();
             messages.extend(queue.pop_front());
+        }
+        if let Some(unconfirmed) = &mut state.unconfirmed {
+            unconfirmed.extend_from_slice(&messages);
         }
         messages
     }
@@ -303,6 +317,7 @@ mod tests {
         assert_eq!(outbox.push(1, message(1)), Err(SendError::NotConnected { node: NodeId(2) }));
 
         outbox.open();
+        outbox.confirm();
         outbox.push(1, message(200)).unwrap();
         assert_eq!(outbox.push(2, message(1)), full(200));
         assert_eq!(outbox.take_messages(stream_for_key(1, 4)).len(), 1);
@@ -317,9 +332,26 @@ mod tests {
         let too_large = SendError::TooLarge { node: NodeId(2), bytes: 1001, limit: 1000 };
         assert_eq!(outbox.push(2, message(1001)), Err(too_large));
 
-        let (had_unwritten, lost) = outbox.close();
-        assert!(had_unwritten && lost.iter().map(Payload::len).eq([60]));
+        assert_eq!(outbox.close(), (true, Vec::new()));
         assert_eq!(outbox.queued_bytes(), 0);
         assert_eq!(outbox.push(1, message(1)), Err(SendError::NotConnected { node: NodeId(2) }));
+    }
+
+    #[test]
+    fn messages_written_to_a_connection_that_the_peer_never_accepted_are_reported_as_lost() {
+        let message = |text: &'static str| Payload::from(Bytes::from(text));
+        let outbox = Outbox::new(NodeId(2), 1, 100, 1000, false);
+        for is_accepted in [false, true, false] {
+            outbox.open();
+            outbox.push(1, message("written")).unwrap();
+            outbox.take_messages(0);
+            outbox.push(1, message("queued")).unwrap();
+            if is_accepted {
+                outbox.confirm();
+            }
+
+            let expected = if is_accepted { Vec::new() } else { vec![message("written"), message("queued")] };
+            assert_eq!(outbox.close().1, expected);
+        }
     }
 }

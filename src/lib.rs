@@ -136,6 +136,7 @@
 //! | `node-core` | An embeddable node and its actors, with the native protocol only |
 //! | `kafka`, `rocketmq`, `amqp`, `http` | `node-core` and one gateway: Kafka, RocketMQ, AMQP 1.0, or health and metrics |
 //! | `console` | `http`, and the web console with its JSON API |
+//! | `mirror` | `node-core`, and mirrors of Kafka clusters and of other Highwater clusters |
 //! | `node` | `node-core`, `kafka` and `http` |
 //! | `topic-files` | `client`, and export and apply of topics and queues as a TOML file |
 //! | `cli` | The `highwater` program |

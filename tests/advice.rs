@@ -388,6 +388,7 @@ fn partition_rejections() -> Vec<partition::machine::CommandRejection> {
         CommandRejection::UnknownProducer { producer: ProducerId(77), found: 4 },
         CommandRejection::NotEnlisted { producer: ProducerId(77) },
         CommandRejection::TransactionOpen { producer: ProducerId(77) },
+        CommandRejection::ReadOnly,
         CommandRejection::BadBatch(BatchError::Codec { id: 6 }),
         CommandRejection::OffsetOverflow { next_offset: u64::MAX >> 1, records: 3 },
         CommandRejection::TrimBeyondEnd { offset: 300, next_offset: 200 },
@@ -412,6 +413,7 @@ fn controller_rejections() -> Vec<highwater::controller::machine::Rejection> {
         Rejection::DirectoryFenced,
         Rejection::NodeNotActive { node: NodeId(4), state: AdminState::Draining },
         Rejection::LastNode { node: NodeId(1) },
+        Rejection::InvalidMirrorChange { reason: "mirror dr does not exist".into() },
         Rejection::InvalidReassignment {
             group: highwater_raft::GroupId(1_024),
             reason: "its nodes have changed since the plan was made",

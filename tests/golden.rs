@@ -253,7 +253,8 @@ fn schedule_commands() -> Vec<Command> {
 }
 
 /// Command kinds of feature level 3 or higher that a partition knows before its queues are upgraded.
-const LATER_COMMAND_KINDS: [u8; 11] = [
+const LATER_COMMAND_KINDS: [u8; 12] = [
+    partition::MIRROR,
     partition::FORGET_PRODUCERS,
     partition::RECORDS_LOST,
     queue::UPGRADE_QUEUES,
@@ -400,7 +401,97 @@ fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fi
     let raise = C::RaiseFeatureLevel(controller::RaiseFeatureLevel { level: 4 });
     let throttle = C::SetCatchUpRate(controller::SetCatchUpRate { rate: Some(1_000) });
     let commands = [&commands[..3], &[raise.encode(), throttle.encode()]].concat();
-    assert_golden_format::<controller::ControllerMachine>("controller-throttle", 2, "", &level_3_kinds, &commands);
+    let other_kinds = [&level_3_kinds[..], &[controller::EDIT_MIRROR, throttle.encode().kind]].concat();
+    assert_golden_format::<controller::ControllerMachine>("controller-throttle", 2, "", &other_kinds, &commands);
+
+    let commands = [&commands[..4], &mirror_edits()].concat();
+    assert_golden_format::<controller::ControllerMachine>("controller-mirrors", 2, "", &other_kinds, &commands);
+}
+
+/// Returns every kind of change of a mirror. They leave a link with a mirrored topic and one that is set aside.
+fn mirror_edits() -> Vec<Command> {
+    use controller::{LinkState, MirrorEdit as E};
+    use highwater_protocol::api::{Binary, HandOver, MirrorConfig};
+    let mut config = MirrorConfig::new("highwater://a?ca=a.pem", ["*"]);
+    (config.exclude, config.throttle, config.reverse) = (vec!["tmp.*".into()], 1 << 20, Some("highwater://b".into()));
+    let id = |byte| TopicId([byte; 16]);
+    let settings = vec![("retention.ms".to_owned(), "1000".to_owned())];
+    let add = |name: &str, byte| {
+        let (name, settings, avoid) = (name.parse().unwrap(), settings.clone(), BTreeSet::new());
+        let create = controller::CreateTopic {
+            name,
+            id: id(byte),
+            partitions: 1,
+            replication_factor: 1,
+            settings,
+            avoid,
+            creator: None,
+        };
+        E::AddTopic(create, id(byte + 100), 7)
+    };
+    let follow = controller::FollowTopic {
+        id: id(1),
+        settings: settings.clone(),
+        checksum: 8,
+        partitions: 2,
+        avoid: BTreeSet::new(),
+    };
+    let security = controller::ChangeSecurity { changes: Vec::new(), seed: Default::default() };
+    let hand_over = HandOver { config: config.clone(), epoch: 1, attempt: 9, topics: vec![(id(1), id(101))] };
+
+    let edits = [
+        E::Delete,
+        E::Create(MirrorConfig::new("kafka://a", ["*"])),
+        E::Configure(config),
+        add("orders", 1),
+        add("returns", 2),
+        add("stock", 3),
+        E::FollowTopic(follow),
+        E::FollowSecurity(security, vec![Binary(vec![1])], vec![Binary(vec![2])]),
+        E::PromoteTopics(vec![id(2)]),
+        E::SetAside(id(3), "stock.unmirrored".parse().unwrap(), vec![5]),
+        E::Acknowledge(1_000),
+        E::SetState(LinkState::Promoted { is_forced: true, is_reversed: false }, 0),
+        E::Drain(hand_over.clone()),
+        E::Reopen(9),
+        E::Demote(hand_over),
+    ];
+    edits
+        .map(|edit| controller::Command::EditMirror(controller::EditMirror { name: "dr".into(), edit }).encode())
+        .into()
+}
+
+#[test]
+fn mirrored_partition_and_offsets_match_golden_files() {
+    use partition::{Gap, MirrorRole, MirrorStep as S};
+    let batch = batch_with_headers(&[&[]], None).into_bytes();
+    let (prefix, rest) = highwater::batch::patch_offset_and_epoch(&batch, 12, 57);
+    let commands = [
+        S::SetRole { role: MirrorRole::Mirror, version: 4, is_forced: false }.command(),
+        S::Start { from: 0, to: 5 }.command(),
+        S::Start { from: 5, to: 10 }.command(),
+        S::Skip(Gap { from: 10, to: 12, tombstones_kept_ms: Some(60_000), markers_kept_ms: Some(0) }).command(),
+        partition::mirror_batch(highwater::batch::Batch::trusted([prefix, rest].concat().into()).unwrap()),
+        S::Queues(Vec::new()).command(),
+        S::Synced.command(),
+        S::Diverge(highwater_protocol::api::Divergence { epoch: Some(57), offset: 12 }).command(),
+    ];
+    // Only upgraded queues know this command, but a mirror rejects it first.
+    let rejected = [queue::REWRITE_SCHEDULED];
+    let first_kinds = [
+        partition::PRODUCE,
+        partition::TRIM,
+        partition::EXPIRE_PRODUCERS,
+        partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER,
+    ];
+    let other_kinds = [&first_kinds[..], &rejected, &QUEUE_COMMAND_KINDS, &LATER_COMMAND_KINDS].concat();
+    let version = partition::CHECKPOINT_VERSION_MIRROR;
+    assert_golden_format::<partition::PartitionMachine>("partition-mirror", version, "", &other_kinds, &commands);
+
+    let partition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
+    let offsets = vec![coordinator::CommitOffset { partition, offset: 12, leader_epoch: 0, metadata: "m".into() }];
+    let copy = coordinator::MirrorOffsets { group: "billing".parse().unwrap(), version: 4, takes_over: true, offsets };
+    golden("machines/home-mirror-offsets.hex", &coordinator::Command::MirrorOffsets(copy).encode().body);
 }
 
 /// Returns a command with every kind of change, which leaves one entry of each kind in the state.
@@ -554,6 +645,7 @@ fn group_coordinator_encodes_commands_and_checkpoints_as_in_the_golden_files() {
             coordinator::STORE_ROSTER,
             coordinator::SET_KAFKA_OPTIONS,
             coordinator::RESTORE_OFFSETS,
+            coordinator::MIRROR_OFFSETS,
             coordinator::REGISTER,
             coordinator::COMMIT_UNFENCED,
             coordinator::LOCK,

@@ -103,7 +103,7 @@ fn metrics_reference_page_lists_every_exported_metric() {
         let path = format!("src/broker/metrics/{file}.rs");
         for field in between(&read(&path), &format!("pub struct {families} {{"), "\n}").lines() {
             let name = field.trim().strip_prefix("pub ").and_then(|field| Some(field.split_once(':')?.0));
-            if let Some(name) = name.filter(|name| !["health", "storage", "paths"].contains(name)) {
+            if let Some(name) = name.filter(|name| !["health", "storage", "paths", "mirrors"].contains(name)) {
                 assert!(scrape.contains(&format!("highwater_{name}")), "give {name} a sample in scrape_every_metric");
             }
         }
@@ -134,6 +134,13 @@ fn scrape_every_metric() -> String {
         ($labels:expr => $($family:ident),+) => { $(drop(registry.$family.get_or_create(&$labels));)+ };
     }
 
+    registry
+        .mirrors
+        .lag_records
+        .replace([(metrics::MirroredTopicLabels { mirror: String::new(), topic: String::new() }, 0)]);
+    for gauges in [&registry.mirrors.fetch_age_seconds, &registry.mirrors.problems] {
+        gauges.replace([(metrics::MirrorLabel { mirror: String::new() }, 0)]);
+    }
     registry.paths.sample(&[Default::default()]);
     let any = String::new;
     add_sample!(metrics::ReasonLabel { reason: "" } => produce_rejected, connections_rejected);

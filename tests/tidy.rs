@@ -52,8 +52,10 @@ fn check_restricted_paths(file: &str, path: &[&str]) -> Option<&'static str> {
         ["openraft" | "openraft_rt" | "openraft_rt_tokio", ..] if !is_within("raft/src/openraft raft/src/lib.rs") => {
             Some("openraft may only be used in raft/src/openraft")
         }
-        ["kafka_wire" | "kafka_wire_core", ..] if !is_within("src/gateway/kafka") => {
-            Some("the Kafka codec may only be used in src/gateway/kafka")
+        ["kafka_wire" | "kafka_wire_core", ..]
+            if !is_within("src/gateway/kafka src/mirror/source/kafka chaos/src/scripted_kafka.rs") =>
+        {
+            Some("the Kafka codec may only be used in src/gateway/kafka, and by mirrors of Kafka")
         }
         [.., "Instant", "now"]
             if !is_within("src/protocol/clock.rs raft/src/clock.rs raft/src/env.rs /testing/ /fuzz/ chaos/") =>

@@ -256,3 +256,19 @@ groups:
         annotations:
           summary: "Scheduled records in {{ $labels.topic }} are {{ $value | humanizeDuration }} overdue"
           description: "Check the health of their target topic."
+
+      - alert: HighwaterMirrorStalled
+        expr: max by (job, mirror) (highwater_mirror_fetch_age_seconds) > 60
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} has not fetched a partition for {{ $value | humanizeDuration }}"
+          description: "A failover would lose everything since. `highwater mirror status` gives the cause, or shows that it is paused."
+
+      - alert: HighwaterMirrorNeedsAttention
+        expr: sum by (job, mirror) (highwater_mirror_problems) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} has {{ $value }} problems"
+          description: "A topic may have diverged from its source, or lack records. See `highwater mirror status`."

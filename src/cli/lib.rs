@@ -30,6 +30,7 @@ mod group;
 mod log_filter;
 mod login;
 mod logs;
+mod mirror;
 mod output;
 mod produce;
 mod quota;
@@ -138,6 +139,9 @@ enum Command {
     /// List and describe transactions
     #[command(subcommand)]
     Transaction(transaction::Command),
+    /// Copy topics from Kafka or another Highwater cluster at the same offsets, and fail over to the copies
+    #[command(subcommand)]
+    Mirror(mirror::Command),
     /// Show the cluster's state; drain and remove nodes, and rebalance replicas
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -250,6 +254,7 @@ fn parse_and_run(args: Vec<OsString>) -> ExitCode {
         Command::Schedule(command) => block_on(schedule::run(context, command)),
         Command::Why(args) => block_on(why::run(context, args)),
         Command::Group(command) => block_on(group::run(context, command)),
+        Command::Mirror(command) => block_on(mirror::run(context, command)),
         Command::Transaction(command) => block_on(transaction::run(context, command)),
         Command::Cluster(command) => block_on(cluster::run(context, command)),
         Command::Acl(command) => block_on(acl::run(context, command)),

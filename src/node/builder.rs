@@ -60,6 +60,8 @@ pub struct Builder {
     listens_before_founding: bool,
     /// Whether it is an error if the config has no peers, but the data directory has.
     pub(super) rejects_missing_peers: bool,
+    #[cfg(feature = "mirror")]
+    mirror_network: Option<Arc<dyn highwater_mirror::Network>>,
 }
 
 impl std::fmt::Debug for Builder {
@@ -81,6 +83,8 @@ impl Builder {
             accept_older_copies: false,
             listens_before_founding: false,
             rejects_missing_peers: false,
+            #[cfg(feature = "mirror")]
+            mirror_network: None,
         }
     }
 
@@ -103,6 +107,13 @@ impl Builder {
     #[doc(hidden)]
     pub fn network(mut self, network: Arc<dyn Network>) -> Self {
         self.network = Some(network);
+        self
+    }
+
+    /// Connects mirrors to their sources through a simulated network.
+    #[cfg(all(feature = "mirror", feature = "testing"))]
+    pub(crate) fn mirror_network(mut self, network: Arc<dyn highwater_mirror::Network>) -> Self {
+        self.mirror_network = Some(network);
         self
     }
 
@@ -323,6 +334,19 @@ impl Builder {
         let listeners = open_listeners(&config, &certificates, &gateway, &health, &phases, &env).await?;
         let addresses = advertised_addresses(&config, &listeners, native_address);
 
+        #[cfg(feature = "mirror")]
+        let mirrors = highwater_mirror::Service {
+            env: env.clone(),
+            broker: broker.clone(),
+            controller: controller.clone(),
+            partitions: partitions.clone(),
+            peer_client: peer_client.clone(),
+            connect: RoutedNodeClient::connector(router.clone(), &controller, env.clone()),
+            secrets_dir: config.node.secrets_dir.clone().unwrap_or_else(|| "highwater-secrets".into()),
+            replication_factor: config.topics.replication_factor,
+            network: self.mirror_network,
+        };
+
         let clients = Arc::<ClientSet>::default();
         let failure = FirstFailure::new(node, clients.clone());
         let state = NodeState {
@@ -396,6 +420,8 @@ impl Builder {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
         startup.spawn_independent("client monitor", move || gateway.monitor_clients());
+        #[cfg(feature = "mirror")]
+        startup.spawn_independent("mirrors", move || mirrors.clone().run());
         let (security, quotas) = (broker.clone(), broker.clone());
         startup.spawn_restarting("security monitor", move || security.clone().confirm_security());
         startup.spawn_restarting("storage quota monitor", move || quotas.clone().monitor_storage_quotas());

@@ -24,19 +24,27 @@ use std::{
 
 /// A routed client with the node's rights, which connects when it is first used.
 pub(crate) struct RoutedNodeClient {
-    router: Router,
-    caller: Caller,
-    env: Env,
+    connect: Arc<dyn Fn() -> Client + Send + Sync>,
     client: OnceLock<Client>,
 }
 
 impl RoutedNodeClient {
     pub(crate) fn new(router: Router, controller: &Controller, env: Env) -> Self {
-        Self { router, caller: Caller::node(controller), env, client: OnceLock::new() }
+        Self { connect: Self::connector(router, controller, env), client: OnceLock::new() }
+    }
+
+    /// Returns the function that creates such a client.
+    pub(crate) fn connector(
+        router: Router,
+        controller: &Controller,
+        env: Env,
+    ) -> Arc<dyn Fn() -> Client + Send + Sync> {
+        let caller = Caller::node(controller);
+        Arc::new(move || router.client(caller.clone(), Arc::new(env.clone())))
     }
 
     fn client(&self) -> &Client {
-        self.client.get_or_init(|| self.router.client(self.caller.clone(), Arc::new(self.env.clone())))
+        self.client.get_or_init(&*self.connect)
     }
 }
 

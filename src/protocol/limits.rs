@@ -342,6 +342,12 @@ pub const TOKENS_MAX: usize = 10_000;
 pub const EXPIRED_TOKEN_KEPT_MS: u64 = 30 * 24 * 3_600_000;
 /// Maximum number of access keys.
 pub const ACCESS_KEYS_MAX: usize = 10_000;
+/// Feature level from which a cluster can have mirrors, or be the source of one.
+pub const MIRRORS_SINCE: u32 = 4;
+/// Maximum number of mirrors. Each has its own connections to every node of its source.
+pub const MIRRORS_MAX: usize = 100;
+/// Maximum size of the state of a partition's work queues that a mirror copies, in bytes. It is one log entry.
+pub const MIRRORED_QUEUES_BYTES_MAX: usize = 24 << 20;
 /// Maximum number of ACLs. Even with the longest names, a list of all fits in [`RESPONSE_MESSAGE_BYTES_MAX`].
 pub const ACLS_MAX: usize = 50_000;
 /// Maximum number of quotas, counting each kind of each entity.

@@ -57,6 +57,7 @@ class NodeApi(unittest.TestCase):
         self.use_groups()
         self.use_queues()
         self.use_access()
+        self.use_mirrors()
         for path in ("/identity", "/cluster", "/cluster/partitions", "/cluster/moves", "/clients"):
             self.api.call("GET", path)
         history = lambda: self.api.call("GET", "/cluster/history")["samples"]
@@ -111,6 +112,27 @@ class NodeApi(unittest.TestCase):
         self.assertEqual(call("POST", f"{queue}/dead-letters/purge", {"confirm": "mailer"})["records"], 1)
         self.produce("jobs", {"value": "b"})
         self.assertEqual(call("POST", f"{queue}/purge", {"confirm": "mailer"})["records"], 1)
+
+    def use_mirrors(self):
+        call = self.api.call
+        with Cluster() as source:
+            source.cli("topic", "create", "copied")
+            address = re.search(r'^kafka = "(.*)"', (source.directory / "dev.toml").read_text(), re.M)[1]
+            mirror = {"from": f"kafka://{address}", "topics": ["copied"], "no_security": True}
+            self.assertEqual(call("PUT", "/mirrors/dr", {**mirror, "dry_run": True})["topics"][0]["topic"], "copied")
+            call("PUT", "/mirrors/dr", mirror)
+            wait_until("the lag is known", lambda: [it["lag"] for it in call("GET", "/mirrors")["items"]] == [0])
+            call("PATCH", "/mirrors/dr", {"throttle": 1_000_000})
+            call("POST", "/mirrors/dr/pause")
+            self.assertEqual(call("GET", "/mirrors")["mirrors"][0]["state"], "paused")
+            call("POST", "/mirrors/dr/resume")
+
+            source.cli("topic", "delete", "copied", "--yes")
+            source.cli("topic", "create", "copied")
+            wait_until("the new topic is noticed", lambda: call("GET", "/mirrors")["items"][0]["has_problems"])
+            call("POST", "/mirrors/dr/resync", {"topics": ["copied"], "confirm": "dr"})
+        call("POST", "/mirrors/dr/promote", {"mode": "forced", "confirm": "dr"})
+        call("DELETE", "/mirrors/dr", {"confirm": "dr"})
 
     def use_access(self):
         call = self.api.call
@@ -327,6 +349,7 @@ class NodeApi(unittest.TestCase):
         api = Api(self.url, None, self.token)
         valid = {"records": [{}], "receipts": ["x"], "to": "0", "kind": "requests", "user": "extreme", "confirm": "no"}
         valid |= {"name": "extreme", "principal": "User:extreme", "resource_type": "topic", "operation": "read"}
+        valid |= {"from": "extreme", "topics": ["extreme"]}
 
         for method, template, operation in self.api.operations():
             path, schema = re.sub(r"{\w+}", "extreme", template), input_schema(operation)

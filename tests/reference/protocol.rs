@@ -24,7 +24,7 @@ const SELF_EVIDENT: [&str; 11] = [
 fn wire_protocol_reference_page_matches_the_message_types_defined_in_code() {
     let sources = files("src/protocol/api", ".rs")
         .into_iter()
-        .chain(["src/protocol/types/mod.rs".into(), "src/protocol/types/transaction.rs".into()]);
+        .chain(["mod", "mirror", "transaction"].map(|file| format!("src/protocol/types/{file}.rs")));
     let sources = sources.chain(files("src/protocol/types/security", ".rs"));
     let mut source: Vec<_> = sources.flat_map(|path| declarations(&path)).collect();
     for declaration in source.iter_mut().filter(|it| STRING_TYPES.contains(&it.line.as_str())) {

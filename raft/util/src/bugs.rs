@@ -205,3 +205,23 @@ bugs! {
         RewriteNotRecorded = "rewrite-not-recorded",
     }
 }
+
+bugs! {
+    /// Bugs in mirrors, which the simulation of two clusters must detect.
+    pub enum MirrorBug {
+        /// A switchover promotes the mirror before it has the source's last records.
+        PromotedBeforeDrained = "promoted-before-drained",
+        /// A partition of the source is sealed while workers still hold its records.
+        SealedWithLeases = "sealed-with-leases",
+        /// A partition of the source is sealed while a transaction is open in it.
+        SealedWithTransactions = "sealed-with-transactions",
+        /// The state of work queues is not copied.
+        QueuesNotCopied = "queues-not-copied",
+        /// A former primary continues as a mirror, although it has records that were never copied.
+        DivergenceIgnored = "divergence-ignored",
+        /// A topic that is set aside keeps none of its records.
+        UnmirroredDropped = "unmirrored-dropped",
+        /// A forced promotion leaves the source's open transactions open.
+        TransactionsLeftOpen = "transactions-left-open",
+    }
+}

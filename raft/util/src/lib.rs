@@ -9,4 +9,4 @@ mod congestion;
 pub mod quic;
 
 pub use backoff::Backoff;
-pub use bugs::{Bug, StorageBug};
+pub use bugs::{Bug, MirrorBug, StorageBug};

@@ -112,6 +112,7 @@ impl Config {
         let address: super::Address = config.node.peer_bind.into();
         config.node.peer_advertised = Some(address.clone());
         config.node.control_advertised = Some(address.clone());
+        config.node.secrets_dir = Some("highwater-secrets".into());
 
         let bind = config.node.peer_bind;
         let listener = Listener {

@@ -124,6 +124,10 @@ pub struct Node {
     /// Rack or zone of the node; empty for none. A partition's replicas are spread over racks, and Kafka consumers with
     /// the same `client.rack` read from this node's replicas.
     pub rack: String,
+    /// Directory of the files that the URLs of mirrors name: passwords, keys and certificates. Default:
+    /// `highwater-secrets`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secrets_dir: Option<PathBuf>,
 }
 
 /// All `[[listener]]` tables. None by default: a node that a program embeds opens no port unless it is configured to. A
@@ -292,6 +296,7 @@ impl Default for Node {
         Self {
             id: NodeId(1),
             data_dir: "highwater-data/node-1".into(),
+            secrets_dir: None,
             arbiters: 0,
             peer_bind: loopback(limits::PORT_PEER),
             control_bind: loopback(limits::PORT_CONTROL),

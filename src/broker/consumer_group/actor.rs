@@ -290,6 +290,12 @@ impl ReplicaLogic for CoordinatorLogic {
                 let command = Command::RestoreOffsets(machine::RestoreOffsets { group, start, offsets });
                 outbox.propose(command.encode(), PendingRequest::Done(slot));
             }
+            Request::MirrorOffsets(api::MirrorOffsets { group, version, takes_over, offsets }, slot) => {
+                term.recently_updated_groups.insert(group.clone());
+                let offsets = offsets.into_iter().map(convert::to_commit_offset).collect();
+                let command = Command::MirrorOffsets(machine::MirrorOffsets { group, version, takes_over, offsets });
+                outbox.propose(command.encode(), PendingRequest::Commit(slot));
+            }
             Request::DeleteOffsets(api::DeleteOffsets { group, partitions }, slot) => {
                 let partition = |(topic, partition)| TopicPartition { topic, partition };
                 let partitions = partitions.into_iter().map(partition).collect();

@@ -76,7 +76,7 @@ pub(super) fn reject(request: Request, error: &Refused) {
         Request::Heartbeat(_, slot) => slot.respond(Err(error.clone())),
         Request::Leave(_, slot) => slot.respond(Err(error.clone())),
         Request::Start(_, slot) => slot.respond(Err(error.clone())),
-        Request::Commit(_, slot) => slot.respond(Err(error.clone())),
+        Request::Commit(_, slot) | Request::MirrorOffsets(_, slot) => slot.respond(Err(error.clone())),
         Request::Describe(_, slot) => slot.respond(Err(error.clone())),
         Request::List(slot) => slot.respond(Err(error.clone())),
         Request::Progress(slot) => slot.respond(Err(error.clone())),

@@ -366,6 +366,12 @@ impl Groups {
         self.call(&group, Duration::ZERO, |slot| Request::RestoreOffsets(restore, slot)).await
     }
 
+    /// Copies a group's offsets from the source of a mirror. The cluster must have feature level 4.
+    pub async fn mirror_offsets(&self, offsets: api::MirrorOffsets) -> Result<api::Committed, Refused> {
+        let group = offsets.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::MirrorOffsets(offsets, slot)).await
+    }
+
     /// Deletes committed offsets, unless the group has native members or a Kafka member reads one of the topics.
     pub async fn delete_offsets(&self, delete: api::DeleteOffsets) -> Result<api::Done, Refused> {
         let group = delete.group.clone();

@@ -79,6 +79,7 @@ struct NodeReports {
     storage: BTreeMap<NodeId, StorageReport>,
     damage: BTreeMap<NodeId, Vec<DamagedRange>>,
     sole_seeds: BTreeSet<NodeId>,
+    mirror_problems: BTreeMap<NodeId, Vec<String>>,
     /// The followers that are out of sync according to the last known leader of each Raft group; no list is empty.
     lagging: BTreeMap<GroupId, Vec<OutOfSyncReplica>>,
     racks: BTreeMap<NodeId, Option<String>>,
@@ -261,6 +262,18 @@ impl ReplicaHealth {
     /// Returns the damaged ranges that a node names, without their topics.
     pub fn damage_of(&self, node: NodeId) -> Vec<DamagedRange> {
         self.lock().damage.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Records the first problems of mirrors that a node reports. Returns whether they differ from the previous ones.
+    pub fn set_mirror_problems(&self, node: NodeId, mut problems: Vec<String>) -> bool {
+        const PROBLEMS_MAX: usize = 10;
+        problems.truncate(PROBLEMS_MAX);
+        self.lock().mirror_problems.insert(node, problems.clone()).unwrap_or_default() != problems
+    }
+
+    /// Returns the problems of mirrors that a node reports.
+    pub fn mirror_problems_of(&self, node: NodeId) -> Vec<String> {
+        self.lock().mirror_problems.get(&node).cloned().unwrap_or_default()
     }
 
     /// Records whether a node's config lists no other seed than the node itself.

@@ -193,6 +193,7 @@ pub(crate) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
         | Rejection::DirectoryMismatch { .. }
         | Rejection::Malformed { .. }
         | Rejection::UnknownCommand { .. } => Code::BadRequest,
+        Rejection::InvalidMirrorChange { .. } => Code::BadSetting,
         Rejection::ClusterChangeUnsupported { .. } => Code::Unsupported,
         Rejection::ProducerIdsExhausted => Code::Internal,
     };

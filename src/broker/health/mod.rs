@@ -145,9 +145,15 @@ impl ClusterHealth {
             nodes,
             groups,
             damage,
+            mirror_problems: if topic.is_none() { self.mirror_problems() } else { Vec::new() },
             storage: if topic.is_none() { self.storage() } else { Vec::new() },
             catch_up_throttle: Some(self.metadata.catch_up_throttle()),
         })
+    }
+
+    fn mirror_problems(&self) -> Vec<String> {
+        let reachable = self.nodes.iter().filter(|(_, state)| **state != NodeState::Unreachable);
+        reachable.flat_map(|(node, _)| self.controller.replica_health().mirror_problems_of(*node)).collect()
     }
 
     /// Returns the version of this node and of each that has reported to it; `None` for a release before 0.1.3. An

@@ -13,6 +13,7 @@ mod formats;
 mod health;
 mod histogram;
 mod labels;
+mod mirrors;
 mod paths;
 mod process;
 mod queues;
@@ -39,6 +40,7 @@ pub use labels::{
     ConsumerGroupLabels, ListenerLabel, OTHER_TOPICS_LABEL, PeerStateLabel, PoolLabel, QuotaLabel, ReasonLabel,
     TopicLabel, TransactionLabel,
 };
+pub use mirrors::{MirrorLabel, MirrorMetrics, MirroredTopicLabels};
 pub use paths::PathMetrics;
 pub use queues::{QueueLabels, QueueMetrics, QueueSample};
 pub use requests::{RequestClass, RequestMetrics, RequestProtocol};
@@ -158,6 +160,8 @@ pub struct MetricFamilies {
     pub disk_free_bytes: Gauge,
     /// Damage, background work, scrubs and rebuilds. Written by the node at each scrape, and by the scrubber.
     pub storage: StorageMetrics,
+    /// The metrics of mirrors.
+    pub mirrors: MirrorMetrics,
     /// The network paths to the other nodes. Written by the node at each scrape.
     pub paths: PathMetrics,
 }
@@ -329,6 +333,7 @@ impl MetricFamilies {
         let help = "Free space on the data directory's file system";
         registry.register_with_unit("disk_free", help, Unit::Bytes, self.disk_free_bytes.clone());
         self.storage.register(registry);
+        self.mirrors.register(registry);
         self.paths.register(registry);
     }
 }

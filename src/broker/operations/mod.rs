@@ -18,6 +18,7 @@ mod half_messages;
 mod kafka_groups;
 mod login;
 mod lookup;
+mod mirrors;
 mod move_rates;
 mod moves;
 mod node_client;
@@ -50,6 +51,7 @@ pub use group_settings::GROUP_SETTINGS;
 pub use half_messages::{Decision, HalfMessage, HalfMessageId};
 #[cfg(feature = "kafka")]
 pub use kafka_groups::compile as compile_pattern;
+pub use mirrors::MirrorRequest;
 pub use node_client::{LeasedRecord, NodeClient};
 #[cfg(feature = "kafka")]
 pub use queues::share::{Acknowledgement, PartitionOffsets, ShareSession, ShareSessionError};
@@ -66,7 +68,10 @@ use crate::{
         machine::{Command, DeleteTopic},
     },
     metrics::Metrics,
-    partition::{Handle, Partitions, ProduceError, Role, Watermarks},
+    partition::{
+        Handle, Partitions, ProduceError, Role, Watermarks,
+        machine::{CommandRejection, MirrorRole},
+    },
     peer::recovery::request_repair,
     runtime::{BytePool, Env, PeerClient},
     security::{
@@ -138,6 +143,7 @@ pub struct Broker {
     check_turns: half_messages::CheckTurns,
     /// The latest measurement of the topics that have a quota of stored bytes.
     storage_usage: storage_quotas::Usage,
+    mirror_service: mirrors::Service,
 }
 
 impl Broker {
@@ -173,6 +179,7 @@ impl Broker {
             node_client: Default::default(),
             check_turns: Default::default(),
             storage_usage: Default::default(),
+            mirror_service: Default::default(),
             #[cfg(feature = "kafka")]
             share_sessions: Default::default(),
         }
@@ -285,9 +292,12 @@ impl Broker {
         watermarks.role == Role::Leader && !watermarks.ready && is_hidden_or_replaced()
     }
 
-    /// Like [`find_partition`](Self::find_partition), but fails on an isolated leader, which could only hold up writes.
+    /// Like [`find_partition`](Self::find_partition), but fails on a mirror, and on an isolated leader, which could only hold up writes.
     pub(crate) fn find_partition_for_write(&self, partition: TopicPartition) -> Result<Handle, Refused> {
         let handle = self.find_partition(Operation::Write, partition)?;
+        if handle.mirror_role() != MirrorRole::Primary {
+            return Err(ProduceError::Rejected(CommandRejection::ReadOnly).to_error_response());
+        }
         match self.is_isolated_leader(partition, &handle.watermarks()) {
             true => Err(ProduceError::NoQuorum.to_error_response()),
             false => Ok(handle),
@@ -360,6 +370,10 @@ impl Broker {
             Message::RestoreQueue(restore) => self.restore_queue(restore).await?.into(),
             Message::RestoreOffsets(restore) => self.restore_offsets(restore).await?.into(),
             Message::ValidateTopic(validate) => self.validate_topic(validate)?.into(),
+            Message::AlterMirror(_) | Message::DescribeMirrors(_) => self.call_mirror_service(request).await?,
+            Message::ReadMirrorSource(read) => self.read_mirror_source(&read).boxed().await?.into(),
+            Message::CompareMirror(compare) => self.compare_mirror(compare).boxed().await?.into(),
+            Message::MirrorOffsets(offsets) => self.mirror_offsets(offsets).boxed().await?.into(),
             Message::FindGroup(find) => self.find_coordinator(&find).into(),
             Message::Join(join) if let Some(error) = self.queue_name_conflict_error(&join.group, &join.topics) => {
                 return Err(error);

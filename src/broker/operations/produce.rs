@@ -221,6 +221,12 @@ impl Broker {
                     schedules.filter_map(|(_, it)| it.spec.dead_letter.as_ref()).filter(|it| seen.insert(*it))
                 {
                     self.check(Operation::Write, destination.into())?;
+                    let mirrored = metadata
+                        .topics
+                        .get(destination)
+                        .and_then(|it| super::mirrors::read_only_error(metadata, it.id));
+                    // Half messages can still be decided while their topic is draining.
+                    mirrored.filter(|error| !error.code.is_retriable()).map_or(Ok(()), Err)?;
                     // A destination may be a schedule too.
                     open.extend(
                         metadata
@@ -245,6 +251,15 @@ impl Broker {
             return if is_large { Err(self.not_served_error(partition)) } else { Ok(()) };
         };
 
+        if let Some(error) = super::mirrors::read_only_error(&metadata, produce.topic) {
+            // A switchover waits for open transactions, so they must abort rather than retry.
+            let is_transactional = batches.iter().any(|batch| batch.header().is_transactional());
+            return Err(if is_transactional {
+                Refused::with_error_code(api::ErrorCode::MIRRORED_TOPIC, error.message)
+            } else {
+                error
+            });
+        }
         self.check_storage_quota(produce.topic)?;
         let max_timestamp = batches.iter().map(|batch| batch.header().max_timestamp).max();
         self.check_timestamp(produce.topic, max_timestamp.unwrap_or(-1))?;

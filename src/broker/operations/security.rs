@@ -55,7 +55,7 @@ impl Broker {
         }
         let Some(level) = request.changes.iter().map(SecurityChange::feature_level).max() else { return Ok(Done {}) };
         self.controller.ensure_feature_level(level, COMMAND_TIMEOUT).await?;
-        let seed = if before.is_unused() { self.secret_seed() } else { Verifier::default() };
+        let seed = self.seed_for(&before);
         self.execute_command(Command::ChangeSecurity(ChangeSecurity { changes: request.changes, seed })).await?;
         Ok(Done {})
     }
@@ -131,7 +131,11 @@ impl Broker {
         }
     }
 
-    fn secret_seed(&self) -> Verifier {
+    /// Returns the random seed that the first change of the security state needs; an empty one for later changes.
+    pub fn seed_for(&self, security: &Security) -> Verifier {
+        if !security.is_unused() {
+            return Verifier::default();
+        }
         let mut seed = vec![0; 32];
         if !self.env.is_simulated() {
             SystemRandom::new().fill(&mut seed).expect("the operating system should provide random bytes");

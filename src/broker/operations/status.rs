@@ -52,9 +52,11 @@ impl Broker {
         if request.topic.is_none() {
             report.versions = health.versions();
         }
-        // Risks name topics.
+        // Risks and the problems of mirrors name topics.
         if request.topic.is_none() && self.may_list_partition_of(None) {
             report.risks = health.risks();
+        } else {
+            report.mirror_problems.clear();
         }
         report
     }

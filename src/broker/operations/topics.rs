@@ -204,8 +204,10 @@ impl Broker {
         let metadata = self.controller.metadata();
         let is_own_schedule =
             |it: &TopicName| [it.scheduled_records_topic(), it.half_messages_topic()].contains(&Ok(name.clone()));
-        let inherited = destination.filter(is_own_schedule).and_then(|it| metadata.topics.get(&it)?.creator.clone());
-        let creator = inherited.or_else(|| self.topic_creator());
+        let destination = destination.filter(is_own_schedule).and_then(|it| metadata.topics.get(&it));
+        // A mirrored topic gets its schedule from the source.
+        destination.map_or(Ok(()), |topic| self.check_not_mirrored(topic.id))?;
+        let creator = destination.and_then(|topic| topic.creator.clone()).or_else(|| self.topic_creator());
         Ok(CreateTopic { name, id, partitions, replication_factor, settings, avoid, creator })
     }
 
@@ -223,6 +225,7 @@ impl Broker {
         if let Some(topic) = self.controller.metadata().topics.get(&name) {
             let changes: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect();
             check_compaction_lags(&topic.settings, &changes)?;
+            self.check_mirror_allows(topic.id, partitions, &settings)?;
             super::on_demand::add_holds(&name, &topic.settings, &mut settings);
             settings.extend(self.source_of_former_schedule(&name, &topic.settings, &settings));
         }
@@ -307,6 +310,7 @@ impl Broker {
     pub(super) async fn delete_records(&self, delete: &api::DeleteRecords) -> Result<Done, Refused> {
         let partition = TopicPartition { topic: delete.topic, partition: delete.partition };
         let high_watermark = self.leader_watermarks(partition)?.high_watermark;
+        self.check_not_mirrored(delete.topic)?;
         let policy = self.cleanup_policy(delete.topic);
         if policy.compacts && !policy.deletes {
             let message = "records of a topic with cleanup.policy=compact cannot be deleted by offset; \

@@ -138,6 +138,7 @@ pub(crate) struct PartitionLogic {
     /// The number of records that have ever become pending in the work queues, when it was last published.
     pending_total: u64,
     published_aborted: Arc<AbortedIndex>,
+    published_mirror_revision: u64,
 }
 
 impl PartitionLogic {
@@ -160,6 +161,7 @@ impl PartitionLogic {
             completed: Vec::new(),
             pending_total: 0,
             published_aborted: Arc::default(),
+            published_mirror_revision: 0,
         }
     }
 
@@ -220,8 +222,11 @@ impl PartitionLogic {
         let mut first_unsettled = handle::NO_QUEUE;
         let mut pending = 0_u64;
         let mut pending_total = 0_u64;
-        for cursor in machine.queues().values() {
+        for (queue, cursor) in machine.queues() {
             first_unsettled = first_unsettled.min(cursor.start());
+            if machine.queue_state().frozen().contains(queue) {
+                continue;
+            }
             pending = pending.saturating_add(cursor.pending_count());
             pending_total = pending_total.wrapping_add(cursor.counts().next_dead_letter_ordinal);
         }
@@ -376,6 +381,10 @@ impl ReplicaLogic for PartitionLogic {
         }
 
         self.publish_queues(machine);
+        let mirror = machine.mirror();
+        if std::mem::replace(&mut self.published_mirror_revision, mirror.revision) != mirror.revision {
+            self.shared.mirror.store(Some(Arc::new(mirror.clone())));
+        }
         self.shared.has_open_transactions.store(!machine.open_transactions().is_empty(), Relaxed);
         if !self.published_aborted.is_same_as(machine.aborted_index()) {
             self.published_aborted = Arc::new(machine.aborted_index().clone());

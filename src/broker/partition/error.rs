@@ -85,6 +85,7 @@ fn error_code(rejection: &CommandRejection) -> ErrorCode {
         CommandRejection::UnknownProducer { .. } => ErrorCode::UNKNOWN_PRODUCER,
         CommandRejection::NotEnlisted { .. } => ErrorCode::NOT_ENLISTED,
         CommandRejection::TransactionOpen { .. } => ErrorCode::INVALID_TRANSACTION_STATE,
+        CommandRejection::ReadOnly => ErrorCode::NOT_READY,
         CommandRejection::BadBatch(_) => ErrorCode::BAD_BATCH,
         CommandRejection::OffsetOverflow { .. }
         | CommandRejection::TrimBeyondEnd { .. }

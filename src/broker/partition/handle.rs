@@ -24,7 +24,7 @@ use crate::{
     runtime::{BytePermit, Env, ReplySlot},
     transaction::machine::{AbortedIndex, OpenTransaction},
 };
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
@@ -79,6 +79,8 @@ pub(crate) struct SharedPartitionState {
     pub(super) timestamp_ms: AtomicU64,
     /// The index of aborted transactions; published before the last stable offset.
     pub(super) aborted: ArcSwap<AbortedIndex>,
+    /// The state of mirroring, once there is any; published before the watermarks.
+    pub(super) mirror: ArcSwapOption<machine::MirrorProgress>,
     pub(super) searched: super::transactions::Searches,
     pub(super) has_open_transactions: AtomicBool,
     /// The offset below which reads are served from compacted chunks; published before the index of aborted transactions.
@@ -482,6 +484,7 @@ impl Handle {
             first_unsettled: AtomicU64::new(NO_QUEUE),
             timestamp_ms: AtomicU64::new(0),
             aborted: ArcSwap::default(),
+            mirror: ArcSwapOption::empty(),
             searched: Default::default(),
             compacted_end: AtomicU64::new(0),
             compaction_checks: Default::default(),

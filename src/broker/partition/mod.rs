@@ -11,6 +11,7 @@ mod error;
 pub(crate) mod handle;
 mod injected_bugs;
 pub mod machine;
+mod mirror;
 pub(crate) mod observe;
 mod restore;
 pub(crate) mod serve;

@@ -19,13 +19,15 @@ use highwater_raft::machine::Command;
 /// The most offsets that the batches of one step may span, which bounds the number of its commands.
 const STEP_OFFSETS_MAX: u64 = SKIPPED_OFFSETS_MAX << 18;
 
-/// A step in the restore of a partition.
+/// A step in the restore of a partition, or in mirroring.
 #[derive(Debug)]
 pub(crate) enum RestoreStep {
     /// Moves the log start up to this offset, which may lie beyond the end only if the log has never had records.
     SetLogStart(u64),
     /// Appends those batches that continue the log. There may be gaps between them, and after the given offset.
     Append(u64, Vec<Batch>),
+    /// Proposes these commands of a mirror.
+    Mirror(Vec<Command>),
 }
 
 /// The end of the log after a step.
@@ -76,18 +78,19 @@ impl PartitionLogic {
             return pending.respond(Err(ProduceError::DiskFull));
         }
 
-        let mut commands: Vec<_> = match &step {
+        let sets_log_start = matches!(step, RestoreStep::SetLogStart(_));
+        let mut commands: Vec<_> = match step {
+            RestoreStep::Mirror(commands) => commands,
             RestoreStep::SetLogStart(offset) => {
-                vec![StartAt { offset: *offset }.command(), Trim { offset: *offset }.command()]
+                vec![StartAt { offset }.command(), Trim { offset }.command()]
             }
-            RestoreStep::Append(from, batches) => match append_commands(*from, batches) {
+            RestoreStep::Append(from, batches) => match append_commands(from, &batches) {
                 Ok(commands) => commands,
                 Err(rejection) => return pending.respond(Err(rejection.into())),
             },
         };
         let Some(last) = commands.pop() else { return };
 
-        let sets_log_start = matches!(step, RestoreStep::SetLogStart(_));
         self.is_setting_log_start = sets_log_start;
         commands.into_iter().for_each(|command| outbox.propose(command, PendingRequest::Internal));
         outbox.propose(last, PendingRequest::Restore { pending, sets_log_start });

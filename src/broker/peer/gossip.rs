@@ -80,6 +80,9 @@ pub struct GossipMessage {
     /// Whether the sender's config lists no other seed than the sender.
     #[serde(rename = "z", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_sole_seed: bool,
+    /// The problems of the mirrored partitions that the sender leads.
+    #[serde(rename = "i", default, skip_serializing_if = "Vec::is_empty")]
+    pub mirror_problems: Vec<String>,
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
@@ -124,6 +127,7 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         storage: controller.replica_health().storage_of(controller.node()),
         damage: controller.replica_health().damage_of(controller.node()),
         is_sole_seed: controller.replica_health().is_sole_seed(controller.node()),
+        mirror_problems: controller.replica_health().mirror_problems_of(controller.node()),
     })
 }
 
@@ -152,6 +156,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         storage,
         damage,
         is_sole_seed,
+        mirror_problems,
     }) = decode(message)
     else {
         return;
@@ -173,6 +178,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
     controller.replica_health().set_storage(from, storage);
     controller.replica_health().set_damage(from, damage);
     controller.replica_health().set_sole_seed(from, is_sole_seed);
+    controller.replica_health().set_mirror_problems(from, mirror_problems);
 
     let metadata = controller.metadata();
     let mut lagging = BTreeMap::new();

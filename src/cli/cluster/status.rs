@@ -134,6 +134,7 @@ struct ClusterSummary {
     damage: Vec<DamageRow>,
     storage: Vec<StorageRow>,
     moves: Vec<MoveRow>,
+    mirror_problems: Vec<String>,
     /// They do not count against `healthy`: a cluster of one node is healthy too.
     warnings: Vec<WarningRow>,
 }
@@ -219,6 +220,7 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         leaderless: response.leaderless,
         offline: response.offline,
         under_repair,
+        mirror_problems: report.as_ref().map(|report| report.mirror_problems.clone()).unwrap_or_default(),
         damage: DamageRow::all(report.as_ref()),
         storage: storage_reports.iter().map(Into::into).collect(),
         moves: moves.moves.iter().map(MoveRow::running).collect(),
@@ -252,6 +254,7 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         text += &DamageRow::table(&status.damage);
         text += &MoveRow::table(&status.moves);
         text += &report.as_ref().map(storage::describe_nodes).unwrap_or_default();
+        text.extend(status.mirror_problems.iter().map(|problem| format!("\n\n{problem}")));
         text
     })?;
 

@@ -7,6 +7,7 @@ mod dead_letters;
 mod explain;
 mod groups;
 mod health;
+mod mirrors;
 mod moves;
 mod offsets;
 mod repair;

@@ -270,7 +270,8 @@ impl Admin {
 
     /// Requests topic metadata until a response is at least as new as this client's own view; after the request
     /// timeout, returns the last response.
-    async fn fetch_metadata(&self, topics: Option<Vec<TopicName>>) -> Result<Vec<TopicMetadata>, AdminError> {
+    #[doc(hidden)]
+    pub async fn fetch_metadata(&self, topics: Option<Vec<TopicName>>) -> Result<Vec<TopicMetadata>, AdminError> {
         let cluster = &self.client.cluster;
         let started = clock::now();
         loop {

@@ -22,7 +22,7 @@ pub use environment::Environment;
 pub use file::{ClusterFile, ClusterNode, DEV_CLUSTER_FILE};
 pub use profiles::DevProfile;
 pub use readiness::is_ready;
-pub use url::parse_server_address;
+pub use url::{parse_parameters, parse_server_address};
 
 use highwater_protocol::{Error, ErrorKind, Result, tls::Roots};
 use std::{
@@ -59,12 +59,18 @@ pub struct Target {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
     pub certificate: Option<PathBuf>,
-    key: Option<PathBuf>,
-    user: Option<String>,
-    secret_file: Option<PathBuf>,
-    token_file: Option<PathBuf>,
-    server_name: Option<String>,
-    transport: Option<crate::Transport>,
+    /// The file of its private key.
+    pub key: Option<PathBuf>,
+    /// The user of a login by password.
+    pub user: Option<String>,
+    /// The file of the password.
+    pub secret_file: Option<PathBuf>,
+    /// The file of a token.
+    pub token_file: Option<PathBuf>,
+    /// The name that the nodes' certificates are for.
+    pub server_name: Option<String>,
+    /// QUIC or TCP.
+    pub transport: Option<crate::Transport>,
 }
 
 /// The form of a locator.

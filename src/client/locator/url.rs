@@ -4,7 +4,7 @@ use super::{Access, Target, invalid};
 use highwater_protocol::{Result, limits, types::Address};
 use std::{
     net::{Ipv6Addr, SocketAddr},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 const SCHEME: &str = "highwater://";
@@ -49,14 +49,17 @@ pub(super) fn parse(text: &str, directory: &Path) -> Result<Target> {
     }
 
     let mut target = Target::from_addresses(parse_addresses(hosts).map_err(invalid)?);
-    parse_query(query, directory, &mut target).map_err(|problem| {
+    let (ca, access) = parse_parameters(query, directory).map_err(|problem| {
         invalid(format!("invalid URL for the cluster at {hosts}: {problem}")).with_advice(PARAMETERS_ADVICE)
     })?;
+    target.cluster.ca = ca.unwrap_or(target.cluster.ca);
+    target.access = access;
     Ok(target)
 }
 
-fn parse_query(query: &str, directory: &Path, target: &mut Target) -> Result<(), String> {
-    let access = &mut target.access;
+/// Parses the query of a URL. Returns the file of the CAs, and the other parameters. Paths are relative to `directory`.
+pub fn parse_parameters(query: &str, directory: &Path) -> Result<(Option<PathBuf>, Access), String> {
+    let (mut ca, mut access) = (None, Access::default());
     let mut seen = Vec::new();
     for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
         let (name, value) = parameter.split_once('=').ok_or("a parameter lacks `=`")?;
@@ -68,7 +71,7 @@ fn parse_query(query: &str, directory: &Path, target: &mut Target) -> Result<(),
         seen.push(name);
 
         match name {
-            "ca" => target.cluster.ca = directory.join(value),
+            "ca" => ca = Some(directory.join(value)),
             "certificate" => access.certificate = Some(directory.join(value)),
             "key" if value.contains("-----") => return Err("parameter key must be the path of a file".into()),
             "key" => access.key = Some(directory.join(value)),
@@ -80,7 +83,8 @@ fn parse_query(query: &str, directory: &Path, target: &mut Target) -> Result<(),
             _ => return Err(format!("unknown parameter {name}")),
         }
     }
-    Ok(check_pairs(access)?)
+    check_pairs(&access)?;
+    Ok((ca, access))
 }
 
 fn check_pairs(access: &Access) -> Result<(), &'static str> {

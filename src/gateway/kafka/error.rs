@@ -208,6 +208,7 @@ impl ErrorCode {
             Code::GroupNotEmpty => Self::NonEmptyGroup,
             Code::Unsupported => Self::UnsupportedVersion,
             Code::BadSetting if error.error_code() == api::ErrorCode::POLICY_VIOLATION => Self::PolicyViolation,
+            Code::BadSetting if error.error_code() == api::ErrorCode::MIRRORED_TOPIC => Self::PolicyViolation,
             Code::BadSetting if error.error_code() == api::ErrorCode::STORAGE_QUOTA_EXCEEDED => Self::PolicyViolation,
             Code::BadSetting if error.error_code() == api::ErrorCode::LIMIT_EXCEEDED => Self::PolicyViolation,
             Code::BadSetting if error.error_code() == api::ErrorCode::METADATA_TOO_LARGE => {

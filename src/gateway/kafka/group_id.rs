@@ -6,39 +6,14 @@
 //! change, or groups would lose their offsets.
 
 use highwater_protocol::types::{
-    GroupName, NAME_BYTES_MAX, NameError,
-    kafka_group::{DIGEST_MARKER, ESCAPED_PREFIX, acl_name},
+    GroupName,
+    kafka_group::{DIGEST_MARKER, acl_name},
 };
-use ring::digest::{SHA256, digest};
 
-/// Bytes of the digest that a shortened name keeps.
-const DIGEST_BYTES: usize = 16;
+pub(crate) use highwater_protocol::types::kafka_group::parse_group_id as parse;
+
 /// Maximum length of an id that a coordinator stores, in bytes. A group with a longer one is listed by its name.
 const STORED_ID_BYTES_MAX: usize = 1_024;
-
-/// Converts a Kafka group id to a native group name. Fails only for the empty id.
-pub(crate) fn parse(id: &str) -> Result<GroupName, NameError> {
-    match id.parse() {
-        Err(NameError::Character { .. } | NameError::Reserved { .. } | NameError::TooLong { .. }) => escape(id).parse(),
-        parsed => parsed,
-    }
-}
-
-fn escape(id: &str) -> String {
-    let escape_byte = |byte: u8| match byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-') {
-        true => char::from(byte).to_string(),
-        false => format!("_{byte:02x}"),
-    };
-    let mut name = ESCAPED_PREFIX.to_owned();
-    name.extend(id.bytes().take(NAME_BYTES_MAX).map(escape_byte));
-
-    if name.len() > NAME_BYTES_MAX {
-        name.truncate(NAME_BYTES_MAX - DIGEST_MARKER.len() - 2 * DIGEST_BYTES);
-        name.push_str(DIGEST_MARKER);
-        name.extend(digest(&SHA256, id.as_bytes()).as_ref()[..DIGEST_BYTES].iter().map(|byte| format!("{byte:02x}")));
-    }
-    name
-}
 
 /// Returns a Kafka group id that [`parse`] turns into this name: the original one, unless the name was shortened.
 pub(super) fn from_group_name(name: &GroupName) -> String {

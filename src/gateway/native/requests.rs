@@ -210,6 +210,10 @@ fn check_response_size(message: Message, header_bytes_max: u32, response_pool: &
         | Message::ClusterStatusAnswer(_)
         | Message::ChangePlan(_)
         | Message::MoveList(_)
+        | Message::MirrorPlan(_)
+        | Message::MirrorList(_)
+        | Message::MirrorSource(_)
+        | Message::MirrorComparison(_)
         | Message::HealthReport(_)
         | Message::StopVerdict(_)
         | Message::QueueDescription(_) => true,

@@ -189,6 +189,8 @@ impl Health for NodeHealth {
             warnings.push(format!("{more} more problems of storage; run `highwater cluster status`"));
         }
 
+        warnings.extend(report.mirror_problems.iter().take(STORAGE_WARNINGS_MAX).cloned());
+
         let (degraded, unavailable): (Vec<_>, Vec<_>) = report.groups.into_iter().partition(|it| it.state.can_commit());
         for (condition, groups) in [("without a leader or a quorum", unavailable), ("under-replicated", degraded)] {
             warnings.extend((!groups.is_empty()).then(|| format!("{condition}: {}", count_by_purpose(&groups))));

@@ -229,6 +229,10 @@ async fn retention_offset(
     retention: &config::Retention,
     now_ms: Option<u64>,
 ) -> io::Result<u64> {
+    // A mirror follows the log start of its source.
+    if handle.mirror_role() != highwater_broker::partition::machine::MirrorRole::Primary {
+        return Ok(0);
+    }
     let topic = metadata.name_of(handle.partition().topic).and_then(|name| metadata.topics.get_key_value(name));
     let Some((name, topic)) = topic.filter(|(_, topic)| topic.settings.cleanup_policy().deletes) else { return Ok(0) };
     // Read before the search, so that records appended meanwhile are not trimmed if the search finds nothing to keep.

@@ -41,6 +41,8 @@ pub struct Builder {
     log_file_bytes: Option<u64>,
     coordinators: u64,
     configure: fn(&mut Config),
+    /// What is added to a node's id to give the number in its address.
+    address_offset: u32,
 }
 
 impl Builder {
@@ -90,12 +92,11 @@ impl Builder {
         let _context = local_tasks.enter();
         local_tasks.block_on(&runtime, async move {
             eprintln!("{self}");
+            #[cfg(feature = "mirror")]
+            super::mirrors::reset();
             let cluster = TestCluster(Rc::new(ClusterState::new(self)));
             let _guard = ShutdownGuard(Rc::downgrade(&cluster.0));
-            for node in cluster.nodes() {
-                cluster.start(node).await;
-            }
-            cluster.client().await.close();
+            cluster.start_all().await;
             test(cluster.clone()).await
         })
     }
@@ -128,6 +129,9 @@ impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         if let Some(inner) = self.0.upgrade() {
             inner.nodes().for_each(|node| inner.stop_node(node, Outage::Killed));
+            if let Some(second) = inner.second.take() {
+                drop(Self(Rc::downgrade(&second.0)));
+            }
         }
     }
 }
@@ -149,6 +153,7 @@ struct ClusterState {
     slots: RefCell<BTreeMap<NodeId, NodeSlot>>,
     /// Dialers of the live clients, kept so that a fault can break or delay the connections of all clients.
     dialers: RefCell<Vec<sync::Weak<SimDialer>>>,
+    second: RefCell<Option<TestCluster>>,
 }
 
 struct NodeSlot {
@@ -162,7 +167,7 @@ struct NodeSlot {
 impl TestCluster {
     /// Returns a builder with three nodes and seed 1.
     pub fn builder() -> Builder {
-        Builder { nodes: 3, seed: 1, log_file_bytes: None, coordinators: 2, configure: |_| () }
+        Builder { nodes: 3, seed: 1, log_file_bytes: None, coordinators: 2, configure: |_| (), address_offset: 0 }
     }
 
     /// Returns the ids of all nodes, up or down.
@@ -185,7 +190,8 @@ impl TestCluster {
         let host = self.client_host();
         wait_for("a node to accept a client", async || {
             let builder = Client::builder().dialer(dialer.clone()).host(host.clone()).name(name);
-            let builder = self.nodes().fold(builder, |builder, node| builder.bootstrap(format!("node-{node}")));
+            let builder =
+                self.nodes().fold(builder, |builder, node| builder.bootstrap(format!("node-{}", self.0.number(node))));
             builder.connect().await.ok()
         })
         .await
@@ -256,13 +262,13 @@ impl TestCluster {
     /// Delays a node's frames to clients until `duration` has passed.
     #[doc(hidden)]
     pub fn delay_frames_to_clients(&self, node: NodeId, duration: Duration) {
-        self.0.live_dialers().iter().for_each(|dialer| dialer.lag(node.0, duration));
+        self.0.live_dialers().iter().for_each(|dialer| dialer.lag(self.0.number(node), duration));
     }
 
     /// Cuts all clients off from a node: their dials get no response.
     #[doc(hidden)]
     pub fn partition_clients_from(&self, node: NodeId) {
-        self.0.live_dialers().iter().for_each(|dialer| dialer.partition(node.0));
+        self.0.live_dialers().iter().for_each(|dialer| dialer.partition(self.0.number(node)));
     }
 
     /// Restores all links between nodes.
@@ -293,6 +299,30 @@ impl TestCluster {
     pub fn stopped(&self, node: NodeId) -> Option<String> {
         self.0.slots.borrow()[&node].stop_reason.clone()
     }
+
+    /// Starts a second cluster like this one, which stops with it. Its nodes have the addresses `node-101` and so on.
+    #[doc(hidden)]
+    pub async fn start_second_cluster(&self) -> Self {
+        let config = Builder { seed: self.0.env.random_u64(), address_offset: 100, ..self.0.config.clone() };
+        let second = Self(Rc::new(ClusterState::new(config)));
+        self.0.second.replace(Some(second.clone()));
+        second.start_all().await;
+        second
+    }
+
+    /// Returns the URL at which a mirror reaches this cluster.
+    #[doc(hidden)]
+    pub fn url(&self) -> String {
+        let addresses: Vec<_> = self.nodes().map(|node| format!("node-{}", self.0.number(node))).collect();
+        format!("highwater://{}", addresses.join(","))
+    }
+
+    async fn start_all(&self) {
+        for node in self.nodes() {
+            self.start(node).await;
+        }
+        self.client().await.close();
+    }
 }
 
 impl ClusterState {
@@ -301,12 +331,17 @@ impl ClusterState {
         let hub = Hub::new(env.random_u64(), Timing::default());
         let new_slot = |node| {
             let node_env = Env::simulated(env.random_u64(), START_TIME_UNIX_MS, TaskSet::default());
-            let server =
+            let mut server =
                 Server::new(config.node_config(NodeId(node)), node_env, SimLimits::default(), Some(hub.clone()));
+            server.number += config.address_offset;
             (NodeId(node), NodeSlot { server, start_guard: None, stop_reason: None })
         };
         let slots = RefCell::new((1..=u32::from(config.nodes)).map(new_slot).collect());
-        Self { env, hub, config, slots, dialers: RefCell::default() }
+        Self { env, hub, config, slots, dialers: RefCell::default(), second: RefCell::default() }
+    }
+
+    fn number(&self, node: NodeId) -> u32 {
+        node.0 + self.config.address_offset
     }
 
     fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
@@ -372,7 +407,7 @@ impl ClusterState {
             && (slot.start_guard.take().is_some() || slot.server.node.is_some())
         {
             slot.server.crash(outage);
-            self.live_dialers().iter().for_each(|dialer| dialer.cut(id.0));
+            self.live_dialers().iter().for_each(|dialer| dialer.cut(self.number(id)));
         }
     }
 

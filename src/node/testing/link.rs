@@ -161,7 +161,9 @@ impl Dialer for SimDialer {
         node: Option<NodeId>,
         address: &str,
     ) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>> {
-        let target = node.map(|node| node.0).or_else(|| address.strip_prefix("node-").and_then(|n| n.parse().ok()));
+        // The nodes of a second cluster have other numbers in their addresses than in their ids.
+        let number = address.strip_prefix("node-").and_then(|rest| rest.split(':').next()?.parse().ok());
+        let target = number.or(node.map(|node| node.0));
         let this = self.clone();
         Box::pin(async move {
             let target = target.ok_or_else(|| StreamClosed("node not found".into()))?;

@@ -9,6 +9,9 @@ mod cluster;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod link;
+#[cfg(feature = "mirror")]
+#[doc(hidden)]
+pub mod mirrors;
 pub mod quic;
 mod server;
 

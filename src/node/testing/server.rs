@@ -38,6 +38,8 @@ pub struct Server {
     /// Running node, once it has started.
     pub node: Option<Rc<Node>>,
     /// Simulated network that carries whole frames; without it the node speaks QUIC over the sockets of its `env`.
+    /// The number in the address at which clients reach the node.
+    pub(super) number: u32,
     hub: Option<Hub>,
     last_outage: Outage,
 }
@@ -46,7 +48,16 @@ impl Server {
     /// Creates a server with an empty disk; nothing runs on it.
     pub fn new(config: Config, env: Env, limits: SimLimits, hub: Option<Hub>) -> Self {
         let disk = SimDisk::new(env.clone(), limits);
-        Self { config, disk, env, tasks: TaskSet::default(), node: None, hub, last_outage: Outage::Killed }
+        Self {
+            number: config.node.id.0,
+            config,
+            disk,
+            env,
+            tasks: TaskSet::default(),
+            node: None,
+            hub,
+            last_outage: Outage::Killed,
+        }
     }
 
     /// Prepares a boot from what the disk kept. The caller starts the returned builder as part of the task set `tasks`,
@@ -60,8 +71,12 @@ impl Server {
         let id = self.config.node.id;
         let boot = BootId(env.random_u64());
         let builder = Node::builder(self.config.clone()).env(env).boot(boot).disk(self.disk.clone());
+        #[cfg(feature = "mirror")]
+        let builder = builder.mirror_network(Arc::new(super::mirrors::SimNetwork));
         match &self.hub {
-            Some(hub) => builder.network(hub.join(id.into(), boot, &self.env)).native_address(format!("node-{id}")),
+            Some(hub) => {
+                builder.network(hub.join(id.into(), boot, &self.env)).native_address(format!("node-{}", self.number))
+            }
             None => builder,
         }
     }
@@ -72,7 +87,7 @@ impl Server {
         let node = Rc::new(node);
         let weak_node = Rc::downgrade(&node);
         let closed = move || StreamClosed(format!("node {id} is down"));
-        link::set_connector(id.0, Some(Box::new(move || Ok(weak_node.upgrade().ok_or_else(closed)?.local()))));
+        link::set_connector(self.number, Some(Box::new(move || Ok(weak_node.upgrade().ok_or_else(closed)?.local()))));
         self.node.insert(node).clone()
     }
 
@@ -83,7 +98,9 @@ impl Server {
         if let Some(hub) = &self.hub {
             hub.cut(id.into());
         }
-        link::set_connector(id.0, None);
+        link::set_connector(self.number, None);
+        #[cfg(feature = "mirror")]
+        super::mirrors::dialer().cut(self.number);
         self.disk.crash();
         self.tasks.crash();
         (self.node, self.last_outage) = (None, outage);

@@ -155,6 +155,10 @@ error_codes! {
         STORAGE_QUOTA_EXCEEDED = 23_003, "storage_quota_exceeded";
         /// The topic's cleanup policy does not allow the request.
         POLICY_VIOLATION = 23_030, "policy_violation";
+        /// The topic is a read-only copy of one in another cluster, until its mirror is promoted.
+        MIRRORED_TOPIC = 23_031, "mirrored_topic";
+        /// The request about a mirror is invalid, does not fit its state, or needs a source that cannot be reached.
+        MIRROR_REFUSED = 23_032, "mirror_refused";
         /// The change to the cluster is unsafe or impossible; the error's message has the reason.
         CHANGE_REFUSED = 23_010, "change_refused";
         /// The placement of replicas has changed since the plan was made.

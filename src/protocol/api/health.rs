@@ -39,6 +39,9 @@ pub struct HealthReport {
     /// Damaged ranges of replicas, the lost ones first. Each node names the offsets of at most 100.
     #[serde(rename = "d", default, skip_serializing_if = "Vec::is_empty")]
     pub damage: Vec<DamagedRange>,
+    /// Problems of mirrors that need attention, at most ten from each node. A report on one topic has none.
+    #[serde(rename = "i", default, skip_serializing_if = "Vec::is_empty")]
+    pub mirror_problems: Vec<String>,
     /// Storage of each reachable node that runs 0.1.3 or later. A report on one topic has none.
     #[serde(rename = "s", default, skip_serializing_if = "Vec::is_empty")]
     pub storage: Vec<StorageReport>,
@@ -113,11 +116,12 @@ impl HealthReport {
     }
 
     /// Whether all nodes are alive, all described Raft groups have a leader and all their replicas in sync, no data is
-    /// damaged, and no background task is behind.
+    /// damaged, no background task is behind, and no mirror has a problem.
     pub fn is_healthy(&self) -> bool {
         self.groups.is_empty()
             && self.nodes.iter().all(|(_, state)| *state == NodeState::Alive)
             && self.storage_problems().next().is_none()
+            && self.mirror_problems.is_empty()
     }
 
     /// Describes each shortage of inodes, each background task that is behind, and each damaged range.

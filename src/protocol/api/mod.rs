@@ -13,6 +13,8 @@ mod error;
 mod groups;
 mod health;
 mod login;
+mod mirror_source;
+mod mirrors;
 mod moves;
 mod presence;
 mod queues;
@@ -25,6 +27,7 @@ mod times;
 mod topics;
 mod transactions;
 
+pub use crate::types::mirror::{Binary, Divergence, HandOver, MirrorConfig, MirrorState};
 pub use backup::*;
 pub use clients::*;
 pub use clocks::*;
@@ -34,6 +37,8 @@ pub use error::*;
 pub use groups::*;
 pub use health::*;
 pub use login::*;
+pub use mirror_source::*;
+pub use mirrors::*;
 pub use moves::*;
 pub use presence::*;
 pub use queues::*;
@@ -112,6 +117,8 @@ impl Kind {
             Self::ListClients => SECURITY_SINCE,
             Self::TraceAccess => ACCESS_TRACES_SINCE,
             Self::ListStorageQuotas => crate::limits::STORAGE_QUOTAS_SINCE,
+            Self::AlterMirror | Self::DescribeMirrors | Self::MirrorOffsets => crate::limits::MIRRORS_SINCE,
+            Self::ReadMirrorSource | Self::CompareMirror => crate::limits::MIRRORS_SINCE,
             Self::PatchTopic => TOPIC_PATCHES_SINCE,
             Self::RegisterMember | Self::ReadGroup | Self::ConfigureGroup => SELF_ASSIGNMENT_SINCE,
             Self::CommitUnfenced | Self::LockPartitions | Self::UnlockPartitions => SELF_ASSIGNMENT_SINCE,
@@ -370,6 +377,24 @@ messages! {
     UnlockPartitions = 207,
     /// Reports verdicts on records of a work queue as a part of a transaction.
     SettleInTransaction = 210,
+    /// Changes a mirror, or checks a change.
+    AlterMirror = 220,
+    /// Response to `AlterMirror`.
+    MirrorPlan = 221,
+    /// Requests the mirrors, with the partitions that a node leads.
+    DescribeMirrors = 222,
+    /// Response to `DescribeMirrors`.
+    MirrorList = 223,
+    /// Requests what a mirror needs to know of its source as a whole.
+    ReadMirrorSource = 224,
+    /// Response to `ReadMirrorSource`.
+    MirrorSource = 225,
+    /// Compares mirrored partitions with those of the source.
+    CompareMirror = 226,
+    /// Response to `CompareMirror`.
+    MirrorComparison = 227,
+    /// Sets the offsets of a consumer group to those at the source of a mirror.
+    MirrorOffsets = 228,
     /// Starts a producer of transactions.
     InitTransactions = 240,
     /// Adds partitions to a transaction.

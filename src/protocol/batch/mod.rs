@@ -18,6 +18,7 @@ mod builder;
 mod compression;
 mod encoded;
 mod error;
+mod foreign;
 mod header;
 mod partitioner;
 mod records;
@@ -32,6 +33,8 @@ pub use compression::Compression;
 #[doc(hidden)]
 pub use encoded::{EncodedRecord, EncodedRecords};
 pub use error::{BatchError, BuildError, RecordsError};
+#[doc(hidden)]
+pub use foreign::Imported;
 pub use header::{HEADER_LEN, Header, PREFIX_LEN, Producer};
 pub use partitioner::{murmur2, partition_of_key};
 pub use records::{Record, RecordHeader, Records};
@@ -57,30 +60,35 @@ impl Batch {
     /// Like [`parse`](Self::parse), for a batch from a broker, which may be larger.
     pub fn parse_stored(bytes: Bytes) -> Result<Self, BatchError> {
         let batch = Self::trusted(bytes)?;
+        batch.check_count()?;
+
         let header = &batch.header;
+        let actual = crc32c::crc32c(&batch.bytes[CRC_START..]);
+        if actual != header.crc {
+            return Err(BatchError::Checksum { expected: header.crc, actual });
+        }
+        Ok(batch)
+    }
+
+    /// Checks the codec, and that the header's count is consistent and possible.
+    fn check_count(&self) -> Result<(), BatchError> {
+        let header = &self.header;
         let count = header.records_count;
         if count < 1 || header.last_offset_delta.checked_add(1) != Some(count) {
             return Err(BatchError::Count { count, last_offset_delta: header.last_offset_delta });
         }
 
         let records_bytes = match header.codec()? {
-            compression::Codec::NONE => {
-                batch.bytes_len() - u32::try_from(HEADER_LEN).expect("HEADER_LEN fits in a u32")
-            }
+            compression::Codec::NONE => self.bytes_len() - u32::try_from(HEADER_LEN).expect("HEADER_LEN fits in a u32"),
             _ => limits::LARGE_BATCH_BYTES_MAX,
         };
         // Offsets are assigned from the header's count, so it must not exceed what the bytes can hold.
-        let count = batch.count();
+        let count = self.count();
         let count_max = records_bytes / limits::RECORD_BYTES_MIN;
         if count > count_max {
             return Err(BatchError::Records { count, most: count_max });
         }
-
-        let actual = crc32c::crc32c(&batch.bytes[CRC_START..]);
-        if actual != header.crc {
-            return Err(BatchError::Checksum { expected: header.crc, actual });
-        }
-        Ok(batch)
+        Ok(())
     }
 
     /// Checks only magic and length, unlike [`parse`](Self::parse). Meant for bytes that were validated at admission

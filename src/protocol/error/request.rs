@@ -164,6 +164,8 @@ pub fn advice_for_code(code: ErrorCode) -> &'static str {
         ErrorCode::STORAGE_QUOTA_EXCEEDED => {
             "delete topics or records, or have the quota raised (highwater quota list)"
         }
+        ErrorCode::MIRROR_REFUSED => "see `highwater mirror --help`",
+        ErrorCode::MIRRORED_TOPIC => "use the source cluster, or promote the mirror",
         ErrorCode::POLICY_VIOLATION => "check the topic's `cleanup.policy`",
         ErrorCode::PLAN_OUTDATED => "plan the change again",
         ErrorCode::BAD_SETTING => "choose a value that the cluster supports",

@@ -218,8 +218,20 @@ fn server_config_with_verifier(
 
 /// Builds the TLS config of a native client; `identity` is for gateways that require certificates.
 pub fn client_config(roots: &Roots, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
+    let mut config = client_config_for(&[&rustls::version::TLS13], roots, identity)?;
+    config.alpn_protocols = vec![ALPN_NATIVE.to_vec()];
+    Ok(config)
+}
+
+/// Builds the TLS config of a client of any protocol.
+#[doc(hidden)]
+pub fn client_config_for(
+    versions: &[&'static rustls::SupportedProtocolVersion],
+    roots: &Roots,
+    identity: Option<&Identity>,
+) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
+        .with_protocol_versions(versions)
         .map_err(TlsError::from_rustls)?
         .with_root_certificates(roots.0.clone());
     let mut config = match identity {
@@ -228,7 +240,6 @@ pub fn client_config(roots: &Roots, identity: Option<&Identity>) -> Result<Clien
             .map_err(TlsError::from_rustls)?,
         None => builder.with_no_client_auth(),
     };
-    config.alpn_protocols = vec![ALPN_NATIVE.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
     Ok(config)
 }

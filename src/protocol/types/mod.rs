@@ -12,6 +12,8 @@ pub mod display;
 pub mod kafka_config;
 #[doc(hidden)]
 pub mod kafka_group;
+#[doc(hidden)]
+pub mod mirror;
 mod msgpack;
 mod name;
 mod queue;

@@ -335,6 +335,7 @@ pub fn samples() -> Vec<Message> {
         DeleteOffsets { group: group(), partitions: vec![(TOPIC, 1)] }.into(),
         DescribeHealth { topic: "orders".parse().ok() }.into(),
         HealthReport {
+            mirror_problems: Vec::new(),
             reporter: NodeId(1),
             nodes: vec![(NodeId(1), NodeState::Alive), (NodeId(2), NodeState::DiskStalled)],
             groups: vec![under_replicated_partition()],
@@ -516,6 +517,31 @@ pub fn samples() -> Vec<Message> {
             },
         }
         .into(),
+        AlterMirror { name: "dr".into(), change: MirrorChange::Create(MirrorConfig::new("kafka://a", ["*"])) }.into(),
+        MirrorPlan { topics: vec![mirrored_topic()], blockers: Vec::new(), notes: vec!["no ACLs".into()] }.into(),
+        DescribeMirrors {}.into(),
+        MirrorList {
+            version: 9,
+            mirrors: vec![MirrorStatus { name: "dr".into(), topics: vec![mirrored_topic()], ..Default::default() }],
+        }
+        .into(),
+        ReadMirrorSource { name: "dr".into(), security_version: Some(3) }.into(),
+        MirrorSource { cluster_id: 7, draining_for: Some(9), security_version: 3, ..Default::default() }.into(),
+        CompareMirror {
+            partitions: vec![MirrorPosition {
+                topic: TOPIC,
+                partition: 1,
+                offset: 70,
+                epoch: Some(2),
+                queues_checksum: None,
+            }],
+        }
+        .into(),
+        MirrorComparison {
+            partitions: vec![SourcePartition { end: 80, queues: Some(Binary(vec![0x90])), ..Default::default() }],
+        }
+        .into(),
+        MirrorOffsets { group: group(), version: 9, takes_over: false, offsets: vec![commit_offset()] }.into(),
         InitTransactions { id: transactional_producer().id, timeout_ms: 60_000, current: Some((ProducerId(7), 2)) }
             .into(),
         EnlistPartitions { producer: transactional_producer(), partitions: vec![FIRST_PARTITION] }.into(),
@@ -562,6 +588,11 @@ pub(super) const FIRST_PARTITION: crate::types::TopicPartition =
 
 pub(super) fn transactional_producer() -> crate::types::TransactionalProducer {
     crate::types::TransactionalProducer { id: "shop".parse().unwrap(), producer: ProducerId(7), epoch: 2 }
+}
+
+fn mirrored_topic() -> MirroredTopic {
+    let partitions = vec![MirroredPartition { end: 70, source_end: Some(80), ..Default::default() }];
+    MirroredTopic { name: "orders".into(), state: MirrorState::Mirroring, partition_count: 1, partitions }
 }
 
 fn explain_access() -> ExplainAccess {

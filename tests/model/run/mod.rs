@@ -30,6 +30,7 @@ mod access;
 mod copies;
 mod groups;
 mod limits;
+mod mirror;
 mod observer;
 mod operator;
 mod queues;
@@ -60,6 +61,9 @@ use tokio::time::{sleep, timeout};
 
 /// The virtual time after which a step counts as stuck.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// One in so many scripts ends with a mirror of its cluster.
+const SEEDS_PER_MIRROR: u64 = 9;
 
 /// A step at which the cluster and the model disagree.
 pub struct Failure {
@@ -122,7 +126,12 @@ pub fn run(script: &Script, requests: &Requests) -> Result<(), Failure> {
             };
             return Err(Failure { step: index, error, trace: run.trace });
         }
-        Ok(())
+
+        if script.seed % SEEDS_PER_MIRROR != SEEDS_PER_MIRROR - 1 {
+            return Ok(());
+        }
+        let mirrored = Box::pin(run.check_mirror()).await;
+        mirrored.map_err(|error| Failure { step: script.steps.len().saturating_sub(1), error, trace: run.trace })
     })
 }
 

@@ -52,14 +52,14 @@ pub struct Observer {
 }
 
 /// The logs and the queues. They are read one after the other, in the order of these fields.
-struct Snapshot {
+pub(super) struct Snapshot {
     /// The target and the throttle of each running move.
     moves: BTreeMap<(String, u32), (Vec<u32>, u64)>,
-    topics: Vec<TopicMetadata>,
-    queues: BTreeMap<(String, u32, String), BacklogReport>,
+    pub(super) topics: Vec<TopicMetadata>,
+    pub(super) queues: BTreeMap<(String, u32, String), BacklogReport>,
     /// The logs without what transactions hide.
-    committed: BTreeMap<String, TopicReport>,
-    logs: BTreeMap<String, TopicReport>,
+    pub(super) committed: BTreeMap<String, TopicReport>,
+    pub(super) logs: BTreeMap<String, TopicReport>,
 }
 
 type Partitions<'a> = Vec<(&'a TopicMetadata, u32)>;
@@ -83,7 +83,7 @@ impl Observer {
         Self { nodes: Requester::new(network, User::Admin), starts: BTreeMap::new(), is_current: false }
     }
 
-    async fn snapshot(&mut self, transactional: &[String]) -> Result<Snapshot, Refused> {
+    pub(super) async fn snapshot(&mut self, transactional: &[String]) -> Result<Snapshot, Refused> {
         let (list, _) = request!(self.nodes.request(1, api::ListMoves::default()), MoveList);
         let moves = list.moves.iter().filter_map(|it| to_move(it).map(|(key, to)| (key, (to, it.throttle)))).collect();
         let topics = request!(self.nodes.request(1, api::Metadata::default()), MetadataAnswer).0.topics;
@@ -206,7 +206,7 @@ impl Observer {
         Ok(reports)
     }
 
-    async fn group(
+    pub(super) async fn group(
         &mut self,
         group: &str,
         topics: &[TopicMetadata],
@@ -223,7 +223,7 @@ impl Observer {
         Ok(existing.filter_map(|it| Some(((it.name, it.partition), (it.committed?, it.metadata)))).collect())
     }
 
-    async fn acls(&mut self) -> Result<BTreeSet<Acl>, Refused> {
+    pub(super) async fn acls(&mut self) -> Result<BTreeSet<Acl>, Refused> {
         Ok(request!(self.nodes.request(1, api::ListAcls::default()), AclList).0.acls.iter().map(to_acl).collect())
     }
 }

@@ -7,6 +7,7 @@
 mod amqp;
 mod http;
 mod kafka;
+mod mirrors;
 mod native;
 mod operator;
 mod rocketmq;
@@ -50,6 +51,7 @@ pub(super) const ALL: &[Workload] = workloads! {
     "kafka-groups" => kafka::groups,
     "kafka-share-groups" => kafka::share_groups,
     "kafka-moves" => kafka::moves,
+    "mirrors" => mirrors::from_kafka,
     "rocketmq" => rocketmq::messages,
     "rocketmq-grpc" => rocketmq_grpc::messages,
     "amqp" => amqp::messages,

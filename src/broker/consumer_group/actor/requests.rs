@@ -25,6 +25,7 @@ pub(in crate::consumer_group) enum Request {
     Progress(ResponseSlot<Vec<TopicProgress>>),
     Reset(api::ResetGroup, ResponseSlot<api::Done>),
     RestoreOffsets(api::RestoreOffsets, ResponseSlot<api::Done>),
+    MirrorOffsets(api::MirrorOffsets, ResponseSlot<api::Committed>),
     Delete(GroupName, ResponseSlot<api::Done>),
     DeleteOffsets(api::DeleteOffsets, ResponseSlot<api::Done>),
     /// A request of a member that speaks Kafka's classic protocol.

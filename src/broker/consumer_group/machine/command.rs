@@ -35,6 +35,8 @@ pub const STORE_ROSTER: u8 = 11;
 pub const SET_KAFKA_OPTIONS: u8 = 12;
 /// Number that identifies the [`RestoreOffsets`] command in the log.
 pub const RESTORE_OFFSETS: u8 = 13;
+/// Number that identifies the [`MirrorOffsets`] command in the log.
+pub const MIRROR_OFFSETS: u8 = 42;
 /// Number that identifies the [`Register`] command in the log.
 pub const REGISTER: u8 = 14;
 /// Number that identifies the [`CommitUnfenced`] command in the log.
@@ -230,6 +232,23 @@ pub struct SetKafkaOptions {
     pub options: KafkaOptions,
 }
 
+/// Copies a group's offsets from the source of a mirror; see `api::MirrorOffsets`. Needs feature level 4.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorOffsets {
+    /// The consumer group; created if it does not exist.
+    #[serde(rename = "g")]
+    pub group: GroupName,
+    /// The version of the metadata before the offsets were read.
+    #[serde(rename = "v", default)]
+    pub version: u64,
+    /// Whether an offset that was committed in this cluster is replaced by one that is not lower.
+    #[serde(rename = "f", default)]
+    pub takes_over: bool,
+    /// The offsets.
+    #[serde(rename = "o", default)]
+    pub offsets: Vec<CommitOffset>,
+}
+
 /// Sets a group's offsets in topics that are being restored from a backup. Nothing can be read from those, so the group
 /// may have members. Needs feature level 3.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -300,6 +319,8 @@ pub enum Command {
     SetKafkaOptions(SetKafkaOptions),
     /// Sets offsets from a backup; see [`RestoreOffsets`].
     RestoreOffsets(RestoreOffsets),
+    /// Copies offsets from the source of a mirror; see [`MirrorOffsets`].
+    MirrorOffsets(MirrorOffsets),
     /// Adds a self-assigning member; see [`Register`].
     Register(Register),
     /// Commits offsets for self-assigning members; see [`CommitUnfenced`].
@@ -333,6 +354,7 @@ impl Command {
             Self::StoreRoster(command) => (STORE_ROSTER, encode(command)),
             Self::SetKafkaOptions(command) => (SET_KAFKA_OPTIONS, encode(command)),
             Self::RestoreOffsets(command) => (RESTORE_OFFSETS, encode(command)),
+            Self::MirrorOffsets(command) => (MIRROR_OFFSETS, encode(command)),
             Self::Register(command) => (REGISTER, encode(command)),
             Self::CommitUnfenced(command) => (COMMIT_UNFENCED, encode(command)),
             Self::Lock(command) => (LOCK, encode(command)),
@@ -360,6 +382,7 @@ impl Command {
             STORE_ROSTER => decode(&raw.body).map(Self::StoreRoster),
             SET_KAFKA_OPTIONS => decode(&raw.body).map(Self::SetKafkaOptions),
             RESTORE_OFFSETS => decode(&raw.body).map(Self::RestoreOffsets),
+            MIRROR_OFFSETS => decode(&raw.body).map(Self::MirrorOffsets),
             REGISTER => decode(&raw.body).map(Self::Register),
             COMMIT_UNFENCED => decode(&raw.body).map(Self::CommitUnfenced),
             LOCK => decode(&raw.body).map(Self::Lock),

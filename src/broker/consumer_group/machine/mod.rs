@@ -39,9 +39,9 @@ pub use assign::assign;
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use command::{
     COMMIT, COMMIT_UNFENCED, CONFIGURE, Command, Commit, CommitOffset, DELETE, DELETE_OFFSETS, Delete, DeleteOffsets,
-    EXPIRE, Expire, JOIN, Join, LEAVE, LOCK, Leave, RECONCILE, REGISTER, RESET, RESTORE_OFFSETS, Reconcile, Reset,
-    RestoreOffsets, SET_KAFKA_OPTIONS, SET_START_OFFSETS, STORE_ROSTER, SetKafkaOptions, Start, StoreRoster,
-    TOPICS_CHANGED, TopicInfo, TopicsChanged, UNLOCK,
+    EXPIRE, Expire, JOIN, Join, LEAVE, LOCK, Leave, MIRROR_OFFSETS, MirrorOffsets, RECONCILE, REGISTER, RESET,
+    RESTORE_OFFSETS, Reconcile, Reset, RestoreOffsets, SET_KAFKA_OPTIONS, SET_START_OFFSETS, STORE_ROSTER,
+    SetKafkaOptions, Start, StoreRoster, TOPICS_CHANGED, TopicInfo, TopicsChanged, UNLOCK,
 };
 pub use command::{ENSURE_EMPTY_SHARE_GROUP, KAFKA_HEARTBEAT};
 pub use kafka::{Assignor, GroupType, KafkaHeartbeat, KafkaMember, MemberStage, to_native_id};
@@ -136,6 +136,7 @@ impl CoordinatorMachine {
             | Command::Commit(Commit { group, member: None, .. })
             | Command::StoreRoster(StoreRoster { group, .. })
             | Command::RestoreOffsets(RestoreOffsets { group, .. })
+            | Command::MirrorOffsets(MirrorOffsets { group, .. })
             | Command::Register(Register { group, .. })
             | Command::CommitUnfenced(CommitUnfenced { group, .. })
             | Command::Lock(Lock { group, .. })
@@ -159,6 +160,7 @@ impl CoordinatorMachine {
             Command::StoreRoster(command) => self.store_roster(command),
             Command::SetKafkaOptions(command) => self.set_kafka_options(command),
             Command::RestoreOffsets(command) => self.restore_offsets(command),
+            Command::MirrorOffsets(command) => self.mirror_offsets(command),
             Command::Register(command) => self.register(command, effects),
             Command::CommitUnfenced(command) => self.commit_unfenced(command, effects),
             Command::Lock(command) => self.lock(command),

@@ -1,8 +1,9 @@
 //! Commit, start, reset, delete: the commands that change a group's offsets.
 
 use super::{
-    Commit, CommitOffset, CoordinatorMachine, Delete, DeleteOffsets, Group, GroupType, OffsetAndMetadata, Rejection,
-    Reply, Reset, RestoreOffsets, SetKafkaOptions, Start, TopicInfo, state::PartitionProgress,
+    Commit, CommitOffset, CoordinatorMachine, Delete, DeleteOffsets, Group, GroupType, MirrorOffsets,
+    OffsetAndMetadata, Rejection, Reply, Reset, RestoreOffsets, SetKafkaOptions, Start, TopicInfo,
+    state::PartitionProgress,
 };
 use highwater_protocol::{
     limits,
@@ -98,6 +99,30 @@ impl CoordinatorMachine {
         self.ensure_group(&command.group, Some(command.start))?;
 
         Ok(self.replace_offsets(&command.group, command.offsets))
+    }
+
+    pub(super) fn mirror_offsets(&mut self, command: MirrorOffsets) -> Result<Reply, Rejection> {
+        let MirrorOffsets { group: name, version, takes_over, offsets } = command;
+        offsets.iter().try_for_each(|offset| self.validate_offset(offset))?;
+        self.ensure_has_offsets(&name)?;
+        self.ensure_group(&name, None)?;
+
+        // The group may have members, such as those of a topic that has been promoted alone.
+        let mut rejected = Vec::new();
+        let group = self.groups.get_mut(&name).expect("the consumer group was found or created above");
+        for (index, offset) in (0u32..).zip(offsets) {
+            let progress = group.progress.entry(offset.partition).or_default();
+            let own = progress.committed.as_ref().filter(|_| progress.copied_version == 0);
+            if own.is_some_and(|own| !takes_over || offset.offset < own.offset) {
+                rejected.push((index, Rejection::NotEmpty { group: name.clone(), members: 0 }));
+            } else if progress.copied_version <= version {
+                self.metadata_bytes -= progress.metadata_bytes();
+                progress.commit(offset);
+                progress.copied_version = version.max(1);
+                self.metadata_bytes += progress.metadata_bytes();
+            }
+        }
+        Ok(Reply::Committed { rejected })
     }
 
     fn replace_offsets(&mut self, group: &GroupName, offsets: Vec<CommitOffset>) -> Reply {
@@ -228,6 +253,7 @@ impl PartitionProgress {
 
     pub(super) fn commit(&mut self, CommitOffset { offset, leader_epoch, metadata, .. }: CommitOffset) {
         self.committed = Some(OffsetAndMetadata { offset, leader_epoch, metadata });
+        self.copied_version = 0;
         if offset >= self.handover_offset && !self.is_delivered_unknown {
             (self.handover_offset, self.attempts) = (0, 0);
         }

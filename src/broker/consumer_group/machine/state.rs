@@ -74,6 +74,9 @@ pub(super) struct PartitionProgress {
     /// later owner reports.
     #[serde(rename = "u", default)]
     pub(super) is_delivered_unknown: bool,
+    /// If a mirror has copied `committed`, the version of the metadata before it read that; else 0.
+    #[serde(rename = "m", default, skip_serializing_if = "highwater_protocol::types::is_zero")]
+    pub(super) copied_version: u64,
 }
 
 /// The member that consumes a partition.

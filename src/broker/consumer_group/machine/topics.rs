@@ -111,8 +111,11 @@ impl Group {
             return;
         }
 
+        // In a mirrored topic, the source's offsets must be able to replace these.
+        let is_copied = self.progress.iter().any(|(at, it)| at.topic == growth.topic && it.copied_version > 0);
         for partition in (growth.from..growth.to).map(|partition| TopicPartition { topic: growth.topic, partition }) {
             let progress = self.progress.entry(partition).or_default();
+            progress.copied_version = progress.copied_version.max(is_copied.into());
             progress.committed.get_or_insert(OffsetAndMetadata { offset: 0, leader_epoch: 0, metadata: String::new() });
         }
     }

@@ -5,8 +5,8 @@
 //! the controller's Raft group.
 
 use super::{
-    ALTER_GROUP_SETTINGS, AlterGroupSettings, CHANGE_SECURITY, ChangeSecurity, RECOVER, Recover, cluster_command::*,
-    metadata::Addresses,
+    ALTER_GROUP_SETTINGS, AlterGroupSettings, CHANGE_SECURITY, ChangeSecurity, EDIT_MIRROR, EditMirror, RECOVER,
+    Recover, cluster_command::*, metadata::Addresses,
 };
 use highwater_protocol::types::{NodeId, TopicId, TopicName, decode, encode};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId, machine::Command as RawCommand};
@@ -240,6 +240,8 @@ pub enum Command {
     AlterGroupSettings(AlterGroupSettings),
     /// See [`SetCatchUpRate`].
     SetCatchUpRate(SetCatchUpRate),
+    /// See [`EditMirror`].
+    EditMirror(EditMirror),
 }
 
 impl Command {
@@ -267,6 +269,7 @@ impl Command {
             Self::ChangeSecurity(command) => (CHANGE_SECURITY, encode(command)),
             Self::AlterGroupSettings(command) => (ALTER_GROUP_SETTINGS, encode(command)),
             Self::SetCatchUpRate(command) => (SET_CATCH_UP_RATE, encode(command)),
+            Self::EditMirror(command) => (EDIT_MIRROR, encode(command)),
         };
         RawCommand { kind, body }
     }
@@ -295,6 +298,7 @@ impl Command {
             CHANGE_SECURITY => decode(&raw.body).map(Self::ChangeSecurity),
             ALTER_GROUP_SETTINGS => decode(&raw.body).map(Self::AlterGroupSettings),
             SET_CATCH_UP_RATE => decode(&raw.body).map(Self::SetCatchUpRate),
+            EDIT_MIRROR => decode(&raw.body).map(Self::EditMirror),
             _ => return None,
         };
         Some(decoded.map_err(|error| error.to_string()))

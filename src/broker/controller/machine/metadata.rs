@@ -3,7 +3,7 @@
 //! A *group* is a Raft group here. A replica whose data is lost or damaged is *faulty*. Its *replacement* is a new
 //! replica on the same node, which copies the log as a learner and then takes the faulty one's place among the voters.
 
-use super::{AllGroupSettings, Reassignment, Recoveries, Security, settings::Settings};
+use super::{AllGroupSettings, Mirrors, Reassignment, Recoveries, Security, settings::Settings};
 use highwater_protocol::types::{NodeId, TopicId, TopicName, TopicPartition};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId};
 use imbl::{OrdMap, ordmap::DiffItem};
@@ -319,6 +319,9 @@ pub struct Metadata {
     /// The catch-up throttle, in bytes per second and node. `None` selects the default, and 0 means unlimited.
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub catch_up_rate: Option<u64>,
+    /// The links to other clusters, and the topics that they copy.
+    #[serde(rename = "m", default, skip_serializing_if = "Mirrors::is_unused")]
+    pub mirrors: Mirrors,
     /// Topic names by id, derived from `topics`.
     #[serde(skip)]
     pub(super) names: OrdMap<TopicId, TopicName>,

@@ -21,6 +21,8 @@ mod command;
 mod group_settings;
 mod invariants;
 mod metadata;
+mod mirror_edit;
+mod mirrors;
 mod moves;
 mod node_states;
 mod nodes;
@@ -47,6 +49,8 @@ pub use command::{
 };
 pub use group_settings::{ALTER_GROUP_SETTINGS, AllGroupSettings, AlterGroupSettings};
 pub use metadata::{Addresses, AdminState, GroupPurpose, Metadata, Node, Placement, Replica, ReplicaState, Topic};
+pub use mirror_edit::{EDIT_MIRROR, EditMirror, FollowTopic, MirrorEdit};
+pub use mirrors::{Detached, Link, LinkState, LinkedTopic, Mirrors};
 pub use reassignment::Reassignment;
 pub use recovery::{RECOVER, Recover, Recoveries, Restart};
 pub use reply::{Rejection, Reply};
@@ -138,6 +142,7 @@ impl ControllerMachine {
         let required_level = match raw.kind {
             CHANGE_SECURITY => limits::SECURITY_SINCE,
             ALTER_GROUP_SETTINGS => limits::KAFKA_GROUPS_SINCE,
+            EDIT_MIRROR => limits::MIRRORS_SINCE,
             SET_CATCH_UP_RATE => limits::CATCH_UP_RATE_SINCE,
             kind if kind == RECOVER || CLUSTER_COMMANDS.contains(&kind) => limits::REASSIGNMENTS_SINCE,
             _ => 0,
@@ -182,6 +187,7 @@ impl ControllerMachine {
                 self.edit_metadata().catch_up_rate = rate;
                 Ok(Reply::Recorded)
             }
+            Command::EditMirror(command) => self.edit_mirror(command),
             Command::Recover(command) => Ok(self.recover(command)),
             Command::RaiseFeatureLevel(RaiseFeatureLevel { level }) => {
                 self.feature_level = self.feature_level.max(level);

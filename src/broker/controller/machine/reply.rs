@@ -106,6 +106,12 @@ pub enum Rejection {
         /// The node's id.
         node: NodeId,
     },
+    /// The change does not fit the state of its mirror.
+    #[error("{reason}")]
+    InvalidMirrorChange {
+        /// A description of the problem.
+        reason: String,
+    },
     /// A reassignment's target is invalid, or its plan is outdated.
     #[error("cannot reassign Raft group {group}: {reason}")]
     InvalidReassignment {
@@ -346,6 +352,7 @@ impl Advice for Rejection {
                     .into()
             }
             Self::NodeNotActive { .. } => "choose another node, or undo the drain or the removal".into(),
+            Self::InvalidMirrorChange { .. } => "`highwater mirror status` shows the mirrors and their states".into(),
             Self::LastNode { .. } => "add another node first".into(),
             Self::InvalidReassignment { .. } => "make a new plan, then retry".into(),
             Self::TopicExists { .. } => "choose another name, or alter the topic".into(),

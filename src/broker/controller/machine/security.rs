@@ -248,6 +248,29 @@ impl Security {
         self.quotas.binary_search_by(compare)
     }
 
+    /// Returns the changes that create all users, tokens, access keys, ACLs and quotas. They include secrets.
+    pub fn export(&self) -> Vec<SecurityChange> {
+        let mut changes = Vec::new();
+        for (user, state) in self.users() {
+            let set = |(credential, _): &(ScramCredential, u64)| SecurityChange::SetCredential {
+                user: user.clone(),
+                credential: credential.clone(),
+            };
+            changes.extend(state.credentials.iter().map(set));
+            changes.extend(state.disabled.then(|| SecurityChange::SetDisabled { user: user.clone(), disabled: true }));
+        }
+        changes.extend(self.tokens().cloned().map(SecurityChange::CreateToken));
+        changes.extend(self.access_keys().cloned().map(SecurityChange::CreateAccessKey));
+        changes.extend(self.acls.iter().cloned().map(SecurityChange::CreateAcl));
+        for Quota { entity, kind, limit, .. } in self.quotas().cloned() {
+            changes.push(SecurityChange::SetQuota { entity, kind, limit: Some(limit) });
+        }
+        for ((prefix, kind), limit) in self.prefix_quotas.iter().cloned() {
+            changes.push(SecurityChange::SetPrefixQuota { prefix, kind, limit: Some(limit) });
+        }
+        changes
+    }
+
     /// Returns the state after `changes`, or the reason why they are rejected.
     pub fn with_changes(&self, changes: &[SecurityChange]) -> Result<Self, Rejection> {
         check_limit("changes in one request", changes.len(), limits::SECURITY_CHANGES_MAX)?;

@@ -115,6 +115,7 @@ impl ControllerMachine {
         let metadata = self.edit_metadata();
         let topic = metadata.topics.remove(name).expect("the caller checked that the topic exists");
         metadata.names.remove(&topic.id);
+        metadata.mirrors.topics.remove(&topic.id);
         for placement in topic.partitions.iter().filter_map(|group| metadata.groups.remove(group)) {
             count_group(&mut loads, &placement, u32::saturating_sub);
         }

@@ -167,6 +167,9 @@ impl Broker {
             );
             return Err(Refused::new(Code::UnknownGroup, message));
         };
+        if matches!(access, QueueAccess::Work | QueueAccess::Purge) {
+            self.check_queue_not_mirrored(partition.topic, group)?;
+        }
         // A worker that rejects a record which waits for a commit has it forwarded.
         if matches!(access, QueueAccess::Work) && config.waits_for_commit() {
             self.check_may_produce(partition.topic)?;

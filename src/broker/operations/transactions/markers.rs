@@ -10,7 +10,7 @@ use crate::{
     consumer_group::MarkerDelivery,
     metrics::TransactionLabel,
     operations::COMMAND_TIMEOUT,
-    partition::machine::Reply,
+    partition::machine::{MirrorRole, Reply},
     security::auth::Resource,
     transaction::machine::{Command, Marker, Ticket, TimeOut},
 };
@@ -149,6 +149,12 @@ impl Broker {
         };
 
         for (partition, handle) in self.partitions.all().iter().filter(|(_, handle)| handle.has_open_transactions()) {
+            // A mirror's transactions have their coordinators at the source.
+            if handle.mirror_role() == MirrorRole::Mirror
+                || highwater_util::MirrorBug::TransactionsLeftOpen.is_injected()
+            {
+                continue;
+            }
             let transactions = handle.open_transactions(None).await.unwrap_or_default();
             transactions.into_iter().for_each(|it| add(it.ticket, Recipient::Partition(*partition)));
         }

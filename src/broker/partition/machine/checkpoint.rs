@@ -2,7 +2,7 @@
 //! equal bytes.
 
 use super::{
-    PartitionMachine, RecordsLost,
+    MirrorProgress, PartitionMachine, RecordsLost,
     compaction::Compaction,
     epochs::EpochHistory,
     producers::{AppendedBatch, ProducerState, ProducerTable},
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use highwater_protocol::{limits, types::ProducerId};
 use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Checkpoint version of a partition without work queues. It is the layout of the first release, which can therefore
 /// still read it.
@@ -24,6 +24,8 @@ pub const CHECKPOINT_VERSION_QUEUES: u8 = 2;
 pub const CHECKPOINT_VERSION_UPGRADED_QUEUES: u8 = 3;
 /// Checkpoint version of a partition with other state that needs feature level 3, such as transactions.
 pub const CHECKPOINT_VERSION_LEVEL_3: u8 = 4;
+/// Checkpoint version of a partition that is or was part of a mirror.
+pub const CHECKPOINT_VERSION_MIRROR: u8 = 5;
 
 #[derive(Serialize, Deserialize)]
 struct StoredPartition {
@@ -50,6 +52,10 @@ struct StoredPartition {
     compaction: Compaction,
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
     loss: Option<RecordsLost>,
+    #[serde(rename = "m", default, skip_serializing_if = "MirrorProgress::is_unused")]
+    mirror: MirrorProgress,
+    #[serde(rename = "z", default, skip_serializing_if = "BTreeSet::is_empty")]
+    frozen_queues: BTreeSet<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -69,7 +75,8 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
         timestamp_ms: state.timestamp_ms,
         batches: state.batches.iter().map(|b| (b.sequence, b.records, b.base_offset)).collect(),
     };
-    let needs_level_3 = !machine.transactions.is_unused() || !machine.compaction.is_unused();
+    let needs_level_3 =
+        !machine.transactions.is_unused() || !machine.compaction.is_unused() || !machine.mirror.is_unused();
     let stored = StoredPartition {
         log_start: machine.log_start,
         next_offset: machine.next_offset,
@@ -82,9 +89,12 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
         transactions: machine.transactions.clone(),
         compaction: machine.compaction.clone(),
         loss: machine.loss,
+        mirror: machine.mirror.clone(),
+        frozen_queues: machine.queues.frozen().clone(),
     };
 
     let version = match (machine.queues.is_upgraded(), stored.queues.is_empty()) {
+        _ if !machine.mirror.is_unused() => CHECKPOINT_VERSION_MIRROR,
         _ if needs_level_3 => CHECKPOINT_VERSION_LEVEL_3,
         (true, _) => CHECKPOINT_VERSION_UPGRADED_QUEUES,
         (false, false) => CHECKPOINT_VERSION_QUEUES,
@@ -98,9 +108,9 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
 pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     let damaged = |reason: String| Damaged { what: "partition checkpoint", why: reason };
     let (version, body) = bytes.split_first().ok_or_else(|| damaged("no data".into()))?;
-    if !(CHECKPOINT_VERSION..=CHECKPOINT_VERSION_LEVEL_3).contains(version) {
+    if !(CHECKPOINT_VERSION..=CHECKPOINT_VERSION_MIRROR).contains(version) {
         return Err(damaged(format!(
-            "unsupported format version {version} (this release reads up to {CHECKPOINT_VERSION_LEVEL_3}): \
+            "unsupported format version {version} (this release reads up to {CHECKPOINT_VERSION_MIRROR}): \
                  run the release that wrote it"
         )));
     }
@@ -152,7 +162,9 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
 
     let log = LogPosition { log_start, next_offset, timestamp_ms: stamp_ms };
     let is_upgraded = *version == CHECKPOINT_VERSION_UPGRADED_QUEUES || stored.has_upgraded_queues;
-    let queues = Queues::from_stored(queues, queues_version, is_upgraded, log).map_err(damaged)?;
+    let queues = Queues::from_stored(queues, queues_version, is_upgraded, log)
+        .map_err(damaged)?
+        .with_frozen(stored.frozen_queues);
     let transactions = stored.transactions.validate(next_offset).map_err(damaged)?;
 
     let compaction = stored.compaction;
@@ -161,6 +173,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     Ok(PartitionMachine {
         compaction,
         loss: stored.loss,
+        mirror: stored.mirror,
         transactions,
         log_start,
         next_offset,

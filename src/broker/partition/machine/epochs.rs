@@ -2,7 +2,7 @@
 //! KIP-320).
 
 /// The `(epoch, first offset)` of each epoch that wrote records. Both the epochs and the offsets ascend.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct EpochHistory(Vec<(u64, u64)>);
 
 impl EpochHistory {

@@ -8,7 +8,7 @@
 //! ```
 //! **Invariants**
 //! * Offsets are dense: a batch takes `next_offset .. next_offset + records`; rejected batches, duplicates and other
-//!   commands take none. Only a restore begins at an offset above 0; it and a repair may skip offsets.
+//!   commands take none. Only restores and mirrors begin at an offset above 0; they and a repair may skip offsets.
 //! * `log_start ≤ next_offset`; neither ever goes back.
 //! * Each batch of an idempotent producer is appended once, and in order (`producers`).
 //! * The states of a work queue's records are decided by `queue::machine`, which is part of this machine.
@@ -24,6 +24,7 @@ mod epochs;
 mod injected_bugs;
 mod invariants;
 mod loss;
+mod mirror;
 mod producers;
 mod reply;
 pub mod restore;
@@ -32,13 +33,16 @@ mod tests;
 mod transactions;
 
 pub use checkpoint::{
-    CHECKPOINT_VERSION, CHECKPOINT_VERSION_LEVEL_3, CHECKPOINT_VERSION_QUEUES, CHECKPOINT_VERSION_UPGRADED_QUEUES,
+    CHECKPOINT_VERSION, CHECKPOINT_VERSION_LEVEL_3, CHECKPOINT_VERSION_MIRROR, CHECKPOINT_VERSION_QUEUES,
+    CHECKPOINT_VERSION_UPGRADED_QUEUES,
 };
 pub use command::{
     EXPIRE_PRODUCERS, ExpireProducers, FORGET_PRODUCERS, PRODUCE, TRIM, Trim, forget_producers, produce,
 };
 pub use compaction::COMPACTED_CHUNK;
+pub use highwater_protocol::types::mirror::MirrorRole;
 pub use loss::{RECORDS_LOST, RecordsLost};
+pub use mirror::{Gap, Loss, MIRROR, MirrorProgress, MirrorStep, mirror_batch};
 pub use producers::{
     PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER, produce_after_gap, produce_allowing_unknown_producer,
 };
@@ -74,6 +78,7 @@ pub struct PartitionMachine {
     compaction: Compaction,
     /// The last loss, while entries from before its repair may follow.
     loss: Option<RecordsLost>,
+    mirror: MirrorProgress,
 }
 
 impl PartitionMachine {
@@ -199,6 +204,7 @@ impl PartitionMachine {
         if offset > self.log_start {
             self.log_start = offset;
             self.epochs.trim(offset, self.next_offset);
+            self.mirror.trim(offset, self.next_offset);
             self.transactions.trim(offset);
             self.compaction.trim(offset);
             self.queues.trim(offset, effects);
@@ -233,6 +239,14 @@ impl PartitionMachine {
         };
 
         match command.kind {
+            MIRROR => self.apply_mirror(at, &command.body, effects),
+            PRODUCE | PRODUCE_ALLOWING_UNKNOWN_PRODUCER | PRODUCE_AFTER_GAP | REWRITE_SCHEDULED | BEGIN_TRANSACTION
+                if self.mirror.role != MirrorRole::Primary =>
+            {
+                Err(CommandRejection::ReadOnly)
+            }
+            // The source's markers end a mirror's transactions.
+            END_TRANSACTION if self.mirror.role == MirrorRole::Mirror => Ok(Reply::Applied),
             PRODUCE | PRODUCE_ALLOWING_UNKNOWN_PRODUCER | PRODUCE_AFTER_GAP => self.append(at, command),
             TRIM => self.trim(decode(&command.body).map_err(malformed)?, effects),
             COMPACTED_CHUNK => self.apply_chunk(at, &command.body),

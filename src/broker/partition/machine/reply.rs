@@ -89,6 +89,9 @@ pub enum CommandRejection {
         /// The producer's id.
         producer: ProducerId,
     },
+    /// The partition is a mirror, or is being drained for one.
+    #[error("the partition is read-only while its mirror changes roles")]
+    ReadOnly,
     /// The bytes are not a batch that a producer may send.
     #[error(transparent)]
     BadBatch(#[from] BatchError),
@@ -140,7 +143,7 @@ impl Advice for CommandRejection {
     fn reaction(&self) -> Reaction {
         match self {
             Self::BadBatch(error) => error.reaction(),
-            Self::UnknownQueue { .. } => Reaction::Refresh,
+            Self::UnknownQueue { .. } | Self::ReadOnly => Reaction::Refresh,
             _ => Reaction::Reject,
         }
     }
@@ -156,6 +159,7 @@ impl Advice for CommandRejection {
             }
             Self::NotEnlisted { .. } => "enlist the partition in the transaction, and send the request again".into(),
             Self::TransactionOpen { .. } => "end the transaction first, or use another producer".into(),
+            Self::ReadOnly => "retry; `highwater mirror status` shows the state of the topic".into(),
             Self::BadBatch(error) => error.advice(),
             Self::OffsetOverflow { .. } => "create another topic: this partition has run out of offsets".into(),
             Self::TrimBeyondEnd { next_offset, .. } => format!("use an offset of at most {next_offset}"),

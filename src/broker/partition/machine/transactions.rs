@@ -18,8 +18,8 @@ use crate::{
 };
 use bytes::Bytes;
 use highwater_protocol::{
-    batch::{Batch, Compression, Header},
-    types::{AbortedTransaction, ProducerId, TransactionOutcome, encode},
+    batch::{Batch, Compression, Header, Producer},
+    types::{AbortedTransaction, ProducerId, TransactionOutcome, TransactionalProducer, encode},
 };
 use highwater_raft::machine::{Command, EntryContext};
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const BEGIN_TRANSACTION: u8 = 20;
 /// Number that identifies the [`end_transaction`] command in the log.
 pub const END_TRANSACTION: u8 = 21;
+/// The transactional id that mirrored transactions are listed under. Batches do not name theirs.
+const MIRRORED_ID: &str = "__mirrored";
 
 /// Returns the command that opens a transaction in the partition, unless its marker has arrived first.
 pub fn begin_transaction(ticket: &Ticket) -> Command {
@@ -89,6 +91,33 @@ impl Transactions {
         {
             open.first_offset = Some(base_offset);
             self.first_offsets.insert(base_offset);
+        }
+    }
+
+    /// Opens the transaction of a mirrored batch, unless it is open. No coordinator in this cluster knows it.
+    pub(super) fn open_mirrored(
+        &mut self,
+        Producer { id: producer, epoch, .. }: Producer,
+    ) -> Result<(), CommandRejection> {
+        let id = MIRRORED_ID.parse().expect("the id is valid");
+        let ticket = Ticket { producer: TransactionalProducer { id, producer, epoch }, number: 0 };
+        if self.participant.open_unchecked(ticket) { Ok(()) } else { Err(CommandRejection::NotEnlisted { producer }) }
+    }
+
+    /// Forgets open transactions that have no records in the log.
+    pub(super) fn forget_open(&mut self, is_forgotten: impl Fn(&OpenTransaction) -> bool) {
+        let forgotten = self.participant.open().iter().filter(|(_, open)| is_forgotten(open));
+        for producer in forgotten.map(|(producer, _)| *producer).collect::<Vec<_>>() {
+            if let Some(first_offset) = self.participant.remove(producer).and_then(|open| open.first_offset) {
+                self.first_offsets.remove(&first_offset);
+            }
+        }
+    }
+
+    fn record_outcome(&mut self, ended: AbortedTransaction, outcome: TransactionOutcome) {
+        self.first_offsets.remove(&ended.first_offset);
+        if outcome == TransactionOutcome::Abort {
+            self.aborted.push(ended);
         }
     }
 
@@ -165,6 +194,20 @@ impl PartitionMachine {
         self.queues.stage_verdicts(command, self.log_position(), effects)
     }
 
+    /// Applies a marker of the source, which has just been appended.
+    pub(super) fn end_mirrored_transaction(
+        &mut self,
+        marker: &Header,
+        outcome: TransactionOutcome,
+        effects: &mut Vec<QueueEffect>,
+    ) {
+        let (producer, marker_offset) = (ProducerId(marker.producer_id), marker.base_offset.unsigned_abs());
+        if let Some(first_offset) = self.transactions.participant.remove(producer).and_then(|open| open.first_offset) {
+            self.transactions.record_outcome(AbortedTransaction { producer, first_offset, marker_offset }, outcome);
+        }
+        self.queues.end_transaction(producer, outcome, Some(marker_offset), self.log_position(), effects);
+    }
+
     pub(super) fn end_transaction(
         &mut self,
         at: EntryContext,
@@ -190,11 +233,8 @@ impl PartitionMachine {
         let marker_offset = if only_settles { None } else { Some(self.assign_offsets(at.term, 1)?) };
 
         if let Some((first_offset, marker_offset)) = first_offset.zip(marker_offset) {
-            self.transactions.first_offsets.remove(&first_offset);
-            if marker.outcome == TransactionOutcome::Abort {
-                let producer = marker.producer;
-                self.transactions.aborted.push(AbortedTransaction { producer, first_offset, marker_offset });
-            }
+            let ended = AbortedTransaction { producer: marker.producer, first_offset, marker_offset };
+            self.transactions.record_outcome(ended, marker.outcome);
         }
 
         self.queues.end_transaction(marker.producer, marker.outcome, marker_offset, self.log_position(), effects);

@@ -177,7 +177,7 @@ async fn wait_for_pending_queues(handle: &Handle, signal: &Notify) -> Vec<u64> {
     signal.notified().await;
 
     let list = |queues: &Queues| -> Vec<u64> {
-        queues.cursors().iter().filter(|(_, cursor)| cursor.pending_count() > 0).map(|(queue, _)| *queue).collect()
+        queues.active_cursors().filter(|(_, cursor)| cursor.pending_count() > 0).map(|(queue, _)| queue).collect()
     };
     while handle.has_pending_forwards() {
         let watermarks = handle.watermarks();

@@ -141,14 +141,14 @@ impl<'a> Source<'a> {
         Self { node, handle, queue, epoch: handle.watermarks().epoch }
     }
 
-    /// Reads from the queue's cursor; `None` if the queue was removed. Fails once the pipeline's term has ended:
+    /// Reads from the queue's cursor; `None` if the queue was removed or frozen. Fails once the pipeline's term has ended:
     /// another leader may have changed the producer since.
     pub(super) async fn inspect<T: Send + 'static>(
         self,
         read: impl FnOnce(&QueueCursor) -> T + Send + 'static,
     ) -> Result<Option<T>, Unavailable> {
         let queue = self.queue;
-        let found = self.handle.inspect_queues(move |queues: &Queues| queues.cursors().get(&queue).map(read)).await?;
+        let found = self.handle.inspect_queues(move |queues: &Queues| queues.active(queue).map(read)).await?;
         self.check_term().map(|()| found)
     }
 
@@ -191,6 +191,9 @@ impl<'a> Source<'a> {
             }));
         };
 
+        if let Some(reason) = metadata.read_only_reason(target.id) {
+            return Err(PassError::Blocked(reason));
+        }
         if target.settings.is_restoring() {
             return Err(PassError::Blocked(format!("target topic {target_name} is being restored from a backup")));
         }

@@ -22,7 +22,10 @@ use super::{
     requests::{QueueReplySlot, QueueRequest, Request},
 };
 use crate::{
-    partition::{PartitionLogic, Unavailable, machine::PartitionMachine},
+    partition::{
+        PartitionLogic, Unavailable,
+        machine::{MirrorRole, PartitionMachine},
+    },
     replica::{Outbox, RaftStatus},
     runtime::Env,
 };
@@ -51,9 +54,9 @@ pub(crate) struct LeaderQueues {
     /// The queues that have watches.
     watched: BTreeSet<u64>,
     deadlines: BTreeSet<(Instant, u64)>,
-    /// The log's end, and the version and upgrade state of the queues, at the end of the last turn.
+    /// The log's end, and what decides which queues are served, at the end of the last turn.
     seen_end: u64,
-    seen_settings: Option<(u64, bool, usize)>,
+    seen_settings: Option<(u64, bool, usize, usize, MirrorRole)>,
     /// Requests that wait for an entry in flight about the same records, or for their queue to be attached.
     deferred: Vec<(u64, QueueRequest)>,
     hand_over: Option<HandOver>,
@@ -140,7 +143,7 @@ impl LeaderQueues {
         }
     }
 
-    /// Begins a step of a turn. Once the leader is ready, every queue of the machine has its [`Queue`] afterwards.
+    /// Begins a step of a turn. Once the leader is ready, every queue that is not frozen has its [`Queue`] afterwards.
     fn begin<'a>(&mut self, replica: Replica<'_>, outbox: &'a mut Outbox<PartitionLogic>) -> Turn<'a> {
         let Replica { machine, status, env } = replica;
         let now = clock::now();
@@ -154,7 +157,7 @@ impl LeaderQueues {
             } else {
                 self.inherited_end.unwrap_or(end)
             },
-            is_handing_over: self.hand_over.is_some(),
+            is_handing_over: self.hand_over.is_some() || machine.mirror().role == MirrorRole::Draining,
             now,
             now_ms: self.clock.advance(now, env.now_ms().max(machine.timestamp_ms())),
             outbox,
@@ -170,12 +173,18 @@ impl LeaderQueues {
         self.was_unready = !status.ready;
 
         let state = machine.queue_state();
-        let settings = Some((state.version(), state.is_upgraded(), state.cursors().len()));
+        let settings = Some((
+            state.version(),
+            state.is_upgraded(),
+            state.cursors().len(),
+            state.frozen().len(),
+            machine.mirror().role,
+        ));
         if status.ready && std::mem::replace(&mut self.seen_settings, settings) != settings {
-            self.queues.retain(|id, _| state.cursors().contains_key(id));
-            for (id, cursor) in state.cursors() {
-                self.queues.entry(*id).or_insert_with(|| Queue::new(*id, cursor, &mut turn));
-                self.touched.insert(*id);
+            self.queues.retain(|id, _| state.active(*id).is_some());
+            for (id, cursor) in state.active_cursors() {
+                self.queues.entry(id).or_insert_with(|| Queue::new(id, cursor, &mut turn));
+                self.touched.insert(id);
             }
         }
         turn
@@ -183,7 +192,7 @@ impl LeaderQueues {
 
     /// Returns a queue and its cursor, and has the queue visited at the end of the turn.
     fn touch<'a>(&mut self, machine: &'a PartitionMachine, id: u64) -> Option<(&mut Queue, &'a QueueCursor)> {
-        let (queue, cursor) = self.queues.get_mut(&id).zip(machine.queues().get(&id))?;
+        let (queue, cursor) = self.queues.get_mut(&id).zip(machine.queue_state().active(id))?;
         queue.backlog.reconfigure(cursor, None);
         self.touched.insert(id);
         Some((queue, cursor))
@@ -233,7 +242,13 @@ impl LeaderQueues {
         let lease_id = (self.term << 32) | u64::from(self.lease_counter);
         let is_ready = replica.status.ready;
         let Some((queue, cursor)) = self.touch(replica.machine, id).filter(|_| is_ready) else {
-            return self.handle_without_queue(id, request, replica.status);
+            return match (request, replica.machine.queues().get(&id).filter(|_| is_ready)) {
+                // The cursor is frozen.
+                (QueueRequest::Describe(request, slot), Some(cursor)) => {
+                    slot.respond(Ok(Queue::new(id, cursor, turn).describe(cursor, &request, turn)));
+                }
+                (request, _) => self.handle_without_queue(id, request, replica.status),
+            };
         };
 
         match request {

@@ -349,6 +349,13 @@ impl QueueCursor {
         (reservation.term, reservation.end) = (command.term, command.end);
     }
 
+    /// Ends the reservation of a leader in another cluster, whose terms mean nothing here.
+    pub(super) fn end_reservation(&mut self, next_offset: u64) {
+        let Reservation { end, possible_repeats_end, .. } = self.reservation;
+        self.reservation =
+            Reservation { term: 0, end: 0, possible_repeats_end: possible_repeats_end.max(end.min(next_offset)) };
+    }
+
     /// Applies an update to the records whose state allows it. Returns the changed ranges with their new states.
     pub(super) fn apply_update(&mut self, update: &RangeUpdate, log: LogPosition) -> Vec<(u64, u64, NewState)> {
         let context = self.transition_context(log);

@@ -6,6 +6,7 @@
 
 mod command;
 mod cursor;
+mod mirror;
 mod ranges;
 mod retry_index;
 pub mod schedule;
@@ -27,7 +28,7 @@ pub use state::{DeliveryState, Failures, Isolation, LeaseHolder, LeaseKind, Outc
 use crate::partition::machine::{CommandRejection, Reply};
 use highwater_protocol::{limits, types::decode};
 use highwater_raft::machine::Command;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of queues that a partition accepts before the upgrade.
 const CURSORS_MAX_BEFORE_UPGRADE: usize = 64;
@@ -68,6 +69,7 @@ pub struct Queues {
     cursors: BTreeMap<u64, QueueCursor>,
     version: u64,
     is_upgraded: bool,
+    frozen: BTreeSet<u64>,
 }
 
 impl Queues {
@@ -105,7 +107,7 @@ impl Queues {
         for (queue, cursor) in stored {
             cursors.insert(queue, cursor.validate(log, is_upgraded)?);
         }
-        Ok(Self { cursors, version, is_upgraded })
+        Ok(Self { cursors, version, is_upgraded, frozen: BTreeSet::new() })
     }
 
     /// Applies a command about queues.
@@ -128,6 +130,7 @@ impl Queues {
                 if version >= self.version {
                     self.version = version;
                     self.cursors.remove(&queue);
+                    self.frozen.remove(&queue);
                 }
             }
             SET_DEAD_LETTER_PRODUCER => {
@@ -173,7 +176,10 @@ impl Queues {
     }
 
     fn cursor_mut(&mut self, queue: u64) -> Result<&mut QueueCursor, CommandRejection> {
-        self.cursors.get_mut(&queue).ok_or(CommandRejection::UnknownQueue { queue })
+        self.cursors
+            .get_mut(&queue)
+            .filter(|_| !self.frozen.contains(&queue))
+            .ok_or(CommandRejection::UnknownQueue { queue })
     }
 
     fn update_records(

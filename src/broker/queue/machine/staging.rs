@@ -129,6 +129,14 @@ impl QueueCursor {
         })
     }
 
+    /// Drops the verdicts of transactions that can no longer commit.
+    pub(super) fn drop_staged_verdicts(&mut self, log: LogPosition) {
+        let staged = self.unsettled_runs().filter(|(.., state)| state.staged().is_some());
+        for (first, end) in staged.map(|(first, end, _)| (first, end)).collect::<Vec<_>>() {
+            self.unstage(first, end, false, log);
+        }
+    }
+
     fn unstage(&mut self, first: u64, end: u64, applies_verdict: bool, log: LogPosition) -> Vec<(u64, u64, NewState)> {
         let context = self.transition_context(log);
         self.transition_range(first, end, log.timestamp_ms, |counts, mut records| {

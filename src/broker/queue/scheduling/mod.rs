@@ -96,8 +96,11 @@ pub async fn run(partitions: Partitions, controller: Controller, env: Env) {
     }
 }
 
-/// Returns the id of the topic's queue in mode `schedule`, unless its records wait for a commit.
+/// Returns the id of the topic's queue in mode `schedule`, unless its records wait for a commit or it is a mirror.
 fn schedule_of(metadata: &Metadata, partition: TopicPartition) -> Option<u64> {
+    if metadata.mirrors.role_of(partition.topic) != crate::partition::machine::MirrorRole::Primary {
+        return None;
+    }
     let mut queues = metadata.topic(partition.topic)?.settings.queue_configs().map(|(_, queue)| queue);
     queues.find(|queue| queue.spec.mode == QueueMode::Schedule && !queue.waits_for_commit()).map(|queue| queue.spec.id)
 }

@@ -74,6 +74,9 @@ impl Broker {
                     MoveAction::Throttle(rate) => format!("throttle {moves} moves to {rate} bytes per second"),
                 }
             }
+            // A mirror sends this every second.
+            Message::MirrorOffsets(_) if self.caller().principal().is_system() => return Vec::new(),
+            Message::AlterMirror(it) => format!("{} mirror {:.100}", describe_mirror_change(&it.change), it.name),
             Message::StartScrub(_) => "start a scrub".into(),
             Message::SetThrottle(it) => match it.rate {
                 Some(rate) => format!("set the catch-up throttle to {rate} bytes per second"),
@@ -83,6 +86,27 @@ impl Broker {
             other => format!("{:?}", other.kind()),
         };
         vec![description]
+    }
+}
+
+/// The URLs are left out: they have not been checked for secrets yet.
+fn describe_mirror_change(change: &api::MirrorChange) -> &'static str {
+    use api::{MirrorChange as C, PromotionMode as Mode};
+    match change {
+        C::Check(_) => "check",
+        C::Create(_) => "create",
+        C::Configure(_) => "alter",
+        C::Pause => "pause",
+        C::Resume => "resume",
+        C::Delete(_) => "delete",
+        C::Promote(it) if it.dry_run => "plan the promotion of",
+        C::Promote(it) if it.mode == Mode::Forced => "force the promotion of",
+        C::Promote(it) if it.mode == Mode::Switchover => "switch over",
+        C::Promote(_) => "promote",
+        C::Resync(_) => "resync topics of",
+        C::Drain(_) => "drain the source of",
+        C::Reopen(_) => "reopen the source of",
+        C::Demote(_) => "reverse",
     }
 }
 

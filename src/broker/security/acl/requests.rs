@@ -159,6 +159,10 @@ impl Broker {
             M::StartScrub(_) | M::SetThrottle(_) => cluster(O::Alter),
             M::ListQuotas(_) | M::ListStorageQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
             M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),
+            M::AlterMirror(_) | M::MirrorOffsets(_) => cluster(O::Alter),
+            M::DescribeMirrors(_) | M::ReadMirrorSource(_) => cluster(O::Describe),
+            // Each partition is checked by `find_partition`.
+            M::CompareMirror(_) => self.check_login(),
             M::PlanRepair(_) | M::Repair(_) => cluster(O::Alter),
             M::AlterSecurity(it) => {
                 let has_quotas = it.changes.iter().any(SecurityChange::is_quota);
@@ -240,7 +244,7 @@ impl Broker {
 fn changes_metadata(kind: Kind) -> bool {
     use Kind as K;
     matches!(kind, K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::ApplyChange | K::AlterMoves | K::AlterSecurity)
-        || kind == K::SetThrottle
+        || matches!(kind, K::SetThrottle | K::AlterMirror)
 }
 
 /// Returns the name, the dead-letter or destination topic and the mode of the queue that a setting configures. `None`

@@ -147,6 +147,24 @@ impl Participant {
         true
     }
 
+    /// Opens a mirrored transaction, unless its producer has one. Returns `false` if there are too many.
+    pub fn open_unchecked(&mut self, ticket: Ticket) -> bool {
+        let producer = ticket.producer.producer;
+        let has_room =
+            self.open.contains_key(&producer) || self.open.len() < limits::OPEN_TRANSACTIONS_PER_PARTICIPANT_MAX;
+        if has_room {
+            self.open.entry(producer).or_insert(OpenTransaction { ticket, first_offset: None });
+        }
+        has_room
+    }
+
+    /// Ends a producer's transaction in a mirror, whatever its number.
+    pub fn remove(&mut self, producer: ProducerId) -> Option<OpenTransaction> {
+        let removed = self.open.remove(&producer)?;
+        self.markers = self.markers.saturating_add(1);
+        Some(removed)
+    }
+
     /// Applies a marker. It also ends an earlier transaction that has lost its own marker, if it aborts or has the same
     /// epoch: in Kafka's first protocol, the later transaction's batches have joined the earlier one.
     pub fn end(&mut self, marker: &Marker) -> MarkerEffect {

@@ -44,6 +44,14 @@ pub(super) fn common() -> Vec<Endpoint> {
         GET "/queues/{topic}/{queue}/dead-letters" dead_letters "List dead letters";
         POST "/queues/{topic}/{queue}/dead-letters/replay" replay_dead_letters "Replay dead letters to their queue; the topic's other queues skip them";
         POST "/queues/{topic}/{queue}/dead-letters/purge" purge_dead_letters "Purge dead letters";
+        GET "/mirrors" mirrors "List mirrors, with the lag of their topics";
+        PUT "/mirrors/{mirror}" create_mirror "Create a mirror, or check what it would copy";
+        PATCH "/mirrors/{mirror}" alter_mirror "Change a mirror's URLs, topics or throttle";
+        DELETE "/mirrors/{mirror}" delete_mirror "Delete a mirror, and keep its topics";
+        POST "/mirrors/{mirror}/pause" pause_mirror "Pause a mirror";
+        POST "/mirrors/{mirror}/resume" resume_mirror "Resume a mirror, cancel its switchover, or acknowledge its losses";
+        POST "/mirrors/{mirror}/promote" promote_mirror "Make a mirror's topics writable";
+        POST "/mirrors/{mirror}/resync" resync_mirror "Set topics aside, and copy them again";
         GET "/clients" clients "List connected clients";
         GET "/quotas" quotas "List quotas";
         PUT "/quotas" set_quota "Set or remove a quota";

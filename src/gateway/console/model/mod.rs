@@ -7,11 +7,12 @@ mod access;
 mod cluster;
 mod dev;
 mod groups;
+mod mirrors;
 mod queues;
 mod records;
 mod topics;
 
-pub(crate) use {access::*, cluster::*, dev::*, groups::*, queues::*, records::*, topics::*};
+pub(crate) use {access::*, cluster::*, dev::*, groups::*, mirrors::*, queues::*, records::*, topics::*};
 
 use super::schema::{inputs, views};
 

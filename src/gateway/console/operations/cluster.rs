@@ -103,6 +103,7 @@ fn reasons(health: &HealthReport) -> Vec<String> {
     let nodes = health.nodes.iter().filter(|(_, state)| *state != NodeState::Alive);
     let mut reasons: Vec<_> = nodes.map(|(node, state)| format!("node {node}: {}", state.name())).collect();
     reasons.extend(health.storage_problems());
+    reasons.extend(health.mirror_problems.iter().cloned());
 
     let mut groups: Vec<_> = health.groups.iter().collect();
     groups.sort_by_key(|group| (group.state.can_commit(), group.topic.is_none()));

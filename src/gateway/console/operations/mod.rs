@@ -7,6 +7,7 @@ mod dead_letters;
 mod groups;
 mod jobs;
 mod letter_scan;
+mod mirrors;
 mod produce;
 mod queues;
 mod read;

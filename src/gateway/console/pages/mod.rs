@@ -65,6 +65,7 @@ pub(super) fn routes() -> Router {
         .route("/queues", page_of!(queues, "queues.html"))
         .route("/queues/{topic}/{queue}", page_of!(queue, "queue.html"))
         .route("/queues/{topic}/{queue}/dead-letters", page_of!(dead_letters, "dead_letters.html"))
+        .route("/mirrors", page_of!(mirrors, "mirrors.html"))
         .route("/clients", page_of!(clients, "clients.html"))
         .route("/quotas", page_of!(quotas, "quotas.html"))
         .route("/users", page_of!(users, "users.html"))

@@ -21,7 +21,7 @@ macro_rules! sources {
 const SOURCES: &[(&str, &str)] = sources! {
     "base" "layout" "ui" "cluster" "records" "login" "rejected" "error" "confirm"
     "overview" "topology" "topics" "new_topic" "topic" "settings" "messages" "message"
-    "groups" "group" "queues" "queue" "dead_letters" "clients" "quotas" "users" "acls"
+    "groups" "group" "queues" "queue" "dead_letters" "mirrors" "clients" "quotas" "users" "acls"
 };
 
 static TEMPLATES: LazyLock<Environment<'static>> = LazyLock::new(environment);

@@ -116,6 +116,23 @@ impl SecurityChange {
         matches!(self, Self::SetQuota { .. } | Self::SetPrefixQuota { .. })
     }
 
+    /// Returns the change that removes what this one creates. It names that item, and holds no secret.
+    #[doc(hidden)]
+    pub fn removal(&self) -> Option<Self> {
+        Some(match self.clone() {
+            Self::SetCredential { user, credential } => {
+                Self::DeleteCredential { user, mechanism: credential.mechanism }
+            }
+            Self::SetDisabled { user, disabled: true } => Self::SetDisabled { user, disabled: false },
+            Self::CreateToken(token) => Self::RevokeToken(token.id),
+            Self::CreateAccessKey(key) => Self::RevokeAccessKey(key.id),
+            Self::CreateAcl(acl) => Self::DeleteAcl(acl),
+            Self::SetQuota { entity, kind, limit: Some(_) } => Self::SetQuota { entity, kind, limit: None },
+            Self::SetPrefixQuota { prefix, kind, limit: Some(_) } => Self::SetPrefixQuota { prefix, kind, limit: None },
+            _ => return None,
+        })
+    }
+
     /// Returns the lowest feature level whose releases can decode the change.
     #[doc(hidden)]
     pub fn feature_level(&self) -> u32 {

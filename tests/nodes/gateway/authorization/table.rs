@@ -203,6 +203,22 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
         K::PlanRepair => (api::PlanRepair {}.into(), &[(Alter, Cluster)]),
         K::Repair => (api::Repair { plan: 1, allow_empty: false }.into(), &[(Alter, Cluster)]),
 
+        K::AlterMirror => {
+            (api::AlterMirror { name: "dr".into(), change: api::MirrorChange::Pause }.into(), &[(Alter, Cluster)])
+        }
+        K::DescribeMirrors => (api::DescribeMirrors {}.into(), &[(Describe, Cluster)]),
+        K::ReadMirrorSource => {
+            let request = api::ReadMirrorSource { name: "dr".into(), security_version: Some(u64::MAX) };
+            (request.into(), &[(Alter, Cluster)])
+        }
+        K::CompareMirror => {
+            let partitions = vec![api::MirrorPosition { topic, ..Default::default() }];
+            (api::CompareMirror { partitions }.into(), &[(Read, Topic)])
+        }
+        K::MirrorOffsets => {
+            (api::MirrorOffsets { group, version: 1, takes_over: false, offsets }.into(), &[(Alter, Cluster)])
+        }
+
         K::DescribeSecurity => (api::DescribeSecurity {}.into(), &[]),
         K::AlterSecurity => (api::AlterSecurity { changes: vec![ENFORCE] }.into(), &[(Alter, Cluster)]),
         K::ListUsers => (api::ListUsers {}.into(), &[(Describe, Cluster)]),

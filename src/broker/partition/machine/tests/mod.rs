@@ -1,6 +1,7 @@
 //! Scenarios: commands in, replies and state out. After each command the state goes through a checkpoint.
 
 mod invariants;
+mod mirror;
 mod producers;
 mod queues;
 mod transactions;
@@ -396,7 +397,7 @@ fn restoring_undecodable_partition_checkpoint_fails_with_error_that_states_the_c
         .into();
     insta::assert_snapshot!(errors.join("\n"), @"
         partition checkpoint: no data
-        partition checkpoint: unsupported format version 9 (this release reads up to 4): run the release that wrote it
+        partition checkpoint: unsupported format version 9 (this release reads up to 5): run the release that wrote it
         partition checkpoint: wrong msgpack marker Reserved
         ");
 }

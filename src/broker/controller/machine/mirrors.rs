@@ -1,0 +1,201 @@
+//! The mirrors in the metadata: the links to other clusters, and the topics that they copy. `mirror_edit` changes them.
+
+use super::Metadata;
+use highwater_protocol::types::{
+    GroupName, TopicId,
+    mirror::{Binary, MirrorConfig, MirrorRole, MirrorState},
+    settings::queue_setting,
+};
+use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
+
+/// All mirrors of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Mirrors {
+    /// Whether the cluster has ever had a mirror. Until then, no partition can have another role than primary.
+    #[serde(rename = "u")]
+    pub is_used: bool,
+    /// The links, by name.
+    #[serde(rename = "l")]
+    pub links: OrdMap<String, Link>,
+    /// The topics that belong to a link, by their ids in this cluster.
+    #[serde(rename = "t")]
+    pub topics: OrdMap<TopicId, LinkedTopic>,
+}
+
+/// The link of one mirror.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Link {
+    /// The config.
+    #[serde(rename = "c")]
+    pub config: MirrorConfig,
+    /// The state.
+    #[serde(rename = "s")]
+    pub state: LinkState,
+    /// The version of the metadata that has set the state. It numbers a switchover.
+    #[serde(rename = "v")]
+    pub since: u64,
+    /// The number of promotions in either cluster. The one that knows of more is the primary.
+    #[serde(rename = "e")]
+    pub epoch: u64,
+    /// The time up to which losses are acknowledged, in milliseconds since 1970.
+    #[serde(rename = "a")]
+    pub acknowledged_ms: u64,
+    /// The users, ACLs and quotas that follow the source, each as the encoded change that removes it.
+    #[serde(rename = "k")]
+    pub security: OrdSet<Binary>,
+}
+
+/// The state of a link; see [`MirrorState`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LinkState {
+    /// Records are copied.
+    #[default]
+    #[serde(rename = "m")]
+    Mirroring,
+    /// Nothing is copied.
+    #[serde(rename = "p")]
+    Paused,
+    /// The source is being drained.
+    #[serde(rename = "s")]
+    SwitchingOver,
+    /// The other cluster's switchover with this number drains this cluster.
+    #[serde(rename = "d")]
+    Draining(u64),
+    /// The topics are writable.
+    #[serde(rename = "w")]
+    Promoted {
+        /// Whether the source was not drained first.
+        #[serde(rename = "f")]
+        is_forced: bool,
+        /// Whether the other cluster knows that it is the mirror.
+        #[serde(rename = "r")]
+        is_reversed: bool,
+    },
+}
+
+impl LinkState {
+    /// Whether topics, offsets and users follow the source now.
+    pub fn is_following(self) -> bool {
+        matches!(self, Self::Mirroring | Self::SwitchingOver)
+    }
+}
+
+impl From<LinkState> for MirrorState {
+    fn from(state: LinkState) -> Self {
+        match state {
+            LinkState::Mirroring => Self::Mirroring,
+            LinkState::Paused => Self::Paused,
+            LinkState::SwitchingOver => Self::SwitchingOver,
+            LinkState::Draining(_) => Self::Draining,
+            LinkState::Promoted { is_reversed: false, .. } => Self::Promoted,
+            LinkState::Promoted { is_reversed: true, .. } => Self::Reversed,
+        }
+    }
+}
+
+/// A topic of a link.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkedTopic {
+    /// The link's name.
+    #[serde(rename = "l")]
+    pub link: String,
+    /// The topic's id in the other cluster.
+    #[serde(rename = "i")]
+    pub source_id: TopicId,
+    /// The names of the settings that follow the source.
+    #[serde(rename = "s")]
+    pub settings: OrdSet<String>,
+    /// A checksum of the source's settings, when they were last copied.
+    #[serde(rename = "c")]
+    pub settings_checksum: u32,
+    /// Whether the topic had its own producers before it became a mirror.
+    #[serde(rename = "p")]
+    pub was_primary: bool,
+    /// Why the topic no longer has its link's state.
+    #[serde(rename = "d")]
+    pub detached: Option<Detached>,
+}
+
+/// The state of a topic that has left its link.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Detached {
+    /// It was promoted alone.
+    #[serde(rename = "w")]
+    Promoted,
+    /// It was renamed, and keeps each partition's records from these offsets on.
+    #[serde(rename = "a")]
+    SetAside(Vec<u64>),
+}
+
+impl Mirrors {
+    pub(super) fn is_unused(&self) -> bool {
+        !self.is_used
+    }
+
+    /// Returns a topic's entry, with its link.
+    pub fn find(&self, topic: TopicId) -> Option<(&LinkedTopic, &Link)> {
+        let linked = self.topics.get(&topic)?;
+        Some((linked, self.links.get(&linked.link)?))
+    }
+
+    /// Iterates over a link's topics.
+    pub fn topics_of<'a>(&'a self, link: &'a str) -> impl Iterator<Item = (TopicId, &'a LinkedTopic)> {
+        self.topics.iter().filter(move |(_, linked)| linked.link == link).map(|(id, linked)| (*id, linked))
+    }
+
+    /// Iterates over the topics that have their link's state.
+    pub fn attached_to<'a>(&'a self, link: &'a str) -> impl Iterator<Item = (TopicId, &'a LinkedTopic)> {
+        self.topics_of(link).filter(|(_, linked)| linked.detached.is_none())
+    }
+
+    /// Returns a topic's state, if it belongs to a link.
+    pub fn state_of(&self, topic: TopicId) -> Option<MirrorState> {
+        let (linked, link) = self.find(topic)?;
+        Some(match linked.detached {
+            None => link.state.into(),
+            Some(Detached::Promoted) => MirrorState::Promoted,
+            Some(Detached::SetAside(_)) => MirrorState::SetAside,
+        })
+    }
+
+    /// Returns the role that a topic's partitions are to have. Those that are draining go on to [`MirrorRole::Mirror`].
+    pub fn role_of(&self, topic: TopicId) -> MirrorRole {
+        match self.state_of(topic) {
+            Some(MirrorState::Draining) => MirrorRole::Draining,
+            Some(state) if state.is_mirror() => MirrorRole::Mirror,
+            _ => MirrorRole::Primary,
+        }
+    }
+
+    /// Whether a setting of a topic follows the other cluster now.
+    pub fn follows_setting(&self, topic: TopicId, name: &str) -> bool {
+        self.role_of(topic) != MirrorRole::Primary
+            && self.topics.get(&topic).is_some_and(|it| it.settings.contains(name))
+    }
+
+    /// Whether a work queue of a topic follows the other cluster now.
+    pub fn follows_queue(&self, topic: TopicId, group: &GroupName) -> bool {
+        self.topics.contains_key(&topic) && self.follows_setting(topic, &queue_setting(group))
+    }
+}
+
+impl Metadata {
+    /// Describes why a topic takes no records; `None` unless it is a mirror, or is being drained for one.
+    pub fn read_only_reason(&self, topic: TopicId) -> Option<String> {
+        let (link, name) = (&self.mirrors.topics.get(&topic)?.link, self.name_of(topic)?);
+        match self.mirrors.role_of(topic) {
+            MirrorRole::Primary => None,
+            MirrorRole::Draining => {
+                Some(format!("topic {name} is being switched over to another cluster by mirror {link}"))
+            }
+            MirrorRole::Mirror => Some(format!(
+                "topic {name} is a read-only copy in mirror {link}; use the source cluster, or run \
+                 `highwater mirror promote {link}`"
+            )),
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! The handle's part in mirroring: the published state, and the submission of `machine::mirror`'s command.
+
+use super::{
+    Handle, ProduceError, RestoreStep, Unavailable,
+    machine::{MirrorProgress, MirrorRole},
+};
+use crate::{queue::DescribeRequest, runtime::BytePermit};
+use highwater_raft::machine::Command;
+use std::sync::Arc;
+
+impl Handle {
+    /// Returns the state of mirroring; `None` if the partition has never been part of a mirror.
+    pub fn mirror_progress(&self) -> Option<Arc<MirrorProgress>> {
+        self.shared().mirror.load_full()
+    }
+
+    /// Returns where the partition's records come from.
+    pub fn mirror_role(&self) -> MirrorRole {
+        self.shared().mirror.load().as_ref().map_or(MirrorRole::Primary, |progress| progress.role)
+    }
+
+    /// Submits the source's batches and gaps before returning, so that calls keep their order. Resolves to the end of
+    /// the log. `commands` must not be empty.
+    pub fn append_mirrored(&self, commands: Vec<Command>) -> impl Future<Output = Result<u64, ProduceError>> + use<> {
+        self.restore(RestoreStep::Mirror(commands), BytePermit::for_internal_request())
+    }
+
+    /// Whether a worker holds a record of any work queue. Only a leader responds.
+    pub async fn has_leases(&self) -> Result<bool, Unavailable> {
+        for queue in self.inspect_queues(|queues| Vec::from_iter(queues.cursors().keys().copied())).await? {
+            if self.describe_queue(queue, DescribeRequest::default()).await?.0.leased > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Aborts the transactions that a promoted mirror has copied the start of.
+    pub async fn abort_open_transactions(&self, now_ms: u64) -> Result<(), Unavailable> {
+        let open = self.open_transactions(None).await?;
+        // A producer of this cluster may have begun one already; the number of that one is not 0.
+        let markers: Vec<_> =
+            open.iter().filter(|it| it.ticket.number == 0).map(|it| it.ticket.abort_marker()).collect();
+        futures_util::future::try_join_all(markers.iter().map(|marker| self.end_transaction(marker, now_ms)))
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,152 @@
+//! Copies the committed offsets of the source's consumer groups.
+//!
+//! **Invariants**
+//! - A copied offset is not beyond the end of the log here, so a group never skips a record that arrives later.
+//! - An offset that a group has committed here stays.
+
+use super::Mirror;
+use crate::{
+    error::{Error, Result, list},
+    source::{Group, GroupOffset},
+    status::Outcome,
+};
+use futures_util::{StreamExt as _, stream};
+use highwater_broker::{controller::machine::Metadata, peer::watermarks::fetch_offset_ranges};
+use highwater_client::GroupCoordinator;
+use highwater_protocol::{
+    api::{CommitOffset, Message, MirrorOffsets},
+    clock, limits,
+    types::{GroupName, TopicId, TopicPartition, encode},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// Interval at which unchanged offsets are copied again, since their group may have been deleted here.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const CONCURRENT_GROUPS_MAX: usize = 16;
+/// The most offsets in one request. Each may have metadata.
+const OFFSETS_PER_REQUEST_MAX: usize = 200;
+
+#[derive(Default)]
+pub(crate) struct Copier {
+    /// A checksum of the offsets of each group that have been copied.
+    copied: BTreeMap<GroupName, u32>,
+    /// The groups that have offsets of their own here.
+    kept: BTreeSet<GroupName>,
+    refresh_at: Option<Instant>,
+}
+
+impl Copier {
+    /// Copies the offsets that have changed. With `is_final`, the source's transactions must have ended.
+    pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>, is_final: bool) -> Result<Outcome> {
+        let service = &mirror.node.service;
+        let metadata = mirror.node.metadata();
+        let listed = mirror.source.groups(is_final).await?;
+        let mut error = listed.error;
+
+        let groups: BTreeMap<_, _> =
+            listed.groups.into_iter().map(|group| (group.name.clone(), to_commits(mirror, &metadata, group))).collect();
+        let partitions =
+            groups.values().flatten().map(|it| TopicPartition { topic: it.topic, partition: it.partition });
+        let partitions: BTreeSet<_> = partitions.collect();
+        let ranges =
+            fetch_offset_ranges(partitions, &service.partitions, &service.controller, &*service.peer_client).await;
+        if self.refresh_at.is_none_or(|time| clock::now() >= time) {
+            self.refresh_at = Some(clock::now() + REFRESH_INTERVAL);
+            self.copied.clear();
+        }
+        self.copied.retain(|group, _| groups.contains_key(group));
+        self.kept.retain(|group| groups.contains_key(group));
+
+        let mut changed = Vec::new();
+        for (group, mut offsets) in groups {
+            offsets.retain_mut(|it| {
+                let range = ranges.get(&TopicPartition { topic: it.topic, partition: it.partition });
+                error = error.take().or_else(|| range.is_none().then(|| Error::local("a partition has no leader")));
+                range.map(|range| it.offset = it.offset.min(range.high_watermark)).is_some()
+            });
+            let checksum = crc32c::crc32c(&encode(&offsets));
+            if !offsets.is_empty() && self.copied.get(&group) != Some(&checksum) {
+                changed.push((group, offsets, checksum));
+            }
+        }
+
+        let write =
+            async |(group, offsets, checksum)| (write(mirror, &metadata, &group, offsets).await, group, checksum);
+        let mut results = stream::iter(changed).map(write).buffer_unordered(CONCURRENT_GROUPS_MAX);
+        while let Some((result, group, checksum)) = results.next().await {
+            match result {
+                Ok(true) => drop(self.kept.remove(&group)),
+                Ok(false) => drop(self.kept.insert(group.clone())),
+                Err(failure) => {
+                    error = Some(failure);
+                    continue;
+                }
+            }
+            self.copied.insert(group, checksum);
+        }
+
+        let mut outcome = Outcome::default();
+        if !self.kept.is_empty() {
+            outcome.notes.push(format!(
+                "in the partitions for which these groups have committed here, they keep their own offsets: {}",
+                list(&self.kept)
+            ));
+        }
+        outcome.notes.extend(share_groups_note(&listed.share_groups));
+        error.map_or(Ok(outcome), Err)
+    }
+}
+
+pub(crate) fn share_groups_note(groups: &[String]) -> Option<String> {
+    (!groups.is_empty()).then(|| format!("the progress of share groups is not copied: {}", list(groups)))
+}
+
+/// Returns a group's offsets in the mirror's topics. The source's leader epochs mean nothing here, and are left out.
+fn to_commits(mirror: &Mirror<'_>, metadata: &Metadata, group: Group) -> Vec<CommitOffset> {
+    let to_commit = |GroupOffset { topic, partition, offset, metadata: mut text }| {
+        let topic = metadata.topics.get(&topic.parse::<highwater_protocol::types::TopicName>().ok()?)?;
+        metadata
+            .mirrors
+            .topics
+            .get(&topic.id)
+            .filter(|linked| linked.link == mirror.name && linked.detached.is_none())?;
+        if text.len() > limits::COMMIT_METADATA_BYTES_MAX as usize {
+            text = String::new();
+        }
+        let commit = CommitOffset { topic: topic.id, partition, offset, leader_epoch: 0, metadata: text };
+        ((partition as usize) < topic.partitions.len()).then_some(commit)
+    };
+    let mut commits: Vec<_> = group.offsets.into_iter().filter_map(to_commit).collect();
+    commits.sort_unstable_by_key(|commit| (commit.topic, commit.partition));
+    commits
+}
+
+/// Returns whether the group has taken all of the offsets.
+async fn write(
+    mirror: &Mirror<'_>,
+    metadata: &Metadata,
+    group: &GroupName,
+    offsets: Vec<CommitOffset>,
+) -> Result<bool> {
+    let was_primary = |topic: TopicId| metadata.mirrors.topics.get(&topic).is_some_and(|linked| linked.was_primary);
+    let coordinator = GroupCoordinator::new(mirror.node.client.admin(), group.clone());
+    let mut has_taken_all = true;
+    for offsets in offsets
+        .chunk_by(|a, b| was_primary(a.topic) == was_primary(b.topic))
+        .flat_map(|it| it.chunks(OFFSETS_PER_REQUEST_MAX))
+    {
+        let takes_over = was_primary(offsets[0].topic);
+        let request =
+            MirrorOffsets { group: group.clone(), version: metadata.version, takes_over, offsets: offsets.to_vec() };
+        has_taken_all &= match coordinator.request(request.into()).await {
+            Ok(Message::Committed(committed)) => committed.errors.is_empty(),
+            Err(error) => return Err(Error::local(format!("group {group}: {error}"))),
+            Ok(_) => false,
+        };
+    }
+    Ok(has_taken_all)
+}

@@ -1,0 +1,101 @@
+//! What follows a source besides its records. It runs on the controller leader, one task for each mirror.
+
+pub(crate) mod groups;
+pub(crate) mod hand_over;
+pub(crate) mod security;
+pub(crate) mod side_topics;
+pub(crate) mod topics;
+
+use crate::{Node, POLL_INTERVAL, error::Result, source::Source, status::Outcome, tasks::Tasks};
+use futures_util::future::join5;
+use highwater_broker::controller::machine::{Link, LinkState};
+use highwater_protocol::{api::MirrorState, clock};
+use std::{collections::BTreeSet, time::Duration};
+
+const TOPICS_INTERVAL: Duration = Duration::from_secs(5);
+const GROUPS_INTERVAL: Duration = Duration::from_secs(1);
+const SECURITY_INTERVAL: Duration = Duration::from_secs(5);
+const WATCH_INTERVAL: Duration = Duration::from_secs(10);
+const HAND_OVER_INTERVAL: Duration = Duration::from_millis(500);
+/// How many times as long as its last round a job pauses, so that a large source is not kept busy.
+const PAUSE_FACTOR: u32 = 2;
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// A mirror in one state, with a client of its source.
+pub(crate) struct Mirror<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) name: &'a str,
+    pub(crate) link: &'a Link,
+    pub(crate) source: &'a Source,
+}
+
+pub(crate) async fn run(node: &Node) {
+    let controller = &node.service.controller;
+    let mut tasks = Tasks::new();
+    loop {
+        let metadata = node.metadata();
+        let is_leader = controller.leader() == Some(controller.node());
+        let links = metadata.mirrors.links.iter().filter(|(_, link)| is_leader && has_work(link));
+        // A task starts again with each change of its mirror's state or config.
+        let keys: BTreeSet<_> = links
+            .map(|(name, link)| (name.clone(), link.since, highwater_protocol::types::encode(&link.config)))
+            .collect();
+        node.findings.forget(|mirror| !keys.iter().any(|(name, ..)| name == mirror));
+        tasks.set(keys, |(name, ..)| coordinate(node, name));
+        tasks.run_during(tokio::time::sleep(POLL_INTERVAL)).await;
+    }
+}
+
+fn has_work(link: &Link) -> bool {
+    match MirrorState::from(link.state) {
+        MirrorState::Mirroring | MirrorState::SwitchingOver | MirrorState::Promoted => true,
+        MirrorState::Paused => link.config.reverse.is_some(),
+        _ => false,
+    }
+}
+
+async fn coordinate(node: &Node, name: String) {
+    const CONNECT: &str = "connect to the source";
+    node.findings.forget(|mirror| mirror == name);
+    let Some(link) = node.metadata().mirrors.links.get(&name).cloned() else { return };
+    let is_watching = MirrorState::from(link.state) == MirrorState::Promoted && link.config.reverse.is_none();
+    let source = loop {
+        match Source::connect(node, &link.config.source).await {
+            Ok(source) => break source,
+            Err(_) if is_watching => tokio::time::sleep(WATCH_INTERVAL).await,
+            Err(error) => node.findings.record(&name, CONNECT, Err(error)),
+        }
+        tokio::time::sleep(GROUPS_INTERVAL).await;
+    };
+    node.findings.record(&name, CONNECT, Ok(Outcome::default()));
+
+    let mirror = Mirror { node, name: &name, link: &link, source: &source };
+    if is_watching {
+        return mirror.repeat("watch the source", WATCH_INTERVAL, async || Ok(topics::watch(&mirror).await)).await;
+    }
+    if link.state != LinkState::Mirroring {
+        return mirror.repeat("hand over", HAND_OVER_INTERVAL, async || hand_over::step(&mirror).await).await;
+    }
+
+    let (mut groups, mut security) = (groups::Copier::default(), security::Copier::default());
+    join5(
+        mirror.repeat("reopen the source", TOPICS_INTERVAL, async || hand_over::step(&mirror).await),
+        mirror.repeat("copy the topics", TOPICS_INTERVAL, async || topics::copy(&mirror).await),
+        mirror.repeat("copy the group offsets", GROUPS_INTERVAL, async || groups.copy(&mirror, false).await),
+        mirror.repeat("copy the users and ACLs", SECURITY_INTERVAL, async || security.copy(&mirror).await),
+        mirror.repeat("set aside unmirrored records", GROUPS_INTERVAL, async || {
+            side_topics::after_failover(&mirror).await
+        }),
+    )
+    .await;
+}
+
+impl Mirror<'_> {
+    async fn repeat(&self, job: &'static str, interval: Duration, mut round: impl AsyncFnMut() -> Result<Outcome>) {
+        loop {
+            let started = clock::now();
+            self.node.findings.record(self.name, job, round().await);
+            tokio::time::sleep(interval.max(((clock::now() - started) * PAUSE_FACTOR).min(PAUSE_MAX))).await;
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Copies the source's ACLs, and from Highwater also its users, tokens, access keys and quotas.
+//!
+//! **Invariant:** only an item that one of the two clusters has copied from the other, or that is equal in both, is ever
+//! changed or removed.
+
+use super::Mirror;
+use crate::{
+    COMMAND_TIMEOUT,
+    error::{Result, list},
+    status::Outcome,
+};
+use highwater_broker::controller::machine::{ChangeSecurity, MirrorEdit};
+use highwater_protocol::{
+    api::{Binary, MirroredTopic},
+    limits,
+    types::{
+        decode, encode,
+        security::{Effect, ResourceType, SecurityChange},
+    },
+};
+use std::collections::BTreeMap;
+
+#[derive(Default)]
+pub(crate) struct Copier {
+    /// The version at the source and the version here, after the last complete copy.
+    versions: Option<(u64, u64)>,
+    conflicts: usize,
+}
+
+/// One step towards the source's state of the item with this key.
+enum Step {
+    Own(Binary, Option<SecurityChange>),
+    Disown(Binary, Option<SecurityChange>),
+}
+
+impl Copier {
+    pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>) -> Result<Outcome> {
+        if mirror.link.config.skips_security {
+            return Ok(Outcome::default());
+        }
+        let own_version = || mirror.node.metadata().security.version();
+        let known = self.versions.filter(|(_, own)| *own == own_version()).map(|(source, _)| source);
+        let mut security = mirror.source.security(mirror.name, known).await?;
+
+        if let Some(changes) = security.changes {
+            self.versions = None;
+            for steps in self.plan(mirror, changes, security.copied).chunks(limits::SECURITY_CHANGES_MAX) {
+                apply(mirror, steps).await?;
+            }
+            self.versions = Some((security.version, own_version()));
+        }
+        if self.conflicts > 0 {
+            security.notes.push(format!(
+                "{} passwords, keys or quotas differ from the source's, and stay as they are here",
+                self.conflicts
+            ));
+        }
+        Ok(Outcome { problems: Vec::new(), notes: security.notes })
+    }
+
+    fn plan(&mut self, mirror: &Mirror<'_>, at_source: Vec<SecurityChange>, copied: Vec<Binary>) -> Vec<Step> {
+        let with_key = |change: SecurityChange| Some((Binary(encode(&change.removal()?).into()), change));
+        let metadata = mirror.node.metadata();
+        let here: BTreeMap<_, _> = metadata.security.export().into_iter().filter_map(with_key).collect();
+        let mut owned = metadata.mirrors.links.get(mirror.name).map(|link| link.security.clone()).unwrap_or_default();
+        // What the new primary has revoked since a failover must not survive in the old one.
+        owned.extend(copied.into_iter().filter(|key| here.contains_key(key)));
+
+        let mut steps = Vec::new();
+        self.conflicts = 0;
+        for (key, change) in at_source.into_iter().filter_map(with_key) {
+            match (here.get(&key), owned.remove(&key).is_some()) {
+                (Some(own), true) if *own == change => {}
+                (Some(own), false) if *own == change => steps.push(Step::Own(key, None)),
+                (Some(_), false) => self.conflicts += 1,
+                _ => steps.push(Step::Own(key, Some(change))),
+            }
+        }
+
+        // Removals come last, so that a user who changes mechanisms keeps their tokens.
+        for key in owned {
+            let removal = here.contains_key(&key).then(|| decode(&key.0).ok()).flatten();
+            steps.push(Step::Disown(key, removal));
+        }
+        steps
+    }
+}
+
+async fn apply(mirror: &Mirror<'_>, steps: &[Step]) -> Result<()> {
+    let (mut changes, mut added, mut removed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut security = mirror.node.metadata().security.clone();
+    let seed = mirror.node.service.broker.seed_for(&security);
+    for step in steps {
+        match step {
+            Step::Own(key, change) => {
+                added.push(key.clone());
+                changes.extend(change.clone());
+            }
+            Step::Disown(key, removal) => {
+                removed.push(key.clone());
+                // An earlier removal may have taken the item with it, as a user's does with their tokens.
+                let after =
+                    removal.as_ref().and_then(|removal| security.with_changes(std::slice::from_ref(removal)).ok());
+                changes.extend(removal.clone().filter(|_| after.is_some()));
+                security = after.unwrap_or(security);
+            }
+        }
+    }
+
+    let level = changes.iter().map(SecurityChange::feature_level).max().unwrap_or(0);
+    mirror.node.service.controller.ensure_feature_level(level, COMMAND_TIMEOUT).await?;
+    mirror.node.edit(mirror.name, MirrorEdit::FollowSecurity(ChangeSecurity { changes, seed }, added, removed)).await
+}
+
+/// Returns a note on the deny ACLs that a mirror has copied for these topics.
+pub(crate) fn denials_note(mirror: &Mirror<'_>, topics: &[MirroredTopic]) -> Option<String> {
+    let copied = mirror.node.metadata().mirrors.links.get(mirror.name)?.security.clone();
+    let denials = copied.iter().filter_map(|key| match decode(&key.0) {
+        Ok(SecurityChange::DeleteAcl(acl))
+            if acl.effect == Effect::Deny && acl.resource_type == ResourceType::Topic =>
+        {
+            Some(acl)
+        }
+        _ => None,
+    });
+    let denials = list(denials.filter(|acl| topics.iter().any(|topic| acl.covers(&topic.name))));
+    let advice = "remove those that were only to stop the source's clients with `highwater acl remove`";
+    (!denials.is_empty()).then(|| format!("these deny ACLs have been copied, and apply here too; {advice}: {denials}"))
+}

@@ -1,0 +1,130 @@
+//! Turns the bytes that a source has sent for a partition into the commands that append them at the same offsets.
+
+use crate::{
+    error::{Error, Result},
+    source::Position,
+};
+use bytes::Bytes;
+use highwater_broker::partition::machine::{Gap, MirrorStep, mirror_batch};
+use highwater_protocol::{
+    batch::{self, Batch, HEADER_LEN},
+    limits,
+};
+use highwater_raft::machine::Command;
+
+/// The bytes of a batch's base offset and length, and the position of its format version.
+const LENGTH_PREFIX_BYTES: usize = 12;
+const MAGIC_POSITION: usize = 16;
+/// The longest gap. Skipping takes one command for every [`Gap::OFFSETS_MAX`] offsets.
+const GAP_OFFSETS_MAX: u64 = 1 << 44;
+/// The memory that a command takes beside its batch, in bytes.
+const COMMAND_BYTES: usize = 256;
+/// The most commands that skip offsets in one step.
+const SKIPS_MAX: u64 = 256;
+
+/// How the source removes records in the middle of its log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Compaction {
+    /// See [`Gap::tombstones_kept_ms`].
+    pub(super) tombstones_kept_ms: Option<u64>,
+    /// See [`Gap::markers_kept_ms`]. It holds for the gaps that begin below `markers_kept_below`.
+    pub(super) markers_kept_ms: Option<u64>,
+    pub(super) markers_kept_below: u64,
+}
+
+/// The commands that continue a log.
+#[derive(Debug)]
+pub(super) struct Converted {
+    pub(super) commands: Vec<Command>,
+    /// The end of the log after them.
+    pub(super) end: Position,
+    /// Why the next batch cannot be copied.
+    pub(super) error: Option<Error>,
+}
+
+/// Converts the batches from `from` on. Stops early once `budget`, the bytes that may be allocated, is used up.
+pub(super) fn convert(mut records: Bytes, from: Position, compaction: Compaction, budget: &mut usize) -> Converted {
+    let mut converted = Converted { commands: Vec::new(), end: from, error: None };
+    // The end and the epoch of the last batch, which may have lost its last records.
+    let mut covered = None;
+    while *budget > 0 {
+        let offset = converted.end.offset;
+        let import = |bytes: Bytes| {
+            let epoch = batch::Header::read(&bytes)
+                .and_then(|header| Ok((header.partition_leader_epoch, Batch::import(bytes, offset)?)));
+            epoch.map_err(|error| Error::Invalid(format!("the source's batch at offset {offset} is invalid: {error}")))
+        };
+        let (epoch, imported) = match split_batch(&mut records, offset).and_then(|bytes| bytes.map(import).transpose())
+        {
+            Ok(Some(imported)) => imported,
+            Ok(None) => break,
+            Err(error) => {
+                converted.error = Some(error);
+                break;
+            }
+        };
+
+        *budget = budget.saturating_sub(imported.split_bytes + COMMAND_BYTES);
+        if !imported.batches.into_iter().all(|batch| converted.append(batch, compaction, budget)) {
+            return converted;
+        }
+        covered = Some((imported.end, epoch));
+    }
+
+    // Consumers need a batch at the end of the log to get past a gap.
+    if let Some((end, epoch)) = covered.filter(|(end, _)| *end > converted.end.offset) {
+        let mut marker = Vec::from(Batch::gap_marker(end - 1).into_bytes());
+        marker[LENGTH_PREFIX_BYTES..MAGIC_POSITION].copy_from_slice(&epoch.to_be_bytes());
+        converted.append(Batch::trusted(marker.into()).expect("only the epoch has changed"), compaction, budget);
+    }
+    converted
+}
+
+/// Returns the next batch; `None` if it is incomplete, as the last one of Kafka's responses may be.
+fn split_batch(records: &mut Bytes, offset: u64) -> Result<Option<Bytes>> {
+    let (Some(&[.., a, b, c, d]), Some(&magic)) =
+        (records.first_chunk::<LENGTH_PREFIX_BYTES>(), records.get(MAGIC_POSITION))
+    else {
+        return Ok(None);
+    };
+    let bytes = u32::from_be_bytes([a, b, c, d]) as usize + LENGTH_PREFIX_BYTES;
+    let problem = match magic {
+        0 | 1 => format!("has message format v{magic}, from before Kafka 0.11; delete the source's records up to it"),
+        2 if bytes > limits::LARGE_BATCH_BYTES_MAX as usize => {
+            format!("has {bytes} bytes, and the limit is {}", limits::LARGE_BATCH_BYTES_MAX)
+        }
+        2 if bytes >= HEADER_LEN => return Ok((bytes <= records.len()).then(|| records.split_to(bytes))),
+        _ => "is malformed".into(),
+    };
+    Err(Error::Invalid(format!("the source's batch at offset {offset} {problem}")))
+}
+
+impl Converted {
+    /// Adds a batch, and the gap before it. Returns `false` if the batch has to wait for a later step.
+    fn append(&mut self, batch: Batch, compaction: Compaction, budget: &mut usize) -> bool {
+        let header = *batch.header();
+        let (from, base_offset) = (self.end.offset, header.base_offset.unsigned_abs());
+        let epoch = u64::try_from(header.partition_leader_epoch).ok();
+        if base_offset < from || base_offset - from > GAP_OFFSETS_MAX {
+            self.error = Some(Error::Invalid(format!("the source has sent offset {base_offset} in place of {from}")));
+            return false;
+        }
+
+        let Compaction { tombstones_kept_ms, markers_kept_ms, markers_kept_below } = compaction;
+        let skipped_end = base_offset.min(from + SKIPS_MAX * Gap::OFFSETS_MAX);
+        while self.end.offset < skipped_end {
+            let (from, to) = (self.end.offset, skipped_end.min(self.end.offset + Gap::OFFSETS_MAX));
+            let markers_kept_ms = markers_kept_ms.filter(|_| from < markers_kept_below);
+            self.commands.push(MirrorStep::Skip(Gap { from, to, tombstones_kept_ms, markers_kept_ms }).command());
+            self.end = Position { offset: to, epoch: None };
+            *budget = budget.saturating_sub(COMMAND_BYTES);
+        }
+        if skipped_end < base_offset {
+            return false;
+        }
+
+        self.end = Position { offset: base_offset + u64::from(batch.count()), epoch };
+        self.commands.push(mirror_batch(batch));
+        true
+    }
+}

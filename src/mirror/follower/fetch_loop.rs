@@ -1,0 +1,171 @@
+//! The loop that fetches a mirror's partitions from one node of the source.
+
+use super::{
+    FETCHED_BYTES_MAX, Follower, Link, RETRY_BACKOFF, STALL_TIMEOUT,
+    batches::{self, Converted},
+};
+use crate::{
+    POLL_INTERVAL,
+    error::{Error, Result},
+    source::{FetchPartition, Fetched, FetchedPartition},
+    tasks::run_during,
+};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use highwater_protocol::{clock, limits};
+use std::{rc::Rc, time::Duration};
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
+
+/// Longest time that the source holds a fetch for which it has no records.
+const LONG_POLL: Duration = Duration::from_millis(500);
+/// Shortest time between the starts of small fetches. It lets records gather, which saves requests and syncs.
+const LINGER: Duration = Duration::from_millis(25);
+/// Longest time that the other partitions wait for one that is slow to append.
+pub(super) const APPEND_WAIT_MAX: Duration = Duration::from_secs(1);
+const FETCH_BYTES_MIN: u32 = 64 << 10;
+/// The memory that converting one response may take beyond the response itself, in bytes.
+const CONVERSION_BYTES_MAX: usize = 16 << 20;
+
+/// A response, ready to be appended.
+struct Response {
+    partitions: Vec<Result<(FetchedPartition, Converted)>>,
+    bytes: usize,
+    permit: Rc<Option<OwnedSemaphorePermit>>,
+}
+
+pub(super) async fn run(link: &Link<'_>, leader: u32) {
+    let mut appends = FuturesUnordered::new();
+    let mut backoff = RETRY_BACKOFF;
+    let mut next = clock::now();
+    loop {
+        run_during(&mut appends, link.wait_until(leader, next), drop).await;
+        let started = clock::now();
+        let bytes_max = link.fetch_bytes_max();
+        let (followers, wanted) = link.due_partitions(leader, bytes_max, started);
+        if wanted.is_empty() {
+            next = started + POLL_INTERVAL;
+            continue;
+        }
+
+        let response = run_during(&mut appends, link.fetch(leader, &followers, &wanted, bytes_max), drop).await;
+        let _ = tokio::time::timeout(APPEND_WAIT_MAX, appends.by_ref().count()).await;
+        let response = match response {
+            Ok(response) => response,
+            Err(error) => {
+                link.needs_lookup.set(true);
+                followers.iter().for_each(|follower| follower.fail(error.clone()));
+                next = clock::now() + backoff.next_delay();
+                continue;
+            }
+        };
+
+        backoff = RETRY_BACKOFF;
+        next = if response.bytes < FETCH_BYTES_MIN as usize { started + LINGER } else { started };
+        link.throttle(response.bytes, started);
+        for ((follower, wanted), fetched) in followers.into_iter().zip(wanted).zip(response.partitions) {
+            match fetched {
+                Ok((fetched, _)) if fetched.is_omitted => {}
+                Ok((fetched, converted)) => {
+                    let permit = response.permit.clone();
+                    let append = follower.accept(link.node, wanted.position, fetched, converted, started);
+                    appends.extend(append.map(async |append| drop((append.await, permit))));
+                }
+                Err(error) => {
+                    link.needs_lookup.set(link.needs_lookup.get() || error.is_transient());
+                    follower.fail(error);
+                }
+            }
+        }
+    }
+}
+
+impl Link<'_> {
+    /// Returns the throttle in bytes per second.
+    fn rate(&self) -> Option<u64> {
+        self.node.metadata().mirrors.links.get(&self.name).map(|link| link.config.throttle).filter(|rate| *rate > 0)
+    }
+
+    fn fetch_bytes_max(&self) -> u32 {
+        let loops = u32::try_from(self.node.followers.loops.borrow().values().sum::<usize>()).unwrap_or(u32::MAX);
+        let share = (FETCHED_BYTES_MAX / loops.max(1)).min(limits::FETCH_BYTES_MAX);
+        let allowed = self.rate().and_then(|rate| u32::try_from(rate / 4 / u64::from(loops.max(1))).ok());
+        share.min(allowed.unwrap_or(share)).max(FETCH_BYTES_MIN)
+    }
+
+    fn throttle(&self, bytes: usize, started: Instant) {
+        let delay = self.rate().map_or(Duration::ZERO, |rate| Duration::from_micros(bytes as u64 * 1_000_000 / rate));
+        self.throttled_until
+            .set((self.throttled_until().map_or(started, |until| until.max(started)) + delay, self.rate()));
+    }
+
+    /// A new rate applies at once.
+    fn throttled_until(&self) -> Option<Instant> {
+        let (until, rate) = self.throttled_until.get();
+        (rate == self.rate()).then_some(until)
+    }
+
+    /// Waits until `next`, and until the throttle allows a fetch.
+    async fn wait_until(&self, leader: u32, next: Instant) {
+        tokio::time::sleep_until(next).await;
+        while let Some(until) = self.throttled_until().filter(|until| *until > clock::now()) {
+            if until > clock::now() + STALL_TIMEOUT / 2 {
+                let cause = Error::Unavailable("the throttle is too low for the size of the source's batches".into());
+                self.routes.borrow().get(&leader).into_iter().flatten().for_each(|(it, _)| it.explain_stall(&cause));
+            }
+            tokio::time::sleep_until(until.min(clock::now() + POLL_INTERVAL)).await;
+        }
+    }
+
+    /// Returns the partitions to fetch. Those that have waited longest for records come first, so that none starves.
+    fn due_partitions(&self, leader: u32, bytes_max: u32, now: Instant) -> (Vec<Rc<Follower>>, Vec<FetchPartition>) {
+        let routes = self.routes.borrow();
+        let mut routed: Vec<_> = routes.get(&leader).into_iter().flatten().collect();
+        routed.sort_by_key(|(follower, _)| follower.served_at());
+        let due = routed
+            .into_iter()
+            .filter_map(|(follower, leader)| Some((follower.clone(), follower.request(*leader, bytes_max, now)?)));
+        due.take(limits::PARTITIONS_PER_SESSION_MAX as usize).unzip()
+    }
+
+    async fn fetch(
+        &self,
+        leader: u32,
+        followers: &[Rc<Follower>],
+        wanted: &[FetchPartition],
+        bytes_max: u32,
+    ) -> Result<Response> {
+        let wait = if followers.iter().all(|follower| follower.has_started()) { LONG_POLL } else { Duration::ZERO };
+        let Fetched { partitions, permit } = self.source.fetch(leader, wanted, bytes_max, wait).await?;
+        let bytes = partitions.iter().flatten().map(|fetched| fetched.records.len()).sum();
+
+        let metadata = self.node.metadata();
+        let inputs = partitions.into_iter().zip(followers).zip(wanted).map(|((fetched, follower), wanted)| {
+            fetched.map(|fetched| (follower.compaction(&metadata, &self.source, &fetched), fetched, wanted.position))
+        });
+        let inputs: Vec<_> = inputs.collect();
+        let convert = move || {
+            let mut budget = CONVERSION_BYTES_MAX;
+            let mut convert = |(compaction, mut fetched, from): (_, FetchedPartition, _)| {
+                let converted = batches::convert(std::mem::take(&mut fetched.records), from, compaction, &mut budget);
+                (fetched, converted)
+            };
+            inputs.into_iter().map(|input| input.map(&mut convert)).collect::<Vec<_>>()
+        };
+        // Even a small batch may have to be decompressed.
+        let mut partitions = if bytes == 0 { convert() } else { self.node.service.env.compute(convert).await };
+
+        // A partition may get nothing because others have filled the response, but not if none gets anything.
+        if partitions.iter().flatten().all(|(_, converted)| converted.commands.is_empty()) {
+            for (fetched, converted) in partitions.iter_mut().flatten() {
+                let (offset, end) = (converted.end.offset, fetched.end);
+                let withheld = || {
+                    Error::Unavailable(format!(
+                        "the source sends nothing at offset {offset}, but its log ends at {end}"
+                    ))
+                };
+                let is_due = (fetched.log_start..end).contains(&offset) && fetched.comparison.is_none();
+                converted.error = converted.error.take().or_else(|| is_due.then(withheld));
+            }
+        }
+        Ok(Response { partitions, bytes, permit: Rc::new(permit) })
+    }
+}

@@ -1,0 +1,220 @@
+//! Copies the records of the mirrored partitions that this node leads.
+//!
+//! Each mirror has one task that finds the partitions' leaders at the source, and one fetch loop for each of those.
+//!
+//! **Invariant:** memory does not depend on the backlog. A loop holds two responses: one is appended while the next is
+//! fetched. The loops of a node share [`FETCHED_BYTES_MAX`].
+
+mod batches;
+mod fetch_loop;
+mod partition;
+mod queues;
+mod report;
+
+pub(crate) use partition::Follower;
+pub(crate) use report::STALL_TIMEOUT;
+
+use crate::{
+    Node, POLL_INTERVAL,
+    error::{Error, Result},
+    source::{Leader, Source, Topic},
+    tasks::Tasks,
+};
+use futures_util::future::join;
+use highwater_broker::controller::machine::Metadata;
+use highwater_protocol::{
+    api::MirrorState,
+    clock,
+    types::{TopicId, TopicPartition},
+};
+use highwater_util::Backoff;
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// The bytes that all fetch loops of a node request at a time.
+const FETCHED_BYTES_MAX: u32 = 24 << 20;
+/// Interval at which the source's leaders are looked up while nothing fails.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(5));
+
+/// The followers of the partitions that this node leads.
+#[derive(Default)]
+pub(crate) struct Followers {
+    by_partition: RefCell<BTreeMap<TopicPartition, Rc<Follower>>>,
+    /// The number of fetch loops of each mirror.
+    loops: RefCell<BTreeMap<String, usize>>,
+}
+
+impl Followers {
+    pub(crate) fn all(&self) -> Vec<Rc<Follower>> {
+        self.by_partition.borrow().values().cloned().collect()
+    }
+
+    /// Returns the followers of a mirror that have something to fetch.
+    fn active(&self, metadata: &Metadata, link: &str) -> Vec<Rc<Follower>> {
+        let all = self.by_partition.borrow();
+        all.values().filter(|follower| follower.link == link && follower.is_active(metadata)).cloned().collect()
+    }
+
+    /// Creates a follower for each new leadership or role, and drops the others.
+    fn update(&self, node: &Node, metadata: &Metadata) {
+        let mut before = self.by_partition.take();
+        let followers = node.led_partitions().into_iter().filter_map(|(partition, handle)| {
+            let (linked, _) = metadata.mirrors.find(partition.topic)?;
+            let state = metadata.mirrors.state_of(partition.topic)?;
+            let is_current = |follower: &Rc<Follower>| follower.is_current(&handle, linked, state);
+            let new =
+                || Some(Rc::new(Follower::new(handle.clone(), metadata.name_of(partition.topic)?, linked, state)));
+            Some((partition, before.remove(&partition).filter(is_current).or_else(new)?))
+        });
+        self.by_partition.replace(followers.collect());
+    }
+}
+
+pub(crate) async fn run(node: &Node) {
+    let mut links = Tasks::new();
+    loop {
+        let metadata = node.metadata();
+        node.followers.update(node, &metadata);
+        let mut active = BTreeSet::new();
+        for follower in node.followers.all().iter().filter(|follower| follower.is_active(&metadata)) {
+            if !active.contains(&follower.link) {
+                active.insert(follower.link.clone());
+            }
+        }
+        node.followers.loops.borrow_mut().retain(|link, _| active.contains(link));
+
+        let sources = metadata.mirrors.links.iter().filter(|(name, _)| active.contains(*name));
+        links.set(sources.map(|(name, link)| (name.clone(), link.config.source.clone())).collect(), |(name, url)| {
+            follow(node, name, url)
+        });
+        links.run_during(tokio::time::sleep(POLL_INTERVAL)).await;
+    }
+}
+
+/// A partition here, with its leader at the source.
+type Route = (Rc<Follower>, Leader);
+
+/// What the tasks of one mirror share on this node.
+struct Link<'a> {
+    node: &'a Node,
+    name: String,
+    source: Source,
+    /// The source's topics, by name.
+    topics: RefCell<Option<BTreeMap<String, Topic>>>,
+    /// The partitions of each of the source's nodes.
+    routes: RefCell<BTreeMap<u32, Vec<Route>>>,
+    /// Whether something has failed that newer metadata of the source may fix.
+    needs_lookup: Cell<bool>,
+    /// The time until which the throttle holds back fetches, and its rate when that was set.
+    throttled_until: Cell<(Instant, Option<u64>)>,
+}
+
+async fn follow(node: &Node, name: String, url: String) {
+    let mut backoff = RETRY_BACKOFF;
+    let source = loop {
+        match Source::connect(node, &url).await {
+            Ok(source) => break source,
+            Err(error) => node.followers.active(&node.metadata(), &name).iter().for_each(|it| it.fail(error.clone())),
+        }
+        tokio::time::sleep(backoff.next_delay()).await;
+    };
+
+    let link = &Link {
+        node,
+        name,
+        source,
+        topics: RefCell::default(),
+        routes: RefCell::default(),
+        needs_lookup: Cell::new(true),
+        throttled_until: Cell::new((clock::now(), None)),
+    };
+    let fetch = async {
+        let mut loops = Tasks::new();
+        loop {
+            link.route();
+            loops.set(link.routes.borrow().keys().copied().collect(), |leader| fetch_loop::run(link, leader));
+            loops.run_during(tokio::time::sleep(POLL_INTERVAL)).await;
+        }
+    };
+    join(link.look_up_leaders(), fetch).await;
+}
+
+impl Link<'_> {
+    async fn look_up_leaders(&self) {
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            self.needs_lookup.set(false);
+            let metadata = self.node.metadata();
+            // All of the mirror's topics, so that a new leader here finds its source at once.
+            let names = self
+                .node
+                .metadata()
+                .mirrors
+                .topics_of(&self.name)
+                .filter_map(|(id, _)| metadata.name_of(id).cloned())
+                .collect();
+            match self.source.topics(Some(names)).await {
+                Ok(topics) => {
+                    drop(self.topics.replace(Some(topics.into_iter().map(|it| (it.name.clone(), it)).collect())))
+                }
+                Err(error) => {
+                    self.needs_lookup.set(true);
+                    self.node.followers.active(&metadata, &self.name).iter().for_each(|it| it.explain_stall(&error));
+                }
+            }
+
+            let next = clock::now() + LOOKUP_INTERVAL;
+            tokio::time::sleep(backoff.next_delay()).await;
+            while !self.needs_lookup.get() && clock::now() < next {
+                backoff = RETRY_BACKOFF;
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Assigns each partition to the fetch loop of its leader at the source.
+    fn route(&self) {
+        let Some(topics) = &*self.topics.borrow() else { return };
+        let mut routes = BTreeMap::<_, Vec<_>>::new();
+        for follower in self.node.followers.active(&self.node.metadata(), &self.name) {
+            let (topic, partition) = (topics.get(follower.name.as_str()), follower.handle.partition().partition);
+            let is_missing = |it: &Topic| {
+                it.id == follower.source_id && it.error.is_none() && it.leaders.len() <= partition as usize
+            };
+            follower.fetches.borrow_mut().is_missing_at_source = topic.is_some_and(is_missing);
+            match find_leader(topic, follower.source_id, partition) {
+                Ok(leader) => routes.entry(leader.node).or_default().push((follower, leader)),
+                Err(error) => {
+                    self.needs_lookup.set(self.needs_lookup.get() || follower.state != MirrorState::Promoted);
+                    follower.explain_stall(&error);
+                }
+            }
+        }
+        self.node.followers.loops.borrow_mut().insert(self.name.clone(), routes.len());
+        self.routes.replace(routes);
+    }
+}
+
+fn find_leader(topic: Option<&Topic>, id: TopicId, partition: u32) -> Result<Leader> {
+    let Some(topic) = topic else {
+        return Err(Error::Unavailable(
+            "the source no longer has the topic; delete it here, or promote it with --topics and --force".into(),
+        ));
+    };
+    topic.error.clone().map_or(Ok(()), Err)?;
+    if topic.id != id {
+        let problem = "the topic has been deleted and created again at the source; run `highwater mirror resync`";
+        return Err(Error::Invalid(problem.into()));
+    }
+    let leader = topic
+        .leaders
+        .get(partition as usize)
+        .ok_or_else(|| Error::Unavailable("the source lacks this partition".into()))?;
+    leader.ok_or_else(|| Error::Unavailable("the partition has no leader at the source".into()))
+}

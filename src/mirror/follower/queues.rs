@@ -1,0 +1,82 @@
+//! Copies the state of a partition's work queues from a Highwater source.
+//!
+//! **Invariant:** a state is applied only once the log has all the records that it refers to.
+
+use crate::error::{Error, Result, printable};
+use highwater_broker::{
+    controller::machine::{Metadata, Settings},
+    partition::machine::MirrorStep,
+    queue::machine::QueueCursor,
+};
+use highwater_protocol::{
+    api::SourcePartition,
+    types::{GroupName, decode},
+};
+use highwater_util::MirrorBug;
+
+/// The checksum of the state of a partition without queues.
+const NO_QUEUES: u32 = 0;
+
+#[derive(Default)]
+pub(super) struct QueueCopy {
+    /// The checksum of the state in this log. A new leader takes it to be [`NO_QUEUES`], and so copies any state again.
+    copied: u32,
+    /// The checksum of the source's state, as last seen.
+    at_source: u32,
+    /// A state that waits for the log to reach an offset, with its checksum.
+    waiting: Option<(u64, Vec<u8>, u32)>,
+}
+
+impl QueueCopy {
+    pub(super) fn checksum_to_send(&self) -> Option<u32> {
+        self.waiting.is_none().then_some(self.copied)
+    }
+
+    pub(super) fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    pub(super) fn is_current(&self) -> bool {
+        self.copied == self.at_source
+    }
+
+    /// Takes the state from a comparison. Returns whether it has changed at the source.
+    pub(super) fn observe(&mut self, comparison: &mut SourcePartition) -> bool {
+        let Some(checksum) = comparison.queues_checksum else { return false };
+        if checksum == NO_QUEUES || MirrorBug::QueuesNotCopied.is_injected() {
+            self.copied = checksum;
+        } else if let Some(state) = comparison.queues.take().filter(|_| checksum != self.copied) {
+            self.waiting = Some((comparison.end, state.0, checksum));
+        }
+        std::mem::replace(&mut self.at_source, checksum) != checksum
+    }
+
+    /// Returns the step that applies the waiting state to a log that ends at `end`, and the checksum to confirm then.
+    pub(super) fn take_step(
+        &mut self,
+        end: u64,
+        metadata: &Metadata,
+        settings: &Settings,
+    ) -> Result<Option<(MirrorStep, u32)>> {
+        let Some((_, state, checksum)) = self.waiting.take_if(|(offset, ..)| *offset <= end) else { return Ok(None) };
+        let cursors: Vec<(GroupName, QueueCursor)> = decode(&state).map_err(|error| {
+            Error::Invalid(format!("the source's state of the work queues is malformed: {}", printable(error)))
+        })?;
+
+        let mut imported = Vec::new();
+        for (group, mut cursor) in cursors {
+            // The queue is new; the next comparison brings the state again.
+            let Some(queue) = settings.queue(&group) else { return Ok(None) };
+            let mut linked = metadata.mirrors.topics.iter().filter(|(_, linked)| linked.detached.is_none());
+            cursor.map_target(|target| {
+                linked.find(|(_, linked)| linked.source_id == target).map_or(target, |(id, _)| *id)
+            });
+            imported.push((queue.id, cursor));
+        }
+        Ok(Some((MirrorStep::Queues(imported), checksum)))
+    }
+
+    pub(super) fn confirm(&mut self, checksum: u32) {
+        self.copied = checksum;
+    }
+}

@@ -1,0 +1,236 @@
+//! Makes a mirror's topics writable: after checking that nothing is left behind, by a switchover, or by force.
+
+use super::require;
+use crate::{
+    Node, POLL_INTERVAL,
+    coordinator::{
+        Mirror, hand_over, security,
+        topics::{self, Surveyed},
+    },
+    error::{Error, Result, list},
+    source::Source,
+    status,
+};
+use highwater_broker::controller::machine::{Link, LinkState, MirrorEdit};
+use highwater_protocol::{
+    api::{
+        MirrorChange, MirrorPlan, MirrorState, MirrorStatus, MirroredPartition, MirroredTopic, Promotion, PromotionMode,
+    },
+    clock,
+    types::{TopicId, TopicName},
+};
+use std::time::Duration;
+
+/// Time for which the source must not have changed.
+const QUIET_MS: u64 = 3_000;
+/// Longest time that a promotion waits for the source to be seen quiet.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+/// Longest time that a promotion waits for the partitions to take writes.
+const WRITABLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Promotion) -> Result<MirrorPlan> {
+    let Promotion { mode, topics, dry_run, .. } = &promotion;
+    let state = MirrorState::from(link.state);
+    let is_forced = *mode == PromotionMode::Forced;
+    let mut plan = MirrorPlan::default();
+    plan.topics = select(status::gather(node, name).await?, topics)?;
+
+    // Forcing a promotion again decides between two clusters that have both been promoted.
+    let is_repeated = is_forced && topics.is_empty() && state == MirrorState::Promoted;
+    let is_done = match topics.is_empty() {
+        true => matches!(link.state, LinkState::Promoted { .. }),
+        false => plan.topics.iter().all(|topic| !topic.state.is_mirror() && topic.state != MirrorState::Draining),
+    };
+    if is_done && !is_repeated {
+        plan.topics.clear();
+        plan.notes.push("the topics have been promoted already".into());
+        return Ok(plan);
+    }
+    if !topics.is_empty() && (*mode == PromotionMode::Switchover || (link.config.reverse.is_some() && !is_forced)) {
+        return Err(Error::Invalid(format!("mirror {name} can be reversed, and so is promoted as a whole")));
+    }
+
+    match mode {
+        PromotionMode::Forced => {
+            plan.notes = plan.topics.iter().flat_map(describe_loss).collect();
+            plan.notes.push("what the source's clients consumed since the mirror last had no lag is delivered again, including completed jobs and scheduled records".into());
+        }
+        PromotionMode::Switchover if state == MirrorState::SwitchingOver => return Ok(plan),
+        _ => {
+            require(name, link, "promote", state == MirrorState::Mirroring)?;
+            let advice = |error| Error::Invalid(format!("{error}; if the source is lost, add --force"));
+            let source = Source::connect(node, &link.config.source).await.map_err(advice)?;
+            check(&Mirror { node, name, link, source: &source }, &promotion, &mut plan).await.map_err(|error| {
+                match error {
+                    Error::Unavailable(_) => advice(error),
+                    other => other,
+                }
+            })?;
+        }
+    }
+    if *dry_run || !plan.blockers.is_empty() {
+        return Ok(plan);
+    }
+
+    let edit = match mode {
+        PromotionMode::Switchover => MirrorEdit::SetState(LinkState::SwitchingOver, link.since),
+        _ if topics.is_empty() => {
+            MirrorEdit::SetState(LinkState::Promoted { is_forced, is_reversed: false }, link.since)
+        }
+        _ => MirrorEdit::PromoteTopics(plan.topics.iter().map(|topic| id_of(node, topic)).collect::<Result<_>>()?),
+    };
+    node.edit(name, edit).await?;
+    tracing::info!(mirror = name, ?mode, topics = plan.topics.len(), "promoting mirror");
+    if *mode != PromotionMode::Switchover {
+        plan.notes.extend(wait_until_writable(node, name, topics).await);
+    }
+    Ok(plan)
+}
+
+/// Returns the named topics of a mirror, or all that have its state.
+pub(super) fn select(status: MirrorStatus, names: &[TopicName]) -> Result<Vec<MirroredTopic>> {
+    if let Some(name) = names.iter().find(|name| status.topics.iter().all(|topic| topic.name != name.as_str())) {
+        return Err(Error::Invalid(format!("mirror {} has no topic {name}", status.name)));
+    }
+    let is_selected = |topic: &MirroredTopic| match names {
+        [] => topic.state == status.state,
+        _ => names.iter().any(|name| name.as_str() == topic.name),
+    };
+    Ok(status.topics.into_iter().filter(is_selected).collect())
+}
+
+pub(super) fn id_of(node: &Node, topic: &MirroredTopic) -> Result<TopicId> {
+    let id = topic.name.parse::<TopicName>().ok().and_then(|name| Some(node.metadata().topics.get(&name)?.id));
+    id.ok_or_else(|| Error::Invalid(format!("topic {} has been deleted", topic.name)))
+}
+
+/// Fills in what stands in the way of a promotion that is not forced. If nothing does, copies the final offsets.
+async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan) -> Result<()> {
+    let is_selected = |name: &str| promotion.topics.is_empty() || promotion.topics.iter().any(|it| it.as_str() == name);
+    if promotion.mode == PromotionMode::Switchover {
+        let reversed = hand_over::reversed(&mirror.link.config)?;
+        let source = mirror
+            .source
+            .as_highwater()
+            .ok_or_else(|| Error::Invalid("only a Highwater source can switch over".into()))?;
+        let unreachable = |error| format!("the source could not mirror this cluster: {error}");
+        plan.blockers.extend(source.alter(mirror.name, MirrorChange::Check(reversed)).await.err().map(unreachable));
+        plan.blockers.extend(plan.topics.iter().flat_map(MirroredTopic::problems));
+        plan.notes.push("the source stops taking writes and leasing jobs, until this cluster has everything".into());
+    } else {
+        let started = clock::now();
+        loop {
+            let elapsed = clock::now() - started;
+            plan.topics = select(status::gather(mirror.node, mirror.name).await?, &promotion.topics)?;
+            plan.blockers = plan
+                .topics
+                .iter()
+                .filter(|it| it.state.is_mirror())
+                .filter_map(|it| find_blocker(it, elapsed))
+                .collect();
+            if plan.blockers.is_empty() || elapsed >= CHECK_TIMEOUT {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    for Surveyed { topic, edit } in topics::survey(mirror).await?.into_iter().filter(|it| is_selected(&it.topic.name)) {
+        let is_reported =
+            plan.topics.iter().any(|it| it.name == topic.name && it.partition_count as usize == topic.leaders.len());
+        match edit {
+            Err(error) => plan.blockers.push(format!("{}: {error}", topic.name)),
+            Ok(_) if promotion.mode == PromotionMode::Switchover => {}
+            Ok(None) if is_reported => {}
+            Ok(_) => plan
+                .blockers
+                .push(format!("{}: it is new or has changed at the source; try again in a few seconds", topic.name)),
+        }
+    }
+
+    let groups = mirror.source.groups(false).await?.groups;
+    let active = groups
+        .iter()
+        .filter(|it| it.has_members && it.offsets.iter().any(|at| plan.topics.iter().any(|it| it.name == at.topic)));
+    let active = list(active.map(|group| &group.name));
+    if !active.is_empty() {
+        plan.notes.push(format!("these groups still have members at the source; what they consume from now on is delivered again here: {active}"));
+    }
+    if plan.blockers.is_empty() && !promotion.dry_run && promotion.mode != PromotionMode::Switchover {
+        plan.notes.extend(hand_over::copy_final_state(mirror).await?.notes);
+    }
+    plan.notes
+        .extend(security::denials_note(mirror, &plan.topics).filter(|_| promotion.mode == PromotionMode::Checked));
+    Ok(())
+}
+
+/// Returns why a topic cannot be promoted, going by the fetches that began within `elapsed`.
+fn find_blocker(topic: &MirroredTopic, elapsed: Duration) -> Option<String> {
+    let blocker = |it: &MirroredPartition| match it.open_transactions.first() {
+        _ if it.problem.is_some() => it.problem.clone(),
+        _ if it.fetched_ms_ago.is_none_or(|ms| u128::from(ms) >= elapsed.as_millis()) => {
+            Some("it cannot be compared with the source now".into())
+        }
+        _ if it.unchanged_ms < QUIET_MS => {
+            Some("the source is still changing; stop its producers and workers, or deny them access".into())
+        }
+        _ if it.source_end != Some(it.end) => Some(format!("{} records are still to be copied", it.lag().unwrap_or(0))),
+        Some((producer, offset)) => Some(format!(
+            "producer {} has a transaction open since offset {offset}; wait until the source commits or aborts it",
+            producer.0
+        )),
+        None => None,
+    };
+    if !topic.is_complete() {
+        return Some(format!("{}: a partition has no leader in this cluster", topic.name));
+    }
+    topic.partitions.iter().find_map(|it| Some(format!("{}/{}: {}", topic.name, it.partition, blocker(it)?)))
+}
+
+/// Describes what a forced promotion may leave behind.
+fn describe_loss(topic: &MirroredTopic) -> Vec<String> {
+    let name = &topic.name;
+    let ends = list(topic.partitions.iter().map(|it| format!("{}:{}", it.partition, it.end)));
+    let known = topic.partitions.iter().filter_map(MirroredPartition::lag).fold(0, u64::saturating_add);
+    let mut notes = vec![match topic.fetched_ms_ago() {
+        Some(ms) => format!(
+            "{name}: {known} records are known to be missing, and any that the source took in the last {:.1} s; the copy \
+             ends at (partition:offset) {ends}",
+            Duration::from_millis(ms).as_secs_f64()
+        ),
+        None => {
+            format!("{name}: an unknown number of records may be missing; the copy ends at (partition:offset) {ends}")
+        }
+    }];
+
+    let open = topic
+        .partitions
+        .iter()
+        .flat_map(|it| it.open_transactions.iter().map(|(producer, offset)| (it.partition, producer.0, *offset)));
+    let open = list(open.map(|(partition, producer, offset)| format!("producer {producer} at {partition}:{offset}")));
+    if !open.is_empty() {
+        notes.push(format!(
+            "{name}: these open transactions are aborted, even if other partitions have committed them: {open}"
+        ));
+    }
+    notes.extend(topic.problems());
+    notes
+}
+
+/// Returns a note if not all partitions take writes in time. The promotion itself is complete.
+async fn wait_until_writable(node: &Node, name: &str, topics: &[TopicName]) -> Option<String> {
+    let is_ready = |it: &MirroredPartition| it.is_writable && it.open_transactions.is_empty();
+    let wait = async {
+        loop {
+            let promoted = status::gather(node, name).await.and_then(|status| select(status, topics));
+            if promoted.is_ok_and(|topics| {
+                topics.iter().all(|topic| topic.is_complete() && topic.partitions.iter().all(is_ready))
+            }) {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let timed_out = tokio::time::timeout(WRITABLE_TIMEOUT, wait).await.is_err();
+    timed_out.then(|| "some partitions have no leader; they take writes as soon as they have one".into())
+}

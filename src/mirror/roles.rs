@@ -1,0 +1,90 @@
+//! Gives each partition that this node leads the role that the metadata has for its topic.
+//!
+//! **Invariants**
+//! - A draining partition is sealed only without open transactions and leases, so nothing that it has begun is lost.
+//! - A partition has one step in flight, so each step is decided on the result of the one before.
+
+use crate::{Node, POLL_INTERVAL, error::Result, tasks::Tasks};
+use highwater_broker::{
+    controller::machine::{Detached, LinkState, Metadata},
+    partition::{
+        Handle,
+        machine::{MirrorRole, MirrorStep},
+    },
+};
+use highwater_protocol::types::TopicPartition;
+use highwater_util::MirrorBug;
+use std::collections::BTreeSet;
+
+pub(crate) async fn run(node: &Node) {
+    let mut steps = Tasks::new();
+    let mut running = BTreeSet::new();
+    let mut version = node.service.controller.watch_metadata_version();
+    loop {
+        let metadata = node.metadata();
+        let led = node.led_partitions().into_iter();
+        let is_wanted = |(partition, handle): &(TopicPartition, Handle)| {
+            running.contains(partition) || next_role(&metadata, handle).is_some()
+        };
+        let wanted = led.filter(is_wanted).map(|(partition, _)| partition).collect();
+        steps.set(wanted, |partition| async move {
+            let Some(handle) = node.service.partitions.find(partition) else { return };
+            if let Err(error) = change_role(node, &handle).await {
+                tracing::debug!(partition = %handle.name(), %error, "failed to change the role of a mirrored partition");
+            }
+        });
+
+        let _ = steps.run_during(tokio::time::timeout(POLL_INTERVAL, version.changed())).await;
+        running = steps.keys();
+    }
+}
+
+/// Returns the role that the partition has to change to, or to confirm with a newer version.
+fn next_role(metadata: &Metadata, handle: &Handle) -> Option<MirrorRole> {
+    let topic = handle.partition().topic;
+    let (role, version) = handle.mirror_progress().map(|it| (it.role, it.version)).unwrap_or_default();
+    if metadata.version < version || metadata.topic(topic).is_none() {
+        return None;
+    }
+
+    let since = metadata.mirrors.find(topic).map_or(0, |(_, link)| link.since);
+    match (metadata.mirrors.role_of(topic), role) {
+        (MirrorRole::Draining, MirrorRole::Primary) => Some(MirrorRole::Draining),
+        (MirrorRole::Draining, MirrorRole::Draining) => Some(MirrorRole::Mirror),
+        (MirrorRole::Draining, MirrorRole::Mirror) => (version < since).then_some(MirrorRole::Mirror),
+        (wanted, _) => (wanted != role).then_some(wanted),
+    }
+}
+
+async fn change_role(node: &Node, handle: &Handle) -> Result<()> {
+    let TopicPartition { topic, partition } = handle.partition();
+    let metadata = node.metadata();
+    let Some(role) = next_role(&metadata, handle) else { return Ok(()) };
+
+    let is_sealing =
+        metadata.mirrors.role_of(topic) == MirrorRole::Draining && handle.mirror_role() == MirrorRole::Draining;
+    if is_sealing && is_busy(handle).await? {
+        return Ok(());
+    }
+
+    let linked = metadata.mirrors.find(topic);
+    if let Some(Detached::SetAside(starts)) = linked.and_then(|(linked, _)| linked.detached.as_ref()) {
+        let start = starts.get(partition as usize).copied().unwrap_or(0);
+        let start = if MirrorBug::UnmirroredDropped.is_injected() { u64::MAX } else { start };
+        handle.trim(start.min(handle.watermarks().high_watermark)).await?;
+    }
+
+    let is_forced = !linked.is_some_and(|(_, link)| matches!(link.state, LinkState::Promoted { is_forced: false, .. }));
+    handle.propose_and_wait(MirrorStep::SetRole { role, version: metadata.version, is_forced }.command()).await?;
+    // If this node fails first, the check for orphaned transactions aborts them.
+    if role == MirrorRole::Primary && !MirrorBug::TransactionsLeftOpen.is_injected() {
+        handle.abort_open_transactions(node.service.env.now_ms()).await?;
+    }
+    Ok(())
+}
+
+async fn is_busy(handle: &Handle) -> Result<bool> {
+    let has_leases = handle.has_leases().await? && !MirrorBug::SealedWithLeases.is_injected();
+    let has_transactions = !handle.open_transactions(None).await?.is_empty();
+    Ok(has_leases || (has_transactions && !MirrorBug::SealedWithTransactions.is_injected()))
+}

@@ -1,0 +1,287 @@
+//! A Highwater cluster as a source, through the native protocol.
+
+use super::{
+    FetchPartition, Fetched, FetchedPartition, Group, GroupOffset, Groups, Leader, REQUEST_TIMEOUT, Security, Topic,
+    Url,
+};
+use crate::{
+    Node,
+    error::{Error, Result, printable},
+};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use highwater_client::{Admin, Client, Credentials};
+use highwater_protocol::{
+    advice::{Advice, Reaction},
+    api::{self, Code, GroupKind, Message, MirrorChange, MirrorPlan, MirrorPosition, MirrorSource, Refused},
+    batch::{self, Header},
+    types::{NodeId, TopicName},
+};
+use std::{sync::Arc, time::Duration};
+
+/// The number of consumer groups that are described at a time.
+const CONCURRENT_GROUPS_MAX: usize = 16;
+/// The number of topics from which all are requested rather than named.
+const NAMED_TOPICS_MAX: usize = 1_000;
+
+pub(crate) struct Highwater {
+    client: Client,
+    admin: Admin,
+}
+
+impl Drop for Highwater {
+    fn drop(&mut self) {
+        self.client.close();
+    }
+}
+
+impl Highwater {
+    pub(super) async fn connect(node: &Node, url: &Url) -> Result<Self> {
+        let mut builder = Client::builder().name("highwater-mirror").host(Arc::new(node.service.env.clone()));
+        builder = url.addresses.iter().fold(builder, |builder, address| builder.bootstrap(address));
+        builder = match (&node.service.network, url.read_tls_files()?) {
+            (Some(network), _) => builder.dialer(network.dialer()),
+            (None, Some((roots, Some(identity)))) => builder.roots(roots).identity(identity),
+            (None, Some((roots, None))) => builder.roots(roots),
+            (None, None) => return Err(Error::Invalid("the URL of a Highwater cluster needs ca=FILE".into())),
+        };
+        if let Some((user, password)) = url.read_login()? {
+            builder = builder.login(user, password);
+        }
+        if let Some(file) = &url.access.token_file {
+            builder = builder.credentials(Credentials::token_file(file));
+        }
+        if let Some(name) = &url.access.server_name {
+            builder = builder.server_name(name);
+        }
+        if let Some(transport) = url.access.transport {
+            builder = builder.transport(transport);
+        }
+
+        let client = builder.connect().await.map_err(source_error)?;
+        let source = Self { admin: client.admin(), client };
+        if source.describe("", None).await?.cluster_id == node.service.broker.cluster_id() {
+            return Err(Error::Invalid("the source is this cluster itself".into()));
+        }
+        source.topics(Some(Vec::new())).await?;
+        source.client.nodes().await.map_err(source_error)?;
+        Ok(source)
+    }
+
+    pub(crate) async fn describe(&self, name: &str, security_version: Option<u64>) -> Result<MirrorSource> {
+        let request = api::ReadMirrorSource { name: name.into(), security_version };
+        match self.admin.call_any_node(request.into()).await.map_err(source_error)? {
+            Message::MirrorSource(source) => Ok(source),
+            _ => Err(malformed("ReadMirrorSource")),
+        }
+    }
+
+    /// Changes the mirror of this name at the source.
+    pub(crate) async fn alter(&self, name: &str, change: MirrorChange) -> Result<MirrorPlan> {
+        self.admin.change_mirror(name, change).await.map_err(source_error)
+    }
+
+    pub(super) async fn topics(&self, names: Option<Vec<TopicName>>) -> Result<Vec<Topic>> {
+        let names = names.filter(|names| names.len() <= NAMED_TOPICS_MAX);
+        let topics = self.admin.fetch_metadata(names).await.map_err(source_error)?;
+        let to_leader = |it: &api::PartitionMetadata| Some(Leader { node: it.leader?.0, epoch: it.leader_epoch });
+        let to_topic = |topic: api::TopicMetadata| Topic {
+            name: topic.name.to_string(),
+            id: topic.id,
+            replication_factor: topic.replication_factor,
+            leaders: topic.partitions.iter().map(to_leader).collect(),
+            settings: topic.settings,
+            error: None,
+            notes: Vec::new(),
+        };
+        Ok(topics.into_iter().map(to_topic).collect())
+    }
+
+    pub(super) async fn fetch(
+        &self,
+        leader: u32,
+        wanted: &[FetchPartition],
+        bytes_max: u32,
+        wait_ms: u32,
+    ) -> Result<Fetched> {
+        let to_request = |it: &FetchPartition| api::FetchPartition {
+            topic: it.partition.topic,
+            partition: it.partition.partition,
+            offset: it.position.offset,
+            bytes_max: it.bytes_max,
+            from_follower: false,
+        };
+        let request = api::Fetch {
+            wait_ms_max: wait_ms,
+            bytes_min: 1,
+            bytes_max,
+            partitions: wanted.iter().map(to_request).collect(),
+            isolation: api::IsolationLevel::Uncommitted,
+            ..api::Fetch::default()
+        };
+        let timeout = REQUEST_TIMEOUT + Duration::from_millis(wait_ms.into());
+        let frame = self.admin.call_node(NodeId(leader), request.into(), timeout).await.map_err(source_error)?;
+        let Message::Fetched(fetched) = frame.message else { return Err(malformed("Fetch")) };
+        let mut body = match <[Bytes; 1]>::try_from(frame.body) {
+            Ok([body]) => body,
+            Err(parts) => parts.concat().into(),
+        };
+
+        // The response leaves out the partitions that have nothing new.
+        let mut listed = fetched.partitions.into_iter().peekable();
+        let mut partitions = Vec::with_capacity(wanted.len());
+        for FetchPartition { partition, .. } in wanted {
+            let Some(fetched) = listed.next_if(|it| (it.topic, it.partition) == (partition.topic, partition.partition))
+            else {
+                partitions.push(Ok(FetchedPartition { is_omitted: true, ..FetchedPartition::default() }));
+                continue;
+            };
+            if fetched.bytes as usize > body.len() {
+                return Err(malformed("Fetch"));
+            }
+            let (records, log_start, end) =
+                (body.split_to(fetched.bytes as usize), fetched.log_start, fetched.high_watermark);
+            partitions.push(
+                fetched
+                    .error
+                    .map_or(Ok(FetchedPartition { records, log_start, end, ..FetchedPartition::default() }), Err),
+            );
+        }
+        if listed.next().is_some() {
+            return Err(malformed("Fetch"));
+        }
+        Ok(Fetched { partitions: self.compare(leader, wanted, partitions).await?, permit: None })
+    }
+
+    /// Compares the partitions for which that is due, or whose records do not simply continue the mirror's log. It
+    /// follows the fetch, so that it vouches for the fetched records.
+    async fn compare(
+        &self,
+        leader: u32,
+        wanted: &[FetchPartition],
+        fetched: Vec<Result<FetchedPartition, Refused>>,
+    ) -> Result<Vec<Result<FetchedPartition>>> {
+        let is_due = |(wanted, fetched): (&FetchPartition, &Result<FetchedPartition, Refused>)| match fetched {
+            Ok(fetched) => wanted.wants_comparison || !continues(wanted, &fetched.records),
+            Err(_) => true,
+        };
+        let due: Vec<_> = wanted.iter().zip(&fetched).map(is_due).collect();
+        let to_position = |(it, _): (&FetchPartition, _)| MirrorPosition {
+            topic: it.partition.topic,
+            partition: it.partition.partition,
+            offset: it.position.offset,
+            epoch: it.position.epoch,
+            queues_checksum: it.queues_checksum.filter(|_| it.wants_comparison),
+        };
+        let partitions: Vec<_> = wanted.iter().zip(&due).filter(|(_, is_due)| **is_due).map(to_position).collect();
+
+        let mut comparisons = Vec::new().into_iter();
+        if !partitions.is_empty() {
+            let response =
+                self.admin.call_node(NodeId(leader), api::CompareMirror { partitions }.into(), REQUEST_TIMEOUT);
+            let Message::MirrorComparison(response) = response.await.map_err(source_error)?.message else {
+                return Err(malformed("CompareMirror"));
+            };
+            comparisons = response.partitions.into_iter();
+        }
+
+        let merge = |((fetched, is_due), wanted): ((Result<FetchedPartition, Refused>, bool), &FetchPartition)| {
+            if !is_due {
+                return fetched.map_err(refusal);
+            }
+            let mut comparison = comparisons.next().ok_or_else(|| malformed("CompareMirror"))?;
+            comparison.error.take().map_or(Ok(()), |refused| Err(refusal(refused)))?;
+            let api::SourcePartition { log_start, end, divergence, .. } = comparison;
+            let records = match fetched {
+                Ok(fetched) => fetched.records,
+                Err(_) if !(log_start..=end).contains(&wanted.position.offset) => Bytes::new(),
+                Err(refused) => return Err(refusal(refused)),
+            };
+            Ok(FetchedPartition {
+                records,
+                log_start,
+                end,
+                divergence,
+                comparison: Some(comparison),
+                is_omitted: false,
+            })
+        };
+        Ok(fetched.into_iter().zip(due).zip(wanted).map(merge).collect())
+    }
+
+    pub(super) async fn groups(&self) -> Result<Groups> {
+        let listing = self.admin.groups().await.map_err(source_error)?;
+        let mut groups = Groups::default();
+        if !listing.homes_missing.is_empty() {
+            groups.error = Some(Error::Unavailable("a group coordinator of the source is unavailable".into()));
+        }
+
+        let names = listing.groups.into_iter().filter(|it| it.kind == GroupKind::Offset && !it.group.is_reserved());
+        let describe = async |summary: api::GroupSummary| (self.admin.group_description(&summary.group).await, summary);
+        let mut descriptions = stream::iter(names).map(describe).buffered(CONCURRENT_GROUPS_MAX);
+        while let Some((description, summary)) = descriptions.next().await {
+            let to_offset = |it: api::GroupPartition| {
+                Some(GroupOffset {
+                    topic: it.name,
+                    partition: it.partition,
+                    offset: it.committed?,
+                    metadata: it.metadata,
+                })
+            };
+            match description {
+                Ok(description) => groups.groups.push(Group {
+                    name: summary.group,
+                    has_members: summary.members > 0,
+                    offsets: description.partitions.into_iter().filter_map(to_offset).collect(),
+                }),
+                Err(error) if error.code() == Some(Code::UnknownGroup) => {}
+                Err(error) => groups.error = Some(source_error(error)),
+            }
+        }
+        Ok(groups)
+    }
+
+    pub(super) async fn security(&self, mirror: &str, known_version: Option<u64>) -> Result<Security> {
+        let source = self.describe(mirror, Some(known_version.unwrap_or(u64::MAX))).await?;
+        let is_valid = |change: &_| highwater_protocol::types::security::SecurityChange::validate(change).is_ok();
+        let (changes, invalid): (Vec<_>, Vec<_>) = source.security.iter().flatten().cloned().partition(is_valid);
+        let notes = Some(invalid.len())
+            .filter(|count| *count > 0)
+            .map(|count| format!("{count} users, ACLs or quotas are invalid here"));
+        Ok(Security {
+            changes: source.security.map(|_| changes),
+            version: source.security_version,
+            copied: source.copied_security,
+            notes: notes.into_iter().collect(),
+        })
+    }
+}
+
+/// Whether the batches follow the position and each other without a gap, all in the position's epoch.
+fn continues(wanted: &FetchPartition, records: &Bytes) -> bool {
+    let mut next = wanted.position.offset;
+    batch::split_trusted(records.clone()).all(|batch| {
+        let Ok(batch) = batch else { return false };
+        let Header { base_offset, last_offset_delta, records_count, partition_leader_epoch, .. } = *batch.header();
+        let is_dense = records_count.checked_sub(1) == Some(last_offset_delta);
+        let follows = u64::try_from(base_offset) == Ok(next);
+        next = next.saturating_add(records_count.unsigned_abs().into());
+        is_dense && follows && u64::try_from(partition_leader_epoch).ok() == wanted.position.epoch
+    })
+}
+
+fn source_error(error: impl Advice + std::fmt::Display) -> Error {
+    let message = format!("request to the source failed: {}", printable(&error));
+    match error.reaction() {
+        Reaction::Retry { .. } | Reaction::Refresh => Error::Unavailable(message),
+        _ => Error::Invalid(message),
+    }
+}
+
+fn refusal(refused: Refused) -> Error {
+    source_error(highwater_client::RequestError::Refused { refused })
+}
+
+fn malformed(request: &str) -> Error {
+    Error::Invalid(format!("the source has sent a malformed response to {request}"))
+}

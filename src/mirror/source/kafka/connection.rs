@@ -1,0 +1,227 @@
+//! One connection to a Kafka broker: TLS, SASL, and one request at a time.
+
+use super::{FETCH_VERSION, check};
+use crate::{
+    Network,
+    error::{Error, Result, printable},
+    source::{REQUEST_TIMEOUT, Url},
+};
+use bytes::{Bytes, BytesMut};
+use highwater_protocol::{
+    clock, construct, limits,
+    sasl::{Mechanism, scram},
+    tls,
+    types::security::ScramMechanism,
+};
+use kafka_wire::{
+    ApiVersionsRequest, FetchRequest, KafkaRequest as _, OutboundFrameLimits, RequestResponsePair, ResponseHeader,
+    SaslAuthenticateRequest, SaslHandshakeRequest, encode_request, response_header_version_for,
+};
+use kafka_wire_core::{ApiVersion, DecodeLimits, Decoder, KafkaDecode as _};
+use rustls::pki_types::ServerName;
+use std::{sync::Arc, time::Duration};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::TcpStream,
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
+};
+
+/// Longest time for connecting and logging in.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest time that a response may wait for room in the node's pool.
+const POOL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The largest response to a fetch, whose first batch may exceed the requested size.
+const FETCH_RESPONSE_BYTES_MAX: u32 = limits::LARGE_BATCH_BYTES_MAX + limits::FETCH_BYTES_MAX;
+/// The largest other response. Decoded, it can take ten times as much memory.
+const RESPONSE_BYTES_MAX: u32 = 8 * limits::MIB;
+/// The most elements of an array in a response.
+const ARRAY_ELEMENTS_MAX: usize = 100_000;
+/// The bytes that must arrive within [`REQUEST_TIMEOUT`] once a response has begun.
+const READ_STEP_BYTES: usize = 256 << 10;
+
+trait Stream: AsyncRead + AsyncWrite + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Unpin> Stream for S {}
+
+/// A connection that is logged in. After an error or a cancelled request, it must be dropped.
+pub(super) struct Connection {
+    stream: Box<dyn Stream>,
+    address: String,
+    pool: Arc<Semaphore>,
+    correlation_id: i32,
+    /// The time from which the broker may end the session.
+    expires_at: Option<Instant>,
+}
+
+impl Connection {
+    pub(super) async fn open(
+        address: &str,
+        url: &Url,
+        network: Option<&dyn Network>,
+        pool: Arc<Semaphore>,
+    ) -> Result<Self> {
+        let open = async {
+            let stream = connect(address, url, network).await?;
+            let mut connection = Self { stream, address: address.into(), pool, correlation_id: 0, expires_at: None };
+            connection.check_version().await?;
+            if let Some(((user, password), mechanism)) = url.read_login()?.zip(url.mechanism) {
+                connection.log_in(mechanism, user, &password).await?;
+            }
+            Ok(connection)
+        };
+        tokio::time::timeout(CONNECT_TIMEOUT, open).await.unwrap_or_else(|_| Err(unreachable(address, "timed out")))
+    }
+
+    pub(super) fn has_expired(&self) -> bool {
+        self.expires_at.is_some_and(|time| clock::now() >= time)
+    }
+
+    /// Sends a request. Returns the response with its share of the node's pool.
+    pub(super) async fn call<R: RequestResponsePair>(
+        &mut self,
+        version: i16,
+        request: &R,
+    ) -> Result<(R::Response, OwnedSemaphorePermit)> {
+        let version = ApiVersion::new(version);
+        self.correlation_id = self.correlation_id.wrapping_add(1) & i32::MAX;
+        let mut frame = BytesMut::new();
+        let limits = OutboundFrameLimits::new(RESPONSE_BYTES_MAX as usize);
+        let header_version =
+            encode_request(&mut frame, self.correlation_id, Some("highwater-mirror".into()), request, version, limits)
+                .and_then(|_| response_header_version_for::<R>(version))
+                .map_err(|error| Error::Invalid(format!("failed to encode {}: {}", R::NAME, printable(error))))?;
+
+        let bytes_max = if R::API_KEY == FetchRequest::API_KEY { FETCH_RESPONSE_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+        let (response, permit) = self.exchange(&frame, bytes_max).await?;
+
+        let mut limits = DecodeLimits::default();
+        (limits.max_array_elements, limits.max_tagged_fields) = (ARRAY_ELEMENTS_MAX, 16);
+        let decoded = Decoder::new(response, limits).and_then(|mut decoder| {
+            let header = ResponseHeader::decode(&mut decoder, ApiVersion::new(header_version))?;
+            Ok((header.correlation_id, R::Response::decode(&mut decoder, version)?))
+        });
+        match decoded {
+            Ok((correlation_id, response)) if correlation_id == self.correlation_id => Ok((response, permit)),
+            Ok(_) => Err(self.malformed(format!("it does not belong to the {}", R::NAME))),
+            Err(error) => Err(self.malformed(error)),
+        }
+    }
+
+    async fn exchange(&mut self, request: &[u8], bytes_max: u32) -> Result<(Bytes, OwnedSemaphorePermit)> {
+        let stream = &mut self.stream;
+        let read_length = async {
+            stream.write_all(request).await?;
+            stream.flush().await?;
+            stream.read_u32().await
+        };
+        let length = within(&self.address, read_length).await?;
+        match length.to_be_bytes() {
+            // The header of a TLS alert.
+            [0x15, 0x03, ..] => {
+                return Err(Error::Invalid(format!("{} expects TLS; add ca=FILE to the URL", self.address)));
+            }
+            _ if length > bytes_max => {
+                return Err(self.malformed(format!("it has {length} bytes, and the limit is {bytes_max}")));
+            }
+            _ => {}
+        }
+
+        let permit = tokio::time::timeout(POOL_TIMEOUT, self.pool.clone().acquire_many_owned(length)).await;
+        let permit =
+            permit.ok().and_then(Result::ok).ok_or_else(|| Error::local("the node's memory for mirrors is in use"))?;
+        let mut response = vec![0; length as usize];
+        for part in response.chunks_mut(READ_STEP_BYTES) {
+            within(&self.address, self.stream.read_exact(part)).await?;
+        }
+        Ok((response.into(), permit))
+    }
+
+    fn malformed(&self, reason: impl std::fmt::Display) -> Error {
+        Error::Invalid(format!("{} has sent a malformed response: {}", self.address, printable(reason)))
+    }
+
+    async fn check_version(&mut self) -> Result<()> {
+        let (response, _) = self.call(0, &ApiVersionsRequest::default()).await?;
+        let fetch = response.api_keys.iter().find(|api| api.api_key == FetchRequest::API_KEY.value());
+        if fetch.is_some_and(|api| (api.min_version..=api.max_version).contains(&FETCH_VERSION)) {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!(
+            "{} lacks version {FETCH_VERSION} of Fetch; a mirror needs Kafka 3.1 or later",
+            self.address
+        )))
+    }
+
+    async fn log_in(&mut self, mechanism: Mechanism, user: &str, password: &str) -> Result<()> {
+        let (handshake, _) =
+            self.call(1, &construct!(SaslHandshakeRequest { mechanism: mechanism.name().into() })).await?;
+        if handshake.error_code != 0 {
+            let offered = Some(crate::error::list(&handshake.mechanisms)).filter(|list| !list.is_empty());
+            let offered = offered.as_deref().unwrap_or("no SASL on this port");
+            return Err(Error::Invalid(format!(
+                "{} does not offer {}; it offers {offered}",
+                self.address,
+                mechanism.name()
+            )));
+        }
+
+        let hash = match mechanism {
+            Mechanism::ScramSha256 => ScramMechanism::Sha256,
+            Mechanism::ScramSha512 => ScramMechanism::Sha512,
+            _ => return self.authenticate(format!("\0{user}\0{password}").into()).await.map(drop),
+        };
+        let client = scram::Client::new(hash, user, scram::new_nonce());
+        let challenge = self.authenticate(client.first_message()).await?;
+        let salt = |salt: &[u8], iterations| scram::salt_password(hash, password.as_bytes(), salt, iterations);
+        let last = client.respond(&challenge, salt).map_err(|failure| self.malformed(failure.0))?;
+        let proof = self.authenticate(last.message.clone()).await?;
+        last.verify(&proof).map_err(|failure| self.malformed(failure.0))
+    }
+
+    async fn authenticate(&mut self, message: Vec<u8>) -> Result<Bytes> {
+        let (response, _) = self.call(2, &construct!(SaslAuthenticateRequest { auth_bytes: message.into() })).await?;
+        // The broker's message is left out: it could repeat the password.
+        check(response.error_code, &format!("the login at {}", self.address))?;
+        let lifetime_ms = u32::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
+        self.expires_at = lifetime_ms.map(|ms| clock::now() + Duration::from_millis(ms.into()) / 2);
+        Ok(response.auth_bytes)
+    }
+}
+
+async fn connect(address: &str, url: &Url, network: Option<&dyn Network>) -> Result<Box<dyn Stream>> {
+    if let Some(network) = network {
+        return Ok(Box::new(network.connect_kafka(address).map_err(|error| unreachable(address, error))?));
+    }
+    let files = url.read_tls_files()?;
+    let socket = TcpStream::connect(address).await.map_err(|error| unreachable(address, error))?;
+    socket.set_nodelay(true).map_err(|error| unreachable(address, error))?;
+    let Some((roots, identity)) = files else { return Ok(Box::new(socket)) };
+
+    let tls_error =
+        |error: &dyn std::fmt::Display| Error::Invalid(format!("TLS with {address} failed: {}", printable(error)));
+    let config =
+        tls::client_config_for(rustls::ALL_VERSIONS, &roots, identity.as_ref()).map_err(|error| tls_error(&error))?;
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let name = ServerName::try_from(url.access.server_name.as_deref().unwrap_or(host).to_owned());
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+    match connector.connect(name.map_err(|error| tls_error(&error))?, socket).await {
+        Ok(stream) => Ok(Box::new(stream)),
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(tls_error(&error)),
+        Err(error) => Err(unreachable(address, format!("{error} (does this port use TLS?)"))),
+    }
+}
+
+async fn within<T>(address: &str, operation: impl Future<Output = std::io::Result<T>>) -> Result<T> {
+    match tokio::time::timeout(REQUEST_TIMEOUT, operation).await {
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(unreachable(
+            address,
+            "it has closed the connection (does this port need SASL, TLS or a client certificate?)",
+        )),
+        Ok(result) => result.map_err(|error| unreachable(address, error)),
+        Err(_) => Err(unreachable(address, "timed out")),
+    }
+}
+
+fn unreachable(address: &str, cause: impl std::fmt::Display) -> Error {
+    Error::Unavailable(format!("cannot reach the Kafka broker at {address}: {cause}"))
+}

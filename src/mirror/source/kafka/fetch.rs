@@ -1,0 +1,159 @@
+//! Fetching from a Kafka broker as a consumer that reads uncommitted records.
+
+use super::{FETCH_VERSION, Kafka, check};
+use crate::{
+    error::{Error, Result},
+    source::{FetchPartition, Fetched, FetchedPartition},
+};
+use highwater_protocol::{
+    api::Divergence,
+    construct,
+    types::{TopicId, TopicPartition},
+};
+use kafka_wire::{
+    FetchRequest, ListOffsetsRequest, fetch_request,
+    fetch_response::PartitionData,
+    list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic},
+};
+use kafka_wire_core::Uuid;
+use std::collections::BTreeMap;
+
+const OFFSET_OUT_OF_RANGE: i16 = 1;
+/// The timestamps with which ListOffsets asks for the log start and for the high watermark.
+const EARLIEST: i64 = -2;
+const LATEST: i64 = -1;
+
+impl Kafka {
+    pub(in crate::source) async fn fetch(
+        &self,
+        leader: u32,
+        wanted: &[FetchPartition],
+        bytes_max: u32,
+        wait_ms: u32,
+    ) -> Result<Fetched> {
+        // The broker fills its response in the order of the request.
+        let topics = wanted.chunk_by(|a, b| a.partition.topic == b.partition.topic).map(|partitions| {
+            let topic_id = Uuid::from_bytes(partitions[0].partition.topic.0);
+            construct!(fetch_request::FetchTopic { topic_id, partitions: partitions.iter().map(to_request).collect() })
+        });
+        let (max_wait_ms, max_bytes) = (wait_ms.cast_signed(), bytes_max.cast_signed());
+        let request = construct!(FetchRequest { max_wait_ms, min_bytes: 1, max_bytes, topics: topics.collect() });
+        let address = self.address_of(leader)?;
+        let (response, permit) = self.call(&address, FETCH_VERSION, &request).await?;
+        check(response.error_code, "a fetch")?;
+
+        let mut responses = BTreeMap::new();
+        for topic in response.responses {
+            let id = TopicId(*topic.topic_id.as_bytes());
+            let key =
+                |data: &PartitionData| TopicPartition { topic: id, partition: data.partition_index.cast_unsigned() };
+            responses.extend(topic.partitions.into_iter().map(|data| (key(&data), data)));
+        }
+
+        let is_out_of_range =
+            |it: &&FetchPartition| responses.get(&it.partition).is_some_and(|it| it.error_code == OFFSET_OUT_OF_RANGE);
+        let out_of_range: Vec<_> = wanted.iter().filter(is_out_of_range).collect();
+        let starts = self.list_offsets(&address, &out_of_range, EARLIEST).await?;
+        let ends = self.list_offsets(&address, &out_of_range, LATEST).await?;
+        let mut ranges = starts.into_iter().zip(ends);
+
+        let convert = |wanted: &FetchPartition| match responses.remove(&wanted.partition) {
+            Some(data) if data.error_code == OFFSET_OUT_OF_RANGE => {
+                let (start, end) = ranges.next().expect("each partition that is out of range was listed");
+                explain_out_of_range(wanted.position.offset, start?, end?)
+            }
+            Some(data) => to_fetched(data),
+            None => Err(omitted()),
+        };
+        Ok(Fetched { partitions: wanted.iter().map(convert).collect(), permit: Some(permit) })
+    }
+
+    async fn list_offsets(
+        &self,
+        address: &str,
+        wanted: &[&FetchPartition],
+        timestamp: i64,
+    ) -> Result<Vec<Result<u64>>> {
+        if wanted.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut topics = BTreeMap::<_, Vec<_>>::new();
+        for it in wanted {
+            let (partition_index, current_leader_epoch) =
+                (it.partition.partition.cast_signed(), to_epoch(Some(it.leader.epoch)));
+            let partition = construct!(ListOffsetsPartition { partition_index, current_leader_epoch, timestamp });
+            topics.entry(it.name.as_str()).or_default().push(partition);
+        }
+        let topics =
+            topics.into_iter().map(|(name, partitions)| construct!(ListOffsetsTopic { name: name.into(), partitions }));
+        let (response, _) =
+            self.call(address, 7, &construct!(ListOffsetsRequest { replica_id: -1, topics: topics.collect() })).await?;
+
+        let listed = response.topics.iter().flat_map(|topic| {
+            topic
+                .partitions
+                .iter()
+                .map(|partition| ((&*topic.name, partition.partition_index.cast_unsigned()), partition))
+        });
+        let listed: BTreeMap<_, _> = listed.collect();
+        let offset = |it: &&FetchPartition| {
+            let listed = listed.get(&(it.name.as_str(), it.partition.partition)).ok_or_else(omitted)?;
+            check(listed.error_code, "listing the offsets")?;
+            to_offset(listed.offset)
+        };
+        Ok(wanted.iter().map(offset).collect())
+    }
+}
+
+fn to_request(wanted: &FetchPartition) -> fetch_request::FetchPartition {
+    construct!(fetch_request::FetchPartition {
+        partition: wanted.partition.partition.cast_signed(),
+        // A deposed leader would otherwise take the mirror's newer records for a divergence.
+        current_leader_epoch: to_epoch(Some(wanted.leader.epoch)),
+        fetch_offset: wanted.position.offset.cast_signed(),
+        last_fetched_epoch: to_epoch(wanted.position.epoch),
+        partition_max_bytes: wanted.bytes_max.cast_signed(),
+    })
+}
+
+fn to_fetched(data: PartitionData) -> Result<FetchedPartition> {
+    check(data.error_code, "a fetch")?;
+    let diverging = u64::try_from(data.diverging_epoch.end_offset).ok();
+    let divergence =
+        diverging.map(|offset| Divergence { epoch: u64::try_from(data.diverging_epoch.epoch).ok(), offset });
+    let (log_start, end) = (to_offset(data.log_start_offset)?, to_offset(data.high_watermark)?);
+    if log_start > end {
+        return Err(Error::Invalid(format!(
+            "the source reports the log start {log_start}, which is after its end {end}"
+        )));
+    }
+    Ok(FetchedPartition {
+        records: data.records.unwrap_or_default(),
+        log_start,
+        end,
+        divergence,
+        ..FetchedPartition::default()
+    })
+}
+
+fn explain_out_of_range(offset: u64, log_start: u64, end: u64) -> Result<FetchedPartition> {
+    if (log_start..=end).contains(&offset) || log_start > end {
+        return Err(Error::Unavailable(format!(
+            "the source has the offsets {log_start} to {end}, but refuses offset {offset}"
+        )));
+    }
+    let divergence = (offset > end).then_some(Divergence { epoch: None, offset: end });
+    Ok(FetchedPartition { log_start, end, divergence, ..FetchedPartition::default() })
+}
+
+fn to_epoch(epoch: Option<u64>) -> i32 {
+    epoch.and_then(|epoch| i32::try_from(epoch).ok()).unwrap_or(-1)
+}
+
+fn to_offset(offset: i64) -> Result<u64> {
+    u64::try_from(offset).map_err(|_| Error::Unavailable(format!("the source reports the offset {offset}")))
+}
+
+fn omitted() -> Error {
+    Error::Unavailable("the source has left the partition out of its response".into())
+}

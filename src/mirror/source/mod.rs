@@ -1,0 +1,196 @@
+//! The cluster that a mirror copies, whichever protocol it speaks. Its responses are not trusted.
+
+mod highwater;
+mod kafka;
+mod url;
+
+pub(crate) use url::{Protocol, Url};
+
+use crate::{
+    Node,
+    error::{Error, Result},
+};
+use bytes::Bytes;
+use highwater_protocol::{
+    api::{Binary, Divergence, SourcePartition},
+    types::{GroupName, TopicId, TopicName, TopicPartition, security::SecurityChange},
+};
+use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// The most bytes of responses that a node holds. It has room for the largest batch.
+pub(crate) const RESPONSE_POOL_BYTES: usize = 64 << 20;
+/// Longest time that the source may take for a response, beyond the wait of a long poll.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A client of a source.
+pub(crate) enum Source {
+    Kafka(Box<kafka::Kafka>),
+    Highwater(highwater::Highwater),
+}
+
+/// A topic of the source.
+#[derive(Clone, Debug)]
+pub(crate) struct Topic {
+    pub(crate) name: String,
+    pub(crate) id: TopicId,
+    pub(crate) replication_factor: u32,
+    /// The leader of each partition.
+    pub(crate) leaders: Vec<Option<Leader>>,
+    /// The settings, as they are stored here. For Kafka, [`Source::read_settings`] fills them in.
+    pub(crate) settings: Vec<(String, String)>,
+    /// Why the topic cannot be copied.
+    pub(crate) error: Option<Error>,
+    /// What does not carry over.
+    pub(crate) notes: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Leader {
+    pub(crate) node: u32,
+    pub(crate) epoch: u64,
+}
+
+/// A place in a partition's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Position {
+    pub(crate) offset: u64,
+    /// The source's leader epoch of the record before the offset.
+    pub(crate) epoch: Option<u64>,
+}
+
+/// A partition to fetch.
+#[derive(Clone, Debug)]
+pub(crate) struct FetchPartition {
+    pub(crate) name: TopicName,
+    /// The partition, with the source's id of its topic.
+    pub(crate) partition: TopicPartition,
+    pub(crate) leader: Leader,
+    pub(crate) position: Position,
+    pub(crate) bytes_max: u32,
+    /// Whether [`FetchedPartition::comparison`] is due.
+    pub(crate) wants_comparison: bool,
+    /// See [`highwater_protocol::api::MirrorPosition::queues_checksum`].
+    pub(crate) queues_checksum: Option<u32>,
+}
+
+/// A partition at the source.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FetchedPartition {
+    /// The batches, of which the last one may be incomplete.
+    pub(crate) records: Bytes,
+    pub(crate) log_start: u64,
+    pub(crate) end: u64,
+    pub(crate) divergence: Option<Divergence>,
+    /// What else a Highwater source knows of the partition. It is present whenever there is a gap before the records.
+    pub(crate) comparison: Option<SourcePartition>,
+    /// Whether the source has said nothing about the partition, so that the other fields are void.
+    pub(crate) is_omitted: bool,
+}
+
+/// The response to a fetch.
+pub(crate) struct Fetched {
+    /// The partitions, in the order of the request.
+    pub(crate) partitions: Vec<Result<FetchedPartition>>,
+    /// The response's share of the node's pool.
+    pub(crate) permit: Option<OwnedSemaphorePermit>,
+}
+
+/// The consumer groups of the source.
+#[derive(Debug, Default)]
+pub(crate) struct Groups {
+    pub(crate) groups: Vec<Group>,
+    /// Kafka's share groups, which are not copied.
+    pub(crate) share_groups: Vec<String>,
+    /// Why groups may be missing.
+    pub(crate) error: Option<Error>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Group {
+    pub(crate) name: GroupName,
+    pub(crate) has_members: bool,
+    pub(crate) offsets: Vec<GroupOffset>,
+}
+
+#[derive(Debug)]
+pub(crate) struct GroupOffset {
+    pub(crate) topic: String,
+    pub(crate) partition: u32,
+    pub(crate) offset: u64,
+    pub(crate) metadata: String,
+}
+
+/// The users, ACLs and quotas of the source.
+#[derive(Debug, Default)]
+pub(crate) struct Security {
+    /// The changes that create them; `None` if they have the known version, or may not be read.
+    pub(crate) changes: Option<Vec<SecurityChange>>,
+    pub(crate) version: u64,
+    /// The keys of the items that the source copied from this cluster before the two exchanged their roles.
+    pub(crate) copied: Vec<Binary>,
+    /// What does not carry over.
+    pub(crate) notes: Vec<String>,
+}
+
+impl Source {
+    pub(crate) async fn connect(node: &Node, url: &str) -> Result<Self> {
+        let url = Url::parse(url, &node.service.secrets_dir)?;
+        Ok(match url.protocol {
+            Protocol::Kafka => Self::Kafka(Box::new(kafka::Kafka::new(node, url))),
+            Protocol::Highwater => Self::Highwater(highwater::Highwater::connect(node, &url).await?),
+        })
+    }
+
+    pub(crate) fn as_highwater(&self) -> Option<&highwater::Highwater> {
+        match self {
+            Self::Kafka(_) => None,
+            Self::Highwater(source) => Some(source),
+        }
+    }
+
+    /// Describes the named topics, as far as they exist, or all.
+    pub(crate) async fn topics(&self, names: Option<Vec<TopicName>>) -> Result<Vec<Topic>> {
+        match self {
+            Self::Kafka(source) => source.topics(names).await,
+            Self::Highwater(source) => source.topics(names).await,
+        }
+    }
+
+    pub(crate) async fn read_settings(&self, topics: &mut [Topic]) -> Result<()> {
+        match self {
+            Self::Kafka(source) => source.read_settings(topics).await,
+            Self::Highwater(_) => Ok(()),
+        }
+    }
+
+    /// Fetches partitions from their leader, including the records of open and aborted transactions.
+    pub(crate) async fn fetch(
+        &self,
+        leader: u32,
+        partitions: &[FetchPartition],
+        bytes_max: u32,
+        wait: Duration,
+    ) -> Result<Fetched> {
+        let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(0);
+        match self {
+            Self::Kafka(source) => source.fetch(leader, partitions, bytes_max, wait_ms).await,
+            Self::Highwater(source) => source.fetch(leader, partitions, bytes_max, wait_ms).await,
+        }
+    }
+
+    /// Reads the committed offsets. With `is_final`, an offset that a transaction is about to change is an error.
+    pub(crate) async fn groups(&self, is_final: bool) -> Result<Groups> {
+        match self {
+            Self::Kafka(source) => source.groups(is_final).await,
+            Self::Highwater(source) => source.groups().await,
+        }
+    }
+
+    pub(crate) async fn security(&self, mirror: &str, known_version: Option<u64>) -> Result<Security> {
+        match self {
+            Self::Kafka(source) => source.security().await,
+            Self::Highwater(source) => source.security(mirror, known_version).await,
+        }
+    }
+}

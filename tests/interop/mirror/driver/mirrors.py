@@ -1,0 +1,85 @@
+"""A Highwater cluster and its `mirror` commands."""
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from apache_kafka import Kafka
+from brokers import Broker
+from cluster import TIMEOUT, Cluster, wait_until
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import OffsetSpec  # type: ignore[attr-defined]
+
+
+class Highwater(Broker):
+    cluster: Cluster
+
+    def run(self, *args: str) -> subprocess.CompletedProcess[str]:
+        command = [self.cluster.binary, "--cluster", self.cluster.directory / "dev.toml", *args]
+        return subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT)
+
+    def mirror(self, *args: str, succeeds: bool = True) -> str:
+        process = self.run("mirror", *args)
+        assert (process.returncode == 0) == succeeds, process.stdout + process.stderr
+        return process.stdout + process.stderr
+
+    def status(self, name: str) -> Any:
+        return (json.loads(self.run("-o", "json", "mirror", "status", name).stdout or "[]") or [None])[0]
+
+    def wait_until_copied(self, name: str, source: Broker, *topics: str) -> None:
+        """Waits until the mirror has reached the offsets at which the source's topics end now."""
+        wanted = {topic: end_offsets(source, topic) for topic in topics}
+
+        def has_reached() -> bool:
+            found = (self.status(name) or {"topics": []})["topics"]
+            ends = {it["topic"]: [partition["end"] for partition in it["partitions"]] for it in found}
+            return all(
+                len(ends.get(topic, [])) == len(offsets) and all(map(int.__ge__, ends[topic], offsets))
+                for topic, offsets in wanted.items()
+            )
+
+        try:
+            wait_until(f"mirror {name} to catch up", has_reached)
+        except AssertionError as error:
+            raise AssertionError(f"{wanted}\n{self.run('mirror', 'status', name, '--partitions').stdout}") from error
+
+
+def end_offsets(broker: Broker, topic: str) -> list[int]:
+    def list_ends() -> list[int]:
+        end = OffsetSpec.latest()  # type: ignore[no-untyped-call]
+        latest = {TopicPartition(topic, it): end for it in sorted(broker.partitions(topic))}
+        futures = broker.admin.list_offsets(latest, request_timeout=5)
+        return [futures[it].result().offset for it in latest]
+
+    ends: list[int] = wait_until(f"the end of {topic}", list_ends)
+    return ends
+
+
+@contextmanager
+def start_highwater(binary: Path, directory: Path, name: str, port: int) -> Iterator[Highwater]:
+    cluster = Cluster(binary, directory / name, port, port + 24)
+    try:
+        cluster.start()
+        (cluster.directory / "highwater-secrets").symlink_to(directory / "highwater-secrets")
+        yield Highwater(cluster.servers, cluster)
+    finally:
+        cluster.stop()
+
+
+@dataclass
+class Setup:
+    kafka: Kafka
+    source: Broker
+    highwater: Highwater
+    work: Path
+    directory: Path
+    megabytes: int
+
+    def create_mirror(self, name: str, *options: str) -> None:
+        """Mirrors the topics whose names start with the mirror's."""
+        url = f"kafka://{self.kafka.addresses()}"
+        self.highwater.mirror("create", name, "--from", url, "--topics", f"{name}*", *options)

@@ -14,7 +14,10 @@ use highwater_broker::{
 };
 use highwater_protocol::types::TopicPartition;
 use highwater_util::MirrorBug;
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
+
+/// Interval of the checks once all mirrors are deleted. A partition that had no leader then may still have its old role.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(node: &Node) {
     let mut steps = Tasks::new();
@@ -34,7 +37,8 @@ pub(crate) async fn run(node: &Node) {
             }
         });
 
-        let _ = steps.run_during(tokio::time::timeout(POLL_INTERVAL, version.changed())).await;
+        let interval = if metadata.mirrors.links.is_empty() { IDLE_INTERVAL } else { POLL_INTERVAL };
+        let _ = steps.run_during(tokio::time::timeout(interval, version.changed())).await;
         running = steps.keys();
     }
 }

@@ -3,7 +3,8 @@
 use super::*;
 use highwater::{
     GroupName, NewTopic, Position, Record,
-    client::{ErrorCode, MirrorConfig, MirrorState, Promotion, PromotionMode},
+    client::{ClusterChange, ErrorCode, MirrorConfig, MirrorState, Promotion, PromotionMode},
+    testing::{AmqpMessage, AmqpSession, RocketmqConnection},
     types::{TransactionOutcome, security::AclFilter},
 };
 use highwater_chaos::scripted_kafka::{Kafka, Log, URL};
@@ -497,5 +498,42 @@ fn promoted_mirror_reports_new_partitions_and_keeps_a_deleted_topic_deleted() {
         it.kafka.topic().logs.push(Log::default());
         it.kafka.create("orders.us", 1);
         assert_contains(&it.problem().await, "that this cluster lacks: orders, orders.us");
+    });
+}
+
+#[test]
+fn rocketmq_and_jms_clients_read_a_mirrored_topic_and_cannot_write() {
+    with_kafka(1, 1, async |it| {
+        it.create().await;
+        let node = it.cluster.node(highwater::NodeId(1)).unwrap();
+        let session = AmqpSession::connect(node.local_amqp(), "app", Some(&ORDERS)).await.unwrap();
+        let jms = session.subscribe(&ORDERS, "news").await.unwrap();
+        let mut rocketmq = RocketmqConnection::new(node.local_rocketmq(), ORDERS, 0);
+
+        it.kafka.log(0).append(1, "");
+        assert_eq!(rocketmq.pull(0, 5_000).await.unwrap(), [(0, "0".into())]);
+        assert_eq!(jms.receive(1, Duration::from_secs(5)).await.unwrap()[0].body(), b"0");
+        rocketmq.send(&["x".into()], it.cluster.now_ms()).await.unwrap_err();
+        let error =
+            jms.send(vec![AmqpMessage { to: ORDERS, group: String::new(), body: "x".into() }]).await.unwrap_err();
+        assert_contains(&error.to_string(), "read-only copy");
+        assert_eq!(it.offsets().await, [0]);
+    });
+}
+
+#[test]
+fn copying_continues_while_replicas_move() {
+    with_kafka(4, 2, async |it| {
+        it.create().await;
+        let drain = it.admin.change_cluster(ClusterChange::Drain(it.cluster.leader(&ORDERS, 0).await));
+        let grow = async {
+            for _ in 0..100 {
+                it.kafka.log(0).append(1, "");
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        futures_util::future::join(drain, grow).await.0.unwrap();
+        assert_eq!(it.copied().await.all_problems(), [""; 0]);
+        assert_eq!(it.offsets().await, Vec::from_iter(0..100));
     });
 }

@@ -1,6 +1,6 @@
 //! Two clusters under load, with crashes at each step of a switchover and of a failover.
 //!
-//! The seed selects the step, and who crashes at it. `MIRROR_SEEDS=N` runs N seeds of each kind; 42 cover all choices.
+//! The seed selects the step, and who crashes at it. `MIRROR_SEEDS=0..42` covers all choices.
 
 use super::{from_highwater::create_mirror, *};
 use anyhow::ensure;
@@ -272,9 +272,11 @@ fn run(is_failover: bool, seed: u64) -> Result<()> {
 
 fn run_seeds(is_failover: bool) {
     let _without_bugs = INJECTION.read();
-    let seeds = std::env::var("MIRROR_SEEDS").map_or(SEEDS_WITHOUT_CRASHES + 1, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("MIRROR_SEEDS").unwrap_or(format!("0..{}", SEEDS_WITHOUT_CRASHES + 1));
+    let (first, end) = seeds.split_once("..").expect("seeds are given as FIRST..END");
+    let seeds = first.parse().unwrap()..end.parse().unwrap();
     let failures: Vec<_> =
-        (0..seeds).filter_map(|seed| run(is_failover, seed).err()).map(|error| format!("{error:#}")).collect();
+        seeds.filter_map(|seed| run(is_failover, seed).err()).map(|error| format!("{error:#}")).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 

@@ -64,6 +64,9 @@ impl Followers {
     /// Creates a follower for each new leadership or role, and drops the others.
     fn update(&self, node: &Node, metadata: &Metadata) {
         let mut before = self.by_partition.take();
+        if metadata.mirrors.topics.is_empty() {
+            return;
+        }
         let followers = node.led_partitions().into_iter().filter_map(|(partition, handle)| {
             let (linked, _) = metadata.mirrors.find(partition.topic)?;
             let state = metadata.mirrors.state_of(partition.topic)?;

@@ -307,6 +307,13 @@ impl TestCluster {
         let second = Self(Rc::new(ClusterState::new(config)));
         self.0.second.replace(Some(second.clone()));
         second.start_all().await;
+
+        // A client dials a node without an address by its id, which would lead to the first cluster.
+        let has_addresses = |id| {
+            let nodes = second.node(id).map(|node| node.controller().metadata().nodes.clone()).unwrap_or_default();
+            nodes.values().filter(|node| !node.addresses.native.is_empty()).count() == second.nodes().count()
+        };
+        wait_for("the nodes to register", async || second.nodes().all(has_addresses).then_some(())).await;
         second
     }
 

@@ -8,7 +8,7 @@ import urllib.parse
 from cluster import Api, Cluster, log_in, send, wait_until
 from described import DescribedApi
 
-PAGES = ["/", "/topology", "/topics", "/groups", "/queues", "/clients", "/quotas", "/users", "/acls"]
+PAGES = ["/", "/topology", "/topics", "/groups", "/queues", "/mirrors", "/clients", "/quotas", "/users", "/acls"]
 LISTS = ["/cluster", "/cluster/partitions", "/cluster/moves", "/topics", "/groups", "/queues"]
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 

@@ -10,7 +10,7 @@ from cluster import Api, Cluster, log_in, send, wait_until
 from described import DescribedApi
 
 PAGES = ["/", "/topology", "/topics", "/topics/orders", "/topics/orders/messages", "/groups", "/groups/billing"]
-PAGES += ["/queues", "/queues/orders/mailer", "/queues/orders/mailer/dead-letters", "/clients", "/quotas", "/users", "/acls"]
+PAGES += ["/queues", "/queues/orders/mailer", "/queues/orders/mailer/dead-letters", "/mirrors", "/clients", "/quotas", "/users", "/acls"]
 
 
 class Faults(unittest.TestCase):

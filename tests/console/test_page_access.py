@@ -4,7 +4,7 @@ from browser import BrowserTest
 from cluster import Api, Cluster, wait_until
 from playwright.sync_api import expect
 
-LISTS = ("/", "/topology", "/topics", "/groups", "/queues", "/clients", "/quotas", "/users", "/acls")
+LISTS = ("/", "/topology", "/topics", "/groups", "/queues", "/mirrors", "/clients", "/quotas", "/users", "/acls")
 
 
 class PageAccess(BrowserTest):

@@ -361,6 +361,19 @@ class Pages(BrowserTest):
         self.submit("Remove quota")
         self.assertEqual(self.api.call("GET", "/quotas", {"search": "shop"})["items"], [general])
 
+    def test_mirrors_page_shows_the_lag_of_each_topic(self):
+        page = self.visit("/mirrors")
+        expect(page.get_by_text("No mirrors yet")).to_be_visible()
+        with Cluster() as source:
+            source.cli("topic", "create", "copied")
+            address = re.search(r'^kafka = "(.*)"', (source.directory / "dev.toml").read_text(), re.M)[1]
+            self.api.call("PUT", "/mirrors/dr", {"from": f"kafka://{address}", "topics": ["copied"]})
+            wait_until("the lag is known", lambda: [it["lag"] for it in self.api.call("GET", "/mirrors")["items"]] == [0])
+            page.reload()
+            expect(page.locator("#topic-copied td.number")).to_have_text("0")
+            self.audit("mirrors")
+        self.api.call("DELETE", "/mirrors/dr", {"force": True, "confirm": "dr"})
+
     def test_oversized_form_is_rejected_with_a_reason(self):
         self.create_topic("small")
         page = self.visit("/topics/small/messages")

@@ -410,7 +410,13 @@ fn bad_batch_stops_only_its_partition_and_names_the_offset() {
 }
 
 #[test]
-fn corrupted_responses_never_stop_a_node_or_change_a_record() {
+fn corrupted_responses_never_stop_a_node_change_a_record_or_take_much_memory() {
+    // The whole simulation runs on this thread.
+    let bytes = allocation_counter::measure(mirror_corrupted_responses).bytes_max;
+    assert!(bytes < 128 << 20, "the node has taken {bytes} bytes");
+}
+
+fn mirror_corrupted_responses() {
     with_kafka(1, 2, async |it| {
         it.kafka.state().offsets.insert("billing", 1);
         it.kafka.state().readers = vec!["User:alice"];

@@ -13,6 +13,9 @@ use highwater_protocol::{
     types::{NAME_BYTES_MAX, TopicId, TopicName},
 };
 
+/// The age of the last fetch up to which the source is taken to have a partition's records.
+const CURRENT_MS: u64 = 5_000;
+
 /// Sets aside each topic of a former primary that took records after its mirror's last fetch.
 pub(super) async fn after_failover(mirror: &Mirror<'_>) -> Result<Outcome> {
     let metadata = mirror.node.metadata();
@@ -46,11 +49,11 @@ fn has_diverged(topic: &MirroredTopic) -> bool {
 /// Renames a topic whose partitions have all reported. Returns its new name.
 pub(crate) async fn set_aside(node: &Node, mirror: &str, id: TopicId, topic: &MirroredTopic) -> Result<TopicName> {
     // A partition keeps everything unless the source is known to have its records.
+    let is_current =
+        |it: &MirroredPartition| it.fetched_ms_ago.is_some_and(|ms| ms <= CURRENT_MS) && it.problem.is_none();
     let start = |partition: &MirroredPartition| match partition.diverged_at {
         Some(offset) => offset,
-        None if has_diverged(topic) && partition.fetched_ms_ago.is_some() && partition.problem.is_none() => {
-            partition.end
-        }
+        None if has_diverged(topic) && is_current(partition) => partition.end,
         None => 0,
     };
 

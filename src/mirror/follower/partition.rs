@@ -237,7 +237,9 @@ impl Follower {
         let Converted { commands, end, error } = match self.first_step(from.offset, &fetched) {
             Ok(Some((step, offset))) => {
                 let end = Position { offset, epoch: from.epoch.filter(|_| offset == from.offset) };
-                Converted { commands: vec![step.command()], end, error: None }
+                // The fetch must not count as a success before the partition shows that it has diverged.
+                let error = matches!(step, MirrorStep::Diverge(_)).then(|| Error::local("the records differ"));
+                Converted { commands: vec![step.command()], end, error }
             }
             Ok(None) => converted,
             Err(error) => Converted { commands: Vec::new(), end: from, error: Some(error) },

@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const HEALTH: &str = "reports on nodes, disks or clients, which the model does not have";
 const REPAIR: &str = "needs lost or damaged replicas, which are the subject of the simulation";
-const MIRRORS: &str = "concerns mirrors, which are checked after a script; their nodes make most of these requests";
+const MIRRORS: &str = "concerns mirrors, which are checked after a script and not in its steps";
 const LOGINS: &str = "logs in, or manages users, credentials or quotas; a script's users are fixed, and have no quotas";
 const REPLIES: &str = "concerns reply destinations, which store nothing";
 const DISCOVERY: &str = "returns only addresses, versions or constants; a script's clients know their nodes";
@@ -32,6 +32,9 @@ const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Native, "ClusterStatus, DescribeHealth, SafeToStop, ReadClocks, ReadStatistics, ListClients", HEALTH),
     (Native, "DescribeStorage, PlanRepair, Repair, StartScrub, SetThrottle", REPAIR),
     (Native, "AlterMirror, DescribeMirrors, ReadMirrorSource, CompareMirror, MirrorOffsets", MIRRORS),
+    (Http, "GET /mirrors, PUT /mirrors/{mirror}, PATCH /mirrors/{mirror}, DELETE /mirrors/{mirror}", MIRRORS),
+    (Http, "POST /mirrors/{mirror}/pause, POST /mirrors/{mirror}/resume", MIRRORS),
+    (Http, "POST /mirrors/{mirror}/promote, POST /mirrors/{mirror}/resync", MIRRORS),
     (Native, "DescribeSecurity, ListUsers, ListQuotas, ListStorageQuotas", LOGINS),
     (Native, "OpenReplyDestination, ReceiveReplies, SendReply, CloseReplyDestination", REPLIES),
     (Native, "RegisterMember, ReadGroup, ConfigureGroup, CommitUnfenced", FOR_GATEWAYS),

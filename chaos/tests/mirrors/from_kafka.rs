@@ -411,12 +411,13 @@ fn bad_batch_stops_only_its_partition_and_names_the_offset() {
 
 #[test]
 fn corrupted_responses_never_stop_a_node_change_a_record_or_take_much_memory() {
-    // The whole simulation runs on this thread.
-    let bytes = allocation_counter::measure(mirror_corrupted_responses).bytes_max;
-    assert!(bytes < 128 << 20, "the node has taken {bytes} bytes");
+    // The whole simulation runs on this thread, and its disk is in memory too.
+    let peak = |is_corrupted| allocation_counter::measure(|| mirror_responses(is_corrupted)).bytes_max;
+    let (intact, corrupted) = (peak(false), peak(true));
+    assert!(corrupted < intact + (64 << 20), "corruption has raised the peak from {intact} to {corrupted} bytes");
 }
 
-fn mirror_corrupted_responses() {
+fn mirror_responses(is_corrupted: bool) {
     with_kafka(1, 2, async |it| {
         it.kafka.state().offsets.insert("billing", 1);
         it.kafka.state().readers = vec!["User:alice"];
@@ -428,6 +429,7 @@ fn mirror_corrupted_responses() {
             let [kind, byte, high, low, ..] = random.to_be_bytes();
             let position = usize::from(u16::from_be_bytes([high, low])) % response.len();
             match kind % 8 {
+                _ if !is_corrupted => {}
                 0 => response[position] = byte,
                 1 => response[position..].iter_mut().take(4).for_each(|it| *it = 0xff),
                 2 => response[position] ^= 1 << (byte % 8),

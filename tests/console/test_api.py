@@ -127,7 +127,7 @@ class NodeApi(unittest.TestCase):
             self.assertEqual(call("GET", "/mirrors")["mirrors"][0]["state"], "paused")
             call("POST", "/mirrors/dr/resume")
 
-            source.cli("topic", "delete", "copied", "--yes")
+            source.cli("topic", "delete", "copied")
             source.cli("topic", "create", "copied")
             wait_until("the new topic is noticed", lambda: call("GET", "/mirrors")["items"][0]["has_problems"])
             call("POST", "/mirrors/dr/resync", {"topics": ["copied"], "confirm": "dr"})

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 from statistics import mean, median
+from subprocess import DEVNULL, PIPE
 
 from brokers import Broker
 from confluent_kafka import KafkaError, Producer
@@ -105,7 +106,8 @@ def one_reader(setup: Setup) -> None:
         parallel = download(port, s3.objects("/topics/"))
         started = time.monotonic()
         command = nodes.command("consume", "history", "--from", "earliest", "--count", str(count))
-        subprocess.run(command, env=ENVIRONMENT, stdout=subprocess.DEVNULL, check=True, timeout=3 * TIMEOUT)
+        reader = subprocess.run(command, env=ENVIRONMENT, stdout=DEVNULL, stderr=PIPE, timeout=3 * TIMEOUT)
+        assert reader.returncode == 0, reader.stderr
         rate = count / records_in(1) / (time.monotonic() - started)
         # The better baseline counts: the first may have warmed the server's caches.
         parallel = max(parallel, download(port, s3.objects("/topics/")))
@@ -122,10 +124,10 @@ def readers(nodes: Nodes, count: int) -> Iterator[None]:
         while not stopped.is_set():
             # Real readers would not take the processors of the nodes and of the producer.
             command = nodes.command("consume", "history", "--from", str(start), "--count", str(count - start))
-            with subprocess.Popen(["nice", "-n19", *command], env=ENVIRONMENT, stdout=subprocess.DEVNULL) as process:
+            with subprocess.Popen(["nice", "-n19", *command], env=ENVIRONMENT, stdout=DEVNULL, stderr=PIPE) as process:
                 while process.poll() is None and not stopped.wait(0.2):
                     pass
-                assert not process.poll(), "a reader has failed"
+                assert not process.poll(), f"a reader has failed: {process.communicate()[1]!r}"
                 process.kill()
             start = 0
 

@@ -122,12 +122,14 @@ def readers(nodes: Nodes, count: int) -> Iterator[None]:
 
     def read(start: int) -> None:
         while not stopped.is_set():
-            # Real readers would not take the processors of the nodes and of the producer.
             command = nodes.command("consume", "history", "--from", str(start), "--count", str(count - start))
-            with subprocess.Popen(["nice", "-n19", *command], env=ENVIRONMENT, stdout=DEVNULL, stderr=PIPE) as process:
+            with subprocess.Popen(command, env=ENVIRONMENT, stdout=DEVNULL, stderr=PIPE) as process:
                 while process.poll() is None and not stopped.wait(0.2):
                     pass
-                assert not process.poll(), f"a reader has failed: {process.communicate()[1]!r}"
+                if process.poll():
+                    # On a busy machine, its connection can time out.
+                    print(f"        restarting a reader: {process.communicate()[1][-200:]!r}", flush=True)
+                    continue
                 process.kill()
             start = 0
 

@@ -1,0 +1,101 @@
+# The steps are in docs/operations/deployment.md. The release's name is that of the StatefulSet, whose pods are
+# RELEASE-1, RELEASE-2 and so on. The number is the node's id.
+
+# Your build of config/Dockerfile, such as registry.example.org/highwater:0.1.3. Required.
+image: ""
+imagePullPolicy: IfNotPresent
+
+# Number of nodes: 1, or at least 3. Before you lower it, run `highwater cluster remove` for the highest ids.
+replicas: 3
+# The name in the certificates (`highwater cert --cluster-name`). It cannot change.
+clusterName: highwater
+# Existing Secret with ca.pem, and with node-ID.pem and node-ID.key of each node.
+tlsSecret: highwater-tls
+
+# Listeners for clients inside Kubernetes, at RELEASE-ID.RELEASE.NAMESPACE.svc. Each value selects the accepted clients:
+#   certificate  those with a certificate from `highwater cert client`, over TLS
+#   login        those with a password, a token or an access key, over TLS
+#   anonymous    all; TLS is optional, except for native clients
+#   disabled     no listener; not for `native`
+# A new cluster has no users, so create them before you set `native` to `login`.
+listeners:
+  native: certificate # 7420, UDP and TCP
+  kafka: certificate # 9092
+  rocketmq: disabled # 9876
+  rocketmq_grpc: disabled # 8081
+  amqp: disabled # 5672
+
+# Access from outside Kubernetes, through one Service for each pod, named RELEASE-ID-external.
+external:
+  # The host that the nodes advertise, such as broker-{id}.example.org; {id} is the node's id. It must be in the node's
+  # certificate, and lead to the node's Service. Empty: no access from outside.
+  host: ""
+  # LoadBalancer, or NodePort. With NodePort, all nodes may have the same host.
+  type: LoadBalancer
+  # With NodePort, a listener's port is this number + 10 × the node's id + 0 (native), 1 (kafka), 2 (rocketmq),
+  # 3 (rocketmq_grpc) or 4 (amqp).
+  nodePortBase: 30000
+  # Exposes the native listener on port 7420, with the setting of `listeners.native`. A node advertises only one native
+  # address, so native clients inside Kubernetes then use `host` too.
+  native: true
+  # Set it to false if the load balancer cannot serve UDP and TCP on one port. Native clients then use TCP.
+  # Delete the Services before you change it, because a patch confuses ports with the same number.
+  udp: true
+  # Further listeners: `certificate`, `login` or `disabled`.
+  listeners:
+    kafka: login # 9094
+    rocketmq: disabled # 9878
+    rocketmq_grpc: disabled # 8083
+    amqp: disabled # 5674
+  # Annotations of each Service, such as `external-dns.alpha.kubernetes.io/hostname`. {id} is replaced.
+  annotations: {}
+  # Further fields of each Service's spec, such as `loadBalancerSourceRanges`. {id} is replaced.
+  serviceSpec: {}
+
+# Tiered storage; see docs/operations/tiered-storage.md.
+archive:
+  # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://ACCOUNT/CONTAINER/PREFIX. Empty: no tiered storage.
+  url: ""
+  # URL of the server, if it is not the provider's.
+  endpoint: ""
+  # Region of an S3 bucket.
+  region: ""
+  # `file` (from the Secret), `environment` (see `env` and `podSpec.serviceAccountName`) or `instance`.
+  credentials: file
+  # Encrypts the objects with the keys from the Secret.
+  encrypt: true
+  # Existing Secret with the files `credentials` and `archive.key`, as far as the two values above need them.
+  secret: highwater-archive
+
+# Further configuration, as TOML; see `highwater config template`. It is merged with the chart's, and its [[listener]]
+# tables follow the chart's. {id} is replaced. A change restarts the pods. For example:
+#   config: |
+#     [topics]
+#     partitions = 6
+config: ""
+# Existing Secrets with files that `config` names. Each is mounted at /etc/highwater/secrets/NAME.
+secrets: []
+# Further environment variables, as in a container's `env`.
+env: []
+
+# Longest time for which a terminating pod waits until its node is safe to stop. It then stops anyway. 0: no wait.
+safeToStopTimeoutSeconds: 600
+# RollingUpdate, or OnDelete to restart each pod yourself.
+updateStrategy: RollingUpdate
+# Longest time that a node may take to recover its log before it is restarted.
+startupTimeoutSeconds: 600
+
+# Each node's volume. Kubernetes rejects changes of these values after the installation.
+storage:
+  size: 20Gi
+  # Empty: the default storage class.
+  className: ""
+# The container's resources. A node derives its limit of replicas from the memory limit.
+resources:
+  requests: { cpu: "1", memory: 2Gi }
+  limits: { memory: 2Gi }
+# Annotations of the pods. Metrics are at /metrics on port 7423.
+podAnnotations: {}
+# Further fields of the pods' spec, such as `nodeSelector`, `tolerations`, `imagePullSecrets` or `serviceAccountName`.
+# `affinity` and `securityContext` replace the chart's.
+podSpec: {}

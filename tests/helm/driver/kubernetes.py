@@ -1,0 +1,208 @@
+"""Plays the parts of Kubernetes that the chart relies on: the StatefulSet controller, the kubelet, DNS and Services.
+
+Commands, users, variables, volumes, probes, hooks and ports all come from the rendered objects and the Dockerfile.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+from chart import ROOT, Object, find, render
+from network import Host, forward, shell, wait_until
+
+# The address of a machine of the cluster, for Services of type NodePort. Load balancers have the addresses below it.
+MACHINE_IP = "192.0.2.100"
+
+
+def image_instruction(name: str) -> str:
+    return str(re.findall(rf"^{name} (.*)", (ROOT / "config/Dockerfile").read_text(), re.MULTILINE)[-1])
+
+
+class Pod:
+    def __init__(self, cluster: "Cluster", ordinal: int) -> None:
+        stateful_set = find(cluster.objects, "StatefulSet")
+        self.name = f"{stateful_set['metadata']['name']}-{ordinal}"
+        self.template: Object = stateful_set["spec"]["template"]
+        self.labels = self.template["metadata"]["labels"] | {
+            "apps.kubernetes.io/pod-index": str(ordinal),
+            "statefulset.kubernetes.io/pod-name": self.name,
+        }
+        [self.container] = self.template["spec"]["containers"]
+        self.is_terminating = False
+
+        self.host = Host(cluster.binary, cluster.inside_names)
+        self.host.user = self.template["spec"]["securityContext"]["runAsUser"]
+        self.host.directory = image_instruction("WORKDIR")
+        for mount in self.container["volumeMounts"]:
+            self.host.mount(self._prepare_volume(cluster, mount["name"]), mount["mountPath"])
+        if self.container["securityContext"]["readOnlyRootFilesystem"]:
+            self.host.configure("mount -n -o remount,bind,ro /")
+
+        fields = {f"metadata.labels['{name}']": value for name, value in self.labels.items()}
+        for variable in self.container["env"]:
+            source = variable.get("valueFrom")
+            value = fields[source["fieldRef"]["fieldPath"]] if source else self._expand(variable["value"])
+            self.host.variables[variable["name"]] = value
+
+        words = json.loads(image_instruction("ENTRYPOINT")) + [self._expand(word) for word in self.container["args"]]
+        with (cluster.directory / f"{self.name}.log").open("a") as log:
+            self.process = subprocess.Popen(self.host.command(words), stdout=log, stderr=log)
+
+    def _expand(self, text: str) -> str:
+        return re.sub(r"\$\((\w+)\)", lambda match: self.host.variables.get(match[1], match[0]), text)
+
+    def _prepare_volume(self, cluster: "Cluster", name: str) -> Path:
+        """Volumes belong to root and to the pod's `fsGroup`."""
+        spec = self.template["spec"]
+        group = spec["securityContext"]["fsGroup"]
+        path = cluster.directory / f"{name}-{self.name}"
+        volume = next((volume for volume in spec["volumes"] if volume["name"] == name), None)
+        if volume is None:
+            [claim] = find(cluster.objects, "StatefulSet")["spec"]["volumeClaimTemplates"]
+            assert claim["metadata"]["name"] == name
+            shell(f"install -d -g {group} -m 2775 {path}")
+            return path
+
+        shutil.rmtree(path, ignore_errors=True)
+        if "secret" in volume:
+            shutil.copytree(cluster.directory / "secrets" / volume["secret"]["secretName"], path)
+        else:
+            config_map = find(cluster.objects, "ConfigMap")
+            assert config_map["metadata"]["name"] == volume["configMap"]["name"]
+            path.mkdir()
+            for file, text in config_map["data"].items():
+                (path / file).write_text(text)
+        mode = volume.get("secret", {}).get("defaultMode", 0o644)
+        shell(f"chmod 755 {path}; chown 0:{group} {path}/*; chmod {mode:o} {path}/*")
+        return path
+
+    def probe(self, name: str) -> bool:
+        """Sends a probe as the kubelet does: from outside the pod, to its IP address."""
+        assert self.process.poll() is None, f"{self.name} has exited"
+        probe = self.container[name]
+        [port] = [port["containerPort"] for port in self.container["ports"] if port["name"] == probe["httpGet"]["port"]]
+        url = f"http://{self.host.ip}:{port}{probe['httpGet']['path']}"
+        command = ["curl", "-fs", "--noproxy", "*", "--max-time", str(probe.get("timeoutSeconds", 1)), url]
+        return subprocess.run(command, stdout=subprocess.DEVNULL).returncode == 0
+
+    def wait_until_ready(self) -> None:
+        probes = ["startupProbe", "livenessProbe", "readinessProbe"]
+        wait_until(f"the probes of {self.name}", lambda: all(self.probe(name) for name in probes))
+
+    def run_hook(self) -> subprocess.CompletedProcess[str]:
+        command = self.container.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", ["true"])
+        return subprocess.run(self.host.command(command), stdin=subprocess.DEVNULL, capture_output=True, text=True)
+
+    def is_endpoint_of(self, service: Object) -> bool:
+        is_selected = service["spec"]["selector"].items() <= self.labels.items()
+        if not is_selected or service["spec"].get("publishNotReadyAddresses"):
+            return bool(is_selected)
+        return not self.is_terminating and self.probe("readinessProbe")
+
+
+class Cluster:
+    def __init__(self, binary: Path, directory: Path, release: str = "highwater", namespace: str = "default") -> None:
+        self.binary = binary
+        self.directory = directory
+        self.release = release
+        self.namespace = namespace
+        self.inside_names = directory / "inside-hosts"
+        self.outside_names = directory / "outside-hosts"
+        self.options: list[str] = []
+        self.objects: list[Object] = []
+        self.pods: dict[int, Pod] = {}
+        self._lock = threading.Lock()
+        # Names in public DNS, with their addresses.
+        self.public_names = {f"broker-{id}.example.org": f"192.0.2.{id}" for id in range(1, 6)}
+        self.public_names["machine.example.org"] = MACHINE_IP
+        self.publish()
+
+    def create_secret(self, name: str, files: list[Path]) -> None:
+        path = self.directory / "secrets" / name
+        path.mkdir(parents=True)
+        for file in files:
+            shutil.copy(file, path)
+
+    def apply(self, *options: str) -> None:
+        """Renders the chart with these options after all earlier ones, and changes no pod yet."""
+        self.options += options
+        self.objects = render(f"--namespace={self.namespace}", *self.options, release=self.release)
+        self.publish()
+
+    def reconcile(self) -> None:
+        """Starts the missing pods, and replaces the outdated ones from the highest ordinal down."""
+        spec = find(self.objects, "StatefulSet")["spec"]
+        assert (spec["podManagementPolicy"], spec["updateStrategy"]["type"]) == ("Parallel", "RollingUpdate")
+        ordinals = range(spec["ordinals"]["start"], spec["ordinals"]["start"] + spec["replicas"])
+        for ordinal in ordinals:
+            if ordinal not in self.pods:
+                self.start(ordinal)
+
+        for ordinal in reversed(ordinals):
+            if self.pods[ordinal].template != spec["template"]:
+                hook = self.delete(ordinal)
+                assert hook.returncode == 0, hook.stderr
+                self.start(ordinal)
+            self.pods[ordinal].wait_until_ready()
+
+    def start(self, ordinal: int) -> None:
+        self.pods[ordinal] = Pod(self, ordinal)
+        self.publish()
+
+    def delete(self, ordinal: int) -> subprocess.CompletedProcess[str]:
+        """Runs the hook and sends SIGTERM, and enforces the grace period. Returns the hook's result."""
+        pod = self.pods[ordinal]
+        deadline = time.monotonic() + pod.template["spec"]["terminationGracePeriodSeconds"]
+        pod.is_terminating = True
+        self.publish()
+
+        hook = pod.run_hook()
+        assert time.monotonic() < deadline, "the hook has used up the grace period"
+        pod.process.terminate()
+        assert pod.process.wait(deadline - time.monotonic()) == 0
+        self.kill(ordinal)
+        return hook
+
+    def kill(self, ordinal: int) -> None:
+        pod = self.pods.pop(ordinal)
+        pod.process.kill()
+        pod.process.wait()
+        pod.host.remove()
+        self.publish()
+
+    def publish(self) -> None:
+        """Updates DNS and the Services' forwarding rules."""
+        with self._lock:
+            self._publish()
+
+    def _publish(self) -> None:
+        names = {}
+        rules = []
+        for service in [item for item in self.objects if item["kind"] == "Service"]:
+            name = service["metadata"]["name"]
+            spec = service["spec"]
+            for ordinal, pod in list(self.pods.items()):
+                if not pod.is_endpoint_of(service):
+                    continue
+                if spec.get("clusterIP") == "None":
+                    assert name == find(self.objects, "StatefulSet")["spec"]["serviceName"]
+                    names[f"{pod.name}.{name} {pod.name}.{name}.{self.namespace}.svc"] = pod.host.ip
+                    continue
+
+                assert name == f"{self.release}-{ordinal}-external", f"{name} selects {pod.name}"
+                for port in spec["ports"]:
+                    is_node_port = spec["type"] == "NodePort"
+                    source = (MACHINE_IP, port["nodePort"]) if is_node_port else (f"192.0.2.{ordinal}", port["port"])
+                    rules.append((port["protocol"].lower(), *source, pod.host.ip, port.get("targetPort", port["port"])))
+
+        forward(rules)
+        for path, visible in [(self.inside_names, names | self.public_names), (self.outside_names, self.public_names)]:
+            # One write of a fixed size, so that no lookup sees a truncated file.
+            text = "127.0.0.1 localhost\n" + "".join(f"{ip} {name}\n" for name, ip in visible.items())
+            path.touch()
+            with path.open("r+") as file:
+                file.write(text.ljust(2047) + "\n")

@@ -1,0 +1,184 @@
+"""The cases of `tests/helm/run`."""
+
+import json
+import os
+import shlex
+import signal
+import socket
+import sys
+import tempfile
+import time
+import tomllib
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
+
+from chart import EVERYTHING
+from clients import TOPIC, Client, run_when_settled
+from kubernetes import Cluster
+from network import TIMEOUT_SECONDS, shell, wait_until
+
+CREATE_TOPIC = f"highwater topic create {TOPIC} --partitions 6"
+
+
+def addresses(host: str, port: int) -> str:
+    return ",".join(f"{host.format(id=id)}:{port}" for id in [1, 2, 3])
+
+
+def inside_client(cluster: Cluster) -> Client:
+    host = "highwater-{id}.highwater.default.svc"
+    return Client(cluster, addresses(host, 7420), addresses(host, 9092), outside=False)
+
+
+def wait_until_unsafe(client: Client, node: int) -> None:
+    command = f"highwater cluster safe-to-stop {node}"
+    wait_until(f"node {node} to be needed", lambda: "would have no quorum" in client.host.try_run(command).stdout)
+
+
+def defaults(cluster: Cluster) -> None:
+    """The manual's steps start a cluster that grows without restarts, and whose hook gives up in time."""
+    client = inside_client(cluster)
+    client.follow_manual("Kubernetes")
+    client.host.run(CREATE_TOPIC)
+    assert client.host.try_run("unset HIGHWATER_CERTIFICATE HIGHWATER_KEY; highwater topic list").returncode == 1
+
+    with client.producing():
+        cluster.apply("--set=safeToStopTimeoutSeconds=8")
+        cluster.reconcile()
+    client.verify_records()
+
+    # The hook starts before node 3 has detected the failure.
+    cluster.kill(1)
+    hook = cluster.delete(3)
+    assert hook.returncode == 1 and "no quorum without this node" in hook.stderr, hook
+    print(f"  the hook gave up: {hook.stderr.strip()!r}")
+    cluster.reconcile()
+
+    before = dict(cluster.pods)
+    cluster.apply("--set=replicas=4")
+    cluster.reconcile()
+    assert before.items() <= cluster.pods.items()
+    run_when_settled(client.host, "highwater cluster status")
+    assert len(json.loads(client.host.run("highwater cluster status -o json"))["nodes"]) == 4
+    client.verify_records()
+
+    cluster.pods[4].process.kill()
+    cluster.pods[4].process.wait()
+    assert cluster.pods[4].run_hook().returncode == 0, "the hook waits for a node that is not running"
+
+
+def external(cluster: Cluster) -> None:
+    """Outside clients work through a rolling update, which waits while another node is down."""
+    host = "broker-{id}.example.org"
+    client = Client(cluster, addresses(host, 7420), addresses(host, 9094), outside=True)
+    client.follow_manual("Kubernetes")
+    client.follow_manual("Clients outside Kubernetes")
+    assert client.host.try_run(f"ip route get {cluster.pods[1].host.ip}").returncode != 0
+    client.host.run(CREATE_TOPIC)
+    for transport in ["quic", "tcp"]:
+        locator = f"highwater://broker-1.example.org?transport={transport}"
+        client.host.run(f"highwater --cluster '{locator}' consume {TOPIC} --from earliest")
+    cluster.pods[1].host.run(f"highwater consume {TOPIC} --from earliest")
+    assert client.host.try_run(shlex.join(client.kafka_command("probe"))).returncode == 1, "Kafka needs no login"
+
+    # The hook has no login, and must work all the same.
+    client.host.variables |= {"HIGHWATER_USER": "shop", "HIGHWATER_PASSWORD_FILE": "shop.password"}
+    client.host.run("highwater acl add shop --role admin; highwater security enforce")
+    wait_until("enforcement", lambda: cluster.pods[3].host.try_run("highwater cluster safe-to-stop 3").returncode == 1)
+    password = (client.files / "shop.password").read_text().strip()
+    client.kafka_login = ["security.protocol=SASL_SSL", "sasl.mechanism=SCRAM-SHA-256"]
+    client.kafka_login += ["sasl.username=shop", f"sasl.password={password}"]
+    client.host.run(shlex.join(client.kafka_command("probe")))
+
+    with client.producing():
+        cluster.kill(1)
+        wait_until_unsafe(client, 3)
+        cluster.apply("--set=listeners.native=login")
+        pool = ThreadPoolExecutor()
+        terminating = cluster.pods[3]
+        deletion = pool.submit(cluster.delete, 3)
+        assert not wait([deletion], timeout=15).done, "the hook did not wait"
+        assert terminating.probe("readinessProbe")
+        client.wait_for_acknowledgements()
+        print("  the hook of node 3 waited for 15 s while node 1 was down, and the cluster kept serving")
+
+        cluster.start(1)
+        assert deletion.result(TIMEOUT_SECONDS).returncode == 0
+        client.wait_for_acknowledgements()
+        cluster.reconcile()
+
+    del client.host.variables["HIGHWATER_CERTIFICATE"], client.host.variables["HIGHWATER_KEY"]
+    client.verify_records()
+
+
+def everything(cluster: Cluster) -> None:
+    """A node with every option serves through node ports, uses the archive's Secret, and grows to three nodes."""
+    cluster.release = "broker"
+    cluster.namespace = "shop"
+    client = Client(cluster, "machine.example.org:30010", "machine.example.org:30011", outside=True)
+    client.host.run("""
+        highwater cert ca --cluster-name shop
+        highwater cert client --cluster-name shop --name admin
+        highwater cert node --cluster-name shop --node={1..3} --host 'broker-{id}.broker.shop.svc' \\
+            --host machine.example.org
+        printf '[default]\\naws_access_key_id = TESTKEY\\naws_secret_access_key = secret\\n' > credentials
+        openssl rand -hex 32 > archive.key""")
+    certificates = [client.files / "highwater-certs/ca.pem", *client.files.glob("highwater-certs/node-*")]
+    cluster.create_secret("highwater-tls", certificates)
+    cluster.create_secret("console", certificates)
+    cluster.create_secret("highwater-archive", [client.files / "credentials", client.files / "archive.key"])
+
+    # The store only reads one request; tests/interop/archive has a real one.
+    cluster.public_names["store.example.org"] = "192.0.2.200"
+    shell("ip addr add 192.0.2.200/32 dev lo")
+    with socket.create_server(("192.0.2.200", 9000)) as store:
+        store.settimeout(TIMEOUT_SECONDS)
+        cluster.apply(EVERYTHING)
+        cluster.reconcile()
+        with store.accept()[0] as connection:
+            request = connection.recv(65536).decode(errors="replace")
+    assert " /history" in request and "Credential=TESTKEY/" in request and "/eu-central-1/" in request, request
+
+    pod = cluster.pods[1]
+    config = tomllib.loads(pod.host.run("highwater config check --effective /etc/highwater/config/node-1.toml"))
+    assert (config["node"]["rack"], config["topics"]["partitions"]) == ("rack-1", 2), config
+    assert config["archive"]["key_file"]
+    for listener in config["listener"]:
+        if listener["kind"] != "http":
+            source = client.host if listener["name"].endswith("-external") else pod.host
+            source.run(f"exec 3<>/dev/tcp/{listener['advertised'].replace(':', '/')}")
+
+    client.host.run(CREATE_TOPIC)
+    with client.producing():
+        pass
+    cluster.apply("--set=replicas=3,safeToStopTimeoutSeconds=0")
+    cluster.reconcile()
+    client.verify_records()
+    assert len(json.loads(client.host.try_run("highwater cluster status -o json").stdout)["nodes"]) == 3
+
+
+def main() -> None:
+    cases = {case.__name__: case for case in [defaults, external, everything]}
+    assert os.getpid() == 1, "start this with tests/helm/run, which gives it a network of its own"
+    # Process 1 ignores signals for which it has no handler.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    shell("ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward")
+
+    for name in sys.argv[2:] or cases:
+        print(f"{name}: {cases[name].__doc__}", flush=True)
+        start = time.monotonic()
+        with tempfile.TemporaryDirectory() as directory:
+            cluster = Cluster(Path(sys.argv[1]), Path(directory))
+            try:
+                cases[name](cluster)
+            except BaseException:
+                for log in sorted(cluster.directory.glob("*.log")):
+                    print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n", flush=True)
+                raise
+            finally:
+                for ordinal in list(cluster.pods):
+                    cluster.kill(ordinal)
+        print(f"  passed in {time.monotonic() - start:.0f} s", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,71 @@
+"""What can be checked of the chart without a node."""
+
+import unittest
+
+import kubernetes_validate  # type: ignore[import-untyped]
+from chart import EVERYTHING, InvalidValues, Object, find, render
+
+IMAGE = "--set=image=highwater"
+EXTERNAL = "--set-literal=external.host=broker-{id}.example.org"
+
+
+def pod_template(*options: str) -> Object:
+    template: Object = find(render(IMAGE, *options), "StatefulSet")["spec"]["template"]
+    return template
+
+
+class ChartTest(unittest.TestCase):
+    def test_objects_match_the_schemas_of_kubernetes(self) -> None:
+        for options in [[IMAGE], [IMAGE, EXTERNAL], [EVERYTHING, "--set=replicas=5"]]:
+            for item in render(*options):
+                kubernetes_validate.validate(item, "1.31", strict=True)
+
+    def test_pods_restart_for_a_new_config_but_not_for_more_replicas(self) -> None:
+        self.assertEqual(pod_template(EXTERNAL), pod_template(EXTERNAL, "--set=replicas=5"))
+        self.assertNotEqual(pod_template(), pod_template("--set-literal=config=topics.partitions = 6"))
+
+    def test_grace_period_outlasts_the_hook_and_the_drain(self) -> None:
+        template = pod_template("--set=safeToStopTimeoutSeconds=1000000", "--set-literal=config=node.drain_ms = 90_000")
+        self.assertEqual(template["spec"]["terminationGracePeriodSeconds"], 1_000_110)
+
+    def test_node_ports_are_unique(self) -> None:
+        objects = render(EVERYTHING, "--set=replicas=12")
+        services = [item for item in objects if item["metadata"]["name"].endswith("-external")]
+        ports = [(port["protocol"], port["nodePort"]) for service in services for port in service["spec"]["ports"]]
+        self.assertEqual(len(set(ports)), 12 * 6)
+
+    def test_external_listeners_can_leave_out_native_clients_or_udp(self) -> None:
+        for option, expected in [("native", ["kafka"]), ("udp", ["native", "kafka"])]:
+            objects = render(IMAGE, EXTERNAL, f"--set=external.{option}=false")
+            [service] = [item for item in objects if item["metadata"]["name"] == "highwater-1-external"]
+            self.assertEqual([port["name"] for port in service["spec"]["ports"]], expected)
+            is_advertised = "broker-1.example.org:7420" in find(objects, "ConfigMap")["data"]["node-1.toml"]
+            self.assertEqual(is_advertised, "native" in expected)
+
+    def test_invalid_values_are_rejected_by_name(self) -> None:
+        for options, message in [
+            (["--set=image="], "image is not set"),
+            (["--set=replicas=2"], "use 1, or at least 3"),
+            (["--set=replicas=0"], "replicas"),
+            (["--set=replica=3"], "replica"),
+            (["--set=clusterName=Shop"], "clusterName"),
+            (["--set=listeners.native=disabled"], "native"),
+            (["--set=external.listeners.kafka=anonymous"], "kafka"),
+            (["--set=external.host=broker.example.org"], "external.host needs {id}"),
+            (["--set=external.host=broker:9094"], "host"),
+            ([EXTERNAL, "--set=listeners.native=anonymous"], "would expose an anonymous listener"),
+            ([EXTERNAL, "--set=external.native=false,external.listeners.kafka=disabled"], "no listener is exposed"),
+            ([EXTERNAL, "--set=external.serviceSpec.type=ClusterIP"], "external.serviceSpec sets type"),
+            (["--set=archive.url=/mnt/archive"], "url"),
+            (["--set=archive.region=eu-central-1"], "need archive.url"),
+            (["--set-literal=config=[topics"], "config is not valid TOML"),
+            (["--set-literal=config=node.id = 7"], "config sets node.id"),
+            (["--set=podSpec.terminationGracePeriodSeconds=5"], "podSpec sets terminationGracePeriodSeconds"),
+        ]:
+            with self.subTest(options):
+                with self.assertRaises(InvalidValues) as caught:
+                    render(IMAGE, *options)
+                self.assertIn(message, str(caught.exception))
+
+        with self.assertRaisesRegex(InvalidValues, "part of host names"):
+            render(IMAGE, release="a.b")

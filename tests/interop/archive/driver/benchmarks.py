@@ -116,7 +116,7 @@ def one_reader(setup: Setup) -> None:
 
 
 @contextmanager
-def readers(nodes: Nodes, count: int) -> Iterator[None]:
+def readers(nodes: Nodes, total: int, count: int) -> Iterator[None]:
     """Keeps readers going at different offsets, so that they share no downloads."""
     stopped = threading.Event()
 
@@ -133,8 +133,8 @@ def readers(nodes: Nodes, count: int) -> Iterator[None]:
                 process.kill()
             start = 0
 
-    with ThreadPoolExecutor(READERS) as pool:
-        futures = [pool.submit(read, count * index // READERS) for index in range(READERS)]
+    with ThreadPoolExecutor(total) as pool:
+        futures = [pool.submit(read, count * index // total) for index in range(total)]
         try:
             yield
         finally:
@@ -148,18 +148,20 @@ def many_readers(setup: Setup) -> None:
         """Returns a producer's p99, and the peak memory of each node in MB."""
         seconds = str(max(2, round(15 * setup.scale)))
         options = ("--partitions", "3", "--inflight", "1", "--warm", "2", "--seconds", seconds)
-        p99_ms = nodes.json("bench", "produce", *options, "--probe-dir", setup.directory)["p99_ms"]
+        command = ("bench", "produce", *options, "--probe-dir", str(setup.directory))
+        # While the readers start, its connection can time out.
+        p99_ms = wait_until("a producer's run", lambda: nodes.json(*command))["p99_ms"]
         statuses = [Path(f"/proc/{process.pid}/status").read_text() for process in nodes.processes.values()]
         return p99_ms, [int(status.split("VmHWM:")[1].split()[0]) * 1_024 / MB for status in statuses]
 
     with distant_history(setup) as (_, _, nodes, count):
         alone, memory_alone = measure(nodes)
-        started = time.monotonic()
-        with readers(nodes, count):
+        total, started = max(2, round(READERS * min(1, setup.scale))), time.monotonic()
+        with readers(nodes, total, count):
             beside, memory_beside = measure(nodes)
             rate = sum(nodes.metric("downloaded_bytes_total")) / MB / (time.monotonic() - started)
     measured = f"{beside / alone:.1f} times: {beside:.1f} and {alone:.1f} ms; {rate:.0f} MB/s downloaded"
-    setup.rows.append((f"producer's p99 beside {READERS} readers", measured, "at most 2 times"))
+    setup.rows.append((f"producer's p99 beside {total} readers", measured, "at most 2 times"))
     growth = max(after - before for before, after in zip(memory_alone, memory_beside, strict=True))
     setup.rows.append(("  more memory per node", f"{growth:.0f} MB", "at most 256 MB"))
 

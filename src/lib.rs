@@ -137,6 +137,7 @@
 //! | `kafka`, `rocketmq`, `amqp`, `http` | `node-core` and one gateway: Kafka, RocketMQ, AMQP 1.0, or health and metrics |
 //! | `console` | `http`, and the web console with its JSON API |
 //! | `mirror` | `node-core`, and mirrors of Kafka clusters and of other Highwater clusters |
+//! | `archive` | `node-core`, and tiered storage in an object store |
 //! | `node` | `node-core`, `kafka` and `http` |
 //! | `topic-files` | `client`, and export and apply of topics and queues as a TOML file |
 //! | `cli` | The `highwater` program |

@@ -252,8 +252,13 @@ fn schedule_commands() -> Vec<Command> {
     ]
 }
 
+/// Command kinds that a partition knows below feature level 3, apart from those of work queues.
+const FIRST_COMMAND_KINDS: [u8; 4] =
+    [partition::PRODUCE, partition::TRIM, partition::EXPIRE_PRODUCERS, partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER];
+
 /// Command kinds of feature level 3 or higher that a partition knows before its queues are upgraded.
-const LATER_COMMAND_KINDS: [u8; 12] = [
+const LATER_COMMAND_KINDS: [u8; 13] = [
+    partition::ARCHIVE,
     partition::MIRROR,
     partition::FORGET_PRODUCERS,
     partition::RECORDS_LOST,
@@ -478,13 +483,7 @@ fn mirrored_partition_and_offsets_match_golden_files() {
     ];
     // Only upgraded queues know this command, but a mirror rejects it first.
     let rejected = [queue::REWRITE_SCHEDULED];
-    let first_kinds = [
-        partition::PRODUCE,
-        partition::TRIM,
-        partition::EXPIRE_PRODUCERS,
-        partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER,
-    ];
-    let other_kinds = [&first_kinds[..], &rejected, &QUEUE_COMMAND_KINDS, &LATER_COMMAND_KINDS].concat();
+    let other_kinds = [&FIRST_COMMAND_KINDS[..], &rejected, &QUEUE_COMMAND_KINDS, &LATER_COMMAND_KINDS].concat();
     let version = partition::CHECKPOINT_VERSION_MIRROR;
     assert_golden_format::<partition::PartitionMachine>("partition-mirror", version, "", &other_kinds, &commands);
 
@@ -492,6 +491,37 @@ fn mirrored_partition_and_offsets_match_golden_files() {
     let offsets = vec![coordinator::CommitOffset { partition, offset: 12, leader_epoch: 0, metadata: "m".into() }];
     let copy = coordinator::MirrorOffsets { group: "billing".parse().unwrap(), version: 4, takes_over: true, offsets };
     golden("machines/home-mirror-offsets.hex", &coordinator::Command::MirrorOffsets(copy).encode().body);
+}
+
+#[test]
+fn archived_partition_matches_golden_files() {
+    use partition::archive::{ArchiveStep as S, Object, ObjectId};
+    let object = |first, end| Object {
+        id: ObjectId { first, end, cluster: 0x1234, term: 3, attempt: 77 },
+        start: first,
+        bytes: 900,
+        max_timestamp: 1_000,
+        oldest_ms: 1_500,
+        newest_ms: 2_000,
+        compacted_ms: None,
+        has_tombstones: false,
+    };
+    // They leave a compacted object and one that is partly evicted.
+    let commands = [
+        S::RestoreObjects(5, vec![object(0, 10)]).command(),
+        S::RestoreQueues(Vec::new()).command(),
+        S::ThawQueues.command(),
+        partition::produce(batch_with_headers(&[&[][..]; 10], None).into_bytes()),
+        S::Upload(object(10, 14), 0).command(),
+        S::Compact(Object { compacted_ms: Some(5_000), has_tombstones: true, ..object(5, 10) }, 0).command(),
+        S::Upload(object(14, 18), 1).command(),
+        S::Evict(12).command(),
+        S::Release.command(),
+    ];
+
+    let other_kinds = [&FIRST_COMMAND_KINDS[..], &QUEUE_COMMAND_KINDS, &LATER_COMMAND_KINDS].concat();
+    let version = partition::CHECKPOINT_VERSION_ARCHIVE;
+    assert_golden_format::<partition::PartitionMachine>("partition-archive", version, "", &other_kinds, &commands);
 }
 
 /// Returns a command with every kind of change, which leaves one entry of each kind in the state.

@@ -99,12 +99,19 @@ fn reference_page_for_topic_settings_lists_every_setting() {
 #[cfg_attr(not(target_os = "linux"), ignore = "some of the process metrics exist only on Linux")]
 fn metrics_reference_page_lists_every_exported_metric() {
     let scrape = scrape_every_metric();
-    for (file, families) in [("mod", "MetricFamilies"), ("health", "HealthMetrics"), ("storage", "StorageMetrics")] {
+    for (file, families, prefix) in [
+        ("mod", "MetricFamilies", ""),
+        ("health", "HealthMetrics", ""),
+        ("storage", "StorageMetrics", ""),
+        ("archive", "ArchiveMetrics", "archive_"),
+    ] {
         let path = format!("src/broker/metrics/{file}.rs");
         for field in between(&read(&path), &format!("pub struct {families} {{"), "\n}").lines() {
             let name = field.trim().strip_prefix("pub ").and_then(|field| Some(field.split_once(':')?.0));
-            if let Some(name) = name.filter(|name| !["health", "storage", "paths", "mirrors"].contains(name)) {
-                assert!(scrape.contains(&format!("highwater_{name}")), "give {name} a sample in scrape_every_metric");
+            if let Some(name) = name.filter(|name| !["health", "storage", "paths", "mirrors", "archive"].contains(name))
+            {
+                let metric = format!("highwater_{prefix}{name}");
+                assert!(scrape.contains(&metric), "give {metric} a sample in scrape_every_metric");
             }
         }
     }
@@ -141,6 +148,8 @@ fn scrape_every_metric() -> String {
     for gauges in [&registry.mirrors.fetch_age_seconds, &registry.mirrors.problems] {
         gauges.replace([(metrics::MirrorLabel { mirror: String::new() }, 0)]);
     }
+    drop(registry.archive.requests.get_or_create(&metrics::StoreRequestLabels { operation: "", result: "" }));
+    registry.archive.topic_bytes.replace([(metrics::TopicLabel { topic: String::new() }, 0)]);
     registry.paths.sample(&[Default::default()]);
     let any = String::new;
     add_sample!(metrics::ReasonLabel { reason: "" } => produce_rejected, connections_rejected);

@@ -272,3 +272,20 @@ groups:
         annotations:
           summary: "Mirror {{ $labels.mirror }} has {{ $value }} problems"
           description: "A topic may have diverged from its source, or lack records. See `highwater mirror status`."
+
+      - alert: HighwaterArchiveNeedsAttention
+        expr: highwater_archive_problems > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} problems with the bucket"
+          description: "`highwater cluster status` names them. Records that cannot be uploaded stay on the disks."
+
+      # Keep the threshold well above archive.recovery_interval_ms.
+      - alert: HighwaterArchiveManifestStale
+        expr: time() - (highwater_archive_manifest_timestamp_seconds > 0) > 900
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has written no manifest to the bucket for {{ $value | humanizeDuration }}"
+          description: "A restore from the bucket could lose everything since. Check the bucket with `highwater doctor`."

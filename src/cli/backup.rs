@@ -86,6 +86,9 @@ pub(super) async fn restore(context: &CommandContext, args: RestoreArgs) -> anyh
     for topic in &summary.skipped_topics {
         output::eprint_line(format!("note: dead-letter topic {topic} already exists, and was left unchanged"));
     }
+    for topic in &summary.untiered_topics {
+        output::eprint_line(format!("warning: topic {topic} is not tiered here, because the cluster has no bucket"));
+    }
     for (topic, queue) in &summary.skipped_queues {
         output::eprint_line(format!(
             "warning: queue {queue} of {topic} was left out, with its position: this user may not use its dead-letter topic"

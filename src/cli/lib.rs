@@ -12,6 +12,7 @@
 #![deny(clippy::print_stderr, reason = "eprintln! panics if stderr is closed; use output::eprint_line")]
 
 mod acl;
+mod archive;
 mod audit_file;
 mod backup;
 mod bench;
@@ -142,6 +143,9 @@ enum Command {
     /// Copy topics from Kafka or another Highwater cluster at the same offsets, and fail over to the copies
     #[command(subcommand)]
     Mirror(mirror::Command),
+    /// Restore a cluster from the bucket of its tiered topics
+    #[command(subcommand)]
+    Archive(archive::Command),
     /// Show the cluster's state; drain and remove nodes, and rebalance replicas
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -255,6 +259,7 @@ fn parse_and_run(args: Vec<OsString>) -> ExitCode {
         Command::Why(args) => block_on(why::run(context, args)),
         Command::Group(command) => block_on(group::run(context, command)),
         Command::Mirror(command) => block_on(mirror::run(context, command)),
+        Command::Archive(command) => block_on(archive::run(context, command)),
         Command::Transaction(command) => block_on(transaction::run(context, command)),
         Command::Cluster(command) => block_on(cluster::run(context, command)),
         Command::Acl(command) => block_on(acl::run(context, command)),

@@ -110,6 +110,9 @@ pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};
 // Types that appear in responses, re-exported so that applications need not know the protocol.
 pub use highwater_protocol::api::{AccessExplanation, AccessStep, AccessTrace, ClientUsage, StorageQuota};
 pub use highwater_protocol::api::{
+    ArchiveDescription, ArchivedCluster, ClusterRestore, PartitionStorage, RecoveryPoint,
+};
+pub use highwater_protocol::api::{
     MirrorConfig, MirrorPlan, MirrorState, MirrorStatus, MirroredPartition, MirroredTopic, Promotion, PromotionMode,
 };
 

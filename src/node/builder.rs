@@ -62,6 +62,8 @@ pub struct Builder {
     pub(super) rejects_missing_peers: bool,
     #[cfg(feature = "mirror")]
     mirror_network: Option<Arc<dyn highwater_mirror::Network>>,
+    #[cfg(feature = "archive")]
+    archive_store: Option<Arc<dyn highwater_archive::store::Store>>,
 }
 
 impl std::fmt::Debug for Builder {
@@ -85,6 +87,8 @@ impl Builder {
             rejects_missing_peers: false,
             #[cfg(feature = "mirror")]
             mirror_network: None,
+            #[cfg(feature = "archive")]
+            archive_store: None,
         }
     }
 
@@ -114,6 +118,13 @@ impl Builder {
     #[cfg(all(feature = "mirror", feature = "testing"))]
     pub(crate) fn mirror_network(mut self, network: Arc<dyn highwater_mirror::Network>) -> Self {
         self.mirror_network = Some(network);
+        self
+    }
+
+    /// Uses `store` instead of the one that the config's `archive.url` names, if it names one.
+    #[cfg(all(feature = "archive", feature = "testing"))]
+    pub(crate) fn archive_store(mut self, store: Arc<dyn highwater_archive::store::Store>) -> Self {
+        self.archive_store = Some(store);
         self
     }
 
@@ -192,6 +203,18 @@ impl Builder {
         let node = config.node.id;
         let boot = boot.unwrap_or_else(|| BootId(env.random_u64()));
 
+        let metrics = Metrics::new(node);
+        #[cfg(feature = "archive")]
+        let bucket = highwater_archive::Bucket::open(&config.archive, self.archive_store, &env, metrics.clone());
+        #[cfg(feature = "archive")]
+        let bucket = bucket.map_err(NodeError::archive)?;
+        #[cfg(not(feature = "archive"))]
+        if config.archive.url.is_some() {
+            return Err(NodeError::archive(
+                "this build has no tiered storage; enable the Cargo feature `archive`".into(),
+            ));
+        }
+
         let (disk, locked_disk) = match disk {
             Some(disk) => (disk, None),
             None => {
@@ -239,7 +262,6 @@ impl Builder {
             controller.replica_health().set_replica_capacity(node, quota::replicas_max(&config));
         }
 
-        let metrics = Metrics::new(node);
         let flush_metrics = metrics.clone();
         directory.observe_flushes(move |elapsed| flush_metrics.wal_flush_seconds.observe(elapsed.as_secs_f64()));
 
@@ -247,11 +269,17 @@ impl Builder {
         groups.set_retention(config.groups.retention_ms.0);
         let partitions = Partitions::with_queue_cache(quota::queue_cache_bytes(&config));
         let tail_budget = TailBudget::new(config.log.tail_bytes);
+        #[cfg(feature = "archive")]
+        let block_cache = bucket.map(|bucket| highwater_archive::BlockCache::new(bucket, controller.clone()));
         let context = PartitionContext {
             env: env.clone(),
             directory: directory.clone(),
             metrics: metrics.clone(),
             tail_budget: tail_budget.clone(),
+            #[cfg(feature = "archive")]
+            bucket: block_cache.clone().map(|cache| Arc::new(cache) as _),
+            #[cfg(not(feature = "archive"))]
+            bucket: None,
         };
 
         let (manager, failures) = ReplicaManager::new(
@@ -347,6 +375,18 @@ impl Builder {
             network: self.mirror_network,
         };
 
+        #[cfg(feature = "archive")]
+        let archive = block_cache.map(|cache| highwater_archive::Service {
+            cache,
+            broker: broker.clone(),
+            controller: controller.clone(),
+            partitions: partitions.clone(),
+            groups: groups.clone(),
+            peer_client: peer_client.clone(),
+            connect: RoutedNodeClient::connector(router.clone(), &controller, env.clone()),
+            cluster_name: config.cluster.name.clone(),
+        });
+
         let clients = Arc::<ClientSet>::default();
         let failure = FirstFailure::new(node, clients.clone());
         let state = NodeState {
@@ -391,6 +431,8 @@ impl Builder {
             addresses,
             phases,
             failure,
+            #[cfg(feature = "archive")]
+            archive: archive.clone(),
         };
 
         if let Some(quic) = startup.quic.clone().filter(|_| !certificate_watch.is_empty()) {
@@ -422,6 +464,10 @@ impl Builder {
         startup.spawn_independent("client monitor", move || gateway.monitor_clients());
         #[cfg(feature = "mirror")]
         startup.spawn_independent("mirrors", move || mirrors.clone().run());
+        #[cfg(feature = "archive")]
+        if let Some(archive) = archive {
+            startup.spawn_independent("archive", move || archive.clone().run());
+        }
         let (security, quotas) = (broker.clone(), broker.clone());
         startup.spawn_restarting("security monitor", move || security.clone().confirm_security());
         startup.spawn_restarting("storage quota monitor", move || quotas.clone().monitor_storage_quotas());

@@ -9,7 +9,7 @@ use super::{
     retention::{TrustedClock, delete_segments},
 };
 use highwater_broker::{
-    compaction::{Compactor, RoundError},
+    compaction::{Compactor, Destination, RoundError},
     config,
     controller::{
         Controller,
@@ -166,7 +166,11 @@ async fn compact(
 ) -> bool {
     let allows_gaps =
         async { controller.ensure_feature_level(limits::BATCH_GAPS_SINCE, FEATURE_LEVEL_TIMEOUT).await.is_ok() };
-    match compactor.compact(handle, settings, now_ms, allows_gaps).await {
+    let destination = match controller.with_metadata(|metadata| metadata.tiering_of(handle.partition().topic)) {
+        Some(_) => Destination::Bucket,
+        None => Destination::Log,
+    };
+    match compactor.compact(handle, (settings, destination), now_ms, allows_gaps).await {
         Ok(is_incomplete) => return is_incomplete,
         Err(
             RoundError::Interrupted | RoundError::Read(FetchError::NotReady { .. } | FetchError::OutOfRange { .. }),

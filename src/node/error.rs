@@ -64,9 +64,17 @@ pub enum NodeError {
     Threads(String),
 }
 
+/// What a node fails to open if it cannot use its bucket.
+const ARCHIVE: &str = "the archive";
+
 impl NodeError {
     pub(crate) fn client_shutdown(error: &Error) -> Self {
         Self::Threads(CauseTag::ClientShutdown.attach(error.to_string()))
+    }
+
+    /// Creates the error for an `[archive]` section that cannot be used. The released enum can get no variant for it.
+    pub(crate) fn archive(reason: String) -> Self {
+        Self::Listen { what: ARCHIVE.into(), why: reason }
     }
 
     /// Returns an error with the same text and advice, which `Clone` cannot do because of `io::Error`.
@@ -124,6 +132,9 @@ impl Advice for NodeError {
                 "check that the [tls] files exist, are readable, and were created by `highwater cert` for \
                  `cluster.name` and `node.id`"
                     .into()
+            }
+            Self::Listen { what, .. } if what == ARCHIVE => {
+                "check the [archive] section with `highwater doctor`".into()
             }
             Self::Listen { .. } => "check that the address belongs to this machine and is not in use".into(),
             Self::OtherConfig { node, sections } => {

@@ -2,7 +2,8 @@
 //!
 //! The log verifies one unit at a time (the write-ahead log, or a segment), and records the damage that it finds. This
 //! task decides when. It reads each unit at the limit, and pauses between units so that a scheduled pass ends within
-//! half the interval. A requested pass starts from the beginning, and does not pause.
+//! half the interval. A requested pass starts from the beginning, and does not pause. A pass ends with
+//! samples of the archive.
 //!
 //! **Invariant:** between passes the scrubber neither reads nor writes.
 
@@ -166,7 +167,13 @@ impl Scrubber {
             self.edit_status(|status| status.is_failing = result.is_err());
 
             let resume_at = match result {
-                Ok(None) => return self.complete(pass, bytes_read.load(Relaxed)).await,
+                Ok(None) => {
+                    #[cfg(feature = "archive")]
+                    if let Some(archive) = &self.node.archive {
+                        archive.scrub().await;
+                    }
+                    return self.complete(pass, bytes_read.load(Relaxed)).await;
+                }
                 Ok(Some(next)) => {
                     let unit_bytes = bytes_read.load(Relaxed) - pass.bytes_done;
                     pass.position = (next.group, next.index);

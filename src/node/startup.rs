@@ -54,6 +54,9 @@ pub(super) struct Startup {
     pub(super) addresses: Addresses,
     pub(super) phases: PhaseTracker,
     pub(super) failure: FirstFailure,
+    /// The service of tiered storage, if the node has a bucket.
+    #[cfg(feature = "archive")]
+    pub(super) archive: Option<highwater_archive::Service>,
 }
 
 async fn restart_until_closing<F: Future<Output = ()>>(

@@ -344,6 +344,8 @@ pub const EXPIRED_TOKEN_KEPT_MS: u64 = 30 * 24 * 3_600_000;
 pub const ACCESS_KEYS_MAX: usize = 10_000;
 /// Feature level from which a cluster can have mirrors, or be the source of one.
 pub const MIRRORS_SINCE: u32 = 4;
+/// Feature level from which topics can be tiered.
+pub const ARCHIVE_SINCE: u32 = 4;
 /// Maximum number of mirrors. Each has its own connections to every node of its source.
 pub const MIRRORS_MAX: usize = 100;
 /// Maximum size of the state of a partition's work queues that a mirror copies, in bytes. It is one log entry.

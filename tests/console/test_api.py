@@ -72,6 +72,8 @@ class NodeApi(unittest.TestCase):
         self.produce("orders", *({"key": f"k{n}", "value": f'{{"n":{n}}}', "headers": {"h": str(n)}} for n in range(5)))
         topic = call("GET", "/topics/orders")
         self.assertEqual((topic["records"], topic["settings"]["retention.ms"]), (5, "86400000"))
+        self.assertGreater(topic["local_bytes"], 0)
+        self.assertIsNone(topic["archived_bytes"])
         self.assertEqual(call("GET", "/topics", {"search": "ORD"})["paging"]["total"], 1)
 
         read = lambda **fields: call("GET", "/topics/orders/records", fields)

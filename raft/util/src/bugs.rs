@@ -225,3 +225,31 @@ bugs! {
         TransactionsLeftOpen = "transactions-left-open",
     }
 }
+
+bugs! {
+    /// Bugs in tiered storage, which its simulation must detect.
+    pub enum ArchiveBug {
+        /// Records leave the disks although they are not in the bucket.
+        EvictedBeforeUpload = "evicted-before-upload",
+        /// An upload is committed although the store has not confirmed it.
+        UploadNotAwaited = "upload-not-awaited",
+        /// An object is accepted in a later term than that of its name.
+        StaleUploadAccepted = "stale-upload-accepted",
+        /// An upload is accepted although compaction has removed some of its records since they were read.
+        UploadUndoesCompaction = "upload-undoes-compaction",
+        /// An object does not list its aborted transactions.
+        AbortsNotArchived = "aborts-not-archived",
+        /// Retention by age sees only the local records.
+        RetentionIgnoresArchive = "retention-ignores-archive",
+        /// A missing object counts as records that retention has removed.
+        MissingObjectResets = "missing-object-resets",
+        /// Objects of earlier terms are never deleted.
+        OrphansKept = "orphans-kept",
+        /// An object is deleted although its upload is still to be committed.
+        UploadInFlightDeleted = "upload-in-flight-deleted",
+        /// An object is deleted although the newest manifest lists it.
+        DeletedBeforeManifest = "deleted-before-manifest",
+        /// A restored cluster deletes objects of the original.
+        OriginalSwept = "original-swept",
+    }
+}

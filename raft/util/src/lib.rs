@@ -9,4 +9,4 @@ mod congestion;
 pub mod quic;
 
 pub use backoff::Backoff;
-pub use bugs::{Bug, MirrorBug, StorageBug};
+pub use bugs::{ArchiveBug, Bug, MirrorBug, StorageBug};

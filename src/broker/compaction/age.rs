@@ -2,16 +2,24 @@
 //! repeat every few seconds. Its results are remembered, so that an idle partition causes no reads.
 
 use super::read::Location;
-use crate::partition::{FetchError, Handle};
+use crate::partition::{
+    FetchError, Handle,
+    machine::{archive::Object, compaction::TimedBatch},
+};
 use highwater_raft::{
     log::{Applied, Entry, ReadError},
     machine::stamp_ms,
 };
+use highwater_util::ArchiveBug;
 use parking_lot::Mutex;
-use std::ops::RangeInclusive;
+use std::{ops::RangeInclusive, time::Duration};
 
 /// Number of results that a partition remembers: one for each of the periods that are in use.
 const RESULTS_MAX: usize = 4;
+/// A search that has read an object is repeated only once its cut-off time has moved by this part of the period.
+const OBJECT_SEARCHES_PER_PERIOD: u64 = 100;
+/// The longest wait for the bucket. A search that gets no response keeps the whole object.
+const OBJECT_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The latest results of a partition's searches.
 #[derive(Default)]
@@ -33,7 +41,10 @@ impl Handle {
         let watermarks = self.watermarks();
         let (log_start, end) = (watermarks.log_start, watermarks.high_watermark);
         let results = &self.shared().age_searches.0;
-        let is_current = |it: &SearchResult| it.log_start == log_start && (it.offset.is_some() || it.end == end);
+        let is_current = |it: &SearchResult| match it.offset {
+            Some(offset) => it.log_start == log_start || offset >= log_start,
+            None => it.log_start == log_start && it.end == end,
+        };
         if let Some(result) = results.lock().iter().find(|it| is_current(it) && it.cutoffs_ms.contains(&cutoff_ms)) {
             return Ok(result.offset);
         }
@@ -68,24 +79,25 @@ impl Handle {
             ms >= cutoff_ms
         };
         let with_time = |offset| (offset, earliest_ms.lock().unwrap_or(cutoff_ms));
-        if self.compacted_end() == 0 {
+        if self.is_plain() || ArchiveBug::RetentionIgnoresArchive.is_injected() {
+            let start = log.start_offset();
             let found =
                 log.first_kept(is_recent).await.map_err(|error| FetchError::Io { reason: error.to_string() })?;
-            return Ok(found.map(with_time));
+            // The log may begin after records that were evicted meanwhile, or that a repair has left in the bucket.
+            let is_complete = self.is_plain() && start <= self.watermarks().log_start;
+            if is_complete || ArchiveBug::RetentionIgnoresArchive.is_injected() {
+                return Ok(found.map(with_time));
+            }
         }
 
-        let start = match self.locate(0, move |chunk| chunk.appended_ms >= cutoff_ms).await?.1 {
+        let start = match self.locate(0, move |_, appended_ms| appended_ms >= cutoff_ms).await?.1 {
+            Location::Object(start, object) => return Ok(Some(self.search_object(object, start, cutoff_ms).await)),
             Location::Chunk(start, _) => {
                 let batches = match self.read_timed(start, 0).await {
                     Err(FetchError::Corrupt { .. }) => Vec::new(),
                     other => other?,
                 };
-                let Some(first) = batches.iter().position(|timed| timed.appended_ms >= cutoff_ms) else {
-                    return Ok(Some((start, cutoff_ms)));
-                };
-                // A log start that passed the gap would reset the consumers in it, although they have missed nothing.
-                let gap_start = batches[..first].last().map_or(start, |older| older.offsets().end);
-                return Ok(Some((gap_start, batches[first].appended_ms)));
+                return Ok(Some(first_since(&batches, start, cutoff_ms)));
             }
             Location::Dirty(start) => start,
         };
@@ -96,7 +108,7 @@ impl Handle {
         while !unknown.is_empty() {
             let probe = unknown.start.midpoint(unknown.end - 1);
             let entries = match log.read_applied(probe, 1).await {
-                Err(ReadError::Damaged { .. }) => Vec::new(),
+                Err(ReadError::Damaged { .. } | ReadError::BelowStart { .. }) => Vec::new(),
                 other => other.map_err(|error| FetchError::Io { reason: error.to_string() })?,
             };
             match entries.first() {
@@ -110,4 +122,30 @@ impl Handle {
         }
         Ok(found.map(with_time))
     }
+
+    async fn search_object(&self, object: Object, start: u64, cutoff_ms: u64) -> (u64, u64) {
+        if object.oldest_ms >= cutoff_ms {
+            return (start, object.oldest_ms);
+        }
+
+        let search = async {
+            let start = self.find_block(object, start, |block| block.newest_ms >= cutoff_ms).await.ok()??;
+            let (batches, _) = self.read_object(object, start, usize::MAX).await.ok()??;
+            Some(first_since(&batches, start, cutoff_ms))
+        };
+        let found = tokio::time::timeout(OBJECT_SEARCH_TIMEOUT, search).await.ok().flatten();
+        let (offset, appended_ms) = found.unwrap_or((start, cutoff_ms));
+        let delay_ms = self.last_applied_timestamp_ms().saturating_sub(cutoff_ms) / OBJECT_SEARCHES_PER_PERIOD;
+        (offset, appended_ms.max(cutoff_ms + delay_ms))
+    }
+}
+
+/// Searches batches that were read from `start` on.
+fn first_since(batches: &[TimedBatch], start: u64, cutoff_ms: u64) -> (u64, u64) {
+    let Some(first) = batches.iter().position(|timed| timed.appended_ms >= cutoff_ms) else {
+        return (start, cutoff_ms);
+    };
+    // A log start that passed the gap would reset the consumers in it, although they have missed nothing.
+    let gap_start = batches[..first].last().map_or(start, |older| older.offsets().end);
+    (gap_start, batches[first].appended_ms)
 }

@@ -2,7 +2,8 @@
 //!
 //! A leader works in *rounds*. It maps the keys of the *dirty* records, which no round has seen yet, and then copies
 //! all records that survive into chunks (`machine::compaction`), from the log start upwards. The chunks go through the
-//! Raft log, so replicas have the same records, and catch up, move and are repaired as they always do.
+//! Raft log, so replicas have the same records, and catch up, move and are repaired as they always do. A tiered topic
+//! gets objects instead (`output`).
 //!
 //! **Invariants**
 //! - Below the compacted end, no two records have the same key. Each chunk preserves this, so a round may stop anywhere.
@@ -10,6 +11,7 @@
 
 mod age;
 mod key_map;
+mod output;
 mod plan;
 mod read;
 mod rewrite;
@@ -18,6 +20,7 @@ mod round;
 mod tests;
 
 pub(crate) use age::AgeSearches;
+pub use output::Destination;
 pub(crate) use plan::Checks;
 pub(crate) use read::Inspection;
 pub use round::{Compactor, RoundError};

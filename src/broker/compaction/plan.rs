@@ -1,7 +1,10 @@
 //! Decides when a partition needs a round, and how far retention by size reaches into a compacted log.
 
 use super::round::Round;
-use crate::partition::{FetchError, Handle, machine::PartitionMachine};
+use crate::partition::{
+    FetchError, Handle,
+    machine::{PartitionMachine, archive::Object},
+};
 use highwater_protocol::{clock, limits, types::cleanup::CompactionSettings};
 use std::ops::Range;
 use tokio::time::Instant;
@@ -60,14 +63,16 @@ impl Extent {
     fn of(machine: &PartitionMachine) -> Self {
         let compaction = machine.compaction();
         let chunks = || compaction.chunks_from(0).map(|(_, chunk)| chunk);
+        let objects = || machine.archive().evicted_from(0).map(|(_, it)| it).filter(|it| it.compacted_ms.is_some());
+        let archived_tombstones_ms = objects().filter(|it| it.has_tombstones).filter_map(|it| it.compacted_ms);
         Self {
             sequence: compaction.next_sequence(),
             log_start: machine.log_start(),
-            dirty: compaction.end().max(machine.log_start())..machine.next_offset(),
+            dirty: machine.compacted_end().max(machine.log_start())..machine.next_offset(),
             limit: machine.compaction_limit(),
             last_stable: machine.last_stable(),
-            clean_bytes: chunks().map(|chunk| chunk.bytes).sum(),
-            tombstones_ms: chunks().filter_map(|chunk| chunk.tombstones_ms).max(),
+            clean_bytes: chunks().map(|chunk| chunk.bytes).chain(objects().map(|object| object.bytes)).sum(),
+            tombstones_ms: chunks().filter_map(|chunk| chunk.tombstones_ms).chain(archived_tombstones_ms).max(),
             chunks_after: chunks().map(|chunk| chunk.after_offset).max(),
         }
     }
@@ -156,7 +161,7 @@ impl Handle {
             start = first.unwrap_or(dirty.start).clamp(dirty.start, dirty.end - 1);
         }
 
-        if self.bytes_on_disk().await > settings.segment_bytes {
+        if self.bytes_on_disk().await + self.evicted_bytes(&dirty) > settings.segment_bytes {
             start = self.start_of_newest_bytes(start..dirty.end, settings.segment_bytes).await?;
         }
         Ok(start)
@@ -247,7 +252,27 @@ impl Handle {
         Ok(sample)
     }
 
+    /// Estimates the size of the evicted records among `offsets`, without a request to the bucket.
+    fn evicted_bytes(&self, offsets: &Range<u64>) -> u64 {
+        let archive = self.archive().unwrap_or_default();
+        let share = |(start, object): (u64, &Object)| {
+            let count = object.id.end.min(offsets.end).min(archive.local_start()).saturating_sub(start);
+            u128::from(object.bytes) * u128::from(count) / u128::from(object.id.end - object.id.first)
+        };
+        u64::try_from(archive.evicted_from(offsets.start).map(share).sum::<u128>()).unwrap_or(u64::MAX).min(1 << 62)
+    }
+
+    /// Only a sample of one offset reads from the bucket, and only that one is sure to have a time.
     async fn read_sample(&self, offsets: Range<u64>) -> Result<Sample, FetchError> {
+        if offsets.end <= offsets.start + 1 || offsets.start >= self.evicted_end() {
+            return self.read_local_sample(offsets).await;
+        }
+        let evicted = self.evicted_bytes(&offsets);
+        let local = self.read_local_sample(self.evicted_end().min(offsets.end)..offsets.end).await?;
+        Ok(Sample { bytes: local.bytes + evicted, bytes_min: local.bytes_min + evicted, ..local })
+    }
+
+    async fn read_local_sample(&self, offsets: Range<u64>) -> Result<Sample, FetchError> {
         let stride = (offsets.end - offsets.start).div_ceil(SAMPLES);
         let mut total_bytes = 0_u64;
         let mut bytes_min = u64::MAX;

@@ -1,4 +1,4 @@
-//! Reads from a log whose older offsets are served from chunks, by offset and by time.
+//! Reads from a log whose older offsets are served from objects and chunks, by offset and by time.
 
 use crate::{
     partition::{
@@ -6,6 +6,7 @@ use crate::{
         handle::{Request, read_from_disk},
         machine::{
             COMPACTED_CHUNK, PartitionMachine,
+            archive::Object,
             compaction::{Chunk, TimedBatch, decode_chunk},
         },
         serve,
@@ -35,9 +36,10 @@ impl std::fmt::Debug for Inspection {
     }
 }
 
-/// The first chunk that a search accepts, with the offset from which it serves; or else the offset from which the search
-/// continues among the records that are not compacted.
+/// The first object or chunk that a search accepts, with the offset from which it serves; or else the offset from which
+/// the search continues among the local records that are not compacted.
 pub(super) enum Location {
+    Object(u64, Object),
     Chunk(u64, Chunk),
     Dirty(u64),
 }
@@ -50,9 +52,9 @@ impl Handle {
 
     /// Returns the offset below which this replica's log entries may be deleted.
     pub async fn floor(&self) -> Result<u64, FetchError> {
-        let log_start = self.watermarks().log_start;
+        let local_start = self.local_start();
         // A chunk that is applied meanwhile cannot lower the floor.
-        if self.compacted_end() == 0 { Ok(log_start) } else { self.inspect(PartitionMachine::floor).await }
+        if self.compacted_end() == 0 { Ok(local_start) } else { self.inspect(PartitionMachine::floor).await }
     }
 
     /// Runs `inspect` on this replica's machine, in any role. It must be quick.
@@ -68,23 +70,24 @@ impl Handle {
         FetchError::NotReady { epoch: self.watermarks().epoch }
     }
 
-    pub(super) fn log(&self) -> Result<Group, FetchError> {
+    /// Returns this replica's Raft log, once it is open.
+    pub fn log(&self) -> Result<Group, FetchError> {
         self.shared().raft.get().map(|raft| raft.log()).ok_or_else(|| self.not_ready())
     }
 
-    /// Returns the log start, and the first chunk with records from `offset` on that `accepts`.
+    /// Whether all records are in the entries that appended them.
+    pub(super) fn is_plain(&self) -> bool {
+        self.compacted_end() == 0 && !self.has_evicted_records()
+    }
+
+    /// Returns the log start, and the first object or chunk with records from `offset` on that `accepts`, by their
+    /// highest timestamp and the time of their last append.
     pub(super) async fn locate(
         &self,
         offset: u64,
-        accepts: impl Fn(&Chunk) -> bool + Send + 'static,
+        accepts: impl Fn(i64, u64) -> bool + Send + 'static,
     ) -> Result<(u64, Location), FetchError> {
-        let locate = move |machine: &PartitionMachine| {
-            let offset = offset.max(machine.log_start());
-            let found = machine.compaction().chunks_from(offset).find(|(_, chunk)| chunk.bytes > 0 && accepts(chunk));
-            let dirty = Location::Dirty(offset.max(machine.compaction().end()));
-            (machine.log_start(), found.map_or(dirty, |(start, chunk)| Location::Chunk(start, chunk)))
-        };
-        self.inspect(locate).await
+        self.inspect(move |machine| (machine.log_start(), locate(machine, offset, accepts))).await
     }
 
     /// Reads from disk: the batches from `offset` on, at least one, then as many as fit into `bytes_max`.
@@ -96,9 +99,10 @@ impl Handle {
         bytes_max: usize,
         keeps_gaps: bool,
     ) -> Result<Vec<ServedBatch>, FetchError> {
-        if offset >= self.compacted_end() {
+        if offset >= self.compacted_end().max(self.evicted_end()) {
             match read_from_disk(self.log()?, epoch, offset..end, bytes_max).await {
-                Err(FetchError::OutOfRange { .. }) if offset < self.compacted_end() => {}
+                // Only the machine knows whether the records are gone, or in a chunk or an object.
+                Err(FetchError::OutOfRange { .. }) => {}
                 read => return read,
             }
         }
@@ -121,26 +125,29 @@ impl Handle {
             let prefix = rest.split_to(PREFIX_LEN);
             served.push(ServedBatch { base_offset, end_offset, max_timestamp: header.max_timestamp, prefix, rest });
         }
-        // A repair has dropped the last chunks.
-        let compacted_end = self.compacted_end();
-        if served.is_empty() && (offset + 1..=end).contains(&compacted_end) {
-            served.push(serve::gap_marker(compacted_end - 1, epoch));
+        // A repair has dropped the last chunks, or a restored log ends in a gap.
+        let gap_end = self.compacted_end().max(self.evicted_end());
+        if served.is_empty() && (offset + 1..=end).contains(&gap_end) {
+            served.push(serve::gap_marker(gap_end - 1, epoch));
         }
         if served.is_empty() { Err(self.not_ready()) } else { Ok(served) }
     }
 
-    /// Reads the batches that end after `offset`: those of one chunk, or about `bytes_max` of dirty ones. The result is
+    /// Reads the batches that end after `offset`: those of one chunk, or about `bytes_max` of others. The result is
     /// empty only at the end of the log.
-    pub(super) async fn read_timed(&self, mut offset: u64, bytes_max: usize) -> Result<Vec<TimedBatch>, FetchError> {
+    pub async fn read_timed(&self, mut offset: u64, bytes_max: usize) -> Result<Vec<TimedBatch>, FetchError> {
         let log = self.log()?;
         let mut attempts = 0;
         while attempts < READ_ATTEMPTS_MAX {
-            let (log_start, location) = self.locate(offset, |_| true).await?;
+            let (log_start, location) = self.locate(offset, |_, _| true).await?;
             if offset < log_start {
                 return Err(FetchError::OutOfRange { offset, log_start });
             }
 
             let (read, chunk) = match location {
+                Location::Object(start, object) => {
+                    (self.read_object(object, start, bytes_max).await?.ok_or(ReadError::BelowStart { start }), None)
+                }
                 Location::Chunk(start, chunk) => (read_chunk(&log, start, chunk).await, Some(start..chunk.end)),
                 Location::Dirty(start) => (read_dirty(&log, start, bytes_max).await, None),
             };
@@ -159,17 +166,49 @@ impl Handle {
 
     /// Returns an offset from which a scan soon finds the first record with at least this timestamp, if there is one.
     pub(crate) async fn find_time(&self, timestamp: i64) -> Result<Option<u64>, FetchError> {
-        let location = match self.compacted_end() {
-            0 => Location::Dirty(self.watermarks().log_start),
-            _ => self.locate(0, move |chunk| chunk.max_timestamp >= timestamp).await?.1,
-        };
-        match location {
-            Location::Chunk(start, _) => Ok(Some(start)),
-            Location::Dirty(start) => {
-                let found = self.log()?.find_time_from(start, timestamp).await;
-                Ok(found.map_err(|error| FetchError::Io { reason: error.to_string() })?.map(|found| found.max(start)))
+        let mut offset = self.watermarks().log_start;
+        loop {
+            let location = match self.is_plain() {
+                true => Location::Dirty(offset),
+                false => self.locate(offset, move |max_timestamp, _| max_timestamp >= timestamp).await?.1,
+            };
+            match location {
+                Location::Object(start, object) => {
+                    match self.find_block(object, start, |block| block.max_timestamp >= timestamp).await? {
+                        Some(start) => return Ok(Some(start)),
+                        None => offset = object.id.end,
+                    }
+                }
+                Location::Chunk(start, _) => return Ok(Some(start)),
+                Location::Dirty(start) => {
+                    let found = self.log()?.find_time_from(start, timestamp).await;
+                    // The search misses records that have been evicted meanwhile.
+                    if start >= self.evicted_end() {
+                        let found = found.map_err(|error| FetchError::Io { reason: error.to_string() })?;
+                        return Ok(found.map(|found| found.max(start)));
+                    }
+                    offset = offset.max(self.watermarks().log_start);
+                }
             }
         }
+    }
+}
+
+fn locate(machine: &PartitionMachine, offset: u64, accepts: impl Fn(i64, u64) -> bool) -> Location {
+    let offset = offset.max(machine.log_start());
+    let archive = machine.archive();
+    let object = archive.evicted_from(offset).find(|(_, it)| it.bytes > 0 && accepts(it.max_timestamp, it.newest_ms));
+    if let Some((start, object)) = object.filter(|(start, _)| *start == offset) {
+        return Location::Object(start, *object);
+    }
+
+    let chunks = machine.compaction().chunks_from(offset);
+    let chunks = chunks.filter(|(_, it)| it.bytes > 0 && accepts(it.max_timestamp, it.appended_ms));
+    let chunk = chunks.map(|(start, it)| (archive.skip_evicted(start), it)).find(|(start, it)| *start < it.end);
+    match (object, chunk) {
+        (Some((start, object)), _) if chunk.is_none_or(|(first, _)| start < first) => Location::Object(start, *object),
+        (_, Some((start, chunk))) => Location::Chunk(start, chunk),
+        _ => Location::Dirty(offset.max(machine.compaction().end()).max(archive.local_start())),
     }
 }
 

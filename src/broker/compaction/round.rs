@@ -2,14 +2,14 @@
 
 use super::{
     key_map::KeyMap,
+    output::{Destination, Output},
     rewrite::{Rewriter, Source},
 };
 use crate::{
     metrics::Metrics,
     partition::{
         FetchError, Handle, Role,
-        handle::Request,
-        machine::{Reply, compaction::TimedBatch},
+        machine::{PartitionMachine, compaction::TimedBatch},
         observe,
     },
     runtime::Env,
@@ -18,13 +18,11 @@ use highwater_protocol::{
     clock, limits,
     types::{ProducerId, cleanup::CompactionSettings},
 };
-use highwater_raft::machine::Command;
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 use tokio::time::Instant;
 
 /// The size of one read of dirty records, in bytes.
 const READ_BYTES: usize = 1 << 20;
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// While producers use the node, each step is followed by a pause this many times as long, up to a maximum.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -83,7 +81,7 @@ impl Compactor {
     pub async fn compact(
         &mut self,
         handle: &Handle,
-        settings: &CompactionSettings,
+        (settings, destination): (&CompactionSettings, Destination),
         now_ms: Option<u64>,
         allows_gaps: impl Future<Output = bool>,
     ) -> Result<bool, RoundError> {
@@ -98,6 +96,10 @@ impl Compactor {
         let Some(round) = handle.plan_round(settings, now_ms).await? else { return Ok(false) };
         let round = Round { allows_gaps: allows_gaps.await, ..round };
         let dirty = round.dirty.clone();
+        // A topic that is no longer tiered returns to the disks only with its next record.
+        let can_store_chunks = handle.inspect(PartitionMachine::can_store_chunks).await?;
+        let destination = if can_store_chunks { destination } else { Destination::Bucket };
+        let mut output = Output::new(handle, destination, epoch, round.sequence);
         let keys = KeyMap::new(round.dirty.start, KeyMap::keys_within(self.memory_bytes), self.env.random_bytes());
         let mut rewriter = Rewriter::new(round, keys, limits::COMPACTION_CHUNK_BYTES.min(self.memory_bytes / 4));
 
@@ -118,13 +120,14 @@ impl Compactor {
             rewriter = self.step(handle, epoch, rewriter, Rewriter::fill_chunk).await?;
             if let Some(chunk) = rewriter.take_chunk(handle.watermarks().log_start) {
                 let bytes = chunk.body.len() as u64;
-                propose(handle, chunk).await?;
+                output.push(chunk).await?;
                 self.metrics.compaction_written_bytes.inc_by(bytes);
                 self.metrics.compaction_removed_records.inc_by(std::mem::take(&mut rewriter.removed));
             }
             self.pause(started).await;
         }
 
+        output.flush().await?;
         tracing::debug!(partition = %handle.name(), end = rewriter.end, "compacted");
         Ok(rewriter.is_map_full)
     }
@@ -193,15 +196,4 @@ async fn read_sources(handle: &Handle, offsets: Range<u64>) -> Result<Vec<Source
         Source { is_void: header.is_control() || is_aborted, timed }
     };
     Ok(batches.into_iter().map(classify).collect())
-}
-
-async fn propose(handle: &Handle, chunk: Command) -> Result<(), RoundError> {
-    observe::reached("compaction: chunk proposed");
-    match tokio::time::timeout(CHUNK_TIMEOUT, handle.call(|slot| Request::Execute(chunk, slot))).await {
-        Ok(Ok(Reply::Applied)) => {
-            observe::reached("compaction: chunk applied");
-            Ok(())
-        }
-        _ => Err(RoundError::Interrupted),
-    }
 }

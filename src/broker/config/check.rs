@@ -63,6 +63,7 @@ pub(super) fn check(config: &Config, report: &mut ProblemReport<'_>) {
     }
     check_listener_names(config, report);
     config.oauth.check(report);
+    config.archive.check(report);
     check_ports(config, report);
     check_sizes(config, report);
     check_timings(config, report);

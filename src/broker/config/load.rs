@@ -135,6 +135,7 @@ impl Config {
         config.listeners = Listeners(vec![listener]);
         config.tls.revoked = Some("revoked.pem".into());
         config.oauth = super::OAuth::with_every_key_set();
+        config.archive = super::Archive::with_every_key_set();
         config.cluster.seeds = vec![Seed { id: config.node.id, peer: address.clone(), control: address }];
         config
     }
@@ -329,7 +330,9 @@ impl KnownKeys {
         let is_similar =
             |known: &&String| strsim::damerau_levenshtein(key, known) <= (key.len().max(known.len()) / 3).max(1);
         let best = siblings.iter().filter(is_similar).min_by_key(|known| strsim::damerau_levenshtein(key, known));
-        let elsewhere = self.0.iter().find(|(other, keys)| !other.is_empty() && keys.iter().any(|k| k == key));
+        let owners = self.0.iter().filter(|(other, keys)| !other.is_empty() && keys.iter().any(|k| k == key));
+        // Few configs have that table.
+        let elsewhere = owners.min_by_key(|(other, _)| *other == "archive");
 
         match (best, elsewhere) {
             (Some(best), _) => format!("unknown key `{key}` {location}; did you mean `{best}`?"),

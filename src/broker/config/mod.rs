@@ -5,7 +5,7 @@
 //! [raft]         # the same on all nodes: timings
 //! [node]         # this node: id, data directory, where its peers reach it
 //! [[listener]]   # where clients reach it
-//! [tls] [oauth] [log] [pools] [topics] [retention] [groups]
+//! [tls] [oauth] [log] [pools] [topics] [retention] [archive] [groups]
 //! ```
 //!
 //! **Invariants**
@@ -18,6 +18,7 @@
 //!
 //! [`Variables`] override the keys of a file. Relative paths are relative to the node's working directory.
 
+mod archive;
 mod check;
 mod listener;
 mod load;
@@ -29,6 +30,7 @@ pub mod source;
 mod tests;
 mod variables;
 
+pub use archive::{Archive, BucketLocation, CredentialSource};
 pub use highwater_protocol::types::Address;
 pub use listener::{Listener, ListenerKind, Protocol, TlsMode};
 pub use load::{Problem, Problems};
@@ -68,6 +70,9 @@ pub struct Config {
     pub topics: Topics,
     /// Default retention, for topics without retention settings of their own.
     pub retention: Retention,
+    /// The bucket of tiered topics.
+    #[serde(skip_serializing_if = "Archive::is_unset")]
+    pub archive: Archive,
     /// Settings of consumer groups.
     pub groups: Groups,
 }

@@ -230,6 +230,7 @@ mod tests {
                 Value::Array(_) => Value::Array(Vec::new()),
                 _ if name.ends_with("__KIND") => "kafka".into(),
                 _ if name.ends_with("__TLS") => "off".into(),
+                _ if name.ends_with("__CREDENTIALS") => "environment".into(),
                 Value::String(text) if text.contains(':') => "127.0.0.9:9".into(),
                 _ => "7".into(),
             };
@@ -249,6 +250,12 @@ mod tests {
             assert_ne!(config, Config::with_every_key_set(), "{name}");
             assert_eq!(config, expected.try_into::<Config>().unwrap(), "{name}");
         }
+    }
+
+    #[test]
+    fn variables_configure_a_bucket_without_a_section_in_the_file() {
+        let variables = [("ARCHIVE__URL", "s3://b/p"), ("ARCHIVE__CREDENTIALS", "environment")];
+        assert_eq!(parse("", &variables).unwrap().archive.url.as_deref(), Some("s3://b/p"));
     }
 
     #[test]

@@ -279,6 +279,9 @@ impl ReplicaLogic for CoordinatorLogic {
             }
             Request::List(slot) => outbox.barrier(PendingRequest::List(term.classic.overview().collect(), slot)),
             Request::Progress(slot) => slot.respond(Ok(progress::of_all_groups(machine, &term.classic))),
+            // A leader that is not ready may lack offsets that its predecessor has exported.
+            Request::Export(slot) if status.ready => slot.respond(Ok((status.term, convert::all_offsets(machine)))),
+            Request::Export(_) => {}
             Request::Reset(api::ResetGroup { group, offsets }, slot) => {
                 term.recently_updated_groups.insert(group.clone());
                 let offsets: Vec<_> = offsets.into_iter().map(convert::to_commit_offset).collect();

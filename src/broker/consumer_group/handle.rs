@@ -554,6 +554,14 @@ impl Groups {
         self.call_all(Request::Progress).await.into_values().flatten().flatten().collect()
     }
 
+    /// Returns, for each coordinator that this node leads, its term and the committed offsets of its groups.
+    pub async fn export_offsets(&self) -> Vec<(GroupId, u64, Vec<api::RestoreOffsets>)> {
+        let responses = self.call_all(Request::Export).await.into_iter();
+        responses
+            .filter_map(|(coordinator, response)| response.map(|(term, groups)| (coordinator, term, groups)))
+            .collect()
+    }
+
     /// Locks the watermark samples from which the lag of this node's groups is computed.
     pub fn lag_tracker(&self) -> MutexGuard<'_, ConsumerLagTracker> {
         self.registry.lag_tracker.lock()

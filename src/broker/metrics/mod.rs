@@ -9,6 +9,7 @@
 //! most [`limits::METRIC_LABEL_VALUES_MAX`] topics, work queues, or pairs of consumer group and topic, are named
 //! ([`Metrics::topic_label`]).
 
+mod archive;
 mod formats;
 mod health;
 mod histogram;
@@ -19,6 +20,7 @@ mod process;
 mod queues;
 mod requests;
 mod sampled;
+mod sizes;
 mod storage;
 
 use highwater_protocol::{limits, types::NodeId};
@@ -33,6 +35,7 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
+pub use archive::{ArchiveMetrics, StoreRequestLabels};
 pub use formats::{CONTENT_TYPE, CONTENT_TYPE_TEXT, to_prometheus_text};
 pub use health::{HealthMetrics, ReplicaNodeLabel};
 pub use histogram::LatencyHistogram;
@@ -45,6 +48,7 @@ pub use paths::PathMetrics;
 pub use queues::{QueueLabels, QueueMetrics, QueueSample};
 pub use requests::{RequestClass, RequestMetrics, RequestProtocol};
 pub use sampled::SampledGauges;
+pub use sizes::label_largest;
 pub use storage::{DamageLabels, StorageMetrics, TaskLabel};
 
 /// Renamed metrics, as current name and released name. Both are exported with the same value, so that existing
@@ -162,6 +166,8 @@ pub struct MetricFamilies {
     pub storage: StorageMetrics,
     /// The metrics of mirrors.
     pub mirrors: MirrorMetrics,
+    /// The metrics of tiered storage.
+    pub archive: ArchiveMetrics,
     /// The network paths to the other nodes. Written by the node at each scrape.
     pub paths: PathMetrics,
 }
@@ -334,6 +340,7 @@ impl MetricFamilies {
         registry.register_with_unit("disk_free", help, Unit::Bytes, self.disk_free_bytes.clone());
         self.storage.register(registry);
         self.mirrors.register(registry);
+        self.archive.register(registry);
         self.paths.register(registry);
     }
 }

@@ -3,6 +3,7 @@
 //! Copying itself is the job of the crate `highwater-mirror`, which also serves the requests that change and describe
 //! mirrors.
 
+use super::ServiceRequest;
 use crate::{
     Broker,
     controller::machine::{LinkState, Metadata, Settings},
@@ -12,7 +13,6 @@ use crate::{
     },
     security::auth::{Permission, Resource},
 };
-use arc_swap::ArcSwapOption;
 use futures_util::{StreamExt as _, stream};
 use highwater_protocol::{
     api::{self, Binary, Code, Divergence, ErrorCode, Message, MirrorPosition, Refused, SourcePartition},
@@ -25,8 +25,7 @@ use highwater_protocol::{
         settings::{MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SettingChange},
     },
 };
-use std::sync::Arc;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 /// The size of the state of a partition's queues up to which it is sent to a mirror that lags, which has to keep it.
 const SMALL_QUEUES_BYTES: usize = 16 << 10;
@@ -37,28 +36,15 @@ const RESPONSE_QUEUES_BYTES: usize = 4 << 20;
 /// The number of partitions that one request compares at a time.
 const CONCURRENT_COMPARISONS_MAX: usize = 16;
 
-/// An authorized request for the node's mirror service, with the channel for its response.
-pub type MirrorRequest = (Message, oneshot::Sender<Result<Message, Refused>>);
-
-/// The mailbox of the node's mirror service, once that runs.
-pub(super) type Service = Arc<ArcSwapOption<mpsc::UnboundedSender<MirrorRequest>>>;
-
 impl Broker {
     /// Returns the mailbox through which the node's mirror service gets its requests from now on.
-    pub fn serve_mirror_requests(&self) -> mpsc::UnboundedReceiver<MirrorRequest> {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        self.mirror_service.store(Some(Arc::new(sender)));
-        receiver
+    pub fn serve_mirror_requests(&self) -> mpsc::UnboundedReceiver<ServiceRequest> {
+        self.mirror_service.open()
     }
 
     pub(super) async fn call_mirror_service(&self, request: Message) -> Result<Message, Refused> {
-        let Some(service) = self.mirror_service.load_full() else {
-            let message = "this node was built without mirrors; enable the Cargo feature `mirror` of highwater";
-            return Err(Refused::new(Code::Unsupported, message));
-        };
-        let (sender, response) = oneshot::channel();
-        let _ = service.send((request, sender));
-        response.await.unwrap_or_else(|_| Err(Refused::new(Code::NotReady, "this node is stopping: try again")))
+        let message = "this node was built without mirrors; enable the Cargo feature `mirror` of highwater";
+        self.mirror_service.call(request).await.unwrap_or_else(|| Err(Refused::new(Code::Unsupported, message)))
     }
 
     /// Fails if a topic is a mirror, or is being drained for one.
@@ -219,7 +205,7 @@ fn compare(machine: &PartitionMachine, metadata: &Metadata, position: &MirrorPos
         error,
         log_start,
         end,
-        compacted_end: machine.compaction().end(),
+        compacted_end: machine.compacted_end(),
         divergence,
         promoted_at: (!is_mirror || sealed_for.is_some()).then_some(progress.promoted_at),
         sealed_for,

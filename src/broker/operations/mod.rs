@@ -4,6 +4,7 @@
 //! [`Broker`] is a handle that all gateways share. A gateway translates its protocol to `api`, and back. Fetches wait
 //! in a `session`. The controller is the Raft group that keeps the cluster's metadata.
 
+mod archive;
 mod backup;
 mod changes;
 mod claims;
@@ -32,6 +33,7 @@ mod quotas;
 mod replies;
 mod security;
 mod self_assigning;
+mod service_mailbox;
 mod statistics;
 mod status;
 mod storage;
@@ -51,12 +53,12 @@ pub use group_settings::GROUP_SETTINGS;
 pub use half_messages::{Decision, HalfMessage, HalfMessageId};
 #[cfg(feature = "kafka")]
 pub use kafka_groups::compile as compile_pattern;
-pub use mirrors::MirrorRequest;
 pub use node_client::{LeasedRecord, NodeClient};
 #[cfg(feature = "kafka")]
 pub use queues::share::{Acknowledgement, PartitionOffsets, ShareSession, ShareSessionError};
 pub use queues::{AcquireResponse, Leaseholder};
 pub use replies::{HeldReply, ReplyOwner};
+pub use service_mailbox::ServiceRequest;
 pub use transactions::{Enlistment, ListingScope, Participants, TransactionProtocol};
 pub use transactions::{TransactionRequest, TransactionResponse};
 
@@ -143,7 +145,8 @@ pub struct Broker {
     check_turns: half_messages::CheckTurns,
     /// The latest measurement of the topics that have a quota of stored bytes.
     storage_usage: storage_quotas::Usage,
-    mirror_service: mirrors::Service,
+    mirror_service: service_mailbox::ServiceMailbox,
+    archive_service: service_mailbox::ServiceMailbox,
 }
 
 impl Broker {
@@ -180,6 +183,7 @@ impl Broker {
             check_turns: Default::default(),
             storage_usage: Default::default(),
             mirror_service: Default::default(),
+            archive_service: Default::default(),
             #[cfg(feature = "kafka")]
             share_sessions: Default::default(),
         }
@@ -374,6 +378,8 @@ impl Broker {
             Message::ReadMirrorSource(read) => self.read_mirror_source(&read).boxed().await?.into(),
             Message::CompareMirror(compare) => self.compare_mirror(compare).boxed().await?.into(),
             Message::MirrorOffsets(offsets) => self.mirror_offsets(offsets).boxed().await?.into(),
+            Message::DescribeArchive(describe) => self.describe_archive(describe).boxed().await?.into(),
+            Message::RestoreCluster(_) => self.call_archive_service(request).boxed().await?,
             Message::FindGroup(find) => self.find_coordinator(&find).into(),
             Message::Join(join) if let Some(error) = self.queue_name_conflict_error(&join.group, &join.topics) => {
                 return Err(error);

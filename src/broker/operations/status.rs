@@ -52,11 +52,12 @@ impl Broker {
         if request.topic.is_none() {
             report.versions = health.versions();
         }
-        // Risks and the problems of mirrors name topics.
+        // Risks and the problems of mirrors and of the archive name topics.
         if request.topic.is_none() && self.may_list_partition_of(None) {
             report.risks = health.risks();
         } else {
             report.mirror_problems.clear();
+            report.storage.iter_mut().for_each(|storage| storage.archive_problems.clear());
         }
         report
     }

@@ -195,6 +195,7 @@ impl Broker {
         settings.iter().try_for_each(|(name, value)| check_kafka_setting(name, value, || Ok(replication_factor)))?;
         let changes: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), Some(value.as_str()))).collect();
         check_compaction_lags(&Settings::default(), &changes)?;
+        self.check_tiering(&changes)?;
 
         let id = id.unwrap_or_else(|| TopicId::from_random(self.env.random_bytes()));
         let avoid = self.nodes_to_avoid(replication_factor);
@@ -225,6 +226,7 @@ impl Broker {
         if let Some(topic) = self.controller.metadata().topics.get(&name) {
             let changes: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect();
             check_compaction_lags(&topic.settings, &changes)?;
+            self.check_tiering(&changes)?;
             self.check_mirror_allows(topic.id, partitions, &settings)?;
             super::on_demand::add_holds(&name, &topic.settings, &mut settings);
             settings.extend(self.source_of_former_schedule(&name, &topic.settings, &settings));

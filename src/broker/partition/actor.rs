@@ -7,7 +7,7 @@
 use super::{
     error::{ProduceError, Unavailable},
     handle::{self, ParkRequest, PartitionContext, Produce, Produced, Request, SharedPartitionState},
-    machine::{self, CommandRejection, PartitionMachine, Reply},
+    machine::{self, CommandRejection, PartitionMachine, Reply, archive::Archive},
     observe,
     restore::{self, PendingRestore},
     serve::{self, BatchIndexItem},
@@ -139,6 +139,7 @@ pub(crate) struct PartitionLogic {
     pending_total: u64,
     published_aborted: Arc<AbortedIndex>,
     published_mirror_revision: u64,
+    published_archive: Option<Arc<Archive>>,
 }
 
 impl PartitionLogic {
@@ -162,6 +163,7 @@ impl PartitionLogic {
             pending_total: 0,
             published_aborted: Arc::default(),
             published_mirror_revision: 0,
+            published_archive: None,
         }
     }
 
@@ -385,13 +387,19 @@ impl ReplicaLogic for PartitionLogic {
         if std::mem::replace(&mut self.published_mirror_revision, mirror.revision) != mirror.revision {
             self.shared.mirror.store(Some(Arc::new(mirror.clone())));
         }
+        let archive = machine.archive();
+        if !archive.is_unused() && self.published_archive.as_ref().is_none_or(|it| !Arc::ptr_eq(it, archive)) {
+            self.published_archive = Some(archive.clone());
+            self.shared.archive.store(Some(archive.clone()));
+            self.shared.local_start.store(archive.local_start(), Release);
+        }
         self.shared.has_open_transactions.store(!machine.open_transactions().is_empty(), Relaxed);
         if !self.published_aborted.is_same_as(machine.aborted_index()) {
             self.published_aborted = Arc::new(machine.aborted_index().clone());
             self.shared.aborted.store(self.published_aborted.clone());
         }
         // After the index, so that a reader that finds markers compacted away also sees that the index has moved.
-        self.shared.compacted_end.store(machine.compaction().end(), Release);
+        self.shared.compacted_end.store(machine.compacted_end(), Release);
         self.shared.timestamp_ms.store(machine.timestamp_ms(), Relaxed);
 
         let previous = self.shared.watermarks.read();

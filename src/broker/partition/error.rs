@@ -5,7 +5,7 @@ use crate::runtime::LostResponse;
 use highwater_protocol::{
     advice::{Advice, Reaction},
     api::{Code, ErrorCode, Refused},
-    types::NodeId,
+    types::{CauseTag, NodeId},
 };
 use highwater_raft::log::{Group, ReadError};
 use std::ops::Range;
@@ -200,6 +200,12 @@ impl FetchError {
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
             Self::Corrupt { reason, .. } if reason.ends_with(LOST) => {
                 return Refused::with_error_code(ErrorCode::RECORDS_LOST, self.to_string());
+            }
+            Self::Corrupt { reason, .. } if CauseTag::ArchiveDamaged.is_in(reason) => {
+                return Refused::with_error_code(ErrorCode::ARCHIVE_DAMAGED, reason);
+            }
+            Self::Io { reason } if CauseTag::ArchiveUnavailable.is_in(reason) => {
+                return Refused::with_error_code(ErrorCode::ARCHIVE_UNAVAILABLE, reason);
             }
             Self::Corrupt { .. } | Self::Io { .. } => (Code::Internal, None, 0),
         };

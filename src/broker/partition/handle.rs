@@ -8,6 +8,7 @@
 
 use super::{
     actor::PartitionLogic,
+    archive::Bucket,
     error::{FetchError, ProduceError, Unavailable},
     machine,
     restore::{PendingRestore, RestoreStep},
@@ -56,6 +57,8 @@ pub struct PartitionContext {
     pub metrics: Metrics,
     /// The memory budget that the tail caches of all partitions share.
     pub tail_budget: TailBudget,
+    /// The objects of tiered topics, if the node has a bucket.
+    pub bucket: Option<Arc<dyn Bucket>>,
 }
 
 /// State shared by the handle and the actor.
@@ -81,9 +84,14 @@ pub(crate) struct SharedPartitionState {
     pub(super) aborted: ArcSwap<AbortedIndex>,
     /// The state of mirroring, once there is any; published before the watermarks.
     pub(super) mirror: ArcSwapOption<machine::MirrorProgress>,
+    /// The state of tiered storage, once there is any; published before the local start.
+    pub(super) archive: ArcSwapOption<machine::archive::Archive>,
+    /// The offset below which reads are served from objects; published before the watermarks.
+    pub(super) local_start: AtomicU64,
+    pub(super) bucket: Option<Arc<dyn Bucket>>,
     pub(super) searched: super::transactions::Searches,
     pub(super) has_open_transactions: AtomicBool,
-    /// The offset below which reads are served from compacted chunks; published before the index of aborted transactions.
+    /// The offset below which the records are compacted; published before the index of aborted transactions.
     pub(crate) compacted_end: AtomicU64,
     pub(crate) age_searches: crate::compaction::AgeSearches,
     pub(crate) expiry_times: crate::queue::ExpiryTimes,
@@ -350,7 +358,8 @@ impl Handle {
             return ReadResult::Empty;
         }
 
-        let cached = (offset >= self.compacted_end()).then(|| self.0.tail.read(offset, end, bytes_max)).flatten();
+        let is_plain = offset >= self.compacted_end().max(self.evicted_end());
+        let cached = is_plain.then(|| self.0.tail.read(offset, end, bytes_max)).flatten();
         match (cached, self.0.raft.get()) {
             (Some(batches), _) => ReadResult::Cached(batches),
             (None, Some(_)) => {
@@ -485,6 +494,9 @@ impl Handle {
             timestamp_ms: AtomicU64::new(0),
             aborted: ArcSwap::default(),
             mirror: ArcSwapOption::empty(),
+            archive: ArcSwapOption::empty(),
+            local_start: AtomicU64::new(0),
+            bucket: context.bucket.clone(),
             searched: Default::default(),
             compacted_end: AtomicU64::new(0),
             compaction_checks: Default::default(),

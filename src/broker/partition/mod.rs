@@ -5,6 +5,7 @@
 //! **Invariant:** nothing above the high watermark is served.
 
 mod actor;
+pub mod archive;
 mod committed;
 mod directory;
 mod error;

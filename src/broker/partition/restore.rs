@@ -28,6 +28,8 @@ pub(crate) enum RestoreStep {
     Append(u64, Vec<Batch>),
     /// Proposes these commands of a mirror.
     Mirror(Vec<Command>),
+    /// Proposes a step in the restore of an archive, which may move the end of the log.
+    Archive(Command),
 }
 
 /// The end of the log after a step.
@@ -78,9 +80,10 @@ impl PartitionLogic {
             return pending.respond(Err(ProduceError::DiskFull));
         }
 
-        let sets_log_start = matches!(step, RestoreStep::SetLogStart(_));
+        let sets_log_start = matches!(step, RestoreStep::SetLogStart(_) | RestoreStep::Archive(_));
         let mut commands: Vec<_> = match step {
             RestoreStep::Mirror(commands) => commands,
+            RestoreStep::Archive(command) => vec![command],
             RestoreStep::SetLogStart(offset) => {
                 vec![StartAt { offset }.command(), Trim { offset }.command()]
             }

@@ -52,6 +52,19 @@ impl Handle {
     /// first batch that the search has read. Fails with `NotReady` if retention or compaction has passed `offsets` since they
     /// were read.
     pub async fn aborted_transactions(&self, offsets: Range<u64>) -> Result<Vec<AbortedTransaction>, FetchError> {
+        let (mut aborted, local_start) = self.archived_aborts(&offsets).await?;
+        if local_start < offsets.end {
+            aborted.extend(self.local_aborts(local_start..offsets.end).await?);
+        }
+
+        // A transaction that spans objects is listed in each.
+        aborted.sort_unstable_by_key(|row| (row.marker_offset, row.producer, row.first_offset));
+        aborted.dedup_by_key(|row| (row.marker_offset, row.producer));
+        aborted.sort_unstable_by_key(|row| row.first_offset);
+        Ok(aborted)
+    }
+
+    async fn local_aborts(&self, offsets: Range<u64>) -> Result<Vec<AbortedTransaction>, FetchError> {
         let index = self.shared().aborted.load_full();
         let evicted = index.evicted();
         let mut search = self.shared().searched.take(offsets.start, evicted);
@@ -75,7 +88,6 @@ impl Handle {
         let mut aborted = search.overlapping(&offsets, evicted);
         self.shared().searched.put_back(search);
         aborted.extend(index.overlapping(&offsets));
-        aborted.sort_unstable_by_key(|row| row.first_offset);
         Ok(aborted)
     }
 }

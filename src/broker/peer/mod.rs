@@ -6,6 +6,7 @@
 //! [`Peers`] is this node's [`PeerClient`], and `PeerServer` serves other nodes. [`gossip`] spreads the leaders of Raft
 //! groups, and [`clocks`] compares wall clocks.
 
+pub mod archive;
 pub mod clocks;
 pub mod gossip;
 pub mod leadership;
@@ -138,6 +139,12 @@ impl Server for PeerServer {
             Some(Service::Transfer) => {
                 let partitions = self.partitions.clone();
                 return Box::pin(async move { leadership::handle_transfer(&partitions, &request).await.into() });
+            }
+            Some(Service::Archive) => {
+                let (partitions, controller) = (self.partitions.clone(), self.controller.clone());
+                return Box::pin(
+                    async move { archive::handle_request(&partitions, &controller, &request).await.into() },
+                );
             }
             Some(Service::Entries) => {
                 let response = (self.entries)(request);

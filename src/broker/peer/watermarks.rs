@@ -3,7 +3,7 @@
 
 use crate::{
     controller::Controller,
-    partition::Partitions,
+    partition::{Partitions, Watermarks},
     runtime::{PeerClient, Service},
 };
 use bytes::Bytes;
@@ -24,6 +24,9 @@ pub struct OffsetRange {
     /// Offset after the last committed record.
     #[serde(rename = "h")]
     pub high_watermark: u64,
+    /// Offset below which the records are read from the bucket; 0 if none ever were.
+    #[serde(rename = "l", default, skip_serializing_if = "highwater_protocol::types::is_zero")]
+    pub local_start: u64,
 }
 
 /// Serves [`Service::Watermarks`]: returns an `OffsetRange` for each listed partition, or `None` if no local replica is
@@ -74,10 +77,9 @@ pub async fn fetch_from_node(
 }
 
 fn local_offset_range(partitions: &Partitions, partition: TopicPartition) -> Option<OffsetRange> {
-    let watermarks = partitions.find(partition)?.watermarks();
-    watermarks
-        .ready
-        .then_some(OffsetRange { log_start: watermarks.log_start, high_watermark: watermarks.high_watermark })
+    let handle = partitions.find(partition)?;
+    let Watermarks { log_start, high_watermark, ready, .. } = handle.watermarks();
+    ready.then(|| OffsetRange { log_start, high_watermark, local_start: handle.evicted_end() })
 }
 
 #[cfg(test)]
@@ -88,7 +90,7 @@ mod tests {
     #[test]
     fn encoding_of_peer_watermark_request_and_response_matches_golden_file() {
         let request = encode(&[0, 1].map(|partition| TopicPartition { topic: TopicId([7; 16]), partition }));
-        let response = encode(&[Some(OffsetRange { log_start: 3, high_watermark: 900 }), None]);
+        let response = encode(&[Some(OffsetRange { log_start: 3, high_watermark: 900, local_start: 0 }), None]);
         highwater_raft::testing::golden("peers/marks.hex", &[request, response].concat());
     }
 }

@@ -43,6 +43,8 @@ pub enum Service {
     Claim = 14,
     /// Read the version of the peer's users, ACLs and quotas.
     SecurityVersion = 15,
+    /// Describe or restore the archives of partitions that the peer leads.
+    Archive = 16,
 }
 
 impl Service {
@@ -64,6 +66,7 @@ impl Service {
             Self::Transaction,
             Self::Claim,
             Self::SecurityVersion,
+            Self::Archive,
         ];
         all.into_iter().find(|service| *service as u8 == n)
     }
@@ -148,6 +151,7 @@ mod tests {
             Service::Transfer => (n, "transfer"),
             Service::Quorum => (n, "quorum"),
             Service::SecurityVersion => (n, "security-version"),
+            Service::Archive => (n, "archive"),
         });
         let files: Vec<_> = files.collect();
 
@@ -167,6 +171,7 @@ mod tests {
             (13, "transaction"),
             (14, "claim"),
             (15, "security-version"),
+            (16, "archive"),
         ];
         assert_eq!(files, expected);
         highwater_raft::testing::golden("peers/security-version.hex", &highwater_protocol::types::encode(&300_u64));

@@ -14,6 +14,7 @@ use crate::{
     security::quota,
 };
 use bytes::Bytes;
+use futures_util::future::select_all;
 use highwater_protocol::{
     api::{self, FetchPartition, FetchedPartition, IsolationLevel, Refused},
     clock, limits,
@@ -27,6 +28,11 @@ const POOL_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time after which a response that already has records is sent without further reads. Reading many partitions from
 /// disk, one after the other, may outlast the client's timeout, and the client would repeat the same fetch.
 pub(super) const READ_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// Longest wait for the bucket, after which a fetch completes without records. Its downloads go on.
+const DOWNLOAD_WAIT_MAX: Duration = Duration::from_millis(500);
+/// Number of partitions that one fetch reads from the bucket at a time. More would displace each other's blocks.
+const ARCHIVED_PARTITIONS_MAX: usize = 24;
 
 /// The batches of one response, with their permit from the response pool.
 #[derive(Debug, Default)]
@@ -109,6 +115,9 @@ impl PoolReservation {
     ) -> Result<Read, Refused> {
         // Memory is reserved before a read from disk, and the first batch is returned in full even if it is larger.
         let mut expected_bytes = bytes_max.max(limits::STORED_BATCH_BYTES_MAX.into());
+        if handle.needs_download(offset) {
+            return Ok(Read::Deferred);
+        }
         loop {
             let disk_read =
                 match handle.read_batches(offset, usize::try_from(bytes_max).unwrap_or(usize::MAX), keeps_gaps) {
@@ -116,13 +125,13 @@ impl PoolReservation {
                     ReadResult::Cached(mut batches) => {
                         select(&mut batches);
                         let is_reserved = batches.is_empty() || self.reserve(total_bytes(&batches)).await?;
-                        return Ok(if is_reserved { Read::Batches(batches) } else { Read::NoMemory });
+                        return Ok(if is_reserved { Read::Batches(batches) } else { Read::Deferred });
                     }
                     ReadResult::Empty => return Ok(Read::Batches(Vec::new())),
                     ReadResult::Rejected(error) => return Ok(Read::Rejected(error.to_error_response())),
                 };
 
-            let Some(mut permit) = self.acquire(expected_bytes).await? else { return Ok(Read::NoMemory) };
+            let Some(mut permit) = self.acquire(expected_bytes).await? else { return Ok(Read::Deferred) };
             let mut batches = match disk_read.await {
                 Ok(batches) => batches,
                 Err(error) => return Ok(Read::Rejected(error.to_error_response())),
@@ -149,8 +158,8 @@ impl PoolReservation {
 /// The result of one read from a partition.
 enum Read {
     Batches(Vec<ServedBatch>),
-    /// The response has bytes already, and the pool has none for more.
-    NoMemory,
+    /// The records are still being downloaded; or the response has bytes already, and the pool has none for more.
+    Deferred,
     Rejected(Refused),
 }
 
@@ -194,6 +203,29 @@ impl PartitionRead {
     }
 }
 
+/// Starts the downloads that reads from these positions need. If each needs one, waits for the first to end.
+pub(super) async fn await_downloads(broker: &Broker, positions: &[(&FetchPartition, u64)]) {
+    if broker.config.archive.url.is_none() {
+        return;
+    }
+
+    let mut waiting = Vec::new();
+    let mut downloaded = 0;
+    for &(request, offset) in positions {
+        match broker.partitions.find(partition_of(request)).filter(|handle| offset < handle.evicted_end()) {
+            Some(handle) if handle.needs_download(offset) => waiting.push((handle, offset)),
+            Some(_) => downloaded += 1,
+            None => {}
+        }
+    }
+
+    let started = waiting.iter().take(ARCHIVED_PARTITIONS_MAX.saturating_sub(downloaded).max(1));
+    let downloads: Vec<_> = started.map(|(handle, offset)| handle.download(*offset)).collect();
+    if waiting.len() == positions.len() && !downloads.is_empty() {
+        let _ = tokio::time::timeout(DOWNLOAD_WAIT_MAX, select_all(downloads)).await;
+    }
+}
+
 fn total_bytes(batches: &[ServedBatch]) -> u64 {
     batches.iter().map(|batch| batch.bytes_len() as u64).sum()
 }
@@ -233,6 +265,8 @@ pub(super) async fn read_for_fetch(broker: Broker, fetch: Arc<api::Fetch>, first
 
     let start = reads.partition_point(|progress| progress.index < first);
     reads.rotate_left(start);
+    let positions: Vec<_> = reads.iter().map(|it| (&fetch.partitions[it.index], it.offset)).collect();
+    await_downloads(&broker, &positions).await;
 
     let mut reservation = PoolReservation::new(&broker);
     let mut total = 0;
@@ -324,7 +358,7 @@ async fn read_partition(
     let read_bytes = remaining.min(limits::FETCH_PARTITION_BYTES_MAX.into());
     let mut added = match reservation.read((&handle, !hides_markers), progress.offset, read_bytes, select).await? {
         Read::Batches(batches) => batches,
-        Read::NoMemory => {
+        Read::Deferred => {
             summary.is_truncated = true;
             return Ok(progress.finish(None));
         }
@@ -409,6 +443,8 @@ pub(super) async fn read_for_subscription(
         Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
     };
 
+    await_downloads(&broker, &[(&request, request.offset)]).await;
+
     // The offset after the last record that the credit covers.
     let mut end = request.offset;
     let mut oversized = None;
@@ -432,7 +468,7 @@ pub(super) async fn read_for_subscription(
     let read_bytes = u64::from(broker.meter().limit_response_bytes(u32::try_from(read_bytes).unwrap_or(u32::MAX)));
     let batches = match reservation.read((&handle, false), request.offset, read_bytes, select).await {
         Ok(Read::Batches(batches)) => batches,
-        Ok(Read::NoMemory) => Vec::new(),
+        Ok(Read::Deferred) => Vec::new(),
         Ok(Read::Rejected(rejection)) | Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
     };
     let mut batches = match reservation.keep_committed(&handle, request.offset, batches).await {

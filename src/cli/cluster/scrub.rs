@@ -41,6 +41,7 @@ struct ScrubRow {
     damage_repaired: u64,
     damaged_ranges: u64,
     lost_ranges: u64,
+    archive_problems: Vec<String>,
     error: Option<String>,
 }
 
@@ -69,6 +70,7 @@ impl From<&NodeScrub> for ScrubRow {
             damage_repaired: scrub.damage_repaired,
             damaged_ranges: scrub.storage.damaged_ranges,
             lost_ranges: scrub.storage.lost_ranges,
+            archive_problems: scrub.storage.archive_problems.clone(),
             error,
         }
     }
@@ -118,7 +120,10 @@ async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow:
     })?;
 
     for row in &summary.nodes {
-        row.error.iter().for_each(|error| output::eprint_line(format!("error: node {}: {error}", row.node)));
+        row.error
+            .iter()
+            .chain(&row.archive_problems)
+            .for_each(|error| output::eprint_line(format!("error: node {}: {error}", row.node)));
     }
     DamageRow::print_advice(context, &summary.damage);
     let is_running = |scrub: &NodeScrub| scrub.state == ScrubState::Running;

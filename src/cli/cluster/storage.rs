@@ -104,6 +104,7 @@ pub(super) struct StorageRow {
     reads_from_peers: u64,
     behind: Vec<&'static str>,
     low_on_inodes: bool,
+    archive_problems: Vec<String>,
     rebuild: Option<ProgressRow>,
     scrub: Option<ProgressRow>,
     last_scrub_ms: Option<u64>,
@@ -120,6 +121,7 @@ impl From<&StorageReport> for StorageRow {
             reads_from_peers: it.reads_from_peers,
             behind: it.behind.iter().map(|task| task.name()).collect(),
             low_on_inodes: it.is_low_on_inodes,
+            archive_problems: it.archive_problems.clone(),
             rebuild: it.rebuild.map(Into::into),
             scrub: it.scrub.progress.map(Into::into),
             last_scrub_ms: it.scrub.completed_ms,
@@ -136,6 +138,7 @@ pub(super) fn describe_nodes(report: &HealthReport) -> String {
     for storage in &report.storage {
         let mut notes: Vec<_> = storage.behind.iter().map(|task| task.problem().to_owned()).collect();
         notes.extend(storage.is_low_on_inodes.then(|| "the file system is low on inodes".into()));
+        notes.extend(storage.archive_problems.iter().cloned());
         notes.extend(storage.rebuild.map(|progress| format!("rebuilding: {progress}{throttle}")));
         notes.extend(storage.scrub.progress.map(|progress| format!("scrubbing: {progress}")));
         notes.extend((storage.damage_found > 0).then(|| {

@@ -32,6 +32,8 @@ pub(super) enum Command {
 
 /// Free disk space, in bytes, below which the nodes of `dev` reject produce requests.
 const DEV_FREE_BYTES_MIN: u64 = 128 << 20;
+/// Requests to a directory cost nothing, and a trial of a restore should not have to wait.
+const DEV_RECOVERY_INTERVAL_MS: u64 = 5_000;
 
 /// The result of checking a file.
 #[derive(Default, serde::Serialize)]
@@ -278,6 +280,8 @@ pub(super) fn build_dev_config(port: u16, nodes: u16, id: u16) -> anyhow::Result
 
     config.log.wal_file_bytes = limits::WAL_FILE_BYTES_DEV;
     config.log.free_bytes_min = DEV_FREE_BYTES_MIN;
+    config.archive.url = Some("archive".into());
+    config.archive.recovery_interval_ms = DEV_RECOVERY_INTERVAL_MS;
     Ok(config)
 }
 

@@ -4,6 +4,7 @@
 //! - It contacts only the addresses in the config and those of `--server`.
 //! - It leaves no file behind, and never opens the node's data.
 
+mod bucket;
 mod certificates;
 mod clocks;
 mod disk;
@@ -113,6 +114,7 @@ async fn examine(context: &CommandContext, config: &Config) -> Vec<Finding> {
     let env = Env::real();
     let mut findings = limits::check(config);
     findings.extend(disk::check(config));
+    findings.extend(bucket::check(config, &env).await);
 
     let credentials = certificates::load_credentials(config, &env);
     findings.extend(certificates::check(config, credentials.as_ref().err(), env.now_ms()));

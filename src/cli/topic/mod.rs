@@ -1,5 +1,6 @@
 //! `highwater topic`: creates, lists, describes, alters, moves and deletes topics.
 
+mod archive;
 mod placement;
 mod queue_options;
 
@@ -94,6 +95,17 @@ pub(super) enum Command {
     Backup(backup::BackupArgs),
     /// Verify a backup, and create a topic with its records at the same offsets; continues an interrupted restore
     Restore(backup::RestoreArgs),
+    /// Delete the first records of a partition, also those that a work queue has not settled
+    DeleteRecords {
+        /// Topic name
+        topic: TopicName,
+        /// Partition number
+        #[arg(short, long)]
+        partition: u32,
+        /// Offset of the first record that stays
+        #[arg(long, value_name = "OFFSET")]
+        before: u64,
+    },
     /// Delete a topic with all its records, work queues and scheduled records; dead-letter topics are kept
     #[command(alias = "rm")]
     Delete {
@@ -218,6 +230,9 @@ struct TopicDescription {
     /// The queues whose unsettled records outlast retention or compaction.
     held_by: Vec<String>,
     partitions: Vec<PartitionRow>,
+    /// Absent unless the topic is tiered, or still has objects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    archive: Option<archive::Description>,
     damage: Vec<DamageRow>,
     moves: Vec<MoveRow>,
 }
@@ -358,6 +373,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 settings: described.settings.clone(),
                 held_by: holding_queues(&described.settings),
                 partitions: rows,
+                archive: archive::describe(&admin, &described.name).await,
                 damage: DamageRow::all(report.as_ref()),
                 moves: moves.iter().flat_map(|list| &list.moves).map(MoveRow::running).collect(),
             };
@@ -366,7 +382,8 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 let settings = description.settings.iter();
                 let settings = settings.map(|(name, value)| format!("{} = {}\n", escape(name), escape(value)));
                 let table = output::format_table(PartitionRow::COLUMNS, description.partitions.iter().map(Row::cells));
-                let others = DamageRow::table(&description.damage) + &MoveRow::table(&description.moves);
+                let archive = description.archive.as_ref().map(archive::Description::table).unwrap_or_default();
+                let others = archive + &DamageRow::table(&description.damage) + &MoveRow::table(&description.moves);
                 let mut settings: String = settings.collect();
                 if !description.held_by.is_empty() {
                     settings += &format!("unsettled records are kept for: {}\n", description.held_by.join(", "));
@@ -405,6 +422,14 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
         }
         Command::Move(_) | Command::Backup(_) | Command::Restore(_) => {
             unreachable!("`run` handles the long-running commands")
+        }
+        Command::DeleteRecords { topic, partition, before } => {
+            admin.delete_records(&topic, partition, before).await.map_err(super::error_with_advice)?;
+            let result =
+                serde_json::json!({ "topic": topic.as_str(), "partition": partition, "deleted_before": before });
+            context.output.print_value(&result, || {
+                format!("deleted the records of {topic}/{partition} before offset {before}")
+            })?;
         }
         Command::Delete { topic } => {
             let before = admin.topics().await.map_err(super::error_with_advice)?;

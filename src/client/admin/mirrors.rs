@@ -148,7 +148,7 @@ impl Admin {
     }
 
     /// Waits until a node responds, and learns the addresses of the others.
-    async fn learn_nodes(&self) -> Result<NodeId, AdminError> {
+    pub(super) async fn learn_nodes(&self) -> Result<NodeId, AdminError> {
         let (node, _) =
             self.client.cluster.call_any_node(Metadata { topics: Some(Vec::new()), ..Metadata::default() }).await?;
         // A node that is starting may refuse this; the addresses that are known already must do then.

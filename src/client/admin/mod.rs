@@ -1,6 +1,7 @@
 //! Administration: the [`Admin`] handle and its errors. Each subject has its methods in a file of its own.
 
 mod access;
+mod archive;
 mod clients;
 mod cluster;
 mod dead_letters;

@@ -55,7 +55,9 @@ pub enum ScrubState {
 impl NodeScrub {
     /// Whether the node has verified all its data, and none of it is damaged now.
     pub fn is_intact(&self) -> bool {
-        self.state == ScrubState::Complete && self.storage.damaged_ranges == 0
+        self.state == ScrubState::Complete
+            && self.storage.damaged_ranges == 0
+            && self.storage.archive_problems.is_empty()
     }
 
     fn is_active(&self) -> bool {

@@ -4,10 +4,12 @@ use super::{Admin, AdminError, RETRY_DELAY, expect_done, is_unsupported, unexpec
 use crate::{LookupError, RequestError, Topic};
 use highwater_protocol::{
     api::PatchTopic,
-    api::{AlterTopic, Code, CreateTopic, DeleteTopic, ErrorCode, Message, Metadata, TopicMetadata},
+    api::{
+        AlterTopic, Code, CreateTopic, DeleteRecords, DeleteTopic, ErrorCode, Message, Metadata, Refused, TopicMetadata,
+    },
     clock,
     types::queue_options::keep_other_queue_options,
-    types::{TopicId, TopicName, settings::Setting},
+    types::{TopicId, TopicName, TopicPartition, settings::Setting},
 };
 use parking_lot::Mutex;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -183,6 +185,25 @@ impl Admin {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Deletes the records of a partition below the offset `before`, also those that a work queue has not settled.
+    ///
+    /// # Errors
+    /// Fails if the offset is beyond the partition's end, or the topic is a mirror or is only compacted.
+    pub async fn delete_records(&self, name: &TopicName, partition: u32, before: u64) -> Result<(), AdminError> {
+        let topic = self.describe_topic(name).await?;
+        if !self.client.cluster.has_topic(topic.id) {
+            self.client.cluster.refresh().await?;
+        }
+        let request = DeleteRecords { topic: topic.id, partition, offset: before };
+        let at = TopicPartition { topic: topic.id, partition };
+        let mut leader = crate::backup::Leader::new(self, name, at);
+        if partition as usize >= topic.partitions.len() {
+            let message = format!("the topic has {} partitions, numbered from 0", topic.partitions.len());
+            return Err(leader.rejected(Refused::new(Code::BadRequest, message)));
+        }
+        leader.call(request.into()).await.map(drop)
     }
 
     /// Changes settings of a topic; a value of `None` resets a setting to its default. Also grows the topic to

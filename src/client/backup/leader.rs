@@ -1,4 +1,4 @@
-//! Requests of a backup, a restore or a transaction to one partition's leader. All are idempotent, so they are repeated
+//! Requests of a backup, a restore, a transaction or a deletion to one partition's leader. All are idempotent, so they are repeated
 //! after any transient failure, and for longer than a single administrative request would be.
 
 use crate::{
@@ -55,7 +55,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Sends a request until it succeeds. An error for the partition within a response counts as a rejection.
-    pub(super) async fn call(&mut self, request: Message) -> Result<Frame, AdminError> {
+    pub(crate) async fn call(&mut self, request: Message) -> Result<Frame, AdminError> {
         let transactions_end_at = clock::now() + Duration::from_millis(limits::TRANSACTION_TIMEOUT_MS_MAX.into());
         loop {
             let (route, connection) = self.connect().await?;
@@ -112,7 +112,7 @@ impl<'a> Leader<'a> {
         Ok(())
     }
 
-    pub(super) fn rejected(&self, refused: Refused) -> AdminError {
+    pub(crate) fn rejected(&self, refused: Refused) -> AdminError {
         AdminError::Partition { topic: self.topic.to_string(), partition: self.at.partition, refused }
     }
 }

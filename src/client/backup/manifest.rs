@@ -119,6 +119,7 @@ impl Manifest {
             topics: self.topics.iter().map(SavedTopic::summary).collect(),
             skipped_topics: Vec::new(),
             skipped_queues: Vec::new(),
+            untiered_topics: Vec::new(),
             deleted_records: partitions.map(|partition| partition.deleted_records).fold(0, u64::saturating_add),
         }
     }

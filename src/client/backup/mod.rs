@@ -49,6 +49,9 @@ pub struct BackupSummary {
     /// Queues that a restore has left out, with their topics, because the client may not use their dead-letter topics.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub skipped_queues: Vec<(TopicName, highwater_protocol::types::GroupName)>,
+    /// Tiered topics that a restore has created without tiering, because the cluster has no bucket.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub untiered_topics: Vec<TopicName>,
     /// Number of records that the backup lacks because they were deleted, usually by retention, while it was taken.
     pub deleted_records: u64,
 }

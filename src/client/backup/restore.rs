@@ -14,13 +14,14 @@ use super::{
 use crate::{Admin, AdminError, NewTopic, RequestError, consumer::coordinator::Coordinator};
 use futures_util::FutureExt as _;
 use highwater_protocol::{
-    api::Code,
+    api::{Code, ErrorCode},
     api::{CommitOffset, CreateTopic, RestoreOffsets, RestoreQueue, ValidateTopic},
     limits,
     types::settings::copy_source,
     types::{
         GroupName, Position, QueueConfig, RESTORE_SETTING, TopicId, TopicName, TopicPartition,
         settings::{RETENTION_BYTES, RETENTION_MS, Setting, TopicSettings as _, is_queue_setting, unset},
+        tiering::REMOTE_STORAGE_ENABLE,
     },
 };
 use std::{collections::BTreeMap, path::Path};
@@ -84,6 +85,8 @@ struct Target<'a> {
     letter_renaming: Option<LetterRenaming>,
     /// The topic's id, if an earlier attempt has created it.
     existing: Option<TopicId>,
+    /// Whether the topic was tiered, and this cluster has no bucket.
+    lacks_bucket: bool,
 }
 
 impl Target<'_> {
@@ -170,6 +173,7 @@ impl Admin {
             topics: targets.iter().map(summary).collect(),
             skipped_topics,
             skipped_queues,
+            untiered_topics: targets.iter().filter(|it| it.lacks_bucket).map(|it| it.name.clone()).collect(),
             ..backup.summary.clone()
         })
     }
@@ -204,8 +208,18 @@ impl Admin {
             };
             let settings =
                 saved.settings.iter().filter(|(name, _)| !is_queue_setting(name)).map(rename_source).collect();
-            let mut target =
-                Target { index, saved, name, replication_factor, queues, settings, letter_renaming, existing: None };
+            let mut target = Target {
+                index,
+                saved,
+                name,
+                replication_factor,
+                queues,
+                settings,
+                letter_renaming,
+                existing: None,
+                lacks_bucket: false,
+            };
+            self.skip_tiering_without_bucket(&mut target).await;
 
             let is_repeated = targets.first().is_some_and(|main| main.existing.is_some());
             match existing
@@ -232,6 +246,25 @@ impl Admin {
             targets.push(target);
         }
         Ok((targets, skipped))
+    }
+
+    /// Any other error is left to the validation of the whole topic.
+    async fn skip_tiering_without_bucket(&self, target: &mut Target<'_>) {
+        let is_tiering = |(name, value): &(String, String)| name == REMOTE_STORAGE_ENABLE && value == "true";
+        let Some(index) = target.settings.iter().position(is_tiering) else { return };
+        let create = CreateTopic {
+            name: target.name.clone(),
+            id: None,
+            partitions: 1,
+            replication_factor: 1,
+            settings: vec![target.settings[index].clone()],
+        };
+        let validated = self.client().cluster.call_any_node(ValidateTopic { create: Some(create), alter: None }).await;
+        if matches!(validated, Err(RequestError::Refused { refused }) if refused.error_code() == ErrorCode::ARCHIVE_REFUSED)
+        {
+            target.settings.remove(index);
+            target.lacks_bucket = true;
+        }
     }
 
     /// Leaves out the queues that would send dead letters to a topic which is not the client's. Other users have added

@@ -35,11 +35,15 @@ const OFFLINE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// still buffered.
 const OUT_OF_RANGE_RETRY_DELAY: Duration = Duration::from_millis(250);
 
+fn is_read_failure(rejection: &Refused) -> bool {
+    rejection.code == Code::Internal || rejection.error_code() == ErrorCode::ARCHIVE_UNAVAILABLE
+}
+
 impl ConsumeError {
     /// Whether the error is temporary: the consumer resumes the partition as soon as it can be read again, and reads
     /// all others meanwhile. Such an error is reported once.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Refused { refused: rejection, .. } if matches!(rejection.code, Code::Offline | Code::Internal))
+        matches!(self, Self::Refused { refused, .. } if refused.code == Code::Offline || is_read_failure(refused))
     }
 
     /// Whether the partition's next records are lost. The consumer passes them only after `highwater repair`.
@@ -109,8 +113,8 @@ impl ConsumerState {
                 self.report_rejection(target, topic_to_report, rejection);
             }
             // The leader cannot read its log, most often because of damage, which is repaired from another replica if
-            // there is one.
-            Code::Internal => {
+            // there is one. Or it cannot reach the bucket.
+            _ if is_read_failure(rejection) => {
                 let topic_to_report = cursors.record_read_failure(target.partition, target.version, now, RETRY_DELAY);
                 drop(cursors);
                 self.report_rejection(target, topic_to_report, rejection);

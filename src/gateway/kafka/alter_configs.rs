@@ -16,7 +16,7 @@ use super::{
 use highwater_broker::{operations::GROUP_SETTINGS, security::auth::Resource};
 use highwater_protocol::{
     api,
-    types::{TopicName, security::Operation},
+    types::{TopicName, security::Operation, tiering::REMOTE_STORAGE_ENABLE},
 };
 
 /// Kafka's codes for operations on a config.
@@ -138,6 +138,10 @@ fn translate_edits(current: &[(String, String)], edits: Vec<ConfigEdit<'_>>) -> 
         let setting = configs::find_config(name).map_err(invalid_config)?;
         let value = match (operation, value) {
             (SET, _) => value.map(str::to_owned),
+            // As in Kafka, an `AlterConfigs` that merely leaves it out does not end the tiering.
+            (DELETE, _) if name == REMOTE_STORAGE_ENABLE && setting.value_from_settings(current) == Some("true") => {
+                return Err(invalid_config(format!("the topic is tiered; keep {name}=true, or set it to false")));
+            }
             (DELETE, _) => None,
             (APPEND | SUBTRACT, Some(items)) if setting.config_type == ConfigType::List => {
                 let old_items = setting.value_from_settings(current).unwrap_or(setting.default).split(',');
@@ -152,6 +156,6 @@ fn translate_edits(current: &[(String, String)], edits: Vec<ConfigEdit<'_>>) -> 
         };
         setting.add_setting_changes(value.as_deref(), &mut changes);
     }
-    configs::promote_cleanup_configs(current, &mut changes);
+    configs::promote_configs(current, &mut changes);
     Ok(changes)
 }

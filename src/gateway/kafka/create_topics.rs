@@ -94,7 +94,7 @@ fn translate_configs(topic: &CreatableTopic) -> Result<TopicSettings, String> {
     for config in &topic.configs {
         configs::find_config(&config.name)?.add_setting_changes(config.value.as_deref(), &mut changes);
     }
-    configs::promote_cleanup_configs(&[], &mut changes);
+    configs::promote_configs(&[], &mut changes);
     Ok(changes.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
 }
 

@@ -88,13 +88,14 @@ impl SimpleHandler for DescribeConfigsRequest {
 /// Returns a config's documentation: its effect on this broker, which Kafka's own manual cannot tell.
 fn documentation(name: &str) -> &'static str {
     match configs::find_config(name).map(|setting| setting.mapping) {
-        Ok(ConfigMapping::DefaultOnly) => "Only the default value is supported.",
         Ok(ConfigMapping::Majority) => "Always a majority of the replicas; a higher value is rejected.",
         Ok(ConfigMapping::StoredOnly) if name == configs::TIMESTAMP_BEFORE_MAX_MS => {
             "Enforced for Kafka producers only."
         }
         Ok(ConfigMapping::StoredOnly) => "Stored for compatibility; has no effect.",
-        Ok(ConfigMapping::Native(_) | ConfigMapping::Cleanup) => "Applies to both Kafka and native clients.",
+        Ok(ConfigMapping::Native(_) | ConfigMapping::Cleanup | ConfigMapping::Tiering) => {
+            "Applies to both Kafka and native clients."
+        }
         Err(_) if [throttles::SEND_RATE, throttles::RECEIVE_RATE].contains(&name) => {
             "Limits all moves of this node's replicas that have no throttle of their own."
         }
@@ -135,8 +136,8 @@ pub(super) fn describe_config(
     let source = if *default == *setting.default { SOURCE_DEFAULT } else { SOURCE_STATIC_BROKER };
     // The value that holds is described, even if the topic stores another one.
     let topic_value = setting.value_from_settings(settings).map(|value| match setting.mapping {
-        ConfigMapping::DefaultOnly | ConfigMapping::Majority => default.clone(),
-        ConfigMapping::Native(_) | ConfigMapping::Cleanup | ConfigMapping::StoredOnly => StrBytes::from(value),
+        ConfigMapping::Majority => default.clone(),
+        _ => StrBytes::from(value),
     });
 
     let synonym = |value: &StrBytes, source| {

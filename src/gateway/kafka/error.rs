@@ -185,6 +185,8 @@ impl ErrorCode {
             Code::NotLeader | Code::ShuttingDown => {
                 by_scope(Self::NotLeaderOrFollower, Self::NotCoordinator, Self::NotController)
             }
+            // As in Kafka. Clients log this code and retry, and would hide a retriable one.
+            Code::NotReady if error.error_code() == api::ErrorCode::ARCHIVE_UNAVAILABLE => Self::UnknownServerError,
             Code::NotReady => by_scope(Self::NotLeaderOrFollower, Self::CoordinatorLoadInProgress, Self::NotController),
             Code::UnknownTopic | Code::UnknownPartition => Self::UnknownTopicOrPartition,
             Code::TopicExists => Self::TopicAlreadyExists,

@@ -26,10 +26,10 @@ const CONCURRENT_LOOKUPS_MAX: usize = 64;
 const LATEST_TIMESTAMP: i64 = -1;
 const EARLIEST_TIMESTAMP: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
-/// Special timestamp that asks for the earliest offset on local disk, which is this broker's only storage.
+/// Special timestamps that ask for the first offset on the disks, the last one in the bucket, and the one after that.
 const EARLIEST_LOCAL_TIMESTAMP: i64 = -4;
-/// Special timestamps that ask for offsets in tiered storage or awaiting upload, of which this broker has none.
-const TIERED_STORAGE_TIMESTAMPS: std::ops::RangeInclusive<i64> = -6..=-5;
+const LATEST_TIERED_TIMESTAMP: i64 = -5;
+const EARLIEST_PENDING_UPLOAD_TIMESTAMP: i64 = -6;
 
 /// Result of a lookup: offset, its record's timestamp, and leader epoch. Only the end of the log is given an epoch:
 /// clients commit the epoch with the offset, and librdkafka then commits no position that has an older epoch.
@@ -102,7 +102,7 @@ async fn look_up_offset(
 
     let position = match requested.timestamp {
         LATEST_TIMESTAMP => Position::Latest,
-        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => Position::Earliest,
+        EARLIEST_TIMESTAMP => Position::Earliest,
         MAX_TIMESTAMP | 0.. => {
             let time = (requested.timestamp >= 0).then_some(requested.timestamp);
             let found = client.broker.find_record_by_timestamp(partition, time).await.map_err(to_code)?;
@@ -112,7 +112,15 @@ async fn look_up_offset(
                 found.map_or(NOT_FOUND, |(offset, timestamp)| OffsetLookup(to_kafka_offset(offset), timestamp, -1))
             );
         }
-        time if TIERED_STORAGE_TIMESTAMPS.contains(&time) => return Ok(NOT_FOUND),
+        EARLIEST_LOCAL_TIMESTAMP | LATEST_TIERED_TIMESTAMP | EARLIEST_PENDING_UPLOAD_TIMESTAMP => {
+            let storage = client.broker.partition_storage(partition).await.map_err(to_code)?;
+            let offset = match requested.timestamp {
+                EARLIEST_LOCAL_TIMESTAMP => Some(storage.local_start),
+                LATEST_TIERED_TIMESTAMP => storage.archived_end.and_then(|end| end.checked_sub(1)),
+                _ => storage.archived_end,
+            };
+            return Ok(offset.map_or(NOT_FOUND, |offset| OffsetLookup(to_kafka_offset(offset), -1, -1)));
+        }
         _ => return Err(ErrorCode::InvalidRequest),
     };
 

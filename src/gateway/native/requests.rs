@@ -214,6 +214,8 @@ fn check_response_size(message: Message, header_bytes_max: u32, response_pool: &
         | Message::MirrorList(_)
         | Message::MirrorSource(_)
         | Message::MirrorComparison(_)
+        | Message::ArchiveDescription(_)
+        | Message::ClusterRestore(_)
         | Message::HealthReport(_)
         | Message::StopVerdict(_)
         | Message::QueueDescription(_) => true,

@@ -13,6 +13,7 @@ use highwater_broker::controller::{
 use highwater_protocol::types::{
     NodeId, TopicId, TopicName, encode,
     settings::{RESTORE_SETTING, copy_source, parse_queue_setting},
+    tiering::TIERING_SETTINGS,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -132,7 +133,9 @@ fn plan(mirror: &Mirror<'_>, metadata: &Metadata, topic: &Topic) -> Result<Optio
     if topic.settings.iter().any(|(name, _)| name == RESTORE_SETTING) {
         return Err(Error::Invalid("the source is restoring it from a backup".into()));
     }
-    let settings = topic.settings.clone();
+    let mut settings = topic.settings.clone();
+    // Each cluster decides for itself what it archives.
+    settings.retain(|(name, _)| !TIERING_SETTINGS.contains(&name.as_str()));
     let checksum = crc32c::crc32c(&encode(&settings));
     let partitions = u32::try_from(topic.leaders.len()).unwrap_or(u32::MAX);
 

@@ -13,7 +13,7 @@ use crate::{
 use futures_util::{FutureExt as _, stream::FuturesUnordered};
 use highwater_broker::{
     controller::machine::{Link, LinkState, MirrorEdit},
-    operations::MirrorRequest,
+    operations::ServiceRequest,
 };
 use highwater_protocol::{
     api::{AlterMirror, Message, MirrorChange, MirrorPlan, MirrorState},
@@ -29,7 +29,7 @@ pub(crate) async fn serve(node: &Node) {
     }
 }
 
-async fn respond(node: &Node, (request, response): MirrorRequest) {
+async fn respond(node: &Node, (request, response): ServiceRequest) {
     let result = match request {
         Message::AlterMirror(AlterMirror { name, change }) => alter(node, &name, change).await.map(Message::from),
         _ => Ok(status::describe(node).await.into()),

@@ -4,11 +4,11 @@
 use crate::sweep;
 use highwater_broker::{
     controller::Controller,
-    metrics::{Metrics, OTHER_TOPICS_LABEL, TopicLabel},
+    metrics::{Metrics, label_largest},
     partition::Partitions,
 };
-use highwater_protocol::{limits, types::TopicId};
-use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+use highwater_protocol::types::TopicId;
+use std::{collections::BTreeMap, time::Duration};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -30,28 +30,5 @@ pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics:
         drop(metadata);
 
         tokio::time::sleep(pause).await;
-    }
-}
-
-/// Gives the largest topics labels of their own, and adds up the rest.
-fn label_largest(mut sizes: Vec<(String, u64)>) -> impl Iterator<Item = (TopicLabel, u64)> {
-    if sizes.len() > limits::METRIC_LABEL_VALUES_MAX {
-        sizes.sort_by_key(|(_, bytes)| Reverse(*bytes));
-        let others = sizes.drain(limits::METRIC_LABEL_VALUES_MAX..).map(|(_, bytes)| bytes).sum();
-        sizes.push((OTHER_TOPICS_LABEL.to_owned(), others));
-    }
-    sizes.into_iter().map(|(topic, bytes)| (TopicLabel { topic }, bytes))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn smallest_topics_beyond_the_label_limit_share_one_series() {
-        let count = limits::METRIC_LABEL_VALUES_MAX as u64 + 3;
-        let series: Vec<_> = label_largest((1..=count).map(|n| (format!("t{n}"), n)).collect()).collect();
-        assert_eq!(series.len(), limits::METRIC_LABEL_VALUES_MAX + 1);
-        assert_eq!(series.last(), Some(&(TopicLabel { topic: OTHER_TOPICS_LABEL.into() }, 1 + 2 + 3)));
     }
 }

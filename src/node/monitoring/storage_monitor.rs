@@ -1,6 +1,7 @@
 //! The task that reports this node's damaged ranges, and the background tasks that have fallen behind.
 
 use crate::startup::Startup;
+use highwater_broker::partition::Handle;
 use highwater_protocol::{
     api::{BackgroundTask, DamagedRange},
     clock, construct,
@@ -51,6 +52,9 @@ pub(crate) async fn run(node: Startup, backlogs: Backlogs) {
     let mut log = BehindLog::default();
     loop {
         publish_damage(&node);
+        if node.config.archive.url.is_none() {
+            publish_missing_bucket(&node);
+        }
 
         let stats = node.directory.storage_stats();
         wal_excess.set_busy(stats.is_wal_over_limit);
@@ -77,6 +81,24 @@ pub(crate) async fn run(node: Startup, backlogs: Backlogs) {
             node.controller.leaders().notify_subscribers();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Reports that this node needs a bucket, if it has archived records.
+fn publish_missing_bucket(node: &Startup) {
+    const PROBLEM: &str = "this node has archived records, but cannot read them or archive more: set archive.url";
+    let has_objects = |handle: &Handle| handle.archive().is_some_and(|archive| !archive.objects().is_empty());
+    let is_missing = node.partitions.all().values().any(has_objects);
+    node.manager.metrics().archive.problems.set(is_missing.into());
+
+    let was_missing = node.controller.replica_health().edit_storage(node.controller.node(), |report| {
+        !std::mem::replace(&mut report.archive_problems, Vec::from_iter(is_missing.then(|| PROBLEM.into()))).is_empty()
+    });
+    if is_missing != was_missing {
+        if is_missing {
+            tracing::warn!(problem = PROBLEM, "tiered storage needs attention");
+        }
+        node.controller.leaders().notify_subscribers();
     }
 }
 

@@ -6,8 +6,9 @@
 //! - Records that a work queue of the topic has not settled (finished with) stay, up to `retention.hold.bytes`, if the
 //!   queue holds them (`queue::hold`). A schedule moves its few old records to the end of the log (`queue::scheduling`).
 //! - Neither applies to a topic whose `cleanup.policy` lacks `delete`.
+//! - Both count a tiered topic's records in the bucket too. Its local retention is the job of `highwater-archive`.
 //! - Each replica removes whole files independently: a segment is removed when all of it lies below the log start, or
-//!   when compaction has copied what remains of it (`partition::compaction`).
+//!   when compaction has copied what remains of it (`partition::compaction`), or when it is evicted.
 //!   The open segment is sealed early once it holds removed records, or more than `retention.bytes`.
 //! - A follower with a full disk does not receive the entries that advance the log start, so it asks the leader.
 //! - The logs of the controller and of group coordinators are cut at their newest checkpoint that lies on a boundary
@@ -132,7 +133,7 @@ fn find_future_timestamp(manager: &ReplicaManager, now_ms: u64) -> Option<(Group
     latest.filter(|(_, stamp_ms)| stamp_ms.saturating_sub(now_ms) > limits::CLOCK_SKEW_MS_MAX)
 }
 
-/// Returns the log start of each local partition whose leader is on another node and responds.
+/// Returns the first local offset of each local partition whose leader is on another node and responds.
 async fn fetch_leaders_log_starts(
     manager: &ReplicaManager,
     controller: &Controller,
@@ -143,7 +144,7 @@ async fn fetch_leaders_log_starts(
     let no_replicas = Partitions::default();
     let ranges = watermarks::fetch_offset_ranges(hosted.keys().copied(), &no_replicas, controller, peer_client).await;
     let mut starts = BTreeMap::new();
-    starts.extend(ranges.into_iter().map(|(partition, range)| (partition, range.log_start)));
+    starts.extend(ranges.into_iter().map(|(partition, range)| (partition, range.log_start.max(range.local_start))));
     starts
 }
 
@@ -165,14 +166,17 @@ async fn advance_log_start(
         handle.expire_producers(ExpireProducers { before_ms: now_ms.saturating_sub(limits::PRODUCER_EXPIRY_MS) });
         handle.expire_queue_records(metadata, reader, now_ms).await.map_err(io::Error::other)?;
     }
-    let mut offset = retention_offset(hosted, handle, metadata, retention, now_ms).await?;
 
     // A replica that a repair made the only voter while it was catching up lacks entries that its machine refers to.
-    // Older records must not outlive the tombstones among them.
+    // Older records must not outlive the tombstones among them. The archive service looks for them in the bucket.
     let first_stored = hosted.raft.log().start_offset();
-    if handle.floor().await.is_ok_and(|floor| floor < first_stored) && handle.watermarks().epoch == watermarks.epoch {
-        offset = offset.max(first_stored);
+    let lacks_entries =
+        handle.floor().await.is_ok_and(|floor| floor < first_stored) && handle.watermarks().epoch == watermarks.epoch;
+    if lacks_entries && (handle.archive().is_some() || metadata.tiering_of(handle.partition().topic).is_some()) {
+        return Ok(());
     }
+    let offset = retention_offset(hosted, handle, metadata, retention, now_ms).await?;
+    let offset = if lacks_entries { offset.max(first_stored) } else { offset };
 
     if offset > watermarks.log_start {
         tracing::debug!(raft_group = %hosted.raft.log().name(), offset, "advancing log start offset for retention");
@@ -197,9 +201,11 @@ pub(super) async fn delete_segments(
 
     // Compacts even if the log start did not move: entries that were still in the write-ahead log may be in a segment
     // by now.
-    hosted.raft.compact(start).await?;
     let log = hosted.raft.log();
-    if log.has_trimmed_open_segment() {
+    let has_evicted_more = handle.has_evicted_records() && log.start_offset() < start;
+    hosted.raft.compact(start).await?;
+    // A new replica would copy the evicted records that are in the write-ahead log.
+    if log.has_trimmed_open_segment() || (has_evicted_more && log.open_segment_bytes() == 0) {
         log.roll().await;
         hosted.raft.compact(start).await?;
     }
@@ -239,6 +245,7 @@ async fn retention_offset(
     let end = handle.watermarks().high_watermark;
     let log = hosted.raft.log();
     let offset_within = async |bytes| match handle.compacted_end() {
+        _ if handle.has_evicted_records() => handle.archived_offset_within(bytes).await.map_err(io::Error::other),
         0 => log.offset_within(bytes).await,
         _ => handle.compacted_offset_within(bytes).await.map_err(io::Error::other),
     };

@@ -94,6 +94,8 @@ impl Builder {
             eprintln!("{self}");
             #[cfg(feature = "mirror")]
             super::mirrors::reset();
+            #[cfg(feature = "archive")]
+            super::bucket::reset();
             let cluster = TestCluster(Rc::new(ClusterState::new(self)));
             let _guard = ShutdownGuard(Rc::downgrade(&cluster.0));
             cluster.start_all().await;
@@ -293,6 +295,22 @@ impl TestCluster {
     /// Returns a node's disk, which a test can fill up, stall, fail or corrupt.
     pub fn disk(&self, node: NodeId) -> Arc<SimDisk> {
         self.0.slots.borrow()[&node].server.disk.clone()
+    }
+
+    /// Changes the config for a node's next start.
+    #[doc(hidden)]
+    pub fn configure(&self, node: NodeId, change: impl FnOnce(&mut Config)) {
+        if let Some(slot) = self.0.slots.borrow_mut().get_mut(&node) {
+            change(&mut slot.server.config);
+        }
+    }
+
+    /// Gives a node that is down an empty disk.
+    #[doc(hidden)]
+    pub fn replace_disk(&self, node: NodeId) {
+        if let Some(slot) = self.0.slots.borrow_mut().get_mut(&node) {
+            slot.server.disk = SimDisk::new(slot.server.env.clone(), SimLimits::default());
+        }
     }
 
     /// Returns the reason, such as a storage error, if a node stopped by itself and was not started again.

@@ -5,6 +5,9 @@
 
 #![allow(missing_debug_implementations, reason = "the parts of a simulation hold closures and channels")]
 
+#[cfg(feature = "archive")]
+#[doc(hidden)]
+pub mod bucket;
 mod cluster;
 #[doc(hidden)]
 pub mod fuzz;

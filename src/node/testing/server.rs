@@ -73,6 +73,9 @@ impl Server {
         let builder = Node::builder(self.config.clone()).env(env).boot(boot).disk(self.disk.clone());
         #[cfg(feature = "mirror")]
         let builder = builder.mirror_network(Arc::new(super::mirrors::SimNetwork));
+        #[cfg(feature = "archive")]
+        let builder =
+            super::bucket::store_for(&self.config, &self.env).into_iter().fold(builder, crate::Builder::archive_store);
         match &self.hub {
             Some(hub) => {
                 builder.network(hub.join(id.into(), boot, &self.env)).native_address(format!("node-{}", self.number))

@@ -159,6 +159,12 @@ error_codes! {
         MIRRORED_TOPIC = 23_031, "mirrored_topic";
         /// The request about a mirror is invalid, does not fit its state, or needs a source that cannot be reached.
         MIRROR_REFUSED = 23_032, "mirror_refused";
+        /// The node has no bucket, or the request does not fit what the bucket holds.
+        ARCHIVE_REFUSED = 23_033, "archive_refused";
+        /// The records are in the bucket, which does not respond: try again.
+        ARCHIVE_UNAVAILABLE = 4_030, "archive_unavailable";
+        /// An object in the bucket is missing or damaged; the error's message names it.
+        ARCHIVE_DAMAGED = 27_030, "archive_damaged";
         /// The change to the cluster is unsafe or impossible; the error's message has the reason.
         CHANGE_REFUSED = 23_010, "change_refused";
         /// The placement of replicas has changed since the plan was made.

@@ -124,11 +124,13 @@ impl HealthReport {
             && self.mirror_problems.is_empty()
     }
 
-    /// Describes each shortage of inodes, each background task that is behind, and each damaged range.
+    /// Describes each shortage of inodes, each background task that is behind, each problem with the bucket, and each
+    /// damaged range.
     pub fn storage_problems(&self) -> impl Iterator<Item = String> {
         let of_nodes = self.storage.iter().flat_map(|storage| {
             let inodes = storage.is_low_on_inodes.then_some("the file system is low on inodes");
             let problems = inodes.into_iter().chain(storage.behind.iter().map(|task| task.problem()));
+            let problems = problems.chain(storage.archive_problems.iter().map(String::as_str));
             problems.map(|problem| format!("node {}: {problem}", storage.node))
         });
         of_nodes.chain(self.damage.iter().map(ToString::to_string))

@@ -4,6 +4,7 @@
 //! Record batches are not part of a message: they travel in the frame's body. Credit is the number of records and bytes
 //! that a subscriber allows the node to push to it. A work queue leases single records to workers.
 
+mod archive;
 mod backup;
 mod clients;
 mod clocks;
@@ -28,6 +29,7 @@ mod topics;
 mod transactions;
 
 pub use crate::types::mirror::{Binary, Divergence, HandOver, MirrorConfig, MirrorState};
+pub use archive::*;
 pub use backup::*;
 pub use clients::*;
 pub use clocks::*;
@@ -119,6 +121,7 @@ impl Kind {
             Self::ListStorageQuotas => crate::limits::STORAGE_QUOTAS_SINCE,
             Self::AlterMirror | Self::DescribeMirrors | Self::MirrorOffsets => crate::limits::MIRRORS_SINCE,
             Self::ReadMirrorSource | Self::CompareMirror => crate::limits::MIRRORS_SINCE,
+            Self::DescribeArchive | Self::RestoreCluster => crate::limits::ARCHIVE_SINCE,
             Self::PatchTopic => TOPIC_PATCHES_SINCE,
             Self::RegisterMember | Self::ReadGroup | Self::ConfigureGroup => SELF_ASSIGNMENT_SINCE,
             Self::CommitUnfenced | Self::LockPartitions | Self::UnlockPartitions => SELF_ASSIGNMENT_SINCE,
@@ -395,6 +398,14 @@ messages! {
     MirrorComparison = 227,
     /// Sets the offsets of a consumer group to those at the source of a mirror.
     MirrorOffsets = 228,
+    /// Requests the local and the archived size of a topic's partitions.
+    DescribeArchive = 229,
+    /// Response to `DescribeArchive`.
+    ArchiveDescription = 230,
+    /// Requests a step in the restore of a cluster from the bucket.
+    RestoreCluster = 231,
+    /// Response to `RestoreCluster`.
+    ClusterRestore = 232,
     /// Starts a producer of transactions.
     InitTransactions = 240,
     /// Adds partitions to a transaction.

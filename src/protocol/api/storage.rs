@@ -62,6 +62,9 @@ pub struct StorageReport {
     /// State of the scrubber.
     #[serde(rename = "s", default)]
     pub scrub: ScrubStatus,
+    /// Problems with the bucket that need attention.
+    #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
+    pub archive_problems: Vec<String>,
 }
 
 /// Work that a node does in the background.

@@ -164,6 +164,9 @@ pub fn advice_for_code(code: ErrorCode) -> &'static str {
         ErrorCode::STORAGE_QUOTA_EXCEEDED => {
             "delete topics or records, or have the quota raised (highwater quota list)"
         }
+        ErrorCode::ARCHIVE_REFUSED => "see `highwater archive --help`",
+        ErrorCode::ARCHIVE_UNAVAILABLE => "retry; `highwater cluster status` shows the state of the bucket",
+        ErrorCode::ARCHIVE_DAMAGED => "put the object back from a copy, or continue after its offsets",
         ErrorCode::MIRROR_REFUSED => "see `highwater mirror --help`",
         ErrorCode::MIRRORED_TOPIC => "use the source cluster, or promote the mirror",
         ErrorCode::POLICY_VIOLATION => "check the topic's `cleanup.policy`",

@@ -25,6 +25,10 @@ pub enum CauseTag {
     ClientShutdown,
     /// A node of a release without logins closed the connection at the `LogIn` frame. It sends no error code.
     UnknownLoginFrame,
+    /// A request to the bucket has failed.
+    ArchiveUnavailable,
+    /// An object in the bucket cannot be used.
+    ArchiveDamaged,
 }
 
 impl CauseTag {
@@ -38,6 +42,8 @@ impl CauseTag {
             Self::ClientClosed => "the client is closed",
             Self::ClientShutdown => "shutdown of a client",
             Self::UnknownLoginFrame => "unknown frame kind 170",
+            Self::ArchiveUnavailable => "the bucket is unavailable",
+            Self::ArchiveDamaged => "unreadable archive",
         }
     }
 
@@ -53,6 +59,7 @@ impl CauseTag {
             Self::CertificateRequired | Self::UntrustedCertificate | Self::UnknownLoginFrame => {
                 description.contains(self.text())
             }
+            Self::ArchiveUnavailable | Self::ArchiveDamaged => description.starts_with(self.text()),
             Self::LoginFailed | Self::LoginRequired | Self::ClientClosed | Self::ClientShutdown => {
                 description.starts_with(self.text())
             }

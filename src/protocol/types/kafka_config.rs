@@ -9,6 +9,7 @@ use super::{
         COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE,
         TopicSettings as _, UNLIMITED, kafka_setting,
     },
+    tiering::{REMOTE_STORAGE_ENABLE, TIERING_SETTINGS},
 };
 use std::collections::BTreeMap;
 
@@ -34,8 +35,9 @@ pub enum ConfigMapping {
     /// The config maps to the topic setting of the same name, on a topic that needs it. Any other topic stores it as
     /// `kafka.NAME`, which older nodes accept.
     Cleanup,
-    /// Only the default is supported; other values are rejected.
-    DefaultOnly,
+    /// The config decides on tiering. A tiered topic stores it as the setting of the same name, if that takes the value.
+    /// Otherwise it is stored as `kafka.NAME`, which older nodes accept.
+    Tiering,
     /// The number of replicas that a write needs, which is always a majority.
     Majority,
     /// No value of the config can harm by being ignored. The topic stores the value as `kafka.NAME`, since tools read
@@ -95,8 +97,8 @@ pub const TOPIC_CONFIGS: &[ConfigDef] = &[
     define_config("follower.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
     define_config("index.interval.bytes", ConfigType::Int, "4096", ConfigMapping::StoredOnly),
     define_config("leader.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
-    define_config("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
-    define_config("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
+    define_config("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::Tiering),
+    define_config("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::Tiering),
     define_config("max.compaction.lag.ms", ConfigType::Long, LONG_MAX, ConfigMapping::Cleanup),
     define_config("max.message.bytes", ConfigType::Int, "1048576", ConfigMapping::Native(MAX_BATCH_BYTES)),
     define_config(
@@ -111,9 +113,9 @@ pub const TOPIC_CONFIGS: &[ConfigDef] = &[
     define_config("min.compaction.lag.ms", ConfigType::Long, "0", ConfigMapping::Cleanup),
     define_config(MIN_INSYNC_REPLICAS, ConfigType::Int, "2", ConfigMapping::Majority),
     define_config("preallocate", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
-    define_config("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::Tiering),
     define_config("remote.log.delete.on.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
-    define_config("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
+    define_config("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::Tiering),
     define_config("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native(RETENTION_BYTES)),
     define_config("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native(RETENTION_MS)),
     define_config("segment.bytes", ConfigType::Int, "1073741824", ConfigMapping::StoredOnly),
@@ -139,9 +141,27 @@ pub fn find_config(name: &str) -> Result<&'static ConfigDef, String> {
         .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
 }
 
-/// Turns the changes of cleanup configs into native settings, if the topic has such settings or gets another policy
-/// than `delete`. Other topics do without, so they can be created and altered while some nodes run an older release.
-pub fn promote_cleanup_configs(current: &[(String, String)], changes: &mut SettingChanges) {
+/// Turns the changes of configs into changes of native settings, where a topic with the `current` ones needs that. Other
+/// topics do without, so they can be created and altered while some nodes run an older release.
+pub fn promote_configs(current: &[(String, String)], changes: &mut SettingChanges) {
+    promote_cleanup_configs(current, changes);
+    let mut is_tiered = current.value_of(REMOTE_STORAGE_ENABLE) == Some("true");
+    for name in TIERING_SETTINGS {
+        let Some(value) = changes.get_mut(&kafka_setting(name)) else { continue };
+        let native = if name == REMOTE_STORAGE_ENABLE {
+            is_tiered = value.take_if(|value| value.eq_ignore_ascii_case("true")).is_some();
+            is_tiered.then(|| "true".into())
+        } else {
+            value.take_if(|value| is_tiered && value.parse::<u64>().is_ok())
+        };
+        if native.is_some() || current.value_of(name).is_some() {
+            changes.insert(name.into(), native);
+        }
+    }
+}
+
+/// Acts if the topic has native cleanup settings, or gets another policy than `delete`.
+fn promote_cleanup_configs(current: &[(String, String)], changes: &mut SettingChanges) {
     let policy = changes.get(&kafka_setting(CLEANUP_POLICY)).and_then(Option::as_deref);
     let has_native_settings = current.iter().any(|(name, _)| CLEANUP_SETTINGS.contains(&name.as_str()));
     if !has_native_settings && policy.is_none_or(|policy| policy == "delete") {
@@ -188,12 +208,13 @@ impl ConfigDef {
         let find = |name: &str| settings.value_of(name);
         let native = match self.mapping {
             ConfigMapping::Native(name) => find(name),
-            ConfigMapping::Cleanup => find(self.name),
+            ConfigMapping::Cleanup | ConfigMapping::Tiering => find(self.name),
             _ => None,
         };
         match native {
             // An earlier release may have stored another policy, which has no effect.
             None if self.name == CLEANUP_POLICY => find(&self.stored_name()).map(|_| self.default),
+            None if self.name == REMOTE_STORAGE_ENABLE => find(&self.stored_name()).map(|_| self.default),
             Some(UNLIMITED) => Some("-1"),
             Some("none") => Some("uncompressed"),
             _ => native.or_else(|| find(&self.stored_name())),
@@ -216,13 +237,10 @@ impl ConfigDef {
             ConfigMapping::Native(setting) if !self.means_native_default(value) => {
                 Some(format!("it has no effect as {}; set {setting} instead", self.stored_name()))
             }
-            ConfigMapping::Cleanup if self.name == CLEANUP_POLICY && !self.is_default(value) => {
+            _ if [CLEANUP_POLICY, REMOTE_STORAGE_ENABLE].contains(&self.name) && !self.is_default(value) => {
                 Some(format!("it has no effect as {}; set {} instead", self.stored_name(), self.name))
             }
             ConfigMapping::Cleanup => cleanup::check_value(self.name, value).err().map(|valid| format!("use {valid}")),
-            ConfigMapping::DefaultOnly if !self.is_default(value) => {
-                Some(format!("only {} is supported", self.default))
-            }
             ConfigMapping::Majority => min_insync_problem(value.parse().unwrap_or(0), replicas),
             _ if self.name == TIMESTAMP_BEFORE_MAX_MS && value.starts_with('-') => {
                 Some("it must not be negative".into())
@@ -281,6 +299,19 @@ mod tests {
             (-1..=8).filter(|minimum| is_accepted("min.insync.replicas", &minimum.to_string(), replicas)).collect()
         };
         assert_eq!([1, 2, 3, 4, 5].map(accepted), [vec![1], vec![2], vec![1, 2], vec![1, 2, 3], vec![1, 2, 3]]);
+    }
+
+    #[test]
+    fn local_retention_is_a_native_setting_only_on_a_tiered_topic() {
+        let stored = |current: &[(String, String)], value| {
+            let mut changes = SettingChanges::new();
+            find_config("local.retention.ms").unwrap().add_setting_changes(Some(value), &mut changes);
+            promote_configs(current, &mut changes);
+            Vec::from_iter(changes.into_iter().filter_map(|(name, value)| value.and(Some(name))))
+        };
+        let tiered = [(REMOTE_STORAGE_ENABLE.into(), "true".into())];
+        assert_eq!(stored(&tiered, "5"), ["local.retention.ms"]);
+        assert_eq!([stored(&tiered, "-2"), stored(&[], "5")], [["kafka.local.retention.ms"]; 2]);
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub mod security;
 pub mod settings;
 #[doc(hidden)]
 pub mod text;
+#[doc(hidden)]
+pub mod tiering;
 mod time;
 mod transaction;
 

@@ -377,6 +377,7 @@ pub fn samples() -> Vec<Message> {
         AlterMoves { groups: Some(vec![1_024]), action: MoveAction::Throttle(1 << 20) }.into(),
         DescribeStorage {}.into(),
         StorageReport {
+            archive_problems: Vec::new(),
             node: NodeId(2),
             damaged_ranges: 2,
             lost_ranges: 1,
@@ -542,6 +543,36 @@ pub fn samples() -> Vec<Message> {
         }
         .into(),
         MirrorOffsets { group: group(), version: 9, takes_over: false, offsets: vec![commit_offset()] }.into(),
+        DescribeArchive { topic: name() }.into(),
+        ArchiveDescription {
+            is_tiered: true,
+            partitions: vec![PartitionStorage {
+                partition: 1,
+                local_bytes: 900,
+                archived_bytes: 1 << 30,
+                objects: 32,
+                local_start: 60,
+                archived_end: Some(70),
+            }],
+        }
+        .into(),
+        RestoreCluster { step: ClusterRestoreStep::Restore(7) }.into(),
+        ClusterRestore {
+            clusters: vec![ArchivedCluster { id: 7, name: Some("shop".into()), written_ms: Some(9), is_current: true }],
+            is_done: true,
+            partitions_done: 1,
+            partitions_total: 2,
+            groups: 3,
+            partitions: vec![RecoveryPoint {
+                topic: name(),
+                partition: 1,
+                log_start: 5,
+                end: 70,
+                appended_ms: Some(8),
+            }],
+            notes: vec!["fewer replicas".into()],
+        }
+        .into(),
         InitTransactions { id: transactional_producer().id, timeout_ms: 60_000, current: Some((ProducerId(7), 2)) }
             .into(),
         EnlistPartitions { producer: transactional_producer(), partitions: vec![FIRST_PARTITION] }.into(),

@@ -181,6 +181,7 @@ impl TestNode {
             directory: directory.clone(),
             metrics: metrics.clone(),
             tail_budget: TailBudget::new(4 << 20),
+            bucket: None,
         };
         let partitions = Partitions::default();
         let mut replica_handles = Vec::new();

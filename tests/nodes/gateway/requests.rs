@@ -94,6 +94,22 @@ async fn native_delete_records_advances_one_log_start_up_to_the_high_watermark()
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_without_a_bucket_refuses_tiering_and_restores() {
+    run_local(async {
+        let node = test_node().await;
+        let settings = vec![("remote.storage.enable".into(), Some("true".into()))];
+        let tier = api::AlterTopic { name: "orders".parse().unwrap(), settings, partitions: 0 };
+        let restore = api::RestoreCluster { step: api::ClusterRestoreStep::Restore(7) };
+
+        for request in [api::Message::from(tier), restore.into()] {
+            let error = node.gateway.broker().clone().handle_request(request).await.unwrap_err();
+            assert_eq!(error.error_code(), api::ErrorCode::ARCHIVE_REFUSED, "{error:?}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_administrative_native_request_is_denied_without_manage() {
     run_local(async {
         let node = test_node().await;
@@ -109,8 +125,8 @@ async fn every_administrative_native_request_is_denied_without_manage() {
         denied.dedup();
         let expected = "AlterMirror AlterMoves AlterSecurity AlterTopic ApplyChange ConfigureGroup CreateTopic \
                         DeleteGroup DeleteOffsets DeleteRecords DeleteTopic MirrorOffsets PatchTopic PlanChange \
-                        PlanRepair PurgeQueue Repair ResetGroup RestoreOffsets RestoreQueue RestoreRecords \
-                        SetThrottle StartScrub TransferLeader ValidateTopic";
+                        PlanRepair PurgeQueue Repair ResetGroup RestoreCluster RestoreOffsets RestoreQueue \
+                        RestoreRecords SetThrottle StartScrub TransferLeader ValidateTopic";
         assert_eq!(denied.join(" "), expected);
     })
     .await;

@@ -23,6 +23,8 @@ pub(in crate::consumer_group) enum Request {
     List(ResponseSlot<Vec<api::GroupSummary>>),
     /// Requests the progress of all groups, for metrics. The leader responds at once from its state, without a barrier.
     Progress(ResponseSlot<Vec<TopicProgress>>),
+    /// Requests the leader's term and the offsets of all groups, without a barrier.
+    Export(ResponseSlot<(u64, Vec<api::RestoreOffsets>)>),
     Reset(api::ResetGroup, ResponseSlot<api::Done>),
     RestoreOffsets(api::RestoreOffsets, ResponseSlot<api::Done>),
     MirrorOffsets(api::MirrorOffsets, ResponseSlot<api::Committed>),

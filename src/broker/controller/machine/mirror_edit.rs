@@ -15,6 +15,7 @@ use highwater_protocol::{
         NodeId, TopicId, TopicName,
         mirror::{Binary, HandOver, MirrorConfig, MirrorRole, MirrorState},
         settings::{Setting, copy_source},
+        tiering::TIERING_SETTINGS,
     },
 };
 use serde::{Deserialize, Serialize};
@@ -231,7 +232,9 @@ impl ControllerMachine {
         }
 
         let mut settings = Settings::default();
-        let kept = topic.settings.iter().filter(|(name, _)| *name == MAX_BATCH_BYTES || copy_source(name).is_some());
+        let kept = topic.settings.iter().filter(|(name, _)| {
+            *name == MAX_BATCH_BYTES || TIERING_SETTINGS.contains(name) || copy_source(name).is_some()
+        });
         let added =
             [Setting::RetentionMs(None), Setting::RetentionBytes(None), Setting::CopyOf(&name)].map(Setting::entry);
         for (name, value) in kept.chain(added.iter().map(|(name, value)| (name.as_str(), value.as_str()))) {
@@ -294,7 +297,8 @@ impl ControllerMachine {
         for &(id, source_id) in topics {
             let is_taken = linked.contains_key(&id) && mirrors.role_of(id) != MirrorRole::Primary;
             let Some(topic) = self.metadata.topic(id).filter(|_| !is_taken) else { continue };
-            let settings = topic.settings.iter().map(|(name, _)| name.to_owned()).collect();
+            let names = topic.settings.iter().map(|(name, _)| name);
+            let settings = names.filter(|name| !TIERING_SETTINGS.contains(name)).map(str::to_owned).collect();
             linked.insert(
                 id,
                 LinkedTopic { link: link.into(), source_id, settings, was_primary: true, ..Default::default() },

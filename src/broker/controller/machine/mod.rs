@@ -37,6 +37,7 @@ mod settings;
 mod storage_quotas;
 #[cfg(test)]
 mod tests;
+mod tiering;
 mod topics;
 
 pub use checkpoint::CHECKPOINT_VERSION;

@@ -82,6 +82,11 @@ impl Recoveries {
         self.plan.is_none()
     }
 
+    /// Whether a repair has restarted the controller, which may then have forgotten topics.
+    pub fn has_restarted_controller(&self) -> bool {
+        !self.skipped_replicas.is_empty()
+    }
+
     /// Returns the latest restart of a Raft group.
     pub fn restart_of(&self, group: GroupId) -> Option<&Restart> {
         self.restarts.get(self.restarts.binary_search_by_key(&group, |restart| restart.group).ok()?)

@@ -22,6 +22,7 @@ use highwater_protocol::{
             ROCKETMQ_MESSAGE_TYPE_SETTING, Setting, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE, TopicSettings, UNLIMITED,
             is_kafka_setting, is_queue_setting, kafka_setting, parse_queue_setting, queue_group,
         },
+        tiering::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, REMOTE_STORAGE_ENABLE},
     },
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -44,12 +45,15 @@ pub const SETTING_NAMES: &[&str] = &[
     cleanup::CLEANUP_POLICY,
     COMPRESSION,
     cleanup::DELETE_RETENTION_MS,
+    LOCAL_RETENTION_BYTES,
+    LOCAL_RETENTION_MS,
     MAX_BATCH_BYTES,
     cleanup::MAX_COMPACTION_LAG_MS,
     TIMESTAMP_AFTER_MAX_MS,
     TIMESTAMP_TYPE,
     cleanup::MIN_CLEANABLE_DIRTY_RATIO,
     cleanup::MIN_COMPACTION_LAG_MS,
+    REMOTE_STORAGE_ENABLE,
     RETENTION_BYTES,
     RETENTION_HOLD_SETTING,
     RETENTION_HOLD_BYTES_SETTING,
@@ -70,6 +74,9 @@ const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] = &[
     (cleanup::MIN_COMPACTION_LAG_MS, COMPACTION_SINCE),
     (ROCKETMQ_MESSAGE_TYPE_SETTING, 3),
     (JMS_DESTINATION_SETTING, limits::QUEUE_HOLD_SINCE),
+    (REMOTE_STORAGE_ENABLE, limits::ARCHIVE_SINCE),
+    (LOCAL_RETENTION_BYTES, limits::ARCHIVE_SINCE),
+    (LOCAL_RETENTION_MS, limits::ARCHIVE_SINCE),
 ];
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
 const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
@@ -502,6 +509,8 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
         JMS_DESTINATION_SETTING => Err(invalid(format!("* or an address of at most {JMS_ADDRESS_BYTES_MAX} bytes"))),
         TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
         TIMESTAMP_TYPE => Err(invalid(format!("CreateTime or {LOG_APPEND_TIME}"))),
+        REMOTE_STORAGE_ENABLE if ["true", "false"].contains(&value) => Ok(value.into()),
+        REMOTE_STORAGE_ENABLE => Err(invalid("true or false".into())),
         RETENTION_HOLD_SETTING if ["groups", "none"].contains(&value) => Ok(value.into()),
         RETENTION_HOLD_SETTING => Err(invalid("groups or none".into())),
         _ if value == UNLIMITED || value == "-1" => Ok(UNLIMITED.into()),

@@ -3,6 +3,7 @@
 
 use super::{
     MirrorProgress, PartitionMachine, RecordsLost,
+    archive::Archive,
     compaction::Compaction,
     epochs::EpochHistory,
     producers::{AppendedBatch, ProducerState, ProducerTable},
@@ -26,6 +27,8 @@ pub const CHECKPOINT_VERSION_UPGRADED_QUEUES: u8 = 3;
 pub const CHECKPOINT_VERSION_LEVEL_3: u8 = 4;
 /// Checkpoint version of a partition that is or was part of a mirror.
 pub const CHECKPOINT_VERSION_MIRROR: u8 = 5;
+/// Checkpoint version of a partition that has or had objects in a bucket.
+pub const CHECKPOINT_VERSION_ARCHIVE: u8 = 6;
 
 #[derive(Serialize, Deserialize)]
 struct StoredPartition {
@@ -56,6 +59,8 @@ struct StoredPartition {
     mirror: MirrorProgress,
     #[serde(rename = "z", default, skip_serializing_if = "BTreeSet::is_empty")]
     frozen_queues: BTreeSet<u64>,
+    #[serde(rename = "a", default, skip_serializing_if = "Archive::is_unused")]
+    archive: Archive,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -75,8 +80,13 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
         timestamp_ms: state.timestamp_ms,
         batches: state.batches.iter().map(|b| (b.sequence, b.records, b.base_offset)).collect(),
     };
-    let needs_level_3 =
-        !machine.transactions.is_unused() || !machine.compaction.is_unused() || !machine.mirror.is_unused();
+    // Only the restore of an archive freezes queues outside a mirror.
+    let is_archive_used =
+        !machine.archive.is_unused() || (machine.mirror.is_unused() && !machine.queues.frozen().is_empty());
+    let needs_level_3 = !machine.transactions.is_unused()
+        || !machine.compaction.is_unused()
+        || !machine.mirror.is_unused()
+        || is_archive_used;
     let stored = StoredPartition {
         log_start: machine.log_start,
         next_offset: machine.next_offset,
@@ -91,9 +101,11 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
         loss: machine.loss,
         mirror: machine.mirror.clone(),
         frozen_queues: machine.queues.frozen().clone(),
+        archive: Archive::clone(&machine.archive),
     };
 
     let version = match (machine.queues.is_upgraded(), stored.queues.is_empty()) {
+        _ if is_archive_used => CHECKPOINT_VERSION_ARCHIVE,
         _ if !machine.mirror.is_unused() => CHECKPOINT_VERSION_MIRROR,
         _ if needs_level_3 => CHECKPOINT_VERSION_LEVEL_3,
         (true, _) => CHECKPOINT_VERSION_UPGRADED_QUEUES,
@@ -108,9 +120,9 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
 pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     let damaged = |reason: String| Damaged { what: "partition checkpoint", why: reason };
     let (version, body) = bytes.split_first().ok_or_else(|| damaged("no data".into()))?;
-    if !(CHECKPOINT_VERSION..=CHECKPOINT_VERSION_MIRROR).contains(version) {
+    if !(CHECKPOINT_VERSION..=CHECKPOINT_VERSION_ARCHIVE).contains(version) {
         return Err(damaged(format!(
-            "unsupported format version {version} (this release reads up to {CHECKPOINT_VERSION_MIRROR}): \
+            "unsupported format version {version} (this release reads up to {CHECKPOINT_VERSION_ARCHIVE}): \
                  run the release that wrote it"
         )));
     }
@@ -169,11 +181,13 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
 
     let compaction = stored.compaction;
     compaction.check(log_start, next_offset).map_err(damaged)?;
+    stored.archive.check(log_start, next_offset).map_err(damaged)?;
 
     Ok(PartitionMachine {
         compaction,
         loss: stored.loss,
         mirror: stored.mirror,
+        archive: stored.archive.into(),
         transactions,
         log_start,
         next_offset,

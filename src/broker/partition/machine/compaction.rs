@@ -51,7 +51,8 @@ pub struct TimedBatch {
 }
 
 impl TimedBatch {
-    pub(crate) fn offsets(&self) -> Range<u64> {
+    /// Returns the offsets from the first record to the last.
+    pub fn offsets(&self) -> Range<u64> {
         let first = self.batch.header().base_offset.unsigned_abs();
         first..first + u64::from(self.batch.header().last_offset_delta.unsigned_abs()) + 1
     }
@@ -84,8 +85,16 @@ pub(crate) fn decode_chunk(mut body: Bytes) -> Option<(ChunkHeader, Vec<TimedBat
     let has_tombstones = body.get_u8() & HAS_TOMBSTONES != 0;
     let header = ChunkHeader { sequence: body.get_u64(), offsets: body.get_u64()..body.get_u64(), has_tombstones };
 
+    let batches = decode_batches(body)?;
+    let is_within =
+        |timed: &TimedBatch| header.offsets.start <= timed.offsets().start && timed.offsets().end <= header.offsets.end;
+    (!header.offsets.is_empty() && batches.iter().all(is_within)).then_some((header, batches))
+}
+
+/// Decodes what [`TimedBatch::encode`] has written; `None` unless the batches ascend.
+pub fn decode_batches(mut body: Bytes) -> Option<Vec<TimedBatch>> {
     let mut batches = Vec::new();
-    let mut end = header.offsets.start;
+    let mut end = 0;
     while !body.is_empty() {
         if body.len() < BATCH_TIMES_BYTES + HEADER_LEN {
             return None;
@@ -102,7 +111,7 @@ pub(crate) fn decode_chunk(mut body: Bytes) -> Option<(ChunkHeader, Vec<TimedBat
         end = offsets.end;
         batches.push(timed);
     }
-    (!header.offsets.is_empty() && end <= header.offsets.end).then_some((header, batches))
+    Some(batches)
 }
 
 /// The location and summary of a chunk. It serves the offsets from the end of the chunk before it.
@@ -153,7 +162,12 @@ impl Compaction {
         self.next_sequence
     }
 
-    /// Returns the compacted end; 0 without chunks.
+    /// Counts an object that has taken the place of the next chunk.
+    pub(super) fn skip_sequence(&mut self) {
+        self.next_sequence += 1;
+    }
+
+    /// Returns the end of the last chunk; 0 without chunks.
     pub(crate) fn end(&self) -> u64 {
         self.chunks.back().map_or(0, |chunk| chunk.end)
     }
@@ -195,10 +209,21 @@ impl PartitionMachine {
         &self.compaction
     }
 
+    /// Returns the offset below which the records are compacted, in chunks or in objects; 0 if none are.
+    pub fn compacted_end(&self) -> u64 {
+        let archived = Some(self.archive.compacted_end()).filter(|end| *end > self.log_start);
+        self.compaction.end().max(archived.unwrap_or(0))
+    }
+
+    /// Whether a chunk would be kept on disk. Its entry counts as part of the last record, which must not be evicted.
+    pub(crate) fn can_store_chunks(&self) -> bool {
+        self.archive.local_start() < self.next_offset
+    }
+
     /// Returns the offset below which the log's entries are no longer needed, for their records or their chunks.
     pub fn floor(&self) -> u64 {
         let chunks = self.compaction.chunks.iter().map(|chunk| chunk.after_offset);
-        chunks.fold(self.compaction.end(), u64::min).max(self.log_start)
+        chunks.fold(self.compaction.end(), u64::min).max(self.log_start).max(self.archive.local_start())
     }
 
     /// Returns the offsets that are served from the chunks in the log entries `entries`.
@@ -223,7 +248,7 @@ impl PartitionMachine {
         let Some(next_sequence) = sequence.checked_add(1).filter(|_| is_current) else {
             return Err(rejection("the chunk is outdated"));
         };
-        if offsets.end > self.compaction_limit() {
+        if offsets.end > self.compaction_limit() || !self.can_store_chunks() {
             return Err(rejection("the chunk replaces records that are still in use"));
         }
 
@@ -249,6 +274,7 @@ impl PartitionMachine {
         }
 
         self.compaction.next_sequence = next_sequence;
+        self.replace_archived_by_chunks(offsets.end);
         self.transactions.trim(self.compaction.end());
         Ok(Reply::Applied)
     }

@@ -13,6 +13,8 @@ impl PartitionMachine {
         debug_assert!(before.next_offset <= self.next_offset, "the next offset went back");
         debug_assert!(before.timestamp_ms <= self.timestamp_ms, "the time went back");
 
+        debug_assert!(self.archive.local_start() <= self.next_offset, "the local start is past the next offset");
+
         let epochs = self.epochs.entries();
         debug_assert!(
             epochs.first().is_none_or(|first| first.1 >= self.log_start)

@@ -17,6 +17,7 @@
 //! Not here: bytes of records (the log has them), waiting fetches (`partition/waiters.rs`), retention's policy (a
 //! leader proposes [`Trim`]), settings (the controller's snapshot).
 
+pub mod archive;
 mod checkpoint;
 mod command;
 pub mod compaction;
@@ -32,9 +33,10 @@ pub mod restore;
 mod tests;
 mod transactions;
 
+pub use archive::ARCHIVE;
 pub use checkpoint::{
-    CHECKPOINT_VERSION, CHECKPOINT_VERSION_LEVEL_3, CHECKPOINT_VERSION_MIRROR, CHECKPOINT_VERSION_QUEUES,
-    CHECKPOINT_VERSION_UPGRADED_QUEUES,
+    CHECKPOINT_VERSION, CHECKPOINT_VERSION_ARCHIVE, CHECKPOINT_VERSION_LEVEL_3, CHECKPOINT_VERSION_MIRROR,
+    CHECKPOINT_VERSION_QUEUES, CHECKPOINT_VERSION_UPGRADED_QUEUES,
 };
 pub use command::{
     EXPIRE_PRODUCERS, ExpireProducers, FORGET_PRODUCERS, PRODUCE, TRIM, Trim, forget_producers, produce,
@@ -61,7 +63,7 @@ use highwater_protocol::{
 use highwater_raft::machine::{Command, Damaged, EntryContext, Machine};
 use highwater_util::Bug;
 use producers::{ProducerTable, SequenceCheck};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 use transactions::Transactions;
 
 /// The replicated state machine of one partition.
@@ -79,6 +81,7 @@ pub struct PartitionMachine {
     /// The last loss, while entries from before its repair may follow.
     loss: Option<RecordsLost>,
     mirror: MirrorProgress,
+    archive: Arc<archive::Archive>,
 }
 
 impl PartitionMachine {
@@ -207,6 +210,7 @@ impl PartitionMachine {
             self.mirror.trim(offset, self.next_offset);
             self.transactions.trim(offset);
             self.compaction.trim(offset);
+            self.trim_archive();
             self.queues.trim(offset, effects);
         }
         Ok(Reply::Trimmed { log_start: self.log_start })
@@ -250,6 +254,7 @@ impl PartitionMachine {
             PRODUCE | PRODUCE_ALLOWING_UNKNOWN_PRODUCER | PRODUCE_AFTER_GAP => self.append(at, command),
             TRIM => self.trim(decode(&command.body).map_err(malformed)?, effects),
             COMPACTED_CHUNK => self.apply_chunk(at, &command.body),
+            ARCHIVE => self.apply_archive(at, &command.body, effects),
             RESTORE_BATCH => self.append_restored(at, &command.body),
             SKIP_OFFSETS => Ok(self.skip_offsets(decode(&command.body).map_err(malformed)?)),
             RECORDS_LOST => Ok(self.note_loss(decode(&command.body).map_err(malformed)?)),

@@ -161,6 +161,12 @@ impl QueueCursor {
         self.is_hold_off = attach.is_hold_off;
     }
 
+    /// Returns a cursor for a log that has lost its records from `end` on. Only those below its start stay settled.
+    pub fn rewound_to(&self, end: u64) -> Self {
+        let &Self { mode, attempts_max, backoff_ms, lease_ms, is_hold_off, start, .. } = self;
+        Self { mode, attempts_max, backoff_ms, lease_ms, is_hold_off, start: start.min(end), ..Self::default() }
+    }
+
     /// Whether the cursor already has the mode and limits of `attach`.
     pub fn has_settings(&self, attach: &AttachQueue) -> bool {
         (self.mode, self.attempts_max, self.backoff_ms, self.lease_ms)

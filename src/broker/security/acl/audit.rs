@@ -77,6 +77,11 @@ impl Broker {
             // A mirror sends this every second.
             Message::MirrorOffsets(_) if self.caller().principal().is_system() => return Vec::new(),
             Message::AlterMirror(it) => format!("{} mirror {:.100}", describe_mirror_change(&it.change), it.name),
+            Message::RestoreCluster(it) => match it.step {
+                api::ClusterRestoreStep::List => return Vec::new(),
+                api::ClusterRestoreStep::Restore(id) => format!("restore cluster {id:016x} from the bucket"),
+                api::ClusterRestoreStep::TakeOver(id) => format!("take over the objects of cluster {id:016x}"),
+            },
             Message::StartScrub(_) => "start a scrub".into(),
             Message::SetThrottle(it) => match it.rate {
                 Some(rate) => format!("set the catch-up throttle to {rate} bytes per second"),

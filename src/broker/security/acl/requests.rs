@@ -159,7 +159,8 @@ impl Broker {
             M::StartScrub(_) | M::SetThrottle(_) => cluster(O::Alter),
             M::ListQuotas(_) | M::ListStorageQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
             M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),
-            M::AlterMirror(_) | M::MirrorOffsets(_) => cluster(O::Alter),
+            M::AlterMirror(_) | M::MirrorOffsets(_) | M::RestoreCluster(_) => cluster(O::Alter),
+            M::DescribeArchive(it) => self.check(O::Describe, (&it.topic).into()),
             M::DescribeMirrors(_) | M::ReadMirrorSource(_) => cluster(O::Describe),
             // Each partition is checked by `find_partition`.
             M::CompareMirror(_) => self.check_login(),

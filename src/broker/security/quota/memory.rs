@@ -63,6 +63,14 @@ fn fit(config: &mut Config, memory: u64) -> bool {
         config.retention.compaction_bytes = (memory / 8).clamp(SIZE_BYTES_MIN, limits::COMPACTION_BYTES_DEFAULT);
     }
 
+    let default_archive = crate::config::Archive::default();
+    if config.archive.url.is_some() && config.archive.cache_bytes == default_archive.cache_bytes {
+        config.archive.cache_bytes = (memory / 16).clamp(2 * SIZE_BYTES_MIN, default_archive.cache_bytes);
+    }
+    if config.archive.url.is_some() && config.archive.object_bytes == default_archive.object_bytes {
+        config.archive.object_bytes = (memory / 64).clamp(SIZE_BYTES_MIN, default_archive.object_bytes);
+    }
+
     total_size(config).saturating_add(limits::NODE_BASE_BYTES) <= memory
 }
 

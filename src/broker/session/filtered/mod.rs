@@ -13,7 +13,7 @@ mod tests;
 use super::{
     long_poll::{FetchFilter, bytes_max},
     machine::{ReadOutcome, ReaderPosition, classify_position},
-    read::{FetchData, PoolReservation, PreparedDelivery, READ_TIME_MAX, partition_response},
+    read::{FetchData, PoolReservation, PreparedDelivery, READ_TIME_MAX, await_downloads, partition_response},
     view::{PartitionSnapshot, PartitionView, partition_of},
 };
 use crate::{Broker, partition::ReadResult};
@@ -33,8 +33,8 @@ const INLINE_WORK_MAX: u64 = 64 << 10;
 /// Longest wait for a scan slot. It is shorter than the margin that clients add to their requested wait.
 const SLOT_WAIT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Reads once from a partition's log and selects the matching records. Returns `None` if the response pool has no
-/// capacity for them beside those that `reservation` already covers.
+/// Reads once from a partition's log and selects the matching records. Returns `None` if they are still being
+/// downloaded, or the response pool has no capacity for them beside those that `reservation` already covers.
 async fn scan(
     broker: &Broker,
     request: &FetchPartition,
@@ -43,6 +43,11 @@ async fn scan(
     reservation: &mut PoolReservation,
 ) -> Result<Option<Selection>, Refused> {
     let handle = broker.find_partition(Operation::Read, partition_of(request))?;
+    await_downloads(broker, &[(request, bounds.from)]).await;
+    if handle.needs_download(bounds.from) {
+        return Ok(None);
+    }
+
     let acquire_slot = async || {
         let slot = tokio::time::timeout(SLOT_WAIT_TIMEOUT, broker.filter_scan_slots.acquire()).await;
         let error = || Refused::new(Code::Overloaded, "too many filtered reads in progress on this node; retry");

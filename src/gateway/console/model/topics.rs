@@ -80,6 +80,10 @@ views! {
         settings: BTreeMap<String, String>,
         /// The sum of its partitions' offset ranges; null if some are unknown.
         records: Option<u64>,
+        /// The size of its leaders' logs in bytes; null if some are unknown.
+        local_bytes: Option<u64>,
+        /// The size of its objects in the bucket; null if it is not tiered and has none, or if some are unknown.
+        archived_bytes: Option<u64>,
         /// A page of its partitions.
         partitions: PartitionList,
     }

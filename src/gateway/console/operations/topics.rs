@@ -21,7 +21,8 @@ impl Operations {
     pub(crate) async fn topic(&self, query: TopicQuery) -> Result<TopicView> {
         let name: TopicName = query.topic.parse()?;
         let topic = self.admin.describe_topic(&name).await?;
-        let (health, moves, starts, ends) = tokio::join!(
+        let (archive, health, moves, starts, ends) = tokio::join!(
+            tokio::time::timeout(DETAIL_TIMEOUT, self.admin.describe_archive(&name)),
             self.admin.topic_health(&name),
             self.running_moves(),
             self.known_offsets(&topic, Position::Earliest),
@@ -31,6 +32,7 @@ impl Operations {
         let moves = moves.unwrap_or_default();
 
         let partitions: Vec<(u32, _)> = (0..).zip(&topic.partitions).collect();
+        let archive = archive.ok().and_then(Result::ok).filter(|archive| archive.partitions.len() == partitions.len());
         let records = partitions.iter().map(|(it, _)| Some(ends.get(it)?.saturating_sub(*starts.get(it)?))).sum();
         let (page, paging) = paginate(partitions, query.page, query.per_page)?;
         let conditions = Conditions::of(&health, &moves);
@@ -45,6 +47,11 @@ impl Operations {
             id: topic.id.to_string(),
             settings: topic.settings.iter().cloned().collect(),
             records,
+            local_bytes: archive.as_ref().map(|archive| archive.partitions.iter().map(|it| it.local_bytes).sum()),
+            archived_bytes: archive.and_then(|archive| {
+                Some(archive.partitions.iter().map(|it| it.archived_bytes).sum())
+                    .filter(|bytes| archive.is_tiered || *bytes > 0)
+            }),
             partitions: PartitionList { items: items.collect(), paging },
         })
     }

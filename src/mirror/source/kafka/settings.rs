@@ -10,8 +10,9 @@ use highwater_protocol::{
     construct,
     limits::LARGE_BATCH_BYTES_MAX,
     types::{
-        kafka_config::{ConfigMapping, SettingChanges, find_config, promote_cleanup_configs},
+        kafka_config::{ConfigMapping, SettingChanges, find_config, promote_configs},
         settings::{stored_kafka_config, stored_value},
+        tiering::REMOTE_STORAGE_ENABLE,
     },
 };
 use kafka_wire::{
@@ -74,7 +75,7 @@ fn to_settings(configs: &[DescribeConfigsResourceResult]) -> (Vec<(String, Strin
         }
     }
 
-    promote_cleanup_configs(&[], &mut changes);
+    promote_configs(&[], &mut changes);
     let settings =
         changes.into_iter().filter_map(|(name, value)| value.map(|value| (stored_value(&name, value), name)));
     (settings.map(|(value, name)| (name, value)).collect(), notes)
@@ -91,6 +92,10 @@ fn convert(name: &str, value: &str, is_own: bool) -> Result<SettingChanges, Stri
     let is_copied = match config.mapping {
         // A write here always needs a majority.
         ConfigMapping::Majority => false,
+        ConfigMapping::Tiering if name == REMOTE_STORAGE_ENABLE && is_own && value != config.default => {
+            return Err("each cluster has a bucket of its own; set it on the mirrored topic".into());
+        }
+        ConfigMapping::Tiering => false,
         // This cluster may have other defaults for these.
         ConfigMapping::Native(_) if name.starts_with("retention.") => true,
         ConfigMapping::Native(_) | ConfigMapping::Cleanup => is_own || value != config.default,

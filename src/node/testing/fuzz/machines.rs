@@ -7,6 +7,7 @@
 //! `ProposalSequence` (the position of the last accepted entry) that prefixes it, and a restored machine takes any
 //! command.
 
+mod archive;
 mod cluster;
 mod queues;
 mod security;
@@ -40,7 +41,7 @@ pub(super) const TARGETS: &[Target] = &[
     Target {
         name: "partition_checkpoint",
         run: fuzz_checkpoint::<PartitionMachine>,
-        seeds: checkpoint_seeds::<PartitionMachine>,
+        seeds: || [checkpoint_seeds::<PartitionMachine>(), vec![archive::checkpoint_seed()]].concat(),
         allocates_max: 256 * KIB,
     },
     Target {
@@ -188,7 +189,8 @@ fn fuzz_checkpoint<M: FuzzedMachine>(data: &[u8]) {
 
     let at = EntryContext { index: 1, term: 1, stamp_ms: 5 };
     let choices = [choice, choice / 2, 0, 1, choice / 3, 2, 0, 3, 1, choice];
-    for n in 0..24 {
+    // The last number selects a partition's archive step.
+    for n in (0..24).chain([131]) {
         let command = machine.generate_command(&mut Input::new(&[&[n], &choices[..]].concat()));
         machine.apply(at, &command, &mut Vec::new());
     }
@@ -253,6 +255,7 @@ impl FuzzedMachine for PartitionMachine {
             }
             2 if choice >= 96 => generate_chunk(self, input),
             2 => partition::produce(header_only_batch(None, i32::from(input.u8()))),
+            3 if choice >= 128 => archive::generate_command(self, input),
             5 if choice >= 192 => queues::generate_staging(self, input),
             5 => transactions::generate_partition_command(input),
             6 | 7 => queues::generate_command(self, input),
@@ -280,12 +283,15 @@ impl FuzzedMachine for PartitionMachine {
             }
             // A restore skips offsets.
             partition::Reply::Applied | partition::Reply::Trimmed { .. } => {}
+            // The restore of an archive keeps the objects before the one that it rejects.
+            partition::Reply::Rejected(partition::CommandRejection::Malformed { kind: partition::ARCHIVE, .. }) => {}
             _ => assert_eq!(appended, 0),
         }
         assert!(before.floor() <= after.floor() && after.floor() <= after.next_offset());
         assert!(after.epochs().iter().all(|(epoch, first)| after.epoch_of(*first) == Some(*epoch)));
         assert_eq!(after.oldest_producer_timestamp_ms().is_some(), after.producer_count() > 0);
         queues::check_invariants(before, after);
+        archive::check_invariants(before, after);
     }
 }
 

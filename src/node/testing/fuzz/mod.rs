@@ -1,6 +1,8 @@
 //! Fuzz targets of the broker: frames, batches and config. Those for state machines are in `machines`, broker-to-broker
 //! requests in `services`. See [`highwater_raft::testing::fuzz`].
 
+#[cfg(feature = "archive")]
+mod archive;
 mod filter;
 mod login;
 mod machines;
@@ -35,6 +37,8 @@ pub fn targets() -> Vec<Target> {
         Target { name: "kafka_request", run: kafka::fuzz::fuzz_request, seeds: kafka::fuzz::seeds, allocates_max: MIB },
         Target { name: "config", run: config, seeds: config_seeds, allocates_max: MIB },
         filter::TARGET,
+        #[cfg(feature = "archive")]
+        archive::TARGET,
         // The limit covers the buffers of an LZ4 frame with the largest blocks.
         #[cfg(feature = "rocketmq")]
         Target {

@@ -115,6 +115,10 @@ fn fuzz_request(data: &[u8]) {
             decode_checked::<TransactionRequest>(body);
             decode_checked::<Result<TransactionResponse, Refused>>(body);
         }
+        Some(Service::Archive) => {
+            let is_described = decode_checked::<Vec<highwater_protocol::api::PartitionStorage>>(&response).is_some();
+            assert!(response.is_empty() || is_described || decode_checked::<Result<u64, Refused>>(&response).is_some());
+        }
         Some(Service::SecurityVersion) => assert!(decode_checked::<u64>(&response).is_some()),
         Some(Service::Clock) => assert!(decode_checked::<ClockResponse>(&response).is_some()),
         Some(Service::Watermarks) => assert!(decode_checked::<Vec<Option<OffsetRange>>>(&response).is_some()),

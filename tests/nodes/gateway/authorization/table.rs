@@ -219,6 +219,9 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
             (api::MirrorOffsets { group, version: 1, takes_over: false, offsets }.into(), &[(Alter, Cluster)])
         }
 
+        K::DescribeArchive => (api::DescribeArchive { topic: name }.into(), &[(Describe, Topic)]),
+        K::RestoreCluster => (api::RestoreCluster { step: api::ClusterRestoreStep::List }.into(), &[(Alter, Cluster)]),
+
         K::DescribeSecurity => (api::DescribeSecurity {}.into(), &[]),
         K::AlterSecurity => (api::AlterSecurity { changes: vec![ENFORCE] }.into(), &[(Alter, Cluster)]),
         K::ListUsers => (api::ListUsers {}.into(), &[(Describe, Cluster)]),

@@ -1,5 +1,6 @@
 //! Scenarios: commands in, replies and state out. After each command the state goes through a checkpoint.
 
+mod archive;
 mod invariants;
 mod mirror;
 mod producers;

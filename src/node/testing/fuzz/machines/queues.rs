@@ -233,7 +233,7 @@ pub(super) fn check_invariants(before: &PartitionMachine, after: &PartitionMachi
     let is_upgraded = after.queue_state().is_upgraded();
     assert!(is_upgraded || !before.queue_state().is_upgraded(), "an upgrade should be permanent");
     match after.checkpoint()[0] {
-        partition::CHECKPOINT_VERSION_LEVEL_3 => {}
+        partition::CHECKPOINT_VERSION_LEVEL_3 | partition::CHECKPOINT_VERSION_ARCHIVE => {}
         version => assert_eq!(version == partition::CHECKPOINT_VERSION_UPGRADED_QUEUES, is_upgraded),
     }
 
@@ -275,12 +275,12 @@ fn counted_records(cursor: &QueueCursor, machine: &PartitionMachine) -> u128 {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::{super::*, *};
     use highwater_broker::queue::machine::DeliveryState;
 
     /// Returns pseudo-random bytes that depend only on `seed`.
-    fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
+    pub(in super::super) fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
         let states = std::iter::successors(Some(seed), |state| {
             Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407))
         });
@@ -288,7 +288,7 @@ mod tests {
     }
 
     /// Returns the seeds to try: a sample, unless `HIGHWATER_EXHAUSTIVE` is set.
-    fn seeds() -> std::ops::Range<u64> {
+    pub(in super::super) fn seeds() -> std::ops::Range<u64> {
         0..if std::env::var_os("HIGHWATER_EXHAUSTIVE").is_some() { 20_000 } else { 100 }
     }
 

@@ -1,0 +1,339 @@
+//! A node's bucket: the store with timeouts, metrics and keys, and what its requests have shown of the bucket's health.
+
+use crate::{
+    format::{
+        FormatError,
+        container::{self, Salt, Seal, Writer, Written},
+        keys::Keys,
+        names, records,
+    },
+    health::Findings,
+    store::{self, Listed, Store, StoreError},
+};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use highwater_broker::{
+    config,
+    metrics::{Metrics, StoreRequestLabels},
+    partition::{
+        FetchError,
+        archive::{ObjectContents, Upload},
+        machine::archive::{Object, ObjectId},
+    },
+    runtime::Env,
+};
+use highwater_protocol::types::{TopicPartition, decode, encode};
+use highwater_util::ArchiveBug;
+use parking_lot::Mutex;
+use ring::rand::{SecureRandom as _, SystemRandom};
+use serde::{Serialize, de::DeserializeOwned};
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::sync::watch;
+
+/// A request may take this long, and the time of its bytes at the lowest rate.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const BYTES_PER_S_MIN: u64 = 512 << 10;
+/// A page of a directory's listing may have to wait for a busy disk.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The bytes at the end of an object that are read in the hope that they hold its footer.
+const FOOTER_BYTES_ESTIMATE: u64 = 16 << 10;
+
+/// The reason why an object could not be read or written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BucketError {
+    /// The request has failed, and may succeed later.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The object with this name does not exist.
+    #[error("object {0} is missing")]
+    Missing(String),
+    /// The object exists, but cannot be used.
+    #[error("object {name} is {problem}")]
+    Unreadable {
+        /// The object's name.
+        name: String,
+        /// What is wrong with it.
+        problem: String,
+    },
+}
+
+impl BucketError {
+    pub(crate) fn unreadable(name: &str, error: impl Into<FormatError>) -> Self {
+        Self::Unreadable { name: name.into(), problem: error.into().to_string() }
+    }
+
+    /// Converts the error of a read from an object.
+    pub(crate) fn for_reader(&self, Object { id, start, .. }: &Object) -> FetchError {
+        match self {
+            Self::Unavailable(reason) => FetchError::archive_unavailable(reason),
+            _ => FetchError::archive_damaged(*start, format_args!("{self} (offsets {start} to {})", id.end - 1)),
+        }
+    }
+}
+
+/// The bucket of a node. Clones refer to the same one.
+#[derive(Clone)]
+pub struct Bucket(Arc<Shared>);
+
+struct Shared {
+    store: Arc<dyn Store>,
+    keys: Keys,
+    config: config::Archive,
+    env: Env,
+    metrics: Metrics,
+    findings: Findings,
+    /// The cluster's id, once most of its nodes are known to use this bucket.
+    registered: watch::Sender<Option<u64>>,
+    /// The objects whose uploads are not committed or given up yet.
+    uploading: Mutex<BTreeSet<ObjectId>>,
+    /// Identifies this process in the names of its manifests and packs.
+    writer: u64,
+    rounds: AtomicU64,
+}
+
+/// Keeps an object among those that are being uploaded.
+struct UploadGuard(Bucket, ObjectId);
+
+impl Drop for UploadGuard {
+    fn drop(&mut self) {
+        self.0.0.uploading.lock().remove(&self.1);
+    }
+}
+
+impl Bucket {
+    /// Opens the bucket of a config, without contacting it; `None` if the config has none. `store` replaces the store
+    /// that the config names.
+    ///
+    /// # Errors
+    /// Describes what is wrong with the config, or with the files and the credentials that it refers to.
+    pub fn open(
+        config: &config::Archive,
+        store: Option<Arc<dyn Store>>,
+        env: &Env,
+        metrics: Metrics,
+    ) -> Result<Option<Self>, String> {
+        let read_keys = |path: &std::path::PathBuf| {
+            let text = store::read_text(path, "archive.key_file")?;
+            Keys::parse(&text).map_err(|problem| format!("invalid archive.key_file {}: {problem}", path.display()))
+        };
+        let keys = config.key_file.as_ref().map(read_keys).transpose()?.unwrap_or_default();
+        let store = match store {
+            Some(store) => config.url.as_ref().map(|_| store),
+            None => store::open(config, env)?,
+        };
+
+        Ok(store.map(|store| {
+            Self(Arc::new(Shared {
+                store,
+                keys,
+                config: config.clone(),
+                env: env.clone(),
+                metrics,
+                findings: Findings::default(),
+                registered: watch::Sender::new(None),
+                uploading: Mutex::default(),
+                writer: env.random_u64(),
+                rounds: AtomicU64::new(0),
+            }))
+        }))
+    }
+
+    /// Writes, lists, reads and deletes an object of its own.
+    ///
+    /// # Errors
+    /// The error of the first request that fails.
+    pub async fn probe(&self) -> Result<(), BucketError> {
+        let folder = format!("doctor/{:016x}", self.env().random_u64());
+        let name = format!("{folder}/probe");
+        self.put_value(name.clone(), &name).await?;
+        let read = async {
+            let listed = self.list(&folder).await?.pop().ok_or_else(|| BucketError::Missing(name.clone()))?;
+            self.get_value::<String>(&listed).await
+        };
+        let read = read.await;
+        self.delete(&name).await.and(read.map(drop))
+    }
+
+    pub(crate) fn config(&self) -> &config::Archive {
+        &self.0.config
+    }
+
+    pub(crate) fn env(&self) -> &Env {
+        &self.0.env
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.0.metrics
+    }
+
+    pub(crate) fn findings(&self) -> &Findings {
+        &self.0.findings
+    }
+
+    pub(crate) fn set_registered(&self, cluster: u64) {
+        self.0.registered.send_replace(Some(cluster));
+    }
+
+    pub(crate) fn is_registered(&self) -> bool {
+        self.0.registered.borrow().is_some()
+    }
+
+    pub(crate) async fn wait_until_registered(&self) {
+        let _ = self.0.registered.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Returns the id of this process, and the number of its next round of manifests.
+    pub(crate) fn next_round(&self) -> (u64, u64) {
+        (self.0.writer, self.0.rounds.fetch_add(1, Relaxed) + 1)
+    }
+
+    pub(crate) fn uploads_in_flight(&self) -> BTreeSet<ObjectId> {
+        self.0.uploading.lock().clone()
+    }
+
+    async fn request<T>(
+        &self,
+        (operation, name): (&'static str, &str),
+        timeout: Duration,
+        request: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, BucketError> {
+        let timed_out = || Err(StoreError::Failed(format!("no response within {} s", timeout.as_secs())));
+        let result = tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out());
+        let labels = StoreRequestLabels { operation, result: if result.is_ok() { "ok" } else { "error" } };
+        self.metrics().archive.requests.get_or_create(&labels).inc();
+
+        let result = result.map_err(|error| match error {
+            StoreError::Missing => BucketError::Missing(name.into()),
+            StoreError::Truncated => BucketError::Unreadable { name: name.into(), problem: error.to_string() },
+            StoreError::Failed(reason) => BucketError::Unavailable(format!("failed to {operation} {name}: {reason}")),
+        });
+        self.findings().record_request(operation, result.as_ref().err());
+        result
+    }
+
+    /// Begins an object.
+    pub(crate) fn writer(&self, name: String) -> Writer {
+        let mut salt = Salt::default();
+        if self.config().key_file.is_some() {
+            SystemRandom::new().fill(&mut salt).expect("the operating system should provide random bytes");
+        }
+        Writer::new(name, &self.0.keys, salt)
+    }
+
+    pub(crate) async fn put(&self, Written { name, parts, bytes }: Written) -> Result<(), BucketError> {
+        self.request(("put", &name), timeout_for(bytes), self.0.store.put(&name, parts)).await?;
+        self.metrics().archive.uploaded_bytes.inc_by(bytes);
+        Ok(())
+    }
+
+    /// Stores an object whose footer is `value`.
+    pub(crate) async fn put_value(&self, name: String, value: &impl Serialize) -> Result<(), BucketError> {
+        self.put(self.writer(name).finish(encode(value).into())).await
+    }
+
+    /// Stores an object with records, under a new name.
+    pub(crate) async fn upload(
+        &self,
+        partition: TopicPartition,
+        term: u64,
+        contents: ObjectContents,
+    ) -> Result<Upload, BucketError> {
+        let unregistered = || BucketError::Unavailable("most nodes have not registered in the bucket yet".into());
+        let cluster = self.0.registered.borrow().ok_or_else(unregistered)?;
+        let Range { start: first, end } = contents.offsets;
+        let id = ObjectId { first, end, cluster, term, attempt: self.env().random_u64() };
+        if contents.batches.is_empty() {
+            return Ok(Upload { object: Object { id, start: first, ..Object::default() }, guard: Box::new(()) });
+        }
+
+        self.0.uploading.lock().insert(id);
+        let guard = Box::new(UploadGuard(self.clone(), id));
+        let writer = self.writer(names::object(partition, id));
+        let (written, object) = self.env().compute(move || records::encode_object(writer, id, contents)).await;
+        match self.put(written).await {
+            Err(error) if !ArchiveBug::UploadNotAwaited.is_injected() => Err(error),
+            _ => Ok(Upload { object, guard }),
+        }
+    }
+
+    pub(crate) async fn get(&self, name: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
+        let timeout = timeout_for(range.end - range.start);
+        let bytes = self.request(("get", name), timeout, self.0.store.get(name, range)).await?;
+        self.metrics().archive.downloaded_bytes.inc_by(bytes.len() as u64);
+        Ok(bytes)
+    }
+
+    /// Reads the footer of an object of `size` bytes, and returns it with the seal of the blocks.
+    pub(crate) async fn get_footer(&self, name: &str, size: u64) -> Result<(Seal, Bytes), BucketError> {
+        let read_from = size.saturating_sub(FOOTER_BYTES_ESTIMATE);
+        let last = if size == 0 { Bytes::new() } else { self.get(name, read_from..size).await? };
+        let unreadable = |error| BucketError::unreadable(name, error);
+        let (seal, footer) = container::read_trailer(name, size, &last, &self.0.keys).map_err(unreadable)?;
+
+        let index = |position: u64| usize::try_from(position - read_from).unwrap_or(0);
+        let sealed = match footer.start >= read_from {
+            true => last.slice(index(footer.start)..index(footer.end)),
+            false => self.get(name, footer.clone()).await?,
+        };
+        let footer = seal.open(footer.start, sealed).map_err(unreadable)?;
+        Ok((seal, footer))
+    }
+
+    /// Reads what [`put_value`](Self::put_value) has stored.
+    pub(crate) async fn get_value<T: DeserializeOwned>(
+        &self,
+        Listed { name, bytes }: &Listed,
+    ) -> Result<T, BucketError> {
+        decode(&self.get_footer(name, *bytes).await?.1).map_err(|error| BucketError::unreadable(name, error))
+    }
+
+    /// Passes each object below a folder to `visit`, without keeping the listing in memory.
+    pub(crate) async fn for_each(&self, folder: &str, mut visit: impl FnMut(Listed)) -> Result<(), BucketError> {
+        let mut pages = self.0.store.list(folder);
+        let mut is_first = true;
+        loop {
+            let page = tokio::time::timeout(PAGE_TIMEOUT, pages.next()).await;
+            let page = match page.unwrap_or_else(|_| Some(Err(StoreError::Failed("no response".into())))) {
+                None => return Ok(()),
+                Some(Ok(page)) if page.is_empty() && !is_first => continue,
+                Some(page) => page,
+            };
+            is_first = false;
+            self.request(("list", folder), PAGE_TIMEOUT, async { page }).await?.into_iter().for_each(&mut visit);
+        }
+    }
+
+    /// Lists the objects below a folder, in the order of their names.
+    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<Listed>, BucketError> {
+        let mut listed = Vec::new();
+        self.for_each(folder, |object| listed.push(object)).await?;
+        listed.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(listed)
+    }
+
+    /// Lists the ids of the clusters that have objects.
+    pub(crate) async fn clusters(&self) -> Result<Vec<u64>, BucketError> {
+        let folders = self.request(("list", "the clusters"), PAGE_TIMEOUT, self.0.store.folders()).await?;
+        Ok(folders.iter().filter_map(|folder| names::parse_hex(folder)).collect())
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), BucketError> {
+        self.request(("delete", name), REQUEST_TIMEOUT, self.0.store.delete(name)).await
+    }
+
+    pub(crate) async fn delete_partial_writes(&self, cluster: u64, before_ms: u64) {
+        let _ = self.0.store.delete_partial_writes(&format!("{cluster:016x}"), before_ms).await;
+    }
+}
+
+fn timeout_for(bytes: u64) -> Duration {
+    REQUEST_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_S_MIN)
+}

@@ -1,0 +1,128 @@
+//! A *manifest*: what has changed, in one *round*, in the Raft groups that one node leads. It has no blocks.
+//!
+//! Of all entries with the same key, that of the highest term counts, and within a term that of the last round. So a
+//! deposed leader's manifest changes nothing, however late it arrives.
+
+use highwater_broker::queue::machine::QueueCursor;
+use highwater_protocol::{
+    api::Binary,
+    types::{
+        GroupName, TopicId, TopicName, TopicPartition,
+        security::{SecurityChange, SecurityMode},
+    },
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    #[serde(rename = "e")]
+    pub(crate) entries: Vec<Entry>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    #[serde(rename = "k")]
+    pub(crate) key: Key,
+    /// The term in which the writer led the Raft group.
+    #[serde(rename = "t")]
+    pub(crate) term: u64,
+    /// The value in MessagePack.
+    #[serde(rename = "b")]
+    pub(crate) body: Binary,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Key {
+    /// The value is a [`SavedCluster`].
+    #[serde(rename = "c")]
+    Cluster,
+    /// The value is a list of `RestoreOffsets`, for the consumer groups of the coordinator with this number.
+    #[serde(rename = "g")]
+    Offsets(u64),
+    /// The value is a list of `Object`s.
+    #[serde(rename = "o")]
+    Objects(TopicPartition),
+    /// The value is a [`Tail`].
+    #[serde(rename = "t")]
+    Tail(TopicPartition),
+    /// The value is a [`SavedQueues`].
+    #[serde(rename = "q")]
+    Queues(TopicPartition),
+}
+
+impl Key {
+    pub(crate) fn partition(self) -> Option<TopicPartition> {
+        match self {
+            Self::Cluster | Self::Offsets(_) => None,
+            Self::Objects(partition) | Self::Tail(partition) | Self::Queues(partition) => Some(partition),
+        }
+    }
+}
+
+/// The controller's state, without nodes and placements.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SavedCluster {
+    #[serde(rename = "t")]
+    pub(crate) topics: Vec<SavedTopic>,
+    /// The changes that create the users, tokens, access keys, ACLs and quotas.
+    #[serde(rename = "s")]
+    pub(crate) security: Vec<SecurityChange>,
+    #[serde(rename = "m")]
+    pub(crate) security_mode: SecurityMode,
+    #[serde(rename = "g")]
+    pub(crate) group_settings: BTreeMap<GroupName, BTreeMap<String, String>>,
+    /// The names of the mirrors, which a restore only reports.
+    #[serde(rename = "i")]
+    pub(crate) mirrors: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedTopic {
+    #[serde(rename = "n")]
+    pub(crate) name: TopicName,
+    #[serde(rename = "i")]
+    pub(crate) id: TopicId,
+    #[serde(rename = "p")]
+    pub(crate) partitions: u32,
+    #[serde(rename = "r")]
+    pub(crate) replication_factor: u32,
+    #[serde(rename = "s")]
+    pub(crate) settings: Vec<(String, String)>,
+    #[serde(rename = "u", default)]
+    pub(crate) creator: Option<String>,
+    #[serde(rename = "a", default)]
+    pub(crate) is_tiered: bool,
+}
+
+/// A partition's log start, and its records in the packs of the entry's writer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Tail {
+    #[serde(rename = "l")]
+    pub(crate) log_start: u64,
+    /// The first offset that is in no object.
+    #[serde(rename = "s")]
+    pub(crate) start: u64,
+    /// The offset after the last record in a pack.
+    #[serde(rename = "e")]
+    pub(crate) end: u64,
+    /// The first and the last round whose packs have the records; `None` if there are none.
+    #[serde(rename = "r")]
+    pub(crate) rounds: Option<(u64, u64)>,
+    /// The size of the records.
+    #[serde(rename = "b")]
+    pub(crate) bytes: u64,
+}
+
+/// The state of a partition's work queues.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedQueues {
+    /// The end of the log that the cursors refer to.
+    #[serde(rename = "e")]
+    pub(crate) end: u64,
+    /// The cursors by the ids of their queues.
+    #[serde(rename = "c")]
+    pub(crate) cursors: Vec<(u64, QueueCursor)>,
+}

@@ -1,0 +1,59 @@
+//! The names and the bytes of everything in the bucket. `docs/reference/archive-format.md` describes them.
+
+pub(crate) mod container;
+pub(crate) mod keys;
+pub(crate) mod manifest;
+pub(crate) mod names;
+pub(crate) mod pack;
+pub(crate) mod records;
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+use highwater_broker::partition::machine::{archive::ObjectId, compaction::decode_batches};
+use highwater_protocol::types::decode;
+
+/// The reason why an object cannot be used. It completes the sentence "object NAME is ...".
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum FormatError {
+    #[error("damaged: its checksum does not match")]
+    Checksum,
+    #[error("damaged: {0}")]
+    Malformed(String),
+    #[error("of format version {0}, which this release cannot read")]
+    Version(u8),
+    #[error("encrypted with a key that archive.key_file lacks")]
+    UnknownKey,
+}
+
+impl From<rmp_serde::decode::Error> for FormatError {
+    fn from(error: rmp_serde::decode::Error) -> Self {
+        Self::Malformed(error.to_string())
+    }
+}
+
+/// Fuzz target for all decoders. They get the input itself, since a fuzzer cannot pass a checksum.
+pub fn fuzz(data: &[u8]) {
+    let bytes = Bytes::copy_from_slice(data);
+    let size = data.len() as u64;
+    if let Ok((seal, footer)) = container::read_trailer("name", size, &bytes, &keys::Keys::default()) {
+        assert!(footer.start <= footer.end && footer.end <= size);
+        let _ = seal.open(footer.start, bytes.clone());
+    }
+
+    let id = ObjectId { first: 0, end: 1_000, ..ObjectId::default() };
+    if let Ok(index) = records::decode_index(id, 1 << 20, data) {
+        assert!(index.blocks.iter().all(|block| !block.offsets.is_empty() && block.position.end <= 1 << 20));
+        assert_eq!(index.blocks.last().map(|block| block.offsets.end), Some(id.end));
+    }
+    decode_batches(bytes).iter().flatten().for_each(|timed| assert!(!timed.offsets().is_empty()));
+    let _ = pack::decode_block(data);
+    let _ = pack::decode_index(1 << 20, data);
+    let _ = names::parse_object(&String::from_utf8_lossy(data));
+
+    for entry in decode::<manifest::Manifest>(data).into_iter().flat_map(|manifest| manifest.entries) {
+        let _ = decode::<manifest::SavedCluster>(&entry.body.0);
+        let _ = decode::<manifest::SavedQueues>(&entry.body.0);
+        let _ = decode::<manifest::Tail>(&entry.body.0);
+    }
+}

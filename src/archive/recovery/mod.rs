@@ -1,0 +1,14 @@
+//! The restore of a whole cluster from the bucket, and what the nodes save for it.
+//!
+//! In each *round*, a node stores the records that are in no object yet in [packs](crate::format::pack), and then a
+//! [manifest](crate::format::manifest). So the number of requests does not grow with that of the partitions.
+
+mod catalog;
+mod requests;
+mod restore;
+mod save;
+mod tails;
+
+pub(crate) use catalog::{Catalog, last_written_ms};
+pub(crate) use requests::serve;
+pub(crate) use save::{SavedRevisions, save_periodically};

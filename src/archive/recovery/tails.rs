@@ -1,0 +1,100 @@
+//! Collects the records of partitions from the packs of another cluster.
+
+use crate::{
+    Bucket, BucketError,
+    format::{
+        names::{self, Folder},
+        pack::{self, Slice},
+        records::reset_epoch,
+    },
+    store::Listed,
+    uploader::contents::append,
+};
+use futures_util::{StreamExt as _, stream};
+use highwater_broker::partition::archive::ObjectContents;
+use highwater_protocol::types::TopicPartition;
+use std::{collections::BTreeMap, ops::RangeInclusive};
+
+const CONCURRENT_READS_MAX: usize = 4;
+
+/// The records of a partition that a manifest refers to.
+pub(super) struct WantedTail {
+    pub(super) writer: u64,
+    pub(super) term: u64,
+    pub(super) rounds: RangeInclusive<u64>,
+    /// What has been found so far. It begins at the end of the partition's objects.
+    pub(super) contents: ObjectContents,
+}
+
+/// A cluster's packs, each with its writer and its round, in that order.
+pub(super) struct Packs(Vec<(u64, u64, Listed)>);
+
+impl Packs {
+    pub(super) async fn list(bucket: &Bucket, cluster: u64) -> Result<Self, BucketError> {
+        let parse =
+            |listed: Listed| names::parse_numbers(&listed.name).map(|[writer, round, _]| (writer, round, listed));
+        Ok(Self(bucket.list(&Folder::Packs.of(cluster)).await?.into_iter().filter_map(parse).collect()))
+    }
+
+    /// Extends each tail as far as its slices are consecutive. Returns the errors of the packs that cannot be read.
+    pub(super) async fn fill(
+        &self,
+        bucket: &Bucket,
+        tails: &mut BTreeMap<TopicPartition, WantedTail>,
+    ) -> Result<Vec<BucketError>, BucketError> {
+        let Some((&first, &last)) = tails.keys().next().zip(tails.keys().next_back()) else { return Ok(Vec::new()) };
+        let is_wanted = |(writer, round, _): &&(u64, u64, Listed)| {
+            tails.values().any(|it| it.writer == *writer && it.rounds.contains(round))
+        };
+        let wanted: Vec<_> = self.0.iter().filter(is_wanted).collect();
+        let read = async |(writer, round, listed): &(u64, u64, Listed)| {
+            (*writer, *round, read(bucket, listed, first..=last).await)
+        };
+        let mut packs = stream::iter(wanted).map(read).buffered(CONCURRENT_READS_MAX);
+
+        let mut unreadable = Vec::new();
+        while let Some((writer, round, result)) = packs.next().await {
+            let slices = match result {
+                Ok(slices) => slices,
+                Err(error @ BucketError::Unavailable(_)) => return Err(error),
+                Err(error) => {
+                    unreadable.push(error);
+                    continue;
+                }
+            };
+            for Slice { partition, term, mut contents } in slices {
+                let Some(tail) = tails.get_mut(&partition) else { continue };
+                let is_its_own = (tail.writer, tail.term) == (writer, term) && tail.rounds.contains(&round);
+                if is_its_own && contents.offsets.start <= tail.contents.offsets.end {
+                    contents.batches.iter_mut().for_each(reset_epoch);
+                    append(&mut tail.contents, contents);
+                }
+            }
+        }
+        Ok(unreadable)
+    }
+}
+
+/// Reads the blocks of a pack that may have slices of these partitions, with one request.
+async fn read(
+    bucket: &Bucket,
+    pack: &Listed,
+    partitions: RangeInclusive<TopicPartition>,
+) -> Result<Vec<Slice>, BucketError> {
+    let unreadable = |error| BucketError::unreadable(&pack.name, error);
+    let (seal, footer) = bucket.get_footer(&pack.name, pack.bytes).await?;
+    let index = pack::decode_index(pack.bytes, &footer).map_err(unreadable)?;
+    let overlapping = index.iter().filter(|(it, _)| it.start() <= partitions.end() && partitions.start() <= it.end());
+    let blocks: Vec<_> = overlapping.map(|(_, position)| position.clone()).collect();
+    let Some((first, last)) = blocks.first().zip(blocks.last()) else { return Ok(Vec::new()) };
+
+    let bytes = bucket.get(&pack.name, first.start..last.end).await?;
+    let at = |position: u64| usize::try_from(position - first.start).unwrap_or(0);
+    let mut slices = Vec::new();
+    for block in &blocks {
+        let opened = seal.open(block.start, bytes.slice(at(block.start)..at(block.end)));
+        slices.extend(opened.and_then(|block| pack::decode_block(&block)).map_err(unreadable)?);
+        tokio::task::yield_now().await;
+    }
+    Ok(slices)
+}

@@ -1,0 +1,142 @@
+//! Checks that the nodes of a cluster share their bucket and their keys. Each stores a marker, and reads the others'.
+//!
+//! **Invariant:** a node writes records and deletes objects only after it has read the markers of most nodes. So a
+//! wrong URL, or a directory that is not shared, cannot split a partition's archive.
+
+use crate::{
+    Bucket, BucketError, POLL_INTERVAL, Service,
+    format::names::{self, Folder},
+    health::Reporter,
+};
+use highwater_protocol::{clock, types::NodeId};
+use std::{collections::BTreeSet, time::Duration};
+
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The time after which a missing marker is a problem, and the interval at which it is then looked for.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Waits until the cluster has a tiered topic, or has had one. Returns the cluster's id.
+pub(crate) async fn wait_until_used(service: &Service) -> u64 {
+    let mut versions = service.controller.watch_metadata_version();
+    let _ = versions.wait_for(|_| service.controller.with_metadata(|metadata| metadata.cluster_id.is_some())).await;
+    let cluster = service.metadata().cluster_id.unwrap_or_default();
+
+    let has_topics = async {
+        // A restored topic may have objects without being tiered.
+        let has_objects = || service.partitions.all().values().any(|handle| handle.archive().is_some());
+        while !service.metadata().has_tiered_topic() && !has_objects() {
+            if versions.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    // The objects of deleted topics may be left. This request also shows a wrong config before it matters.
+    let has_markers = async {
+        loop {
+            match service.bucket().list(&Folder::Nodes.of(cluster)).await {
+                Ok(markers) if markers.is_empty() => std::future::pending().await,
+                Ok(_) => return,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = has_topics => cluster,
+        () = has_markers => cluster,
+    }
+}
+
+/// Registers this node, and then watches for nodes that have not, for as long as the node runs.
+pub(crate) async fn run(service: &Service, cluster: u64) {
+    let bucket = service.bucket();
+    loop {
+        match write_marker(service, cluster).await {
+            Ok(None) => break,
+            Ok(problem) => bucket.findings().set(Reporter::Registration, problem),
+            Err(_) => {}
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+
+    let mut registered = BTreeSet::from([service.controller.node()]);
+    let mut complete_at = clock::now();
+    loop {
+        let nodes: BTreeSet<_> = service.metadata().nodes.keys().copied().collect();
+        let live = service.peer_client.live_peers();
+        let is_awaited =
+            |node: &&NodeId| !bucket.is_registered() || (service.leads_controller() && live.contains(node));
+        let mut is_listed = true;
+        if nodes.difference(&registered).any(|node| is_awaited(&node)) {
+            is_listed = read_markers(service, cluster, &mut registered).await.is_ok();
+        }
+        if 2 * nodes.intersection(&registered).count() > nodes.len() {
+            bucket.set_registered(cluster);
+        }
+
+        let missing: Vec<_> = nodes.difference(&registered).filter(is_awaited).map(ToString::to_string).collect();
+        if missing.is_empty() {
+            complete_at = clock::now();
+        }
+        let is_overdue = complete_at.elapsed() >= MARKER_TIMEOUT;
+        let problem = (is_overdue && is_listed).then(|| {
+            let outcome = if bucket.is_registered() { "they archive nothing" } else { "this node archives nothing" };
+            format!(
+                "the bucket has no readable marker of these nodes: {}; {outcome} until all have the same [archive] \
+                 section and keys, and a directory is shared",
+                missing.join(", ")
+            )
+        });
+        bucket.findings().set(Reporter::Registration, problem);
+        tokio::time::sleep(if is_overdue { MARKER_TIMEOUT } else { POLL_INTERVAL }).await;
+    }
+}
+
+/// Stores this node's marker, or returns why the node must leave the bucket alone.
+async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>, BucketError> {
+    let bucket = service.bucket();
+    if let Some(problem) = taken_over(bucket, cluster).await? {
+        return Ok(Some(problem));
+    }
+
+    let name = Folder::Nodes.name(cluster, &[service.controller.node().0.into()]);
+    if let Some(earlier) = bucket.list(&Folder::Nodes.of(cluster)).await?.iter().find(|marker| marker.name == name)
+        && let Err(error) = bucket.get_value::<String>(earlier).await
+    {
+        let BucketError::Unreadable { .. } = error else { return Err(error) };
+        return Ok(Some(format!(
+            "this node archives nothing, because its marker cannot be read: {error}; keep the former key in \
+             archive.key_file, or else delete the marker"
+        )));
+    }
+    bucket.put_value(name, &service.cluster_name).await.map(|()| None)
+}
+
+/// Returns the clusters that have taken over a cluster's objects.
+pub(crate) async fn successors(bucket: &Bucket, cluster: u64) -> Result<Vec<u64>, BucketError> {
+    let markers = bucket.list(&Folder::Successor.of(cluster)).await?;
+    Ok(markers.iter().filter_map(|marker| names::parse_numbers(&marker.name)).map(|[successor]| successor).collect())
+}
+
+/// Returns a problem if the objects of this cluster belong to another one.
+pub(crate) async fn taken_over(bucket: &Bucket, cluster: u64) -> Result<Option<String>, BucketError> {
+    Ok(successors(bucket, cluster).await?.first().map(|successor| {
+        format!(
+            "cluster {successor:016x} has taken over this cluster's objects, and may delete them; stop this cluster"
+        )
+    }))
+}
+
+async fn read_markers(service: &Service, cluster: u64, registered: &mut BTreeSet<NodeId>) -> Result<(), BucketError> {
+    for marker in service.bucket().list(&Folder::Nodes.of(cluster)).await? {
+        let node = names::parse_numbers(&marker.name).and_then(|[node]| u32::try_from(node).ok()).map(NodeId);
+        let Some(node) = node.filter(|node| !registered.contains(node)) else { continue };
+        match service.bucket().get_value::<String>(&marker).await {
+            Ok(_) => drop(registered.insert(node)),
+            Err(error @ BucketError::Unavailable(_)) => return Err(error),
+            Err(_) => {}
+        }
+    }
+    Ok(())
+}

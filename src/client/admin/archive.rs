@@ -1,0 +1,106 @@
+//! Administration: tiered storage, and the restore of a cluster from the bucket.
+
+use super::{Admin, AdminError, unexpected_response_error};
+use highwater_protocol::{
+    advice::{Advice as _, Reaction},
+    api::{
+        ArchiveDescription, ArchivedCluster, ClusterRestore, ClusterRestoreStep, DescribeArchive, ErrorCode, Message,
+        RestoreCluster,
+    },
+    clock,
+    error::RequestError,
+    types::{NodeId, TopicName},
+    wire::Frame,
+};
+use std::time::Duration;
+
+/// Longest time that a node may take for a request that needs the bucket.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(90);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+impl Admin {
+    /// Describes how much of each partition is on the disks and in the bucket. A partition is left out if its leader does
+    /// not respond.
+    ///
+    /// # Errors
+    /// Fails if the topic does not exist, or the node runs a release without tiered storage.
+    pub async fn describe_archive(&self, topic: &TopicName) -> Result<ArchiveDescription, AdminError> {
+        match self.client.cluster.call_any_node(DescribeArchive { topic: topic.clone() }).await?.1 {
+            Frame { message: Message::ArchiveDescription(description), .. } => Ok(description),
+            frame => Err(unexpected_response_error("DescribeArchive", &frame)),
+        }
+    }
+
+    /// Lists the clusters that have written to this cluster's bucket, the most recent one last.
+    ///
+    /// # Errors
+    /// Fails if the nodes have no bucket or cannot reach it, or the client is no administrator.
+    pub async fn archived_clusters(&self) -> Result<Vec<ArchivedCluster>, AdminError> {
+        Ok(self.send_restore_step(&mut None, ClusterRestoreStep::List).await?.clusters)
+    }
+
+    /// Restores the cluster with the id `source` from the bucket, and returns each partition's recovery point. This
+    /// cluster must have no topics of its own. The objects of `source` are read where they are, and never changed.
+    ///
+    /// The restore continues if the future is dropped. After a failure, another call continues where this one stopped;
+    /// after a success, it returns the same report.
+    ///
+    /// # Errors
+    /// The same as for [`archived_clusters`](Self::archived_clusters); also if the bucket has no manifest of `source`.
+    pub async fn restore_cluster(
+        &self,
+        source: u64,
+        on_progress: impl Fn(&ClusterRestore),
+    ) -> Result<ClusterRestore, AdminError> {
+        let mut node = None;
+        loop {
+            let report = self.send_restore_step(&mut node, ClusterRestoreStep::Restore(source)).await?;
+            on_progress(&report);
+            if report.is_done {
+                return Ok(report);
+            }
+        }
+    }
+
+    /// Lets this cluster delete the objects of the cluster from which it was restored, once it no longer needs them.
+    /// `source` can neither run nor be restored afterwards.
+    ///
+    /// # Errors
+    /// Fails if this cluster was not restored from `source`, or that has written to the bucket recently.
+    pub async fn take_over_archive(&self, source: u64) -> Result<(), AdminError> {
+        self.send_restore_step(&mut None, ClusterRestoreStep::TakeOver(source)).await.map(drop)
+    }
+
+    /// Sends a step to `node` for as long as that responds, since a restore runs on one node.
+    async fn send_restore_step(
+        &self,
+        node: &mut Option<NodeId>,
+        step: ClusterRestoreStep,
+    ) -> Result<ClusterRestore, AdminError> {
+        let deadline = clock::now() + self.client.request_timeout;
+        loop {
+            let target = match node.take() {
+                Some(node) => node,
+                None => self.learn_nodes().await?,
+            };
+            let error = match self.client.cluster.call(target, RestoreCluster { step }, BUCKET_TIMEOUT).await {
+                Ok(Frame { message: Message::ClusterRestore(report), .. }) => {
+                    *node = Some(target);
+                    return Ok(report);
+                }
+                Ok(frame) => return Err(unexpected_response_error("RestoreCluster", &frame)),
+                Err(error) => error,
+            };
+
+            // The node has retried its requests to the bucket already.
+            let is_final = matches!(&error, RequestError::Refused { refused } if refused.error_code() == ErrorCode::ARCHIVE_UNAVAILABLE);
+            if is_final
+                || clock::now() >= deadline
+                || !matches!(error.reaction(), Reaction::Retry { .. } | Reaction::Refresh)
+            {
+                return Err(error.into());
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}

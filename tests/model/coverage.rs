@@ -18,6 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 const HEALTH: &str = "reports on nodes, disks or clients, which the model does not have";
 const REPAIR: &str = "needs lost or damaged replicas, which are the subject of the simulation";
 const MIRRORS: &str = "concerns mirrors, which are checked after a script and not in its steps";
+const ARCHIVE: &str = "concerns where records are stored, which must make no difference to a script";
 const LOGINS: &str = "logs in, or manages users, credentials or quotas; a script's users are fixed, and have no quotas";
 const REPLIES: &str = "concerns reply destinations, which store nothing";
 const DISCOVERY: &str = "returns only addresses, versions or constants; a script's clients know their nodes";
@@ -35,6 +36,7 @@ const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Http, "GET /mirrors, PUT /mirrors/{mirror}, PATCH /mirrors/{mirror}, DELETE /mirrors/{mirror}", MIRRORS),
     (Http, "POST /mirrors/{mirror}/pause, POST /mirrors/{mirror}/resume", MIRRORS),
     (Http, "POST /mirrors/{mirror}/promote, POST /mirrors/{mirror}/resync", MIRRORS),
+    (Native, "DescribeArchive, RestoreCluster", ARCHIVE),
     (Native, "DescribeSecurity, ListUsers, ListQuotas, ListStorageQuotas", LOGINS),
     (Native, "OpenReplyDestination, ReceiveReplies, SendReply, CloseReplyDestination", REPLIES),
     (Native, "RegisterMember, ReadGroup, ConfigureGroup, CommitUnfenced", FOR_GATEWAYS),

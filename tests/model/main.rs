@@ -39,6 +39,7 @@ fn generated_scripts_agree_with_the_model_and_make_every_request() {
     assert!(failures.is_empty(), "{} seeds disagree with the model:\n{}", failures.len(), failures.join("\n"));
     if chosen.is_none() {
         coverage::check(&requests.lock());
+        assert!(run::has_evicted(), "no script has had records that are only in the bucket");
     }
 }
 

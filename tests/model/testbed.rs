@@ -142,7 +142,7 @@ pub fn identity(user: User) -> auth::Caller {
     }
 }
 
-fn configure(config: &mut Config) {
+pub fn configure(config: &mut Config) {
     config.log.wal_file_bytes = 256 << 10;
     config.log.segment_bytes = SEGMENT_BYTES;
     config.retention.check_ms = CHECK_INTERVAL_MS;

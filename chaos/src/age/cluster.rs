@@ -10,7 +10,7 @@ use highwater::{
     client::Host,
     config::Config,
     node::Node,
-    testing::{Outage, Server, link::SimDialer},
+    testing::{Outage, Server, bucket, link::SimDialer},
 };
 use highwater_raft::{
     disk::Disk,
@@ -28,6 +28,8 @@ use std::{
 };
 
 pub(super) const NODES: u16 = 3;
+/// The URL of the nodes' simulated bucket.
+pub(super) const BUCKET: &str = "bucket";
 /// Wall-clock time at which the cluster starts, in milliseconds since 1970: 2026-01-01.
 const START_UNIX_MS: u64 = 1_767_225_600_000;
 /// Latency between a client and the nodes, each way.
@@ -46,6 +48,7 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) async fn start(seed: u64) -> anyhow::Result<Self> {
+        bucket::reset();
         let client_tasks = TaskSet::default();
         let env = Env::simulated(seed, START_UNIX_MS, client_tasks.clone());
         let hub = Hub::new(env.random_u64(), Timing::default());
@@ -143,6 +146,12 @@ fn node_config(id: u16) -> Config {
     config.log.free_bytes_min = 1 << 20;
     config.retention.check_ms = 1_000;
     config.retention.compaction_bytes = 64 << 10;
+    config.archive.url = Some(BUCKET.into());
+    config.archive.object_bytes = 4 << 10;
+    config.archive.object_age_ms = 100;
+    // Both divide the time for which the idle cluster is observed, so that it does the same work in each generation.
+    config.archive.recovery_interval_ms = 1_000;
+    config.archive.delete_delay_ms = 2_000;
     config
 }
 

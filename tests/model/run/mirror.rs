@@ -1,7 +1,7 @@
 //! Mirrors the cluster that a script has left, which the model has judged, and compares the copy with it.
 
 use super::{Run, observer::Observer};
-use crate::{clients::native::Native, script::GROUPS, testbed::Testbed};
+use crate::{clients::native::Native, script::GROUPS, spec::settings::TIERING, testbed::Testbed};
 use anyhow::{Result, bail, ensure};
 use highwater::client::MirrorConfig;
 use highwater_protocol::api::Refused;
@@ -48,9 +48,9 @@ async fn describe(observer: &mut Observer) -> Result<BTreeSet<String>, Refused> 
     let mut lines = BTreeSet::from_iter(observer.acls().await?.iter().map(|acl| format!("{acl:?}")));
 
     for (name, topic) in &snapshot.logs {
-        // Each cluster has its own ids of queues, and compacts in its own time.
-        let settings =
-            topic.settings.iter().map(|(name, value)| (name, Some(value).filter(|_| !name.starts_with("queue."))));
+        // Each cluster has its own ids of queues, decides what it tiers, and compacts in its own time.
+        let settings = topic.settings.iter().filter(|(name, _)| !TIERING.contains(&name.as_str()));
+        let settings = settings.map(|(name, value)| (name, Some(value).filter(|_| !name.starts_with("queue."))));
         lines.extend(settings.map(|setting| format!("{name}: {setting:?}")));
         let is_compacted = topic.settings.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
 

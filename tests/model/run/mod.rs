@@ -35,10 +35,12 @@ mod observer;
 mod operator;
 mod queues;
 mod records;
+mod tiering;
 mod time;
 mod topics;
 
 pub use copies::check_copies;
+pub use tiering::has_evicted;
 
 use crate::{
     clients::{Client as _, amqp::Amqp, grpc::Grpc, http::Http, kafka::Kafka, native::Native, remoting::Remoting},
@@ -111,13 +113,18 @@ impl<T: Outcome> Outcome for Vec<T> {
 }
 
 pub fn run(script: &Script, requests: &Requests) -> Result<(), Failure> {
-    Testbed::builder(script.seed).run(async |cluster| {
+    let is_tiered = tiering::is_tiered(script.seed);
+    let builder = Testbed::builder(script.seed);
+    let builder = if is_tiered { builder.configure(tiering::configure) } else { builder };
+
+    builder.run(async |cluster| {
         let mut run = Run::new(&Rc::new(Testbed::new(cluster, requests.clone())));
+        run.model.has_bucket = is_tiered;
         run.set_up_security().await;
 
         for (index, step) in script.steps.iter().enumerate() {
             run.trace.push(format!("step {index}"));
-            let result = timeout(STEP_TIMEOUT, AssertUnwindSafe(Box::pin(run.step(step))).catch_unwind()).await;
+            let result = timeout(STEP_TIMEOUT, AssertUnwindSafe(Box::pin(run.step(index, step))).catch_unwind()).await;
             let error = match result {
                 Ok(Ok(Ok(()))) => continue,
                 Ok(Ok(Err(error))) => error,
@@ -220,9 +227,12 @@ impl Run {
         judge(&self.model, self.caller())
     }
 
-    async fn step(&mut self, step: &Step) -> Result<()> {
+    async fn step(&mut self, index: usize, step: &Step) -> Result<()> {
         self.take(step).await?;
-        if self.observer.is_current { Ok(()) } else { self.observe().await }
+        if !self.observer.is_current {
+            self.observe().await?;
+        }
+        if self.model.has_bucket { Box::pin(self.tier_topics(index)).await } else { Ok(()) }
     }
 
     async fn take(&mut self, step: &Step) -> Result<()> {

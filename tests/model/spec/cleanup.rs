@@ -31,6 +31,13 @@ impl Model {
         entry.arrived.plus(age_ms).is_before(self.now)
     }
 
+    /// Whether cleanup has noticed that an entry is older than this. In the bucket, that may take 1% longer.
+    fn has_outlived(&self, entry: &Entry, period_ms: u64) -> Truth {
+        let lag_ms = if self.has_bucket { period_ms / 100 } else { 0 };
+        self.is_older_than(entry, period_ms.saturating_add(lag_ms))
+            | Truth::maybe_if(self.is_older_than(entry, period_ms).is_possible())
+    }
+
     fn is_kept_by_queue(&self, topic: &Topic, partition: &Partition, offset: u64) -> Truth {
         // Any queue may protect the records that are in use.
         let mut jobs = partition.backlogs.values().filter_map(|backlog| backlog.jobs.get(&offset));
@@ -57,7 +64,7 @@ impl Model {
             // Replayed and purged letters go within half a minute, which is longer than a script waits.
             let is_finished_letter = !is_needed & Truth::maybe_if(topic.queues.contains_key(LIST));
             let is_due =
-                self.is_older_than(entry, settings.retention_ms()) | exceeds(offset, settings.retention_bytes());
+                self.has_outlived(entry, settings.retention_ms()) | exceeds(offset, settings.retention_bytes());
             let is_open = Truth::maybe_if(offset >= partition.stable_end());
 
             let is_removed = (is_due & !is_held | is_finished_letter) & settings.deletes() & !is_open;
@@ -75,7 +82,7 @@ impl Model {
     fn compaction_end(&self, topic: &Topic, partition: &Partition) -> Window {
         let mut end = Window::at(partition.stable_end());
         for (&offset, entry) in partition.entries.range(..end.latest).rev() {
-            let is_old = self.is_older_than(entry, topic.settings.min_compaction_lag_ms());
+            let is_old = self.has_outlived(entry, topic.settings.min_compaction_lag_ms());
             let is_reached = is_old & !self.is_kept_by_queue(topic, partition, offset) & topic.settings.compacts();
             if !is_reached.is_certain() {
                 end.earliest = offset;
@@ -157,7 +164,7 @@ impl Model {
         }
 
         // The maximum lag is the only trigger that does not depend on estimates.
-        let is_overdue = |entry| self.is_older_than(entry, settings.max_compaction_lag_ms()).is_certain();
+        let is_overdue = |entry| self.has_outlived(entry, settings.max_compaction_lag_ms()).is_certain();
         let must_compact = self.compaction_end(topic, partition).earliest == partition.end
             && partition.entries.values().all(is_overdue)
             && partition.placement.target.is_none();

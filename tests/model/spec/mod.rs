@@ -49,6 +49,8 @@ pub struct Model {
     pub now: Window,
     /// The time at which the last observation of the logs began.
     observed_ms: u64,
+    /// Whether records may be in a bucket.
+    pub has_bucket: bool,
 
     pub topics: BTreeMap<String, topics::Topic>,
     /// Topics that the cluster may create by itself, with the settings that they then have.

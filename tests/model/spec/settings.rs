@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 /// The start of the settings that name the topics whose records a topic holds copies of.
 pub const SOURCE_PREFIX: &str = "copy.of.";
+/// The settings with which topics are tiered between the steps of a script. The model ignores them.
+pub const TIERING: [&str; 2] = ["remote.storage.enable", "local.retention.ms"];
 
 /// The settings of a topic, apart from its queues and sources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,7 +19,8 @@ impl Settings {
     /// Reads the settings that the cluster shows. Kafka's clients may store one as `kafka.NAME`, where it applies
     /// unless `NAME` is set too.
     pub fn parse(shown: impl IntoIterator<Item = (String, String)>) -> Self {
-        let is_own = |name: &str| !name.starts_with("queue.") && !name.starts_with(SOURCE_PREFIX);
+        let is_own =
+            |name: &str| !name.starts_with("queue.") && !name.starts_with(SOURCE_PREFIX) && !TIERING.contains(&name);
         let mut shown = Vec::from_iter(shown.into_iter().filter(|(name, _)| is_own(name)));
         shown.sort_by_key(|(name, _)| !name.starts_with("kafka."));
         Self(shown.into_iter().map(|(name, value)| (name.trim_start_matches("kafka.").into(), value)).collect())

@@ -5,6 +5,7 @@
 //! what a user would have to delete, and leaves everything else to expire.
 
 mod amqp;
+mod archive;
 mod http;
 mod kafka;
 mod mirrors;
@@ -52,6 +53,7 @@ pub(super) const ALL: &[Workload] = workloads! {
     "kafka-share-groups" => kafka::share_groups,
     "kafka-moves" => kafka::moves,
     "mirrors" => mirrors::from_kafka,
+    "archive" => archive::tiered_topics,
     "rocketmq" => rocketmq::messages,
     "rocketmq-grpc" => rocketmq_grpc::messages,
     "amqp" => amqp::messages,

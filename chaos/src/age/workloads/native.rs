@@ -27,7 +27,7 @@ pub(super) async fn next_job(jobs: &mut Jobs) -> Result<Job> {
     Ok(jobs.next().await.context("the worker has stopped")??)
 }
 
-async fn count_records(client: &Client, topic: &TopicName) -> Result<usize> {
+pub(super) async fn count_records(client: &Client, topic: &TopicName) -> Result<usize> {
     let mut reader = client.read_all(topic).await?;
     let mut count = 0;
     while let Some(records) = reader.next().await? {

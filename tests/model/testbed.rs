@@ -121,6 +121,11 @@ impl Testbed {
         metadata.topics.get(topic)?.partitions.len().try_into().ok()
     }
 
+    pub fn is_tiered(&self, topic: &str) -> bool {
+        let metadata = self.cluster.node(NodeId(1)).unwrap().controller().metadata();
+        metadata.topics.get(topic).is_some_and(|topic| metadata.tiering_of(topic.id).is_some())
+    }
+
     /// Waits until all nodes know all changes of topics and ACLs.
     pub async fn wait_for_metadata(&self) {
         let versions = || self.cluster.nodes().map(|id| self.cluster.node(id).unwrap().controller().metadata().version);

@@ -13,6 +13,7 @@ tests! {
     1: lost_object_is_uploaded_again_while_its_records_are_local,
     1: slow_store_serves_many_partitions_at_once_and_holds_up_no_other_reader,
     3: node_with_another_bucket_or_none_archives_nothing_and_is_reported,
+    1: backup_waits_for_a_slow_store,
     1: archive_is_not_continued_in_another_bucket,
     1: encrypted_objects_hide_their_records_and_need_their_key,
     3: repair_during_the_catch_up_of_the_survivor_keeps_the_archive,
@@ -219,6 +220,14 @@ pub(crate) async fn node_with_another_bucket_or_none_archives_nothing_and_is_rep
     wait_for("the refusal", async || call().await.filter(|error| error.to_string().contains("archive.url")))
         .await
         .map(drop)
+}
+
+pub(crate) async fn backup_waits_for_a_slow_store(world: World) -> Result<()> {
+    world.archive(0..40).await?;
+    world.bucket.set_faults(StoreFaults { latency: secs(2), only: Some(("get", RECORDS)), ..StoreFaults::default() });
+    let (admin, directory) = (world.client.admin(), tempfile::tempdir()?);
+    ensure!(admin.backup_topic(&ORDERS, directory.path(), drop).await?.topics[0].records == 40);
+    Ok(())
 }
 
 pub(crate) async fn archive_is_not_continued_in_another_bucket(world: World) -> Result<()> {

@@ -21,6 +21,8 @@ use tokio::sync::watch;
 
 /// The longest time for which a request waits for the end of a restore.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// The time for which a take-over waits for the registration, which a new cluster begins during its restore.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of rounds without a manifest after which a cluster counts as stopped.
 const SILENT_ROUNDS_MIN: u64 = 3;
 
@@ -143,7 +145,7 @@ async fn take_over(service: &Service, cluster: u64, source: u64) -> Result<Clust
              into a new cluster"
         )));
     }
-    if !bucket.is_registered() {
+    if tokio::time::timeout(REGISTRATION_TIMEOUT, bucket.wait_until_registered()).await.is_err() {
         return Err(Refused::new(Code::NotReady, "the nodes have not registered in the bucket yet: try again"));
     }
 

@@ -14,7 +14,7 @@ use futures_util::FutureExt as _;
 use highwater_protocol::{
     api::{Code, Fetch, FetchPartition, FetchedPartition, IsolationLevel, ListOffsets, Message, OffsetQuery, Refused},
     batch::{self, Batch, Builder, Compression},
-    limits,
+    clock, limits,
     types::{
         Position, SCHEDULE_COPY_HEADER, TopicName, TopicPartition, parse_schedule_copy, settings::TopicSettings as _,
     },
@@ -23,6 +23,7 @@ use ring::digest::{Context, SHA256};
 use std::{
     io,
     path::{Path, PathBuf},
+    time::Duration,
 };
 use tokio::{
     fs::{self, File},
@@ -36,6 +37,8 @@ const PARTIAL_MANIFEST_FILE: &str = "manifest.json.partial";
 const END_EXTENSIONS_MAX: u32 = 3;
 /// How long a fetch waits for an open transaction, in milliseconds.
 const FETCH_WAIT_MS: u32 = 200;
+/// How long a fetch is repeated while its responses are empty. A node reports a failed download sooner.
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Admin {
     /// Backs up a topic that may be in use to `directory`, which must be empty or new. The backup has the records that
@@ -270,7 +273,14 @@ async fn fetch(leader: &mut Leader<'_>, offset: u64) -> Result<(Vec<Batch>, Fetc
     let partitions = vec![FetchPartition { topic, partition, offset, bytes_max, from_follower: false }];
     let isolation = IsolationLevel::Committed;
     let request = Fetch { bytes_max, partitions, isolation, wait_ms_max: FETCH_WAIT_MS, ..Fetch::default() };
-    let frame = leader.call(request.into()).await?;
+    let mut frame = leader.call(request.clone().into()).await?;
+    // A response is empty while the node downloads archived records.
+    let started = clock::now();
+    while matches!(&frame.message, Message::Fetched(it) if it.partitions.is_empty())
+        && started.elapsed() < DOWNLOAD_TIMEOUT
+    {
+        frame = leader.call(request.clone().into()).await?;
+    }
     let response = match &frame.message {
         Message::Fetched(fetched) if !fetched.partitions.is_empty() => fetched.partitions[0].clone(),
         other => return Err(unexpected_response("the partition leader", "Fetch", other).into()),

@@ -119,7 +119,7 @@ pub fn run(script: &Script, requests: &Requests) -> Result<(), Failure> {
 
     builder.run(async |cluster| {
         let mut run = Run::new(&Rc::new(Testbed::new(cluster, requests.clone())));
-        run.model.has_bucket = is_tiered;
+        (run.model.has_bucket, run.observer.has_bucket) = (is_tiered, is_tiered);
         run.set_up_security().await;
 
         for (index, step) in script.steps.iter().enumerate() {

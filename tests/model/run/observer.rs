@@ -49,6 +49,7 @@ pub struct Observer {
     starts: BTreeMap<(TopicId, u32), u64>,
     /// Whether no request was made since the last complete observation.
     pub is_current: bool,
+    pub has_bucket: bool,
 }
 
 /// The logs and the queues. They are read one after the other, in the order of these fields.
@@ -80,7 +81,12 @@ fn by_leader(topics: &[TopicMetadata]) -> Result<BTreeMap<u32, Partitions<'_>>, 
 
 impl Observer {
     pub fn new(network: &Arc<Network>) -> Self {
-        Self { nodes: Requester::new(network, User::Admin), starts: BTreeMap::new(), is_current: false }
+        Self {
+            nodes: Requester::new(network, User::Admin),
+            starts: BTreeMap::new(),
+            is_current: false,
+            has_bucket: false,
+        }
     }
 
     pub(super) async fn snapshot(&mut self, transactional: &[String]) -> Result<Snapshot, Refused> {
@@ -179,6 +185,7 @@ impl Observer {
                 let (response, mut body) = request!(self.nodes.request(leader, fetch), Fetched);
 
                 let mut requested = std::mem::take(&mut positions);
+                let is_empty = response.partitions.is_empty();
                 for fetched in response.partitions {
                     let key = (fetched.topic, fetched.partition);
                     let name = topics.iter().find(|topic| topic.id == key.0).unwrap().name.as_str();
@@ -200,6 +207,10 @@ impl Observer {
                     log.entries = log.entries.split_off(&log.start);
                     let next = next.max(fetched.next_offset.unwrap_or(0));
                     positions.extend((position < next && next < log.end).then_some((key, next)));
+                }
+                // A response with other records does not wait for those in the bucket.
+                if self.has_bucket && !is_empty {
+                    positions.append(&mut requested);
                 }
             }
         }

@@ -172,7 +172,9 @@ impl Client for Kafka {
     async fn alter_topic(&mut self, topic: &str, changes: &[Change]) -> Answer {
         use wire::alter_configs_request::{AlterConfigsResource, AlterableConfig};
         // The older request replaces all configs, so a client first reads those that it does not change.
-        let current = if self.nodes.bed.call.get().node < 3 { self.describe_topic(topic).await.ok() } else { None };
+        // The model does not know those of tiering.
+        let is_older = self.nodes.bed.call.get().node < 3 && !self.nodes.bed.is_tiered(topic);
+        let current = if is_older { self.describe_topic(topic).await.ok() } else { None };
         let Some(current) = current else {
             return self
                 .alter_configs(TOPIC_RESOURCE, topic, changes.iter().map(|it| config(it).unwrap()).collect())

@@ -136,9 +136,9 @@ pub(crate) async fn drill_leaves_the_original_untouched_until_it_is_taken_over(w
     successor.restore(source).await?;
     let refused = successor.restore(drill.cluster_id()).await.err().context("it holds another restore")?;
     ensure!(refused.to_string().contains("was restored here"), "{refused}");
-    successor.client.admin().delete_topic(&ORDERS).await?;
     successor.client.admin().take_over_archive(source).await?;
-    sleep(TWO_SWEEPS).await;
+    successor.client.admin().delete_topic(&ORDERS).await?;
+    sleep(2 * TWO_SWEEPS).await;
     let left = world.bucket.objects(&format!("{source:016x}/"));
     ensure!(
         left.keys().all(|name| name.contains("/nodes/") || name.contains("/successor/") || name.contains("/restored/")),

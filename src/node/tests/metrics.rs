@@ -139,10 +139,12 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
         let nonzero: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.1.clone()).collect();
 
         // The age of the group's first record depends on when the samples are taken. Compaction, transactions,
-        // shared files, scrubs, rebuilds and inodes have tests of their own.
+        // shared files, scrubs, rebuilds, inodes and the archive have tests of their own.
         let is_checked = |name: &&str| {
             !["group_lag_seconds", "transactions_open", "transactional_ids", "shared_file_bytes"].contains(name)
-                && !["compaction_", "scrub_", "rebuild_", "disk_free_inodes"].iter().any(|it| name.starts_with(it))
+                && !["archive_", "compaction_", "scrub_", "rebuild_", "disk_free_inodes"]
+                    .iter()
+                    .any(|it| name.starts_with(it))
         };
         let zero: Vec<_> = declared.difference(&nonzero).map(|name| &name["highwater_".len()..]).collect();
         let zero: Vec<_> = zero.into_iter().filter(is_checked).collect();
@@ -172,7 +174,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "replicas_unwell",
         ];
         assert_eq!(zero, faults);
-        assert_eq!(declared.len(), 71, "{declared:?}");
+        assert_eq!(declared.len(), 77, "{declared:?}");
     })
     .await;
 }

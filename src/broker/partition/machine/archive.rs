@@ -220,7 +220,8 @@ impl Archive {
             end = id.end;
         }
         let highest = end.max(self.local_start).max(self.compacted_end);
-        let is_valid = highest <= next_offset && self.end == self.contiguous_end(log_start);
+        let has_revision = !self.is_unused() || *self == Self::default();
+        let is_valid = has_revision && highest <= next_offset && self.end == self.contiguous_end(log_start);
         if is_valid { Ok(()) } else { Err("the archive does not match the offsets of its log".into()) }
     }
 }

@@ -159,3 +159,17 @@ fn translate_edits(current: &[(String, String)], edits: Vec<ConfigEdit<'_>>) -> 
     configs::promote_configs(current, &mut changes);
     Ok(changes)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tiering_ends_only_if_it_is_set_to_false() {
+        let tiered = [(REMOTE_STORAGE_ENABLE.into(), "true".into())];
+        let is_accepted = |current, edit| translate_edits(current, vec![edit]).is_ok();
+        assert!(!is_accepted(&tiered, (REMOTE_STORAGE_ENABLE, DELETE, None)));
+        assert!(is_accepted(&tiered, (REMOTE_STORAGE_ENABLE, SET, Some("false"))));
+        assert!(is_accepted(&[], (REMOTE_STORAGE_ENABLE, DELETE, None)));
+    }
+}

@@ -62,12 +62,16 @@ pub enum BucketError {
         name: String,
         /// What is wrong with it.
         problem: String,
+        /// Whether its bytes are wrong. Otherwise, this node lacks its key or its format version.
+        is_damaged: bool,
     },
 }
 
 impl BucketError {
     pub(crate) fn unreadable(name: &str, error: impl Into<FormatError>) -> Self {
-        Self::Unreadable { name: name.into(), problem: error.into().to_string() }
+        let error = error.into();
+        let is_damaged = !matches!(error, FormatError::UnknownKey | FormatError::Version(_));
+        Self::Unreadable { name: name.into(), problem: error.to_string(), is_damaged }
     }
 
     /// Converts the error of a read from an object.
@@ -186,8 +190,10 @@ impl Bucket {
         self.0.registered.borrow().is_some()
     }
 
-    pub(crate) async fn wait_until_registered(&self) {
-        let _ = self.0.registered.subscribe().wait_for(Option::is_some).await;
+    /// Returns the cluster's id.
+    pub(crate) async fn wait_until_registered(&self) -> u64 {
+        let mut registered = self.0.registered.subscribe();
+        registered.wait_for(Option::is_some).await.ok().and_then(|cluster| *cluster).unwrap_or_default()
     }
 
     /// Returns the id of this process, and the number of its next round of manifests.
@@ -212,7 +218,9 @@ impl Bucket {
 
         let result = result.map_err(|error| match error {
             StoreError::Missing => BucketError::Missing(name.into()),
-            StoreError::Truncated => BucketError::Unreadable { name: name.into(), problem: error.to_string() },
+            StoreError::Truncated => {
+                BucketError::Unreadable { name: name.into(), problem: error.to_string(), is_damaged: true }
+            }
             StoreError::Failed(reason) => BucketError::Unavailable(format!("failed to {operation} {name}: {reason}")),
         });
         self.findings().record_request(operation, result.as_ref().err());

@@ -201,13 +201,16 @@ impl Service {
         state.damaged.retain(|(partition, id), _| is_in_use(*partition, *id));
         for ((partition, id), damage) in state.damaged.iter().take(DAMAGED_NAMED_MAX) {
             let name = self.partitions.find(*partition).map(|handle| handle.name()).unwrap_or_default();
-            problems.push(format!(
-                "{} (offsets {} to {} of {name}); put it back from a copy, or run `highwater topic delete-records` with --before {}",
-                damage.error,
-                damage.object.start,
-                id.end - 1,
-                id.end
-            ));
+            let remedy = match damage.error {
+                BucketError::Unreadable { is_damaged: false, .. } => {
+                    "give this node the keys and the release of the node that wrote it".into()
+                }
+                _ => {
+                    format!("put it back from a copy, or run `highwater topic delete-records` with --before {}", id.end)
+                }
+            };
+            let (first, last) = (damage.object.start, id.end - 1);
+            problems.push(format!("{} (offsets {first} to {last} of {name}); {remedy}", damage.error));
         }
         if state.damaged.len() > DAMAGED_NAMED_MAX {
             problems.push(format!("{} more objects are missing or damaged", state.damaged.len() - DAMAGED_NAMED_MAX));

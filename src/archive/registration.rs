@@ -8,12 +8,16 @@ use crate::{
     format::names::{self, Folder},
     health::Reporter,
 };
+use highwater_broker::{controller::machine::GroupPurpose, partition::Role};
 use highwater_protocol::{clock, types::NodeId};
 use std::{collections::BTreeSet, time::Duration};
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The time after which a missing marker is a problem, and the interval at which it is then looked for.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest time for which the first node to register waits for its replicas.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until the cluster has a tiered topic, or has had one. Returns the cluster's id.
 pub(crate) async fn wait_until_used(service: &Service) -> u64 {
@@ -93,6 +97,11 @@ pub(crate) async fn run(service: &Service, cluster: u64) {
     }
 }
 
+/// Returns the name of this node's marker.
+pub(crate) fn marker_name(service: &Service, cluster: u64) -> String {
+    Folder::Nodes.name(cluster, &[service.controller.node().0.into()])
+}
+
 /// Stores this node's marker, or returns why the node must leave the bucket alone.
 async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>, BucketError> {
     let bucket = service.bucket();
@@ -100,8 +109,16 @@ async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>,
         return Ok(Some(problem));
     }
 
-    let name = Folder::Nodes.name(cluster, &[service.controller.node().0.into()]);
-    if let Some(earlier) = bucket.list(&Folder::Nodes.of(cluster)).await?.iter().find(|marker| marker.name == name)
+    let name = marker_name(service, cluster);
+    let markers = bucket.list(&Folder::Nodes.of(cluster)).await?;
+    if markers.is_empty() && has_stored_objects(service, cluster).await {
+        return Ok(Some(
+            "this node archives nothing, because the bucket lacks the cluster's objects; check archive.url and that a \
+             directory is mounted, or run `highwater topic delete-records` for all archived records"
+                .into(),
+        ));
+    }
+    if let Some(earlier) = markers.iter().find(|marker| marker.name == name)
         && let Err(error) = bucket.get_value::<String>(earlier).await
     {
         let BucketError::Unreadable { .. } = error else { return Err(error) };
@@ -111,6 +128,26 @@ async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>,
         )));
     }
     bucket.put_value(name, &service.cluster_name).await.map(|()| None)
+}
+
+/// Whether a partition on this node lists an object that this cluster has written.
+async fn has_stored_objects(service: &Service, cluster: u64) -> bool {
+    // After a start, the replicas have yet to apply the entries that list their objects.
+    let has_replayed = |partition| {
+        let watermarks = service.partitions.find(partition).map(|handle| handle.watermarks());
+        watermarks.is_some_and(|it| it.ready || (it.role != Role::Leader && it.leader.is_some()))
+    };
+    let (metadata, deadline) = (service.metadata(), clock::now() + REPLAY_TIMEOUT);
+    for (_, placement, _) in metadata.hosted_by(service.controller.node()) {
+        let GroupPurpose::Partition(partition) = placement.purpose else { continue };
+        while !has_replayed(partition) && clock::now() < deadline {
+            tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
+        }
+    }
+
+    let hosted = service.partitions.all();
+    let mut archives = hosted.values().filter_map(|handle| handle.archive());
+    archives.any(|archive| archive.objects().iter().any(|object| object.id.cluster == cluster && object.bytes > 0))
 }
 
 /// Returns the clusters that have taken over a cluster's objects.

@@ -20,7 +20,7 @@ use crate::{
     registration::taken_over,
     store::Listed,
 };
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 use highwater_broker::partition::machine::archive::{ArchiveStep, ObjectId};
 use highwater_protocol::{
     clock,
@@ -132,12 +132,15 @@ impl Sweeper<'_> {
         };
         let is_due = |name: &&String| self.marked.get(*name).is_some_and(|earlier| earlier.is_none_or(is_saved));
         let due: Vec<_> = marked.keys().filter(is_due).cloned().collect();
-        stream::iter(&due)
-            .map(|name| bucket.delete(name))
-            .buffer_unordered(CONCURRENT_REQUESTS_MAX)
-            .try_collect::<()>()
-            .await?;
-        marked.retain(|name, _| due.binary_search(name).is_err());
+        let delete = async |name: String| (bucket.delete(&name).await, name);
+        let mut deletions = stream::iter(due).map(delete).buffer_unordered(CONCURRENT_REQUESTS_MAX);
+        // An object that cannot be deleted stays marked, and holds up no other.
+        while let Some((result, name)) = deletions.next().await {
+            match result {
+                Ok(()) => drop(marked.remove(&name)),
+                Err(error) => problem = problem.or(Some(format!("unused object {name} cannot be deleted: {error}"))),
+            }
+        }
         self.marked = marked;
         Ok(problem)
     }

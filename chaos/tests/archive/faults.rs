@@ -5,16 +5,19 @@ use highwater::client::WithoutSurvivor;
 
 tests! {
     3: outage_keeps_records_on_disk_and_is_reported,
+    1: records_stay_on_disk_while_their_uploads_fail,
     3: upload_of_an_earlier_term_is_rejected_and_deleted,
     1: slow_upload_is_not_taken_for_an_orphan,
     1: slow_upload_does_not_undo_compaction,
     3: deleted_topic_leaves_no_objects_even_if_they_arrive_late,
+    1: object_that_cannot_be_deleted_is_reported_and_holds_up_no_other,
     1: missing_or_damaged_object_is_named_and_resets_no_consumer,
     1: lost_object_is_uploaded_again_while_its_records_are_local,
     1: slow_store_serves_many_partitions_at_once_and_holds_up_no_other_reader,
     3: node_with_another_bucket_or_none_archives_nothing_and_is_reported,
     1: backup_waits_for_a_slow_store,
     1: archive_is_not_continued_in_another_bucket,
+    1: first_object_is_not_stored_in_an_unmounted_directory,
     1: encrypted_objects_hide_their_records_and_need_their_key,
     3: repair_during_the_catch_up_of_the_survivor_keeps_the_archive,
 }
@@ -230,6 +233,48 @@ pub(crate) async fn backup_waits_for_a_slow_store(world: World) -> Result<()> {
     Ok(())
 }
 
+pub(crate) async fn object_that_cannot_be_deleted_is_reported_and_holds_up_no_other(world: World) -> Result<()> {
+    const FIRST: &str = "/00000000000000000000-";
+    world.bucket.set_faults(failing("delete", FIRST));
+    for _ in 0..2 {
+        world.archive(0..100).await?;
+        world.client.admin().delete_topic(&ORDERS).await?;
+        sleep(TWO_SWEEPS).await;
+    }
+    ensure!(world.bucket.objects(RECORDS).keys().all(|name| name.contains(FIRST)));
+    world.wait_for_problem("cannot be deleted").await?;
+
+    world.bucket.set_faults(StoreFaults::default());
+    world.expect_no_orphans(&[]).await
+}
+
+pub(crate) async fn records_stay_on_disk_while_their_uploads_fail(world: World) -> Result<()> {
+    world.bucket.set_faults(failing("put", RECORDS));
+    world.create(tiered(ORDERS)).await?;
+    world.produce(0..40).await?;
+    sleep(secs(10)).await;
+    let storage = world.storage(&ORDERS).await?[0];
+    ensure!((storage.local_start, storage.objects) == (0, 0), "{storage:?}");
+
+    world.bucket.set_faults(StoreFaults::default());
+    world.wait_until_evicted(&ORDERS).await?;
+    world.expect(0..40).await
+}
+
+pub(crate) async fn first_object_is_not_stored_in_an_unmounted_directory(world: World) -> Result<()> {
+    world.create(tiered(ORDERS)).await?;
+    sleep(secs(5)).await;
+    let mounted = world.bucket.objects("");
+    mounted.keys().for_each(|name| world.bucket.set_object(name, None));
+    world.produce(0..40).await?;
+    world.wait_for_problem("directory is mounted").await?;
+    ensure!(world.bucket.objects(RECORDS).is_empty());
+
+    mounted.into_iter().for_each(|(name, bytes)| world.bucket.set_object(&name, Some(bytes)));
+    world.wait_until_evicted(&ORDERS).await?;
+    world.expect(0..40).await
+}
+
 pub(crate) async fn archive_is_not_continued_in_another_bucket(world: World) -> Result<()> {
     world.archive(0..40).await?;
     let use_bucket = async |url: Option<&str>| {
@@ -238,8 +283,12 @@ pub(crate) async fn archive_is_not_continued_in_another_bucket(world: World) -> 
     };
     use_bucket(Some("other")).await;
     world.produce(40..80).await?;
+    let new = TopicName::from_static("new");
+    world.create(tiered(new.clone())).await?;
+    world.client.publish(Record::new(new, value(0))).await?;
+    sleep(secs(10)).await;
     world.wait_for_problem("check archive.url").await?;
-    ensure!(bucket::bucket("other").objects(RECORDS).is_empty());
+    ensure!(bucket::bucket("other").objects("").is_empty());
 
     use_bucket(None).await;
     world.wait_for_problem("set archive.url").await?;
@@ -270,6 +319,7 @@ pub(crate) async fn encrypted_objects_hide_their_records_and_need_their_key(worl
     use_keys(&["b"]).await;
     let error = world.expect(0..80).await.err().context("the read has succeeded")?;
     ensure!(format!("{error:#}").contains("archive.key_file"), "{error:#}");
+    world.wait_for_problem("give this node the keys").await?;
 
     use_keys(&["c"]).await;
     world.wait_for_problem("keep the former key").await

@@ -218,7 +218,9 @@ fn every_injected_bug_is_detected() {
     for bug in ArchiveBug::ALL {
         bug.set_injected(true);
         let result = run_on(3, 1, async |world| match bug {
-            EvictedBeforeUpload | UploadNotAwaited => faults::outage_keeps_records_on_disk_and_is_reported(world).await,
+            EvictedBeforeUpload | UploadNotAwaited => {
+                faults::records_stay_on_disk_while_their_uploads_fail(world).await
+            }
             StaleUploadAccepted => faults::upload_of_an_earlier_term_is_rejected_and_deleted(world).await,
             UploadUndoesCompaction => faults::slow_upload_does_not_undo_compaction(world).await,
             AbortsNotArchived => records::aborted_records_stay_hidden_where_archive_and_disks_meet(world).await,
@@ -227,7 +229,7 @@ fn every_injected_bug_is_detected() {
             OrphansKept => faults::upload_of_an_earlier_term_is_rejected_and_deleted(world).await,
             UploadInFlightDeleted => faults::slow_upload_is_not_taken_for_an_orphan(world).await,
             DeletedBeforeManifest => restore::objects_stay_while_the_newest_manifest_lists_them(world).await,
-            OriginalSwept => restore::drill_leaves_the_original_untouched_until_it_is_taken_over(world).await,
+            OriginalSwept => restore::restored_cluster_deletes_nothing_of_a_stopped_original(world).await,
         });
         bug.set_injected(false);
         println!("{}: {:.200}", bug.name(), format!("{:#}", result.expect_err(bug.name())));

@@ -10,6 +10,7 @@ tests! {
     1: retention_by_size_and_deletion_of_records_free_objects,
     3: compacted_topic_moves_to_the_bucket_and_back,
     1: jobs_and_scheduled_records_are_delivered_from_the_bucket,
+    1: dead_letters_stay_tiered_after_their_topic_is_deleted,
     1: mirror_copies_archived_records_and_decides_on_its_own_tiering,
 }
 
@@ -178,6 +179,20 @@ pub(crate) async fn jobs_and_scheduled_records_are_delivered_from_the_bucket(wor
     world.wait_until_evicted(&schedule).await?;
     world.restart(NodeId(1)).await;
     ensure!(world.work(80).await? == Vec::from_iter(0..80));
+    Ok(())
+}
+
+pub(crate) async fn dead_letters_stay_tiered_after_their_topic_is_deleted(world: World) -> Result<()> {
+    let [dead, other] = ["orders.billing.dead", "orders2.billing.dead"].map(TopicName::from_static);
+    world.create(tiered(ORDERS)).await?;
+    for topic in [&dead, &other] {
+        world.create(NewTopic::new(topic.clone()).partitions(1)).await?;
+    }
+    world.client.admin().delete_topic(&ORDERS).await?;
+
+    world.client.publish(Record::new(dead.clone(), value(0))).await?;
+    world.wait_until_evicted(&dead).await?;
+    ensure!(!world.client.admin().describe_archive(&other).await?.is_tiered);
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use highwater::{
+    Transaction,
     client::ClusterRestore,
     types::security::{Acl, Operation, PatternType, ResourceType, UserName},
 };
@@ -9,8 +10,11 @@ use highwater::{
 tests! {
     3: cluster_is_restored_with_its_positions_and_users_without_a_download,
     1: drill_leaves_the_original_untouched_until_it_is_taken_over,
+    1: restored_cluster_deletes_nothing_of_a_stopped_original,
     1: original_leaves_the_bucket_alone_after_a_take_over,
     1: aborts_stay_apart_where_a_restored_log_reuses_offsets,
+    1: open_transaction_is_aborted_and_the_records_after_it_are_restored,
+    1: transaction_that_holds_back_more_than_the_packs_take_is_reported,
     1: objects_stay_while_the_newest_manifest_lists_them,
     3: late_manifests_of_former_leaders_change_nothing,
     1: lost_pack_is_reported_and_no_position_is_beyond_the_records,
@@ -27,6 +31,14 @@ impl World {
 
     fn stop(&self) {
         self.cluster.nodes().for_each(|node| self.cluster.kill(node));
+    }
+
+    /// Begins a transaction, and writes one record to `orders`.
+    async fn begin(&self, number: u64) -> Result<Transaction> {
+        let mut transaction = self.client.transaction();
+        transaction.send(Record::new(ORDERS, value(number))).await?;
+        transaction.write_records().await?;
+        Ok(transaction)
     }
 
     /// Restarts the nodes so that they upload full objects only, and the newest records are in packs.
@@ -148,6 +160,27 @@ pub(crate) async fn drill_leaves_the_original_untouched_until_it_is_taken_over(w
     Ok(())
 }
 
+pub(crate) async fn restored_cluster_deletes_nothing_of_a_stopped_original(world: World) -> Result<()> {
+    world.archive(0..60).await?;
+    let source = world.cluster_id();
+    world.stop();
+    sleep(secs(1)).await;
+    let originals = || world.bucket.objects(&format!("{source:016x}/"));
+    let before = originals();
+
+    let second = world.second().await;
+    second.restore(source).await?;
+    second.client.admin().delete_topic(&ORDERS).await?;
+    sleep(2 * TWO_SWEEPS).await;
+    let after = originals();
+    ensure!(
+        before.iter().all(|(name, bytes)| after.get(name) == Some(bytes)),
+        "only these are left: {:?}",
+        after.keys()
+    );
+    Ok(())
+}
+
 pub(crate) async fn original_leaves_the_bucket_alone_after_a_take_over(world: World) -> Result<()> {
     world.archive(0..60).await?;
     let source = world.cluster_id();
@@ -165,28 +198,55 @@ pub(crate) async fn original_leaves_the_bucket_alone_after_a_take_over(world: Wo
 }
 
 pub(crate) async fn aborts_stay_apart_where_a_restored_log_reuses_offsets(world: World) -> Result<()> {
-    let begin = async |world: &World, number| {
-        let mut transaction = world.client.transaction();
-        transaction.send(Record::new(ORDERS, value(number))).await?;
-        transaction.write_records().await?;
-        anyhow::Ok(transaction)
-    };
     world.create(tiered(ORDERS)).await?;
     world.produce(0..1).await?;
     // The archive ends at the open transaction, offset 2, and lists an abort at offset 3.
-    let (aborted, _open) = (begin(&world, 1).await?, begin(&world, 2).await?);
+    let (aborted, _open) = (world.begin(1).await?, world.begin(2).await?);
     aborted.abort();
-    world.wait_for_problem("from offset 2, where a transaction is open").await?;
+    sleep(2 * TWO_ROUNDS).await;
     let source = world.cluster_id();
     world.stop();
+    world.bucket.objects("/packs/").keys().for_each(|name| world.bucket.set_object(name, None));
 
     let second = world.second().await;
     ensure!(second.restore(source).await?.partitions[0].end == 2);
-    begin(&second, 3).await?.abort();
+    second.begin(3).await?.abort();
     sleep(secs(1)).await;
     second.produce(4..5).await?;
     second.wait_until_evicted(&ORDERS).await?;
     second.expect([0, 4]).await
+}
+
+pub(crate) async fn open_transaction_is_aborted_and_the_records_after_it_are_restored(world: World) -> Result<()> {
+    world.create(tiered(ORDERS)).await?;
+    world.produce(0..1).await?;
+    let (_open, aborted, committed) = (world.begin(1).await?, world.begin(2).await?, world.begin(3).await?);
+    // Their markers are in a later pack than their records.
+    sleep(TWO_ROUNDS).await;
+    aborted.abort();
+    committed.commit().await?;
+    world.produce(4..6).await?;
+    sleep(2 * TWO_ROUNDS).await;
+    ensure!(world.problems().await.is_empty());
+    let source = world.cluster_id();
+    world.stop();
+
+    let second = world.second().await;
+    ensure!(second.restore(source).await?.notes.is_empty());
+    second.expect([0, 3, 4, 5]).await?;
+    second.begin(6).await?.commit().await?;
+    second.produce(7..8).await?;
+    second.wait_until_evicted(&ORDERS).await?;
+    second.expect([0, 3, 4, 5, 6, 7]).await
+}
+
+pub(crate) async fn transaction_that_holds_back_more_than_the_packs_take_is_reported(world: World) -> Result<()> {
+    world.create(tiered(ORDERS)).await?;
+    let open = world.begin(0).await?;
+    world.produce(1..100).await?;
+    world.wait_for_problem("because a transaction is open").await?;
+    open.commit().await?;
+    world.wait_until_healthy().await
 }
 
 pub(crate) async fn objects_stay_while_the_newest_manifest_lists_them(world: World) -> Result<()> {

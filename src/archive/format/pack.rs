@@ -4,7 +4,7 @@
 use super::{
     FormatError,
     container::{Writer, Written},
-    records::{BLOCK_BYTES, StoredAbort, load_aborts, store_aborts},
+    records::BLOCK_BYTES,
 };
 use highwater_broker::partition::{archive::ObjectContents, machine::compaction::decode_batches};
 use highwater_protocol::{
@@ -20,6 +20,7 @@ pub(crate) struct Slice {
     pub(crate) partition: TopicPartition,
     /// The term of the leader that has read them.
     pub(crate) term: u64,
+    /// It lists no aborted transactions, since some of them may still be open.
     pub(crate) contents: ObjectContents,
 }
 
@@ -33,8 +34,6 @@ struct StoredSlice {
     offsets: (u64, u64),
     #[serde(rename = "b")]
     batches: Binary,
-    #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
-    aborted: Vec<StoredAbort>,
 }
 
 /// The first partition, the last partition and the end position of each block.
@@ -53,13 +52,7 @@ pub(crate) fn encode_pack(mut writer: Writer, slices: Vec<Slice>) -> Written {
         contents.batches.iter().for_each(|timed| timed.encode(&mut batches));
         block_bytes += batches.len();
         let offsets = (contents.offsets.start, contents.offsets.end);
-        block.push(StoredSlice {
-            partition,
-            term,
-            offsets,
-            batches: Binary(batches),
-            aborted: store_aborts(&contents.aborted),
-        });
+        block.push(StoredSlice { partition, term, offsets, batches: Binary(batches) });
 
         if block_bytes >= BLOCK_BYTES || slices.peek().is_none() {
             footer.push((block[0].partition, partition, writer.push(encode(&block).into())));
@@ -81,11 +74,10 @@ pub(crate) fn decode_index(size: u64, footer: &[u8]) -> Result<PackIndex, Format
 }
 
 pub(crate) fn decode_block(block: &[u8]) -> Result<Vec<Slice>, FormatError> {
-    let load = |StoredSlice { partition, term, offsets: (from, to), batches, aborted }| {
+    let load = |StoredSlice { partition, term, offsets: (from, to), batches }| {
         let batches = decode_batches(batches.0.into())?;
         let is_within = batches.iter().all(|timed| from < timed.offsets().end && timed.offsets().end <= to);
-        let contents =
-            ObjectContents { offsets: from..to, batches, aborted: load_aborts(aborted), has_tombstones: false };
+        let contents = ObjectContents { offsets: from..to, batches, ..ObjectContents::default() };
         is_within.then_some(Slice { partition, term, contents })
     };
     let slices: Option<_> = decode::<Vec<StoredSlice>>(block)?.into_iter().map(load).collect();

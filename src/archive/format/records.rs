@@ -26,7 +26,7 @@ pub(crate) const BLOCK_BYTES: usize = 1 << 20;
 const BATCH_OVERHEAD_BYTES: usize = 16;
 
 /// The producer, the first offset and the marker's offset of an aborted transaction.
-pub(super) type StoredAbort = (ProducerId, u64, u64);
+type StoredAbort = (ProducerId, u64, u64);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Footer {
@@ -37,11 +37,11 @@ struct Footer {
     aborted: Vec<StoredAbort>,
 }
 
-pub(super) fn store_aborts(aborted: &[AbortedTransaction]) -> Vec<StoredAbort> {
+fn store_aborts(aborted: &[AbortedTransaction]) -> Vec<StoredAbort> {
     aborted.iter().map(|row| (row.producer, row.first_offset, row.marker_offset)).collect()
 }
 
-pub(super) fn load_aborts(stored: Vec<StoredAbort>) -> Vec<AbortedTransaction> {
+fn load_aborts(stored: Vec<StoredAbort>) -> Vec<AbortedTransaction> {
     let load = |(producer, first_offset, marker_offset)| AbortedTransaction { producer, first_offset, marker_offset };
     stored.into_iter().map(load).collect()
 }
@@ -120,7 +120,12 @@ pub(crate) fn decode_block(block: &Block, bytes: Bytes) -> Result<Vec<TimedBatch
 
 /// Gives a batch of another cluster the leader epoch 0. Kafka's consumers would wait for this cluster to reach its epoch.
 pub(crate) fn reset_epoch(timed: &mut TimedBatch) {
-    let (prefix, rest) = patch_offset_and_epoch(timed.batch.bytes(), timed.offsets().start, 0);
+    set_offset(timed, timed.offsets().start);
+}
+
+/// Gives a batch this offset, and the leader epoch 0.
+pub(crate) fn set_offset(timed: &mut TimedBatch, offset: u64) {
+    let (prefix, rest) = patch_offset_and_epoch(timed.batch.bytes(), offset, 0);
     if let Ok(batch) = Batch::trusted([prefix, rest].concat().into()) {
         timed.batch = batch;
     }

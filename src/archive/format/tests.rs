@@ -102,7 +102,7 @@ fn write_pack() -> (Bytes, Vec<Slice>) {
     let slices = Vec::from([2, 3].map(|partition| Slice {
         partition: TopicPartition { partition, ..PARTITION },
         term: 3,
-        contents: contents(1),
+        contents: ObjectContents { aborted: Vec::new(), ..contents(1) },
     }));
     (bytes_of(pack::encode_pack(Writer::new("pack".into(), &Keys::default(), [0; 16]), slices.clone())), slices)
 }

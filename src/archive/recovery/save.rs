@@ -4,7 +4,7 @@
 //! - A round counts only once its manifest is stored. After a failure, the next one repeats its work.
 //! - The positions of consumer groups and work queues are saved one round after they were read. By then the records that
 //!   their processing has written are saved too, on whichever node, so a restore repeats work and skips none.
-//!   The exceptions are reported as problems: uploads that are behind, and records after a long open transaction.
+//!   The exceptions are reported as problems: uploads that are behind, or that a long transaction holds back.
 //! - Each entry is saved again once per `delete_delay_ms`, so that old manifests can be deleted.
 
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     },
     health::Reporter,
     leader_term,
-    uploader::contents::{read_contents, total_bytes},
+    uploader::contents::{read_batches, total_bytes},
 };
 use highwater_broker::{
     controller::{CONTROLLER_GROUP, machine::Metadata},
@@ -46,7 +46,7 @@ struct Saved {
     tails: BTreeMap<TopicPartition, (u64, Tail)>,
     /// Positions that have been read, each with its term and the end of the log that it refers to.
     positions: BTreeMap<Key, (u64, u64, Rc<[u8]>)>,
-    /// The first offset of each partition's oldest open transaction, and the number of rounds that have seen it.
+    /// The end of each full tail whose records an open transaction keeps out of objects, and the rounds that have seen it.
     held: BTreeMap<TopicPartition, (u64, u32)>,
 }
 
@@ -54,7 +54,7 @@ impl Saved {
     fn problem(&self, service: &Service) -> Option<String> {
         let (partition, (offset, _)) = self.held.iter().find(|(_, (_, rounds))| *rounds > HELD_ROUNDS_MAX)?;
         let name = service.partitions.find(*partition)?.name();
-        Some(format!("a restore would lose the records of {name} from offset {offset}, where a transaction is open"))
+        Some(format!("a restore would lose the records of {name} from offset {offset}, because a transaction is open"))
     }
 }
 
@@ -218,13 +218,13 @@ impl Round<'_> {
             log_start,
             ..self.earlier.tails.get(&partition).copied().filter(continues).map_or(empty, |it| it.1)
         };
-        if is_tiered && tail.end < last_stable && start >= compacted_end {
-            self.extend_tail(handle, term, &mut tail, last_stable).await?;
+        if is_tiered && tail.end < queues.end && start >= compacted_end {
+            self.extend_tail(handle, term, &mut tail, queues.end).await?;
         }
 
-        if is_tiered && last_stable < queues.end {
-            let earlier = self.earlier.held.get(&partition).filter(|(offset, _)| *offset == last_stable);
-            self.next.held.insert(partition, (last_stable, earlier.map_or(1, |(_, rounds)| rounds.saturating_add(1))));
+        if is_tiered && (last_stable..queues.end).contains(&tail.end) {
+            let earlier = self.earlier.held.get(&partition).filter(|(offset, _)| *offset == tail.end);
+            self.next.held.insert(partition, (tail.end, earlier.map_or(1, |(_, rounds)| rounds.saturating_add(1))));
         }
 
         self.save(Key::Objects(partition), term, archive.revision(), || encode(archive.objects()).into());
@@ -243,7 +243,7 @@ impl Round<'_> {
             return Ok(());
         };
         // The uploader reports records that cannot be read.
-        let Ok(contents) = read_contents(handle, tail.end..end, bytes_max.min(object_bytes)).await else {
+        let Ok(contents) = read_batches(handle, tail.end..end, bytes_max.min(object_bytes)).await else {
             return Ok(());
         };
         if contents.offsets.is_empty() {

@@ -5,14 +5,17 @@ use crate::{
     format::{
         names::{self, Folder},
         pack::{self, Slice},
-        records::reset_epoch,
+        records::{reset_epoch, set_offset},
     },
     store::Listed,
     uploader::contents::append,
 };
 use futures_util::{StreamExt as _, stream};
-use highwater_broker::partition::archive::ObjectContents;
-use highwater_protocol::types::TopicPartition;
+use highwater_broker::partition::{archive::ObjectContents, machine::compaction::TimedBatch};
+use highwater_protocol::{
+    batch::Batch,
+    types::{AbortedTransaction, ProducerId, TopicPartition, TransactionOutcome},
+};
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 const CONCURRENT_READS_MAX: usize = 4;
@@ -73,6 +76,33 @@ impl Packs {
         }
         Ok(unreadable)
     }
+}
+
+/// Lists the aborted transactions of a tail, and appends an abort marker for each one that is open at its end.
+pub(super) fn end_transactions(tail: &mut ObjectContents) {
+    let mut open = BTreeMap::new();
+    for timed in tail.batches.iter().filter(|timed| timed.batch.header().is_transactional()) {
+        let (header, offset) = (timed.batch.header(), timed.offsets().start);
+        let producer = ProducerId(header.producer_id);
+        if !header.is_control() {
+            open.entry(producer).or_insert((offset, header.producer_epoch.cast_unsigned()));
+        } else if let Some((first_offset, _)) = open.remove(&producer)
+            && timed.batch.marker_outcome() == Some(TransactionOutcome::Abort)
+        {
+            tail.aborted.push(AbortedTransaction { producer, first_offset, marker_offset: offset });
+        }
+    }
+
+    let appended_ms = tail.batches.last().map_or(0, |last| last.appended_ms);
+    for (producer, (first_offset, epoch)) in open {
+        let batch = Batch::marker(producer, epoch, TransactionOutcome::Abort, appended_ms.cast_signed());
+        let mut marker = TimedBatch { batch, appended_ms, compacted_ms: None };
+        set_offset(&mut marker, tail.offsets.end);
+        tail.batches.push(marker);
+        tail.aborted.push(AbortedTransaction { producer, first_offset, marker_offset: tail.offsets.end });
+        tail.offsets.end += 1;
+    }
+    tail.aborted.sort_unstable_by_key(|row| row.first_offset);
 }
 
 /// Reads the blocks of a pack that may have slices of these partitions, with one request.

@@ -12,6 +12,21 @@ pub(crate) async fn read_contents(
     offsets: Range<u64>,
     bytes_max: u64,
 ) -> Result<ObjectContents, FetchError> {
+    let mut contents = read_batches(handle, offsets, bytes_max).await?;
+    let first_transactional = contents.batches.iter().find(|timed| timed.batch.header().is_transactional());
+    if let Some(first) = first_transactional.filter(|_| !ArchiveBug::AbortsNotArchived.is_injected()) {
+        let start = first.offsets().start.max(contents.offsets.start);
+        contents.aborted = handle.aborted_transactions(start..contents.offsets.end).await?;
+    }
+    Ok(contents)
+}
+
+/// Like [`read_contents`], but lists no aborted transactions, so `offsets` may reach the high watermark.
+pub(crate) async fn read_batches(
+    handle: &Handle,
+    offsets: Range<u64>,
+    bytes_max: u64,
+) -> Result<ObjectContents, FetchError> {
     let mut contents = ObjectContents { offsets: offsets.start..offsets.start, ..ObjectContents::default() };
     let mut bytes = 0;
     'reading: while contents.offsets.end < offsets.end {
@@ -33,12 +48,6 @@ pub(crate) async fn read_contents(
             contents.batches.push(timed);
         }
         tokio::task::yield_now().await;
-    }
-
-    let first_transactional = contents.batches.iter().find(|timed| timed.batch.header().is_transactional());
-    if let Some(first) = first_transactional.filter(|_| !ArchiveBug::AbortsNotArchived.is_injected()) {
-        contents.aborted =
-            handle.aborted_transactions(first.offsets().start.max(offsets.start)..contents.offsets.end).await?;
     }
     Ok(contents)
 }

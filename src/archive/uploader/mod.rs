@@ -11,7 +11,9 @@ pub(crate) mod contents;
 mod policy;
 mod repair;
 
-use crate::{BucketError, POLL_INTERVAL, Service, format::names, health::Reporter, leader_term};
+use crate::{
+    BucketError, POLL_INTERVAL, Service, format::names, health::Reporter, leader_term, registration::marker_name,
+};
 use contents::{append, read_contents, total_bytes};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use highwater_broker::{
@@ -57,6 +59,8 @@ enum UploadError {
          mounted, or run `highwater topic delete-records`"
     )]
     ObjectsMissing(String),
+    #[error("the bucket lacks this node's marker {0}; check that a directory is mounted, or restart the node")]
+    MarkerMissing(String),
 }
 
 /// What a partition's last step has seen. It needs no further one until that changes.
@@ -88,7 +92,7 @@ struct Progress {
 
 impl Progress {
     fn is_behind(&self) -> bool {
-        matches!(*self.error.borrow(), Some(UploadError::ObjectsMissing(_)))
+        matches!(*self.error.borrow(), Some(UploadError::ObjectsMissing(_) | UploadError::MarkerMissing(_)))
             || self.due_since.get().is_some_and(|since| since.elapsed() >= BEHIND_AFTER)
     }
 }
@@ -368,6 +372,14 @@ impl Step<'_> {
                 _ => return Ok(()),
             }
         }
-        missing.map_or(Ok(()), |name| Err(UploadError::ObjectsMissing(name)))
+        if let Some(name) = missing {
+            return Err(UploadError::ObjectsMissing(name));
+        }
+
+        let bucket = self.service.bucket();
+        match bucket.get(&marker_name(self.service, bucket.wait_until_registered().await), 0..1).await {
+            Err(BucketError::Missing(name)) => Err(UploadError::MarkerMissing(name)),
+            result => Ok(result.map(drop)?),
+        }
     }
 }

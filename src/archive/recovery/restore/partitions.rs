@@ -7,7 +7,7 @@ use crate::{
         manifest::{Key, SavedTopic, Tail},
         names::{self, Folder},
     },
-    recovery::tails::{Packs, WantedTail},
+    recovery::tails::{Packs, WantedTail, end_transactions},
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use highwater_broker::{
@@ -71,14 +71,20 @@ impl Restore<'_> {
             let plans;
             (plans, rest) = rest.split_at(rest.iter().take_while(fits).count().max(1));
 
-            let mut tails = plans.iter().filter_map(|plan| Some((plan.partition, self.wanted_tail(plan)?))).collect();
+            let mut tails: BTreeMap<_, _> =
+                plans.iter().filter_map(|plan| Some((plan.partition, self.wanted_tail(plan)?))).collect();
             unreadable
                 .extend(retry(async || packs.fill(bucket, &mut tails).await).await?.iter().map(ToString::to_string));
+            for plan in plans {
+                let end = tails.get(&plan.partition).map_or(plan.objects_end(), |tail| tail.contents.offsets.end);
+                incomplete.extend((end < plan.tail.end).then(|| format!("{}/{}", plan.name, plan.partition.partition)));
+            }
+            tails.values_mut().for_each(|tail| end_transactions(&mut tail.contents));
+
             let restores = plans.iter().map(|plan| self.restore_partition(plan, tails.remove(&plan.partition)));
             let points: Vec<_> = stream::iter(restores).buffered(CONCURRENT_REQUESTS_MAX).try_collect().await?;
 
             for (plan, point) in plans.iter().zip(points) {
-                incomplete.extend((point.end < plan.tail.end).then(|| format!("{}/{}", plan.name, point.partition)));
                 ends.insert(plan.partition, point.end);
                 self.report.borrow_mut().partitions.push(point);
             }

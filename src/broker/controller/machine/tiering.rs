@@ -4,22 +4,48 @@ use super::{Metadata, Topic};
 use highwater_protocol::types::{
     TopicId, TopicName,
     security::DerivedTopic,
-    tiering::{REMOTE_STORAGE_ENABLE, Tiering},
+    tiering::{REMOTE_STORAGE_ENABLE, TIERING_SETTINGS, Tiering},
 };
+use std::ops::Bound;
 
 impl Metadata {
     /// Returns how a topic is tiered; `None` if its records are not being archived.
     pub fn tiering_of(&self, id: TopicId) -> Option<Tiering> {
-        let (mut name, mut topic) = self.topics.get_key_value(self.name_of(id)?)?;
-        while topic.settings.get(REMOTE_STORAGE_ENABLE).is_none() {
-            (name, topic) = self.parent_of(name, topic)?;
-        }
-        Tiering::read(|name| topic.settings.get(name))
+        let (_, source) = self.tiering_source(self.name_of(id)?)?;
+        Tiering::read(|name| source.settings.get(name))
+    }
+
+    /// Returns the topics that are tiered because `parent` is, each with the settings that keep it tiered on its own.
+    pub(super) fn detach_tiering(&self, parent: &TopicName) -> Vec<(TopicName, Topic)> {
+        let Some(source) = self.topics.get(parent).filter(|topic| self.tiering_of(topic.id).is_some()) else {
+            return Vec::new();
+        };
+        let later = self.topics.range::<_, TopicName>((Bound::Excluded(parent), Bound::Unbounded));
+        let derived = later.take_while(|(name, _)| name.as_str().starts_with(parent.as_str()));
+        let followers = derived.filter(|(name, _)| self.tiering_source(name).is_some_and(|(name, _)| name == parent));
+
+        let detach = |(name, topic): (&TopicName, &Topic)| {
+            let mut topic = topic.clone();
+            for setting in TIERING_SETTINGS {
+                topic.settings.set(setting, source.settings.get(setting)).ok()?;
+            }
+            Some((name.clone(), topic))
+        };
+        followers.filter_map(detach).collect()
     }
 
     /// Whether any topic is tiered. It takes a pass over all topics.
     pub fn has_tiered_topic(&self) -> bool {
         self.topics.values().any(|topic| topic.settings.get(REMOTE_STORAGE_ENABLE) == Some("true"))
+    }
+
+    /// Returns the topic whose settings decide on the tiering of this one.
+    fn tiering_source(&self, name: &TopicName) -> Option<(&TopicName, &Topic)> {
+        let (mut name, mut topic) = self.topics.get_key_value(name)?;
+        while topic.settings.get(REMOTE_STORAGE_ENABLE).is_none() {
+            (name, topic) = self.parent_of(name, topic)?;
+        }
+        Some((name, topic))
     }
 
     fn parent_of(&self, name: &TopicName, topic: &Topic) -> Option<(&TopicName, &Topic)> {

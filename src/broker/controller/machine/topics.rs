@@ -107,6 +107,11 @@ impl ControllerMachine {
         {
             self.remove_topic(&half_messages);
         }
+
+        // Its dead-letter topics are kept, and so are their records in the bucket.
+        for (name, topic) in self.metadata.detach_tiering(&command.name) {
+            self.edit_metadata().topics.insert(name, topic);
+        }
         Ok(Reply::TopicDeleted { id: self.remove_topic(&command.name) })
     }
 

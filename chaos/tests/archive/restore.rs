@@ -132,6 +132,7 @@ pub(crate) async fn drill_leaves_the_original_untouched_until_it_is_taken_over(w
     let drill = world.second().await;
     drill.restore(source).await?;
     drill.expect(0..60).await?;
+    sleep(TWO_ROUNDS).await;
     drill.client.admin().delete_topic(&ORDERS).await?;
     sleep(2 * TWO_SWEEPS).await;
     ensure!(originals() == before);
@@ -170,6 +171,8 @@ pub(crate) async fn restored_cluster_deletes_nothing_of_a_stopped_original(world
 
     let second = world.second().await;
     second.restore(source).await?;
+    // A cluster begins to sweep only after it has seen a tiered topic.
+    sleep(TWO_ROUNDS).await;
     second.client.admin().delete_topic(&ORDERS).await?;
     sleep(2 * TWO_SWEEPS).await;
     let after = originals();

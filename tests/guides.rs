@@ -48,6 +48,22 @@ fn every_rust_code_block_in_the_user_guides_is_an_excerpt_of_an_example_program(
 }
 
 #[test]
+fn guide_to_other_languages_shows_each_example_program_in_full() {
+    let page = include_str!("../docs/guides/other-languages.md");
+    for (language, program) in [
+        ("python", include_str!("../examples/clients/python/orders.py")),
+        ("go", include_str!("../examples/clients/go/main.go")),
+        ("java", include_str!("../examples/clients/java/Orders.java")),
+        ("js", include_str!("../examples/clients/node/orders.js")),
+    ] {
+        assert!(
+            page.contains(&format!("```{language}\n{program}```")),
+            "the {language} block differs from its example"
+        );
+    }
+}
+
+#[test]
 fn common_jobs_stay_within_their_budgets_of_lines_and_type_names() {
     for &(name, lines_max, types_max) in JOB_BUDGETS {
         let code = job(name);

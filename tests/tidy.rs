@@ -57,6 +57,9 @@ fn check_restricted_paths(file: &str, path: &[&str]) -> Option<&'static str> {
         {
             Some("the Kafka codec may only be used in src/gateway/kafka, and by mirrors of Kafka")
         }
+        ["rustix" | "libc", .., "fsync" | "fdatasync"] => {
+            Some("use File::sync_all or File::sync_data, which flush the drive's cache on macOS too (F_FULLFSYNC)")
+        }
         [.., "Instant", "now"]
             if !is_within("src/protocol/clock.rs raft/src/clock.rs raft/src/env.rs /testing/ /fuzz/ chaos/") =>
         {
@@ -103,6 +106,7 @@ fn architecture_lint_detects_forbidden_imports_and_impure_state_machines() {
         ("raft/src/group.rs", "fn f(_: ::openraft::Raft) {}"),
         ("raft/src/group.rs", "use {bytes::Bytes, openraft::Raft};"),
         ("src/lib.rs", "use openraft as o;"),
+        ("raft/src/disk/real.rs", "fn f(file: &File) { rustix::fs::fdatasync(file); }"),
         ("src/client/pool.rs", "fn f() -> Instant { tokio::time::Instant::now() }"),
         ("src/broker/session/x.rs", "use kafka_wire::Frame;"),
         ("src/broker/partition/machine.rs", "fn f(now: u64) {}"),

@@ -5,12 +5,14 @@
 //! Paths are relative to the data directory and use `/`.
 
 mod fd_retry;
+mod limits;
 mod real;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use fd_retry::FdRetryDisk;
-pub use real::{RealDisk, raise_files_limit};
+pub use limits::raise_files_limit;
+pub use real::RealDisk;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;

@@ -1,4 +1,4 @@
-//! `highwater client`: lists the connected clients of all nodes, with what each uses.
+//! `highwater client`: lists the connected clients of all nodes, with what each uses, and closes their connections.
 
 use super::{
     CommandContext,
@@ -8,7 +8,7 @@ use super::{
     time::format_duration,
 };
 use highwater_client::ClientUsage;
-use highwater_protocol::types::NodeId;
+use highwater_protocol::{api::CloseConnections, construct, types::NodeId};
 use serde::Serialize;
 use std::{cmp::Reverse, process::ExitCode};
 
@@ -31,6 +31,42 @@ pub(super) enum Command {
         #[arg(long, value_name = "N")]
         limit: Option<usize>,
     },
+    /// Close the connections of the clients that match all given values; most clients connect again by themselves
+    Close(Selection),
+}
+
+#[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("selection").required(true).multiple(true))]
+pub(super) struct Selection {
+    /// Close only this user's connections; ANONYMOUS selects those without a login
+    #[arg(value_name = "USER", group = "selection")]
+    of_user: Option<String>,
+    /// Close only the connections with this client id
+    #[arg(long, value_name = "ID", group = "selection")]
+    client_id: Option<String>,
+    /// Close only the connections from this host, as `client list` shows it
+    #[arg(long, value_name = "HOST", group = "selection")]
+    host: Option<String>,
+    /// Close only the connections of this protocol, as `client list` shows it
+    #[arg(long, value_name = "NAME", group = "selection")]
+    protocol: Option<String>,
+    /// Close only the connections to this node
+    #[arg(long, value_name = "ID")]
+    node: Option<u32>,
+}
+
+#[derive(Serialize)]
+struct ClosedRow {
+    node: NodeId,
+    closed_connections: u64,
+}
+
+impl Row for ClosedRow {
+    const COLUMNS: &'static [&'static str] = &["NODE", "CLOSED CONNECTIONS"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.node.to_string(), format_count(self.closed_connections)]
+    }
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -128,7 +164,42 @@ impl Row for ClientRow {
 }
 
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
-    let Command::List { of_user, client_id, sort, limit } = command;
+    match command {
+        Command::List { of_user, client_id, sort, limit } => list(context, of_user, client_id, sort, limit).await,
+        Command::Close(selection) => close(context, selection).await,
+    }
+}
+
+async fn close(context: CommandContext, selection: Selection) -> anyhow::Result<ExitCode> {
+    let Selection { of_user, client_id, host, protocol, node } = selection;
+    let request = construct!(CloseConnections { user: of_user, client_id, host, protocol });
+    let results = context.with_client(async |client| {
+        client.admin().close_connections(node.map(NodeId), &request).await.map_err(error_with_advice)
+    });
+
+    let mut rows = Vec::new();
+    let mut status = ExitCode::SUCCESS;
+    for (node, result) in results.await? {
+        match result {
+            Ok(0) => {}
+            Ok(closed_connections) => rows.push(ClosedRow { node, closed_connections }),
+            Err(error) => {
+                output::eprint_line(format!("error: the connections to node {node} may still be open: {error}"));
+                status = ExitCode::FAILURE;
+            }
+        }
+    }
+    context.output.print_rows(&rows, "no such client is connected")?;
+    Ok(status)
+}
+
+async fn list(
+    context: CommandContext,
+    of_user: Option<String>,
+    client_id: Option<String>,
+    sort: Order,
+    limit: Option<usize>,
+) -> anyhow::Result<ExitCode> {
     let listing = context.with_client(async |client| {
         client.admin().clients(of_user.as_deref(), client_id.as_deref()).await.map_err(error_with_advice)
     });

@@ -161,7 +161,7 @@ enum Command {
     /// Limit the bytes, requests and connections of users and client ids
     #[command(subcommand)]
     Quota(quota::Command),
-    /// List the connected clients and what each uses
+    /// List the connected clients and what each uses, or close their connections
     #[command(subcommand)]
     Client(client::Command),
     /// Show Raft groups that have lost their majority, and on confirmation continue from the surviving replicas

@@ -107,7 +107,8 @@ impl<W: Write + AsFd> NonBlockingWriter<'_, W> {
         for chunk in line.chunks(NONBLOCKING_WRITE_BYTES_MAX) {
             let mut out = [PollFd::new(&self.out, PollFlags::OUT)];
             poll(&mut out, Some(&Timespec::default()))?;
-            if !out[0].revents().contains(PollFlags::OUT) {
+            // macOS cannot poll devices such as `/dev/tty`, and reports them as invalid.
+            if !out[0].revents().intersects(PollFlags::OUT | PollFlags::NVAL) {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
             self.out.write_all(chunk)?;

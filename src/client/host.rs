@@ -59,9 +59,19 @@ impl Host for TokioHost {
 
     fn process_name(&self) -> Option<String> {
         let from_environment = || ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok());
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok().or_else(from_environment);
+        let host = host_name().or_else(from_environment);
         Some(format!("{}:{}", host.as_deref().map_or("unknown-host", str::trim), std::process::id()))
     }
+}
+
+#[cfg(not(target_vendor = "apple"))]
+fn host_name() -> Option<String> {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").ok()
+}
+
+#[cfg(target_vendor = "apple")]
+fn host_name() -> Option<String> {
+    rustix::system::uname().nodename().to_str().ok().map(str::to_owned)
 }
 
 /// Next number of the splitmix64 generator.

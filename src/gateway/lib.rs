@@ -172,6 +172,8 @@ impl Gateway {
         let next_arbiter = AtomicU64::new(0);
         #[cfg(feature = "rocketmq")]
         let rocketmq_pools = halved(&pools);
+        #[cfg(feature = "rocketmq")]
+        let rocketmq = rocketmq::Shared::new(&rocketmq_pools, &broker);
         Self(Arc::new(GatewayState {
             #[cfg(feature = "amqp")]
             amqp: amqp::Shared::new(&pools),
@@ -185,7 +187,7 @@ impl Gateway {
             next_arbiter,
             router: OnceLock::new(),
             #[cfg(feature = "rocketmq")]
-            rocketmq: rocketmq::Shared::new(&rocketmq_pools),
+            rocketmq,
             #[cfg(feature = "rocketmq")]
             rocketmq_pools,
         }))

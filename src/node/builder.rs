@@ -320,6 +320,7 @@ impl Builder {
         let (recovery, recovery_inbox) = super::recovery::service();
         host.serve(Arc::new(peer::PeerServer {
             claim: broker.claim_service(),
+            gateway: broker.gateway_service(),
             reply: broker.reply_service(),
             transaction: broker.transaction_service(),
             recovery,
@@ -441,6 +442,7 @@ impl Builder {
                 certificates.clone().reload_on_change(certificate_watch.clone(), config.clone(), quic.clone())
             });
         }
+        let data_dir = (!env.is_simulated()).then(|| startup.config.node.data_dir.clone());
         let queue_monitor = {
             let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
             move || {
@@ -455,7 +457,14 @@ impl Builder {
         startup.spawn_independent("queue monitor", queue_monitor);
         let storage_monitor = {
             let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
-            move || crate::monitoring::storage_metrics::run(partitions.clone(), controller.clone(), metrics.clone())
+            move || {
+                crate::monitoring::storage_metrics::run(
+                    partitions.clone(),
+                    controller.clone(),
+                    metrics.clone(),
+                    data_dir.clone(),
+                )
+            }
         };
         startup.spawn_independent("storage monitor", storage_monitor);
         startup.spawn_independent("consumer lag monitor", move || {

@@ -11,7 +11,7 @@ use highwater_client::{Client, Delivery, worker::LeaseQuery};
 use highwater_gateway::routing::Router;
 use highwater_protocol::{
     Result,
-    api::{AcquireOptions, Code, PurgeQueue, Statistics, TimedLease, Verdict},
+    api::{AcquireOptions, Activity, Code, PurgeQueue, Statistics, TimedLease, Verdict},
     batch::Record,
     limits::MIB,
     types::{GroupName, NodeId, SCHEDULE_QUEUE, TopicName, TopicPartition},
@@ -101,5 +101,9 @@ impl NodeClient for RoutedNodeClient {
 
     fn statistics(&self, timeout: Duration) -> BoxFuture<'_, BTreeMap<NodeId, Statistics>> {
         Box::pin(async move { self.client().admin().statistics(timeout).await })
+    }
+
+    fn activity(&self, timeout: Duration) -> BoxFuture<'_, BTreeMap<NodeId, Activity>> {
+        Box::pin(async move { self.client().admin().activity(timeout).await })
     }
 }

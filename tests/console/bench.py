@@ -27,8 +27,10 @@ ROWS_MAX = 60
 PAGE_LOADS = 21
 
 TOPIC, GROUP, QUEUE = "/topics/topic-0000", "/groups/group-0000", "/queues/topic-0000/worker"
-PAGES = ["/", "/topology", "/topics", "/topics?search=topic-01", TOPIC, f"{TOPIC}/settings", f"{TOPIC}/messages", "/groups"]
+PAGES = ["/", "/topology", "/topics", "/topics?search=topic-01", "/topics?sort=size", "/topics?sort=traffic"]
+PAGES += [TOPIC, f"{TOPIC}/settings", f"{TOPIC}/messages", "/groups"]
 PAGES += [GROUP, "/queues", QUEUE, f"{QUEUE}/dead-letters", "/clients", "/quotas", "/users", "/acls"]
+TEAM_OVERVIEW = "/ (a team's user)"
 # What the ten consoles show. `{topic}` is the topic that the producers write to.
 OPEN_PAGES = ["/", "/", "/", "/topology", "/topology", "/topics", "/groups", "/queues", "/topics/{topic}", "/topics/{topic}/messages"]
 
@@ -96,6 +98,8 @@ class Benchmark:
         for number in range(len(OPEN_PAGES)):
             cluster.add_user(f"viewer-{number}")
             cluster.cli("acl", "add", f"viewer-{number}", "--role", "admin")
+        cluster.add_user("team")
+        cluster.cli("acl", "add", "team", "--role", "admin", "--prefix", "topic-")
 
     def grow(self, topics: int) -> str:
         """Adds topics with five partition replicas on average. Every tenth has records, a queue and a consumer group."""
@@ -138,7 +142,12 @@ class Benchmark:
                 page = load_page(connection, path, session)
                 times[path].append(1000 * (time.perf_counter() - started))
                 rows[path] = len(re.findall(r"<tr\b", page))
-        return {path: (median(times[path]), rows[path]) for path in PAGES}
+            session = log_in(url, "team")
+            for _ in range(PAGE_LOADS):
+                started = time.perf_counter()
+                rows[TEAM_OVERVIEW] = len(re.findall(r"<tr\b", load_page(connection, "/", session)))
+                times.setdefault(TEAM_OVERVIEW, []).append(1000 * (time.perf_counter() - started))
+        return {path: (median(times[path]), rows[path]) for path in times}
 
     def cpu_ms(self, thread_name: str = "") -> float:
         """Returns the CPU time of the nodes' threads whose names start with `thread_name`."""
@@ -213,7 +222,7 @@ def main() -> None:
                 sys.stdout.flush()
 
     print(f"\n{'Page':<42}{sizes[0]:>30}{sizes[1]:>32}  ratio  rows  at most {PAGE_RATIO_MAX} times, and paged")
-    for path in PAGES:
+    for path in pages[0]:
         (small, _), (large, rows) = pages[0][path], pages[1][path]
         verdict = "met" if large <= PAGE_RATIO_MAX * small and rows <= ROWS_MAX else "MISSED"
         print(f"{path:<42}{small:>27.1f} ms{large:>29.1f} ms{large / small:>7.1f}{rows:>6}  {verdict}")

@@ -108,6 +108,13 @@ class Cluster:
             self.process.send_signal(signal.SIGINT)
             self.process.wait()
 
+    def restart_with(self, node: int, config: str) -> None:
+        """Restarts the cluster, with more text in one node's config."""
+        self._stop()
+        with (self.directory / f"node-{node}.toml").open("a") as file:
+            file.write(f"\n{config}\n")
+        self._start()
+
     def _add_listener(self, node: int, offset: int, keys: str) -> str:
         address = self.address(node, offset)
         with (self.directory / f"node-{node}.toml").open("a") as config:

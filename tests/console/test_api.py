@@ -62,8 +62,21 @@ class NodeApi(unittest.TestCase):
             self.api.call("GET", path)
         history = lambda: self.api.call("GET", "/cluster/history")["samples"]
         wait_until("a sample shows the records", lambda: any(it["produce_records_per_s"] for it in history()))
+        self.use_activity()
         self.api.call("DELETE", "/topics/orders", {"confirm": "orders"})
         self.assertEqual(self.api.succeeded, {it["operationId"] for _, _, it in self.api.operations()})
+
+    def use_activity(self):
+        call = self.api.call
+        for path in ("/activity", "/topics/orders/history", "/queues/jobs/mailer/history"):
+            wait_until(f"{path} has samples", lambda: call("GET", path)["samples"])
+        self.assertFalse(call("GET", "/topics/orders/readers")["is_partial"])
+        settings = {it["name"]: it["effective"][0]["value"] for it in call("GET", "/topics/orders/settings")["items"]}
+        self.assertEqual((settings["retention.ms"], settings["cleanup.policy"]), ("86400000", "delete"))
+        for node in wait_until("the nodes report", lambda: call("GET", "/cluster/nodes")["items"]):
+            self.assertTrue(0 < node["memory_bytes"] < node["memory_limit_bytes"], node)
+            self.assertTrue(0 < node["disk_free_bytes"] <= node["disk_bytes"], node)
+        self.assertEqual(call("DELETE", "/clients", {"user": "nobody", "confirm": "close"})["connections"], 0)
 
     def use_topics(self):
         call = self.api.call

@@ -73,6 +73,18 @@ class Identities(OwnCaTestCase):
             with self.subTest(name):
                 self.assertEqual(self.principal(identity(name)), principal)
 
+    def test_subject_pattern_gives_kafkas_principal_only_to_a_subject_with_just_a_common_name(self):
+        self.configure('client_certificates = true\nclient_ca = "company.pem"\ncertificate_users = ["dn:{user}"]')
+        self.shell(
+            "new_ca company; sign shop company subjectAltName=DNS:example.org $P256\n"
+            "openssl req -new -newkey $P256 -noenc -keyout other.key -subj /O=other/CN=shop |\n"
+            "openssl x509 -req -CA company.pem -CAkey company.key -out other.pem "
+            "-extfile <(echo subjectAltName=DNS:example.org)"
+        )
+        self.start(identity("shop"))
+        self.assertEqual(self.principal(identity("shop")), "User:CN=shop")
+        self.assertEqual(self.principal(identity("other")), "User:ANONYMOUS")
+
     def test_chains_with_byte_order_marks_and_crlf_work_for_each_type_of_key(self):
         client = "subjectAltName=URI:highwater://highwater/client/shop"
         for key in ("$P256", "ec -pkeyopt ec_paramgen_curve:P-384", "rsa:2048", "ed25519"):

@@ -67,6 +67,10 @@ impl TargetCluster {
     /// Finds a running cluster. Unless it belongs to `highwater dev`, its nodes may be killed only if its path was
     /// given on the command line.
     pub(super) fn find_running(path: Option<&Path>) -> anyhow::Result<Self> {
+        anyhow::ensure!(
+            cfg!(target_os = "linux"),
+            "finding the processes of a running cluster requires Linux; kill a node from the console instead"
+        );
         let file = find_cluster_file(path)?;
         ensure_killable(&file, path.is_some())?;
         Ok(if file.from_dev { Self::Dev(path.map(Path::to_owned)) } else { Self::Supervised(RefCell::new(file)) })

@@ -1,7 +1,10 @@
 //! The operating system's files. Every call completes at once on its caller's thread: so only threads that may wait for
 //! a disk call it (the WAL thread, the WAL recycler, readers).
+//!
+//! Files and directories are synced through the standard library, which uses `F_FULLFSYNC` on macOS. A plain `fsync`
+//! leaves the data in the drive's cache there.
 
-use super::{BLOCK, Disk, File, is_block_aligned};
+use super::{BLOCK, Disk, File, is_block_aligned, limits::Space};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::{
@@ -12,7 +15,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// Maximum number of buffers in one vectored write; this is the limit on Linux.
+/// Maximum number of buffers in one vectored write; this is the limit on Linux and macOS.
 const IOVECS_MAX: usize = 1024;
 /// Maximum bytes that are copied together for one direct write, which bypasses the page cache.
 const GATHER_BUFFER_BYTES: usize = 1 << 20;
@@ -168,27 +171,6 @@ fn is_sync_unsupported(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 
-/// Raises this process's limit of open files to the hard limit and returns the limit then in force. Many systems
-/// default to 1,024 for the sake of old programs; the connections and segments of a busy node need more.
-#[cfg(unix)]
-pub fn raise_files_limit() -> Option<u64> {
-    use rustix::process::{Resource, getrlimit, setrlimit};
-    let mut limit = getrlimit(Resource::Nofile);
-    if limit.current != limit.maximum {
-        limit.current = limit.maximum;
-        if let Err(error) = setrlimit(Resource::Nofile, limit) {
-            tracing::warn!(%error, "failed to raise the open file limit");
-        }
-    }
-    getrlimit(Resource::Nofile).current
-}
-
-/// Does nothing: this platform has no limit of open files to raise.
-#[cfg(not(unix))]
-pub fn raise_files_limit() -> Option<u64> {
-    None
-}
-
 /// An I/O error with the operation and path that caused it.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {operation} {}: {error}", .path.display())]
@@ -237,16 +219,15 @@ impl Disk for RealDisk {
         ready_future(self.remove_blocking(path))
     }
     fn free_bytes(&self) -> io::Result<u64> {
-        let fs = rustix::fs::statvfs(&self.root).map_err(|e| with_path(e.into(), "get free space of", &self.root))?;
-        Ok(fs.f_bavail.saturating_mul(fs.f_frsize))
+        Ok(Space::of(&self.root).map_err(|e| with_path(e, "get free space of", &self.root))?.free_bytes)
     }
     #[cfg(target_os = "linux")]
     fn has_journal(&self) -> bool {
         ext4_journal_task(&self.root).is_none_or(|task| task.trim() != "<none>")
     }
     fn inodes(&self) -> Option<(u64, u64)> {
-        let fs = rustix::fs::statvfs(&self.root).ok()?;
-        (fs.f_files > 0).then_some((fs.f_favail, fs.f_files))
+        let space = Space::of(&self.root).ok()?;
+        (space.inodes > 0).then_some((space.free_inodes, space.inodes))
     }
     #[cfg(target_os = "linux")]
     fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {

@@ -19,6 +19,16 @@ const INITIAL_ROUND_TRIP_LOOPBACK: Duration = Duration::from_millis(1);
 pub(crate) const PACKETS_PER_ACK: u32 = 8;
 const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 
+/// Returns the shell command that lets sockets on this operating system have buffers of `bytes`.
+pub fn socket_buffer_command(bytes: usize) -> String {
+    if cfg!(target_os = "linux") {
+        format!("sysctl -w net.core.rmem_max={bytes} net.core.wmem_max={bytes}")
+    } else {
+        // On macOS and the BSDs, the limit includes the kernel's overhead.
+        format!("sysctl -w kern.ipc.maxsockbuf={}", bytes.saturating_mul(2))
+    }
+}
+
 /// Returns the settings of congestion control and acknowledgements. Up to `burst_bytes` are in flight on any path, and
 /// more only as far as its round trip needs them. That should fit into the receiver's socket buffer.
 pub fn transport_config(is_loopback: bool, burst_bytes: u64) -> TransportConfig {

@@ -20,7 +20,9 @@ use super::{
     handle::{ClusterView, GroupOffsets, ResponseSlot},
     kafka,
     machine::{self, Command, CoordinatorMachine, Effect, Rejection, Reply},
-    observe, progress,
+    observe,
+    offsets_log::{self, OffsetsLog},
+    progress,
     self_assigning::{self, GrantExpiry},
     transactions::{self, TransactionLeader},
 };
@@ -120,6 +122,7 @@ pub(super) struct CoordinatorLogic {
     roster_outcomes: Vec<(GroupName, Option<Instant>)>,
     gauges: GroupGauges,
     transactions: TransactionLeader,
+    offsets_log: OffsetsLog,
     last_leader: observe::LastLeader,
 }
 
@@ -167,6 +170,7 @@ impl CoordinatorLogic {
             roster_outcomes: Vec::new(),
             gauges,
             transactions: TransactionLeader::default(),
+            offsets_log: OffsetsLog::default(),
             last_leader: observe::LastLeader::default(),
         }
     }
@@ -191,6 +195,7 @@ impl ReplicaLogic for CoordinatorLogic {
     fn start_term(&mut self, machine: &CoordinatorMachine, _: &RaftStatus, outbox: &mut Outbox<Self>) -> LeaderState {
         let mut term = LeaderState::default();
         self.transactions.reset();
+        self.offsets_log.drop_log();
         let now = clock::now();
         machine.on_promoted().into_iter().for_each(|effect| term.apply_effect(machine, effect, now));
         self.propose_topic_changes(&mut term, machine, outbox);
@@ -282,6 +287,7 @@ impl ReplicaLogic for CoordinatorLogic {
             // A leader that is not ready may lack offsets that its predecessor has exported.
             Request::Export(slot) if status.ready => slot.respond(Ok((status.term, convert::all_offsets(machine)))),
             Request::Export(_) => {}
+            Request::ReadOffsetsLog(read) => self.offsets_log.read(read, machine, status.term, outbox),
             Request::Reset(api::ResetGroup { group, offsets }, slot) => {
                 term.recently_updated_groups.insert(group.clone());
                 let offsets: Vec<_> = offsets.into_iter().map(convert::to_commit_offset).collect();
@@ -317,10 +323,13 @@ impl ReplicaLogic for CoordinatorLogic {
 
     fn on_applied(&mut self, machine: &CoordinatorMachine, entry: &AppliedEntry<'_, Self>) -> EntryAnnotation {
         observe::trace_entry_applied(machine, entry);
+        self.offsets_log.on_applied(machine, entry);
         EntryAnnotation::default()
     }
 
-    fn on_restored(&mut self, _: &CoordinatorMachine) {}
+    fn on_restored(&mut self, _: &CoordinatorMachine) {
+        self.offsets_log.drop_log();
+    }
 
     fn publish(&mut self, machine: &CoordinatorMachine, status: &RaftStatus) {
         if self.last_leader.leadership_moved_to_this_node(status) && !machine.groups().is_empty() {
@@ -394,6 +403,7 @@ impl ReplicaLogic for CoordinatorLogic {
                     reply.map(|_| GroupOffsets { committed: convert::committed_offsets(machine, &group), unstable }),
                 );
             }
+            PendingRequest::BeyondOffsetsLog(slot) => slot.respond(reply.and(Err(offsets_log::out_of_range_error()))),
             PendingRequest::Transaction(pending) => self.transactions.complete(pending, reply, machine),
             PendingRequest::DescribeClassic(group, from_leader, slot) => {
                 slot.respond(reply.map(|_| from_leader.or_else(|| convert::describe_as_classic(machine, &group))));
@@ -429,6 +439,7 @@ impl ReplicaLogic for CoordinatorLogic {
     ) -> Option<Instant> {
         let Some(term) = term else {
             self.transactions.reset();
+            self.offsets_log.drop_log();
             self.topics_retry_at = None;
             self.roster_outcomes.clear();
             self.confirmed_kafka_heartbeats.clear();
@@ -496,10 +507,12 @@ impl ReplicaLogic for CoordinatorLogic {
             members,
             (self.transactions.unfinished_count(), machine.transactional_ids().len()),
         );
-        [term.next_deadline, self.topics_retry_at, transactions_due].into_iter().flatten().min()
+        let offsets_log_due = self.offsets_log.drop_if_idle(now);
+        [term.next_deadline, self.topics_retry_at, transactions_due, offsets_log_due].into_iter().flatten().min()
     }
 
     fn on_stopped(&mut self) {
+        self.offsets_log.drop_log();
         self.confirmed_kafka_heartbeats.clear();
         self.confirmed_heartbeats
             .drain(..)

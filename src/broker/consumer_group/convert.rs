@@ -81,6 +81,7 @@ pub(super) fn reject(request: Request, error: &Refused) {
         Request::List(slot) => slot.respond(Err(error.clone())),
         Request::Progress(slot) => slot.respond(Err(error.clone())),
         Request::Export(slot) => slot.respond(Err(error.clone())),
+        Request::ReadOffsetsLog(read) => read.slot.respond(Err(error.clone())),
         Request::Reset(_, slot) | Request::RestoreOffsets(_, slot) => slot.respond(Err(error.clone())),
         Request::Delete(_, slot) => slot.respond(Err(error.clone())),
         Request::DeleteOffsets(_, slot) => slot.respond(Err(error.clone())),

@@ -549,9 +549,12 @@ impl Groups {
     }
 
     /// Returns the progress of the groups that this node coordinates. Leadership is not confirmed first, so it may be
-    /// stale.
-    pub async fn progress(&self) -> Vec<TopicProgress> {
-        self.call_all(Request::Progress).await.into_values().flatten().flatten().collect()
+    /// stale. Also returns the numbers of their coordinators.
+    pub async fn progress(&self) -> (Vec<TopicProgress>, Vec<u64>) {
+        let responses = self.call_all(Request::Progress).await;
+        let led = responses.iter().filter(|(_, progress)| progress.is_some()).map(|(coordinator, _)| coordinator.0);
+        let coordinators = led.collect();
+        (responses.into_values().flatten().flatten().collect(), coordinators)
     }
 
     /// Returns, for each coordinator that this node leads, its term and the committed offsets of its groups.

@@ -11,6 +11,7 @@ pub mod kafka;
 mod lag;
 pub mod machine;
 mod observe;
+pub mod offsets_log;
 mod progress;
 mod self_assigning;
 mod transactions;
@@ -22,7 +23,7 @@ pub use transactions::{Executed, MarkerDelivery};
 
 use highwater_protocol::types::TopicId;
 
-/// The name of Kafka's internal topic of offsets. It has no records, and coordinators know it only to assign it.
+/// The name of Kafka's internal topic of offsets. Its records are those of [`offsets_log`].
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// The id of [`OFFSETS_TOPIC`]. No other topic has it, since it is not a random UUID.
 pub const OFFSETS_TOPIC_ID: TopicId = TopicId(*b"consumer_offsets");

@@ -2,7 +2,7 @@
 //! these rules.
 //!
 //! **Invariant:** a group reads every partition of each topic in which it has an offset, an assignment or a
-//! subscription, whether or not it has committed there. The empty internal topic of offsets is left out.
+//! subscription, whether or not it has committed there. The internal topic of offsets is left out.
 
 use super::{
     OFFSETS_TOPIC_ID,

@@ -9,6 +9,7 @@
 //! most [`limits::METRIC_LABEL_VALUES_MAX`] topics, work queues, or pairs of consumer group and topic, are named
 //! ([`Metrics::topic_label`]).
 
+mod activity;
 mod archive;
 mod formats;
 mod health;
@@ -35,6 +36,7 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
+pub use activity::ActivityMetrics;
 pub use archive::{ArchiveMetrics, StoreRequestLabels};
 pub use formats::{CONTENT_TYPE, CONTENT_TYPE_TEXT, to_prometheus_text};
 pub use health::{HealthMetrics, ReplicaNodeLabel};
@@ -170,6 +172,8 @@ pub struct MetricFamilies {
     pub archive: ArchiveMetrics,
     /// The network paths to the other nodes. Written by the node at each scrape.
     pub paths: PathMetrics,
+    /// Measurements for the console, which are not exported. Written by the broker, and periodically by the node.
+    pub activity: ActivityMetrics,
 }
 
 impl Metrics {

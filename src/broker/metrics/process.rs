@@ -1,6 +1,8 @@
 //! The process metrics that Prometheus' client libraries export, under their standard names. They are read at each
 //! scrape. Those that come from `/proc` are left out where it does not exist.
 
+use crate::security::quota::memory_limit;
+use highwater_protocol::{api::NodeResources, construct};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
@@ -10,7 +12,7 @@ use rustix::{
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
-use std::{fmt, fs, sync::LazyLock};
+use std::{fmt, fs, path::Path, sync::LazyLock};
 
 /// The unit of times in `/proc`, which Linux keeps fixed for user space (`USER_HZ`).
 const TICKS_PER_SECOND: u64 = 100;
@@ -20,6 +22,9 @@ static START_TIME: LazyLock<Option<u64>> = LazyLock::new(|| {
     let boot_time = find_number(&fs::read_to_string("/proc/stat").ok()?, "btime ")?;
     Some(boot_time + parse_start_ticks(&fs::read_to_string("/proc/self/stat").ok()?)? / TICKS_PER_SECOND)
 });
+
+/// The limit to which the node has fitted its caches and pools at its start.
+static MEMORY_LIMIT: LazyLock<Option<u64>> = LazyLock::new(memory_limit);
 
 #[derive(Debug)]
 pub(super) struct ProcessCollector;
@@ -53,6 +58,18 @@ impl Collector for ProcessCollector {
         }
         Ok(())
     }
+}
+
+/// Measures the memory of the process, and the file system of `data_dir`.
+pub(super) fn measure_resources(data_dir: &Path) -> NodeResources {
+    let disk = rustix::fs::statvfs(data_dir).ok();
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    construct!(NodeResources {
+        disk_bytes: disk.as_ref().map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
+        disk_free_bytes: disk.as_ref().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
+        memory_bytes: find_number(&status, "VmRSS:").map(|kib| kib * 1_024),
+        memory_limit_bytes: *MEMORY_LIMIT,
+    })
 }
 
 /// Finds the number that follows `name` at the start of a line.

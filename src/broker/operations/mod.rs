@@ -11,6 +11,7 @@ mod claims;
 mod clocks;
 mod cluster_view;
 mod elections;
+mod gateway_requests;
 #[cfg(feature = "kafka")]
 mod group_settings;
 mod groups;
@@ -43,7 +44,7 @@ mod transactions;
 
 pub use crate::consumer_group::{CommittedOffset, GroupOffsets, classic, kafka};
 #[cfg(feature = "kafka")]
-pub use crate::consumer_group::{OFFSETS_TOPIC, OFFSETS_TOPIC_ID};
+pub use crate::consumer_group::{OFFSETS_TOPIC, OFFSETS_TOPIC_ID, offsets_log};
 pub use crate::health::{ClusterHealth, LeaderHint};
 pub use crate::peer::leadership::{Quorum, QuorumMember};
 pub use crate::security::acl::AuthorizedGroups;
@@ -54,6 +55,8 @@ pub use half_messages::{Decision, HalfMessage, HalfMessageId};
 #[cfg(feature = "kafka")]
 pub use kafka_groups::compile as compile_pattern;
 pub use node_client::{LeasedRecord, NodeClient};
+#[cfg(feature = "kafka")]
+pub use offsets_topic::OffsetsFetch;
 #[cfg(feature = "kafka")]
 pub use queues::share::{Acknowledgement, PartitionOffsets, ShareSession, ShareSessionError};
 pub use queues::{AcquireResponse, Leaseholder};
@@ -136,6 +139,7 @@ pub struct Broker {
     replies: replies::Registry,
     /// Names that this node's clients have claimed.
     claims: claims::Claims,
+    gateway_handler: gateway_requests::Slot,
     #[cfg(feature = "kafka")]
     share_sessions: queues::share::ShareSessions,
     logins: Arc<crate::security::auth::Logins>,
@@ -179,6 +183,7 @@ impl Broker {
             metadata_waiters: Arc::default(),
             replies: replies::Registry::new(&config.pools),
             claims: claims::Claims::default(),
+            gateway_handler: Default::default(),
             node_client: Default::default(),
             check_turns: Default::default(),
             storage_usage: Default::default(),
@@ -405,6 +410,10 @@ impl Broker {
             Message::ListClients(list) => self.list_clients(&list).into(),
             Message::ReadClocks(_) => self.read_clocks().await.into(),
             Message::ReadStatistics(_) => self.read_statistics().into(),
+            Message::ReadActivity(_) => self.read_activity().into(),
+            Message::ReadTopicSizes(_) => self.read_topic_sizes().into(),
+            Message::InspectTopic(inspect) => self.inspect_topic(&inspect)?.into(),
+            Message::CloseConnections(close) => self.close_connections(&close)?.into(),
             Message::ClusterStatus(_) => self.cluster_status().into(),
             Message::DescribeHealth(describe) => self.describe_health(&describe).into(),
             Message::SafeToStop(request) => self.safe_to_stop(request.node)?.into(),

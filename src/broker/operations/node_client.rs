@@ -7,7 +7,7 @@ use crate::Broker;
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     Result,
-    api::{AcquireOptions, Code, PurgeQueue, Refused, Statistics, TimedLease, Verdict},
+    api::{AcquireOptions, Activity, Code, PurgeQueue, Refused, Statistics, TimedLease, Verdict},
     batch::Record,
     types::{GroupName, NodeId, TopicName, TopicPartition},
 };
@@ -51,6 +51,9 @@ pub trait NodeClient: Send + Sync {
 
     /// Returns the counters of the nodes that respond within `timeout`.
     fn statistics(&self, timeout: Duration) -> BoxFuture<'_, BTreeMap<NodeId, Statistics>>;
+
+    /// Returns the recent traffic of the nodes that respond within `timeout`.
+    fn activity(&self, timeout: Duration) -> BoxFuture<'_, BTreeMap<NodeId, Activity>>;
 }
 
 /// The node owns its client, which would otherwise keep the node's parts alive.
@@ -71,6 +74,15 @@ impl Broker {
     pub async fn sample_statistics(&self, timeout: Duration) -> BTreeMap<NodeId, Statistics> {
         match self.node_client() {
             Ok(client) => client.statistics(timeout).await,
+            Err(_) => BTreeMap::new(),
+        }
+    }
+
+    /// Samples the traffic of all topics and queues, for the console's charts. The console shows a topic's figures only
+    /// after a request about that topic has succeeded with the visitor's own rights.
+    pub async fn sample_activity(&self, timeout: Duration) -> BTreeMap<NodeId, Activity> {
+        match self.node_client() {
+            Ok(client) => client.activity(timeout).await,
             Err(_) => BTreeMap::new(),
         }
     }

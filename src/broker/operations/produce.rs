@@ -150,6 +150,7 @@ impl Broker {
     }
 
     fn record_topic_produce(&self, topic: TopicId, records: u64, bytes: u64) {
+        self.metrics.activity.record_produce(topic, records, bytes);
         if let Some(name) = self.controller.metadata().name_of(topic) {
             let labels = self.metrics.topic_label(name.as_str());
             self.metrics.topic_produce_records.get_or_create(&labels).inc_by(records);
@@ -162,6 +163,7 @@ impl Broker {
         for fetched in partitions.into_iter().filter(|fetched| fetched.bytes > 0) {
             self.meter.record_fetched(fetched.bytes.into());
             self.metrics.fetch_bytes.inc_by(fetched.bytes.into());
+            self.metrics.activity.record_fetch(fetched.topic, fetched.bytes.into());
             if let Some(name) = self.controller.metadata().name_of(fetched.topic) {
                 let labels = self.metrics.topic_label(name.as_str());
                 self.metrics.topic_fetch_bytes.get_or_create(&labels).inc_by(fetched.bytes.into());

@@ -13,8 +13,8 @@ use crate::{
     },
 };
 use highwater_protocol::{
-    api::{ClientList, ListClients, Refused},
-    clock, limits,
+    api::{ClientList, CloseConnections, Code, ConnectionsClosed, ListClients, Refused},
+    clock, construct, limits,
 };
 use std::{cmp::Reverse, net::SocketAddr, time::Duration};
 
@@ -102,6 +102,24 @@ impl Broker {
             clients.truncate(limits::LISTED_CLIENTS_MAX);
         }
         ClientList { clients, omitted: omitted as u64 }
+    }
+
+    /// Makes the gateways close the selected connections. Those of the nodes' own processes are never selected.
+    pub(super) fn close_connections(&self, request: &CloseConnections) -> Result<ConnectionsClosed, Refused> {
+        if *request == CloseConnections::default() {
+            let message = "no connections are selected; name a user, a client id, a host or a protocol";
+            return Err(Refused::new(Code::BadRequest, message));
+        }
+
+        let matches = |wanted: &Option<String>, actual: &str| wanted.as_deref().is_none_or(|wanted| wanted == actual);
+        let connections = self.clients.close(|client| {
+            !client.principal.is_system()
+                && matches(&request.user, client.principal.name())
+                && matches(&request.client_id, &client.client_id)
+                && matches(&request.host, &client.host)
+                && matches(&request.protocol, client.protocol)
+        });
+        Ok(construct!(ConnectionsClosed { connections }))
     }
 }
 

@@ -1,7 +1,17 @@
-//! The node's counters, for the console's charts.
+//! The node's counters and its latest measurements, for the console.
 
-use crate::Broker;
-use highwater_protocol::{api::Statistics, construct};
+use crate::{Broker, controller::machine::Metadata};
+use highwater_protocol::{
+    api::{Activity, Code, Coverage, InspectTopic, Refused, Statistics, TopicInspection, TopicReader, TopicSizes},
+    construct,
+    types::{
+        TopicName,
+        cleanup::{self, CompactionSettings},
+        security::Operation,
+        settings::{self, UNLIMITED},
+        tiering,
+    },
+};
 
 impl Broker {
     pub(super) fn read_statistics(&self) -> Statistics {
@@ -12,6 +22,74 @@ impl Broker {
             fetch_bytes: metrics.fetch_bytes.get(),
             lag_records: metrics.group_lag_records.sum(),
             produce_latencies: metrics.produce_seconds.counts(),
+            coverage: Some(self.coverage()),
+            resources: metrics.activity.storage.load_full().map(|storage| storage.resources),
         })
+    }
+
+    pub(super) fn read_activity(&self) -> Activity {
+        let latest = self.metrics.activity.latest_interval().map(|interval| interval.activity.clone());
+        construct!(Activity { coverage: self.coverage(), ..latest.unwrap_or_default() })
+    }
+
+    fn coverage(&self) -> Coverage {
+        let metadata = self.controller.metadata();
+        let activity = &self.metrics.activity;
+        construct!(Coverage {
+            cluster_nodes: metadata.nodes.len() as u64,
+            // The other Raft groups are the coordinators and the controller.
+            cluster_partitions: (metadata.groups.len() as u64).saturating_sub(metadata.coordinators + 1),
+            cluster_coordinators: metadata.coordinators,
+            led_partitions: activity.latest_interval().map_or(0, |interval| interval.led_partitions),
+            lag_coordinators: activity.readers.load().coordinators.clone(),
+        })
+    }
+
+    pub(super) fn read_topic_sizes(&self) -> TopicSizes {
+        let storage = self.metrics.activity.storage.load_full();
+        let sizes = storage.iter().flat_map(|storage| &storage.topic_bytes).map(|(topic, bytes)| (*topic, *bytes));
+        let visible = sizes.filter(|(topic, _)| self.may(Operation::Describe, (*topic).into()));
+        construct!(TopicSizes { topics: visible.collect() })
+    }
+
+    pub(super) fn inspect_topic(&self, InspectTopic { topic }: &InspectTopic) -> Result<TopicInspection, Refused> {
+        let metadata = self.controller.metadata();
+        let unknown = || Refused::new(Code::UnknownTopic, format!("topic {topic} does not exist; check the name"));
+        let id = metadata.topics.get(topic).ok_or_else(unknown)?.id;
+
+        let readers = self.metrics.activity.readers.load_full();
+        let is_visible = |reader: &&TopicReader| self.may(Operation::Describe, (&reader.group).into());
+        let readers = readers.by_topic.get(&id).into_iter().flatten().filter(is_visible).cloned().collect();
+        Ok(construct!(TopicInspection { settings: self.effective_settings(&metadata, topic), readers }))
+    }
+
+    /// Returns the value that applies to a topic, for each setting that has a default. The values come from the code
+    /// that applies them, so they include the node's config, stored Kafka configs, and tiering that is inherited.
+    fn effective_settings(&self, metadata: &Metadata, name: &TopicName) -> Vec<(String, String)> {
+        let Some(topic) = metadata.topics.get(name) else { return Vec::new() };
+        let (own, retention) = (&topic.settings, &self.config.retention);
+        let compaction = CompactionSettings::read(|name| own.get(name));
+        let tiered = metadata.tiering_of(topic.id);
+
+        let limit = |limit: Option<u64>| limit.map_or_else(|| UNLIMITED.to_owned(), |limit| limit.to_string());
+        let text = |name, default: &str| (name, own.get(name).unwrap_or(default).to_owned());
+        let values = [
+            text(cleanup::CLEANUP_POLICY, "delete"),
+            (cleanup::DELETE_RETENTION_MS, compaction.delete_retention_ms.to_string()),
+            (cleanup::MIN_COMPACTION_LAG_MS, compaction.min_lag_ms.to_string()),
+            (cleanup::MAX_COMPACTION_LAG_MS, limit(Some(compaction.max_lag_ms).filter(|ms| *ms < u64::MAX))),
+            (cleanup::MIN_CLEANABLE_DIRTY_RATIO, compaction.dirty_ratio.to_string()),
+            (settings::RETENTION_MS, limit(own.retention_ms(retention.ms.0))),
+            (settings::RETENTION_BYTES, limit(own.retention_bytes(retention.bytes.0))),
+            (settings::RETENTION_HOLD_BYTES_SETTING, limit(own.retention_hold_bytes())),
+            (tiering::REMOTE_STORAGE_ENABLE, tiered.is_some().to_string()),
+            (tiering::LOCAL_RETENTION_MS, limit(tiered.and_then(|it| it.local_ms))),
+            (tiering::LOCAL_RETENTION_BYTES, limit(tiered.and_then(|it| it.local_bytes))),
+            (settings::MAX_BATCH_BYTES, own.batch_bytes_max().to_string()),
+            text(settings::COMPRESSION, "none"),
+            text(settings::TIMESTAMP_TYPE, "CreateTime"),
+            (settings::TIMESTAMP_AFTER_MAX_MS, limit(own.timestamp_after_max_ms())),
+        ];
+        values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }

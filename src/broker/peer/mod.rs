@@ -112,6 +112,8 @@ pub struct PeerServer {
     pub transaction: ServiceHandler,
     /// Handler of [`Service::Claim`].
     pub claim: ServiceHandler,
+    /// Handler of [`Service::Gateway`].
+    pub gateway: ServiceHandler,
     /// The host of this node's Raft groups; `None` when the services are fuzzed.
     pub host: Option<RaftHost>,
     /// Source of time and randomness, and spawner of tasks.
@@ -172,6 +174,10 @@ impl Server for PeerServer {
             }
             Some(Service::Claim) => {
                 let response = (self.claim)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Gateway) => {
+                let response = (self.gateway)(request);
                 return Box::pin(async move { response.await.into() });
             }
             // An unknown service, requested by a newer node, gets an empty response, which no known service returns.

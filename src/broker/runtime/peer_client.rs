@@ -45,6 +45,8 @@ pub enum Service {
     SecurityVersion = 15,
     /// Describe or restore the archives of partitions that the peer leads.
     Archive = 16,
+    /// Reach the clients of the peer's RocketMQ gateway.
+    Gateway = 17,
 }
 
 impl Service {
@@ -67,6 +69,7 @@ impl Service {
             Self::Claim,
             Self::SecurityVersion,
             Self::Archive,
+            Self::Gateway,
         ];
         all.into_iter().find(|service| *service as u8 == n)
     }
@@ -152,6 +155,7 @@ mod tests {
             Service::Quorum => (n, "quorum"),
             Service::SecurityVersion => (n, "security-version"),
             Service::Archive => (n, "archive"),
+            Service::Gateway => (n, "gateway"),
         });
         let files: Vec<_> = files.collect();
 
@@ -172,6 +176,7 @@ mod tests {
             (14, "claim"),
             (15, "security-version"),
             (16, "archive"),
+            (17, "gateway"),
         ];
         assert_eq!(files, expected);
         highwater_raft::testing::golden("peers/security-version.hex", &highwater_protocol::types::encode(&300_u64));

@@ -62,7 +62,7 @@ fn udp_buffers(granted: std::io::Result<usize>) -> Finding {
         Ok(granted) => check.result(
             Status::from_conditions(false, granted < wanted),
             HumanBytes(granted as u64).to_string(),
-            format!("on the host, not in a container: sysctl -w net.core.rmem_max={wanted} net.core.wmem_max={wanted}"),
+            format!("on the host, not in a container: {}", quic::socket_buffer_command()),
         ),
         Err(error) => check.result(Status::Failed, error.to_string(), "allow this process to open UDP sockets"),
     }

@@ -5,8 +5,9 @@ use crate::connection::cluster::RETRY_BACKOFF;
 use futures_util::future::join_all;
 use highwater_protocol::{
     Error, Result,
-    api::{ClientUsage, Code, ListClients, Message},
+    api::{ClientUsage, CloseConnections, Code, ListClients, Message, Refused},
     clock,
+    error::RequestError,
     types::NodeId,
 };
 
@@ -30,17 +31,8 @@ impl Admin {
     /// Fails if no node returns a list, for example because the client may not describe the cluster's settings.
     pub async fn clients(&self, user: Option<&str>, client_id: Option<&str>) -> Result<ClientListing> {
         let client = self.client();
-        let started = clock::now();
-        let mut backoff = RETRY_BACKOFF;
-        while let Err(error) = client.cluster.refresh().await {
-            if !error.code().is_some_and(Code::is_retriable) || started.elapsed() >= client.request_timeout {
-                return Err(error.into());
-            }
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
-
+        let nodes = self.current_nodes().await?;
         let request = &ListClients { user: user.map(str::to_owned), client_id: client_id.map(str::to_owned) };
-        let nodes: Vec<_> = client.cluster.nodes().into_keys().collect();
         let list = |node| async move {
             let frame = client.cluster.call(node, request.clone(), client.request_timeout).await?;
             match frame.message {
@@ -64,5 +56,52 @@ impl Admin {
             Some((_, error)) if listing.failed_nodes.len() == nodes.len() => Err(error.clone()),
             _ => Ok(listing),
         }
+    }
+
+    /// Closes the selected connections to `node`, or to all nodes. Returns each node with the number of its closed
+    /// connections, or with its error. Clients usually connect again by themselves.
+    ///
+    /// # Errors
+    /// Fails if the cluster has no such node, or if no node accepts the request, for example because the client may not
+    /// alter the cluster.
+    #[doc(hidden)]
+    pub async fn close_connections(
+        &self,
+        node: Option<NodeId>,
+        selection: &CloseConnections,
+    ) -> Result<Vec<(NodeId, Result<u64>)>> {
+        let client = self.client();
+        let mut nodes = self.current_nodes().await?;
+        nodes.retain(|known| node.is_none_or(|node| node == *known));
+        if let Some(node) = node.filter(|_| nodes.is_empty()) {
+            let message = format!("the cluster has no node {node}; list the nodes with `highwater cluster status`");
+            return Err(RequestError::Refused { refused: Refused::new(Code::BadRequest, message) }.into());
+        }
+
+        let close = |node| async move {
+            let frame = client.cluster.call(node, selection.clone(), client.request_timeout).await?;
+            match frame.message {
+                Message::ConnectionsClosed(closed) => Ok(closed.connections),
+                _ => Err(Error::from(unexpected_response_error("CloseConnections", &frame))),
+            }
+        };
+        let results = join_all(nodes.iter().copied().map(close)).await;
+        match results.first() {
+            Some(Err(error)) if results.iter().all(Result::is_err) => Err(error.clone()),
+            _ => Ok(nodes.into_iter().zip(results).collect()),
+        }
+    }
+
+    async fn current_nodes(&self) -> Result<Vec<NodeId>> {
+        let client = self.client();
+        let started = clock::now();
+        let mut backoff = RETRY_BACKOFF;
+        while let Err(error) = client.cluster.refresh().await {
+            if !error.code().is_some_and(Code::is_retriable) || started.elapsed() >= client.request_timeout {
+                return Err(error.into());
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+        Ok(client.cluster.nodes().into_keys().collect())
     }
 }

@@ -1,10 +1,13 @@
-//! Administration: the counters of the nodes.
+//! Administration: the counters and measurements of the nodes, for the console.
 
 use super::{Admin, AdminError};
 use futures_util::future::join_all;
 use highwater_protocol::{
-    api::{Message, ReadStatistics, Statistics},
-    types::NodeId,
+    api::{
+        Activity, InspectTopic, Message, ReadActivity, ReadStatistics, ReadTopicSizes, Statistics, TopicInspection,
+        TopicSizes,
+    },
+    types::{NodeId, TopicName},
 };
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,19 +15,33 @@ impl Admin {
     /// Returns the counters of the nodes that respond within `timeout`.
     #[doc(hidden)]
     pub async fn statistics(&self, timeout: Duration) -> BTreeMap<NodeId, Statistics> {
-        let cluster = &self.client().cluster;
-        if cluster.nodes().is_empty() {
-            let _ = tokio::time::timeout(timeout, cluster.refresh()).await;
-        }
+        let extract = |response| if let Message::Statistics(it) = response { Some(it) } else { None };
+        self.poll_nodes(ReadStatistics {}.into(), extract, timeout).await.0
+    }
 
-        let read = |node| async move {
-            let response = tokio::time::timeout(timeout, cluster.call(node, ReadStatistics {}, timeout)).await;
-            match response.ok()?.ok()?.message {
-                Message::Statistics(statistics) => Some((node, statistics)),
-                _ => None,
-            }
-        };
-        join_all(cluster.nodes().into_keys().map(read)).await.into_iter().flatten().collect()
+    /// Returns the recent traffic of the nodes that respond within `timeout`.
+    #[doc(hidden)]
+    pub async fn activity(&self, timeout: Duration) -> BTreeMap<NodeId, Activity> {
+        let extract = |response| if let Message::Activity(it) = response { Some(it) } else { None };
+        self.poll_nodes(ReadActivity {}.into(), extract, timeout).await.0
+    }
+
+    /// Returns the sizes of the topics on the nodes that respond within `timeout`, and whether all did.
+    #[doc(hidden)]
+    pub async fn topic_sizes(&self, timeout: Duration) -> (BTreeMap<NodeId, TopicSizes>, bool) {
+        let extract = |response| if let Message::TopicSizes(it) = response { Some(it) } else { None };
+        self.poll_nodes(ReadTopicSizes {}.into(), extract, timeout).await
+    }
+
+    /// Returns what the nodes that respond within `timeout` know of a topic, and whether all did.
+    #[doc(hidden)]
+    pub async fn inspect_topic(
+        &self,
+        topic: &TopicName,
+        timeout: Duration,
+    ) -> (BTreeMap<NodeId, TopicInspection>, bool) {
+        let extract = |response| if let Message::TopicInspection(it) = response { Some(it) } else { None };
+        self.poll_nodes(InspectTopic { topic: topic.clone() }.into(), extract, timeout).await
     }
 
     /// Fails unless the client may read the counters.
@@ -32,5 +49,27 @@ impl Admin {
     pub async fn check_statistics_access(&self) -> Result<(), AdminError> {
         self.client().cluster.call_any_node(ReadStatistics {}).await?;
         Ok(())
+    }
+
+    /// Sends a request to each node once. Returns the successful responses, and whether every node gave one.
+    async fn poll_nodes<T>(
+        &self,
+        request: Message,
+        extract: fn(Message) -> Option<T>,
+        timeout: Duration,
+    ) -> (BTreeMap<NodeId, T>, bool) {
+        let cluster = &self.client().cluster;
+        if cluster.nodes().is_empty() {
+            let _ = tokio::time::timeout(timeout, cluster.refresh()).await;
+        }
+
+        let request = &request;
+        let read = |node| async move {
+            let response = tokio::time::timeout(timeout, cluster.call(node, request.clone(), timeout)).await;
+            Some((node, extract(response.ok()?.ok()?.message)?))
+        };
+        let responses = join_all(cluster.nodes().into_keys().map(read)).await;
+        let is_complete = !responses.is_empty() && responses.iter().all(Option::is_some);
+        (responses.into_iter().flatten().collect(), is_complete)
     }
 }

@@ -9,7 +9,7 @@ use highwater_broker::{
     runtime::{BytePermit, BytePool, Env, PhaseTracker},
     security::{
         auth::{Caller, GatewayProtocol},
-        quota::{ClientRegistration, Pools},
+        quota::{ClientRegistration, CloseSignal, Pools},
     },
 };
 use highwater_client::{Client, Producer};
@@ -47,6 +47,7 @@ pub(super) struct Context {
     /// The connection's temporary destinations, by the secrets of their addresses.
     pub(super) temporaries: RefCell<BTreeMap<u128, Rc<Temporary>>>,
     pub(super) consumers: ConnectionState,
+    pub(super) close_signal: CloseSignal,
     _registration: ClientRegistration,
 }
 
@@ -60,6 +61,8 @@ impl Context {
 
         let mut broker = gateway.broker_for(caller, &pools);
         let registration = broker.register_client(protocol.name())?;
+        let close_signal = CloseSignal::default();
+        registration.close_on(&close_signal);
         let held_pool = &gateway.0.amqp.held_pool;
         let held_pool = held_pool.share("connection's share of the AMQP held", held_pool.limit() / limits::POOL_SHARE);
 
@@ -76,6 +79,7 @@ impl Context {
             sends: Rc::default(),
             temporaries: RefCell::default(),
             consumers: ConnectionState::default(),
+            close_signal,
             _registration: registration,
         })
     }

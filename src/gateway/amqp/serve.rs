@@ -254,6 +254,7 @@ async fn serve(
         biased;
         () = wire.closed() => StreamEnded::ordinary("closed"),
         ended = sasl.ended() => close(&wire, condition::UNAUTHORIZED_ACCESS, ended.to_string()),
+        reason = context.close_signal.raised() => close(&wire, condition::CONNECTION_FORCED, reason.into()),
         () = isolated(context.broker()) => close(&wire, condition::CONNECTION_FORCED, CUT_OFF.into()),
         ended = ticking => ended,
         ended = reading => ended,

@@ -1,11 +1,18 @@
 //! The recent throughput, latency and lag of the whole cluster.
 //!
 //! One task per console samples the nodes' counters, so the cost depends neither on the number of open pages nor on the
-//! number of topics.
+//! number of topics. A sample that lacks the share of a node is marked as partial, and the charts show a gap for it.
 
-use super::model::{History, Sample};
+use super::{
+    activity::{ActivityRecorder, covers_all_partitions},
+    model::{History, Sample},
+};
 use highwater_broker::runtime::Env;
-use highwater_protocol::{api::Statistics, clock, types::NodeId};
+use highwater_protocol::{
+    api::{NodeResources, Statistics},
+    clock,
+    types::NodeId,
+};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,16 +21,22 @@ use std::{
 use tokio::time::Instant;
 
 const INTERVAL_MS: u64 = 2_000;
-/// The samples of 15 minutes, which take 36 KB.
+/// The samples of 15 minutes, which take 40 KB.
 const SAMPLES_MAX: usize = 450;
 /// The timeout for a node's counters.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(INTERVAL_MS / 2);
 /// The end of the first bucket of [`Statistics::produce_latencies`].
 const FIRST_BUCKET_MS: f64 = 0.1;
 
-/// The samples, oldest first.
+/// What a console has recorded.
 #[derive(Default)]
-pub(super) struct Recorder(Mutex<VecDeque<Sample>>);
+pub(super) struct Recorder {
+    /// The samples, oldest first.
+    samples: Mutex<VecDeque<Sample>>,
+    /// The disk and memory of the nodes that responded last time.
+    resources: Mutex<BTreeMap<NodeId, NodeResources>>,
+    pub(super) activity: ActivityRecorder,
+}
 
 /// The latest counters of each node, with their time.
 type Readings = BTreeMap<NodeId, (Instant, Statistics)>;
@@ -39,9 +52,11 @@ impl Recorder {
         loop {
             let now = clock::now();
             let is_first = readings.is_empty();
-            let sample = sample(&mut readings, read_counters(REQUEST_TIMEOUT).await, now);
+            let counters = read_counters(REQUEST_TIMEOUT).await;
+            *self.resources.lock() = counters.iter().filter_map(|(node, it)| Some((*node, it.resources?))).collect();
+            let sample = sample(&mut readings, counters, now);
             if !is_first {
-                let mut samples = self.0.lock();
+                let mut samples = self.samples.lock();
                 if samples.len() >= SAMPLES_MAX {
                     samples.pop_front();
                 }
@@ -52,14 +67,22 @@ impl Recorder {
     }
 
     pub(super) fn after(&self, time_ms: u64) -> History {
-        let samples = self.0.lock().iter().filter(|sample| sample.time_ms > time_ms).cloned().collect();
+        let samples = self.samples.lock().iter().filter(|sample| sample.time_ms > time_ms).cloned().collect();
         History { interval_ms: INTERVAL_MS, samples }
+    }
+
+    pub(super) fn resources(&self) -> BTreeMap<NodeId, NodeResources> {
+        self.resources.lock().clone()
     }
 }
 
 /// Computes the rates since `readings`, and replaces those.
 fn sample(readings: &mut Readings, counters: BTreeMap<NodeId, Statistics>, now: Instant) -> Sample {
-    let mut sample = Sample { nodes: counters.len() as u64, ..Sample::default() };
+    // A node has no rates before its second reading.
+    let measured = counters.iter().filter(|(node, _)| readings.contains_key(*node));
+    let is_partial = !covers_all_partitions(measured.map(|(_, it)| it.coverage.as_ref()));
+    let is_lag_partial = !covers_all_coordinators(&counters);
+    let mut sample = Sample { nodes: counters.len() as u64, is_partial, is_lag_partial, ..Sample::default() };
     let mut latencies: Vec<u64> = Vec::new();
 
     for (node, new) in counters {
@@ -83,6 +106,20 @@ fn sample(readings: &mut Readings, counters: BTreeMap<NodeId, Statistics>, now: 
     Sample { produce_p50_ms: quantile(&latencies, 0.5), produce_p99_ms: quantile(&latencies, 0.99), ..sample }
 }
 
+/// Whether the lag of each consumer group is in these counters exactly once.
+fn covers_all_coordinators(counters: &BTreeMap<NodeId, Statistics>) -> bool {
+    let coverages = || counters.values().map(|it| it.coverage.as_ref());
+    // An older release does not name its coordinators.
+    if coverages().any(|coverage| coverage.is_none()) {
+        return covers_all_partitions(coverages());
+    }
+
+    let mut measured: Vec<u64> = coverages().flatten().flat_map(|it| it.lag_coordinators.iter().copied()).collect();
+    measured.sort_unstable();
+    let total = coverages().flatten().map(|it| it.cluster_coordinators).max();
+    total.is_some_and(|total| measured.into_iter().eq(1..=total))
+}
+
 /// Estimates a quantile by linear interpolation within its bucket.
 fn quantile(buckets: &[u64], quantile: f64) -> Option<f64> {
     let mut rank = buckets.iter().sum::<u64>() as f64 * quantile;
@@ -100,7 +137,31 @@ fn quantile(buckets: &[u64], quantile: f64) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use highwater_protocol::construct;
+    use highwater_protocol::{api::Coverage, construct};
+
+    #[test]
+    fn console_sample_is_partial_until_the_remaining_nodes_have_taken_over() {
+        let mut readings = Readings::new();
+        let mut now = clock::now();
+        // Each node is given with the partitions that it leads, and the coordinators whose lag it has measured.
+        let mut gaps = |nodes: &[(u64, &[u64])]| {
+            let cluster = construct!(Coverage { cluster_nodes: 2, cluster_partitions: 4, cluster_coordinators: 2 });
+            let counters = (1..).zip(nodes).map(|(node, (led, lag))| {
+                let coverage =
+                    construct!(Coverage { led_partitions: *led, lag_coordinators: lag.to_vec(), ..cluster.clone() });
+                (NodeId(node), construct!(Statistics { coverage: Some(coverage) }))
+            });
+            now += Duration::from_secs(2);
+            let sample = sample(&mut readings, counters.collect(), now);
+            (sample.is_partial, sample.is_lag_partial)
+        };
+        assert_eq!(gaps(&[(2, &[1]), (2, &[2])]), (true, false));
+        assert_eq!(gaps(&[(2, &[1]), (2, &[2])]), (false, false));
+        assert_eq!(gaps(&[(2, &[1])]), (true, true));
+        assert_eq!(gaps(&[(4, &[1, 2])]), (false, false));
+        assert_eq!(gaps(&[(4, &[1, 2]), (0, &[2])]), (false, true));
+        assert_eq!(gaps(&[]), (true, true));
+    }
 
     #[test]
     fn console_sample_adds_up_nodes_and_counts_a_restarted_node_from_zero() {

@@ -6,10 +6,12 @@
 //! ```
 //! **Invariants**
 //! - Every operation is a request of the caller's own client, so the nodes authorize and meter it like any other.
+//!   Recorded figures are shown only after such a request about their resource has succeeded.
 //! - A node's console serves nothing but its login page and static files without a login. The console of
 //!   `highwater dev` has no login; it runs in the supervisor, on loopback, and only it can kill nodes.
 //! - A console has a thread of its own, so that rendering delays no actor.
 
+mod activity;
 mod api;
 mod dev;
 mod error;
@@ -123,6 +125,7 @@ impl Gateway {
                 () = shutdown => {}
                 () = close_idle_clients => {}
                 () = recorder.run(|timeout| broker.sample_statistics(timeout), gateway.0.env.clone()) => {}
+                () = recorder.activity.run(|timeout| broker.sample_activity(timeout), gateway.0.env.clone()) => {}
             }
         };
         serve_on_thread(&self.0.env, socket, tls, router, run).map_err(bind_error)?;

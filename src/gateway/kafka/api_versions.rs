@@ -16,8 +16,10 @@ use futures_util::FutureExt;
 const MAX_VERSION: i16 = 4;
 /// The first version that reports features.
 const FEATURES_MIN_VERSION: i16 = 3;
-/// Kafka's features that are enabled, each with its level.
-const FEATURES: &[(&str, i16)] = &[("transaction.version", 2), ("group.version", 1), ("share.version", 1)];
+/// Kafka's features that are enabled, each with its level. `metadata.version` is that of Kafka 4.2 (`4.2-IV1`), whose
+/// requests are served: consoles show it as the version, and clients choose no request by it.
+const FEATURES: &[(&str, i16)] =
+    &[("metadata.version", 29), ("transaction.version", 2), ("group.version", 1), ("share.version", 1)];
 
 /// Responds with the supported versions, also before login.
 pub(super) fn respond(raw: &RawRequest) -> PendingResponse {

@@ -24,6 +24,9 @@ const USER: &str = "user";
 const CLIENT_ID: &str = "client-id";
 const IP: &str = "ip";
 
+/// Kafka's quotas that cannot be set. Removing one succeeds: Strimzi removes every quota that a user does not have.
+const UNSUPPORTED_KEYS: [&str; 2] = ["request_percentage", "controller_mutation_rate"];
+
 /// Kafka's codes for what a filter's component matches: a name, the default entity, or either.
 const MATCH_EXACT: i8 = 0;
 const MATCH_DEFAULT: i8 = 1;
@@ -158,7 +161,7 @@ fn to_changes(entry: &EntryData) -> security::Item {
         let limit = (!op.remove).then(|| to_limit(op.value)).transpose()?;
         security::validated(SecurityChange::SetQuota { entity: entity.clone(), kind, limit }, ErrorCode::InvalidRequest)
     };
-    entry.ops.iter().map(change).collect()
+    entry.ops.iter().filter(|op| !(op.remove && UNSUPPORTED_KEYS.contains(&&*op.key))).map(change).collect()
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the value is whole, and the cast saturates")]

@@ -4,8 +4,8 @@ use super::error::{ApiError, ErrorScope};
 use highwater_protocol::api::Refused;
 
 pub(super) use highwater_protocol::types::kafka_config::{
-    ConfigDef, ConfigMapping, ConfigType, SettingChanges, TIMESTAMP_BEFORE_MAX_MS, TOPIC_CONFIGS, find_config,
-    majority, promote_configs,
+    ConfigDef, ConfigMapping, ConfigType, MAX_MESSAGE_BYTES, SettingChanges, TIMESTAMP_BEFORE_MAX_MS, TOPIC_CONFIGS,
+    find_config, majority, promote_configs,
 };
 
 /// Converts the broker's rejection of a topic's settings. The message uses Kafka's names for them.

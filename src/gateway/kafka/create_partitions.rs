@@ -1,8 +1,9 @@
 //! CreatePartitions: adds partitions to topics. Their number never shrinks.
 
 use super::{
+    assignments::{Assignment, apply_assignments, check_assignments},
     client::Client,
-    create_topics::check_assignments,
+    create_topics::deadline_after,
     error::{ApiError, ErrorCode, ErrorScope},
     handler::{SimpleHandler, concurrently, duplicate_keys},
     wire::{
@@ -15,6 +16,7 @@ use highwater_protocol::{api, types::security::Operation};
 
 impl SimpleHandler for CreatePartitionsRequest {
     async fn handle(self, client: &Client, _: i16) -> CreatePartitionsResponse {
+        let deadline = deadline_after(self.timeout_ms);
         let duplicates = duplicate_keys(self.topics.iter().map(|topic| &topic.name));
         let results = concurrently(&self.topics, async |topic| {
             let result = match duplicates.contains(&topic.name) {
@@ -32,8 +34,17 @@ impl SimpleHandler for CreatePartitionsRequest {
             })
         })
         .await;
+
+        let grown = self.topics.iter().zip(&results).filter(|(_, it)| it.error_code == 0 && !self.validate_only);
+        apply_assignments(client, grown.map(|(topic, _)| assignment_of(topic)).collect(), deadline).await;
         message!(CreatePartitionsResponse { results })
     }
+}
+
+fn assignment_of(topic: &CreatePartitionsTopic) -> Assignment<'_> {
+    let assigned: Vec<_> = topic.assignments.iter().flatten().map(|it| it.broker_ids.as_slice()).collect();
+    let first = topic.count.saturating_sub(i32::try_from(assigned.len()).unwrap_or(i32::MAX));
+    (&*topic.name, first, assigned)
 }
 
 async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate_only: bool) -> Result<(), ApiError> {
@@ -43,8 +54,7 @@ async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate
     let found = client.broker.describe_topics(Some(std::slice::from_ref(&name)));
     let current = found.first().map(|topic| topic.partitions.len()).ok_or_else(unknown)?;
 
-    let assigned =
-        topic.assignments.iter().flatten().map(|assignment| assignment.broker_ids.as_slice()).collect::<Vec<_>>();
+    let (.., assigned) = assignment_of(topic);
     check_assignments(client, &assigned)?;
 
     let Some(partitions) = u32::try_from(topic.count).ok().filter(|n| *n as usize > current) else {

@@ -1,7 +1,8 @@
 //! CreateTopics: validates and creates topics, translating their configs from Kafka's names.
 
 use super::{
-    client::{Client, to_broker_id},
+    assignments::{apply_assignments, check_assignments},
+    client::Client,
     configs::{self, SettingChanges, TOPIC_CONFIGS},
     describe_configs,
     error::{ApiError, ErrorCode},
@@ -70,6 +71,10 @@ impl SimpleHandler for CreateTopicsRequest {
             }
         })
         .await;
+
+        let created = self.topics.iter().zip(&topics).filter(|(_, it)| it.error_code == 0 && !self.validate_only);
+        let assignments = created.map(|(topic, _)| (&*topic.name, 0, assigned_nodes(topic))).collect();
+        apply_assignments(client, assignments, deadline).await;
         message!(CreateTopicsResponse { topics })
     }
 }
@@ -114,7 +119,7 @@ async fn create_topic(
         return Err(ApiError(ErrorCode::TopicAlreadyExists, format!("Topic '{}' already exists.", topic.name)));
     }
 
-    let assigned = topic.assignments.iter().map(|assignment| assignment.broker_ids.as_slice()).collect::<Vec<_>>();
+    let assigned = assigned_nodes(topic);
     let replicas = check_assignments(client, &assigned)?;
     let requested_counts = match replicas {
         Some(replicas) => (i32::try_from(assigned.len()).unwrap_or(i32::MAX), replicas),
@@ -170,27 +175,9 @@ fn count_or_default(count: i32) -> Option<u32> {
     if count == -1 { Some(0) } else { u32::try_from(count).ok().filter(|count| *count > 0) }
 }
 
-/// Validates explicit replica assignments and returns their replication factor. The named nodes must exist, but
-/// replicas are placed as for any other topic.
-pub(super) fn check_assignments(client: &Client, partitions: &[&[i32]]) -> Result<Option<i16>, ApiError> {
-    let Some(first) = partitions.first() else { return Ok(None) };
-    let nodes: Vec<i32> = client.broker.nodes().into_iter().map(to_broker_id).collect();
-    let is_valid = |replicas: &&[i32]| {
-        let has_duplicates = !duplicate_keys(replicas.iter()).is_empty();
-        !has_duplicates
-            && !replicas.is_empty()
-            && replicas.len() == first.len()
-            && replicas.iter().all(|node| nodes.contains(node))
-    };
-
-    match partitions.iter().all(is_valid) {
-        true => Ok(Some(i16::try_from(first.len()).unwrap_or(i16::MAX))),
-        false => {
-            let message = format!(
-                "invalid replica assignment: every partition needs the same number of replicas, on distinct brokers \
-                 from {nodes:?}"
-            );
-            Err(ApiError(ErrorCode::InvalidReplicaAssignment, message))
-        }
-    }
+/// Returns the nodes that a request assigns to each partition, in the order of the partitions.
+fn assigned_nodes(topic: &CreatableTopic) -> Vec<&[i32]> {
+    let mut assignments: Vec<_> = topic.assignments.iter().collect();
+    assignments.sort_by_key(|assignment| assignment.partition_index);
+    assignments.into_iter().map(|assignment| assignment.broker_ids.as_slice()).collect()
 }

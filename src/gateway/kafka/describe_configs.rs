@@ -88,7 +88,10 @@ impl SimpleHandler for DescribeConfigsRequest {
 /// Returns a config's documentation: its effect on this broker, which Kafka's own manual cannot tell.
 fn documentation(name: &str) -> &'static str {
     match configs::find_config(name).map(|setting| setting.mapping) {
-        Ok(ConfigMapping::Majority) => "Always a majority of the replicas; a higher value is rejected.",
+        Ok(ConfigMapping::Majority) => "A write always needs a majority of the replicas; a higher value is rejected.",
+        Ok(ConfigMapping::Native(_)) if name == configs::MAX_MESSAGE_BYTES => {
+            "Applies to both Kafka and native clients. A batch above 32 MiB is rejected even if the value is higher."
+        }
         Ok(ConfigMapping::StoredOnly) if name == configs::TIMESTAMP_BEFORE_MAX_MS => {
             "Enforced for Kafka producers only."
         }
@@ -134,9 +137,10 @@ pub(super) fn describe_config(
         _ => setting.default.into(),
     };
     let source = if *default == *setting.default { SOURCE_DEFAULT } else { SOURCE_STATIC_BROKER };
-    // The value that holds is described, even if the topic stores another one.
+    // Tools compare a value with what they have set. Only a minimum that does not hold, which an earlier release may
+    // have stored, is replaced.
     let topic_value = setting.value_from_settings(settings).map(|value| match setting.mapping {
-        ConfigMapping::Majority => default.clone(),
+        ConfigMapping::Majority if setting.check_stored_value(value, replicas).is_err() => default.clone(),
         _ => StrBytes::from(value),
     });
 

@@ -5,7 +5,7 @@ use super::{
     error::{ErrorCode, ErrorScope},
     handler::SimpleHandler,
     wire::{
-        DescribeProducersRequest, DescribeProducersResponse,
+        DescribeProducersRequest, DescribeProducersResponse, Uuid,
         describe_producers_response::{PartitionResponse, ProducerState, TopicResponse},
         message,
     },
@@ -34,6 +34,10 @@ impl SimpleHandler for DescribeProducersRequest {
 }
 
 async fn active_producers_of(client: &Client, topic: &str, partition: i32) -> Result<Vec<ProducerState>, ErrorCode> {
+    if client.is_offsets_topic(topic, Uuid::ZERO) {
+        return client.check_offsets_partition(Operation::Read, partition).map(|()| Vec::new());
+    }
+
     let topic_partition = client.resolve_partition(Operation::Read, topic, partition)?;
     let found = client.broker.producers(topic_partition).await;
     let found = found.map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Partition))?;

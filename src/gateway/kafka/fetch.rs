@@ -3,6 +3,7 @@
 mod aborted;
 pub(super) mod encode;
 pub(super) mod follower;
+mod offsets_topic;
 pub(super) mod session;
 
 use super::{
@@ -22,6 +23,7 @@ use highwater_protocol::{
     clock,
     types::{NodeId, Position, TopicId, TopicPartition, security::Operation},
 };
+use offsets_topic::OffsetsPartitions;
 use session::FetchSession;
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
@@ -34,6 +36,8 @@ pub(super) const READ_COMMITTED: i8 = 1;
 const STREAM_ID: u64 = 1;
 /// The backoff, in milliseconds, for a client that could not be served for lack of memory or of a ready leader.
 const BACKOFF_MS: u16 = 100;
+/// The longest wait, in milliseconds, of a fetch of both `__consumer_offsets` and other topics: only those wake it.
+const MIXED_WAIT_MS_MAX: u32 = 500;
 
 impl RequestHandler for FetchRequest {
     async fn start(client: &Rc<Client>, raw: RawRequest) -> PendingResponse {
@@ -76,6 +80,7 @@ async fn handle_fetch(
     let mut wait_ms_max = if request.min_bytes <= 0 { 0 } else { unsigned(request.max_wait_ms) };
     let mut topics = Vec::new();
     let mut to_fetch = Vec::new();
+    let mut offsets_partitions = OffsetsPartitions::default();
     for (name, topic_id, requested) in requested {
         let id = match version {
             ..TOPIC_ID_MIN_VERSION => client.topic_by_name(Operation::Read, &name),
@@ -88,12 +93,9 @@ async fn handle_fetch(
         for partition in requested {
             let mut data = FetchPartitionData { partition: partition.partition, ..FetchPartitionData::default() };
             if is_offsets_topic {
-                data.set_watermarks(0, 0, 0);
-                data.error = match client.check_offsets_partition(Operation::Read, partition.partition) {
-                    Ok(()) if partition.fetch_offset == 0 => ErrorCode::None,
-                    Ok(()) => ErrorCode::OffsetOutOfRange,
-                    Err(code) => code,
-                };
+                if let Err(code) = offsets_partitions.add(client, &partition, (topics.len(), partitions.len())) {
+                    (data.error, wait_ms_max) = (code, wait_ms_max.min(BACKOFF_MS.into()));
+                }
                 partitions.push(data);
                 continue;
             }
@@ -116,6 +118,14 @@ async fn handle_fetch(
             partitions.push(data);
         }
         topics.push(FetchTopicData { name, id: topic_id, partitions });
+    }
+
+    let mut offsets_permit = None;
+    if !offsets_partitions.is_empty() {
+        let wait = Duration::from_millis(if to_fetch.is_empty() { wait_ms_max.into() } else { 0 });
+        offsets_permit = offsets_partitions.read(client, (unsigned(request.max_bytes), wait), &mut topics).await?;
+        let is_done = to_fetch.is_empty() || offsets_permit.is_some();
+        wait_ms_max = if is_done { 0 } else { wait_ms_max.min(MIXED_WAIT_MS_MAX) };
     }
 
     let (mut results, permit, throttle_ms) = match to_fetch.is_empty() {
@@ -155,6 +165,10 @@ async fn handle_fetch(
     let outcome = (ErrorCode::None, session.as_ref().map_or(0, |session| session.id));
     client.fetch_session.set(session);
     let chunks = encode::encode_response(correlation_id, version, throttle_ms, outcome, &mut topics)?;
+    let permit = permit.into_iter().chain(offsets_permit).reduce(|mut permit, other| {
+        permit.merge(other);
+        permit
+    });
     Ok(Some(EncodedResponse { chunks, permit }))
 }
 

@@ -5,6 +5,7 @@ use super::{
     error::{ErrorCode, ErrorScope},
     fetch::{READ_COMMITTED, check_epoch},
     handler::SimpleHandler,
+    offsets_topic,
     wire::{
         ListOffsetsRequest, ListOffsetsResponse, Uuid,
         list_offsets_request::ListOffsetsPartition,
@@ -13,6 +14,7 @@ use super::{
     },
 };
 use futures_util::{StreamExt, stream};
+use highwater_broker::operations::offsets_log::Query;
 use highwater_protocol::{
     api::{ListOffsets, OffsetQuery, Refused},
     types::{Position, security::Operation},
@@ -77,6 +79,28 @@ async fn partition_response(
     }
 }
 
+async fn look_up_in_offsets_topic(
+    client: &Client,
+    requested: &ListOffsetsPartition,
+) -> Result<OffsetLookup, ErrorCode> {
+    client.check_offsets_partition(Operation::Describe, requested.partition_index)?;
+    let query = match requested.timestamp {
+        LATEST_TIMESTAMP | EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => Query::From { offset: 0, bytes_max: 0 },
+        MAX_TIMESTAMP => Query::LargestTimestamp,
+        time_ms @ 0.. => Query::AtTime(time_ms.cast_unsigned()),
+        _ => return Ok(NOT_FOUND),
+    };
+
+    let looked_up = client.broker.look_up_in_offsets_topic(requested.partition_index.cast_unsigned(), query).await;
+    let (page, found) = looked_up.map_err(|error| offsets_topic::error_code(&error))?;
+    Ok(match (requested.timestamp, found) {
+        (LATEST_TIMESTAMP, _) => OffsetLookup(to_kafka_offset(page.high_watermark), -1, -1),
+        (EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP, _) => OffsetLookup(to_kafka_offset(page.log_start), -1, -1),
+        (_, Some((offset, time_ms))) => OffsetLookup(to_kafka_offset(offset), time_ms.cast_signed(), -1),
+        (_, None) => NOT_FOUND,
+    })
+}
+
 async fn look_up_offset(
     client: &Client,
     topic: &str,
@@ -84,10 +108,7 @@ async fn look_up_offset(
     isolation_level: i8,
 ) -> Result<OffsetLookup, ErrorCode> {
     if client.is_offsets_topic(topic, Uuid::ZERO) {
-        client.check_offsets_partition(Operation::Describe, requested.partition_index)?;
-        let is_position =
-            [LATEST_TIMESTAMP, EARLIEST_TIMESTAMP, EARLIEST_LOCAL_TIMESTAMP].contains(&requested.timestamp);
-        return Ok(if is_position { OffsetLookup(0, -1, -1) } else { NOT_FOUND });
+        return look_up_in_offsets_topic(client, requested).await;
     }
 
     let to_code = |error: Refused| ErrorCode::from_broker(&error, ErrorScope::Partition);

@@ -22,6 +22,7 @@ mod alter_replica_log_dirs;
 mod api_versions;
 #[doc(hidden)]
 pub mod apis;
+mod assignments;
 mod client;
 mod client_quotas;
 mod configs;
@@ -69,6 +70,7 @@ mod offset_commit;
 mod offset_delete;
 mod offset_fetch;
 mod offset_for_leader_epoch;
+mod offsets_topic;
 mod operations;
 mod produce;
 mod records;

@@ -57,7 +57,7 @@ impl SimpleHandler for OffsetCommitRequest {
                 let index_and_offset =
                     (u32::try_from(partition.partition_index), u64::try_from(partition.committed_offset));
                 let code = match (id, index_and_offset) {
-                    // The topic is always empty, so there is no position to store.
+                    // Not stored: each such commit would be a new record for its own reader.
                     _ if is_offsets_topic => {
                         let checked = client.check_offsets_partition(Operation::Read, partition.partition_index);
                         checked.err().unwrap_or(ErrorCode::None)

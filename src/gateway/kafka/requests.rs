@@ -18,7 +18,7 @@ use crate::{
     tcp::{IDLE_TIMEOUT, LoginEnded, Sasl},
 };
 use futures_util::FutureExt;
-use highwater_broker::security::quota::{ClientRegistration, Pools};
+use highwater_broker::security::quota::{ClientRegistration, CloseSignal, Pools};
 use std::rc::Rc;
 use tokio::{io::AsyncRead, sync::mpsc, time::timeout};
 
@@ -38,6 +38,7 @@ pub(super) struct Requests<R> {
     is_sasl_unframed: bool,
     /// Created by a login, or by the first request that is not part of a handshake.
     client: Option<(Rc<Client>, ClientRegistration)>,
+    close_signal: CloseSignal,
 }
 
 impl<R: AsyncRead + Unpin> Requests<R> {
@@ -50,11 +51,30 @@ impl<R: AsyncRead + Unpin> Requests<R> {
         listener_index: usize,
     ) -> Self {
         let frames = FrameReader::new(reader, pools.clone());
-        Self { gateway, frames, pools, slot, sasl, listener_index, is_sasl_unframed: false, client: None }
+        Self {
+            gateway,
+            frames,
+            pools,
+            slot,
+            sasl,
+            listener_index,
+            is_sasl_unframed: false,
+            client: None,
+            close_signal: CloseSignal::default(),
+        }
     }
 
     /// Starts requests and queues their responses, until the connection is to be closed.
     pub(super) async fn run(&mut self, responses: mpsc::Sender<QueuedResponse>) -> Closed {
+        let close_signal = self.close_signal.clone();
+        tokio::select! {
+            biased;
+            closed = self.serve(responses) => closed,
+            reason = close_signal.raised() => Closed::abrupt(reason.to_owned()),
+        }
+    }
+
+    async fn serve(&mut self, responses: mpsc::Sender<QueuedResponse>) -> Closed {
         let ended = self.sasl.ended();
         let mut next = match until_ended(ended, self.read_first()).await {
             Ok(first) => Some(first),
@@ -174,6 +194,7 @@ impl<R: AsyncRead + Unpin> Requests<R> {
     fn register(&mut self) -> Result<(Rc<Client>, ClientRegistration), Closed> {
         let mut broker = self.gateway.broker_for(self.sasl.caller().clone(), &self.pools);
         let registration = broker.register_client("kafka").map_err(|refused| self.reject(refused.message))?;
+        registration.close_on(&self.close_signal);
         self.frames.set_meter(broker.meter().clone());
         Ok((Rc::new(Client::new(broker, self.gateway.clone(), self.listener_index)), registration))
     }

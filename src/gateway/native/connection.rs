@@ -16,7 +16,7 @@ use highwater_broker::{
     runtime::{BytePermit, Phase},
     security::{
         auth::{Caller, LOGIN_BYTES_MAX, Proof},
-        quota::Pools,
+        quota::{CloseSignal, Pools},
     },
     session::Session,
 };
@@ -84,7 +84,9 @@ impl Gateway {
     ) {
         let pools = self.0.pools.for_connection();
         let welcomed = Handshake::new(&self, &pools, &mut slot, caller, requires_login).run(&*connection).await;
-        let Some(Welcomed { stream: first, version, broker, registration: _registration }) = welcomed else { return };
+        let Some(Welcomed { stream: first, version, broker, registration }) = welcomed else { return };
+        let close_signal = CloseSignal::default();
+        registration.close_on(&close_signal);
 
         let served = Rc::new(ServedConnection {
             gateway: self.clone(),
@@ -113,6 +115,7 @@ impl Gateway {
         let mut closing = std::pin::pin!(self.0.phases.wait_for(Phase::Closing));
         let mut following = std::pin::pin!(served.follow_refreshes(refreshes));
         let mut revoked = std::pin::pin!(served.revoked());
+        let mut closed_by_administrator = std::pin::pin!(close_signal.raised());
         let mut session_stopped = std::pin::pin!(session.closed());
         loop {
             tokio::select! {
@@ -131,13 +134,11 @@ impl Gateway {
                 }
                 error = &mut revoked => {
                     broker.audit().login_ended(caller, &error.message);
-                    // Holding all permits stops new requests.
-                    let _ = timeout(REVOCATION_GRACE, async {
-                        let _idle = request_permits.acquire_many(REQUESTS_PER_CONNECTION_MAX).await;
-                        std::future::pending::<()>().await;
-                    })
-                    .await;
-                    connection.close(&error.message);
+                    served.close_after_responses(&error.message).await;
+                    break;
+                }
+                reason = &mut closed_by_administrator => {
+                    served.close_after_responses(reason).await;
                     break;
                 }
                 reason = &mut session_stopped => {
@@ -182,6 +183,17 @@ impl Gateway {
 }
 
 impl ServedConnection {
+    /// Closes the connection after a moment for its responses: its own request may be the reason.
+    async fn close_after_responses(&self, reason: &str) {
+        // Holding all permits stops new requests.
+        let _ = timeout(REVOCATION_GRACE, async {
+            let _idle = self.request_permits.acquire_many(REQUESTS_PER_CONNECTION_MAX).await;
+            std::future::pending::<()>().await;
+        })
+        .await;
+        self.connection.close(reason);
+    }
+
     /// Resolves when the connection's newest login has expired or was revoked.
     async fn revoked(&self) -> Refused {
         let mut refreshed = self.refreshed.subscribe();

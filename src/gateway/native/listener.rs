@@ -77,9 +77,8 @@ impl Gateway {
         if granted < quic::SOCKET_BUFFER_BYTES {
             tracing::warn!(
                 bytes = granted,
-                "UDP receive buffer is small; raise it with: sysctl -w net.core.rmem_max={wanted} \
-                 net.core.wmem_max={wanted}",
-                wanted = quic::SOCKET_BUFFER_BYTES
+                "UDP receive buffer is small; raise it with: {}",
+                quic::socket_buffer_command()
             );
         }
 

@@ -18,7 +18,7 @@ use highwater_broker::{
     Broker,
     security::{
         auth::{Caller, Channel, GatewayProtocol, LOGIN_TIMEOUT, Login, Proof},
-        quota::ClientRegistration,
+        quota::{ClientRegistration, CloseSignal},
     },
 };
 use highwater_protocol::{
@@ -49,6 +49,7 @@ pub(super) struct Access {
     /// The last access key that was ignored, with the version of the security state at that time. Its lock admits one
     /// login at a time.
     ignored: tokio::sync::Mutex<Option<(String, u64)>>,
+    close_signal: CloseSignal,
 }
 
 /// One identity of a connection.
@@ -92,6 +93,7 @@ impl Access {
             new_context: Box::new(new_context),
             sessions: watch::Sender::default(),
             ignored: tokio::sync::Mutex::default(),
+            close_signal: CloseSignal::default(),
         }
     }
 
@@ -117,7 +119,8 @@ impl Access {
         self.authenticate(signature.as_ref().map(Signature::as_signed), client_id).await
     }
 
-    /// Resolves, with the reason, when the connection must be closed: a login has ended, or is overdue.
+    /// Resolves, with the reason, when the connection must be closed: a login has ended or is overdue, or an
+    /// administrator has closed it.
     pub(super) async fn ended(&self) -> String {
         let mut changes = self.sessions.subscribe();
         loop {
@@ -132,6 +135,7 @@ impl Access {
             tokio::select! {
                 biased;
                 _ = changes.changed() => {}
+                reason = self.close_signal.raised() => return reason.into(),
                 ((caller, error), ..) = revoked => {
                     self.broker.audit().login_ended(caller, &error.message);
                     return error.message;
@@ -221,6 +225,7 @@ impl Access {
 
         let mut broker = self.broker.for_caller(caller.clone());
         let registration = broker.register_client(self.protocol.name())?;
+        registration.close_on(&self.close_signal);
         let context = (self.new_context)(broker);
         let session = Session { caller, key, context: context.clone(), _registration: registration };
         self.sessions.send_modify(|sessions| {

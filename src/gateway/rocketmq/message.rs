@@ -51,6 +51,7 @@ pub(super) mod property {
     pub(crate) const REPLY_TO: &str = "REPLY_TO_CLIENT";
     pub(crate) const CORRELATION_ID: &str = "CORRELATION_ID";
     pub(crate) const CLUSTER: &str = "CLUSTER";
+    pub(crate) const REGION: &str = "MSG_REGION";
     /// The properties of which a delayed message has one.
     pub(super) const DELAYS: [&str; 4] = [DELIVER_MS, DELAY_LEVEL, DELAY_SECONDS, DELAY_MS];
 }
@@ -219,5 +220,5 @@ fn original_property(header: &str) -> Option<&str> {
 
 /// Whether a property is not stored: it describes one send or one delivery.
 fn is_transient(name: &str) -> bool {
-    matches!(name, "WAIT" | "MIN_OFFSET" | "MAX_OFFSET" | "CONSUME_START_TIME" | property::CLUSTER)
+    matches!(name, "WAIT" | "MIN_OFFSET" | "MAX_OFFSET" | "CONSUME_START_TIME" | property::CLUSTER | property::REGION)
 }

@@ -12,6 +12,8 @@ use std::{borrow::Cow, str::FromStr};
 pub(super) const CLUSTER: &str = "DefaultCluster";
 /// The broker name of every readable queue.
 pub(super) const BROKER: &str = "highwater";
+/// The region of every message, as in RocketMQ's default config.
+pub(super) const REGION: &str = "DefaultRegion";
 /// The topic whose route a producer uses for a topic that does not exist yet.
 pub(super) const AUTO_CREATE_KEY: &str = "TBW102";
 

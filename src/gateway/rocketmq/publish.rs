@@ -27,7 +27,7 @@ use std::sync::Arc;
 pub const BODY_BYTES_MAX: u32 = 4 * MIB;
 
 /// The delays of RocketMQ's levels 1 to 18, in seconds.
-const LEVEL_DELAYS_S: [u64; 18] =
+pub(super) const LEVEL_DELAYS_S: [u64; 18] =
     [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200];
 
 /// The position of the first of the messages that were stored together.

@@ -1,7 +1,8 @@
 //! The state that all RocketMQ connections of a node share.
 
-use super::remoting::ReadAhead;
+use super::remoting::{ReadAhead, Relay};
 use highwater_broker::{
+    Broker,
     runtime::BytePool,
     security::quota::{self, Pools},
 };
@@ -14,15 +15,17 @@ pub struct Shared {
     pub login_pool: BytePool,
     /// The pool for Remoting responses that wait for room in the response pool.
     pub(super) waiting_pool: BytePool,
+    pub(super) relay: Relay,
 }
 
 impl Shared {
     /// Creates the state of a gateway whose frames count against `pools`.
-    pub(crate) fn new(pools: &Pools) -> Self {
+    pub(crate) fn new(pools: &Pools, broker: &Broker) -> Self {
         Self {
             read_ahead: ReadAhead::new(pools.response.limit()),
             login_pool: BytePool::new("RocketMQ login", quota::SIZE_BYTES_MIN),
             waiting_pool: BytePool::new("RocketMQ waiting", pools.response.limit()),
+            relay: Relay::serve(broker),
         }
     }
 

@@ -14,6 +14,7 @@ use highwater_broker::{
     runtime::PeerClient,
 };
 use highwater_protocol::{
+    api::TopicReader,
     clock, limits,
     types::{Position, TopicPartition},
 };
@@ -39,7 +40,7 @@ pub(crate) async fn run(
     metrics: Metrics,
 ) {
     loop {
-        let progress = groups.progress().await;
+        let (progress, coordinators) = groups.progress().await;
         let mut topics = BTreeMap::new();
         topics.extend(progress.iter().map(|it| (it.topic, it.partitions)));
         let mut consumed = BTreeSet::new();
@@ -65,7 +66,7 @@ pub(crate) async fn run(
         let pause = sweep::pause_after(hosted.len(), SAMPLE_INTERVAL);
         drop(hosted);
 
-        publish(&progress, &groups, &metrics).await;
+        publish(&progress, coordinators, &groups, &metrics).await;
         tokio::time::sleep(pause).await;
     }
 }
@@ -84,11 +85,18 @@ async fn find_start_times(progress: &[TopicProgress], partitions: &Partitions, s
     }
 }
 
-/// Publishes the lag of the pairs of group and topic that are furthest behind.
-async fn publish(progress: &[TopicProgress], groups: &Groups, metrics: &Metrics) {
+/// Publishes the readers of each topic, and the lag of the pairs of group and topic that are furthest behind.
+async fn publish(progress: &[TopicProgress], coordinators: Vec<u64>, groups: &Groups, metrics: &Metrics) {
     let mut lags = Vec::new();
+    let mut readers = BTreeMap::<_, Vec<_>>::new();
     for topic in progress {
-        lags.extend(total_lag(topic, groups).map(|lag| (topic, lag)));
+        let lag = total_lag(topic, groups);
+        lags.extend(lag.map(|lag| (topic, lag)));
+        readers.entry(topic.topic).or_default().push(TopicReader {
+            group: topic.group.clone(),
+            lag_records: lag.map(|lag| lag.records),
+            lag_ms: lag.and_then(|lag| u64::try_from(lag.age.as_millis()).ok()),
+        });
         tokio::task::coop::consume_budget().await;
     }
 
@@ -97,6 +105,7 @@ async fn publish(progress: &[TopicProgress], groups: &Groups, metrics: &Metrics)
     let labels = |it: &TopicProgress| ConsumerGroupLabels { group: it.group.to_string(), topic: it.name.to_string() };
     metrics.group_lag_records.replace(lags.iter().map(|(topic, lag)| (labels(topic), lag.records)));
     metrics.group_lag_seconds.replace(lags.iter().map(|(topic, lag)| (labels(topic), lag.age.as_secs())));
+    metrics.activity.publish_readers(coordinators, readers);
 }
 
 /// Adds up the lag in a topic's partitions; `None` if none of them was ever sampled.

@@ -1,5 +1,6 @@
 //! What a node observes about itself, and reports as status, health and metrics.
 
+mod activity;
 pub(crate) mod catch_up;
 pub(crate) mod disk_monitor;
 pub(crate) mod health_metrics;

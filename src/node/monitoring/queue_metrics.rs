@@ -1,7 +1,8 @@
-//! Samples the work queues of the partitions that this node leads, for metrics.
+//! Samples the work queues of the partitions that this node leads, for metrics and for the console.
 //!
 //! The depth of a dead-letter topic's own queue is reported as the dead records of the queue that fills it.
 
+use super::activity::Round;
 use futures_util::future::join_all;
 use highwater_broker::{
     controller::{Controller, machine::Metadata},
@@ -31,11 +32,19 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Samples the queues for as long as the node runs.
 pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics: Metrics, env: Env) {
     let mut sampler = Sampler { partitions, env, sources: DeadLetterSources::default(), timestamps: BTreeMap::new() };
+    let mut previous = None;
     loop {
         let started = clock::now();
-        metrics.queue.publish(sampler.sample(&controller.metadata()).await);
-        let round = clock::now().saturating_duration_since(started);
-        tokio::time::sleep((round * PAUSE_PER_ROUND).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        let mut round = Round::default();
+        metrics.queue.publish(sampler.sample(&controller.metadata(), &mut round).await);
+        let ended = clock::now();
+        if let Some(previous) = &previous {
+            round.publish(previous, ended, &metrics.activity);
+        }
+        previous = Some((ended, round));
+
+        let round_time = ended.saturating_duration_since(started);
+        tokio::time::sleep((round_time * PAUSE_PER_ROUND).clamp(PAUSE_MIN, PAUSE_MAX)).await;
     }
 }
 
@@ -49,11 +58,16 @@ struct Sampler {
 }
 
 impl Sampler {
-    async fn sample(&mut self, metadata: &Metadata) -> Vec<(QueueLabels, QueueSample)> {
+    async fn sample(&mut self, metadata: &Metadata, round: &mut Round) -> Vec<(QueueLabels, QueueSample)> {
         let mut samples = BTreeMap::<QueueLabels, QueueSample>::new();
         let hosted = self.partitions.all();
-        for handle in hosted.values().filter(|handle| handle.watermarks().role == Role::Leader) {
-            for (labels, sample) in self.sample_partition(handle, metadata).await {
+        for handle in hosted.values() {
+            let is_led = handle.watermarks().role == Role::Leader;
+            round.add_partition(handle.partition(), is_led);
+            if !is_led {
+                continue;
+            }
+            for (labels, sample) in self.sample_partition(handle, metadata, round).await {
                 samples.entry(labels).or_default().merge(sample);
             }
         }
@@ -62,20 +76,27 @@ impl Sampler {
         samples.into_iter().collect()
     }
 
-    async fn sample_partition(&mut self, handle: &Handle, metadata: &Metadata) -> Vec<(QueueLabels, QueueSample)> {
+    async fn sample_partition(
+        &mut self,
+        handle: &Handle,
+        metadata: &Metadata,
+        round: &mut Round,
+    ) -> Vec<(QueueLabels, QueueSample)> {
         let topic_id = handle.partition().topic;
         let Some((name, topic)) = metadata.name_of(topic_id).zip(metadata.topic(topic_id)) else { return Vec::new() };
         let queues: Vec<_> =
             topic.settings.queue_configs().map(|(group, it)| (group, it.spec.id, it.spec.mode)).collect();
+        round.expect_queues(handle.partition(), queues.iter().map(|(_, id, _)| *id));
 
         let mut samples = Vec::new();
         for queues in queues.chunks(QUEUES_PER_TURN) {
             let requests = queues.iter().map(|(_, id, _)| handle.describe_queue(*id, DescribeRequest::default()));
             let Ok(responses) = timeout(RESPONSE_TIMEOUT, join_all(requests)).await else { break };
 
-            for (&(group, _, mode), response) in queues.iter().zip(responses) {
+            for (&(group, id, mode), response) in queues.iter().zip(responses) {
                 // The leader has changed, or has not attached the queue yet.
                 let Ok((state, details)) = response else { continue };
+                round.add_queue(handle.partition(), id, &state);
                 if let Some(labels) = self.sources.labels_of_dead_letters(name, group, metadata) {
                     samples.push((labels, QueueSample { dead: state.unsettled, ..QueueSample::default() }));
                     continue;

@@ -8,12 +8,12 @@ use highwater_broker::{
     partition::Partitions,
 };
 use highwater_protocol::types::TopicId;
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Samples the topics' sizes for as long as the node runs.
-pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics: Metrics) {
+/// Samples the topics' sizes for as long as the node runs. `data_dir` is absent in a simulation.
+pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics: Metrics, data_dir: Option<PathBuf>) {
     loop {
         let hosted: Vec<_> = partitions.all().keys().copied().collect();
         let pause = sweep::pause_after(hosted.len(), SAMPLE_INTERVAL);
@@ -25,9 +25,10 @@ pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics:
         }
 
         let metadata = controller.metadata();
-        let named = sizes.into_iter().filter_map(|(topic, bytes)| Some((metadata.name_of(topic)?.to_string(), bytes)));
+        let named = sizes.iter().filter_map(|(topic, bytes)| Some((metadata.name_of(*topic)?.to_string(), *bytes)));
         metrics.topic_stored_bytes.replace(label_largest(named.collect()));
         drop(metadata);
+        metrics.activity.publish_storage(sizes, data_dir.as_deref());
 
         tokio::time::sleep(pause).await;
     }

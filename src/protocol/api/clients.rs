@@ -4,6 +4,9 @@ use super::Message;
 use crate::types::NodeId;
 use serde::{Deserialize, Serialize};
 
+/// Lowest feature level at which a node knows [`CloseConnections`].
+pub(super) const CLOSE_CONNECTIONS_SINCE: u32 = 4;
+
 /// Requests the clients that are connected to the responding node.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ListClients {
@@ -64,6 +67,33 @@ pub struct ClientUsage {
     /// Share of the time for which a quota held the most throttled connection, in percent.
     #[serde(rename = "t", default)]
     pub throttled_percent: u64,
+}
+
+/// Makes the responding node close the connections that match all given fields. At least one must be given.
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CloseConnections {
+    /// Selects the clients of one user; `ANONYMOUS` for those without a login.
+    #[serde(rename = "u", default)]
+    pub user: Option<String>,
+    /// Selects the clients with this client id.
+    #[serde(rename = "c", default)]
+    pub client_id: Option<String>,
+    /// Selects the clients on this host, as [`ClientUsage`] names it.
+    #[serde(rename = "h", default)]
+    pub host: Option<String>,
+    /// Selects the clients of this protocol.
+    #[serde(rename = "p", default)]
+    pub protocol: Option<String>,
+}
+
+/// Response to [`CloseConnections`].
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ConnectionsClosed {
+    /// Number of connections that are being closed.
+    #[serde(rename = "k", default)]
+    pub connections: u64,
 }
 
 impl Message {

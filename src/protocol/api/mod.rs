@@ -109,6 +109,8 @@ impl Kind {
             Self::DescribeStorage | Self::StartScrub | Self::SetThrottle => STORAGE_REPORTS_SINCE,
             Self::ReadClocks => CLOCKS_SINCE,
             Self::ReadStatistics => STATISTICS_SINCE,
+            Self::ReadActivity | Self::ReadTopicSizes | Self::InspectTopic => ACTIVITY_SINCE,
+            Self::CloseConnections => CLOSE_CONNECTIONS_SINCE,
             Self::LogIn | Self::RefreshToken => SECURITY_SINCE,
             Self::RestoreRecords | Self::RestoreQueue | Self::RestoreOffsets | Self::ValidateTopic => RESTORE_SINCE,
             Self::PlanRepair | Self::Repair => REPAIR_SINCE,
@@ -362,6 +364,22 @@ messages! {
     ReadStatistics = 182,
     /// Response to `ReadStatistics`.
     Statistics = 183,
+    /// Requests the recent traffic of a node's topics and work queues.
+    ReadActivity = 184,
+    /// Response to `ReadActivity`.
+    Activity = 185,
+    /// Requests the size of each topic on a node.
+    ReadTopicSizes = 186,
+    /// Response to `ReadTopicSizes`.
+    TopicSizes = 187,
+    /// Requests a topic's effective settings and its consumer groups.
+    InspectTopic = 188,
+    /// Response to `InspectTopic`.
+    TopicInspection = 189,
+    /// Closes connections of clients to a node.
+    CloseConnections = 190,
+    /// Response to `CloseConnections`.
+    ConnectionsClosed = 191,
     /// Adds a member that assigns partitions to itself to a consumer group.
     RegisterMember = 200,
     /// Requests the settings, clients or offsets of a consumer group.

@@ -11,6 +11,7 @@ use super::{
     },
     tiering::{REMOTE_STORAGE_ENABLE, TIERING_SETTINGS},
 };
+use crate::limits::LARGE_BATCH_BYTES_MAX;
 use std::collections::BTreeMap;
 
 /// The only [`ConfigMapping::StoredOnly`] config that has an effect: Kafka's Produce rejects records that are older
@@ -20,6 +21,8 @@ pub const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
 pub const TIMESTAMP_BEFORE_MAX_MS_SETTING: &str = "kafka.message.timestamp.before.max.ms";
 /// The config for the number of replicas that a write needs.
 pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+/// The config for the size of the largest batch.
+pub const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 
 /// Length in bytes up to which the name and value of a stored config fit into a topic setting.
 pub const STORED_BYTES_MAX: usize = 256;
@@ -100,7 +103,7 @@ pub const TOPIC_CONFIGS: &[ConfigDef] = &[
     define_config("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::Tiering),
     define_config("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::Tiering),
     define_config("max.compaction.lag.ms", ConfigType::Long, LONG_MAX, ConfigMapping::Cleanup),
-    define_config("max.message.bytes", ConfigType::Int, "1048576", ConfigMapping::Native(MAX_BATCH_BYTES)),
+    define_config(MAX_MESSAGE_BYTES, ConfigType::Int, "1048576", ConfigMapping::Native(MAX_BATCH_BYTES)),
     define_config(
         "message.timestamp.after.max.ms",
         ConfigType::Long,
@@ -184,8 +187,11 @@ impl ConfigDef {
     pub fn add_setting_changes(&self, value: Option<&str>, changes: &mut SettingChanges) {
         let value = value.map(str::trim);
         let fits = |value: &str| self.stored_name().len() + value.len() <= STORED_BYTES_MAX;
+        let largest_batch = LARGE_BATCH_BYTES_MAX.to_string();
         let (native, stored) = match (self.mapping, self.name, value) {
             (_, _, Some(value)) if self.means_native_default(value) => (None, Some(value)),
+            // MirrorMaker copies such a limit, and a larger batch is rejected with an error.
+            (_, _, Some(value)) if self.exceeds_largest_batch(value) => (Some(largest_batch.as_str()), Some(value)),
             // Such a list grows with the partitions of a move. It has no effect, since all replicas are throttled.
             (_, name, Some(list)) if name.ends_with(".throttled.replicas") && !fits(list) => (None, Some("*")),
             (_, "compression.type", Some("uncompressed")) => (Some("none"), None),
@@ -211,6 +217,10 @@ impl ConfigDef {
             ConfigMapping::Cleanup | ConfigMapping::Tiering => find(self.name),
             _ => None,
         };
+        if let Some(requested) = find(&self.stored_name()).filter(|value| self.exceeds_largest_batch(value)) {
+            // A native client may have changed the limit since.
+            return if settings.max_batch_bytes() == Some(LARGE_BATCH_BYTES_MAX) { Some(requested) } else { native };
+        }
         match native {
             // An earlier release may have stored another policy, which has no effect.
             None if self.name == CLEANUP_POLICY => find(&self.stored_name()).map(|_| self.default),
@@ -225,16 +235,23 @@ impl ConfigDef {
     pub(crate) fn means_native_default(&self, value: &str) -> bool {
         matches!(
             (self.name, value),
-            ("compression.type", "producer" | "gzip" | "snappy")
-                | ("max.message.bytes", KAFKA_MAX_MESSAGE_BYTES_DEFAULT)
+            ("compression.type", "producer" | "gzip" | "snappy") | (MAX_MESSAGE_BYTES, KAFKA_MAX_MESSAGE_BYTES_DEFAULT)
         )
+    }
+
+    /// Whether `value` asks for larger batches than any topic can have.
+    fn exceeds_largest_batch(&self, value: &str) -> bool {
+        let is_too_large = |bytes: i32| i64::from(bytes) > i64::from(LARGE_BATCH_BYTES_MAX);
+        self.name == MAX_MESSAGE_BYTES && value.parse().is_ok_and(is_too_large)
     }
 
     /// Checks that a topic with this many `replicas` may store `value` as `kafka.NAME`.
     pub fn check_stored_value(&self, value: &str, replicas: u32) -> Result<(), String> {
         let problem = match self.mapping {
             _ if !self.config_type.accepts(value) => Some(format!("not of type {:?}", self.config_type)),
-            ConfigMapping::Native(setting) if !self.means_native_default(value) => {
+            ConfigMapping::Native(setting)
+                if !self.means_native_default(value) && !self.exceeds_largest_batch(value) =>
+            {
                 Some(format!("it has no effect as {}; set {setting} instead", self.stored_name()))
             }
             _ if [CLEANUP_POLICY, REMOTE_STORAGE_ENABLE].contains(&self.name) && !self.is_default(value) => {

@@ -136,6 +136,12 @@ pub fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
     Ok((socket, granted))
 }
 
+/// Returns the shell command that lets [`bind`] get buffers of the full size.
+#[doc(hidden)]
+pub fn socket_buffer_command() -> String {
+    highwater_util::quic::socket_buffer_command(SOCKET_BUFFER_BYTES)
+}
+
 /// Connects to `address`, whose certificate must be valid for `name`. The caller sets the deadline.
 pub async fn connect(
     endpoint: &quinn::Endpoint,

@@ -490,8 +490,33 @@ pub fn samples() -> Vec<Message> {
             fetch_bytes: 3,
             lag_records: 4,
             produce_latencies: vec![5, 6],
+            ..Default::default()
         }
         .into(),
+        ReadActivity {}.into(),
+        Activity {
+            interval_ms: 5_000,
+            coverage: Coverage { cluster_nodes: 3, lag_coordinators: vec![1, 4], ..Default::default() },
+            topics: vec![TopicActivity {
+                topic: TOPIC,
+                produce_records: 1,
+                produce_bytes: 2,
+                fetch_bytes: 3,
+                is_partial: true,
+            }],
+            queues: vec![QueueActivity { queue: 9, accepted: 4, unsettled: 5, ..Default::default() }],
+        }
+        .into(),
+        ReadTopicSizes {}.into(),
+        TopicSizes { topics: vec![(TOPIC, 4_096)] }.into(),
+        InspectTopic { topic: name() }.into(),
+        TopicInspection {
+            settings: vec![("retention.ms".into(), "1000".into())],
+            readers: vec![TopicReader { group: group(), lag_records: Some(3), lag_ms: None }],
+        }
+        .into(),
+        CloseConnections { user: Some("shop".into()), ..Default::default() }.into(),
+        ConnectionsClosed { connections: 2 }.into(),
         RegisterMember {
             group: group(),
             member: member(),

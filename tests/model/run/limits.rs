@@ -113,7 +113,7 @@ fn limits_of_topics_and_queues_hold_on_both_sides() {
             let can_be_sent = run.caller().via != Native || name.parse::<highwater::TopicName>().is_ok();
             can_be_sent && call!(run, create_topics(&[new_topic(name.clone(), 1)]))[0].is_ok()
         });
-        limit!(run, "max.batch.bytes", 1_024..=32 << 20, by Native Kafka, |bytes| {
+        limit!(run, "max.batch.bytes", 1_024..=32 << 20, by Native, |bytes| {
             run.sets("max.batch.bytes", bytes.to_string()).await
         });
         limit!(run, "bytes of a Kafka config", 0..=256, by Native, |bytes| {

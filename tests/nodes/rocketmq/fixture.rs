@@ -162,6 +162,11 @@ impl TestClient {
         self.take(&|frame| !frame.is_response()).await.expect("the connection was closed")
     }
 
+    /// Like [`Self::request`], and skips requests with other codes.
+    pub(crate) async fn request_with_code(&self, code: i32) -> Command {
+        self.take(&|frame| !frame.is_response() && frame.code == code).await.expect("the connection was closed")
+    }
+
     /// Responds to a request of the node.
     pub(crate) async fn respond(&self, request: &Command, status: Status) {
         let response = Command { opaque: request.opaque, ..Response::status(status, "").command };

@@ -264,8 +264,9 @@ fn subscription_group_is_configured_described_reset_and_deleted() {
         a.ok(about_billing(35).field("clientID", "a@1")).await;
         admin.ok(reset).await;
         admin.ok(delete.clone()).await;
-        assert_eq!((list().await, committed(cluster).await), (json!({}), Some(0)));
+        assert_eq!((list().await["billing"]["retryMaxTimes"].take(), committed(cluster).await), (json!(16), Some(0)));
         admin.ok(delete.field("removeOffset", true)).await;
+        assert_eq!(list().await, json!({}));
         assert_eq!(progress().await, r#"{"consumeTps":0.0,"offsetTable":{}}"#);
     });
 }

@@ -7,5 +7,6 @@ mod leases;
 mod members;
 mod pull;
 mod send;
+mod tools;
 mod transactions;
 mod wire;

@@ -163,8 +163,8 @@ pub(super) fn warn_if_buffers_small(granted: usize) {
         tracing::warn!(
             granted,
             wanted = SOCKET_BUFFER_BYTES,
-            "UDP socket buffers are smaller than requested, so less data is sent at once; run: \
-             sysctl -w net.core.rmem_max={SOCKET_BUFFER_BYTES} net.core.wmem_max={SOCKET_BUFFER_BYTES}"
+            "UDP socket buffers are smaller than requested, so less data is sent at once; run: {}",
+            quic::socket_buffer_command(SOCKET_BUFFER_BYTES)
         );
     }
 }

@@ -4,7 +4,7 @@ use super::{PendingHeartbeat, kafka_members::PendingKafkaHeartbeat};
 use crate::consumer_group::{
     classic,
     handle::{GroupOffsets, ResponseSlot},
-    kafka,
+    kafka, offsets_log,
     progress::TopicProgress,
     self_assigning, transactions,
 };
@@ -25,6 +25,7 @@ pub(in crate::consumer_group) enum Request {
     Progress(ResponseSlot<Vec<TopicProgress>>),
     /// Requests the leader's term and the offsets of all groups, without a barrier.
     Export(ResponseSlot<(u64, Vec<api::RestoreOffsets>)>),
+    ReadOffsetsLog(offsets_log::Read),
     Reset(api::ResetGroup, ResponseSlot<api::Done>),
     RestoreOffsets(api::RestoreOffsets, ResponseSlot<api::Done>),
     MirrorOffsets(api::MirrorOffsets, ResponseSlot<api::Committed>),
@@ -74,6 +75,8 @@ pub(in crate::consumer_group) enum PendingRequest {
     DescribeKafka(GroupName, ResponseSlot<Option<kafka::GroupDescription>>),
     LeaveClassic(Vec<Result<(), classic::GroupError>>, ResponseSlot<Vec<Result<(), classic::GroupError>>>),
     Offsets(GroupName, ResponseSlot<GroupOffsets>),
+    /// A read beyond the end of the log of offsets, which is out of range if this replica still leads.
+    BeyondOffsetsLog(ResponseSlot<offsets_log::Page>),
     Transaction(transactions::Pending),
     DescribeClassic(GroupName, Option<classic::GroupDescription>, ResponseSlot<Option<classic::GroupDescription>>),
     Overview(Vec<classic::GroupOverview>, ResponseSlot<Vec<classic::GroupOverview>>),

@@ -8,9 +8,9 @@ use bytes::{BufMut, Bytes};
 use highwater_protocol::{
     api::{self, Refused},
     limits,
-    types::{GroupName, TopicPartition},
+    types::{GroupName, TopicName, TopicPartition},
 };
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 /// Kafka's protocol type of the members whose subscriptions and assignments name partitions.
 pub const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
@@ -282,6 +282,19 @@ pub(in crate::consumer_group) fn encode_assignment(topics: &[(&str, Vec<u32>)]) 
         out.put_slice(name.as_bytes());
         out.put_uint(partitions.len() as u64, 4);
         partitions.iter().for_each(|partition| out.put_u32(*partition));
+    }
+    // No user data.
+    out.put_i32(-1);
+    out.into()
+}
+
+/// Encodes a consumer's subscription in version 0.
+pub(in crate::consumer_group) fn encode_subscription(topics: &BTreeSet<TopicName>) -> Bytes {
+    let mut out = vec![0; VERSION_BYTES];
+    out.put_uint(topics.len() as u64, 4);
+    for name in topics.iter().map(TopicName::as_str) {
+        out.put_uint(name.len() as u64, 2);
+        out.put_slice(name.as_bytes());
     }
     // No user data.
     out.put_i32(-1);

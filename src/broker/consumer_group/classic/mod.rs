@@ -31,7 +31,9 @@ pub use messages::{
     MemberIdentity, SyncRequest, SyncResponse, parse_assignment, parse_subscription,
 };
 
-pub(super) use messages::{Request, Responder, encode_assignment, has_user_data, parse_owned_partitions};
+pub(super) use messages::{
+    Request, Responder, encode_assignment, encode_subscription, has_user_data, parse_owned_partitions,
+};
 
 use group::ClassicGroup;
 use highwater_protocol::{limits, types::GroupName};

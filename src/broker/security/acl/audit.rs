@@ -82,6 +82,13 @@ impl Broker {
                 api::ClusterRestoreStep::Restore(id) => format!("restore cluster {id:016x} from the bucket"),
                 api::ClusterRestoreStep::TakeOver(id) => format!("take over the objects of cluster {id:016x}"),
             },
+            Message::CloseConnections(it) => {
+                let fields =
+                    [("user", &it.user), ("client id", &it.client_id), ("host", &it.host), ("protocol", &it.protocol)];
+                let given =
+                    fields.into_iter().filter_map(|(name, value)| Some(format!("{name} {:.255}", value.as_ref()?)));
+                format!("close connections: {}", given.collect::<Vec<_>>().join(", "))
+            }
             Message::StartScrub(_) => "start a scrub".into(),
             Message::SetThrottle(it) => match it.rate {
                 Some(rate) => format!("set the catch-up throttle to {rate} bytes per second"),

@@ -155,7 +155,11 @@ impl Broker {
                 self.check_login()
             }
             M::ExplainAccess(_) | M::TraceAccess(_) => cluster(O::Describe),
-            M::ReadStatistics(_) | M::DescribeStorage(_) => cluster(O::Describe),
+            M::ReadStatistics(_) | M::ReadActivity(_) | M::DescribeStorage(_) => cluster(O::Describe),
+            // The response is filtered.
+            M::ReadTopicSizes(_) => self.check_login(),
+            M::InspectTopic(it) => self.check(O::Describe, (&it.topic).into()),
+            M::CloseConnections(_) => cluster(O::Alter),
             M::StartScrub(_) | M::SetThrottle(_) => cluster(O::Alter),
             M::ListQuotas(_) | M::ListStorageQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
             M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),

@@ -40,6 +40,11 @@ pub fn memory_available_and_needed(config: &Config) -> Option<(u64, u64)> {
     Some((memory, total_size(&fitted).saturating_add(limits::NODE_BASE_BYTES)))
 }
 
+/// Returns the memory of the cgroup or machine, in bytes.
+pub(crate) fn memory_limit() -> Option<u64> {
+    memory_bytes(Path::new("/"))
+}
+
 /// Scales the sizes that equal their default by a common factor. Returns whether the node then fits into `memory`.
 fn fit(config: &mut Config, memory: u64) -> bool {
     let defaults = sizes(&mut Config::default()).map(|size| *size);

@@ -90,7 +90,7 @@ fn is_exempt(kind: Kind) -> bool {
     use Kind as K;
     matches!(kind, K::Hello | K::FindGroup | K::Join | K::Heartbeat | K::Leave | K::Start | K::Commit)
         || matches!(kind, K::Settle | K::Renew | K::Grant | K::Unsubscribe | K::LockPartitions | K::UnlockPartitions)
-        || matches!(kind, K::RefreshToken | K::AlterSecurity | K::ListQuotas | K::ListClients)
+        || matches!(kind, K::RefreshToken | K::AlterSecurity | K::ListQuotas | K::ListClients | K::CloseConnections)
 }
 
 impl ClientMeter {

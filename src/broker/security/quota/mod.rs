@@ -15,13 +15,14 @@ mod rate;
 mod registry;
 
 pub use limiter::Backlog;
+pub(crate) use memory::memory_limit;
 pub use memory::{
     ReplicaMemory, SIZE_BYTES_MIN, fit_to_memory, forwarding_bytes, memory_available_and_needed, queue_cache_bytes,
     replicas_max, routed_pool_bytes,
 };
 pub use meter::ClientMeter;
-pub use registry::ClientRegistration;
 pub(crate) use registry::{ClientIdentity, ClientRegistry, Counting};
+pub use registry::{ClientRegistration, CloseSignal};
 
 use crate::{
     config,

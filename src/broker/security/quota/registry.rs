@@ -24,7 +24,7 @@ use highwater_protocol::{
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 /// Finds the quota of a kind that applies to a user and client id now: its entity and its limit.
 pub(crate) type QuotaLookup = Box<dyn Fn(&Principal, &str, QuotaKind) -> Option<(QuotaEntity, u64)> + Send + Sync>;
@@ -95,6 +95,7 @@ struct Entry {
     opened_at: Instant,
     /// The totals at the last two samples, the older first.
     samples: [(Instant, Totals); 2],
+    close_signal: Option<CloseSignal>,
 }
 
 #[derive(Default)]
@@ -133,6 +134,27 @@ impl Limiters {
 pub struct ClientRegistration {
     registry: ClientRegistry,
     id: u64,
+}
+
+/// Tells a connection that an administrator has closed it. Clones share the signal, and one task waits for it.
+#[derive(Clone, Default)]
+pub struct CloseSignal(Arc<Notify>);
+
+impl CloseSignal {
+    /// Resolves, with the reason for the client, when the connection must be closed. Cancel safe.
+    pub async fn raised(&self) -> &'static str {
+        self.0.notified().await;
+        "an administrator has closed the connection"
+    }
+}
+
+impl ClientRegistration {
+    /// Lets administrators close the connection, which must wait for `signal`.
+    pub fn close_on(&self, signal: &CloseSignal) {
+        if let Some(entry) = self.registry.0.state.lock().connections.get_mut(&self.id) {
+            entry.close_signal = Some(signal.clone());
+        }
+    }
 }
 
 impl ClientRegistry {
@@ -179,7 +201,8 @@ impl ClientRegistry {
         let opened_at = clock::now();
         let samples = [(opened_at, Totals::default()); 2];
         state.last_id += 1;
-        state.connections.insert(state.last_id, Entry { identity, counting, meter: meter.clone(), opened_at, samples });
+        let entry = Entry { identity, counting, meter: meter.clone(), opened_at, samples, close_signal: None };
+        state.connections.insert(state.last_id, entry);
         Ok((ClientRegistration { registry: self.clone(), id: state.last_id }, meter))
     }
 
@@ -221,6 +244,20 @@ impl ClientRegistry {
             entry.add_to(usage, now);
         }
         clients.into_values().collect()
+    }
+
+    /// Signals the selected connections to close, and returns their number. A connection that a gateway has routed ends
+    /// with the client's connection to that gateway.
+    pub(crate) fn close(&self, is_selected: impl Fn(&ClientIdentity) -> bool) -> u64 {
+        let state = self.0.state.lock();
+        let selected =
+            state.connections.values().filter(|it| it.counting == Counting::Counted && is_selected(&it.identity));
+        let mut closed = 0;
+        for signal in selected.filter_map(|entry| entry.close_signal.as_ref()) {
+            signal.0.notify_one();
+            closed += 1;
+        }
+        closed
     }
 
     fn find_quota(&self, identity: &ClientIdentity, kind: QuotaKind) -> Option<(Sharers, u64)> {

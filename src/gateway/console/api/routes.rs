@@ -22,13 +22,18 @@ pub(super) fn common() -> Vec<Endpoint> {
         GET "/identity" identity "Describe the caller";
         GET "/cluster" cluster "Describe the cluster's health and nodes";
         GET "/cluster/history" history "Get throughput, latency and lag of the last 15 minutes";
+        GET "/cluster/nodes" node_usage "Get the disk and memory of each node";
         GET "/cluster/partitions" partitions "List partitions with their replicas";
         GET "/cluster/moves" moves "List running moves of replicas";
+        GET "/activity" activity "Get the recent traffic of all topics that the caller may describe";
         GET "/topics" topics "List topics";
         POST "/topics" create_topic "Create a topic";
         GET "/topics/{topic}" topic "Describe a topic";
         PATCH "/topics/{topic}" alter_topic "Change a topic's settings, or add partitions";
         DELETE "/topics/{topic}" delete_topic "Delete a topic";
+        GET "/topics/{topic}/history" topic_history "Get a topic's recent traffic";
+        GET "/topics/{topic}/readers" topic_readers "List the consumer groups of a topic";
+        GET "/topics/{topic}/settings" topic_settings "List the values of a topic's settings that apply";
         GET "/topics/{topic}/records" read_records "Read records, or wait for new ones";
         POST "/topics/{topic}/records" produce "Produce records";
         GET "/groups" groups "List consumer groups";
@@ -38,6 +43,7 @@ pub(super) fn common() -> Vec<Endpoint> {
         GET "/queues" queues "List work queues";
         GET "/queues/{topic}/{queue}" queue "Describe a work queue";
         PUT "/queues/{topic}/{queue}" create_queue "Create a work queue unless it exists";
+        GET "/queues/{topic}/{queue}/history" queue_history "Get a work queue's recent traffic and backlog";
         POST "/queues/{topic}/{queue}/acquire" acquire "Lease jobs, or wait for some";
         POST "/queues/{topic}/{queue}/acknowledge" acknowledge "Settle jobs, or renew their leases";
         POST "/queues/{topic}/{queue}/purge" purge_queue "Remove a work queue's records";
@@ -53,6 +59,7 @@ pub(super) fn common() -> Vec<Endpoint> {
         POST "/mirrors/{mirror}/promote" promote_mirror "Make a mirror's topics writable";
         POST "/mirrors/{mirror}/resync" resync_mirror "Set topics aside, and copy them again";
         GET "/clients" clients "List connected clients";
+        DELETE "/clients" close_clients "Close the connections of clients";
         GET "/quotas" quotas "List quotas";
         PUT "/quotas" set_quota "Set or remove a quota";
         GET "/users" users "List users";

@@ -90,7 +90,10 @@ impl Dev {
 
         let admin = client.admin();
         env.spawn(traffic::run(self.demo.clone(), client, operations.clone()));
-        self.demo.env.spawn(async move { recorder.run(|timeout| admin.statistics(timeout), env).await });
+        self.demo.env.spawn(async move {
+            let totals = recorder.run(|timeout| admin.statistics(timeout), env.clone());
+            tokio::join!(totals, recorder.activity.run(|timeout| admin.activity(timeout), env));
+        });
         Ok(operations)
     }
 }

@@ -3,6 +3,24 @@
 use super::{Paging, inputs, views};
 
 inputs! {
+    /// Selects connections to close, by the fields of the list of clients. All given fields must match.
+    struct CloseClients {
+        /// The node; all nodes by default.
+        node: Option<u32>,
+        /// The client's protocol.
+        protocol: Option<String>,
+        /// Its user.
+        user: Option<String>,
+        /// Its self-reported name.
+        client_id: Option<String>,
+        /// Whether to select only clients whose name is empty.
+        unnamed: bool,
+        /// Its host.
+        host: Option<String>,
+        /// The word `close`.
+        confirm: String,
+    }
+
     /// A quota to set or to remove.
     struct SetQuota {
         /// The user that it limits; `*` is the default for each user.
@@ -104,6 +122,14 @@ views! {
         requests_per_s: u64,
         /// The share of time for which quotas hold it.
         throttled_percent: u64,
+    }
+
+    /// The result of closing connections.
+    struct ClosedClients {
+        /// The number of connections that are being closed.
+        connections: u64,
+        /// The errors of the nodes whose connections may still be open.
+        failures: Vec<String>,
     }
 
     /// A page of quotas.

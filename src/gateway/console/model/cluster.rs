@@ -69,6 +69,60 @@ views! {
         version: Option<String>,
         /// Its version as `highwater cluster status` shows it: `<0.1.3` for an older release, and `-` if unknown.
         version_label: String,
+        /// The state of its stored data; null if the node is unreachable, or older than 0.1.3.
+        storage: Option<StorageView>,
+    }
+
+    /// The scrubs, the rebuild and the damage of a node.
+    struct StorageView {
+        /// The progress of its running scrub.
+        scrub: Option<ProgressView>,
+        /// Whether the last attempt to continue that scrub has failed.
+        is_scrub_failing: bool,
+        /// The end of its last complete scrub.
+        scrubbed_ms: Option<u64>,
+        /// The progress of the copies that replace its lost replicas.
+        rebuild: Option<ProgressView>,
+        /// Ranges of its logs that are damaged now, including the lost ones.
+        damaged_ranges: u64,
+        /// Damaged ranges of which no replica has an intact copy.
+        lost_ranges: u64,
+        /// The number of repairs since its start.
+        damage_repaired: u64,
+    }
+
+    /// The progress of a scrub or a rebuild.
+    struct ProgressView {
+        /// The bytes that have been verified or copied.
+        bytes_done: u64,
+        /// The estimated bytes in all.
+        bytes: u64,
+        /// The recent rate.
+        bytes_per_s: u64,
+        /// The estimated time left; null if unknown.
+        left_ms: Option<u64>,
+    }
+
+    /// The disk and memory of the nodes.
+    struct NodeUsageList {
+        /// The nodes that report, by id.
+        items: Vec<NodeUsage>,
+    }
+
+    /// The disk and memory of a node. A figure is null if its operating system does not report it.
+    struct NodeUsage {
+        /// The node's id.
+        id: u32,
+        /// The size of its data directory's file system.
+        disk_bytes: Option<u64>,
+        /// The free space of that file system.
+        disk_free_bytes: Option<u64>,
+        /// The size of its replicas of partitions.
+        stored_bytes: u64,
+        /// The resident memory of its process.
+        memory_bytes: Option<u64>,
+        /// The memory of its control group or machine.
+        memory_limit_bytes: Option<u64>,
     }
 
     /// A page of partitions.
@@ -163,5 +217,10 @@ views! {
         lag_records: u64,
         /// The number of nodes that responded.
         nodes: u64,
+        /// Whether the rates and latencies lack the share of a node that did not respond.
+        is_partial: bool,
+        /// Whether the lag lacks some consumer groups, or counts them twice, because their coordinator has moved or did
+        /// not respond.
+        is_lag_partial: bool,
     }
 }

@@ -4,6 +4,7 @@
 //! Times are milliseconds since 1970. A view never omits a field: an absent value is null.
 
 mod access;
+mod activity;
 mod cluster;
 mod dev;
 mod groups;
@@ -12,7 +13,7 @@ mod queues;
 mod records;
 mod topics;
 
-pub(crate) use {access::*, cluster::*, dev::*, groups::*, mirrors::*, queues::*, records::*, topics::*};
+pub(crate) use {access::*, activity::*, cluster::*, dev::*, groups::*, mirrors::*, queues::*, records::*, topics::*};
 
 use super::schema::{inputs, views};
 

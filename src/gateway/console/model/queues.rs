@@ -1,6 +1,6 @@
 //! Work queues, their jobs and their dead letters.
 
-use super::{Paging, RecordView, inputs, views};
+use super::{Paging, QueueSample, RecordView, inputs, views};
 
 inputs! {
     /// Selects a work queue.
@@ -127,6 +127,8 @@ views! {
         dead_letters: Option<u64>,
         /// Why the numbers are incomplete, or why the queue does not deliver.
         problems: Vec<String>,
+        /// Its latest rates; null if unknown.
+        traffic: Option<QueueSample>,
     }
 
     /// The records of a work queue by state.

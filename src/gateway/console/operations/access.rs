@@ -6,8 +6,12 @@ use highwater_protocol::types::security::{
     Acl, AclFilter, CLUSTER_NAME, EntityName, Operation, QuotaEntity, QuotaKind, ResourceType, UserName,
 };
 use highwater_protocol::{
-    api::StorageQuota,
-    types::security::{Quota, QuotaScope},
+    api::{CloseConnections, StorageQuota},
+    construct,
+    types::{
+        NodeId,
+        security::{Quota, QuotaScope},
+    },
 };
 use std::{cmp::Reverse, collections::HashMap};
 
@@ -43,6 +47,25 @@ impl Operations {
         });
         let is_partial = listing.omitted > 0 || !listing.failed_nodes.is_empty();
         Ok(ClientList { items: items.collect(), paging, is_partial })
+    }
+
+    pub(crate) async fn close_clients(&self, input: CloseClients) -> Result<ClosedClients> {
+        check_confirmed(Some(&input.confirm), "close")?;
+        if input.unnamed && input.client_id.is_some() {
+            return Err(Error::invalid("an unnamed client has no client id", "remove unnamed or client_id"));
+        }
+        let client_id = input.client_id.or(input.unnamed.then(String::new));
+        let selection =
+            construct!(CloseConnections { user: input.user, client_id, host: input.host, protocol: input.protocol });
+
+        let mut closed = ClosedClients::default();
+        for (node, result) in self.admin.close_connections(input.node.map(NodeId), &selection).await? {
+            match result {
+                Ok(connections) => closed.connections += connections,
+                Err(error) => closed.failures.push(format!("node {node}: {error}")),
+            }
+        }
+        Ok(closed)
     }
 
     pub(crate) async fn quotas(&self, query: ListQuery) -> Result<QuotaList> {

@@ -5,6 +5,7 @@ use crate::console::model::*;
 use highwater_protocol::{
     api::{
         HealthReport, NodeState, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, RaftGroupHealth, ReplicaMove,
+        StorageReport, TaskProgress,
     },
     construct,
     types::NodeId,
@@ -31,6 +32,7 @@ impl Operations {
             replicas: node.replicas,
             version: versions.get(node.node).map(str::to_owned),
             version_label: versions.label(node.node).to_owned(),
+            storage: health.storage.iter().find(|report| report.node == node.node).map(storage_view),
         });
 
         let is_available = !health.may_be_stale() && health.groups.iter().all(|group| group.state.can_commit());
@@ -58,6 +60,19 @@ impl Operations {
     pub(crate) async fn history(&self, query: HistoryQuery) -> Result<History> {
         self.admin.check_statistics_access().await?;
         Ok(self.recorder.after(query.after_ms.unwrap_or(0)))
+    }
+
+    pub(crate) async fn node_usage(&self, _: Nothing) -> Result<NodeUsageList> {
+        self.admin.check_statistics_access().await?;
+        let items = self.recorder.resources().into_iter().map(|(node, it)| NodeUsage {
+            id: node.0,
+            disk_bytes: it.disk_bytes,
+            disk_free_bytes: it.disk_free_bytes,
+            stored_bytes: it.stored_bytes,
+            memory_bytes: it.memory_bytes,
+            memory_limit_bytes: it.memory_limit_bytes,
+        });
+        Ok(NodeUsageList { items: items.collect() })
     }
 
     pub(crate) async fn partitions(&self, query: PartitionQuery) -> Result<PartitionList> {
@@ -96,6 +111,24 @@ impl Operations {
             waiting_for: it.waiting_for.clone(),
         });
         Ok(MoveList { items: items.collect(), paging })
+    }
+}
+
+fn storage_view(report: &StorageReport) -> StorageView {
+    let progress = |it: TaskProgress| ProgressView {
+        bytes_done: it.bytes_done,
+        bytes: it.bytes,
+        bytes_per_s: it.bytes_per_s,
+        left_ms: it.seconds_left.map(|seconds| seconds.max(1).saturating_mul(1_000)),
+    };
+    StorageView {
+        scrub: report.scrub.progress.map(progress),
+        is_scrub_failing: report.scrub.is_failing,
+        scrubbed_ms: report.scrub.completed_ms,
+        rebuild: report.rebuild.map(progress),
+        damaged_ranges: report.damaged_ranges,
+        lost_ranges: report.lost_ranges,
+        damage_repaired: report.damage_repaired,
     }
 }
 

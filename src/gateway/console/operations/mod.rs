@@ -2,6 +2,7 @@
 //! returns one view, using only the caller's client.
 
 mod access;
+mod activity;
 mod cluster;
 mod dead_letters;
 mod groups;
@@ -36,6 +37,8 @@ const PER_PAGE_MAX: u32 = 500;
 const WAIT_MS_MAX: u64 = 30_000;
 /// The timeout for a detail that a view can do without, such as the lag of a partition that has no leader.
 const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a detail that every node is asked for, which delays each view while a node hangs.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of a list's items whose details are requested at the same time.
 const CONCURRENT_DETAILS: usize = 50;
 /// The time for which a produced record is retried.

@@ -137,7 +137,7 @@ impl Operations {
         Ok((names, counts.ok().and_then(|counts| counts.into_iter().sum())))
     }
 
-    async fn find_queue(&self, topic: &str, queue: &str) -> Result<(TopicMetadata, GroupName, QueueSpec)> {
+    pub(super) async fn find_queue(&self, topic: &str, queue: &str) -> Result<(TopicMetadata, GroupName, QueueSpec)> {
         let queue: GroupName = queue.parse()?;
         let topic = self.admin.describe_topic(&topic.parse()?).await?;
         match queues_of(&topic.settings).into_iter().find(|(name, _)| *name == queue) {
@@ -148,7 +148,7 @@ impl Operations {
         }
     }
 
-    async fn inspect(&self, topic: &TopicMetadata, queue: &GroupName) -> Result<Partitions> {
+    pub(super) async fn inspect(&self, topic: &TopicMetadata, queue: &GroupName) -> Result<Partitions> {
         // The client knows the leaders only of topics that it has looked up.
         if self.client.topic(&topic.name).await?.id != topic.id {
             self.producer.current_topic(&topic.name).await?;
@@ -186,6 +186,8 @@ impl Operations {
         let depth = partitions.is_ok().then(|| self.depth(known));
         // A dead-letter topic that is not listed may also be hidden from the caller.
         let is_known = dead.is_some() || depth.as_ref().is_some_and(|depth| depth.dead_lettered == 0);
+        // The leaders have checked that the caller may describe the queue.
+        let traffic = self.recorder.activity.latest_of_queue((topic.id, spec.id)).filter(|_| partitions.is_ok());
         let summary = QueueSummary {
             topic: topic.name.to_string(),
             queue: queue.to_string(),
@@ -193,6 +195,7 @@ impl Operations {
             depth,
             dead_letters: dead_letters.filter(|_| is_known),
             problems,
+            traffic,
         };
         (summary, partitions)
     }

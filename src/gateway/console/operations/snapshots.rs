@@ -4,7 +4,7 @@
 //! - Snapshots are never shared between callers, because the nodes filter them by the caller's rights.
 //! - Only a live update uses a snapshot that was requested before the update itself arrived.
 
-use super::{Operations, Result, await_detail};
+use super::{NODE_TIMEOUT, Operations, Result, await_detail};
 use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared},
@@ -13,9 +13,10 @@ use highwater_client::NodeVersions;
 use highwater_protocol::{
     api::{ClusterStatusAnswer, HealthReport, ReplicaMove, TopicMetadata},
     clock,
+    types::TopicId,
 };
 use parking_lot::Mutex;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The age up to which live updates use a snapshot. It grows with the cluster, so that the nodes' work per second does
@@ -42,6 +43,15 @@ pub(super) struct Snapshots {
     state: Snapshot<(ClusterStatusAnswer, HealthReport, NodeVersions)>,
     topics: Snapshot<Vec<TopicMetadata>>,
     moves: Snapshot<Vec<ReplicaMove>>,
+    sizes: Snapshot<TopicSizes>,
+}
+
+/// The sizes of the topics that the caller may describe.
+pub(super) struct TopicSizes {
+    /// The sums over all replicas.
+    pub(super) bytes: BTreeMap<TopicId, u64>,
+    /// Whether every node has responded.
+    pub(super) is_complete: bool,
 }
 
 impl Operations {
@@ -68,6 +78,19 @@ impl Operations {
         let problem = || "no node has a current list of the moves".into();
         let load = async move { Ok(await_detail(admin.moves(), problem).await?.moves) };
         self.reuse_or_load(&self.snapshots.moves, STATE_AGE, Vec::len, load).await
+    }
+
+    pub(super) async fn topic_sizes(&self) -> Result<Arc<TopicSizes>> {
+        let admin = self.admin.clone();
+        let load = async move {
+            let (nodes, is_complete) = admin.topic_sizes(NODE_TIMEOUT).await;
+            let mut bytes = BTreeMap::<TopicId, u64>::new();
+            for (topic, size) in nodes.into_values().flat_map(|node| node.topics) {
+                *bytes.entry(topic).or_default() += size;
+            }
+            Ok(TopicSizes { bytes, is_complete })
+        };
+        self.reuse_or_load(&self.snapshots.sizes, TOPICS_AGE, |sizes| sizes.bytes.len(), load).await
     }
 
     async fn reuse_or_load<T: Send + Sync + 'static>(

@@ -1,21 +1,94 @@
-//! Topics and their settings.
+//! Topics, their settings and their readers.
 
 use super::{
-    DETAIL_TIMEOUT, Operations, Result, bounded, check_confirmed, cluster::Conditions, paginate, queues::queues_of,
+    DETAIL_TIMEOUT, Error, NODE_TIMEOUT, Operations, Result, bounded, check_confirmed, cluster::Conditions, matcher,
+    paginate, queues::queues_of,
 };
-use crate::console::model::*;
+use crate::console::{model::*, schema::shorten};
 use highwater_client::NewTopic;
 use highwater_protocol::{
     api::TopicMetadata,
-    types::{Position, TopicName, settings::is_queue_setting},
+    types::{Position, TopicName, kafka_group::acl_name, settings::is_queue_setting},
 };
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 impl Operations {
-    pub(crate) async fn topics(&self, query: ListQuery) -> Result<TopicList> {
-        let topics = self.all_topics().await?;
-        let (page, paging) = query.select(topics.iter(), |topic| topic.name.to_string())?;
-        Ok(TopicList { items: page.into_iter().map(summarize).collect(), paging })
+    pub(crate) async fn topics(&self, query: TopicListQuery) -> Result<TopicList> {
+        let (topics, sizes) = tokio::try_join!(self.all_topics(), self.topic_sizes())?;
+        let size = |topic: &TopicMetadata| sizes.bytes.get(&topic.id).copied();
+        // The nodes report sizes only to a caller that may describe the topic.
+        let traffic = |topic: &TopicMetadata| size(topic).and_then(|_| self.recorder.activity.latest_traffic(topic.id));
+
+        let matches = matcher(query.search.as_deref());
+        let mut selected: Vec<_> = topics.iter().filter(|topic| matches(topic.name.as_str())).collect();
+        match query.sort.as_deref().unwrap_or("name") {
+            "name" => {}
+            "size" => selected.sort_by_cached_key(|topic| Reverse(size(topic))),
+            "traffic" => selected.sort_by_cached_key(|topic| {
+                let bytes = traffic(topic).and_then(|it| Some(it.produce_bytes_per_s? + it.fetch_bytes_per_s?));
+                // Numbers that are not negative have the order of their bits.
+                Reverse(bytes.map(f64::to_bits))
+            }),
+            other => {
+                return Err(Error::invalid(format!("invalid sort: {:?}", shorten(other)), "use name, size or traffic"));
+            }
+        }
+
+        let (page, paging) = paginate(selected, query.page, query.per_page)?;
+        let items =
+            page.into_iter().map(|it| TopicSummary { stored_bytes: size(it), traffic: traffic(it), ..summarize(it) });
+        Ok(TopicList { items: items.collect(), paging, is_size_partial: !sizes.is_complete })
+    }
+
+    pub(crate) async fn topic_readers(&self, query: ReadersQuery) -> Result<ReaderList> {
+        let topic = self.describable_topic(&query.topic.parse()?).await?;
+        let (nodes, is_complete) = self.admin.inspect_topic(&topic.name, NODE_TIMEOUT).await;
+        // Two nodes report a group for a moment after its coordinator has moved.
+        let readers = nodes.into_values().flat_map(|node| node.readers).map(|reader| (reader.group.clone(), reader));
+        let readers: BTreeMap<_, _> = readers.collect();
+
+        let list = ListQuery { search: query.search, page: query.page, per_page: query.per_page };
+        let (page, paging) = list.select(readers.into_values(), |it| acl_name(it.group.as_str()).into())?;
+        let items = page.into_iter().map(|it| ReaderView {
+            name: it.group.to_string(),
+            id: acl_name(it.group.as_str()).into(),
+            lag: it.lag_records,
+            lag_ms: it.lag_ms,
+        });
+        Ok(ReaderList { items: items.collect(), paging, is_partial: !is_complete })
+    }
+
+    pub(crate) async fn topic_settings(&self, query: SettingsQuery) -> Result<SettingList> {
+        let topic = self.describable_topic(&query.topic.parse()?).await?;
+        let (nodes, is_complete) = self.admin.inspect_topic(&topic.name, NODE_TIMEOUT).await;
+        let own: BTreeMap<_, _> = topic.settings.into_iter().collect();
+
+        let mut values = BTreeMap::<String, BTreeMap<String, Vec<u32>>>::new();
+        for (node, inspection) in nodes {
+            for (name, value) in inspection.settings {
+                values.entry(name).or_default().entry(value).or_default().push(node.0);
+            }
+        }
+        for (name, value) in &own {
+            values.entry(name.clone()).or_insert_with(|| [(value.clone(), Vec::new())].into());
+        }
+
+        let items = values.into_iter().map(|(name, values)| {
+            let do_nodes_agree = values.len() == 1;
+            let effective = values
+                .into_iter()
+                .map(|(value, nodes)| EffectiveValue { value, nodes: if do_nodes_agree { Vec::new() } else { nodes } });
+            SettingView { value: own.get(&name).cloned(), name, effective: effective.collect() }
+        });
+        let partitions = topic.partitions.len() as u64;
+        Ok(SettingList { id: topic.id.to_string(), partitions, items: items.collect(), is_partial: !is_complete })
+    }
+
+    /// Looks a topic up, and fails unless the caller may describe it: the right to read its settings also allows a lookup.
+    pub(super) async fn describable_topic(&self, name: &TopicName) -> Result<TopicMetadata> {
+        let topic = self.admin.describe_topic(name).await?;
+        self.admin.topic_health(name).await?;
+        Ok(topic)
     }
 
     pub(crate) async fn topic(&self, query: TopicQuery) -> Result<TopicView> {
@@ -102,5 +175,7 @@ fn summarize(topic: &TopicMetadata) -> TopicSummary {
         replication_factor: topic.replication_factor,
         leaderless: topic.partitions.iter().filter(|partition| partition.leader.is_none()).count() as u64,
         queues: queues_of(&topic.settings).into_iter().map(|(name, _)| name.to_string()).collect(),
+        stored_bytes: None,
+        traffic: None,
     }
 }

@@ -10,8 +10,9 @@ use minijinja::{Value, value::Serde};
 use std::collections::BTreeMap;
 
 /// Actions that are performed only with the field `confirm`, which `confirm.html` adds.
-const DESTRUCTIVE_ACTIONS: [&str; 13] = [
+const DESTRUCTIVE_ACTIONS: [&str; 14] = [
     "alter_topic",
+    "close_clients",
     "delete_acl",
     "delete_group",
     "delete_topic",
@@ -95,6 +96,7 @@ async fn perform(request: &PageRequest, action: &str) -> Result<Vec<u64>, Error>
         "purge_queue" => count(call!(purge_queue)?),
         "replay" | "replay_all" => count(call!(replay_dead_letters)?),
         "purge_dead_letters" => count(call!(purge_dead_letters)?),
+        "close_clients" => call!(close_clients).map(|closed| vec![closed.connections]),
         "set_quota" => call!(set_quota).map(no_numbers),
         "remove_quota" => remove_quota(request).await,
         "set_user" | "enable_user" | "disable_user" => call!(set_user).map(no_numbers),

@@ -12,10 +12,13 @@ const SPANS_MS: [f64; 4] = [60_000.0, 120_000.0, 300_000.0, 900_000.0];
 type Point = (f64, Option<f64>);
 
 /// Plots the `fields` of `samples`, which are in the order of their `time_ms`, on common axes that start at zero.
-pub(super) fn plot(samples: Vec<Value>, fields: Vec<String>) -> Result<Value, Error> {
+/// A sample whose field `partial` is true has no values.
+pub(super) fn plot(samples: Vec<Value>, fields: Vec<String>, partial: &str) -> Result<Value, Error> {
     let read = |field: &String| -> Result<Vec<Point>, Error> {
         let point = |sample: &Value| {
-            Ok((f64::try_from(sample.get_attr("time_ms")?)?, f64::try_from(sample.get_attr(field)?).ok()))
+            let is_partial = sample.get_attr(partial)?.is_true();
+            let value = f64::try_from(sample.get_attr(field)?).ok().filter(|_| !is_partial);
+            Ok((f64::try_from(sample.get_attr("time_ms")?)?, value))
         };
         samples.iter().map(point).collect()
     };

@@ -12,7 +12,7 @@ mod templates;
 
 use super::{
     Error,
-    model::{HistoryQuery, ListQuery, Nothing, PartitionQuery, ReadRecords, RecordList},
+    model::{HistoryQuery, ListQuery, Nothing, PartitionQuery, ReadRecords, ReadersQuery, RecordList},
     schema::from_pairs,
 };
 use actions::Outcome;
@@ -32,6 +32,7 @@ use tokio::time::timeout;
 const OVERVIEW_PARTITIONS: u32 = 6;
 /// Only the controller knows the moves, and the topology is needed most while it has no leader.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(2);
+const TOPIC_READERS: u32 = 10;
 const LISTED_RECORDS: u32 = 50;
 /// A list shows this much of each key, value and header, and links to the record's own page.
 const LISTED_PAYLOAD_BYTES: u32 = 2 << 10;
@@ -39,12 +40,14 @@ const LISTED_PAYLOAD_BYTES: u32 = 2 << 10;
 const SHOWN_PAYLOAD_BYTES: u32 = 256 << 10;
 
 /// A page that shows one operation, whose input is the page's parameters. The template has the result as `view`.
+/// Further operations may fail alone; each result has its operation's name, and is `none` after an error.
 macro_rules! page_of {
-    ($operation:ident, $template:literal) => {
+    ($operation:ident, $template:literal $(, $detail:ident)*) => {
         page($template, |request: Arc<PageRequest>| async move {
             let input = from_pairs(request.parameters())?;
             let view = request.visit.operations.$operation(input).await?;
-            Ok(context! { view => Serde(view) })
+            $(let $detail = request.visit.operations.$detail(Nothing {}).await.ok();)*
+            Ok(context! { view => Serde(view) $(, $detail => Serde($detail))* })
         })
     };
 }
@@ -56,20 +59,20 @@ pub(super) fn routes() -> Router {
         .route("/topology", page("topology.html", topology))
         .route("/topics", page_of!(topics, "topics.html"))
         .route("/new-topic", page("new_topic.html", |_| async { Ok(context! {}) }))
-        .route("/topics/{topic}", page_of!(topic, "topic.html"))
-        .route("/topics/{topic}/settings", page_of!(topic, "settings.html"))
+        .route("/topics/{topic}", page("topic.html", topic))
+        .route("/topics/{topic}/settings", page_of!(topic_settings, "settings.html"))
         .route("/topics/{topic}/messages", page("messages.html", messages))
         .route("/topics/{topic}/messages/{partition}/{from}", page("message.html", message))
         .route("/groups", page_of!(groups, "groups.html"))
         .route("/groups/{group}", page_of!(group, "group.html"))
         .route("/queues", page_of!(queues, "queues.html"))
-        .route("/queues/{topic}/{queue}", page_of!(queue, "queue.html"))
+        .route("/queues/{topic}/{queue}", page("queue.html", queue))
         .route("/queues/{topic}/{queue}/dead-letters", page_of!(dead_letters, "dead_letters.html"))
         .route("/mirrors", page_of!(mirrors, "mirrors.html"))
         .route("/clients", page_of!(clients, "clients.html"))
         .route("/quotas", page_of!(quotas, "quotas.html"))
-        .route("/users", page_of!(users, "users.html"))
-        .route("/acls", page_of!(acls, "acls.html"))
+        .route("/users", page_of!(users, "users.html", identity))
+        .route("/acls", page_of!(acls, "acls.html", identity))
 }
 
 /// Returns the style sheet, the script and the logo, which need no login.
@@ -132,15 +135,30 @@ fn part<View: Serialize>(result: Result<View, Error>) -> Value {
 async fn overview(request: Arc<PageRequest>) -> Result<Value, Error> {
     let operations = &request.visit.operations;
     let first_partitions = PartitionQuery { per_page: Some(OVERVIEW_PARTITIONS), ..PartitionQuery::default() };
-    let (cluster, history, partitions, dev) = tokio::join!(
+    let charts = async {
+        let history = operations.history(HistoryQuery::default()).await;
+        match &history {
+            // A team's user gets the traffic of its own topics instead.
+            Err(error) if error.status == StatusCode::FORBIDDEN => {
+                let activity = operations.activity(HistoryQuery::default()).await.ok();
+                (history, activity, None)
+            }
+            _ => (history, None, operations.node_usage(Nothing {}).await.ok()),
+        }
+    };
+    let (cluster, (history, activity, usage), identity, partitions, dev) = tokio::join!(
         operations.cluster(Nothing {}),
-        operations.history(HistoryQuery::default()),
+        charts,
+        operations.identity(Nothing {}),
         operations.partitions(first_partitions),
         operations.dev(Nothing {}),
     );
     Ok(context! {
         cluster => Serde(cluster?),
         history => part(history),
+        activity => Serde(activity),
+        usage => Serde(usage),
+        identity => Serde(identity.ok()),
         partitions => part(partitions),
         dev => Serde(dev.ok()),
     })
@@ -150,18 +168,43 @@ async fn topology(request: Arc<PageRequest>) -> Result<Value, Error> {
     let operations = &request.visit.operations;
     let selected_partitions = from_pairs(request.parameters())?;
     let moves_page = request.parameter("moves_page").and_then(|page| page.parse().ok());
-    let (cluster, partitions, moves, dev) = tokio::join!(
+    let (cluster, usage, partitions, moves, dev) = tokio::join!(
         operations.cluster(Nothing {}),
+        operations.node_usage(Nothing {}),
         operations.partitions(selected_partitions),
         timeout(MOVES_TIMEOUT, operations.moves(ListQuery { search: None, page: moves_page, per_page: Some(10) })),
         operations.dev(Nothing {}),
     );
     Ok(context! {
         cluster => Serde(cluster?),
+        usage => Serde(usage.ok()),
         partitions => Serde(partitions?),
         moves => Serde(moves.ok().and_then(Result::ok)),
         dev => Serde(dev.ok()),
     })
+}
+
+async fn topic(request: Arc<PageRequest>) -> Result<Value, Error> {
+    let operations = &request.visit.operations;
+    let selected_topic = from_pairs(request.parameters())?;
+    let selected_samples = from_pairs(request.parameters())?;
+    let readers_page = request.parameter("readers_page").and_then(|page| page.parse().ok());
+    let selected_readers: ReadersQuery = from_pairs(request.parameters())?;
+    let selected_readers = ReadersQuery { page: readers_page, per_page: Some(TOPIC_READERS), ..selected_readers };
+    let (view, history, readers) = tokio::join!(
+        operations.topic(selected_topic),
+        operations.topic_history(selected_samples),
+        operations.topic_readers(selected_readers),
+    );
+    Ok(context! { view => Serde(view?), history => part(history), readers => part(readers) })
+}
+
+async fn queue(request: Arc<PageRequest>) -> Result<Value, Error> {
+    let operations = &request.visit.operations;
+    let selected_queue = from_pairs(request.parameters())?;
+    let selected_samples = from_pairs(request.parameters())?;
+    let (view, history) = tokio::join!(operations.queue(selected_queue), operations.queue_history(selected_samples));
+    Ok(context! { view => Serde(view?), history => part(history) })
 }
 
 async fn messages(request: Arc<PageRequest>) -> Result<Value, Error> {

@@ -19,7 +19,7 @@ macro_rules! sources {
 }
 
 const SOURCES: &[(&str, &str)] = sources! {
-    "base" "layout" "ui" "cluster" "records" "login" "rejected" "error" "confirm"
+    "base" "layout" "ui" "cluster" "charts" "records" "login" "rejected" "error" "confirm"
     "overview" "topology" "topics" "new_topic" "topic" "settings" "messages" "message"
     "groups" "group" "queues" "queue" "dead_letters" "mirrors" "clients" "quotas" "users" "acls"
 };

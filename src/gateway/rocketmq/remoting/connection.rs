@@ -1,6 +1,6 @@
 //! A connection as its handlers see it: the caller's context, requests to the client, and the connection's lifetime.
 
-use super::{Command, command::ONE_WAY_FLAG, outbox::Outbox, state::State};
+use super::{Command, command::ONE_WAY_FLAG, outbox::Outbox, route::Role, state::State};
 use crate::rocketmq::{Context, Error, ErrorKind};
 use highwater_broker::{config::Protocol, runtime::Claim};
 use highwater_protocol::types::NodeId;
@@ -37,6 +37,7 @@ pub(in crate::rocketmq) struct Connection {
     store_host: OnceCell<SocketAddr>,
     /// Whether the client has requested a route.
     pub(super) has_requested_route: Cell<bool>,
+    pub(super) role: Cell<Role>,
     outbox: Rc<Outbox>,
     stage: watch::Sender<Stage>,
     next_opaque: Cell<i32>,
@@ -52,6 +53,7 @@ impl Connection {
             endpoints,
             store_host: OnceCell::new(),
             has_requested_route: Cell::new(false),
+            role: Cell::default(),
             outbox,
             stage: watch::Sender::new(Stage::Open),
             next_opaque: Cell::new(0),

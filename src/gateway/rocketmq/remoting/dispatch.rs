@@ -51,7 +51,14 @@ requests! {
     32 => ListOffsets, offsets::earliest_store_time;
     105 => Metadata, route::route;
     106 => Metadata, route::cluster;
-    28 => Metadata, route::runtime_info;
+    102 => Metadata, topic_admin::delete_name_server_entry;
+    26 => Metadata, broker_admin::config;
+    28 => Metadata, broker_admin::runtime_info;
+    315 => ListOffsets, broker_admin::stats;
+    204 => ListClients, client_admin::producers_of_group;
+    328 => ListClients, client_admin::all_producers;
+    307 => DescribeGroup, client_admin::running_info;
+    309 => DescribeGroup, client_admin::consume_directly;
     34 => Heartbeat, membership::heartbeat;
     35 => Leave, membership::unregister;
     38 => ReadGroup, membership::list_consumers;
@@ -64,7 +71,8 @@ requests! {
     352 => ReadGroup, group_admin::get;
     207 => DeleteGroup, group_admin::delete;
     203 => DescribeGroup, group_admin::connections;
-    208 => DescribeGroup, group_admin::progress;
+    208 => DescribeGroup, progress::of_group;
+    317 => ListGroups, progress::of_all_groups;
     300 => ListGroups, group_admin::groups_of_topic;
     343 => DescribeGroup, group_admin::topics_of_group;
     222 => ResetGroup, group_admin::reset_offsets;

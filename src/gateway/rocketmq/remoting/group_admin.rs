@@ -1,10 +1,10 @@
-//! Administration of subscription groups: their configs, clients, progress and offsets.
+//! Administration of subscription groups: their configs, clients and offsets.
 //!
 //! A subscription group is a consumer group for Remoting clients, and a work queue of each topic for gRPC clients.
 
 use super::{Command, Connection, Response, Status, membership, offsets};
 use crate::rocketmq::{
-    Context, Error, ErrorKind,
+    Context, Error, ErrorKind, filter,
     groups::{self, GroupConfig, GroupSettings},
     names,
 };
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use std::rc::Rc;
 
 /// Number of groups whose configs are read at the same time.
-const CONCURRENT_READS: usize = 16;
+pub(super) const CONCURRENT_READS: usize = 16;
 
 /// Handles request 200.
 pub(super) async fn update(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
@@ -59,7 +59,7 @@ pub(super) async fn get(connection: Rc<Connection>, request: Command) -> Result<
     Ok(Response::ok().json(&complete_config(&group, config)))
 }
 
-/// Handles request 201. It lists the groups that have a config or members, in one response.
+/// Handles request 201. It lists all groups in one response: a stopped one without a config may have a lag too.
 pub(super) async fn list(connection: Rc<Connection>, _: Command) -> Result<Response, Error> {
     let context = connection.context();
     let summaries = all_groups(&context.client().admin()).await?;
@@ -68,10 +68,7 @@ pub(super) async fn list(connection: Rc<Connection>, _: Command) -> Result<Respo
     for summaries in summaries.chunks(CONCURRENT_READS) {
         let configs = join_all(summaries.iter().map(|summary| groups::config(&context, &summary.group))).await;
         for (summary, config) in summaries.iter().zip(configs) {
-            let config = config?;
-            if config.is_some() || summary.members > 0 {
-                table.insert(names::group_name(&summary.group).into(), complete_config(&summary.group, config));
-            }
+            table.insert(names::group_name(&summary.group).into(), complete_config(&summary.group, config?));
         }
     }
 
@@ -135,59 +132,26 @@ pub(super) async fn connections(connection: Rc<Connection>, request: Command) ->
         let remark = format!("consumer group {group} has no Remoting consumers");
         return Ok(Response::status(Status::CONSUMER_NOT_ONLINE, remark));
     }
+    if let Some(Value::Object(subscriptions)) = body.get_mut("subscriptionTable") {
+        subscriptions.values_mut().for_each(add_tags);
+    }
     body.insert("connectionSet".into(), clients.into());
     Ok(Response::ok().json(&body))
 }
 
-/// Handles request 208. The offset of a work queue is its end less its unsettled messages, so that the lag is right.
-pub(super) async fn progress(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
-    let admin = connection.context().client().admin();
-    let group = request.group("consumerGroup")?;
-    let partitions = describe(&admin, &group).await?.map(|description| description.partitions).unwrap_or_default();
-
-    let named = request.get("topicList").filter(|list| !list.is_empty()).or(request.get("topic")).unwrap_or_default();
-    let named = named.split(';').filter(|name| !name.is_empty()).map(|name| names::topic(name)?.stored_topic());
-    let named = named.collect::<Result<Vec<_>, Error>>()?;
-    let is_reported = |topic: &&TopicMetadata| match named.is_empty() {
-        true => topic.settings.has_queue(&group) || partitions.iter().any(|partition| partition.topic == topic.id),
-        false => named.contains(&topic.name),
-    };
-
-    let topics = admin.topics().await?;
-    let mut positions = Vec::new();
-    let mut ends = Vec::new();
-    for topic in topics.iter().filter(is_reported) {
-        let mut add_row = |partition: u32, end: u64, offset: u64| {
-            positions.push((&topic.name, partition, offset));
-            ends.push(end);
-        };
-        if topic.settings.has_queue(&group) {
-            for queue in admin.describe_queue(&group, std::slice::from_ref(&topic.name), None).await? {
-                add_row(queue.partition, queue.state.end, queue.state.end.saturating_sub(queue.state.unsettled));
-            }
-        } else {
-            for (partition, end) in admin.list_offsets(&topic.name, Position::Latest).await? {
-                let progress = partitions.iter().find(|it| it.topic == topic.id && it.partition == partition);
-                add_row(partition, end, progress.and_then(|it| it.committed).unwrap_or(0));
-            }
-        }
+/// Adds the set of tags to a subscription. Tools use it to tell a filtered message from a consumed one.
+fn add_tags(subscription: &mut Value) {
+    if subscription["expressionType"] == filter::TAG {
+        let tags = subscription["subString"].as_str().unwrap_or_default().split("||").map(str::trim);
+        subscription["tagsSet"] = tags.filter(|tag| !matches!(*tag, "" | "*")).collect();
     }
-
-    let times = offsets::store_times_before(&connection, &positions).await;
-    let mut rows = Vec::new();
-    for (((topic, partition, offset), end), time) in positions.into_iter().zip(ends).zip(times) {
-        let row = json!({ "brokerOffset": end, "consumerOffset": offset, "pullOffset": offset, "lastTimestamp": time });
-        rows.push((topic.clone(), partition, row));
-    }
-    Ok(Response::ok().body(format!(r#"{{"consumeTps":0.0,"offsetTable":{}}}"#, offsets::table(rows))))
 }
 
 /// Handles request 300: the groups that read a topic.
 pub(super) async fn groups_of_topic(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
     let admin = connection.context().client().admin();
     let topic = admin.describe_topic(&request.topic("topic")?.stored_topic()?).await?;
-    let queues = topic.settings.queue_groups().filter_map(|name| name.parse().ok());
-    let mut groups: Vec<GroupName> = queues.filter(|queue: &GroupName| !queue.is_reserved()).collect();
+    let mut groups = queue_groups(&topic);
 
     for summaries in all_groups(&admin).await?.chunks(CONCURRENT_READS) {
         let descriptions = join_all(summaries.iter().map(|summary| describe(&admin, &summary.group))).await;
@@ -278,7 +242,7 @@ fn obeys_resets(details: &str) -> bool {
     details["consumeType"] == "CONSUME_PASSIVELY" && matches!(details["language"].as_str(), Some("JAVA" | "GO"))
 }
 
-async fn all_groups(admin: &Admin) -> Result<Vec<GroupSummary>, Error> {
+pub(super) async fn all_groups(admin: &Admin) -> Result<Vec<GroupSummary>, Error> {
     let listing = admin.groups().await?;
     if !listing.homes_missing.is_empty() {
         return Err(Error::new(ErrorKind::Unavailable, "a consumer group coordinator has no leader; try again"));
@@ -286,12 +250,18 @@ async fn all_groups(admin: &Admin) -> Result<Vec<GroupSummary>, Error> {
     Ok(listing.groups)
 }
 
+/// Returns the groups that have a work queue on a topic.
+pub(super) fn queue_groups(topic: &TopicMetadata) -> Vec<GroupName> {
+    let queues = topic.settings.queue_groups().filter_map(|name| name.parse().ok());
+    queues.filter(|queue: &GroupName| !queue.is_reserved()).collect()
+}
+
 /// Whether a consumer group has an offset in a topic, or a member that subscribes to it.
 fn reads(description: &GroupDescription, topic: &TopicMetadata) -> bool {
     description.partitions.iter().any(|partition| partition.topic == topic.id)
 }
 
-async fn describe(admin: &Admin, group: &GroupName) -> Result<Option<GroupDescription>, Error> {
+pub(super) async fn describe(admin: &Admin, group: &GroupName) -> Result<Option<GroupDescription>, Error> {
     match admin.group_description(group).await {
         Err(error) if error.code() == Some(Code::UnknownGroup) => Ok(None),
         description => Ok(Some(description?)),

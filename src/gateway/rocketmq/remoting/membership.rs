@@ -3,7 +3,7 @@
 //!
 //! Version 2 of the heartbeat is not advertised, so clients send their subscriptions every time.
 
-use super::{Command, Connection, Response, Status, offsets, transactions};
+use super::{Command, Connection, Response, Status, clients, offsets, transactions};
 use crate::rocketmq::{
     Error, ErrorKind,
     groups::{Commit, Group, Membership},
@@ -145,6 +145,12 @@ pub(super) async fn heartbeat(connection: Rc<Connection>, request: Command) -> R
     let consumers = heartbeat.consumer_data_set.iter().flatten();
     let renewals = consumers.map(|data| renew(&connection, &heartbeat.client_id, &request, data));
     let outcomes = join_all(renewals.map(async |joined| joined?.await)).await;
+
+    let producers = heartbeat.producer_data_set.into_iter().flatten().map(|data| data.group_name).collect();
+    let consumers = heartbeat.consumer_data_set.into_iter().flatten().zip(&outcomes);
+    let joined = consumers.filter(|(_, outcome)| outcome.is_ok()).map(|(data, _)| data.group_name).collect();
+    clients::seen(&connection, &request, heartbeat.client_id, producers, joined);
+
     outcomes.into_iter().collect::<Result<(), Error>>()?;
     Ok(Response::ok())
 }
@@ -222,6 +228,7 @@ fn check_subscription_bytes(connection: &Connection, group: &GroupName, bytes: u
 
 /// Handles request 35. Clients send it on each of their connections, and are gone when the last member has left.
 pub(super) async fn unregister(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
+    clients::left(&connection, &request);
     if let Some(group) = request.get("producerGroup") {
         transactions::producer_left(&connection, group);
     }

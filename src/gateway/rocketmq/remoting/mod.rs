@@ -9,6 +9,9 @@
 //! - A request that is not in `dispatch` gets the status "not supported"; a malformed frame closes its connection.
 
 mod assignment;
+mod broker_admin;
+mod client_admin;
+mod clients;
 mod command;
 mod connection;
 mod dispatch;
@@ -24,7 +27,9 @@ mod locks;
 mod membership;
 mod offsets;
 mod outbox;
+mod progress;
 mod pull;
+mod relay;
 mod reply;
 mod route;
 mod send;
@@ -40,6 +45,7 @@ mod transactions;
 pub use command::{Command, Response};
 pub(super) use connection::Connection;
 pub(super) use pull::ReadAhead;
+pub(super) use relay::Relay;
 pub use status::Status;
 
 /// Whether requests with this code have a handler.

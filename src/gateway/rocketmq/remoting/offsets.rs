@@ -18,6 +18,7 @@ use highwater_protocol::{
 };
 use serde_json::{Value, json};
 use std::{ops::Range, rc::Rc, time::Duration};
+use tokio::time::Instant;
 
 /// Age of a queue's first message up to which a new consumer group starts there, whichever start its client prefers.
 /// RocketMQ does so while that message is in memory, and applications rely on it when they start beside their producer.
@@ -25,7 +26,7 @@ const RECENT_START_MS: u64 = 3_600_000;
 /// Time after which a client has given up on its request for a committed offset.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Longest time for which a report on queues reads messages for their store times.
-const STORE_TIMES_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const STORE_TIMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of messages that such a report reads at the same time.
 const CONCURRENT_READS: usize = 8;
 
@@ -110,10 +111,13 @@ pub(super) async fn stored_offsets(
 }
 
 /// Returns for each `(topic, partition, offset)` the store time of the message before that offset. It is 0 if there is
-/// none, the caller may not read it, or [`STORE_TIMES_TIMEOUT`] has passed.
-pub(super) async fn store_times_before(connection: &Connection, positions: &[(&TopicName, u32, u64)]) -> Vec<i64> {
+/// none, the caller may not read it, or `deadline` has passed.
+pub(super) async fn store_times_before(
+    connection: &Connection,
+    positions: &[(&TopicName, u32, u64)],
+    deadline: Instant,
+) -> Vec<i64> {
     let context = connection.context();
-    let deadline = clock::now() + STORE_TIMES_TIMEOUT;
     let store_time = async |name: &TopicName, partition: u32, offset: u64| {
         let offset = offset.checked_sub(1).filter(|_| clock::now() < deadline)?;
         context.broker().check(Operation::Read, name.into()).ok()?;

@@ -11,6 +11,7 @@ mod filters;
 mod page;
 mod query;
 mod reader;
+mod repeats;
 
 use crate::rocketmq::groups as enabled;
 pub(super) use query::query;
@@ -26,6 +27,7 @@ use highwater_protocol::{
 };
 use page::{Layout, Limits};
 pub(super) use reader::Reader;
+pub(super) use repeats::RecentQueries;
 use serde::Deserialize;
 use std::{ops::Range, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -283,12 +285,12 @@ async fn fetch(
     };
 
     // A send-back names the topic that the application sees. For a retried message that is the original one.
-    let is_retry = matches!(&queue.target, Target::Retry(owner) if owner == group);
-    let layout = Layout {
-        topic: queue.target.name().into_owned(),
-        location: if is_retry { Location::Retry } else { Location::Topic },
-        store_host: connection.store_host(),
+    let location = match &queue.target {
+        Target::Retry(owner) if owner == group => Location::Retry,
+        Target::DeadLetters(_) => Location::DeadLetters,
+        _ => Location::Topic,
     };
+    let layout = Layout { topic: queue.target.name().into_owned(), location, store_host: connection.store_host() };
     let read = PartitionRead {
         topic,
         partition: queue.partition,

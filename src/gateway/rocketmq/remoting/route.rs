@@ -4,6 +4,7 @@
 //! follow leaders: the queue id is the partition, and every queue has the constant name [`BROKER`], at the node that
 //! responds. The next node adds a write-only name with the same queues, on which producers retry if this node dies.
 //! More names would only make batches smaller, since producers spread their sends over all queues of all names.
+//! Tools get only the first name: they add up what all brokers report, and fail on one that request 106 does not list.
 
 use super::{Command, Connection, Response};
 use crate::rocketmq::{
@@ -18,6 +19,26 @@ use std::rc::Rc;
 const AUTO_CREATE_QUEUES: usize = 8;
 const WRITABLE: u8 = 2;
 const READABLE: u8 = 4;
+
+/// What the requests of a connection have shown about its client.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Role {
+    #[default]
+    Unknown,
+    Tool,
+    Producer,
+}
+
+impl Role {
+    /// Returns the role after a request with this code.
+    pub(super) fn after(self, code: i32) -> Self {
+        match code {
+            10 | 310 | 320 => Self::Producer,
+            21 | 28 | 106 | 201 | 202 | 203 | 206 | 208 | 300 | 315 | 351 if self == Self::Unknown => Self::Tool,
+            _ => self,
+        }
+    }
+}
 
 /// A broker name and its address.
 struct NamedBroker {
@@ -65,14 +86,6 @@ pub(super) async fn cluster(connection: Rc<Connection>, _: Command) -> Result<Re
     Ok(Response::ok().json(&json!({ "brokerAddrTable": table, "clusterAddrTable": { CLUSTER: [BROKER] } })))
 }
 
-/// Serves `GET_BROKER_RUNTIME_INFO`. It has none of RocketMQ's statistics; tools show those as zero or empty.
-pub(super) async fn runtime_info(connection: Rc<Connection>, _: Command) -> Result<Response, Error> {
-    let is_active = connection.context().broker().node_fault().is_none();
-    let version = concat!("highwater-", env!("CARGO_PKG_VERSION"));
-    Ok(Response::ok()
-        .json(&json!({ "table": { "brokerActive": is_active.to_string(), "brokerVersionDesc": version } })))
-}
-
 pub(super) fn queue_count(context: &Context, target: &Target) -> Result<usize, Error> {
     let broker = context.broker();
     let partitions = |topic: &TopicName| {
@@ -96,7 +109,7 @@ pub(super) fn queue_count(context: &Context, target: &Target) -> Result<usize, E
     })
 }
 
-/// Returns [`BROKER`], and then the write-only name, if there is another node.
+/// Returns [`BROKER`], and then the write-only name, if there is another node and the client is not a tool.
 fn brokers(connection: &Connection) -> Vec<NamedBroker> {
     let context = connection.context();
     let broker = context.broker();
@@ -109,6 +122,7 @@ fn brokers(connection: &Connection) -> Vec<NamedBroker> {
     // Nodes behind one load balancer need no names of their own.
     nodes.retain(|_, other| *other != address);
     let next = nodes.range(broker.node()..).next().or(nodes.first_key_value());
+    let next = next.filter(|_| connection.role.get() != Role::Tool);
     let next = next.map(|(node, address)| NamedBroker { name: format!("{BROKER}-{node}"), address: address.clone() });
     std::iter::once(NamedBroker { name: BROKER.into(), address }).chain(next).collect()
 }

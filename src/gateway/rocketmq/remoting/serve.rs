@@ -289,6 +289,7 @@ impl Server {
         // A client over its quota is not read.
         context.broker().meter().admit_before_routing(served.map_or(Kind::Metadata, |(kind, _)| kind)).await;
         connection.set_context(context);
+        connection.role.set(connection.role.get().after(request.code));
 
         let Some((_, handler)) = served else {
             let message = format!("request type {} not supported by Highwater", request.code);

@@ -3,6 +3,7 @@
 /// One field for each module that has such state. It is dropped after the connection's handlers and tasks.
 #[derive(Default)]
 pub(in crate::rocketmq) struct State {
+    pub(super) clients: super::clients::State,
     pub(super) membership: super::membership::State,
     pub(super) pull: super::pull::State,
     pub(super) reply: super::reply::State,

@@ -60,6 +60,13 @@ impl PhysicalOffset {
         Ok(Self { location, partition, offset: packed & ((1 << OFFSET_BITS) - 1) })
     }
 
+    /// Reads the offset in a [message id](Self::message_id), and ignores its address.
+    pub(super) fn of_message_id(id: &str) -> Result<Self, Error> {
+        let digits = id.get(id.len().saturating_sub(16)..).filter(|_| matches!(id.len(), 32 | 56));
+        let packed = digits.and_then(|digits| i64::from_str_radix(digits, 16).ok());
+        Self::unpack(packed.ok_or_else(|| Error::invalid(format!("\"{id:.100}\" is not an offset message id")))?)
+    }
+
     /// Returns the id that RocketMQ's brokers give a message: the store host and the offset, in hexadecimal.
     pub fn message_id(self, store_host: SocketAddr) -> String {
         let mut bytes = Vec::with_capacity(28);
@@ -133,11 +140,35 @@ pub(super) fn queue_offset(messages: &[u8]) -> Option<u64> {
     messages.get(20..)?.first_chunk().copied().map(u64::from_be_bytes)
 }
 
-/// Appends the text form of a delivered message's properties, with the cluster's name, which a replier needs.
+/// Returns a property of one encoded message.
+pub(super) fn property<'a>(message: &'a [u8], name: &str) -> Option<&'a str> {
+    let word = |at: usize| message.get(at..)?.first_chunk().copied().map(u32::from_be_bytes);
+    let body_len_at = if word(36)? & IPV6_FLAGS == 0 { 84 } else { 108 };
+    let topic_len_at = body_len_at + 4 + word(body_len_at)? as usize;
+    let topic_bytes = match *message.get(topic_len_at..)? {
+        [high, low, ..] if word(4)? == MAGIC_LONG_TOPIC => 2 + usize::from(u16::from_be_bytes([high, low])),
+        [len, ..] => 1 + usize::from(len),
+        [] => return None,
+    };
+
+    let properties = str::from_utf8(message.get(topic_len_at + topic_bytes + 2..)?).ok()?;
+    properties.rsplit('\u{2}').find_map(|entry| entry.strip_prefix(name)?.strip_prefix('\u{1}'))
+}
+
+/// Appends the text form of a delivered message's properties. A replier needs the cluster's name in them, and a
+/// consumer traces only messages that have a region.
 pub(super) fn encode_properties(properties: &Properties, out: &mut Vec<u8>) {
     let cluster = [property::CLUSTER, "\u{1}", names::CLUSTER, "\u{2}"];
-    properties.encode(Properties::BYTES_MAX - cluster.map(str::len).iter().sum::<usize>(), out);
-    cluster.into_iter().for_each(|part| out.put_slice(part.as_bytes()));
+    let region = [property::REGION, "\u{1}", names::REGION, "\u{2}"];
+    let len = |parts: [&str; 4]| parts.map(str::len).iter().sum::<usize>();
+
+    let end = out.len() + Properties::BYTES_MAX;
+    properties.encode(Properties::BYTES_MAX - len(cluster), out);
+    for parts in [cluster, region] {
+        if out.len() + len(parts) <= end {
+            parts.into_iter().for_each(|part| out.put_slice(part.as_bytes()));
+        }
+    }
 }
 
 fn put_host(out: &mut Vec<u8>, host: SocketAddr) {

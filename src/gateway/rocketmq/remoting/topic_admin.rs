@@ -14,6 +14,7 @@ use crate::rocketmq::{
 };
 use highwater_protocol::{
     api::{Code, TopicMetadata},
+    clock,
     types::{
         Position, TopicName,
         security::Operation,
@@ -162,6 +163,12 @@ pub(super) async fn delete(connection: Rc<Connection>, request: Command) -> Resu
     }
 }
 
+/// Deletes an entry of the name server's key-value store, which is always empty (request 102). Tools do so after they
+/// have deleted a topic.
+pub(super) async fn delete_name_server_entry(_: Rc<Connection>, _: Command) -> Result<Response, Error> {
+    Ok(Response::ok())
+}
+
 /// Lists the names of the topics (requests 206 and 224). Tools find the consumer groups by their retry topics, so these
 /// are listed even before their first message.
 pub(super) async fn list(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
@@ -218,7 +225,7 @@ pub(super) async fn stats(connection: Rc<Connection>, request: Command) -> Resul
     };
 
     let ends: Vec<_> = ranges.iter().map(|&(queue, _, max)| (&name, queue, max)).collect();
-    let times = offsets::store_times_before(&connection, &ends).await;
+    let times = offsets::store_times_before(&connection, &ends, clock::now() + offsets::STORE_TIMES_TIMEOUT).await;
 
     let row = |((queue, min, max), time): ((u32, u64, u64), i64)| {
         (name.clone(), queue, json!({ "lastUpdateTimestamp": time, "maxOffset": max, "minOffset": min }))
@@ -229,10 +236,19 @@ pub(super) async fn stats(connection: Rc<Connection>, request: Command) -> Resul
 
 /// Returns the message that an offset message id names (request 33).
 pub(super) async fn view_message(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
-    let Some(topic) = request.get("topic") else {
-        return Err(Error::unsupported("a message cannot be viewed without its topic; use a newer client"));
-    };
     let physical = PhysicalOffset::unpack(request.parse("offset")?)?;
+    Ok(Response::ok().body(read_message(&connection, &request, physical).await?))
+}
+
+/// Returns the encoded message at a position in the request's topic.
+pub(super) async fn read_message(
+    connection: &Connection,
+    request: &Command,
+    physical: PhysicalOffset,
+) -> Result<Vec<u8>, Error> {
+    let Some(topic) = request.get("topic") else {
+        return Err(Error::unsupported("a message cannot be found without its topic; use a newer client"));
+    };
     let PhysicalOffset { location, partition, offset } = physical;
     let queue = Queue::new(names::topic(topic)?, partition)?;
 
@@ -243,7 +259,7 @@ pub(super) async fn view_message(connection: Rc<Connection>, request: Command) -
             | (Location::DeadLetters, Target::DeadLetters(_))
     );
     let record = match queue.find(&connection.context(), Operation::Read).await? {
-        Some(found) if is_of_topic => Reader::of(&connection).record(found, partition, offset).await?,
+        Some(found) if is_of_topic => Reader::of(connection).record(found, partition, offset).await?,
         _ => None,
     };
     let missing = || Error::new(ErrorKind::NotFound, format!("topic {topic} has no message with this id"));
@@ -253,7 +269,7 @@ pub(super) async fn view_message(connection: Rc<Connection>, request: Command) -
     let placement = Placement { topic, queue_id: partition, queue_offset: offset, physical, store_host };
     let mut body = Vec::new();
     stored::encode(&message, &placement, &mut body);
-    Ok(Response::ok().body(body))
+    Ok(body)
 }
 
 /// Returns each partition's number, log start and high watermark.

@@ -96,6 +96,7 @@ fn fuzz_request(data: &[u8]) {
         usage: Arc::new(echo),
         reply: Arc::new(echo),
         claim: Arc::new(echo),
+        gateway: Arc::new(echo),
         transaction: Arc::new(echo),
         recovery: Arc::new(echo),
         host: None,
@@ -109,7 +110,7 @@ fn fuzz_request(data: &[u8]) {
         Some(Service::Seed | Service::Entries | Service::Append | Service::Usage | Service::Recovery) => {
             assert_eq!(response, body)
         }
-        Some(Service::Reply | Service::Claim) => assert_eq!(response, body),
+        Some(Service::Reply | Service::Claim | Service::Gateway) => assert_eq!(response, body),
         Some(Service::Transaction) => {
             assert_eq!(response, body);
             decode_checked::<TransactionRequest>(body);

@@ -16,8 +16,9 @@ MODULES = "org.apache.kafka.common.security"
 
 
 class Kafka:
-    def __init__(self, work: Path, directory: Path, nodes: int) -> None:
+    def __init__(self, work: Path, directory: Path, nodes: int, ports: dict[str, int] = PORTS) -> None:
         require_programs("java", "mvn", "openssl")
+        self.ports = ports
         self.directory, self.nodes = directory / "kafka", range(1, nodes + 1)
         self.secrets = directory / "highwater-secrets"
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -44,7 +45,7 @@ class Kafka:
             shutil.rmtree(self.directory / f"data{node}")
 
     def addresses(self, listener: str = "PLAINTEXT") -> str:
-        return ",".join(f"127.0.0.1:{PORTS[listener] + node}" for node in self.nodes)
+        return ",".join(f"127.0.0.1:{self.ports[listener] + node}" for node in self.nodes)
 
     def broker(self) -> Broker:
         wait_until("all of Kafka's nodes", lambda: Broker(self.addresses()).replicas == len(self.nodes))
@@ -82,12 +83,13 @@ class Kafka:
     def write_config(self, node: int) -> str:
         scram = f"{MODULES}.scram.ScramLoginModule required;"
         replicas = len(self.nodes)
+        voters = ",".join(f"{it}@127.0.0.1:{self.ports['CONTROLLER'] + it}" for it in self.nodes)
         config = {
             "process.roles": "broker,controller",
             "node.id": node,
-            "controller.quorum.voters": ",".join(f"{it}@127.0.0.1:{PORTS['CONTROLLER'] + it}" for it in self.nodes),
+            "controller.quorum.voters": voters,
             "controller.listener.names": "CONTROLLER",
-            "listeners": ",".join(f"{name}://127.0.0.1:{port + node}" for name, port in PORTS.items()),
+            "listeners": ",".join(f"{name}://127.0.0.1:{port + node}" for name, port in self.ports.items()),
             "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SSL:SSL,SASL_SSL:SASL_SSL",
             "log.dirs": self.directory / f"data{node}",
             "ssl.keystore.type": "PEM",

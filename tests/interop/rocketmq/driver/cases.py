@@ -1,4 +1,5 @@
 """The cases of each client, and the steps that the driver takes before and after them."""
+import itertools
 import json
 import re
 import time
@@ -25,6 +26,8 @@ CASES = {
     "go": "sync async one_way batch compressed auto_create delay transaction broadcast orderly retry tag_filter sql_filter".split(),
     "java-grpc": "simple push large_body fifo delay transaction invisible_duration retry tag_filter sql_filter shared_log access_key".split(),
     "node": "simple push fifo delay transaction invisible_duration tag_filter".split(),
+    "mqadmin": "connections progress resets groups cluster topics lookup trace foreign_lookup access_key".split(),
+    "dashboard": "cluster topics groups connections lookup dead_letters trace".split(),
 }
 # Cases that wait for none of the clients' long timers.
 SHORT = {
@@ -33,7 +36,7 @@ SHORT = {
 }
 GRPC_CLIENTS = ["java-grpc", "node"]
 MESSAGE_TYPES = {"fifo": "FIFO", "delay": "DELAY", "transaction": "TRANSACTION"}
-HIGHWATER_ONLY = ["shared_log", "access_key"]
+HIGHWATER_ONLY = ["shared_log", "foreign_lookup", "access_key"]
 
 
 def topic_of(client: Client, case: str) -> str:
@@ -45,11 +48,29 @@ def prepare(broker: Broker, client: Client, case: str) -> None:
     broker.create_topic(topic, QUEUES, MESSAGE_TYPES.get(case, "NORMAL"))
     if is_grpc:
         broker.create_group(topic, case == "fifo")
-    if case == "shared_log" and (cluster := broker.cluster):
-        cluster.produce(topic, [{"key": "order-1", "value": "from-kafka", "headers": [("TAGS", b"paid"), ("region", b"eu")]}])
-        line = cluster.directory / f"{topic}.txt"
-        line.write_text("order-1|from-native\n")
-        cluster.highwater("produce", topic, "--file", line, "--key-separator", "|", "-H", "TAGS=paid", "-H", "region=eu")
+    if case == "shared_log" and broker.cluster:
+        write_with_other_protocols(broker.cluster, topic)
+    if case == "foreign_lookup" and broker.cluster:
+        # The id of such a record begins with the checksum of its topic's name. Cases give tools only ids that begin with 127.
+        topic = next(name for number in itertools.count() if crc32c(name := f"{topic}-{number}") >> 24 == 127)
+        broker.create_topic(topic, QUEUES)
+        write_with_other_protocols(broker.cluster, topic)
+
+
+def crc32c(text: str) -> int:
+    crc = 0xFFFFFFFF
+    for byte in text.encode():
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
+    return crc ^ 0xFFFFFFFF
+
+
+def write_with_other_protocols(cluster: Cluster, topic: str) -> None:
+    cluster.produce(topic, [{"key": "order-1", "value": "from-kafka", "headers": [("TAGS", b"paid"), ("region", b"eu")]}])
+    line = cluster.directory / f"{topic}.txt"
+    line.write_text("order-1|from-native\n")
+    cluster.highwater("produce", topic, "--file", line, "--key-separator", "|", "-H", "TAGS=paid", "-H", "region=eu")
 
 
 def run(broker: Broker, client: Client, cases: list[str], env: dict[str, str] | None = None) -> None:

@@ -14,7 +14,15 @@ from java import QUICK_START, build, compile_java, example_of
 SOURCES = Path(__file__).parent.parent
 REMOTING = ["Remoting", "Producers", "Consumers", "Administration"]
 # The classes of each profile of `pom.xml`; the first is the main class.
-JAVA_CLASSES = {"java-5": [*REMOTING, "Load", "Application"], "java-4": REMOTING, "java-grpc": ["Grpc"], "spring": ["Spring"], "bench": ["Bench"]}
+JAVA_CLASSES = {
+    "java-5": [*REMOTING, "Load", "Application"],
+    "java-4": REMOTING,
+    "java-grpc": ["Grpc"],
+    "spring": ["Spring"],
+    "mqadmin": ["MqAdmin", "Tools", *REMOTING],
+    "dashboard": ["Dashboard", "Tools", *REMOTING],
+    "bench": ["Bench"],
+}
 # What the sources say for 5.x, and what 4.9 needs instead: two packages, and the arguments of `deleteTopicInNameServer`.
 IN_JAVA_4 = {
     "remoting.protocol.heartbeat": "common.protocol.heartbeat",

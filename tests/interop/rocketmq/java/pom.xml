@@ -30,6 +30,18 @@
       </dependencies>
     </profile>
     <profile>
+      <id>mqadmin</id>
+      <dependencies>
+        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-tools</artifactId><version>5.5.0</version></dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>dashboard</id>
+      <dependencies>
+        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-tools</artifactId><version>5.3.3</version></dependency>
+      </dependencies>
+    </profile>
+    <profile>
       <id>bench</id>
       <dependencies>
         <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-client</artifactId><version>5.5.0</version></dependency>

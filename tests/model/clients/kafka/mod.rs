@@ -69,6 +69,10 @@ pub struct Kafka {
 
 /// Returns a setting as Kafka's clients write it, if they can.
 pub fn config((name, value): &Change) -> Option<(StrBytes, Option<StrBytes>)> {
+    // Kafka's clients may ask for larger batches than the native setting takes.
+    if name == "max.batch.bytes" && value.as_deref() == Some("33554433") {
+        return None;
+    }
     // Kafka's clients may name codecs that the native producer does not have.
     let (_, name) = SETTINGS.into_iter().find(|(native, _)| native == name && value.as_deref() != Some("gzip"))?;
     Some((name.into(), value.as_deref().map(|value| value.replace("unlimited", "-1").as_str().into())))

@@ -189,6 +189,14 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
         }
 
         K::ReadStatistics => (api::ReadStatistics {}.into(), &[(Describe, Cluster)]),
+        K::ReadActivity => (api::ReadActivity {}.into(), &[(Describe, Cluster)]),
+        // The console's tests check that the response is filtered.
+        K::ReadTopicSizes => (api::ReadTopicSizes {}.into(), &[]),
+        K::InspectTopic => (api::InspectTopic { topic: name }.into(), &[(Describe, Topic)]),
+        K::CloseConnections => {
+            let close = highwater_protocol::construct!(api::CloseConnections { user: Some("nobody".into()) });
+            (close.into(), &[(Alter, Cluster)])
+        }
         K::DescribeStorage => (api::DescribeStorage {}.into(), &[(Describe, Cluster)]),
         K::StartScrub => (api::StartScrub { rate: None }.into(), &[(Alter, Cluster)]),
         K::SetThrottle => (api::SetThrottle { rate: None }.into(), &[(Alter, Cluster)]),

@@ -71,6 +71,7 @@ fn kafka_topic_config_sets_the_documented_native_setting_and_reads_back_as_it_wa
             ("retention.bytes", "5000", "retention.bytes=5000"),
             ("message.timestamp.after.max.ms", "10", "message.timestamp.after.max.ms=10"),
             ("max.message.bytes", "1024", "max.batch.bytes=1024"),
+            ("max.message.bytes", "52428800", "kafka.max.message.bytes=52428800 max.batch.bytes=33554432"),
             ("message.timestamp.type", "LogAppendTime", "message.timestamp.type=LogAppendTime"),
             ("compression.type", "lz4", "compression=lz4"),
             ("compression.type", "snappy", "kafka.compression.type=snappy"),
@@ -81,6 +82,31 @@ fn kafka_topic_config_sets_the_documented_native_setting_and_reads_back_as_it_wa
             assert_eq!(describe(&mut kafka, TOPIC, "refunds", &[name]).await, format!("{name}={value}"));
         }
     });
+}
+
+#[test]
+fn kafka_batch_limit_above_the_largest_batch_is_described_only_until_a_native_client_changes_it() {
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        let name = "max.message.bytes";
+        assert_eq!(set(&mut kafka, false, &[(TOPIC, "orders", &[(name, "52428800")])]).await, [0]);
+        fixture.set("orders", "max.batch.bytes", "4096").await;
+        assert_eq!(describe(&mut kafka, TOPIC, "orders", &[name]).await, "max.message.bytes=4096");
+    });
+}
+
+#[test]
+fn kafka_minimum_of_in_sync_replicas_below_the_majority_reads_back_as_it_was_set() {
+    on_cluster(
+        3,
+        |_| (),
+        async |fixture| {
+            let mut kafka = fixture.connect();
+            let name = "min.insync.replicas";
+            assert_eq!(set(&mut kafka, false, &[(TOPIC, "orders", &[(name, "1")])]).await, [0]);
+            assert_eq!(describe(&mut kafka, TOPIC, "orders", &[name]).await, "min.insync.replicas=1");
+        },
+    );
 }
 
 #[test]

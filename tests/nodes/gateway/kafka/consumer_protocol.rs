@@ -353,7 +353,7 @@ fn group_configs_are_validated_described_and_used() {
 }
 
 #[test]
-fn internal_topic_of_offsets_is_listed_empty_and_read_only() {
+fn internal_topic_of_offsets_is_listed_and_read_only() {
     on_one_node(async |fixture| {
         const OFFSETS_0: (&str, i32) = ("__consumer_offsets", 0);
         fixture.announce_listeners().await;
@@ -368,6 +368,10 @@ fn internal_topic_of_offsets_is_listed_empty_and_read_only() {
         let offsets = kafka.list_offsets(&[(OFFSETS_0, -1), ((OFFSETS_0.0, 99), -1)]).await;
         assert_eq!(offsets, [(0, 0, -1), (UNKNOWN_TOPIC_OR_PARTITION, -1, -1)]);
         assert_eq!(kafka.read(&[OFFSETS_0]).await, [""]);
+        let (name, partition_indexes) = (OFFSETS_0.0.into(), vec![0]);
+        let topics = vec![message!(wire::describe_producers_request::TopicRequest { name, partition_indexes })];
+        let producers = kafka.request(0, message!(wire::DescribeProducersRequest { topics })).await;
+        assert_eq!(producers.topics[0].partitions[0].error_code, 0);
         assert_eq!(kafka.produce(&[(OFFSETS_0, records("a"))]).await, [(INVALID_TOPIC_EXCEPTION, -1)]);
         let topics = vec![message!(wire::create_topics_request::CreatableTopic { name: OFFSETS_0.0.into() })];
         let created = kafka.request(7, message!(wire::CreateTopicsRequest { topics })).await;

@@ -16,6 +16,7 @@ mod limits;
 mod login;
 mod membership;
 mod offsets;
+mod offsets_topic;
 mod produce;
 mod protocol;
 mod reassignments;

@@ -350,28 +350,34 @@ fn leader_serves_a_consumer_that_returns_from_a_follower_without_records_and_lat
 }
 
 #[test]
-fn cluster_places_replicas_even_if_a_kafka_request_assigns_them() {
-    use wire::create_topics_request::*;
+fn new_partitions_are_on_the_nodes_that_a_kafka_request_assigns() {
+    use wire::{create_partitions_request::*, create_topics_request::*};
     on_cluster(
         3,
         |_| (),
         async |fixture| {
-            let assign =
-                |partition_index| message!(CreatableReplicaAssignment { partition_index, broker_ids: vec![3] });
-            let assignments = (0..3).map(assign).collect();
+            let assign = |(partition_index, node)| {
+                message!(CreatableReplicaAssignment { partition_index, broker_ids: vec![node] })
+            };
             let topics = vec![message!(CreatableTopic {
                 name: "placed".into(),
                 num_partitions: -1,
                 replication_factor: -1,
-                assignments
+                assignments: [(2, 2), (0, 3), (1, 3)].map(assign).into()
             })];
-            let created = fixture.connect().request(7, message!(CreateTopicsRequest { topics })).await.topics.remove(0);
+            let mut kafka = fixture.connect();
+            let request = message!(CreateTopicsRequest { topics, timeout_ms: 30_000 });
+            let created = kafka.request(7, request).await.topics.remove(0);
             assert_eq!((created.error_code, created.num_partitions, created.replication_factor), (0, 3, 1));
 
+            let assignments = Some(vec![message!(CreatePartitionsAssignment { broker_ids: vec![3] }); 2]);
+            let topics = vec![message!(CreatePartitionsTopic { name: "placed".into(), count: 5, assignments })];
+            let request = message!(CreatePartitionsRequest { topics, timeout_ms: 30_000 });
+            assert_eq!(kafka.request(3, request).await.results[0].error_code, 0);
+
             let partitions = fixture.native.admin().describe_topic(&topic("placed")).await.unwrap().partitions;
-            let mut nodes: Vec<_> = partitions.into_iter().flat_map(|partition| partition.replicas).collect();
-            nodes.sort();
-            assert_eq!(nodes, [1, 2, 3].map(NodeId));
+            let nodes: Vec<_> = partitions.into_iter().flat_map(|partition| partition.replicas).collect();
+            assert_eq!(nodes, [3, 3, 2, 3, 3].map(NodeId));
         },
     );
 }

@@ -180,6 +180,9 @@ fn kafka_quota_requests_set_find_and_remove_quotas_of_users_and_client_ids() {
         for (entity, value) in [(&[alice][..], 1e6), (&[alice, shop], 2e6), (&[("user", None)], 3e6), (&[shop], 4e6)] {
             assert_eq!(kafka.set_quota(entity, key, Some(value)).await, 0);
         }
+        for absent in ["request_percentage", "controller_mutation_rate"] {
+            assert_eq!(kafka.set_quota(&[alice], absent, None).await, 0, "{absent}");
+        }
         for (entity, key, value) in [
             (&[alice][..], "request_percentage", 50.0),
             (&[alice], key, 0.5),

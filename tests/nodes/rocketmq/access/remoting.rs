@@ -13,12 +13,12 @@ const CODE_LIMIT: i32 = 300_000;
 /// The requests, with the user that may make them. Those without a user are served to all, and name nothing that is
 /// hidden from their caller. The order keeps what later rows need.
 const TABLE: &[(&[i32], Option<&str>)] = &[
-    (&[10, 310, 320, 37, 370, 105, 351, 202, 29, 30, 31], Some(PRODUCER)),
-    (&[34, 38, 203, 41, 42, 11, 361, 33, 36, 15, 14, 32, 208, 352, 12, 300, 343, 400], Some(CONSUMER)),
-    (&[106, 28, 206, 224, 21, 304, 305, 201, 46, 35], None),
+    (&[10, 310, 320, 37, 370, 105, 351, 202, 29, 30, 31, 315], Some(PRODUCER)),
+    (&[34, 38, 203, 41, 42, 11, 361, 33, 36, 15, 14, 32, 208, 352, 12, 300, 343, 400, 307, 309], Some(CONSUMER)),
+    (&[106, 28, 206, 224, 21, 304, 305, 201, 46, 35, 102, 317], None),
     // The right to reply is the knowledge of the request's reply address.
     (&[324, 325], None),
-    (&[17, 18, 200, 225, 222, 207, 215, 216], Some(ADMIN)),
+    (&[26, 204, 328, 17, 18, 200, 225, 222, 207, 215, 216], Some(ADMIN)),
 ];
 
 /// Builds a request with the fields and the body that its handler needs. `handles` has those of earlier responses.
@@ -29,6 +29,7 @@ fn request_for(cluster: &Cluster, code: i32, handles: &[(&str, String)]) -> Comm
     let body = json!({
         "clientID": "test",
         "clientId": "test",
+        "producerDataSet": [{ "groupName": "listed" }],
         "consumerDataSet": [
             { "groupName": "billing", "consumeType": "CONSUME_PASSIVELY", "subscriptionDataSet": [subscription] },
         ],
@@ -47,6 +48,9 @@ fn request_for(cluster: &Cluster, code: i32, handles: &[(&str, String)]) -> Comm
         11 | 361 => return Command { code, ..pull("orders", "billing", 0, 0) },
         36 => Command::new(36).field("originTopic", "orders").field("offset", first_message).field("delayLevel", 1),
         33 => Command::new(33).field("offset", first_message),
+        204 => Command::new(204).field("producerGroup", "listed"),
+        307 | 309 => Command::new(code).field("clientId", "test").field("msgId", "7F000001000026940000000000000000"),
+        315 => Command::new(315).field("statsName", "TOPIC_PUT_NUMS").field("statsKey", "orders"),
         12 => {
             let query = Command::new(12).field("key", "first").field("maxNum", 1);
             query.field("beginTimestamp", 0).field("endTimestamp", i64::MAX)
@@ -98,7 +102,12 @@ fn every_remoting_request_is_served_only_with_the_role_that_it_needs() {
             }
 
             let Some((user, client)) = users.iter().find(|(name, _)| Some(*name) == user) else { continue };
-            let response = client.call(signed(request(), user)).await;
+            let opaque = client.start(signed(request(), user)).await;
+            if matches!(code, 307 | 309) {
+                // The connection is the consumer too.
+                client.respond(&client.request_with_code(code).await, Status::SUCCESS).await;
+            }
+            let response = client.response(opaque).await;
             let is_served = matches!((code, response.status()), (_, Status::SUCCESS) | (12, Status::QUERY_NOT_FOUND));
             assert!(is_served, "request {code}: {response:?}");
         }
@@ -122,6 +131,29 @@ fn retries_and_dead_letters_reach_only_the_users_of_their_consumer_group() {
             let response = stranger.call(signed(pull(topic, "other", 0, 0), STRANGER)).await;
             assert_eq!(response.status(), Status::NO_PERMISSION, "{topic}");
         }
+    });
+}
+
+#[test]
+fn tool_reaches_only_members_of_the_group_and_only_with_messages_that_both_may_read() {
+    run(1, async |cluster: &Cluster| {
+        enforce(cluster).await;
+        let (consumer, stranger, admin) = (connect(cluster, 1), connect(cluster, 1), connect(cluster, 1));
+        admin.ok(signed(send(cluster, "", 4), ADMIN)).await;
+        let consume = || request_for(cluster, 309, &[]);
+
+        let heartbeat = stranger.call(signed(request_for(cluster, 34, &[]), STRANGER)).await;
+        assert_eq!(heartbeat.status(), Status::NO_PERMISSION);
+        assert!(admin.call(signed(consume(), ADMIN)).await.remark.contains("is not online"));
+
+        consumer.ok(signed(request_for(cluster, 34, &[]), CONSUMER)).await;
+        change(cluster, vec![allow(STRANGER, Operation::Read, ResourceType::Group, "billing")]).await;
+        assert_eq!(stranger.call(signed(consume(), STRANGER)).await.status(), Status::NO_PERMISSION);
+
+        let user = CONSUMER.parse().unwrap();
+        let read = Acl::allow(user, Operation::Read, ResourceType::Topic, PatternType::Literal, "orders");
+        change(cluster, vec![SecurityChange::DeleteAcl(read)]).await;
+        assert_eq!(admin.call(signed(consume(), ADMIN)).await.status(), Status::NO_PERMISSION);
     });
 }
 

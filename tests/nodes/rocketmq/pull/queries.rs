@@ -34,6 +34,10 @@ fn rocketmq_query_finds_the_messages_with_a_key_or_an_id_in_its_time_range() {
             highwater_protocol::batch::Record { offset: 1, timestamp: 0, key: None, value: None, headers: Vec::new() };
         let derived = highwater_gateway::rocketmq::message::Message::from_record(&ORDERS, 0, record).id().to_owned();
         assert_eq!(bodies(query(&derived, 0..1).field("_UNIQUE_KEY_QUERY", true)).await, ["o'11"]);
+
+        // Its key is in no header.
+        produce(cluster, 1, &[tagged("native").key("o'2"), tagged("other").key("o'22"), tagged("no key")]).await;
+        assert_eq!(bodies(query("o'2", 0..i64::MAX)).await, ["native"]);
     });
 }
 

@@ -85,7 +85,8 @@ fn stored_rocketmq_message_has_the_layout_that_clients_decode() {
         assert_eq!((bytes.get_i64(), bytes.get_u32(), bytes.get_u32()), (time_ms, 0x0A00_0001, 9_876));
     }
     assert_eq!((bytes.get_u32(), bytes.get_u64()), (3, 0));
-    assert_eq!(bytes, b"\0\0\0\x09123456789\x06orders\0\x20TAGS\x01red\x02CLUSTER\x01DefaultCluster\x02"[..]);
+    let properties = b"TAGS\x01red\x02CLUSTER\x01DefaultCluster\x02MSG_REGION\x01DefaultRegion\x02";
+    assert_eq!(bytes, [&b"\0\0\0\x09123456789\x06orders\0\x39"[..], properties].concat());
 
     let long = encoded(&message, &"t".repeat(128), "[::1]:9876");
     assert_eq!((long.slice(4..).get_u32(), long.slice(36..).get_u32()), (0xDAA3_20AB, 0x30));

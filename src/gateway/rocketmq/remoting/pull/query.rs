@@ -1,6 +1,8 @@
 //! Queries of messages by key or by id (request 12). There is no index: the partitions' leaders scan the time range.
+//!
+//! Filters see only headers, so the leaders pass on all records of other protocols, and this node compares their keys.
 
-use super::{Expression, Pull, Queue, RESPONSE_BYTES_MAX, Reader, fetch, page::Limits};
+use super::{Expression, Pull, Queue, RESPONSE_BYTES_MAX, Reader, fetch, page::Limits, repeats};
 use crate::rocketmq::{
     Error, ErrorKind, filter,
     message::{position_of_derived_id, property},
@@ -22,6 +24,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENT_SCANS: usize = 4;
 /// Maximum number of messages in a response, as in RocketMQ.
 const MESSAGES_MAX: usize = 64;
+/// The field that says whether the key is an id. Java clients always send it.
+const BY_ID_FIELD: &str = "_UNIQUE_KEY_QUERY";
 /// The name under which the reader keeps the pages of queries.
 const QUERIES: GroupName = GroupName::from_static("__highwater-query");
 
@@ -43,6 +47,11 @@ pub(in crate::rocketmq::remoting) async fn query(
     let context = connection.context();
     let name = request.topic("topic")?.stored_topic()?;
     context.broker().check(Operation::Read, (&name).into())?;
+    let may_be_repeat = request.get(BY_ID_FIELD).is_some();
+    if may_be_repeat {
+        repeats::remember(&connection, &request);
+    }
+
     // An id that was derived from a position is in no header.
     let derived = position_of_derived_id(&name, request.text("key")?).filter(|_| is_by_id(&request));
     let query = Query {
@@ -65,25 +74,29 @@ pub(in crate::rocketmq::remoting) async fn query(
         }
     };
 
-    let (messages, _) = query.found.take();
+    let (messages, _permits) = query.found.take();
     if messages.is_empty() {
         return outcome.map(|()| Response::status(Status::QUERY_NOT_FOUND, "no message with this key was found"));
+    }
+    if may_be_repeat && repeats::is_repeat(&connection, &request).await {
+        return Ok(Response::status(Status::QUERY_NOT_FOUND, "the other broker of the route has the same messages"));
     }
     let response = Response::ok().field("indexLastUpdateTimestamp", context.env().now_ms());
     Ok(response.field("indexLastUpdatePhyoffset", 0).body(messages))
 }
 
 fn is_by_id(request: &Command) -> bool {
-    request.get("_UNIQUE_KEY_QUERY") == Some("true")
+    request.get(BY_ID_FIELD) == Some("true")
 }
 
-/// Returns the SQL92 condition that selects the requested messages.
+/// Returns the SQL92 condition that selects the requested messages, and those whose key is in no header.
 fn condition(request: &Command) -> Result<String, Error> {
     let key = request.text("key")?.replace('\'', "''");
-    Ok(match (is_by_id(request), property::KEYS) {
-        (true, _) => format!("{} = '{key}'", property::ID),
-        (false, keys) => format!(
-            "{keys} = '{key}' OR {keys} STARTSWITH '{key} ' OR {keys} ENDSWITH ' {key}' OR {keys} CONTAINS ' {key} '"
+    Ok(match (is_by_id(request), property::ID, property::KEYS) {
+        (true, id, _) => format!("{id} = '{key}'"),
+        (false, id, keys) => format!(
+            "{keys} = '{key}' OR {keys} STARTSWITH '{key} ' OR {keys} ENDSWITH ' {key}' OR {keys} CONTAINS ' {key} ' \
+             OR ({keys} IS NULL AND {id} IS NULL)"
         ),
     })
 }
@@ -115,7 +128,8 @@ impl Query<'_> {
                 Some(pulled) => pulled,
                 None => Box::pin(fetch(self.connection, &reader, Some(self.topic.clone()), &pull)).await?,
             };
-            if stored::queue_offset(&pulled.messages).is_some_and(|offset| offset < end) && self.has_room() {
+            let is_in_range = stored::queue_offset(&pulled.messages).is_some_and(|offset| offset < end);
+            if is_in_range && self.has_key(&pulled.messages) && self.has_room() {
                 let permit = context.pools().response.try_acquire(pulled.messages.len() as u64);
                 let (messages, permits) = &mut *self.found.borrow_mut();
                 permits.push(permit.map_err(|full| overloaded_error(&full))?);
@@ -128,6 +142,12 @@ impl Query<'_> {
             pull.offset = pulled.next_offset;
         }
         Ok(())
+    }
+
+    fn has_key(&self, message: &[u8]) -> bool {
+        let wanted = self.request.get("key").unwrap_or_default();
+        let is_match = |keys: &str| keys == wanted || keys.split(' ').any(|key| key == wanted);
+        is_by_id(self.request) || stored::property(message, property::KEYS).is_some_and(is_match)
     }
 
     fn has_room(&self) -> bool {

@@ -1,0 +1,130 @@
+"""Burrow, kminion in both scrape modes and kafka_exporter must report the same lag as the broker."""
+
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from brokers import Broker
+from cluster import TIMEOUT, result, wait_until
+from confluent_kafka import Consumer, Producer, TopicPartition
+from programs import go_program
+from targets import NATIVE, Lag, Target, background, commit
+
+MONITORS = ("burrow", "kminion_admin_api", "kminion_offsets_topic", "kafka_exporter")
+TOPIC = "lag"
+# Groups without members, with a member of each protocol, and with offsets from transactions.
+IDLE, CLASSIC, MODERN, TRANSACTIONAL = "lag", "lag-classic", "lag-modern", "lag-transactional"
+
+
+class Monitors:
+    """The monitors that run. Each appends its reports to a file."""
+
+    def __init__(self, target: Target, stack: ExitStack) -> None:
+        self.target, self.stack = target, stack
+        self.outputs: dict[str, Path] = {}
+
+    def start(self, suffix: str = "") -> None:
+        for monitor in MONITORS:
+            output = self.outputs[monitor + suffix] = self.target.directory / f"{monitor}{suffix}.json"
+            command = [go_program(self.target.directory.parent), monitor, self.target.broker.servers]
+            self.stack.enter_context(background(command, output, output.with_suffix(".log")))
+
+    def reports(self, name: str) -> list[dict[str, Any]]:
+        return [json.loads(line) for line in self.outputs[name].read_text().split("\n")[:-1]]
+
+    def require(self, when: str, expected: dict[str, Lag | None]) -> None:
+        """Waits until each monitor has made a new report with this lag. `None` stands for a group that is absent."""
+        earlier = {name: len(self.reports(name)) for name in self.outputs}
+        wrong: dict[str, object] = {}
+
+        def agree() -> bool:
+            wrong.clear()
+            for name, count in earlier.items():
+                if not (reports := self.reports(name)[count:]):
+                    wrong[name] = self.outputs[name].with_suffix(".log").read_text()[-300:]
+                elif (found := {group: reports[-1]["lag"].get(group) for group in expected}) != expected:
+                    wrong[name] = {group: lag for group, lag in found.items() if lag != expected[group]}
+            return not wrong
+
+        try:
+            wait_until("the monitors", agree)
+        except AssertionError:
+            raise AssertionError(f"{when}: expected {expected}, found {wrong}") from None
+
+
+@contextmanager
+def member(broker: Broker, group: str, protocol: str) -> Iterator[Consumer]:
+    """A member that keeps polling, and commits only when it is told to."""
+    config = {"group.id": group, "client.id": group, "group.protocol": protocol, "enable.auto.commit": False}
+    stopped = threading.Event()
+    with closing(Consumer(broker.config | config)) as consumer:
+
+        def poll() -> None:
+            while not stopped.is_set():
+                consumer.poll(0.2)
+
+        consumer.subscribe([TOPIC])
+        thread = threading.Thread(target=poll)
+        thread.start()
+        try:
+            wait_until(f"the assignment of {group}", lambda: len(consumer.assignment()) == 3)
+            yield consumer
+        finally:
+            stopped.set()
+            thread.join()
+
+
+def offsets_from(first: int) -> list[TopicPartition]:
+    return [TopicPartition(TOPIC, index, first + index) for index in range(3)]
+
+
+def commit_in_transaction(broker: Broker, first: int) -> None:
+    producer = Producer(broker.config | {"transactional.id": TRANSACTIONAL})
+    with closing(Consumer(broker.config | {"group.id": TRANSACTIONAL})) as consumer:
+        producer.init_transactions(TIMEOUT)
+        producer.begin_transaction()
+        producer.send_offsets_to_transaction(offsets_from(first), consumer.consumer_group_metadata(), TIMEOUT)
+        producer.commit_transaction(TIMEOUT)
+
+
+def lag_monitors(target: Target) -> None:
+    broker = target.broker
+    target.fill(TOPIC)
+    groups = [IDLE, CLASSIC, MODERN, TRANSACTIONAL, *([] if target.kafka else [NATIVE])]
+    with ExitStack() as stack:
+        members = [stack.enter_context(member(broker, *it)) for it in ((CLASSIC, "classic"), (MODERN, "consumer"))]
+        monitors = Monitors(target, stack)
+
+        def commit_all(first: int) -> None:
+            commit(broker, IDLE, TOPIC, first)
+            for consumer in members:
+                wait_until("a commit", lambda it=consumer: it.commit(offsets=offsets_from(first), asynchronous=False))
+            commit_in_transaction(broker, first + 1)
+
+        def compare(when: str, idle_lag: int) -> None:
+            expected: dict[str, Lag | None] = {group: target.lag(group) for group in groups}
+            assert expected[IDLE] == {f"{TOPIC}/{index}": idle_lag for index in range(3)}, expected
+            monitors.require(when, expected)
+
+        commit_all(2)
+        monitors.start()
+        compare("for commits before the start", 8)
+        owners = {f"{TOPIC}/{index}": CLASSIC for index in range(3)}
+        wait_until("Burrow's owners", lambda: monitors.reports("burrow")[-1].get("owners", {}).get(CLASSIC) == owners)
+
+        broker.produce(TOPIC, map(str, range(30)))
+        commit_all(9)
+        compare("after more records and commits", 11)
+
+        target.move_coordinator(CLASSIC)
+        compare("after the coordinator has moved", 11)
+        commit_all(5)
+        compare("after a rewind at the new coordinator", 15)
+        monitors.start("-late")
+        compare("for monitors that start after the move", 15)
+
+        result(broker.admin.delete_consumer_groups([IDLE]))
+        monitors.require("after the group was deleted", {IDLE: None})

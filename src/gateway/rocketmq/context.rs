@@ -4,6 +4,7 @@ use super::Shared;
 use crate::Gateway;
 use highwater_broker::{Broker, runtime::Env, security::quota::Pools};
 use highwater_client::{Client, Producer};
+use highwater_protocol::types::{GroupName, TopicName};
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
@@ -54,6 +55,11 @@ impl Context {
     /// Returns the connection's share of the RocketMQ gateway's memory pools.
     pub(super) fn pools(&self) -> &Pools {
         &self.0.pools
+    }
+
+    /// Counts messages that are delivered to a consumer.
+    pub(super) fn count_deliveries(&self, group: &GroupName, topic: &TopicName, messages: usize) {
+        self.shared().relay.deliveries.record(group, topic, messages, self.env().now_ms());
     }
 
     /// Returns the state that all RocketMQ connections of this node share.

@@ -16,6 +16,7 @@
 
 mod access;
 mod context;
+mod deliveries;
 mod error;
 #[doc(hidden)]
 pub mod filter;

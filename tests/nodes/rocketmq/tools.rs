@@ -77,9 +77,11 @@ fn rocketmq_tool_reaches_one_connection_of_a_consumer_at_another_node() {
         let opaque = tool.start(to_consumer(307).field("jstackEnable", true).field("AccessKey", "secret")).await;
         let call = first.request_with_code(307).await;
         assert_eq!((call.get("jstackEnable"), call.get("AccessKey")), (Some("true"), None));
-        let state = Command { opaque: call.opaque, ..Response::status(Status::SUCCESS, "").command }.body("state");
+        let stacks = vec![7; 2 << 20];
+        let state =
+            Command { opaque: call.opaque, ..Response::status(Status::SUCCESS, "").command }.body(stacks.clone());
         first.write(&frame::encode(&state, Encoding::Json)).await;
-        assert_eq!(tool.response(opaque).await.body, "state");
+        assert!(tool.response(opaque).await.body == stacks);
 
         let consume = async |topic| {
             let sent = tool.ok(send(cluster, topic)).await;
@@ -97,7 +99,6 @@ fn rocketmq_query_that_is_sent_to_both_brokers_of_a_route_finds_each_message_onc
     run(3, async |cluster| {
         cluster.create_topic("orders", 1).await;
         let brokers = [cluster.connect(1), cluster.connect(2)];
-        brokers[0].ok(send(cluster, "orders")).await;
         let finds = async |broker: &TestClient, opaque| {
             let query = Command { opaque, ..Command::new(12) }.field("topic", "orders").field("key", "k");
             let query = query.field("beginTimestamp", 0).field("endTimestamp", i64::MAX).field("maxNum", 64);
@@ -105,11 +106,37 @@ fn rocketmq_query_that_is_sent_to_both_brokers_of_a_route_finds_each_message_onc
             broker.response(opaque).await.status() == Status::SUCCESS
         };
 
+        // What the first broker has not found is no repeat.
+        assert!(!finds(&brokers[0], 50).await);
+        brokers[0].ok(send(cluster, "orders")).await;
+        assert!(finds(&brokers[1], 51).await);
+
         for opaque in [100, 102, 104] {
             assert_eq!(tokio::join!(finds(&brokers[0], opaque), finds(&brokers[1], opaque + 1)), (true, false));
         }
         for opaque in [200, 201] {
             assert!(finds(&brokers[1], opaque).await, "a client with one broker may repeat its query");
+        }
+    });
+}
+
+#[test]
+fn rocketmq_command_that_is_not_supported_names_its_alternative() {
+    run(1, async |cluster| {
+        let tool = cluster.connect(1);
+        let read_only = Command::new(17).field("topic", "orders").field("perm", 4);
+        for (request, alternative) in [
+            (read_only.field("readQueueNums", 1).field("writeQueueNums", 1), "`highwater acl`"),
+            (Command::new(3001), "`highwater user`"),
+            (Command::new(3006), "`highwater acl`"),
+            (Command::new(25), "config file"),
+            (Command::new(100).field("namespace", "mine"), "compacted topic"),
+        ] {
+            let response = tool.call(request).await;
+            assert!(
+                response.status() == Status::NOT_SUPPORTED && response.remark.contains(alternative),
+                "{response:?}"
+            );
         }
     });
 }

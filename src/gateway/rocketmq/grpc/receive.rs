@@ -67,6 +67,7 @@ pub(super) async fn receive(mut call: Call, mut request: ReceiveMessageRequest) 
         leased = receiving => leased?,
     };
 
+    context.count_deliveries(&receive.group, &receive.topic, leased.len());
     let written = (!leased.is_empty()).then(|| give_back_unless_written(&call, receive, &leased));
     call.reply_with(respond(&topic, leased, context.env().now_ms(), written))
 }

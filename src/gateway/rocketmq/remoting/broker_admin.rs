@@ -1,18 +1,22 @@
 //! The requests of tools about the broker: its config and its statistics. The whole cluster counts as one broker.
 
-use super::{Command, Connection, Response, Status};
-use crate::rocketmq::{Context, Error, names, publish};
+use super::{Command, Connection, Response, Status, relay};
+use crate::rocketmq::{
+    Context, Error,
+    deliveries::{self, PERIODS_S, Sums},
+    names, publish,
+};
 use highwater_broker::security::auth::Resource;
-use highwater_protocol::types::{Position, security::Operation};
+use highwater_protocol::types::{Position, TopicName, security::Operation};
 use serde_json::{Map, json};
 use std::{rc::Rc, time::Duration};
 
 /// Longest wait for the traffic figures of the nodes.
 const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The periods of request 315, with their lengths in seconds.
-const PERIODS: [(&str, u32); 3] = [("statsMinute", 60), ("statsHour", 3_600), ("statsDay", 86_400)];
-/// Figures that are not measured, and without which the dashboard fails or `mqadmin clusterList` prints `null`.
-const UNMEASURED: [&str; 7] = [
+/// The names of [`PERIODS_S`] in request 315.
+const PERIOD_NAMES: [&str; 3] = ["statsMinute", "statsHour", "statsDay"];
+/// Figures without which the dashboard fails or `mqadmin clusterList` prints `null`. They are 0 unless they are measured.
+const REQUIRED_FIGURES: [&str; 7] = [
     "getTotalTps",
     "getTransferredTps",
     "pageCacheLockTimeMills",
@@ -52,17 +56,20 @@ pub(super) async fn config(connection: Rc<Connection>, _: Command) -> Result<Res
     Ok(Response::ok().body(lines.concat()))
 }
 
-/// Reports the version, and the rate of writes if the caller may describe the cluster (request 28).
+/// Reports the version, and the rates of writes and deliveries if the caller may describe the cluster (request 28).
 pub(super) async fn runtime_info(connection: Rc<Connection>, _: Command) -> Result<Response, Error> {
     let context = connection.context();
-    let mut table = Map::from_iter(UNMEASURED.map(|name| (name.to_owned(), "0".into())));
+    let mut table = Map::from_iter(REQUIRED_FIGURES.map(|name| (name.to_owned(), "0".into())));
     table.insert("brokerActive".into(), context.broker().node_fault().is_none().to_string().into());
     table.insert("brokerVersionDesc".into(), concat!("highwater-", env!("CARGO_PKG_VERSION")).into());
 
-    if context.broker().may(Operation::Describe, Resource::Cluster)
-        && let Ok(rate) = tokio::time::timeout(2 * ACTIVITY_TIMEOUT, produce_rate(&context)).await
-    {
-        table.insert("putTps".into(), format!("{rate:.2}").into());
+    if context.broker().may(Operation::Describe, Resource::Cluster) {
+        let produced = tokio::time::timeout(2 * ACTIVITY_TIMEOUT, produce_rate(&context));
+        let (produced, delivered) = tokio::join!(produced, relay::delivered(&context, None));
+        let delivered = Some(deliveries::rate(delivered));
+        for (name, rate) in [("putTps", produced.ok()), ("getTransferredTps", delivered), ("getTotalTps", delivered)] {
+            table.extend(rate.map(|rate| (name.to_owned(), format!("{rate:.2}").into())));
+        }
     }
     Ok(Response::ok().json(&json!({ "table": table })))
 }
@@ -77,26 +84,48 @@ async fn produce_rate(context: &Context) -> f64 {
     rate
 }
 
-/// Counts a topic's messages of the last minute, hour and day, from their offsets (request 315).
+/// Counts the messages of the last minute, hour and day that a topic has stored or a group has received (request 315).
 pub(super) async fn stats(connection: Rc<Connection>, request: Command) -> Result<Response, Error> {
-    let name = request.text("statsName")?;
-    if name != "TOPIC_PUT_NUMS" {
-        let remark = format!("the statistic {name:.100} does not exist; Highwater has only TOPIC_PUT_NUMS");
-        return Ok(Response::status(Status::SYSTEM_ERROR, remark));
-    }
-
     let context = connection.context();
-    let admin = context.client().admin();
-    let topic = request.topic("statsKey")?.stored_topic()?;
-    let now_ms = context.env().now_ms().cast_signed();
-    let ends = admin.list_offsets(&topic, Position::Latest).await?;
+    let sums = match request.text("statsName")? {
+        "TOPIC_PUT_NUMS" => stored(&context, &request.topic("statsKey")?.stored_topic()?).await?,
+        "GROUP_GET_NUMS" => delivered(&context, request.text("statsKey")?).await?,
+        name => {
+            let remark = format!("the statistic {name:.100} does not exist; use TOPIC_PUT_NUMS or GROUP_GET_NUMS");
+            return Ok(Response::status(Status::SYSTEM_ERROR, remark));
+        }
+    };
 
     let mut body = Map::new();
-    for (period, seconds) in PERIODS {
-        let starts = admin.list_offsets(&topic, Position::Time(now_ms - 1_000 * i64::from(seconds))).await?;
-        let count = |(partition, start): (&u32, &u64)| ends.get(partition).map_or(0, |end| end.saturating_sub(*start));
-        let sum: u64 = starts.iter().map(count).sum();
-        body.insert(period.into(), json!({ "sum": sum, "tps": sum as f64 / f64::from(seconds), "avgpt": 0.0 }));
+    for ((name, seconds), sum) in PERIOD_NAMES.into_iter().zip(PERIODS_S).zip(sums) {
+        body.insert(name.into(), json!({ "sum": sum, "tps": sum as f64 / f64::from(seconds), "avgpt": 0.0 }));
     }
     Ok(Response::ok().json(&body))
+}
+
+/// Counts a topic's messages from their offsets.
+async fn stored(context: &Context, topic: &TopicName) -> Result<Sums, Error> {
+    let admin = context.client().admin();
+    let now_ms = context.env().now_ms().cast_signed();
+    let ends = admin.list_offsets(topic, Position::Latest).await?;
+
+    let mut sums = Sums::default();
+    for (sum, seconds) in sums.iter_mut().zip(PERIODS_S) {
+        let starts = admin.list_offsets(topic, Position::Time(now_ms - 1_000 * i64::from(seconds))).await?;
+        let count = |(partition, start): (&u32, &u64)| ends.get(partition).map_or(0, |end| end.saturating_sub(*start));
+        *sum = starts.iter().map(count).sum();
+    }
+    Ok(sums)
+}
+
+/// Counts the deliveries of `TOPIC@GROUP`.
+async fn delivered(context: &Context, key: &str) -> Result<Sums, Error> {
+    let invalid = || Error::invalid(format!("invalid statsKey \"{key:.100}\"; use TOPIC@GROUP"));
+    let (topic, group) = key.split_once('@').ok_or_else(invalid)?;
+    let topic = names::topic(topic)?.stored_topic()?;
+    let group = names::group(group)?;
+
+    context.broker().check(Operation::Describe, (&topic).into())?;
+    context.broker().check(Operation::Describe, (&group).into())?;
+    Ok(relay::delivered(context, Some((group, vec![topic]))).await)
 }

@@ -114,7 +114,9 @@ async fn prepare_call(context: &Context, request: &Command) -> Result<(NodeId, C
                 return Ok((node, call));
             }
             Ok(None) => {}
-            Err(failure) => error = failure,
+            Err(failure) => {
+                error = Error::new(failure.kind, format!("consumer {id:.512} was not found, but {failure}"))
+            }
         }
     }
     Err(error)
@@ -128,7 +130,7 @@ async fn call_consumer(context: &Context, node: NodeId, call: Call) -> Result<Re
 
 /// Asks each live node for its clients, this node first.
 async fn list(context: &Context, selection: Selection) -> Vec<(NodeId, Result<Listing, Error>)> {
-    let nodes = [vec![context.broker().node()], context.broker().live_peers()].concat();
+    let nodes = relay::live_nodes(context);
     let listings = relay::ask_each(context, &nodes, &Request::List(selection)).await;
     nodes.into_iter().zip(listings).collect()
 }

@@ -58,7 +58,7 @@ pub(super) enum Selection {
 }
 
 /// The selected clients of one node.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct Listing {
     pub(super) clients: Vec<Listed>,
     /// Whether there are more than [`LISTED_MAX`].

@@ -9,6 +9,21 @@ use std::rc::Rc;
 /// Starts a request.
 pub(super) type Handler = fn(Rc<Connection>, Command) -> LocalBoxFuture<'static, Result<Response, Error>>;
 
+/// Returns the error for a request without a handler. For those of common commands, it names the alternative.
+pub(super) fn unsupported(code: i32) -> Error {
+    let advice = match code {
+        3001..=3005 => "; manage users with `highwater user`",
+        50..=54 | 3006..=3010 => "; manage ACLs with `highwater acl`",
+        205 | 327 | 353 => "; restrict access with `highwater acl`",
+        25 | 318 | 319 => "; the settings are in each node's config file",
+        306 | 316 | 329 => "; messages are deleted by retention, which `highwater topic alter` sets",
+        223 | 321 => "; use `mqadmin consumerProgress` or `mqadmin consumerStatus`",
+        401 => "; to share a queue among consumers, use a gRPC client",
+        _ => "",
+    };
+    Error::unsupported(format!("request type {code} not supported by Highwater{advice}"))
+}
+
 macro_rules! requests {
     ($($($code:literal)|+ => $kind:ident, $module:ident::$handler:ident;)*) => {
         /// Returns the handler of a request, and the native request whose class it has in metrics. The frames of
@@ -51,7 +66,9 @@ requests! {
     32 => ListOffsets, offsets::earliest_store_time;
     105 => Metadata, route::route;
     106 => Metadata, route::cluster;
-    102 => Metadata, topic_admin::delete_name_server_entry;
+    100 => Metadata, key_values::put;
+    101 => Metadata, key_values::get;
+    102 => Metadata, key_values::delete;
     26 => Metadata, broker_admin::config;
     28 => Metadata, broker_admin::runtime_info;
     315 => ListOffsets, broker_admin::stats;

@@ -22,6 +22,7 @@ pub mod fuzz;
 mod group_admin;
 #[cfg(any(test, feature = "testing"))]
 pub mod in_process;
+mod key_values;
 mod listener;
 mod locks;
 mod membership;

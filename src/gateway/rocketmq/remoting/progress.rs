@@ -5,9 +5,9 @@
 use super::{
     Command, Connection, Response,
     group_admin::{CONCURRENT_READS, all_groups, describe, queue_groups},
-    offsets,
+    offsets, relay,
 };
-use crate::rocketmq::{Error, ErrorKind, names};
+use crate::rocketmq::{Error, ErrorKind, deliveries, names};
 use futures_util::future::join_all;
 use highwater_client::{Admin, TopicMetadata};
 use highwater_protocol::{
@@ -46,7 +46,12 @@ pub(super) async fn of_group(connection: Rc<Connection>, request: Command) -> Re
 
     let topics = admin.topics().await?;
     let rows = read_rows(&admin, &group, &topics, &named).await?;
-    Ok(Response::ok().body(encode(&connection, &rows, clock::now() + offsets::STORE_TIMES_TIMEOUT).await))
+    let read_topics = BTreeSet::from_iter(rows.iter().map(|row| row.topic)).into_iter().cloned().collect();
+    let delivered = relay::delivered(&connection.context(), Some((group, read_topics))).await;
+
+    let table = encode(&connection, &rows, clock::now() + offsets::STORE_TIMES_TIMEOUT).await;
+    let rate = json!(deliveries::rate(delivered));
+    Ok(Response::ok().body(format!(r#"{{"consumeTps":{rate},"offsetTable":{table}}}"#)))
 }
 
 /// Handles request 317. With `isOrder` it selects the topics of RocketMQ's global order, of which there are none.
@@ -71,8 +76,8 @@ pub(super) async fn of_all_groups(connection: Rc<Connection>, request: Command) 
                 rows => rows?,
             };
             lag += rows.iter().map(|row| row.end.saturating_sub(row.offset)).sum::<u64>();
-            let stats = encode(&connection, &rows, deadline).await;
-            list += &format!("{{{}:[{stats}]}},", json!(names::group_name(group)));
+            let table = encode(&connection, &rows, deadline).await;
+            list += &format!(r#"{{{}:[{{"offsetTable":{table}}}]}},"#, json!(names::group_name(group)));
         }
         if list.len() > RESPONSE_BYTES_MAX {
             let problem = "the progress of all groups is too large for one response; use `mqadmin consumerProgress`";
@@ -117,7 +122,7 @@ async fn read_rows<'a>(
     Ok(rows)
 }
 
-/// Formats rows as RocketMQ's `ConsumeStats`, with the store times that can be read before `deadline`.
+/// Formats rows as RocketMQ's `offsetTable`, with the store times that can be read before `deadline`.
 async fn encode(connection: &Connection, rows: &[Row<'_>], deadline: Instant) -> String {
     let positions: Vec<_> = rows.iter().map(|row| (row.topic, row.partition, row.offset)).collect();
     let times = offsets::store_times_before(connection, &positions, deadline).await;
@@ -127,5 +132,5 @@ async fn encode(connection: &Connection, rows: &[Row<'_>], deadline: Instant) ->
         let row = json!({ "brokerOffset": end, "consumerOffset": offset, "pullOffset": offset, "lastTimestamp": time });
         table.push((TopicName::clone(topic), *partition, row));
     }
-    format!(r#"{{"consumeTps":0.0,"offsetTable":{}}}"#, offsets::table(table))
+    offsets::table(table)
 }

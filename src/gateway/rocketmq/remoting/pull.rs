@@ -17,7 +17,10 @@ use crate::rocketmq::groups as enabled;
 pub(super) use query::query;
 pub(in crate::rocketmq) use reader::{ReadAhead, State};
 
-use super::{Command, Connection, Response, Status, membership, stored::Location};
+use super::{
+    Command, Connection, Response, Status, membership,
+    stored::{self, Location},
+};
 use crate::rocketmq::{Context, Error, ErrorKind, filter, names::Target, publish};
 use bytes::Bytes;
 use highwater_client::{PartitionRead, Topic};
@@ -187,8 +190,12 @@ pub(super) async fn pull(connection: Rc<Connection>, request: Command) -> Result
         let problem = format!("consumer group {} is disabled; set its consumeEnable to true", pull.group);
         return Err(Error::new(ErrorKind::Denied, problem));
     }
+    let deliver = |pulled: Pulled| {
+        context.count_deliveries(&pull.group, &pull.queue.name, stored::count(&pulled.messages));
+        Response::from(pulled)
+    };
     if let Some(pulled) = topic.as_ref().and_then(|topic| reader.take_read_ahead(topic, &pull)) {
-        return Ok(pulled.into());
+        return Ok(deliver(pulled));
     }
 
     let pulled = tokio::select! {
@@ -198,7 +205,7 @@ pub(super) async fn pull(connection: Rc<Connection>, request: Command) -> Result
     };
     // The leader knows only the topic, and the pull may have waited for long.
     context.broker().check(Operation::Read, (&pull.group).into())?;
-    Ok(pulled.into())
+    Ok(deliver(pulled))
 }
 
 /// Serves `CHECK_CLIENT_CONFIG`, with which a consumer checks its filter at its start.

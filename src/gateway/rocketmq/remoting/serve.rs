@@ -253,6 +253,8 @@ impl Server {
         let pool = match code.map(dispatch::find) {
             None | Some(Some((Kind::Produce, _))) => &self.pools.produce,
             Some(_) if len <= CONTROL_FRAME_BYTES_MAX => &self.pools.control,
+            // No request has this code. A consumer's state with the stacks of its threads can have megabytes.
+            Some(None) if code == Some(Status::SUCCESS.0) => &self.pools.produce,
             Some(_) => {
                 let reason = format!("request is too large: {len} bytes (max {CONTROL_FRAME_BYTES_MAX})");
                 return Err(StreamEnded::rejected(reason));
@@ -292,8 +294,7 @@ impl Server {
         connection.role.set(connection.role.get().after(request.code));
 
         let Some((_, handler)) = served else {
-            let message = format!("request type {} not supported by Highwater", request.code);
-            return responder.respond(Err(Error::unsupported(message)), None);
+            return responder.respond(Err(dispatch::unsupported(request.code)), None);
         };
         if kind == Kind::Produce && self.redirector.is_cut_off(&self.gateway.0.broker, responder.received) {
             return responder.respond(Err(Error::new(ErrorKind::Unavailable, CUT_OFF)), None);

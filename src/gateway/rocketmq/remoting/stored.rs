@@ -140,6 +140,12 @@ pub(super) fn queue_offset(messages: &[u8]) -> Option<u64> {
     messages.get(20..)?.first_chunk().copied().map(u64::from_be_bytes)
 }
 
+/// Returns the number of encoded messages, each of which begins with its size.
+pub(super) fn count(messages: &[u8]) -> usize {
+    let next = |at: &usize| Some(at + u32::from_be_bytes(*messages.get(*at..)?.first_chunk()?) as usize);
+    std::iter::successors(next(&0), next).count()
+}
+
 /// Returns a property of one encoded message.
 pub(super) fn property<'a>(message: &'a [u8], name: &str) -> Option<&'a str> {
     let word = |at: usize| message.get(at..)?.first_chunk().copied().map(u32::from_be_bytes);

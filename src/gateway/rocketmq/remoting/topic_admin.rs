@@ -116,7 +116,10 @@ async fn apply(context: &Context, config: &TopicConfig) -> Result<(), Error> {
     let queues = config.read_queue_nums.max(config.write_queue_nums);
     let type_change = config.message_type_change()?;
     if config.perm & READ_WRITE != READ_WRITE {
-        return Err(Error::unsupported(format!("perm {} is not supported; use 6, and ACLs", config.perm)));
+        return Err(Error::unsupported(format!(
+            "perm {} is not supported; use 6, and restrict access with `highwater acl`",
+            config.perm
+        )));
     }
     if queues == 0 || queues > 1 && !matches!(target, Target::Topic(_)) {
         return Err(Error::invalid(format!("topic {} cannot have {queues} queues; use 1", config.topic_name)));
@@ -161,12 +164,6 @@ pub(super) async fn delete(connection: Rc<Connection>, request: Command) -> Resu
         Err(error) if error.code() != Some(Code::UnknownTopic) => Err(error.into()),
         _ => Ok(Response::ok()),
     }
-}
-
-/// Deletes an entry of the name server's key-value store, which is always empty (request 102). Tools do so after they
-/// have deleted a topic.
-pub(super) async fn delete_name_server_entry(_: Rc<Connection>, _: Command) -> Result<Response, Error> {
-    Ok(Response::ok())
 }
 
 /// Lists the names of the topics (requests 206 and 224). Tools find the consumer groups by their retry topics, so these

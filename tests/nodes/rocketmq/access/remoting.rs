@@ -15,7 +15,7 @@ const CODE_LIMIT: i32 = 300_000;
 const TABLE: &[(&[i32], Option<&str>)] = &[
     (&[10, 310, 320, 37, 370, 105, 351, 202, 29, 30, 31, 315], Some(PRODUCER)),
     (&[34, 38, 203, 41, 42, 11, 361, 33, 36, 15, 14, 32, 208, 352, 12, 300, 343, 400, 307, 309], Some(CONSUMER)),
-    (&[106, 28, 206, 224, 21, 304, 305, 201, 46, 35, 102, 317], None),
+    (&[106, 28, 206, 224, 21, 304, 305, 201, 46, 35, 100, 101, 102, 317], None),
     // The right to reply is the knowledge of the request's reply address.
     (&[324, 325], None),
     (&[26, 204, 328, 17, 18, 200, 225, 222, 207, 215, 216], Some(ADMIN)),
@@ -48,6 +48,7 @@ fn request_for(cluster: &Cluster, code: i32, handles: &[(&str, String)]) -> Comm
         11 | 361 => return Command { code, ..pull("orders", "billing", 0, 0) },
         36 => Command::new(36).field("originTopic", "orders").field("offset", first_message).field("delayLevel", 1),
         33 => Command::new(33).field("offset", first_message),
+        100 => Command::new(100).field("namespace", "ORDER_TOPIC_CONFIG"),
         204 => Command::new(204).field("producerGroup", "listed"),
         307 | 309 => Command::new(code).field("clientId", "test").field("msgId", "7F000001000026940000000000000000"),
         315 => Command::new(315).field("statsName", "TOPIC_PUT_NUMS").field("statsKey", "orders"),
@@ -130,6 +131,19 @@ fn retries_and_dead_letters_reach_only_the_users_of_their_consumer_group() {
 
             let response = stranger.call(signed(pull(topic, "other", 0, 0), STRANGER)).await;
             assert_eq!(response.status(), Status::NO_PERMISSION, "{topic}");
+        }
+    });
+}
+
+#[test]
+fn rate_of_a_group_needs_the_rights_to_describe_it_and_its_topic() {
+    run(1, async |cluster: &Cluster| {
+        enforce(cluster).await;
+        change(cluster, vec![allow(STRANGER, Operation::Read, ResourceType::Group, "billing")]).await;
+        for (user, is_served) in [(CONSUMER, true), (PRODUCER, false), (STRANGER, false)] {
+            let request = Command::new(315).field("statsName", "GROUP_GET_NUMS").field("statsKey", "orders@billing");
+            let response = connect(cluster, 1).call(signed(request, user)).await;
+            assert_eq!(response.status() == Status::SUCCESS, is_served, "{user}: {response:?}");
         }
     });
 }

@@ -42,6 +42,59 @@ fn rocketmq_query_finds_the_messages_with_a_key_or_an_id_in_its_time_range() {
 }
 
 #[test]
+fn rocketmq_query_begins_with_the_newest_messages_and_misses_none() {
+    run(1, async |cluster| {
+        cluster.create_topic("orders", 6).await;
+        // The first offsets of the windows are 2,976, 928 and 0.
+        let matching = [0, 927, 928, 2_975, 2_976, 3_999];
+        let record = |n| tagged(&format!("{n}")).header("KEYS", if matching.contains(&n) { "k" } else { "other" });
+        produce(cluster, 1, &Vec::from_iter((0..4_000).map(record))).await;
+
+        let bodies = async |count: u32| {
+            let request = Command::new(12).field("maxNum", count).field("topic", "orders").field("key", "k");
+            let response =
+                cluster.connect(1).ok(request.field("beginTimestamp", 0).field("endTimestamp", i64::MAX)).await;
+            Vec::from_iter(messages(&response).into_iter().map(|message| message.body))
+        };
+        assert_eq!(bodies(2).await, ["2976", "3999"]);
+
+        produce(cluster, 1, &[tagged("last").header("KEYS", "k").partition(5)]).await;
+        assert_eq!(bodies(64).await, ["0", "927", "928", "2975", "2976", "3999", "last"]);
+    });
+}
+
+#[test]
+fn rocketmq_tools_see_the_rate_of_a_group_whose_consumers_use_other_nodes() {
+    run(3, async |cluster| {
+        let tool = start_with(cluster, &["a"; 3]).await;
+        let consumers = [cluster.connect(2), cluster.connect(3)];
+        for second in 0..90 {
+            assert_eq!(messages(&PULL.send(&consumers[second % 2]).await).len(), 3);
+            sleep(SECOND).await;
+        }
+
+        let stats = async |key: &str| {
+            let request = Command::new(315).field("statsName", "GROUP_GET_NUMS").field("statsKey", key);
+            let body: serde_json::Value = tool.ok(request).await.json().unwrap();
+            ["statsMinute", "statsHour", "statsDay"].map(|period| body[period]["sum"].as_u64().unwrap())
+        };
+        let [minute, hour, day] = stats("orders@billing").await;
+        assert!((170..=185).contains(&minute) && hour == 270 && day == 270, "{minute} {hour} {day}");
+        assert_eq!(stats("orders@audit").await, [0; 3]);
+
+        let progress = tool.ok(Command::new(208).field("consumerGroup", "billing").field("topic", "orders")).await;
+        let progress = str::from_utf8(&progress.body).unwrap().split([':', ',']).nth(1).unwrap().to_owned();
+        let info: serde_json::Value = tool.ok(Command::new(28)).await.json().unwrap();
+        for rate in [progress.as_str(), info["table"]["getTransferredTps"].as_str().unwrap()] {
+            assert!((2.8..3.1).contains(&rate.parse::<f64>().unwrap()), "{rate}");
+        }
+
+        sleep(70 * SECOND).await;
+        assert_eq!(stats("orders@billing").await, [0, 270, 270]);
+    });
+}
+
+#[test]
 fn rocketmq_tools_find_a_consumer_group_that_has_never_failed_with_its_topics_and_its_progress() {
     run(1, async |cluster| {
         let admin = start_with(cluster, &[]).await;

@@ -1,5 +1,8 @@
 //! Queries of messages by key or by id (request 12). There is no index: the partitions' leaders scan the time range.
 //!
+//! A query may run out of time, so it goes backwards from the newest messages, in windows that double in size, and the
+//! partitions take turns.
+//!
 //! Filters see only headers, so the leaders pass on all records of other protocols, and this node compares their keys.
 
 use super::{Expression, Pull, Queue, RESPONSE_BYTES_MAX, Reader, fetch, page::Limits, repeats};
@@ -9,19 +12,22 @@ use crate::rocketmq::{
     publish,
     remoting::{Command, Connection, Response, Status, offsets::offset_at, stored},
 };
-use futures_util::{StreamExt as _, stream};
+use futures_util::future::join_all;
 use highwater_broker::{runtime::BytePermit, security::quota::overloaded_error};
 use highwater_client::Topic;
 use highwater_protocol::{
     clock,
     types::{GroupName, Position, security::Operation},
 };
-use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc, time::Duration};
+use tokio::{sync::Semaphore, time::timeout};
 
 /// Longest time for which a query scans. Java clients wait for 18 s.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of partitions that a query scans at the same time.
 const CONCURRENT_SCANS: usize = 4;
+/// Number of offsets in the first window of a partition.
+const FIRST_WINDOW: u64 = 1_024;
 /// Maximum number of messages in a response, as in RocketMQ.
 const MESSAGES_MAX: usize = 64;
 /// The field that says whether the key is an id. Java clients always send it.
@@ -29,14 +35,18 @@ const BY_ID_FIELD: &str = "_UNIQUE_KEY_QUERY";
 /// The name under which the reader keeps the pages of queries.
 const QUERIES: GroupName = GroupName::from_static("__highwater-query");
 
+/// An encoded message, with its permit of the response pool.
+type Found = (Vec<u8>, BytePermit);
+
 struct Query<'a> {
     connection: &'a Connection,
     request: &'a Command,
     topic: Arc<Topic>,
     condition: String,
     messages_max: usize,
-    /// The encoded messages that were found, and a permit of the response pool for each.
-    found: RefCell<(Vec<u8>, Vec<BytePermit>)>,
+    turns: Semaphore,
+    /// By partition and offset.
+    found: RefCell<BTreeMap<(u32, u64), Found>>,
 }
 
 /// Serves `QUERY_MESSAGE`. After [`SCAN_TIMEOUT`] it responds with the messages that it has found by then.
@@ -47,10 +57,7 @@ pub(in crate::rocketmq::remoting) async fn query(
     let context = connection.context();
     let name = request.topic("topic")?.stored_topic()?;
     context.broker().check(Operation::Read, (&name).into())?;
-    let may_be_repeat = request.get(BY_ID_FIELD).is_some();
-    if may_be_repeat {
-        repeats::remember(&connection, &request);
-    }
+    let running = request.get(BY_ID_FIELD).map(|_| repeats::Running::start(&connection, &request));
 
     // An id that was derived from a position is in no header.
     let derived = position_of_derived_id(&name, request.text("key")?).filter(|_| is_by_id(&request));
@@ -60,27 +67,40 @@ pub(in crate::rocketmq::remoting) async fn query(
         topic: publish::find_topic(&context, &name, None).await?,
         condition: if derived.is_some() { format!("{} IS NULL", property::ID) } else { condition(&request)? },
         messages_max: request.parse::<usize>("maxNum")?.min(MESSAGES_MAX),
+        turns: Semaphore::new(CONCURRENT_SCANS),
         found: RefCell::default(),
     };
+    let times_ms = request.parse("beginTimestamp")?..request.parse::<i64>("endTimestamp")?.saturating_add(1);
 
-    let partitions = (0..query.topic.partitions).filter(|it| derived.is_none_or(|(partition, _)| partition == *it));
-    let scans = stream::iter(partitions).map(|partition| query.scan(partition, derived.map(|(_, offset)| offset)));
-    let scans = scans.buffered(CONCURRENT_SCANS);
-    let outcome = match tokio::time::timeout(SCAN_TIMEOUT, scans.collect::<Vec<_>>()).await {
-        Ok(outcomes) => outcomes.into_iter().collect::<Result<(), Error>>(),
-        Err(_) => {
-            let problem = format!("no message was found within {SCAN_TIMEOUT:?}; query a shorter time range");
-            Err(Error::new(ErrorKind::Unavailable, problem))
+    let scans = async {
+        if let Some((partition, offset)) = derived {
+            let exists = partition < query.topic.partitions;
+            return if exists { query.scan(partition, offset..offset.saturating_add(1)).await } else { Ok(()) };
         }
+        let scans = (0..query.topic.partitions).map(|partition| query.scan_backwards(partition, &times_ms));
+        join_all(scans).await.into_iter().collect()
     };
+    let outcome = timeout(SCAN_TIMEOUT, scans).await.unwrap_or_else(|_| {
+        let problem = format!("the search did not finish within {SCAN_TIMEOUT:?}; query a shorter time range");
+        Err(Error::new(ErrorKind::Unavailable, problem))
+    });
 
-    let (messages, _permits) = query.found.take();
-    if messages.is_empty() {
+    let found = query.found.take();
+    if let Err(error) = &outcome {
+        // Java clients report every failure of a query as "no message", and no response can say that it is partial.
+        let client = connection.peer_address();
+        tracing::warn!(topic = %name, %client, found = found.len(), %error, "RocketMQ message lookup is incomplete");
+    }
+    if found.is_empty() {
         return outcome.map(|()| Response::status(Status::QUERY_NOT_FOUND, "no message with this key was found"));
     }
-    if may_be_repeat && repeats::is_repeat(&connection, &request).await {
+    if let Some(running) = running
+        && running.found_is_repeat(&connection, &request).await
+    {
         return Ok(Response::status(Status::QUERY_NOT_FOUND, "the other broker of the route has the same messages"));
     }
+
+    let messages = Vec::from_iter(found.values().map(|(message, _)| message.as_slice())).concat();
     let response = Response::ok().field("indexLastUpdateTimestamp", context.env().now_ms());
     Ok(response.field("indexLastUpdatePhyoffset", 0).body(messages))
 }
@@ -102,23 +122,32 @@ fn condition(request: &Command) -> Result<String, Error> {
 }
 
 impl Query<'_> {
-    /// Scans the request's time range, or `only` one offset.
-    async fn scan(&self, partition: u32, only: Option<u64>) -> Result<(), Error> {
+    async fn scan_backwards(&self, partition: u32, times_ms: &Range<i64>) -> Result<(), Error> {
         let context = self.connection.context();
         let at = |ms: i64| offset_at(&context, Some(&*self.topic), partition, Position::Time(ms.max(0)));
-        let (offset, end) = match only {
-            Some(offset) => (offset, offset.saturating_add(1)),
-            None => {
-                let first = at(self.request.parse("beginTimestamp")?).await?;
-                (first, at(self.request.parse::<i64>("endTimestamp")?.saturating_add(1)).await?)
-            }
+        let mut remaining = {
+            let _turn = self.turns.acquire().await;
+            at(times_ms.start).await?..at(times_ms.end).await?
         };
 
+        let mut window = FIRST_WINDOW;
+        while !remaining.is_empty() && self.has_room() {
+            let _turn = self.turns.acquire().await;
+            let start = remaining.end.saturating_sub(window).max(remaining.start);
+            self.scan(partition, start..remaining.end).await?;
+            remaining.end = start;
+            window = window.saturating_mul(2);
+        }
+        Ok(())
+    }
+
+    async fn scan(&self, partition: u32, Range { start, end }: Range<u64>) -> Result<(), Error> {
+        let context = self.connection.context();
         let reader = Reader::of(self.connection);
         let mut pull = Pull {
             group: QUERIES,
             queue: Queue::new(self.request.topic("topic")?, partition)?,
-            offset,
+            offset: start,
             expression: Expression { kind: filter::SQL92, text: &self.condition },
             limits: Limits { messages: 1, bytes: RESPONSE_BYTES_MAX },
             wait_until: clock::now(),
@@ -128,12 +157,13 @@ impl Query<'_> {
                 Some(pulled) => pulled,
                 None => Box::pin(fetch(self.connection, &reader, Some(self.topic.clone()), &pull)).await?,
             };
-            let is_in_range = stored::queue_offset(&pulled.messages).is_some_and(|offset| offset < end);
-            if is_in_range && self.has_key(&pulled.messages) && self.has_room() {
+            if let Some(offset) = stored::queue_offset(&pulled.messages).filter(|offset| *offset < end)
+                && self.has_key(&pulled.messages)
+                && self.has_room()
+            {
                 let permit = context.pools().response.try_acquire(pulled.messages.len() as u64);
-                let (messages, permits) = &mut *self.found.borrow_mut();
-                permits.push(permit.map_err(|full| overloaded_error(&full))?);
-                messages.extend_from_slice(&pulled.messages);
+                let permit = permit.map_err(|full| overloaded_error(&full))?;
+                self.found.borrow_mut().insert((partition, offset), (pulled.messages.to_vec(), permit));
             }
 
             if pulled.next_offset <= pull.offset {
@@ -151,7 +181,8 @@ impl Query<'_> {
     }
 
     fn has_room(&self) -> bool {
-        let (messages, permits) = &*self.found.borrow();
-        permits.len() < self.messages_max && messages.len() < RESPONSE_BYTES_MAX
+        let found = self.found.borrow();
+        let bytes: usize = found.values().map(|(message, _)| message.len()).sum();
+        found.len() < self.messages_max && bytes < RESPONSE_BYTES_MAX
     }
 }

@@ -3,8 +3,10 @@
 //! Both have the same messages, so the second must respond with none. Its request has the same fields, comes from the
 //! same host, and has the next `opaque`.
 //!
-//! **Invariant:** a query counts as a repeat only after it has withdrawn its own entry. So the next query cannot count
-//! as its repeat in turn, and of two requests at least one gets the messages.
+//! **Invariants**
+//! - A query counts as a repeat only if the first one has found messages, so a failure of that node hides none.
+//! - It does so only after it has withdrawn its own entry. So the next query cannot count as its repeat in turn, and of
+//!   two requests at least one gets the messages.
 
 use crate::rocketmq::remoting::{
     Command, Connection,
@@ -14,44 +16,68 @@ use highwater_protocol::clock;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use std::{collections::VecDeque, sync::Arc, time::Duration};
-use tokio::time::Instant;
+use tokio::{sync::oneshot, time::Instant};
 
 /// Number of queries that a node remembers.
 const QUERIES_MAX: usize = 1_024;
 /// Time for which it remembers them: longer than a scan.
 const LIFETIME: Duration = Duration::from_secs(15);
 
-/// The fingerprints of this node's latest queries, with their times of arrival. Clones share them.
+/// This node's latest queries. Clones share them.
 #[derive(Clone, Default)]
-pub(in crate::rocketmq::remoting) struct RecentQueries(Arc<Mutex<VecDeque<(u64, Instant)>>>);
+pub(in crate::rocketmq::remoting) struct RecentQueries(Arc<Mutex<VecDeque<Entry>>>);
+
+struct Entry {
+    fingerprint: u64,
+    arrived: Instant,
+    /// Fails if the query ends without messages.
+    found: oneshot::Receiver<()>,
+}
 
 impl RecentQueries {
-    /// Removes the entry of a query. Returns whether it had one.
-    pub(in crate::rocketmq::remoting) fn take(&self, fingerprint: u64) -> bool {
+    /// Removes the entry of a query, and waits for the end of its scan. Returns whether it has found messages.
+    pub(in crate::rocketmq::remoting) async fn take(&self, fingerprint: u64) -> bool {
+        let Some(entry) = self.remove(fingerprint) else { return false };
+        entry.found.await.is_ok()
+    }
+
+    fn remove(&self, fingerprint: u64) -> Option<Entry> {
         let now = clock::now();
         let mut queries = self.0.lock();
-        queries.retain(|(_, arrived)| now < *arrived + LIFETIME);
-        let index = queries.iter().position(|(other, _)| *other == fingerprint);
-        index.and_then(|index| queries.remove(index)).is_some()
+        queries.retain(|entry| now < entry.arrived + LIFETIME);
+        let index = queries.iter().position(|entry| entry.fingerprint == fingerprint)?;
+        queries.remove(index)
     }
 }
 
-/// Notes the arrival of a query.
-pub(super) fn remember(connection: &Connection, request: &Command) {
-    let context = connection.context();
-    let mut queries = context.shared().relay.queries.0.lock();
-    if queries.len() == QUERIES_MAX {
-        queries.pop_front();
-    }
-    queries.push_back((fingerprint(connection, request, request.opaque), clock::now()));
-}
+/// A query whose scan is running.
+pub(super) struct Running(oneshot::Sender<()>);
 
-/// Whether another node serves the same query for the same client.
-pub(super) async fn is_repeat(connection: &Connection, request: &Command) -> bool {
-    let context = connection.context();
-    let previous = Request::TakeQuery(fingerprint(connection, request, request.opaque.wrapping_sub(1)));
-    let taken = relay::ask_each::<bool>(&context, &context.broker().live_peers(), &previous).await;
-    taken.contains(&Ok(true)) && context.shared().relay.queries.take(fingerprint(connection, request, request.opaque))
+impl Running {
+    /// Notes the arrival of a query.
+    pub(super) fn start(connection: &Connection, request: &Command) -> Self {
+        let (sender, found) = oneshot::channel();
+        let fingerprint = fingerprint(connection, request, request.opaque);
+
+        let context = connection.context();
+        let mut queries = context.shared().relay.queries.0.lock();
+        if queries.len() == QUERIES_MAX {
+            queries.pop_front();
+        }
+        queries.push_back(Entry { fingerprint, arrived: clock::now(), found });
+        Self(sender)
+    }
+
+    /// Notes that the query has found messages. Returns whether another node responds with them to the same client.
+    pub(super) async fn found_is_repeat(self, connection: &Connection, request: &Command) -> bool {
+        let _ = self.0.send(());
+
+        let context = connection.context();
+        let previous = Request::TakeQuery(fingerprint(connection, request, request.opaque.wrapping_sub(1)));
+        let taken = relay::ask_each::<bool>(&context, &context.broker().live_peers(), &previous).await;
+        let own = fingerprint(connection, request, request.opaque);
+        taken.contains(&Ok(true)) && context.shared().relay.queries.remove(own).is_some()
+    }
 }
 
 /// The fields include the access key, so the queries of different users differ.

@@ -108,11 +108,11 @@ class Cluster:
             self.process.send_signal(signal.SIGINT)
             self.process.wait()
 
-    def restart_with(self, node: int, config: str) -> None:
-        """Restarts the cluster, with more text in one node's config."""
+    def restart_with(self, node: int, old: str, new: str) -> None:
+        """Restarts the cluster, with a text replaced in one node's config."""
         self._stop()
-        with (self.directory / f"node-{node}.toml").open("a") as file:
-            file.write(f"\n{config}\n")
+        config = self.directory / f"node-{node}.toml"
+        config.write_text(config.read_text().replace(old, new))
         self._start()
 
     def _add_listener(self, node: int, offset: int, keys: str) -> str:

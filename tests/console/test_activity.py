@@ -10,10 +10,13 @@ import subprocess
 import threading
 import unittest
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from cluster import Api, Cluster, log_in, send, wait_until
 from described import DescribedApi
 from test_protocols import amqp_frame, amqp_text, remoting_frame
+
+RATE = "produce_records_per_s"
 
 
 @contextmanager
@@ -35,8 +38,31 @@ def traffic(api, *topics):
         thread.join()
 
 
-def figures(api, path, field):
-    return [sample[field] for sample in api.call("GET", path)["samples"]]
+def figures(api, path, field, after_ms=0):
+    return [sample[field] for sample in api.call("GET", path, {"after_ms": after_ms})["samples"]]
+
+
+def lags(api, after_ms=0):
+    samples = api.call("GET", "/cluster/history", {"after_ms": after_ms})["samples"]
+    return [None if it["is_lag_partial"] else it["lag_records"] for it in samples]
+
+
+@contextmanager
+def frozen(cluster, node):
+    pid = cluster.pid(node)
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def read_to_end(connection):
+    data = b""
+    with suppress(ConnectionResetError):
+        while chunk := connection.recv(65_536):
+            data += chunk
+    return data
 
 
 class Teams(unittest.TestCase):
@@ -61,26 +87,37 @@ class Teams(unittest.TestCase):
         self.admin.call("POST", "/acls", {**acl, "operation": "describe-configs"})
         for queue in ("shop.orders/shop.billing", "shop.orders/bank.fraud", "bank.payments/bank.booking"):
             self.admin.call("PUT", f"/queues/{queue}")
-        rate = "produce_records_per_s"
 
         # The other team's traffic is in no figure of this user.
+        wait_until("earlier traffic has ended", lambda: figures(self.admin, "/activity", RATE)[-2:] == [0, 0])
+        start_ms = self.admin.call("GET", "/activity")["samples"][-1]["time_ms"]
         with traffic(self.admin, "bank.payments", "bank.settings"):
-            wait_until("the traffic is recorded", lambda: any(figures(self.admin, "/activity", rate)))
-        self.assertEqual(set(figures(self.shop, "/activity", rate)) - {None}, {0})
+            wait_until("the traffic is recorded", lambda: any(figures(self.admin, "/activity", RATE, start_ms)))
+        self.assertEqual(set(figures(self.shop, "/activity", RATE, start_ms)) - {None}, {0})
         for path in ("history", "readers", "settings"):
             self.assertEqual(self.shop.request("GET", f"/topics/bank.payments/{path}").status, 404)
             self.assertIn(self.shop.request("GET", f"/topics/bank.settings/{path}").status, (403, 404))
-        for path in ("/queues/bank.payments/bank.booking/history", "/queues/shop.orders/bank.fraud/history", "/cluster/nodes"):
+        for path in (
+            "/queues/bank.payments/bank.booking/history",
+            "/queues/shop.orders/bank.fraud/history",
+            "/cluster/nodes",
+        ):
             self.assertIn(self.shop.request("GET", path).status, (403, 404), path)
 
         with traffic(self.admin, "shop.orders"):
             for path in ("/activity", "/topics/shop.orders/history", "/queues/shop.orders/shop.billing/history"):
-                wait_until(f"{path} shows the traffic", lambda: any(figures(self.shop, path, rate)))
+                wait_until(f"{path} shows the traffic", lambda: any(figures(self.shop, path, RATE)))
         topics = lambda: {it["name"]: it for it in self.shop.call("GET", "/topics")["items"]}
         wait_until("the size is known", lambda: topics()["shop.orders"]["stored_bytes"])
-        self.assertEqual([it for name, it in topics().items() if "bank" in name and (it["stored_bytes"] or it["traffic"])], [])
-        queues = {it["queue"]: it["traffic"] for it in self.shop.call("GET", "/queues", {"search": "shop.orders"})["items"]}
-        self.assertEqual({name: it is not None for name, it in queues.items()}, {"shop.billing": True, "bank.fraud": False})
+        self.assertEqual(
+            [it for name, it in topics().items() if "bank" in name and (it["stored_bytes"] or it["traffic"])], []
+        )
+        queues = {
+            it["queue"]: it["traffic"] for it in self.shop.call("GET", "/queues", {"search": "shop.orders"})["items"]
+        }
+        self.assertEqual(
+            {name: it is not None for name, it in queues.items()}, {"shop.billing": True, "bank.fraud": False}
+        )
 
         for group in ("shop.reports", "bank.audit"):
             self.cluster.cli("consume", "shop.orders", "-g", group, "--count", "1")
@@ -116,6 +153,42 @@ class Teams(unittest.TestCase):
             wait_until("the busiest is first", lambda: first("traffic") == "sorted.busy")
         self.assertEqual(first("name"), "sorted.a")
 
+    def test_topic_that_is_created_again_starts_without_history_and_readers(self):
+        self.create_topics("shop.again")
+        with traffic(self.shop, "shop.again"):
+            wait_until("it has traffic", lambda: any(figures(self.shop, "/topics/shop.again/history", RATE)))
+        self.cluster.cli("consume", "shop.again", "-g", "shop.former", "--count", "1")
+        wait_until("it has a reader", lambda: self.shop.call("GET", "/topics/shop.again/readers")["items"])
+
+        self.shop.call("DELETE", "/topics/shop.again", {"confirm": "shop.again"})
+        self.create_topics("shop.again")
+        self.assertEqual(set(figures(self.shop, "/topics/shop.again/history", RATE)) - {None}, {0})
+        self.assertEqual(self.shop.call("GET", "/topics/shop.again/readers")["items"], [])
+
+    def test_every_setting_with_a_default_in_the_manual_has_a_value(self):
+        self.create_topics("shop.plain")
+        manual = (Path(__file__).parents[2] / "docs/reference/topic-settings.md").read_text()
+        rows = re.findall(r"^\| `([a-z.]+)` \| [^|]+ \| ([^|]+) \|", manual.split("## Work queues")[0], re.MULTILINE)
+        documented = {name for name, default in rows if default not in ("none", "any type")}
+        shown = self.shop.call("GET", "/topics/shop.plain/settings")["items"]
+        self.assertEqual({it["name"] for it in shown if it["effective"]}, documented)
+
+    def test_connection_to_another_node_is_closed(self):
+        connections = {}
+        for node in (2, 3):
+            address = ("127.0.0.1", self.cluster.port + 10 * (node - 1) + 4)
+            connections[node] = self.enterContext(socket.create_connection(address, timeout=60))
+            connections[node].sendall(kafka_metadata("remote"))
+            connections[node].recv(1)
+
+        close = {"client_id": "remote", "confirm": "close"}
+        self.assertEqual(self.shop.request("DELETE", "/clients", close).status, 403)
+        for fields, node in (({**close, "node": 3}, 3), (close, 2)):
+            self.assertEqual(self.admin.call("DELETE", "/clients", fields), {"connections": 1, "failures": []})
+            read_to_end(connections[node])
+            listed = self.admin.call("GET", "/clients", {"search": "remote"})["items"]
+            self.assertEqual(2 in [it["node"] for it in listed if it["connections"]], node == 3)
+
     def test_user_without_the_right_closes_no_connection(self):
         close = {"user": Cluster.ADMIN, "confirm": "close"}
         self.assertEqual(self.shop.request("DELETE", "/clients", close).status, 403)
@@ -129,7 +202,7 @@ class Teams(unittest.TestCase):
 class Nodes(unittest.TestCase):
     def test_settings_show_the_defaults_of_each_node_and_stored_kafka_configs(self):
         cluster = self.enterContext(Cluster())
-        cluster.restart_with(2, "[retention]\nms = 3600000")
+        cluster.restart_with(2, "[retention]\nms = 604800000", "[retention]\nms = 3600000")
         api = DescribedApi(cluster.url)
         api.call("POST", "/topics", {"name": "orders", "settings": {"compression": "lz4", "kafka.segment.ms": "60000"}})
 
@@ -141,7 +214,9 @@ class Nodes(unittest.TestCase):
         self.assertEqual(found["compression"], ("lz4", [{"value": "lz4", "nodes": []}]))
         self.assertEqual(found["kafka.segment.ms"], ("60000", [{"value": "60000", "nodes": []}]))
         self.assertEqual(found["cleanup.policy"], (None, [{"value": "delete", "nodes": []}]))
-        self.assertEqual(found["retention.ms"][1], [{"value": "3600000", "nodes": [2]}, {"value": "604800000", "nodes": [1, 3]}])
+        self.assertEqual(
+            found["retention.ms"][1], [{"value": "3600000", "nodes": [2]}, {"value": "604800000", "nodes": [1, 3]}]
+        )
 
     def test_lag_and_backlog_have_a_gap_and_no_fall_while_a_node_is_down_and_when_it_returns(self):
         cluster = self.enterContext(Cluster())
@@ -153,9 +228,7 @@ class Nodes(unittest.TestCase):
             cluster.cli("consume", "orders", "-g", f"group-{number}", "--count", "1")
 
         def histories(after_ms):
-            cluster = api.call("GET", "/cluster/history", {"after_ms": after_ms})["samples"]
-            queue = api.call("GET", "/queues/orders/billing/history", {"after_ms": after_ms})["samples"]
-            return [None if it["is_lag_partial"] else it["lag_records"] for it in cluster], [it["unsettled"] for it in queue]
+            return lags(api, after_ms), figures(api, "/queues/orders/billing/history", "unsettled", after_ms)
 
         wait_until("both are known", lambda: [it[-1:] for it in histories(0)] == [[1_200], [101]])
         start_ms = api.call("GET", "/cluster/history")["samples"][-1]["time_ms"]
@@ -166,14 +239,10 @@ class Nodes(unittest.TestCase):
                 None in it and it[-1] is not None for it in histories(start_ms)
             )
 
-        pid = cluster.pid(3)
-        os.kill(pid, signal.SIGSTOP)
-        try:
+        with frozen(cluster, 3):
             wait_until("the other nodes have taken over", has_recovered)
             self.assertEqual([it["id"] for it in api.call("GET", "/cluster/nodes")["items"]], [1, 2])
             self.assertTrue(api.call("GET", "/topics")["is_size_partial"])
-        finally:
-            os.kill(pid, signal.SIGCONT)
         wait_until("node 3 leads again", lambda: api.call("GET", "/cluster")["nodes"][2]["leaders"], timeout=180)
         returned_ms = api.call("GET", "/cluster/history")["samples"][-1]["time_ms"]
         wait_until("three more samples exist", lambda: len(histories(returned_ms)[1]) >= 3)
@@ -181,6 +250,47 @@ class Nodes(unittest.TestCase):
         self.assertEqual([set(it) for it in histories(start_ms)], [{1_200, None}, {101, None}])
         samples = api.call("GET", "/cluster/history", {"after_ms": start_ms})["samples"]
         self.assertTrue(any(it["is_partial"] for it in samples))
+
+    def test_node_that_restarts_without_a_majority_reports_no_zeros(self):
+        cluster = self.enterContext(Cluster())
+        api = DescribedApi(cluster.url)
+        api.call("POST", "/topics", {"name": "orders", "partitions": 3})
+        api.call("PUT", "/queues/orders/billing")
+        api.call("POST", "/topics/orders/records", {"records": [{"key": str(n)} for n in range(101)]})
+        cluster.cli("consume", "orders", "-g", "reports", "--count", "1")
+        backlog = "/queues/orders/billing/history"
+        wait_until(
+            "both are known", lambda: (lags(api)[-1:], figures(api, backlog, "unsettled")[-1:]) == ([100], [101])
+        )
+        start_ms = api.call("GET", "/cluster/history")["samples"][-1]["time_ms"]
+
+        def samples_of_one_node():
+            samples = api.request("GET", "/cluster/history", {"after_ms": start_ms}).json.get("samples", [])
+            return [it for it in samples if it["nodes"] == 1]
+
+        with frozen(cluster, 2), frozen(cluster, 3):
+            os.kill(cluster.pid(1), signal.SIGKILL)
+            samples = wait_until(
+                "node 1 has reported for 20 s", lambda: len(it := samples_of_one_node()) >= 10 and it, 180
+            )
+        self.assertEqual({(it["is_partial"], it["is_lag_partial"]) for it in samples}, {(True, True)})
+        wait_until("the queue has leaders", lambda: api.request("GET", backlog).status == 200)
+        self.assertEqual(set(figures(api, backlog, "unsettled", start_ms)) - {101}, {None})
+
+    def test_lag_is_unknown_while_a_new_coordinator_cannot_reach_a_partition(self):
+        cluster = self.enterContext(Cluster())
+        api = DescribedApi(cluster.url)
+        for number in range(12):
+            api.call("POST", "/topics", {"name": f"t{number}", "partitions": 3, "replication_factor": 1})
+            api.call("POST", f"/topics/t{number}/records", {"records": [{"key": str(n)} for n in range(101)]})
+            cluster.cli("consume", f"t{number}", "-g", f"group-{number}", "--count", "1")
+        wait_until("the lag is known", lambda: lags(api)[-1:] == [1_200])
+        start_ms = api.call("GET", "/cluster/history")["samples"][-1]["time_ms"]
+
+        with frozen(cluster, 3):
+            wait_until("30 s have been sampled", lambda: len(lags(api, start_ms)) >= 15, 180)
+        wait_until("the lag is known again", lambda: lags(api)[-1] is not None)
+        self.assertEqual(set(lags(api, start_ms)), {1_200, None})
 
 
 def http2_frame(kind, flags, stream, payload):
@@ -191,8 +301,15 @@ def grpc_call():
     """Encodes the start of an HTTP/2 connection, and a call with an empty message."""
     headers = {":method": "POST", ":scheme": "http", ":path": "/apache.rocketmq.v2.MessagingService/QueryRoute"}
     headers |= {":authority": "localhost", "content-type": "application/grpc", "x-mq-client-id": "grpc-client"}
-    block = b"".join(bytes([0, len(name)]) + name.encode() + bytes([len(value)]) + value.encode() for name, value in headers.items())
-    return b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + http2_frame(4, 0, 0, b"") + http2_frame(1, 4, 1, block) + http2_frame(0, 1, 1, bytes(5))
+    block = b"".join(
+        bytes([0, len(name)]) + name.encode() + bytes([len(value)]) + value.encode() for name, value in headers.items()
+    )
+    return (
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+        + http2_frame(4, 0, 0, b"")
+        + http2_frame(1, 4, 1, block)
+        + http2_frame(0, 1, 1, bytes(5))
+    )
 
 
 def kafka_metadata(client_id):
@@ -209,8 +326,8 @@ class Closing(unittest.TestCase):
         cls.api = DescribedApi(cls.cluster.url)
 
     def connect(self, listener, data):
-        port = re.search(rf"\b{listener} \D*[\d.]+:(\d+)", self.cluster.banner)[1]
-        connection = self.enterContext(socket.create_connection(("127.0.0.1", int(port)), timeout=60))
+        port = self.cluster.port + {"kafka": 4, "rocketmq": 5, "rocketmq_grpc": 6, "amqp": 7}[listener]
+        connection = self.enterContext(socket.create_connection(("127.0.0.1", port), timeout=60))
         connection.sendall(data)
         return connection
 
@@ -221,27 +338,22 @@ class Closing(unittest.TestCase):
     def close(self, **fields):
         return self.api.call("DELETE", "/clients", {**fields, "confirm": "close"})["connections"]
 
-    def read_to_end(self, connection):
-        data = b""
-        with suppress(ConnectionResetError):
-            while chunk := connection.recv(65_536):
-                data += chunk
-        return data
-
     def test_connection_of_each_protocol_is_closed_alone_and_audited(self):
         connections = {
             "kafka": self.connect("kafka", kafka_metadata("kafka-client")),
             "amqp": self.connect("amqp", b"AMQP\0\1\0\0" + amqp_frame(0x10, amqp_text("amqp-client"))),
             "rocketmq": self.connect("rocketmq", remoting_frame(105, {"topic": "none"})),
-            "rocketmq-grpc": self.connect("rocketmq-grpc", grpc_call()),
+            "rocketmq_grpc": self.connect("rocketmq_grpc", grpc_call()),
         }
         open_protocols = lambda: {it["protocol"] for it in self.listed()} - {"native"}
         wait_until("all are listed", lambda: open_protocols() == set(connections))
 
         for protocol in list(connections):
             [client] = self.listed(protocol=protocol)
-            self.assertEqual(self.close(**{name: client[name] for name in ("node", "protocol", "user", "client_id", "host")}), 1)
-            data = self.read_to_end(connections.pop(protocol))
+            self.assertEqual(
+                self.close(**{name: client[name] for name in ("node", "protocol", "user", "client_id", "host")}), 1
+            )
+            data = read_to_end(connections.pop(protocol))
             self.assertEqual(b"an administrator has closed the connection" in data, protocol == "amqp")
             wait_until("only the others are listed", lambda: open_protocols() == set(connections))
 
@@ -268,12 +380,17 @@ class Closing(unittest.TestCase):
     def test_unnamed_client_is_selected_alone_and_an_empty_selection_is_rejected(self):
         unnamed, named = (self.connect("kafka", kafka_metadata(name)) for name in ("", "named"))
         wait_until("both are listed", lambda: len(self.listed(protocol="kafka")) == 2)
-        for fields in ({"confirm": "close"}, {"node": 1, "confirm": "close"}, {"node": 9, "user": "x", "confirm": "close"}, {"user": "x", "confirm": "x"}):
+        for fields in (
+            {"confirm": "close"},
+            {"node": 1, "confirm": "close"},
+            {"node": 9, "user": "x", "confirm": "close"},
+            {"user": "x", "confirm": "x"},
+        ):
             self.assertEqual(self.api.request("DELETE", "/clients", fields).status, 400, fields)
         self.assertEqual(self.close(user="System:node"), 0)
 
         self.assertEqual(self.close(protocol="kafka", unnamed=True), 1)
-        self.read_to_end(unnamed)
+        read_to_end(unnamed)
         self.assertRegex(self.cluster.cli("client", "close", "--client-id", "named"), r"CLOSED CONNECTIONS\n *1 +1\n")
-        self.read_to_end(named)
+        read_to_end(named)
         self.assertEqual(self.cluster.run("client", "close").returncode, 2)

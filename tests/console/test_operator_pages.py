@@ -67,7 +67,9 @@ class OperatorPages(OperatorTest):
 
         self.follow("shop.jms")
         jobs = self.api.call("POST", "/queues/shop.orders/shop.jms/acquire", {"limit": 100, "wait_ms": 30_000})["jobs"]
-        self.api.call("POST", "/queues/shop.orders/shop.jms/acknowledge", {"receipts": [job["receipt"] for job in jobs]})
+        self.api.call(
+            "POST", "/queues/shop.orders/shop.jms/acknowledge", {"receipts": [job["receipt"] for job in jobs]}
+        )
         for chart in ("Jobs per second", "Backlog"):
             expect(self.chart(chart).locator(".chart-value")).to_have_text(POSITIVE)
         self.audit("queue-rates")
@@ -153,7 +155,7 @@ class DevPages(OperatorTest):
         pid = self.cluster.pid(3)
         os.kill(pid, signal.SIGSTOP)
         self.addCleanup(os.kill, pid, signal.SIGCONT)
-        expect(self.chart("Throughput")).to_contain_text("waiting for a node")
+        expect(self.chart("Throughput")).to_contain_text("waiting for data")
         expect(self.chart("Throughput").locator(".chart-value")).to_contain_text("–")
         # The lines continue once the other nodes lead all partitions.
         expect(self.chart("Throughput").locator(".chart-value")).to_have_text(POSITIVE)
@@ -164,8 +166,9 @@ class DevPages(OperatorTest):
         self.audit("overview-gap")
 
     def test_topology_shows_the_rebuild_of_a_node_that_has_lost_its_disk(self):
-        for key in range(12):
-            records = [{"key": str(key), "value": os.urandom(400_000).hex()}]
+        # The throttle does not apply to a partition's last 32 entries.
+        for _ in range(100):
+            records = [{"key": "one partition", "value": os.urandom(40_000).hex()}]
             self.api.call("POST", "/topics/orders/records", {"records": records})
         wait_until("the throttle is set", lambda: self.cluster.run("cluster", "throttle", "100kB").returncode == 0)
         self.api.call("POST", "/dev/nodes/3/kill", {"confirm": "3"})

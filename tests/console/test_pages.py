@@ -124,7 +124,7 @@ class Pages(BrowserTest):
         self.audit("clients")
 
         self.follow("Quotas")
-        self.submit("Set quota", {"Client id": MARKUP, "Limit at each node": "5000000"})
+        self.submit("Set quota", {"Client id": MARKUP, "Limit": "5000000"})
         self.expect_markup_as_text("td")
         self.audit("quotas")
         self.submit("Remove")
@@ -275,7 +275,7 @@ class Pages(BrowserTest):
         self.submit("Set", {"Setting": "retention.ms", "Value": "1h"})
         self.assertEqual(settings(), {"retention.ms": "604800000"})
         self.submit("Apply change")
-        expect(page.get_by_role("row", name="retention.ms")).to_contain_text("3600000")
+        expect(page.get_by_role("row", name=re.compile(r"^retention\.ms"))).to_contain_text("3600000")
 
         self.submit("Remove: retention.ms")
         self.submit("Apply change")
@@ -359,7 +359,7 @@ class Pages(BrowserTest):
         page = self.visit("/quotas?search=shop")
         self.submit("Remove", within=page.get_by_role("row", name="empty id"))
         self.submit("Remove quota")
-        self.assertEqual(self.api.call("GET", "/quotas", {"search": "shop"})["items"], [general])
+        self.assertEqual(self.api.call("GET", "/quotas", {"search": "shop"})["items"], [{**general, "topic_prefix": None, "used": None}])
 
     def test_mirrors_page_shows_the_lag_of_each_topic(self):
         page = self.visit("/mirrors")

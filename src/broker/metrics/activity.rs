@@ -21,9 +21,6 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The age from which an interval is no longer reported: twice the longest pause between two.
-const INTERVAL_AGE_MAX: Duration = Duration::from_secs(60);
-
 /// The latest measurements of a node's topics, work queues, consumer groups, disk and memory.
 #[derive(Debug, Default)]
 pub struct ActivityMetrics {
@@ -44,7 +41,7 @@ struct Traffic {
 /// An interval that has ended.
 #[derive(Debug)]
 pub(crate) struct Interval {
-    ended_at: Instant,
+    expires_at: Instant,
     pub(crate) led_partitions: u64,
     pub(crate) activity: Activity,
 }
@@ -82,11 +79,12 @@ impl ActivityMetrics {
         }
     }
 
-    /// Ends the running interval, which has lasted for `length`. The node has led `led_partitions` at both of its ends,
-    /// and has gained or lost a leadership in the topics `moved`.
+    /// Ends the running interval, which has lasted for `length`, and reports it for at most `valid_for`. The node has led
+    /// `led_partitions` at both of its ends, and has gained or lost a leadership in the topics `moved`.
     pub fn end_interval(
         &self,
         length: Duration,
+        valid_for: Duration,
         led_partitions: u64,
         moved: &BTreeSet<TopicId>,
         queues: Vec<QueueActivity>,
@@ -106,12 +104,14 @@ impl ActivityMetrics {
         });
         let interval_ms = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
         let activity = construct!(Activity { interval_ms, topics: topics.collect(), queues });
-        self.interval.store(Some(Arc::new(Interval { ended_at: clock::now(), led_partitions, activity })));
+        let expires_at = clock::now() + valid_for;
+        self.interval.store(Some(Arc::new(Interval { expires_at, led_partitions, activity })));
     }
 
-    /// Returns the interval that ended last, unless that was long ago.
+    /// Returns the interval that ended last, unless the next one is overdue: after a stall of the process, other nodes
+    /// may lead its partitions.
     pub(crate) fn latest_interval(&self) -> Option<Arc<Interval>> {
-        self.interval.load_full().filter(|interval| clock::now() < interval.ended_at + INTERVAL_AGE_MAX)
+        self.interval.load_full().filter(|interval| clock::now() < interval.expires_at)
     }
 
     /// Replaces the consumer groups by those of these coordinators.

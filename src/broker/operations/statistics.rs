@@ -81,6 +81,7 @@ impl Broker {
             (cleanup::MIN_CLEANABLE_DIRTY_RATIO, compaction.dirty_ratio.to_string()),
             (settings::RETENTION_MS, limit(own.retention_ms(retention.ms.0))),
             (settings::RETENTION_BYTES, limit(own.retention_bytes(retention.bytes.0))),
+            text(settings::RETENTION_HOLD_SETTING, "by queue"),
             (settings::RETENTION_HOLD_BYTES_SETTING, limit(own.retention_hold_bytes())),
             (tiering::REMOTE_STORAGE_ENABLE, tiered.is_some().to_string()),
             (tiering::LOCAL_RETENTION_MS, limit(tiered.and_then(|it| it.local_ms))),

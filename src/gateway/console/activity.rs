@@ -70,12 +70,14 @@ fn add(a: Figures, b: Figures) -> Figures {
 }
 
 /// Whether the reports with these coverages include the traffic of every partition: all nodes have responded, or the
-/// others have led nothing for a whole interval. An older release reports no coverage.
+/// others have led nothing for a whole interval. An older release reports no coverage, and a node that has restarted
+/// may know no nodes yet.
 pub(super) fn covers_all_partitions<'a>(reports: impl Iterator<Item = Option<&'a Coverage>>) -> bool {
     let reports: Vec<_> = reports.collect();
     let coverages = || reports.iter().flatten();
     let led: u64 = coverages().map(|it| it.led_partitions).sum();
     !reports.is_empty()
+        && coverages().all(|it| it.cluster_nodes > 0)
         && (coverages().all(|it| reports.len() as u64 >= it.cluster_nodes)
             || coverages().all(|it| led >= it.cluster_partitions))
 }

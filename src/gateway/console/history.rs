@@ -117,7 +117,7 @@ fn covers_all_coordinators(counters: &BTreeMap<NodeId, Statistics>) -> bool {
     let mut measured: Vec<u64> = coverages().flatten().flat_map(|it| it.lag_coordinators.iter().copied()).collect();
     measured.sort_unstable();
     let total = coverages().flatten().map(|it| it.cluster_coordinators).max();
-    total.is_some_and(|total| measured.into_iter().eq(1..=total))
+    total.is_some_and(|total| total > 0 && measured.into_iter().eq(1..=total))
 }
 
 /// Estimates a quantile by linear interpolation within its bucket.

@@ -2,6 +2,7 @@
 //!
 //! A queue's counters are replicated, so its traffic is their growth between two rounds of one leader. A node that
 //! gains or loses a leadership marks the topic and its queues as partial for one interval, which charts show as a gap.
+//! So does a node whose replica knows no leader, because no node may report that partition's backlog.
 
 use highwater_broker::metrics::ActivityMetrics;
 use highwater_protocol::{
@@ -9,7 +10,10 @@ use highwater_protocol::{
     construct,
     types::{TopicId, TopicPartition},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// What one round has seen of this node's partitions.
@@ -17,7 +21,7 @@ use tokio::time::Instant;
 pub(super) struct Round {
     /// Whether this node leads each of them.
     is_led: BTreeMap<TopicPartition, bool>,
-    /// By partition and queue id; `None` if the partition did not respond.
+    /// By partition and queue id; `None` if the partition did not respond, or has no leader.
     queues: BTreeMap<(TopicPartition, u64), Option<Counts>>,
 }
 
@@ -33,7 +37,7 @@ impl Round {
         self.is_led.insert(partition, is_led);
     }
 
-    /// Notes the ids of the queues that a partition is asked to describe.
+    /// Notes the ids of queues whose figures are unknown unless they are added.
     pub(super) fn expect_queues(&mut self, partition: TopicPartition, queues: impl Iterator<Item = u64>) {
         self.queues.extend(queues.map(|queue| ((partition, queue), None)));
     }
@@ -43,8 +47,14 @@ impl Round {
         self.queues.insert((partition, queue), Some(counts));
     }
 
-    /// Publishes the interval from the end of the previous round to `now`.
-    pub(super) fn publish(&self, (then, previous): &(Instant, Self), now: Instant, metrics: &ActivityMetrics) {
+    /// Publishes the interval from the end of the previous round to `now`. The next round starts after `pause`.
+    pub(super) fn publish(
+        &self,
+        (then, previous): &(Instant, Self),
+        now: Instant,
+        pause: Duration,
+        metrics: &ActivityMetrics,
+    ) {
         let mut led = 0;
         let mut moved = BTreeSet::new();
         for (partition, was_led) in &previous.is_led {
@@ -52,7 +62,8 @@ impl Round {
             led += u64::from(is_led && *was_led);
             moved.extend((is_led != *was_led).then_some(partition.topic));
         }
-        metrics.end_interval(now.saturating_duration_since(*then), led, &moved, self.queues_since(previous));
+        let length = now.saturating_duration_since(*then);
+        metrics.end_interval(length, pause + pause / 2, led, &moved, self.queues_since(previous));
     }
 
     fn queues_since(&self, previous: &Self) -> Vec<QueueActivity> {
@@ -97,5 +108,16 @@ mod tests {
         assert_eq!(since_first(&[(0, 10), (1, 20)]), []);
         assert_eq!(since_first(&[(0, 11)]), [(1, true)]);
         assert_eq!(since_first(&[(0, 11), (1, 20), (2, 5_000)]), [(1, true)]);
+    }
+
+    #[test]
+    fn queue_activity_is_partial_for_as_long_as_a_partition_has_no_leader() {
+        let leaderless = || {
+            let mut round = round(&[(0, 10)]);
+            round.expect_queues(TopicPartition { topic: TopicId([1; 16]), partition: 1 }, std::iter::once(1));
+            round
+        };
+        let queues = leaderless().queues_since(&leaderless());
+        assert!(matches!(&queues[..], [queue] if queue.is_partial));
     }
 }

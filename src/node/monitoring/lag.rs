@@ -86,12 +86,19 @@ async fn find_start_times(progress: &[TopicProgress], partitions: &Partitions, s
 }
 
 /// Publishes the readers of each topic, and the lag of the pairs of group and topic that are furthest behind.
-async fn publish(progress: &[TopicProgress], coordinators: Vec<u64>, groups: &Groups, metrics: &Metrics) {
+async fn publish(progress: &[TopicProgress], mut coordinators: Vec<u64>, groups: &Groups, metrics: &Metrics) {
     let mut lags = Vec::new();
     let mut readers = BTreeMap::<_, Vec<_>>::new();
     for topic in progress {
         let lag = total_lag(topic, groups);
         lags.extend(lag.map(|lag| (topic, lag)));
+
+        // The console must not show a lag that lacks a partition as a lower one.
+        let is_whole = topic.positions().all(|(partition, at)| groups.lag_tracker().lag(partition, at).is_some());
+        if !is_whole {
+            coordinators.clear();
+        }
+        let lag = lag.filter(|_| is_whole);
         readers.entry(topic.topic).or_default().push(TopicReader {
             group: topic.group.clone(),
             lag_records: lag.map(|lag| lag.records),

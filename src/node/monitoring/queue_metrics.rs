@@ -36,15 +36,19 @@ pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics:
     loop {
         let started = clock::now();
         let mut round = Round::default();
-        metrics.queue.publish(sampler.sample(&controller.metadata(), &mut round).await);
-        let ended = clock::now();
-        if let Some(previous) = &previous {
-            round.publish(previous, ended, &metrics.activity);
-        }
-        previous = Some((ended, round));
+        let metadata = controller.metadata();
+        // After a restart, the metadata may lack the topics and queues at first.
+        let is_current = controller.has_caught_up(&metadata);
+        metrics.queue.publish(sampler.sample(&metadata, &mut round).await);
+        drop(metadata);
 
-        let round_time = ended.saturating_duration_since(started);
-        tokio::time::sleep((round_time * PAUSE_PER_ROUND).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        let ended = clock::now();
+        let pause = (ended.saturating_duration_since(started) * PAUSE_PER_ROUND).clamp(PAUSE_MIN, PAUSE_MAX);
+        if let Some(previous) = &previous {
+            round.publish(previous, ended, pause, &metrics.activity);
+        }
+        previous = is_current.then_some((ended, round));
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -62,9 +66,13 @@ impl Sampler {
         let mut samples = BTreeMap::<QueueLabels, QueueSample>::new();
         let hosted = self.partitions.all();
         for handle in hosted.values() {
-            let is_led = handle.watermarks().role == Role::Leader;
-            round.add_partition(handle.partition(), is_led);
-            if !is_led {
+            let (partition, watermarks) = (handle.partition(), handle.watermarks());
+            let is_leader = watermarks.role == Role::Leader;
+            round.add_partition(partition, is_leader && watermarks.ready);
+            if let Some(topic) = metadata.topic(partition.topic).filter(|_| is_leader || watermarks.leader.is_none()) {
+                round.expect_queues(partition, topic.settings.queue_configs().map(|(_, it)| it.spec.id));
+            }
+            if !is_leader {
                 continue;
             }
             for (labels, sample) in self.sample_partition(handle, metadata, round).await {
@@ -86,7 +94,6 @@ impl Sampler {
         let Some((name, topic)) = metadata.name_of(topic_id).zip(metadata.topic(topic_id)) else { return Vec::new() };
         let queues: Vec<_> =
             topic.settings.queue_configs().map(|(group, it)| (group, it.spec.id, it.spec.mode)).collect();
-        round.expect_queues(handle.partition(), queues.iter().map(|(_, id, _)| *id));
 
         let mut samples = Vec::new();
         for queues in queues.chunks(QUEUES_PER_TURN) {

@@ -3,12 +3,24 @@
 //! **Invariant:** the recorder knows all topics, so each operation first makes a request that the nodes reject or filter
 //! unless the caller may describe the resource.
 
-use super::{Operations, Result};
+use super::{Error, Operations, Result};
 use crate::console::model::*;
+use axum::http::StatusCode;
 
 impl Operations {
     pub(crate) async fn activity(&self, query: HistoryQuery) -> Result<TrafficHistory> {
-        let topics = self.topic_sizes().await?.bytes.keys().copied().collect();
+        let sizes = self.topic_sizes().await?;
+        // A sum over no topics would look like a pause of all traffic.
+        if sizes.bytes.is_empty() && !sizes.is_complete {
+            let message = "a node did not report its topics";
+            return Err(Error::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "unavailable",
+                message,
+                "check the cluster's health",
+            ));
+        }
+        let topics = sizes.bytes.keys().copied().collect();
         Ok(self.recorder.activity.traffic_history(&topics, query.after_ms.unwrap_or(0)))
     }
 

@@ -140,8 +140,10 @@ async fn overview(request: Arc<PageRequest>) -> Result<Value, Error> {
         match &history {
             // A team's user gets the traffic of its own topics instead.
             Err(error) if error.status == StatusCode::FORBIDDEN => {
-                let activity = operations.activity(HistoryQuery::default()).await.ok();
-                (history, activity, None)
+                match operations.activity(HistoryQuery::default()).await {
+                    Ok(activity) => (history, Some(activity), None),
+                    Err(error) => (Err(error), None, None),
+                }
             }
             _ => (history, None, operations.node_usage(Nothing {}).await.ok()),
         }

@@ -26,7 +26,7 @@ CASES = {
     "go": "sync async one_way batch compressed auto_create delay transaction broadcast orderly retry tag_filter sql_filter".split(),
     "java-grpc": "simple push large_body fifo delay transaction invisible_duration retry tag_filter sql_filter shared_log access_key".split(),
     "node": "simple push fifo delay transaction invisible_duration tag_filter".split(),
-    "mqadmin": "connections progress resets groups cluster topics lookup trace foreign_lookup access_key".split(),
+    "mqadmin": "connections progress resets groups cluster topics lookup trace alternatives foreign_lookup access_key".split(),
     "dashboard": "cluster topics groups connections lookup dead_letters trace".split(),
 }
 # Cases that wait for none of the clients' long timers.
@@ -36,7 +36,7 @@ SHORT = {
 }
 GRPC_CLIENTS = ["java-grpc", "node"]
 MESSAGE_TYPES = {"fifo": "FIFO", "delay": "DELAY", "transaction": "TRANSACTION"}
-HIGHWATER_ONLY = ["shared_log", "foreign_lookup", "access_key"]
+HIGHWATER_ONLY = ["shared_log", "alternatives", "foreign_lookup", "access_key"]
 
 
 def topic_of(client: Client, case: str) -> str:

@@ -13,6 +13,7 @@ import org.apache.rocketmq.tools.admin.api.TrackType;
 import org.apache.rocketmq.tools.command.stats.StatsAllSubCommand;
 
 /** The calls of each page of the RocketMQ dashboard 2.1.0, with its arguments and its version of the client. */
+@SuppressWarnings("deprecation")
 public class Dashboard extends Tools {
     public static void main(String[] args) throws Exception {
         findBroker();
@@ -97,6 +98,8 @@ public class Dashboard extends Tools {
         var consumer = consumer(topic, topic);
         collect(consumer);
         awaitCommitted(admin, topic, 4);
+        await("the group's rate", () -> admin.examineConsumeStats(topic).getConsumeTps() > 0);
+        await("the chart's figures", () -> 4 == StatsAllSubCommand.compute24HourSum(admin.viewBrokerStatsData(brokerAddress, "GROUP_GET_NUMS", topic + "@" + topic)));
         equal(Set.of(topic), admin.queryTopicConsumeByWho(topic).getGroupList());
         equal(1, admin.examineConsumerConnectionInfo(topic).getConnectionSet().size());
         String client = admin.examineConsumerConnectionInfo(topic, brokerAddress).getConnectionSet().iterator().next().getClientId();

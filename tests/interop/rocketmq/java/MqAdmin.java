@@ -81,6 +81,19 @@ public class MqAdmin extends Tools {
         return output[0];
     }
 
+    /**
+     * Repeats a query until it lists a pattern `count` times. A node recognizes the query that a client sends to both brokers
+     * of a route by its request number, and the other clients in this JVM can take numbers in between.
+     */
+    static String query(int count, String pattern, String format, Object... values) throws Exception {
+        for (int attempt = 1; ; attempt++) {
+            String output = mqadmin(format, values);
+            int found = matches(output, pattern).size();
+            if (found == count) return output;
+            check(found == 2 * count && attempt < 10, "expected " + count + " of " + pattern + " in " + output);
+        }
+    }
+
     static void cluster(String topic) throws Exception {
         String list = mqadmin("clusterList");
         shows(list, "^DefaultCluster " + brokerName + " 0 127.0.0.1:\\d+ .* true$");
@@ -103,6 +116,8 @@ public class MqAdmin extends Tools {
 
         shows(mqadmin("sendMessage -t %s -p hello -b %s -i 2", topic, brokerName), " 2 SEND_OK ");
         shows(eventually(" 2 0 1 \\d{4}-", "topicStatus -t %s", topic), " 0 0 0$", " 1 0 0$");
+
+        shows(mqadmin("updateTopic -c %s -t %s-fifo -o true -a +message.type=FIFO", CLUSTER, name), "set cluster orderConf");
 
         shows(mqadmin("deleteTopic -c %s -t %s", CLUSTER, topic), "from NameServer success");
         eventually("CODE: 17", "topicRoute -t %s", topic);
@@ -132,6 +147,7 @@ public class MqAdmin extends Tools {
         awaitCount(collect(consumer), 6);
         awaitCommitted(admin(), topic, 6);
         shows(mqadmin("consumerProgress -g %s -s true", topic), "^" + topic + " \\S+ 0 3 3 127.0.0.1 0 0 \\d{4}-");
+        eventually("^Consume TPS: (?!0\\.00)", "consumerProgress -g %s", topic);
         consumer.shutdown();
 
         sendNumbers(producer, topic, 6, 10);
@@ -140,8 +156,9 @@ public class MqAdmin extends Tools {
         shows(mqadmin("getConsumerConfig -g %s", topic), "^groupName = " + topic);
         String row = "^" + topic + " " + topic + " " + brokerName;
         shows(mqadmin("brokerConsumeStats -b %s", brokerAddress), row + " 0 5 3 2 \\d{4}-", row + " 1 5 3 2 \\d{4}-");
-        eventually("^" + topic + " " + topic + " 4 \\S+ \\S+ 10 \\d+$", "statsAll -t %s", topic);
+        eventually("^" + topic + " " + topic + " 4 \\S+ \\S+ 10 6$", "statsAll -t %s", topic);
 
+        mqadmin("updateSubGroup -c %s -g %s-clone", CLUSTER, topic);
         mqadmin("cloneGroupOffset -s %s -d %1$s-clone -t %1$s", topic);
         eventually("Diff Total: 4$", "consumerProgress -g %s-clone -t %1$s", topic);
     }
@@ -201,10 +218,10 @@ public class MqAdmin extends Tools {
         shows(mqadmin("queryMsgById -t %s -i %s -f UTF-8", topic, local(paid.getMsgId())), first);
         int queue = paid.getMessageQueue().getQueueId();
         shows(mqadmin("queryMsgByOffset -t %s -b %s -i %d -o 0 -f UTF-8", topic, brokerName, queue), first);
-        shows(mqadmin("queryMsgByUniqueKey -a -t %s -i %s", topic, local(paid.getMsgId())), first[0], "trackType=CONSUMED,");
+        shows(query(1, first[0], "queryMsgByUniqueKey -a -t %s -i %s", topic, local(paid.getMsgId())), "trackType=CONSUMED,");
         shows(mqadmin("queryMsgByUniqueKey -t %s -i %s", topic, local(open.getMsgId())), "trackType=CONSUMED_BUT_FILTERED");
         for (String key : List.of("order-1", "customer-7")) {
-            equal(List.of(paid.getMsgId()), matches(mqadmin("queryMsgByKey -t %s -k %s", topic, key), "^(\\w{32}) "));
+            shows(query(1, "^\\w{32} ", "queryMsgByKey -t %s -k %s", topic, key), "^" + paid.getMsgId());
         }
         shows(attempt("queryMsgByKey -t %s -k order", topic), "no message");
 
@@ -218,19 +235,35 @@ public class MqAdmin extends Tools {
         var received = collect(tracingConsumer(topic));
         var sent = send(tracingProducer(topic + "-producer"), topic, "paid", "order-1", "hello");
         awaitCount(received, 1);
-        String trace = eventually("^Pub (?s:.*)^Sub ", "queryMsgTraceById -i %s", local(sent.getMsgId()));
+        eventually("^Pub (?s:.*)^Sub ", "queryMsgTraceById -i %s", local(sent.getMsgId()));
+        String trace = query(1, "^Pub ", "queryMsgTraceById -i %s", local(sent.getMsgId()));
         shows(trace, "^Pub " + topic + "-producer .* success", "^Sub " + topic + " .* success");
+    }
+
+    static void alternatives(String topic) throws Exception {
+        var alternatives = Map.of(
+            "updateTopicPerm -c %s -t %s -p 4", "`highwater acl`",
+            "wipeWritePerm -b " + brokerName, "`highwater acl`",
+            "createUser -c %s -u alice -p unused", "`highwater user`",
+            "listUser -c %s", "`highwater user`",
+            "createAcl -c %s -s User:alice -r Topic:%s -a Pub -d Allow", "`highwater acl`",
+            "listAcl -c %s", "`highwater acl`",
+            "updateBrokerConfig -c %s -k traceOn -v false", "config file");
+        for (var command : alternatives.entrySet()) {
+            String output = attempt(command.getKey(), CLUSTER, topic);
+            check(output.contains(command.getValue()), command.getKey() + " names no alternative: " + output);
+        }
     }
 
     /** The driver has written a record with Kafka's protocol and one with the native protocol. */
     static void foreignLookup(String name) throws Exception {
         String topic = matches(mqadmin("topicList"), "^" + name + "-\\d+$").get(0);
-        var ids = matches(mqadmin("queryMsgByKey -t %s -k order-1", topic), "^(\\w{32}) ");
+        var ids = matches(query(2, "^\\w{32} ", "queryMsgByKey -t %s -k order-1", topic), "^(\\w{32}) ");
         var bodies = new ArrayList<String>();
         for (String id : ids) {
             fails("port out of range", () -> MessageDecoder.decodeMessageId(id));
             bodies.addAll(matches(mqadmin("queryMsgById -t %s -i %s -f UTF-8", topic, local(id)), "^Message Body: (.*)"));
-            shows(mqadmin("queryMsgByUniqueKey -a -t %s -i %s", topic, local(id)), "^Keys: \\[order-1]");
+            query(1, "^Keys: \\[order-1]", "queryMsgByUniqueKey -a -t %s -i %s", topic, local(id));
         }
         equal(List.of("from-kafka", "from-native"), bodies.stream().sorted().toList());
     }
@@ -240,7 +273,7 @@ public class MqAdmin extends Tools {
         var sent = send(producer(topic), topic, "paid", "order-1", "hello");
         var consumer = consumer(topic, topic);
         awaitCount(collect(consumer), 1);
-        shows(mqadmin("queryMsgByKey -t %s -k order-1", topic), sent.getMsgId());
+        query(1, "^" + sent.getMsgId(), "queryMsgByKey -t %s -k order-1", topic);
         shows(mqadmin("consumerStatus -g %s -i %s", topic, consumer.buildMQClientId()), "^consumerGroup : " + topic);
         equal(List.of(), matches(mqadmin("topicList"), "^private$"));
 

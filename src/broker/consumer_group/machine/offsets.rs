@@ -140,11 +140,10 @@ impl CoordinatorMachine {
 
     pub(super) fn delete(&mut self, command: &Delete) -> Result<Reply, Rejection> {
         self.ensure_empty(&command.group)?;
-        if let Some(group) = self.groups.remove(&command.group) {
-            self.generation_floor = self.generation_floor.max(group.generation);
-            self.metadata_bytes -= group.progress.values().map(PartitionProgress::metadata_bytes).sum::<u64>();
-        }
-        Ok(Reply::Deleted)
+        let (group, state) = self.groups.remove_entry(&command.group).expect("the consumer group was found above");
+        self.generation_floor = self.generation_floor.max(state.generation);
+        self.metadata_bytes -= state.progress.values().map(PartitionProgress::metadata_bytes).sum::<u64>();
+        Ok(Reply::Deleted { group, state: Box::new(state) })
     }
 
     pub(super) fn delete_offsets(&mut self, command: &DeleteOffsets) -> Result<Reply, Rejection> {

@@ -52,7 +52,12 @@ pub enum Reply {
     /// The roster (the last stable generation) of a group of Kafka's classic protocol was stored or removed.
     RosterStored,
     /// The group was deleted.
-    Deleted,
+    Deleted {
+        /// The group's name.
+        group: GroupName,
+        /// Its last state.
+        state: Box<super::Group>,
+    },
     /// The coordinator's list of topics was updated, or was newer than the command already.
     TopicsUpdated {
         /// The version of the cluster's metadata that the list of topics now reflects.

@@ -1,15 +1,17 @@
 //! A coordinator's partition of `__consumer_offsets`: a compacted log that its leader derives from the state machine.
 //!
-//! The log exists only in the leader's memory, and only while clients read it. It starts with a *snapshot*, which has a
-//! record for each consumer group and each committed offset, and continues with the changes of each applied entry.
+//! The log exists only in the leader's memory, and only while clients read it. It starts with a *snapshot*, which has
+//! tombstones for the latest deletions and then a record for each consumer group and each committed offset. It
+//! continues with the changes of each applied entry.
 //!
 //! **Invariants**
 //! - A snapshot starts above all offsets of earlier logs, since each term has a range of its own. A reader that holds
 //!   such an offset therefore gets the entire state again, and no error.
 //! - The newest record of each existing key is kept, and so is the last record: some readers wait for it.
-//! - Without a reader there is no log, and an entry causes no work here.
+//! - Without a reader there is no log, and only an entry that deletes something causes work here.
 
 mod compacted;
+mod deletions;
 mod tracker;
 
 pub use super::machine::{OffsetAndMetadata, Roster};
@@ -21,6 +23,7 @@ use super::{
     machine::CoordinatorMachine,
 };
 use crate::replica::{AppliedEntry, Outbox};
+use deletions::Deletions;
 use highwater_protocol::{
     api::{Code, Refused},
     clock,
@@ -122,6 +125,7 @@ pub(super) struct OffsetsLog {
     open: Option<OpenLog>,
     /// The offset after the last record of the log that was dropped last.
     dropped_end: u64,
+    deletions: Deletions,
 }
 
 struct OpenLog {
@@ -143,7 +147,7 @@ impl OffsetsLog {
         let idle_at = clock::now() + IDLE_TIMEOUT;
         let open = self.open.get_or_insert_with(|| {
             let start = self.dropped_end.max(term.min(TERM_MAX) * OFFSETS_PER_TERM);
-            let tracker = Tracker::snapshot(machine, start, now_ms);
+            let tracker = Tracker::snapshot(machine, &self.deletions, start, now_ms);
             OpenLog { growth: watch::Sender::new(tracker.log.end()), tracker, idle_at }
         });
         open.idle_at = idle_at;
@@ -162,8 +166,12 @@ impl OffsetsLog {
         }));
     }
 
-    /// Appends the changes of an applied entry, if there is a log.
+    /// Remembers the deletions of an applied entry, and appends its changes if there is a log.
     pub(super) fn on_applied(&mut self, machine: &CoordinatorMachine, entry: &AppliedEntry<'_, CoordinatorLogic>) {
+        for (command, reply) in entry.commands.iter().zip(entry.replies) {
+            self.deletions.follow(machine, command, reply, entry.at.stamp_ms);
+        }
+
         let Some(OpenLog { tracker, growth, .. }) = &mut self.open else { return };
         for (command, reply) in entry.commands.iter().zip(entry.replies) {
             tracker.follow(machine, command, reply, entry.at.stamp_ms);

@@ -4,7 +4,7 @@
 //! that. Any other command appends the differences between its group and the group's current records. Values always
 //! come from the state machine, so the offsets of a transaction appear only once it has committed.
 
-use super::{Change, Record, compacted::CompactedLog};
+use super::{Change, Record, compacted::CompactedLog, deletions::Deletions};
 use crate::consumer_group::{
     classic::{CONSUMER_PROTOCOL_TYPE, encode_subscription},
     machine::{self, Command, CoordinatorMachine, Group, GroupType, OpaqueBytes, Reply, Roster, RosterMember},
@@ -30,8 +30,9 @@ struct CurrentRecords {
 
 impl Tracker {
     /// Creates a log of the current state, from the offset `start`.
-    pub(super) fn snapshot(machine: &CoordinatorMachine, start: u64, now_ms: u64) -> Self {
+    pub(super) fn snapshot(machine: &CoordinatorMachine, deletions: &Deletions, start: u64, now_ms: u64) -> Self {
         let mut tracker = Self { log: CompactedLog::new(start), groups: BTreeMap::new() };
+        deletions.append_to(&mut tracker.log, machine);
         for name in group_names(machine) {
             // The times of commits are not stored.
             let idle = machine.group(name).filter(|_| !machine.rosters().contains_key(name));

@@ -256,6 +256,48 @@ fn position_in_the_offsets_topic_stays_valid_when_the_coordinator_moves_or_resta
 }
 
 #[test]
+fn reader_of_the_offsets_topic_gets_the_deletions_that_it_missed_before_the_coordinator_moved() {
+    on_cluster(
+        3,
+        |_| (),
+        async |fixture| {
+            let outside = Member::outside("billing");
+            let (partition, first) = fixture.offsets_partition("billing", NodeId(1));
+            let other = fixture.cluster.nodes().find(|node| *node != first).unwrap();
+            let mut reader = Reader { partition, offset: 0 };
+            let old = &mut fixture.connect_to(first);
+            assert_eq!(old.commit(&outside, &[(ORDERS_0, 1), (ORDERS_1, 1)]).await, [0, 0]);
+            assert_eq!(reader.poll(old).await.len(), 3);
+
+            assert_eq!(old.delete_offsets("billing", &[ORDERS_0]).await, [0, 0]);
+            fixture.cluster.isolate(first);
+            sleep_ms(5_000).await;
+            let new = &mut fixture.connect_to(fixture.offsets_partition("billing", other).1);
+            assert_eq!(new.delete_groups(&["billing"]).await, [0]);
+            assert_eq!(new.commit(&outside, &[(ORDERS_0, 2)]).await, [0]);
+
+            let expected = ["orders/0 deleted", "orders/1 deleted", "deleted", "[]", "orders/0 2"];
+            assert_eq!(reader.poll(new).await, expected.map(|it| format!("billing {it}")));
+            fixture.cluster.heal();
+        },
+    );
+}
+
+#[test]
+fn offsets_topic_remembers_only_the_latest_deletions_without_readers() {
+    on_one_node(async |fixture| {
+        let kafka = &mut fixture.connect();
+        let outside = Member::outside("billing");
+        for _ in 0..1_000 {
+            assert_eq!(kafka.commit(&outside, &[(ORDERS_0, 1)]).await, [0]);
+            assert_eq!(kafka.delete_groups(&["billing"]).await, [0]);
+        }
+        let lines = Reader::of_group(&fixture, "billing").poll(kafka).await;
+        assert!((500..1_800).contains(&lines.len()), "{} of 2,000 tombstones", lines.len());
+    });
+}
+
+#[test]
 fn offsets_topic_keeps_a_bounded_history_and_none_without_readers() {
     on_one_node(async |fixture| {
         const COMMITS: i64 = 1_000;

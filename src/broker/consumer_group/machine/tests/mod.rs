@@ -152,6 +152,7 @@ fn format_reply(reply: Reply) -> String {
             let all: Vec<_> = offsets.iter().map(|(at, offset)| format!("{at} at {offset}")).collect();
             format!("starts {}", if all.is_empty() { "nothing".into() } else { all.join(", ") })
         }
+        Reply::Deleted { .. } => "Deleted".into(),
         Reply::Rejected(rejection) => format!("rejected: {rejection}"),
         other => format!("{other:?}"),
     }

@@ -292,7 +292,7 @@ impl Simulation {
             Step::Delete => {
                 let allowed_when_empty = self.machine.group(&group_name()).is_some() && !self.has_members();
                 assert_eq!(
-                    self.apply(Command::Delete(Delete { group: group_name() })) == Reply::Deleted,
+                    matches!(self.apply(Command::Delete(Delete { group: group_name() })), Reply::Deleted { .. }),
                     allowed_when_empty
                 );
                 if allowed_when_empty {

@@ -135,7 +135,11 @@ fn translate_edits(current: &[(String, String)], edits: Vec<ConfigEdit<'_>>) -> 
     let invalid_config = |message| ApiError(ErrorCode::InvalidConfig, message);
     let mut changes = SettingChanges::new();
     for (name, operation, value) in edits {
-        let setting = configs::find_config(name).map_err(invalid_config)?;
+        let setting = match configs::find_config(name) {
+            // MirrorMaker deletes every config that its source leaves at the default, also those of a newer Kafka.
+            Err(_) if operation == DELETE => continue,
+            found => found.map_err(invalid_config)?,
+        };
         let value = match (operation, value) {
             (SET, _) => value.map(str::to_owned),
             // As in Kafka, an `AlterConfigs` that merely leaves it out does not end the tiering.

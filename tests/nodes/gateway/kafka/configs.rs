@@ -110,6 +110,23 @@ fn kafka_minimum_of_in_sync_replicas_below_the_majority_reads_back_as_it_was_set
 }
 
 #[test]
+fn kafka_deletion_of_an_unknown_topic_config_does_not_fail_the_other_changes() {
+    use wire::incremental_alter_configs_request::*;
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        let configs = vec![
+            message!(AlterableConfig { name: "of.a.later.release".into(), config_operation: 1 }),
+            message!(AlterableConfig { name: "retention.ms".into(), value: Some("9000000".into()) }),
+        ];
+        let resources =
+            vec![message!(AlterConfigsResource { resource_type: TOPIC, resource_name: "orders".into(), configs })];
+        let response = kafka.request(1, message!(IncrementalAlterConfigsRequest { resources })).await;
+        assert_eq!(response.responses[0].error_code, 0);
+        assert_eq!(describe(&mut kafka, TOPIC, "orders", &["retention.ms"]).await, "retention.ms=9000000");
+    });
+}
+
+#[test]
 fn kafka_throttles_of_a_large_reassignment_are_accepted_and_described() {
     on_one_node(async |fixture| {
         let mut kafka = fixture.connect();

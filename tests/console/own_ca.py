@@ -78,7 +78,7 @@ class OwnCaTestCase(unittest.TestCase):
         return output
 
     def principal(self, login):
-        return re.search(r"User:[\w.-]+", self.succeed(login, "security status"))[0]
+        return re.search(r"User:[\w.=-]+", self.succeed(login, "security status"))[0]
 
     def start(self, login=SHOP):
         with (self.home / "node.log").open("w") as log:

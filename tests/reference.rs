@@ -108,8 +108,8 @@ fn metrics_reference_page_lists_every_exported_metric() {
         let path = format!("src/broker/metrics/{file}.rs");
         for field in between(&read(&path), &format!("pub struct {families} {{"), "\n}").lines() {
             let name = field.trim().strip_prefix("pub ").and_then(|field| Some(field.split_once(':')?.0));
-            if let Some(name) = name.filter(|name| !["health", "storage", "paths", "mirrors", "archive"].contains(name))
-            {
+            let nested = ["health", "storage", "paths", "mirrors", "archive", "activity"];
+            if let Some(name) = name.filter(|name| !nested.contains(name)) {
                 let metric = format!("highwater_{prefix}{name}");
                 assert!(scrape.contains(&metric), "give {metric} a sample in scrape_every_metric");
             }

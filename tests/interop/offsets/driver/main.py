@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import json
+import logging
 import random
 import re
 import shutil
@@ -42,8 +43,8 @@ def free_ports(count: int) -> int:
 @contextlib.contextmanager
 def highwater(binary: Path, work: Path, nodes: int) -> Iterator[Cluster]:
     directory = Path(tempfile.mkdtemp(prefix="offsets-", dir=work))
-    port = free_ports(30)
-    cluster = Cluster(binary, directory / "data", port, port + 20, range(1, nodes + 1))
+    port = free_ports(45)
+    cluster = Cluster(binary, directory / "data", port, port + 40, range(1, nodes + 1))
     try:
         cluster.start()
         yield cluster
@@ -135,7 +136,8 @@ def formatters(work: Path, servers: str) -> None:
         console_consumer(work, servers, "GroupMetadataMessageFormatter") as groups,
     ):
         (first,) = wait_until("the first commit", lambda: printed_values(offsets, group))
-        assert (first["offset"], first["metadata"], first["leaderEpoch"]) == (5, "note", -1), first
+        # The Python client sends the metadata with a terminating NUL.
+        assert (first["offset"], first["metadata"].rstrip("\0"), first["leaderEpoch"]) == (5, "note", -1), first
         assert abs(first["commitTimestamp"] / 1_000 - time.time()) < 600, first
         stable = wait_until("the member", lambda: [it for it in printed_values(groups, group) if it["members"]])[-1]
         (member,) = stable["members"]
@@ -196,6 +198,8 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=cases, default=cases)
     parser.add_argument("--kafka")
     args = parser.parse_args()
+    # The clients would log each connection to a killed node.
+    logging.getLogger("rdkafka").disabled = True
     if args.kafka:
         formatters(args.work, args.kafka)
         print("formatters: passed on Kafka")

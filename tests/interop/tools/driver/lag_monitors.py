@@ -1,7 +1,8 @@
 """Burrow, kminion in both scrape modes and kafka_exporter must report the same lag as the broker."""
 
 import json
-import threading
+import signal
+import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -25,12 +26,17 @@ class Monitors:
     def __init__(self, target: Target, stack: ExitStack) -> None:
         self.target, self.stack = target, stack
         self.outputs: dict[str, Path] = {}
+        self.processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, suffix: str = "") -> None:
         for monitor in MONITORS:
             output = self.outputs[monitor + suffix] = self.target.directory / f"{monitor}{suffix}.json"
             command = [go_program(self.target.directory.parent), monitor, self.target.broker.servers]
-            self.stack.enter_context(background(command, output, output.with_suffix(".log")))
+            self.processes.append(self.stack.enter_context(background(command, output, output.with_suffix(".log"))))
+
+    def signal(self, number: signal.Signals) -> None:
+        for process in self.processes:
+            process.send_signal(number)
 
     def reports(self, name: str) -> list[dict[str, Any]]:
         return [json.loads(line) for line in self.outputs[name].read_text().split("\n")[:-1]]
@@ -57,24 +63,21 @@ class Monitors:
 
 @contextmanager
 def member(broker: Broker, group: str, protocol: str) -> Iterator[Consumer]:
-    """A member that keeps polling, and commits only when it is told to."""
+    """A member that stays in its group without polling, and commits only when it is told to."""
     config = {"group.id": group, "client.id": group, "group.protocol": protocol, "enable.auto.commit": False}
-    stopped = threading.Event()
-    with closing(Consumer(broker.config | config)) as consumer:
-
-        def poll() -> None:
-            while not stopped.is_set():
-                consumer.poll(0.2)
-
+    with closing(Consumer(broker.config | config | {"max.poll.interval.ms": 3_600_000})) as consumer:
         consumer.subscribe([TOPIC])
-        thread = threading.Thread(target=poll)
-        thread.start()
-        try:
-            wait_until(f"the assignment of {group}", lambda: len(consumer.assignment()) == 3)
-            yield consumer
-        finally:
-            stopped.set()
-            thread.join()
+        commit_as_member(consumer, 0)
+        yield consumer
+
+
+def commit_as_member(consumer: Consumer, first: int) -> None:
+    def has_committed() -> object:
+        # A poll completes any rebalance.
+        consumer.poll(0.1)
+        return len(consumer.assignment()) == 3 and consumer.commit(offsets=offsets_from(first), asynchronous=False)
+
+    wait_until("a member's commit", has_committed)
 
 
 def offsets_from(first: int) -> list[TopicPartition]:
@@ -88,6 +91,9 @@ def commit_in_transaction(broker: Broker, first: int) -> None:
         producer.begin_transaction()
         producer.send_offsets_to_transaction(offsets_from(first), consumer.consumer_group_metadata(), TIMEOUT)
         producer.commit_transaction(TIMEOUT)
+        # On Kafka, kminion does not start while a partition ends with a transaction's marker, so repeat an offset.
+        assert consumer.committed(offsets_from(first), TIMEOUT)[0].offset == first
+        wait_until("a commit", lambda: consumer.commit(offsets=offsets_from(first)[:1], asynchronous=False))
 
 
 def lag_monitors(target: Target) -> None:
@@ -101,11 +107,11 @@ def lag_monitors(target: Target) -> None:
         def commit_all(first: int) -> None:
             commit(broker, IDLE, TOPIC, first)
             for consumer in members:
-                wait_until("a commit", lambda it=consumer: it.commit(offsets=offsets_from(first), asynchronous=False))
+                commit_as_member(consumer, first)
             commit_in_transaction(broker, first + 1)
 
         def compare(when: str, idle_lag: int) -> None:
-            expected: dict[str, Lag | None] = {group: target.lag(group) for group in groups}
+            expected: dict[str, Lag | None] = {group: target.lag(group, TOPIC) for group in groups}
             assert expected[IDLE] == {f"{TOPIC}/{index}": idle_lag for index in range(3)}, expected
             monitors.require(when, expected)
 
@@ -126,5 +132,11 @@ def lag_monitors(target: Target) -> None:
         monitors.start("-late")
         compare("for monitors that start after the move", 15)
 
-        result(broker.admin.delete_consumer_groups([IDLE]))
+        result(target.broker.admin.delete_consumer_groups([IDLE]))
         monitors.require("after the group was deleted", {IDLE: None})
+
+        monitors.signal(signal.SIGSTOP)
+        target.move_coordinator(TRANSACTIONAL)
+        wait_until("the deletion", lambda: not result(target.broker.admin.delete_consumer_groups([TRANSACTIONAL])))
+        monitors.signal(signal.SIGCONT)
+        monitors.require("after a deletion at a new coordinator, while they were paused", {TRANSACTIONAL: None})

@@ -1,20 +1,21 @@
 """Runs MirrorMaker 2 in both directions between the cluster under test and one node of Kafka."""
 
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
 from apache_kafka import Kafka
 from brokers import Broker
 from cluster import result, wait_until
 from confluent_kafka import ConsumerGroupTopicPartitions
-from confluent_kafka.admin import (
-    AclBinding,
-    AclBindingFilter,
-    AclOperation,
-    AclPermissionType,
-    NewPartitions,
-    ResourcePatternType,
-    ResourceType,
-)
+from confluent_kafka.admin._acl import AclBinding, AclBindingFilter, AclOperation, AclPermissionType
+from confluent_kafka.admin._config import AlterConfigOpType, ConfigEntry, ConfigResource
+from confluent_kafka.admin._resource import ResourcePatternType, ResourceType
+from confluent_kafka.cimpl import NewPartitions
 from programs import java_command
 from targets import SECOND_KAFKA_PORT, Target, background, commit, kafka_ports
+
+Acl = TypeVar("Acl", bound=AclBinding)
 
 TOPIC = GROUP = "mirrored"
 CONFIGS = {"max.message.bytes": "52428800", "retention.ms": "7200000"}
@@ -39,12 +40,13 @@ def properties(clusters: dict[str, Broker]) -> str:
     }
     for (source, _), (name, broker) in zip(clusters.items(), reversed(clusters.items()), strict=True):
         config[f"{name}.bootstrap.servers"] = broker.servers
+        config[f"{name}.plugin.discovery"] = "service_load"
         config[f"{source}->{name}.enabled"] = "true"
         config[f"{source}->{name}.replication.factor"] = broker.replicas
     return "".join(f"{key}={value}\n" for key, value in config.items())
 
 
-def read_acl(kind: type[AclBinding], topic: str) -> AclBinding:
+def read_acl(kind: type[Acl], topic: str) -> Acl:
     pattern, allow = ResourcePatternType.LITERAL, AclPermissionType.ALLOW
     return kind(ResourceType.TOPIC, topic, pattern, "User:reader", "*", AclOperation.READ, allow)
 
@@ -74,6 +76,10 @@ def committed(broker: Broker, topic: str) -> int:
     return sum(it.offset for it in offsets if it.topic == topic)
 
 
+def has_logged(log: Path, text: str) -> bool:
+    return text in log.read_text()
+
+
 def mirror_maker(target: Target) -> None:
     work, directory = target.directory.parent, target.directory / "mirror-maker"
     directory.mkdir()
@@ -84,10 +90,17 @@ def mirror_maker(target: Target) -> None:
             broker.produce(broker.create(TOPIC, config=CONFIGS), map(str, range(30)))
             commit(broker, GROUP, TOPIC, 10)
             result(broker.admin.create_acls([read_acl(AclBinding, TOPIC)]))
+            # MirrorMaker sends this for each default of its source, which may be a newer Kafka.
+            unknown = [ConfigEntry("of.a.later.release", None, incremental_operation=AlterConfigOpType.DELETE)]
+            change = ConfigResource(ResourceType.TOPIC, TOPIC, incremental_configs=unknown)
+            result(broker.admin.incremental_alter_configs([change]))
 
         config, log = directory / "mm2.properties", directory / "mm2.log"
         config.write_text(properties(clusters))
         with background([*java, "org.apache.kafka.connect.mirror.MirrorMaker", str(config)], log, log):
+            # The start takes long on a busy machine, so each of its steps gets the whole timeout.
+            for step in ("Herder started", "Starting connector", "task-thread-MirrorSourceConnector"):
+                wait_until(step, partial(has_logged, log, step))
             require_copy(clusters["other"], clusters["tested"], f"other.{TOPIC}")
             require_copy(clusters["tested"], clusters["other"], f"tested.{TOPIC}")
             for name, broker in clusters.items():

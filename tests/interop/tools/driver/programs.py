@@ -25,4 +25,5 @@ def java_command(work: Path, profile: str) -> list[str]:
     directory = work / f"tools-{profile}"
     directory.mkdir(exist_ok=True)
     sources = {name: (SOURCES / f"java/{name}.java").read_text() for name in CLASSES[profile]}
-    return ["java", "-Xmx512m", *QUICK_START, "-cp", compile_java(directory, SOURCES / "java/pom.xml", profile, sources)]
+    class_path = compile_java(directory, SOURCES / "java/pom.xml", profile, sources)
+    return ["java", "-Xmx512m", *QUICK_START, "-cp", class_path]

@@ -8,12 +8,13 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from apache_kafka import PORTS, Kafka
 from brokers import Broker
-from cluster import Cluster, result, wait_until
-from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, TopicPartition
+from cluster import TIMEOUT, Cluster, wait_until
+from confluent_kafka import Consumer, TopicPartition
 
 HIGHWATER_PORT, KAFKA_PORT, SECOND_KAFKA_PORT = 9300, 9340, 9370
 # A consumer group of native clients, and its topic. Only Highwater has them.
@@ -47,16 +48,16 @@ class Target:
         commit(self.broker, name, name, 4)
         return name
 
-    def lag(self, group: str) -> Lag:
-        """Returns the lag of each TOPIC/PARTITION: from `highwater group describe`, or from Kafka's own responses."""
+    def lag(self, group: str, topic: str) -> Lag:
+        """Returns the lag of each TOPIC/PARTITION: from `highwater group describe`, or from Kafka for `topic`."""
         if not self.kafka:
             described = json.loads("".join(self.nodes.highwater("group", "describe", group, "-o", "json")))
             return {f"{it['topic']}/{it['partition']}": it["lag"] for it in described["partitions"]}
 
-        request = [ConsumerGroupTopicPartitions(group)]
-        offsets = result(self.broker.admin.list_consumer_group_offsets(request, request_timeout=5)).topic_partitions
-        with closing(Consumer(self.broker.config | {"group.id": "driver"})) as consumer:
-            ends = [consumer.get_watermark_offsets(it, 10)[1] for it in offsets]
+        with closing(Consumer(self.broker.config | {"group.id": group})) as consumer:
+            partitions = [TopicPartition(topic, index) for index in self.broker.partitions(topic)]
+            offsets = consumer.committed(partitions, TIMEOUT)
+            ends = [wait_until("the end", partial(consumer.get_watermark_offsets, it, 10))[1] for it in offsets]
         return {f"{it.topic}/{it.partition}": end - it.offset for it, end in zip(offsets, ends, strict=True)}
 
     def coordinator(self, group: str, asked: int) -> int:
@@ -79,6 +80,8 @@ class Target:
                 self.kafka.start(old)
             else:
                 self.nodes.kill(old)
+        # librdkafka's admin client can crash when it reuses the connection to a killed coordinator.
+        self.broker = Broker(self.broker.servers, self.broker.cluster)
 
 
 @contextmanager

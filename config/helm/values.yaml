@@ -5,8 +5,13 @@
 image: ""
 imagePullPolicy: IfNotPresent
 
-# Number of nodes: 1, or at least 3. Before you lower it, run `highwater cluster remove` for the highest ids.
+# Number of nodes: 1, or at least 3.
 replicas: 3
+# The lowest node id. To shrink, run `highwater cluster remove` for the lowest ids, and then raise this value and lower
+# `replicas` by their number. A removed id cannot join again, so after removing the highest id the cluster cannot grow.
+firstId: 1
+# Binds [::] instead of 0.0.0.0. Required if the pods' only or first address is IPv6.
+ipv6: false
 # The name in the certificates (`highwater cert --cluster-name`). It cannot change.
 clusterName: highwater
 # Existing Secret with ca.pem, and with node-ID.pem and node-ID.key of each node.
@@ -87,6 +92,7 @@ startupTimeoutSeconds: 600
 
 # Each node's volume. Kubernetes rejects changes of these values after the installation.
 storage:
+  # At least 2G, because a node accepts no records with less than `log.free_bytes_min` (1 GiB) free.
   size: 20Gi
   # Empty: the default storage class.
   className: ""

@@ -14,7 +14,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- $external := $values.external }}
 {{- $release := .root.Release }}
 {{- $insideHost := printf "%s-%d.%s.%s.svc" $release.Name .id $release.Name $release.Namespace }}
-{{- $outsideHost := replace "{id}" (toString .id) $external.host }}
+{{- $outsideHost := replace "{id}" (toString .id) ($external.host | default "") }}
 {{- $ports := dict "native" 7420 "kafka" 9092 "rocketmq" 9876 "rocketmq_grpc" 8081 "amqp" 5672 }}
 listeners:
 {{- range $index, $kind := list "native" "kafka" "rocketmq" "rocketmq_grpc" "amqp" }}
@@ -40,13 +40,14 @@ listeners:
 {{- end }}
 {{- end }}
 
-{{/* The config file of one node. Takes `root` and `id`. */}}
+{{/* The config file of one node. Takes `root`, `id`, and the id of the first seed as `firstId`. */}}
 {{- define "highwater.config" -}}
 {{- $values := .root.Values }}
 {{- $name := .root.Release.Name }}
+{{- $anyAddress := $values.ipv6 | default false | ternary "[::]" "0.0.0.0" }}
 
 {{- $seeds := list }}
-{{- range $id := untilStep 1 (min $values.replicas 3 | add1 | int) 1 }}
+{{- range $id := untilStep (int .firstId) (min $values.replicas 3 | add .firstId | int) 1 }}
 {{- $host := printf "%s-%d.%s" $name $id $name }}
 {{- $seeds = append $seeds (dict "id" $id "peer" (print $host ":7421") "control" (print $host ":7422")) }}
 {{- end }}
@@ -57,8 +58,8 @@ listeners:
   "node" (dict
     "id" .id
     "data_dir" "/var/lib/highwater/data"
-    "peer_bind" "0.0.0.0:7421"
-    "control_bind" "0.0.0.0:7422"
+    "peer_bind" (print $anyAddress ":7421")
+    "control_bind" (print $anyAddress ":7422")
     "peer_advertised" (print $host ":7421")
     "control_advertised" (print $host ":7422"))
   "tls" (dict
@@ -84,16 +85,16 @@ listeners:
 {{- $listener := dict
   "kind" .kind
   "name" (print .kind (ternary "-external" "" (hasKey . "external")))
-  "bind" (printf "0.0.0.0:%d" (int .port))
+  "bind" (printf "%s:%d" $anyAddress (int .port))
   "advertised" (printf "%s:%d" .host (int .published))
   (get $settings .accepts) true
 }}
 {{- if and (ne .kind "native") (ne .accepts "anonymous") }}{{ $_ := set $listener "tls" "required" }}{{ end }}
 {{- $listeners = append $listeners $listener }}
 {{- end }}
-{{- $listeners = append $listeners (dict "kind" "http" "bind" "0.0.0.0:7423" "anonymous" true) }}
+{{- $listeners = append $listeners (dict "kind" "http" "bind" (print $anyAddress ":7423") "anonymous" true) }}
 
-{{- $extra := replace "{id}" (toString .id) $values.config | fromToml }}
+{{- $extra := replace "{id}" (toString .id) ($values.config | default "") | fromToml }}
 {{- with $extra.Error }}{{ fail (print "config is not valid TOML: " .) }}{{ end }}
 {{- range $section, $keys := $config }}
 {{- range $key, $_ := $keys }}
@@ -120,8 +121,16 @@ listeners:
 {{- if and (not .Values.archive.url) (or .Values.archive.endpoint .Values.archive.region) }}
 {{- fail "archive.endpoint and archive.region need archive.url" }}
 {{- end }}
+{{- $size := .Values.storage.size }}
+{{- $unit := get (dict "M" 1e6 "Mi" 1048576 "G" 1e9 "Gi" 1073741824) (regexFind "[A-Za-z]+" $size) }}
+{{- if and $unit (lt (mulf (regexFind "[0-9.]+" $size) $unit) 2e9) }}
+{{- $config := include "highwater.config" (dict "root" . "id" 1 "firstId" 1) | fromToml }}
+{{- if not (hasKey ($config.log | default dict) "free_bytes_min") }}
+{{- fail "storage.size is too small: a node needs 1 GiB free; use at least 2G, or lower log.free_bytes_min in config" }}
+{{- end }}
+{{- end }}
 {{- range $key := list "containers" "volumes" "terminationGracePeriodSeconds" }}
-{{- if hasKey $.Values.podSpec $key }}
+{{- if hasKey ($.Values.podSpec | default dict) $key }}
 {{- fail (printf "podSpec sets %s, which the chart derives from its values; remove this key" $key) }}
 {{- end }}
 {{- end }}

@@ -3,6 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "highwater.labels" . | nindent 4 }}
 spec:
   clusterIP: None
@@ -13,12 +14,13 @@ spec:
     - { name: http, port: 7423 }
 {{- with $external := .Values.external }}
 {{- if .host }}
-{{- range $id := untilStep 1 (add1 $.Values.replicas | int) 1 }}
+{{- range $id := untilStep (int $.Values.firstId) (add $.Values.firstId $.Values.replicas | int) 1 }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $.Release.Name }}-{{ $id }}-external
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "highwater.labels" $ | nindent 4 }}
   annotations: {{ toJson $external.annotations | replace "{id}" (toString $id) }}
 spec:

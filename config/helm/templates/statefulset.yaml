@@ -1,6 +1,6 @@
 {{- include "highwater.check" . }}
-{{- /* Node 1's config stands for all, so that adding nodes restarts none. */}}
-{{- $config := include "highwater.config" (dict "root" . "id" 1) }}
+{{- /* Node 1's config stands for all, so that adding or removing nodes restarts none. */}}
+{{- $config := include "highwater.config" (dict "root" . "id" 1 "firstId" 1) }}
 {{- /* A sole node is never safe to stop. */}}
 {{- $waitSeconds := ternary 0 (int .Values.safeToStopTimeoutSeconds) (eq (int .Values.replicas) 1) }}
 {{- /* `node.drain_ms`, and a margin for the hook's last requests and for the exit. */}}
@@ -10,13 +10,14 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ .Release.Name | quote }}
+  namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "highwater.labels" . | nindent 4 }}
 spec:
   serviceName: {{ .Release.Name | quote }}
   replicas: {{ int .Values.replicas }}
-  # The ordinal is the node's id, and ids start at 1.
+  # The ordinal is the node's id.
   ordinals:
-    start: 1
+    start: {{ int .Values.firstId }}
   # All seeds must run before any of them is ready.
   podManagementPolicy: Parallel
   updateStrategy:
@@ -26,7 +27,8 @@ spec:
   template:
     metadata:
       labels: {{- include "highwater.labels" . | nindent 8 }}
-      annotations: {{- merge (dict "checksum/config" (sha256sum $config)) .Values.podAnnotations | toYaml | nindent 8 }}
+      {{- $annotations := .Values.podAnnotations | default dict }}
+      annotations: {{- merge (dict "checksum/config" (sha256sum $config)) $annotations | toYaml | nindent 8 }}
     spec:
       {{- $defaults := include "highwater.podDefaults" . | fromYaml }}
       {{- range $key, $value := .Values.podSpec }}{{ $_ := set $defaults $key $value }}{{ end }}

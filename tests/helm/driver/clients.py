@@ -16,6 +16,8 @@ from kubernetes import Cluster
 from network import EXTERNAL_NETWORK, Host, wait_until
 
 TOPIC = "orders"
+# Turns `kubectl create` into an update.
+REPLACE = " --dry-run=client -o yaml | kubectl replace -f -"
 KAFKA_CERTIFICATE = [
     "security.protocol=SSL",
     "ssl.certificate.location=highwater-certs/client-admin.pem",
@@ -35,7 +37,7 @@ class Client:
         self._producers: list[Future[None]] = []
 
         names = cluster.outside_names if outside else cluster.inside_names
-        self.host = Host(cluster.binary, names, EXTERNAL_NETWORK if outside else "default")
+        self.host = Host(cluster.binary, names, EXTERNAL_NETWORK if outside else "default", ipv6=cluster.is_ipv6)
         self.host.directory = "/var/lib/work"
         self.host.mount(self.files, self.host.directory)
         self.host.variables = {
@@ -48,15 +50,16 @@ class Client:
     def follow_manual(self, heading: str) -> None:
         """Runs the first shell block below a heading of the deployment page."""
         section = (ROOT / "docs/operations/deployment.md").read_text().split(f"# {heading}\n")[1]
-        for line in re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[0].splitlines():
+        for line in re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[0].replace(" \\\n ", "").splitlines():
             if not line.startswith(("kubectl", "helm")):
                 self.host.run(line)
                 continue
 
-            command, _, stdin = line.partition(" < ")
+            command, _, stdin = line.removesuffix(REPLACE).partition(" < ")
             match self.host.run(f"printf '%s\\n' {command}").splitlines():
                 case ["kubectl", "create", "secret", "generic", name, *files]:
-                    self.cluster.create_secret(name, [self.files / file.removeprefix("--from-file=") for file in files])
+                    assert (name in self.cluster.secrets) == line.endswith(REPLACE), line
+                    self.cluster.write_secret(name, [self.files / file.removeprefix("--from-file=") for file in files])
                 case ["helm", "install", self.cluster.release, "config/helm", *options, "--wait"] | [
                     "helm", "upgrade", self.cluster.release, "config/helm", "--reuse-values", *options, "--wait"
                 ]:

@@ -5,14 +5,14 @@ Commands, users, variables, volumes, probes, hooks and ports all come from the r
 
 import json
 import re
-import shutil
 import subprocess
+import tempfile
 import threading
 import time
 from pathlib import Path
 
 from chart import ROOT, Object, find, render
-from network import Host, forward, shell, wait_until
+from network import TIMEOUT_SECONDS, Host, forward, shell, wait_until
 
 # The address of a machine of the cluster, for Services of type NodePort. Load balancers have the addresses below it.
 MACHINE_IP = "192.0.2.100"
@@ -20,6 +20,21 @@ MACHINE_IP = "192.0.2.100"
 
 def image_instruction(name: str) -> str:
     return str(re.findall(rf"^{name} (.*)", (ROOT / "config/Dockerfile").read_text(), re.MULTILINE)[-1])
+
+
+def project(files: dict[str, bytes], volume: Path, group: int, mode: int) -> None:
+    """Writes a Secret or ConfigMap as the kubelet does: the files are links into `..data`, a link that it replaces."""
+    volume.mkdir(exist_ok=True)
+    version = Path(tempfile.mkdtemp(prefix="..", dir=volume))
+    for name, content in files.items():
+        (version / name).write_bytes(content)
+    shell(f"chmod 755 {volume} {version}; chown 0:{group} {version}/*; chmod {mode:o} {version}/*")
+
+    (volume / "..next").symlink_to(version.name)
+    (volume / "..next").replace(volume / "..data")
+    for name in files:
+        if not (volume / name).is_symlink():
+            (volume / name).symlink_to(f"..data/{name}")
 
 
 class Pod:
@@ -34,11 +49,11 @@ class Pod:
         [self.container] = self.template["spec"]["containers"]
         self.is_terminating = False
 
-        self.host = Host(cluster.binary, cluster.inside_names)
+        self.host = Host(cluster.binary, cluster.inside_names, ipv6=cluster.is_ipv6)
         self.host.user = self.template["spec"]["securityContext"]["runAsUser"]
         self.host.directory = image_instruction("WORKDIR")
         for mount in self.container["volumeMounts"]:
-            self.host.mount(self._prepare_volume(cluster, mount["name"]), mount["mountPath"])
+            self.host.mount(self.write_volume(cluster, mount["name"]), mount["mountPath"])
         if self.container["securityContext"]["readOnlyRootFilesystem"]:
             self.host.configure("mount -n -o remount,bind,ro /")
 
@@ -55,7 +70,7 @@ class Pod:
     def _expand(self, text: str) -> str:
         return re.sub(r"\$\((\w+)\)", lambda match: self.host.variables.get(match[1], match[0]), text)
 
-    def _prepare_volume(self, cluster: "Cluster", name: str) -> Path:
+    def write_volume(self, cluster: "Cluster", name: str) -> Path:
         """Volumes belong to root and to the pod's `fsGroup`."""
         spec = self.template["spec"]
         group = spec["securityContext"]["fsGroup"]
@@ -67,17 +82,13 @@ class Pod:
             shell(f"install -d -g {group} -m 2775 {path}")
             return path
 
-        shutil.rmtree(path, ignore_errors=True)
         if "secret" in volume:
-            shutil.copytree(cluster.directory / "secrets" / volume["secret"]["secretName"], path)
+            files = cluster.secrets[volume["secret"]["secretName"]]
         else:
             config_map = find(cluster.objects, "ConfigMap")
             assert config_map["metadata"]["name"] == volume["configMap"]["name"]
-            path.mkdir()
-            for file, text in config_map["data"].items():
-                (path / file).write_text(text)
-        mode = volume.get("secret", {}).get("defaultMode", 0o644)
-        shell(f"chmod 755 {path}; chown 0:{group} {path}/*; chmod {mode:o} {path}/*")
+            files = {file: text.encode() for file, text in config_map["data"].items()}
+        project(files, path, group, volume.get("secret", {}).get("defaultMode", 0o644))
         return path
 
     def probe(self, name: str) -> bool:
@@ -85,7 +96,7 @@ class Pod:
         assert self.process.poll() is None, f"{self.name} has exited"
         probe = self.container[name]
         [port] = [port["containerPort"] for port in self.container["ports"] if port["name"] == probe["httpGet"]["port"]]
-        url = f"http://{self.host.ip}:{port}{probe['httpGet']['path']}"
+        url = f"http://{self.host.url_host}:{port}{probe['httpGet']['path']}"
         command = ["curl", "-fs", "--noproxy", "*", "--max-time", str(probe.get("timeoutSeconds", 1)), url]
         return subprocess.run(command, stdout=subprocess.DEVNULL).returncode == 0
 
@@ -112,6 +123,8 @@ class Cluster:
         self.namespace = namespace
         self.inside_names = directory / "inside-hosts"
         self.outside_names = directory / "outside-hosts"
+        self.is_ipv6 = False
+        self.secrets: dict[str, dict[str, bytes]] = {}
         self.options: list[str] = []
         self.objects: list[Object] = []
         self.pods: dict[int, Pod] = {}
@@ -121,11 +134,12 @@ class Cluster:
         self.public_names["machine.example.org"] = MACHINE_IP
         self.publish()
 
-    def create_secret(self, name: str, files: list[Path]) -> None:
-        path = self.directory / "secrets" / name
-        path.mkdir(parents=True)
-        for file in files:
-            shutil.copy(file, path)
+    def write_secret(self, name: str, files: list[Path]) -> None:
+        """Creates or replaces a Secret, and updates the volumes of running pods."""
+        self.secrets[name] = {file.name: file.read_bytes() for file in files}
+        for pod in self.pods.values():
+            for volume in pod.template["spec"]["volumes"]:
+                pod.write_volume(self, volume["name"])
 
     def apply(self, *options: str) -> None:
         """Renders the chart with these options after all earlier ones, and changes no pod yet."""
@@ -134,10 +148,14 @@ class Cluster:
         self.publish()
 
     def reconcile(self) -> None:
-        """Starts the missing pods, and replaces the outdated ones from the highest ordinal down."""
+        """Deletes surplus pods, starts missing ones, and replaces outdated ones from the highest ordinal down."""
         spec = find(self.objects, "StatefulSet")["spec"]
         assert (spec["podManagementPolicy"], spec["updateStrategy"]["type"]) == ("Parallel", "RollingUpdate")
         ordinals = range(spec["ordinals"]["start"], spec["ordinals"]["start"] + spec["replicas"])
+        for ordinal in self.pods.keys() - ordinals:
+            # Its node was removed from the cluster, and so exits by itself.
+            self.pods[ordinal].process.wait(TIMEOUT_SECONDS)
+            assert self.delete(ordinal).returncode == 0
         for ordinal in ordinals:
             if ordinal not in self.pods:
                 self.start(ordinal)
@@ -162,8 +180,9 @@ class Cluster:
 
         hook = pod.run_hook()
         assert time.monotonic() < deadline, "the hook has used up the grace period"
-        pod.process.terminate()
-        assert pod.process.wait(deadline - time.monotonic()) == 0
+        if pod.process.poll() is None:
+            pod.process.terminate()
+            assert pod.process.wait(deadline - time.monotonic()) == 0
         self.kill(ordinal)
         return hook
 

@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import shutil
 import signal
 import socket
 import sys
@@ -123,9 +124,9 @@ def everything(cluster: Cluster) -> None:
         printf '[default]\\naws_access_key_id = TESTKEY\\naws_secret_access_key = secret\\n' > credentials
         openssl rand -hex 32 > archive.key""")
     certificates = [client.files / "highwater-certs/ca.pem", *client.files.glob("highwater-certs/node-*")]
-    cluster.create_secret("highwater-tls", certificates)
-    cluster.create_secret("console", certificates)
-    cluster.create_secret("highwater-archive", [client.files / "credentials", client.files / "archive.key"])
+    cluster.write_secret("highwater-tls", certificates)
+    cluster.write_secret("console", certificates)
+    cluster.write_secret("highwater-archive", [client.files / "credentials", client.files / "archive.key"])
 
     # The store only reads one request; tests/interop/archive has a real one.
     cluster.public_names["store.example.org"] = "192.0.2.200"
@@ -156,12 +157,74 @@ def everything(cluster: Cluster) -> None:
     assert len(json.loads(client.host.try_run("highwater cluster status -o json").stdout)["nodes"]) == 3
 
 
+def maintenance(cluster: Cluster) -> None:
+    """A cluster survives renewed certificates, a lost volume and an invalid config, and grows after it has shrunk."""
+    client = inside_client(cluster)
+    client.follow_manual("Kubernetes")
+    client.host.run(CREATE_TOPIC)
+    with client.producing():
+        pass
+
+    before = dict(cluster.pods)
+    client.follow_manual("Renewing the nodes' certificates")
+    for id in cluster.pods:
+        renewed = (client.files / f"highwater-certs/node-{id}.pem").read_text().strip()
+        command = f"openssl s_client -connect highwater-{id}.highwater:9092"
+        wait_until("the new certificate", lambda: renewed in client.host.try_run(command).stdout)  # noqa: B023
+    assert before == cluster.pods
+
+    cluster.kill(1)
+    shutil.rmtree(cluster.directory / "data-highwater-1")
+    cluster.reconcile()
+
+    cluster.apply("--set-literal=config=topics.partitons = 6")
+    assert cluster.delete(3).returncode == 0
+    cluster.start(3)
+    assert cluster.pods[3].process.wait(TIMEOUT_SECONDS) != 0
+    cluster.options.pop()
+    cluster.apply()
+    cluster.reconcile()
+    client.verify_records()
+
+    before = {id: cluster.pods[id] for id in [2, 3]}
+    with client.producing():
+        client.follow_manual("Growing and shrinking")
+        cluster.apply("--set=replicas=4")
+        cluster.reconcile()
+    assert before.items() <= cluster.pods.items()
+    run_when_settled(client.host, "highwater cluster status")
+    nodes = json.loads(client.host.run("highwater cluster status -o json"))["nodes"]
+    assert [node["node"] for node in nodes] == [2, 3, 4, 5], nodes
+
+    # Node 4 joined later, and now starts as a seed.
+    assert cluster.delete(4).returncode == 0
+    cluster.reconcile()
+    client.verify_records()
+
+
+def ipv6(cluster: Cluster) -> None:
+    """Probes, peers, clients and the hook work where pods have only IPv6 addresses."""
+    cluster.is_ipv6 = True
+    cluster.options.append("--set=ipv6=true")
+    client = inside_client(cluster)
+    client.follow_manual("Kubernetes")
+    client.host.run(CREATE_TOPIC)
+    with client.producing():
+        assert cluster.delete(3).returncode == 0
+        cluster.reconcile()
+    client.verify_records()
+
+    # The hook also passes if its connection is refused.
+    cluster.pods[3].host.run("curl --fail http://127.0.0.1:7423/health/live")
+
+
 def main() -> None:
-    cases = {case.__name__: case for case in [defaults, external, everything]}
+    cases = {case.__name__: case for case in [defaults, external, everything, maintenance, ipv6]}
     assert os.getpid() == 1, "start this with tests/helm/run, which gives it a network of its own"
     # Process 1 ignores signals for which it has no handler.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     shell("ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward")
+    shell("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")
 
     for name in sys.argv[2:] or cases:
         print(f"{name}: {cases[name].__doc__}", flush=True)

@@ -29,8 +29,8 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
 
 
 class Host:
-    def __init__(self, binary: Path, names: Path, routes: str = "default") -> None:
-        """`names` becomes the host's `/etc/hosts`."""
+    def __init__(self, binary: Path, names: Path, routes: str = "default", *, ipv6: bool = False) -> None:
+        """`names` becomes the host's `/etc/hosts`. With `ipv6`, its only IPv4 address is that of loopback."""
         setup = f"""
             for directory in /usr/local/bin /var/lib /etc; do mount -n -t tmpfs -o mode=755 none $directory; done
             touch /usr/local/bin/highwater /etc/hosts
@@ -44,14 +44,16 @@ class Host:
         assert self._holder.stdout and self._holder.stdout.readline() == b"ready\n"
 
         number = next(_host_numbers)
-        self.ip = f"10.78.{number}.2"
+        prefix, suffix = (f"fd78:{number}::", "/64 nodad") if ipv6 else (f"10.78.{number}.", "/24")
+        self.ip = f"{prefix}2"
+        self.url_host = f"[{self.ip}]" if ipv6 else self.ip
         self.user = 0
         self.directory = "/"
         self.variables: dict[str, str] = {}
         shell(f"""ip link add h{number} type veth peer name eth0 netns {self._holder.pid}
-                  ip addr add 10.78.{number}.1/24 dev h{number}; ip link set h{number} up""")
-        self.configure(f"""ip link set lo up; ip addr add {self.ip}/24 dev eth0; ip link set eth0 up
-                           ip route add {routes} via 10.78.{number}.1""")
+                  ip addr add {prefix}1{suffix} dev h{number}; ip link set h{number} up""")
+        self.configure(f"""ip link set lo up; ip addr add {self.ip}{suffix} dev eth0; ip link set eth0 up
+                           ip route add {routes} via {prefix}1""")
 
     def _enter(self, user: int) -> list[str]:
         return ["nsenter", f"--target={self._holder.pid}", "--net", "--mount", f"-S{user}", f"-G{user}"]

@@ -1,5 +1,6 @@
 """What can be checked of the chart without a node."""
 
+import tomllib
 import unittest
 
 import kubernetes_validate  # type: ignore[import-untyped]
@@ -23,6 +24,47 @@ class ChartTest(unittest.TestCase):
     def test_pods_restart_for_a_new_config_but_not_for_more_replicas(self) -> None:
         self.assertEqual(pod_template(EXTERNAL), pod_template(EXTERNAL, "--set=replicas=5"))
         self.assertNotEqual(pod_template(), pod_template("--set-literal=config=topics.partitions = 6"))
+
+    def test_first_id_moves_pods_seeds_and_services_without_restarts(self) -> None:
+        objects = render(IMAGE, EXTERNAL, "--set=firstId=3,replicas=4")
+        self.assertEqual(find(objects, "StatefulSet")["spec"]["ordinals"]["start"], 3)
+        self.assertEqual(find(objects, "StatefulSet")["spec"]["template"], pod_template(EXTERNAL))
+
+        configs = find(objects, "ConfigMap")["data"]
+        self.assertEqual(list(configs), [f"node-{id}.toml" for id in [3, 4, 5, 6]])
+        self.assertEqual([seed["id"] for seed in tomllib.loads(configs["node-6.toml"])["cluster"]["seeds"]], [3, 4, 5])
+        services = [item["metadata"]["name"] for item in objects if item["kind"] == "Service"]
+        self.assertEqual(services, ["highwater", *(f"highwater-{id}-external" for id in [3, 4, 5, 6])])
+
+    def test_objects_name_the_namespace_that_the_nodes_advertise(self) -> None:
+        objects = render(IMAGE, EXTERNAL, "--namespace=2024")
+        self.assertEqual({item["metadata"].get("namespace") for item in objects}, {"2024"})
+
+    def test_null_is_rejected_unless_the_default_is_empty(self) -> None:
+        """A key without a value in a values file is null, and Helm then drops the default."""
+        required = "replicas firstId clusterName tlsSecret imagePullPolicy listeners external archive storage"
+        required += " safeToStopTimeoutSeconds startupTimeoutSeconds updateStrategy storage.size external.type"
+        required += " external.nodePortBase external.native external.udp external.listeners"
+        required += " archive.credentials archive.encrypt archive.secret"
+        for key in required.split():
+            with self.subTest(key), self.assertRaisesRegex(InvalidValues, f"(?s)schema.*{key.split('.')[-1]}"):
+                render(IMAGE, f"--set={key}=null")
+
+        optional = "config secrets env podAnnotations podSpec external.host external.serviceSpec archive.url"
+        for key in optional.split():
+            with self.subTest(key):
+                self.assertEqual(render(IMAGE, f"--set={key}=null"), render(IMAGE))
+
+    def test_condition_of_a_parent_chart_is_accepted(self) -> None:
+        self.assertEqual(render(IMAGE, "--set=enabled=true"), render(IMAGE))
+
+    def test_small_volume_needs_a_lower_minimum_of_free_space(self) -> None:
+        for size in ["1Gi", "1.5G", "500Mi"]:
+            with self.subTest(size), self.assertRaisesRegex(InvalidValues, "log.free_bytes_min"):
+                render(IMAGE, f"--set=storage.size={size}")
+        for size in ["2G", "2048Mi", "0.5Ti"]:
+            render(IMAGE, f"--set=storage.size={size}")
+        render(IMAGE, "--set=storage.size=1Gi", "--set-literal=config=log.free_bytes_min = 100_000_000")
 
     def test_grace_period_outlasts_the_hook_and_the_drain(self) -> None:
         template = pod_template("--set=safeToStopTimeoutSeconds=1000000", "--set-literal=config=node.drain_ms = 90_000")

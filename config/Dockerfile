@@ -7,8 +7,8 @@ COPY . .
 RUN cargo build --release --locked --bin highwater
 
 FROM debian:bookworm-slim
-# curl is for the health check.
-RUN apt-get update && apt-get install -y --no-install-recommends curl && rm -rf /var/lib/apt/lists/*
+# curl is for the health check, and the root certificates for HTTPS to object stores and identity providers.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 # New volumes at these paths take their owner from the image.
 RUN install -d -o 65532 -g 65532 /var/lib/highwater /etc/highwater/tls
 COPY --from=build /source/target/release/highwater /usr/local/bin/highwater

@@ -48,7 +48,7 @@ const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Kafka, "23, 43", LEADERS),
     (Kafka, "34, 35, 55, 61", HEALTH),
     (Kafka, "27, 65, 90, 91, 92", UNMODELLED),
-    (Remoting, "26, 46, 102, 106, 304, 305", DISCOVERY),
+    (Remoting, "26, 46, 100, 101, 102, 106, 304, 305", DISCOVERY),
     (Remoting, "28, 204, 328", HEALTH),
     (Remoting, "38, 41, 42, 203, 307, 309, 400", MEMBERS),
     (Remoting, "324, 325", REPLIES),

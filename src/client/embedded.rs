@@ -26,11 +26,27 @@ impl Builder {
 
 /// A node of this process. The trait exists because this crate cannot name `Node`, the only type that implements it.
 #[doc(hidden)]
-pub trait LocalNode {
+pub trait LocalNode: HasClient<Client = Client> + HasClient<Client: ConnectsTo<Self>> {
     /// Returns a builder whose client reaches these nodes without a network port.
     fn client_builder<'a>(nodes: impl Iterator<Item = &'a Self>) -> Builder
     where
         Self: 'a;
+}
+
+/// Lets the compiler infer the node's type in `Client::in_process([])`. It does so only while this trait has exactly
+/// one implementation.
+#[doc(hidden)]
+pub trait ConnectsTo<Node: ?Sized> {}
+
+/// Makes the bound `Node: LocalNode` imply `Client: ConnectsTo<Node>`. Callers would have to repeat a `where` clause.
+#[doc(hidden)]
+pub trait HasClient {
+    /// Always [`Client`].
+    type Client;
+}
+
+impl<Node: ?Sized> HasClient for Node {
+    type Client = Client;
 }
 
 impl Client {
@@ -40,7 +56,10 @@ impl Client {
     /// Superseded by `Node::client`, whose client is shut down with its node.
     pub async fn in_process<'a, Node: LocalNode + 'a>(
         nodes: impl IntoIterator<Item = &'a Node>,
-    ) -> Result<Self, ConnectError> {
+    ) -> Result<Self, ConnectError>
+    where
+        Self: ConnectsTo<Node>,
+    {
         Node::client_builder(nodes.into_iter()).connect().await
     }
 

@@ -118,7 +118,7 @@ pub use highwater_protocol::api::{
 
 use connection::{cluster::Cluster, dial::dial_first_reachable, login, pool::ConnectionPool};
 #[doc(hidden)]
-pub use embedded::{ClientSet, LocalNode, start_client_thread};
+pub use embedded::{ClientSet, ConnectsTo, LocalNode, start_client_thread};
 #[doc(hidden)]
 pub use highwater_protocol::api::{GroupClient, raft_group_name};
 use highwater_protocol::{

@@ -95,6 +95,46 @@ fn types_released_as_unwind_safe_remain_so() {
     assert_unwind_safe::<(TokioHost, SimDialer, TaskSet, Hub, SimNetwork, Host, Wire)>();
 }
 
+#[test]
+#[expect(unused_imports, reason = "that the paths resolve is what is tested")]
+fn hidden_modules_resolve() {
+    use crate::{
+        api, auth, broker, consumer_group, controller, gateway, group, health, metrics, partition, peer, queue, quota,
+        replica, routing, runtime, sabotage, sasl, session, transaction, wire,
+    };
+    #[cfg(feature = "cli")]
+    use crate::{chaos, cli};
+}
+
+#[tokio::test]
+async fn in_process_accepts_the_arguments_of_every_release() {
+    use crate::{
+        Client,
+        client::{ConnectError, LocalNode},
+        node::Node,
+    };
+
+    async fn generic<N: LocalNode>(nodes: &[N]) -> Result<Client, ConnectError> {
+        Client::in_process(nodes).await
+    }
+
+    let shared: Vec<std::sync::Arc<Node>> = Vec::new();
+    let results = [
+        // Up to 0.1.2, the signature named the type of the nodes.
+        Client::in_process([]).await,
+        Client::in_process(&[]).await,
+        Client::in_process(None).await,
+        Client::in_process(shared.iter().map(AsRef::as_ref)).await,
+        tokio::spawn(Client::in_process(Vec::new())).await.unwrap(),
+        // In 0.1.3, it became a parameter.
+        Client::in_process::<Node>([]).await,
+        generic::<Node>(&[]).await,
+    ];
+    for result in results {
+        assert!(matches!(result, Err(ConnectError::NoBootstrap)));
+    }
+}
+
 /// A private item or import of the same name would silently hide an alias, so each alias is listed.
 #[test]
 #[expect(unused_imports, reason = "that the paths resolve is what is tested")]

@@ -2,7 +2,7 @@
 
 use crate::Node;
 use futures_util::future::BoxFuture;
-use highwater_client::{Builder, Client, Dialer, LocalNode};
+use highwater_client::{Builder, Client, ConnectsTo, Dialer, LocalNode};
 use highwater_protocol::{
     types::NodeId,
     wire::{Connection, MemoryConnection, StreamClosed},
@@ -94,6 +94,8 @@ impl Dialer for LocalDialer {
         Box::pin(std::future::ready(connection))
     }
 }
+
+impl ConnectsTo<Node> for Client {}
 
 impl LocalNode for Node {
     fn client_builder<'a>(nodes: impl Iterator<Item = &'a Self>) -> Builder {

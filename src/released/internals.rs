@@ -1,25 +1,30 @@
 //! The hidden modules of releases that were one crate. The crate's root re-exports them.
-
-#![allow(missing_docs, reason = "these modules are hidden")]
+//!
+//! Each module needs its own `#[doc(hidden)]`: rustdoc does not apply that of a glob import to nested re-exports.
 
 #[cfg(feature = "node-core")]
 pub use super::node::*;
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 pub use highwater_cli as cli;
 #[cfg(feature = "client")]
+#[doc(hidden)]
 pub use highwater_protocol::sasl;
 
+#[doc(hidden)]
 pub mod api {
     pub use highwater_protocol::api::*;
     pub use highwater_protocol::api::{OffsetResult as OffsetAnswer, SettleResult as Standing};
 }
 
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod chaos {
     pub use highwater_checker::{self as checker, history};
     pub use highwater_harness::*;
 }
 
+#[doc(hidden)]
 pub mod wire {
     pub use super::api::*;
     pub use highwater_protocol::wire::*;

@@ -1,22 +1,26 @@
 //! The hidden modules of a node's parts, with the old names of their items.
 
-#![allow(missing_docs, reason = "these modules are hidden")]
-
+#[doc(hidden)]
 pub use highwater_broker::{health, queue, security::quota, transaction};
+#[doc(hidden)]
 pub use highwater_gateway::routing;
+#[doc(hidden)]
 pub use highwater_raft::sabotage;
 
+#[doc(hidden)]
 pub mod auth {
     pub use highwater_broker::security::auth::*;
     pub use highwater_broker::security::auth::{AdmissionPolicy as Admission, Permission as Right};
 }
 
+#[doc(hidden)]
 pub mod broker {
     pub use super::consumer_group::classic;
     pub use highwater_broker::operations::AcquireResponse as Acquired;
     pub use highwater_broker::operations::*;
 }
 
+#[doc(hidden)]
 pub mod consumer_group {
     pub use highwater_broker::consumer_group::*;
     pub use highwater_broker::consumer_group::{GroupListing as Listed, TopicProgress as Committed};
@@ -40,6 +44,7 @@ pub mod consumer_group {
     }
 }
 
+#[doc(hidden)]
 pub mod controller {
     pub use highwater_broker::controller::*;
     pub use highwater_broker::controller::{
@@ -66,6 +71,7 @@ pub mod controller {
     }
 }
 
+#[doc(hidden)]
 pub mod gateway {
     #[cfg(feature = "http")]
     pub use highwater_gateway::http as admin;
@@ -77,6 +83,7 @@ pub mod gateway {
     }
 }
 
+#[doc(hidden)]
 pub mod group {
     pub use highwater_broker::consumer_group::{ClusterView as Surroundings, GroupListing as Listed, Groups};
 
@@ -88,6 +95,7 @@ pub mod group {
     }
 }
 
+#[doc(hidden)]
 pub mod metrics {
     pub use highwater_broker::metrics::*;
     pub use highwater_broker::metrics::{
@@ -96,6 +104,7 @@ pub mod metrics {
     };
 }
 
+#[doc(hidden)]
 pub mod partition {
     pub use highwater_broker::partition::*;
     pub use highwater_broker::partition::{
@@ -116,6 +125,7 @@ pub mod partition {
     }
 }
 
+#[doc(hidden)]
 pub mod peer {
     pub use highwater_broker::peer::*;
     pub use highwater_broker::peer::{PeerServer as Desk, ServiceHandler as Answer, ServiceHandler as Entries};
@@ -131,6 +141,7 @@ pub mod peer {
     }
 }
 
+#[doc(hidden)]
 pub mod replica {
     pub use highwater_broker::partition::{
         Waiter, Waiters as Parked, WakeAt, WakeReason as Why, WakeTarget as Doorman, Wakeup as Fired,
@@ -143,6 +154,7 @@ pub mod replica {
     };
 }
 
+#[doc(hidden)]
 pub mod runtime {
     pub use highwater_broker::runtime::*;
     pub use highwater_broker::runtime::{
@@ -156,6 +168,7 @@ pub mod runtime {
     }
 }
 
+#[doc(hidden)]
 pub mod session {
     pub use highwater_broker::Broker as Ground;
     pub use highwater_broker::session::*;

@@ -1,7 +1,7 @@
 # The steps are in docs/operations/deployment.md. The release's name is that of the StatefulSet, whose pods are
 # RELEASE-1, RELEASE-2 and so on. The number is the node's id.
 
-# Your build of config/Dockerfile, such as registry.example.org/highwater:0.1.3. Required.
+# Your build of config/Dockerfile, such as registry.example.org/highwater:0.1.4. Required.
 image: ""
 imagePullPolicy: IfNotPresent
 

@@ -1,0 +1,109 @@
+"""A `highwater dev` cluster, which a test inspects through confluent-kafka and raw requests."""
+import logging
+import re
+import socket
+import struct
+from typing import Any
+
+from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer
+from confluent_kafka.admin import AdminClient, NewTopic
+
+from harness.dev import DevCluster
+from harness.waiting import TIMEOUT, TRANSIENT, wait_until
+
+NODES = (1, 2, 3)
+PARTITIONS = 3
+HEADERS = [("h", b"1"), ("h", b"2")]
+TRANSIENT.append(KafkaException)
+
+
+def result(futures):
+    """Waits for the only future of an admin call."""
+    (future,) = futures.values()
+    return future.result()
+
+
+class KafkaCluster(DevCluster):
+    def __init__(self, *args: Any, **keys: Any) -> None:
+        super().__init__(*args, **keys)
+        self.servers = ",".join(self.addresses("kafka"))
+        self.config = {"bootstrap.servers": self.servers, "reconnect.backoff.max.ms": 500, "logger": logging.getLogger("rdkafka")}
+
+    def start(self):
+        super().start()
+        assert f"kafka {self.servers}" in self.banner
+        assert re.findall(r'^kafka = "(.*)"', self.cluster_file.read_text(), re.M) == self.servers.split(",")
+        self.admin = AdminClient(self.config)
+        self.wait_for_all_brokers()
+
+    def close(self):
+        # The client would keep reconnecting.
+        self.admin = None
+        super().close()
+
+    def kill(self, *nodes):
+        super().kill(*nodes)
+        self.wait_for_all_brokers()
+
+    def wait_for_all_brokers(self):
+        # The response to Metadata v1 without topics starts with the number of brokers.
+        count = struct.pack(">i", len(self.nodes))
+        wait_until("all brokers", lambda: all(self.request(node, 3, 1, bytes(4))[:4] == count for node in self.nodes))
+
+    def request(self, node, key, version, body, tls=None):
+        """Sends one request to a node or an address, and returns the response body."""
+        address = node if isinstance(node, str) else self.address(node, "kafka")
+        plain = socket.create_connection(address.split(":"), TIMEOUT)
+        with tls.wrap_socket(plain, server_hostname="127.0.0.1") if tls else plain as connection:
+            connection.sendall(struct.pack(">ihhih", 10 + len(body), key, version, 0, -1) + body)
+            response = connection.makefile("rb")
+            return response.read(int.from_bytes(response.read(4), "big"))[4:]
+
+    def stored(self, topic):
+        """Fetches a topic's batches without decompressing them."""
+        body = struct.pack(">iiiibih", -1, 0, 0, 1 << 22, 0, 1, len(topic)) + topic.encode() + struct.pack(">i", PARTITIONS)
+        body += b"".join(struct.pack(">iqi", partition, 0, 1 << 20) for partition in range(PARTITIONS))
+        return b"".join(self.request(node, 1, 4, body) for node in self.nodes)
+
+    def highwater(self, *args):
+        return self.run(*args).splitlines()
+
+    def read(self, topic):
+        """Reads a topic with the native client, as `key|value`."""
+        return self.highwater("consume", topic, "--from", "earliest", "--key-separator", "|")
+
+    def create(self, topic, partitions=PARTITIONS, config=None):
+        result(self.admin.create_topics([NewTopic(topic, partitions, config=config or {})]))
+        # Metadata v0 without topics lists all topics.
+        name = struct.pack(">h", len(topic)) + topic.encode()
+        wait_until(f"all nodes to list {topic}", lambda: all(name in self.request(node, 3, 0, bytes(4)) for node in self.nodes))
+        return topic
+
+    def produce(self, topic, records, config=None):
+        """Produces records, each given as arguments of `produce`, and returns their acknowledgements."""
+        producer, reports = Producer({**self.config, "enable.idempotence": True, **(config or {})}), []
+        for record in records:
+            producer.produce(topic, on_delivery=lambda _, message: reports.append(message), **record)
+        assert producer.flush(TIMEOUT) == 0, "records were not acknowledged"
+        assert not (errors := [message.error() for message in reports if message.error()]), errors[0]
+        return reports
+
+    def leader(self, topic):
+        return wait_until("a leader", lambda: max(0, self.admin.list_topics(topic, 5).topics[topic].partitions[0].leader))
+
+    def coordinator(self, group):
+        # A raw FindCoordinator: librdkafka's admin client can abort if a coordinator dies during a request.
+        body = struct.pack(">h", len(group)) + group.encode()
+        return wait_until("a coordinator", lambda: max(0, int.from_bytes(self.request(1, 10, 0, body)[2:6], "big", signed=True)))
+
+    def group(self, group):
+        return wait_until(f"consumer group {group}", lambda: result(self.admin.describe_consumer_groups([group], request_timeout=5)))
+
+    def assignment_sizes(self, group):
+        """Counts the partitions of each member of a stable consumer group."""
+        found = self.group(group)
+        return sorted(len(member.assignment.topic_partitions) for member in found.members if found.state.name == "STABLE")
+
+    def committed(self, group):
+        found = result(self.admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)], request_timeout=5))
+        return sum(partition.offset for partition in found.topic_partitions)

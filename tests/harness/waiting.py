@@ -1,0 +1,36 @@
+"""Waits for a state."""
+
+import threading
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+# Timeout of a step, in seconds.
+TIMEOUT = 90
+# Set when the run is interrupted, so that no thread waits for its timeout.
+INTERRUPTED = threading.Event()
+# The errors that mean "not yet". `harness.kafka` adds that of its client.
+TRANSIENT: list[type[Exception]] = [OSError]
+
+
+def wait_until(
+    what: str, poll: Callable[[], T | None], timeout: float = TIMEOUT, retry: tuple[type[Exception], ...] = ()
+) -> T:
+    """Returns the first true result of `poll`, which may raise the errors in `TRANSIENT` and `retry` until then."""
+    started, errors = time.monotonic(), (*TRANSIENT, *retry)
+    last = ""
+    while True:
+        try:
+            if found := poll():
+                return found
+        except errors as error:
+            last = f" ({error})"
+
+        waited = time.monotonic() - started
+        if waited > timeout:
+            raise AssertionError(f"timed out after {timeout:.0f} s waiting for {what}{last}")
+        # The pauses grow with the wait, so that it costs the nodes little.
+        if INTERRUPTED.wait(max(0.05, waited / 50)):
+            raise KeyboardInterrupt

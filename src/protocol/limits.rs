@@ -2,7 +2,7 @@
 //!
 //! The assertions at the end check limits that depend on each other: a build with a contradiction does not compile.
 //!
-//! The manual's page of limits lists those that a user can reach. `tests/reference/limits.rs` says for each constant
+//! The manual's page of limits lists those that a user can reach. `tests/contracts/reference/limits.rs` says for each constant
 //! whether it is listed, and fails for a new one until it is named there.
 //!
 //! Terms: a *pool* is a node's budget of bytes for requests in flight. A *checkpoint* is the saved state of a

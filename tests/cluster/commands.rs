@@ -278,7 +278,7 @@ fn cli_produce_sends_each_line_without_waiting_for_more_input() {
 fn cli_produce_and_consume_commands_show_a_progress_bar_on_a_terminal() {
     if Command::new("script").arg("--version").output().is_err() {
         // Written to stderr directly, since the test harness captures the output of the print macros.
-        let line = "SKIPPED: produce and consume on a terminal; `script` of util-linux is not installed\n";
+        let line = "not run: produce and consume on a terminal; `script` of util-linux is not installed\n";
         return std::io::stderr().write_all(line.as_bytes()).unwrap();
     }
 

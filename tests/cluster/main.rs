@@ -52,5 +52,6 @@ mod security;
 mod service;
 mod shutdown;
 mod sole_seed;
+mod story;
 mod support;
 mod write_amplification;

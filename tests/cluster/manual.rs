@@ -10,8 +10,11 @@
 //! | `highwater dev`, alone in its block | starts the cluster on free ports; otherwise the first command starts it |
 //! | `cargo run -- ARGS` | runs `highwater ARGS` |
 //! | any other `cargo` command | only checks that the packages, targets and unit test that it names exist |
+//! | `tests/run` | only lists the parts |
 //! | `highwater chaos` | runs it for 9 s, a scenario on free ports; `--kill` must cause a failover |
 //! | `127.0.0.1:9092` | uses the cluster's first Kafka address |
+//! | `kafka-1:9092,kafka-2:9092` | uses a second cluster, which has a topic `shop.orders` |
+//! | any other host and port | fails without running the block |
 //! | `kcat`, if it is not installed | skips the rest of the page, and reports that |
 //! | `<!-- test: interrupt -->` before a block | sends Ctrl-C to its last command once the expected output is there |
 //! | `<!-- test: numbers vary -->` before a block | lets any number in the expected output match any other |
@@ -30,6 +33,7 @@ const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 /// Programs that pages use, and that a developer's machine need not have.
 const OPTIONAL_TOOLS: [&str; 1] = ["kcat"];
 const DOCUMENTED_KAFKA_ADDRESS: &str = "127.0.0.1:9092";
+const DOCUMENTED_MIRROR_SOURCE: &str = "kafka-1:9092,kafka-2:9092";
 
 #[test]
 fn shell_commands_in_the_readme_run_as_documented() {
@@ -49,9 +53,14 @@ fn shell_commands_in_every_user_guide_run_as_documented() {
     names.sort();
     assert!(!names.is_empty(), "docs/guides has no pages");
 
-    for name in names {
-        run_page(&format!("docs/guides/{name}"));
-    }
+    names.retain(|name| std::panic::catch_unwind(|| run_page(&format!("docs/guides/{name}"))).is_err());
+    assert!(names.is_empty(), "the commands of these guides fail: {names:?}");
+}
+
+#[test]
+fn docs_checker_finds_addresses_of_other_machines() {
+    assert_eq!(find_remote_address("check --from kafka://127.0.0.1:9092,kafka-3:9092"), Some("kafka-3:9092"));
+    assert_eq!(find_remote_address("echo a:1 | kcat -b localhost:9092 # at 2030-01-01T10:30:00Z"), None);
 }
 
 fn read_page(path: &str) -> String {
@@ -63,6 +72,7 @@ fn run_page(path: &str) {
     let started = Instant::now();
     let terminal = Terminal::new();
     let mut cluster = None;
+    let mut mirror_source = None;
 
     for block in page::parse_blocks(&read_page(path)) {
         let location = format!("{path}:{}", block.line);
@@ -73,7 +83,7 @@ fn run_page(path: &str) {
 
         if let Some(tool) = find_missing_tool(&terminal, &commands) {
             // The test harness captures only the print macros, so this is visible in a run that passes.
-            let _ = writeln!(std::io::stderr(), "skipped from {location} on: {tool} is not installed");
+            let _ = writeln!(std::io::stderr(), "not run: the commands from {location} on; {tool} is not installed");
             break;
         }
 
@@ -81,7 +91,12 @@ fn run_page(path: &str) {
         let output = if commands == ["highwater dev"] {
             cluster.banner.clone()
         } else {
-            let script = commands.join("\n").replace(DOCUMENTED_KAFKA_ADDRESS, &cluster.kafka_address());
+            let mut script = commands.join("\n").replace(DOCUMENTED_KAFKA_ADDRESS, &cluster.kafka_address());
+            if script.contains(DOCUMENTED_MIRROR_SOURCE) {
+                let (source, _) = mirror_source.get_or_insert_with(start_mirror_source);
+                script = script.replace(DOCUMENTED_MIRROR_SOURCE, &source.kafka_address());
+            }
+            assert_eq!(find_remote_address(&script), None, "{location}: the test has no server for this address");
             run_block(&terminal, &block, &script, &location)
         };
         let expected = block.output.as_deref().unwrap_or_default();
@@ -94,15 +109,37 @@ fn run_page(path: &str) {
     if let Some(cluster) = cluster {
         cluster.stop();
     }
+    if let Some((source, _directory)) = mirror_source {
+        source.stop();
+    }
     eprintln!("{path}: {}", format_seconds(started.elapsed()));
+}
+
+fn start_mirror_source() -> (DevCluster, Terminal) {
+    let terminal = Terminal::new();
+    let source = DevCluster::start(&terminal);
+    terminal.run("highwater topic create shop.orders && seq 10 | highwater produce shop.orders");
+    (source, terminal)
+}
+
+/// Returns the first `HOST:PORT` of a script that is not on this machine.
+fn find_remote_address(script: &str) -> Option<&str> {
+    let is_remote = |(host, port): (&str, &str)| {
+        port.parse::<u16>().is_ok_and(|port| port >= 80) && !["", "127.0.0.1", "localhost"].contains(&host)
+    };
+    let mut words = script.split(|c: char| !c.is_alphanumeric() && !".-:".contains(c));
+    words.find(|word| word.split_once(':').is_some_and(is_remote))
 }
 
 /// Returns the command to run for a line of a page, if any.
 fn translate(line: &str, location: &str) -> Option<String> {
-    let command = line.split_once(" # ").map_or(line, |(command, _)| command).trim_end();
+    let command = line.split_once(" # ").map_or(line, |(command, _)| command).trim();
 
     if let Some(arguments) = command.strip_prefix("cargo run -- ") {
         return translate(&format!("highwater {arguments}"), location);
+    }
+    if command.starts_with("tests/run") {
+        return Some(format!("'{REPOSITORY}'/{command} --list"));
     }
     if command.starts_with("cargo ") {
         let unknown = cargo::find_unknown_name(command);
@@ -111,7 +148,7 @@ fn translate(line: &str, location: &str) -> Option<String> {
     }
 
     Some(match command.starts_with("highwater chaos") {
-        true if command.contains(".toml") => format!("{command} --minutes 0.15 --port {}", terminal::free_base_port()),
+        true if command.contains(".toml") => format!("{command} --minutes 0.15 --port {}", support::free_base_port()),
         true => format!("{} --for 9s", command.replace(" --for 1m", "")),
         false if command == "highwater dev" => command.to_owned(),
         false => line.to_owned(),

@@ -92,6 +92,14 @@ pub(crate) fn free_ports(count: usize) -> Vec<u16> {
     ports
 }
 
+/// Returns the first port for three nodes, whose port ranges begin ten apart.
+pub(crate) fn free_base_port() -> u16 {
+    wait_until("three adjacent port ranges are free", || {
+        let ports = free_ports(3);
+        (ports[0] == ports[2] + 20).then_some(ports[2])
+    })
+}
+
 /// A child process that is killed on drop.
 pub(crate) struct ChildGuard(pub(crate) Child);
 

@@ -2,7 +2,7 @@
 //!
 //! A body panics when a property is violated, and only then. Each documents its own properties; all of them must
 //! terminate, and allocate no more than [`Target::allocates_max`]. libFuzzer calls them through thin wrappers
-//! (`chaos/fuzz`); a plain test replays the saved inputs (`chaos/tests/corpora.rs`).
+//! (`chaos/fuzz`); a plain test replays the saved inputs (`chaos/tests/simulation/corpora.rs`).
 //!
 //! Checksums would keep a fuzzer from reaching the code after their checks. So, if an input's first byte says so, the
 //! body corrects them, as if the damage had happened in memory rather than on disk.

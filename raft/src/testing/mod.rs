@@ -5,6 +5,7 @@ pub mod disk;
 pub mod fuzz;
 mod golden;
 pub mod network;
+pub mod search;
 pub mod wire;
 
 pub use golden::{golden, golden_bytes, golden_text, hex};

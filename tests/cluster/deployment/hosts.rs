@@ -115,7 +115,7 @@ impl Network {
                      ip addr add 10.78.0.254/24 dev bridge; ip link set bridge up";
         let Some(hub) = Host::create("10.78.0.254".into(), setup) else {
             // The test harness captures only the print macros, so this is visible in a run that passes.
-            let _ = writeln!(std::io::stderr(), "skipped: deployment tests need root, namespaces, iproute2 and curl");
+            let _ = writeln!(std::io::stderr(), "not run: deployment tests need root, namespaces, iproute2 and curl");
             return None;
         };
 

@@ -3,9 +3,9 @@
 
 use super::{
     page, read_page,
-    terminal::{DevCluster, Terminal, free_base_port},
+    terminal::{DevCluster, Terminal},
 };
-use crate::support::{self, ChildGuard, format_seconds};
+use crate::support::{self, ChildGuard, format_seconds, free_base_port};
 use rustix::process::Signal;
 use std::{
     collections::BTreeSet,

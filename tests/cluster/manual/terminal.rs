@@ -29,7 +29,7 @@ impl Terminal {
 
     /// Builds a shell that stops at the first command of `script` that fails, even within a pipeline.
     pub(super) fn shell(&self, script: &str) -> Command {
-        let script = &script.lines().map(retry_cluster_status).collect::<Vec<_>>().join("\n");
+        let script = &script.lines().map(retry_until_settled).collect::<Vec<_>>().join("\n");
         let path = format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap());
         let mut command = Command::new("bash");
         command.args(["-e", "-o", "pipefail", "-c", script]).stdin(Stdio::null());
@@ -64,9 +64,11 @@ impl Terminal {
     }
 }
 
-/// Repeats a line that runs `cluster status`, which fails during an election or a slow disk sync on a busy host.
-fn retry_cluster_status(line: &str) -> String {
-    if line.starts_with("highwater ") && line.ends_with(" cluster status") {
+/// Repeats a line that runs `cluster status`, which fails during an election or a slow disk sync on a busy host, or
+/// `mirror promote`, which is refused until the mirror has caught up.
+fn retry_until_settled(line: &str) -> String {
+    let is_repeated = line.ends_with(" cluster status") || line.contains(" mirror promote ");
+    if line.trim_start().starts_with("highwater ") && is_repeated {
         format!("for n in $(seq 60); do out=$({line}) && break; [ $n -lt 60 ]; sleep 0.5; done; echo \"$out\"")
     } else {
         line.to_owned()
@@ -112,14 +114,6 @@ impl Running {
     }
 }
 
-/// Returns the first port for three nodes, whose port ranges begin ten apart.
-pub(super) fn free_base_port() -> u16 {
-    support::wait_until("three adjacent port ranges are free", || {
-        let ports = support::free_ports(3);
-        (ports[0] == ports[2] + 20).then_some(ports[2])
-    })
-}
-
 /// A `highwater dev` that is ready.
 pub(super) struct DevCluster {
     pub(super) supervisor: Running,
@@ -129,7 +123,7 @@ pub(super) struct DevCluster {
 
 impl DevCluster {
     pub(super) fn start(terminal: &Terminal) -> Self {
-        Self::start_at(terminal, free_base_port())
+        Self::start_at(terminal, support::free_base_port())
     }
 
     pub(super) fn start_at(terminal: &Terminal, port: u16) -> Self {

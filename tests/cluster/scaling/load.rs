@@ -108,7 +108,7 @@ impl Load {
 
         match Command::new("kcat").arg("-V").output() {
             Ok(_) => load.start_kcat(kafka_address, directory),
-            Err(_) => eprintln!("Kafka clients: not run: kcat is not installed"),
+            Err(_) => eprintln!("not run: Kafka clients; kcat is not installed"),
         }
         load
     }

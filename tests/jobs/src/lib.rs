@@ -1,4 +1,4 @@
-//! Six common jobs. `tests/guides.rs` limits the lines and type names between each `// job:` and `// end`, and checks
+//! Six common jobs. `tests/contracts/guides.rs` limits the lines and type names between each `// job:` and `// end`, and checks
 //! that the crate's front page, whose doc tests run, shows the same code.
 
 #![deny(warnings)]

@@ -30,7 +30,7 @@ async fn broker_closes_connection_immediately_on_truncated_or_oversized_kafka_re
 }
 
 /// Writes list lengths of 1 and of about 2^31 at every byte position of every request, followed by zeros or small
-/// random bytes. Tries only a sample of these cases unless `HIGHWATER_EXHAUSTIVE` is set.
+/// random bytes. Tries only a sample of these cases unless `HIGHWATER_EFFORT` is set.
 #[tokio::test(start_paused = true)]
 async fn corrupted_kafka_request_is_answered_if_and_only_if_it_can_be_decoded() {
     run_local(async {
@@ -39,7 +39,7 @@ async fn corrupted_kafka_request_is_answered_if_and_only_if_it_can_be_decoded() 
         let small = |byte: u8| [0, 0, 0, 0, 1, 1, 2, 2][usize::from(byte % 8)];
         let mut responses = 0;
         let mut case = 0;
-        let stride = if std::env::var_os("HIGHWATER_EXHAUSTIVE").is_some() { 1 } else { 23 };
+        let stride = if highwater_raft::testing::search::is_exhaustive() { 1 } else { 23 };
 
         for seed in fuzz::seeds() {
             let key = i16::from(seed[1]);

@@ -9,7 +9,7 @@
 //! The opposite case is tested too: if synced data are missing, every start reports that until the damage is durably
 //! recorded.
 //!
-//! `HIGHWATER_CRASH=deep` (with `-- --nocapture every_crash`, to see progress) also tries each subset of the sectors of
+//! With `HIGHWATER_EFFORT` (and `-- --nocapture`, to see progress), the test also tries each subset of the sectors of
 //! small writes, recovers twice from every state, and interrupts more recoveries. If there are more than
 //! [`DEEP_STATES_MAX`] such states it tries a sample, the same in each run: a few minutes in a debug build.
 
@@ -60,7 +60,7 @@ struct ExtraChecks {
 
 #[test]
 fn wal_recovery_preserves_acknowledged_operations_after_a_crash_at_any_point() {
-    let deep = std::env::var_os("HIGHWATER_CRASH").is_some_and(|v| v == "deep");
+    let deep = crate::testing::search::is_exhaustive();
     let coverage = block_on_paused(async move {
         let trace = run_workload().await;
         assert_workload_coverage(&trace);

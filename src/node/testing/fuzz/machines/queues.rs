@@ -287,9 +287,9 @@ pub(super) mod tests {
         states.skip(2).map(|state| state.to_be_bytes()[0]).take(len).collect()
     }
 
-    /// Returns the seeds to try: a sample, unless `HIGHWATER_EXHAUSTIVE` is set.
+    /// Returns the seeds to try: a sample, unless `HIGHWATER_EFFORT` is set.
     pub(in super::super) fn seeds() -> std::ops::Range<u64> {
-        0..if std::env::var_os("HIGHWATER_EXHAUSTIVE").is_some() { 20_000 } else { 100 }
+        0..highwater_raft::testing::search::size(100, 20_000)
     }
 
     #[test]

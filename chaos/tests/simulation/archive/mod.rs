@@ -1,0 +1,233 @@
+//! Tiered storage on simulated clusters, with a simulated store. `tests/interop/archive` uses a real S3 server.
+
+mod faults;
+mod records;
+mod restore;
+mod simulation;
+
+use crate::simulated::*;
+use anyhow::{Context as _, Result, ensure};
+use highwater::{
+    Client, GroupName, NewQueue, NewTopic, NodeId, Position, Record, TopicName,
+    client::PartitionStorage,
+    config::Config,
+    testing::{
+        TestCluster,
+        bucket::{self, SimBucket, StoreFaults},
+    },
+};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
+use tokio::time::{sleep, timeout};
+
+const URL: &str = "bucket";
+const ORDERS: TopicName = TopicName::from_static("orders");
+const BILLING: GroupName = GroupName::from_static("billing");
+const TIERED: &str = "remote.storage.enable";
+/// What the names of objects with records contain.
+const RECORDS: &str = "/topics/";
+/// The time in which an unused object is deleted.
+const TWO_SWEEPS: Duration = Duration::from_secs(12);
+
+fn configure(config: &mut Config) {
+    config.archive.url = Some(URL.into());
+    config.archive.object_bytes = 16 << 10;
+    config.archive.object_age_ms = 2_000;
+    config.archive.recovery_interval_ms = 1_000;
+    config.archive.delete_delay_ms = 3_000;
+    config.retention.check_ms = 1_000;
+}
+
+/// Runs a scenario, which may be one that has to detect an injected bug.
+fn run_on(nodes: u16, seed: u64, scenario: impl AsyncFnOnce(World) -> Result<()>) -> Result<()> {
+    let cluster = TestCluster::builder().nodes(nodes).seed(seed).configure(configure);
+    without_panics(|| cluster.run(async |cluster| scenario(World::new(cluster).await).await))
+}
+
+/// Makes a test of each scenario, on a cluster of this many nodes.
+macro_rules! tests {
+    ($($nodes:literal: $scenario:ident,)*) => {
+        mod tests {
+            $(#[test]
+            fn $scenario() {
+                let _without_bugs = crate::simulated::INJECTION.read();
+                crate::archive::run_on($nodes, 1, super::$scenario).unwrap();
+            })*
+        }
+    };
+}
+use tests;
+
+fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// Returns a topic with one partition, whose records leave the disks as soon as they are archived.
+fn tiered(name: TopicName) -> NewTopic {
+    NewTopic::new(name).partitions(1).setting(TIERED, "true").setting("local.retention.ms", "0")
+}
+
+/// Lets compaction reach each record after a second.
+fn compacted(topic: NewTopic) -> NewTopic {
+    topic.setting("cleanup.policy", "compact").setting("max.compaction.lag.ms", "1000")
+}
+
+fn value(number: u64) -> String {
+    format!("{number:05} {}", "x".repeat(500))
+}
+
+fn number_of(value: &str) -> u64 {
+    value[..5].parse().unwrap()
+}
+
+struct World {
+    cluster: TestCluster,
+    client: Client,
+    bucket: SimBucket,
+}
+
+impl World {
+    async fn new(cluster: TestCluster) -> Self {
+        Self { client: cluster.client().await, cluster, bucket: bucket::bucket(URL) }
+    }
+
+    async fn create(&self, topic: NewTopic) -> Result<()> {
+        Ok(self.client.admin().create_topic(topic).await.map(drop)?)
+    }
+
+    async fn set(&self, topic: &TopicName, name: &str, value: &str) -> Result<()> {
+        Ok(self.client.admin().alter_topic(topic, vec![(name.into(), Some(value.into()))], 0).await?)
+    }
+
+    /// Appends a record for each number to `orders`, one at a time. Ten keys take turns.
+    async fn produce(&self, numbers: Range<u64>) -> Result<()> {
+        for number in numbers {
+            self.client.publish(Record::new(ORDERS, value(number)).key((number % 10).to_string()).partition(0)).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks the numbers of the records in `orders`.
+    async fn expect(&self, expected: impl IntoIterator<Item = u64>) -> Result<()> {
+        let found: Vec<_> = read(&self.client, &ORDERS).await?.iter().map(|(.., value)| number_of(value)).collect();
+        ensure!(found == Vec::from_iter(expected), "found the records {found:?}");
+        Ok(())
+    }
+
+    async fn storage(&self, topic: &TopicName) -> Result<Vec<PartitionStorage>> {
+        let admin = self.client.admin();
+        let count = admin.describe_topic(topic).await?.partitions.len();
+        let describe =
+            async || Some(admin.describe_archive(topic).await.ok()?.partitions).filter(|it| it.len() == count);
+        wait_for("all leaders", describe).await
+    }
+
+    /// Waits until all of a topic's records are in the bucket only, and the replicas have deleted their segments.
+    async fn wait_until_evicted(&self, topic: &TopicName) -> Result<()> {
+        let ends = self.client.admin().list_offsets(topic, Position::Latest).await?;
+        let is_evicted = |it: &PartitionStorage| it.local_start >= ends[&it.partition];
+        wait_for("the eviction", async || self.storage(topic).await.ok()?.iter().all(is_evicted).then_some(())).await?;
+        sleep(secs(3)).await;
+        Ok(())
+    }
+
+    /// Creates `orders`, and has these records evicted.
+    async fn archive(&self, numbers: Range<u64>) -> Result<()> {
+        self.create(tiered(ORDERS)).await?;
+        self.produce(numbers).await?;
+        self.wait_until_evicted(&ORDERS).await
+    }
+
+    /// Checks that the bucket comes to hold exactly the objects that these topics list, and has had none overwritten.
+    async fn expect_no_orphans(&self, topics: &[TopicName]) -> Result<()> {
+        let matches = async || {
+            let mut listed = (0, 0);
+            for topic in topics {
+                for partition in self.storage(topic).await.ok()? {
+                    listed = (listed.0 + partition.objects, listed.1 + partition.archived_bytes);
+                }
+            }
+            let stored = self.bucket.objects(RECORDS);
+            (listed == (stored.len() as u64, stored.values().map(|bytes| bytes.len() as u64).sum())).then_some(())
+        };
+        wait_for("the bucket to match the partitions", matches).await?;
+        let overwritten = self.bucket.overwritten();
+        ensure!(overwritten.iter().all(|name| name.contains("/nodes/")), "overwritten: {overwritten:?}");
+        Ok(())
+    }
+
+    async fn problems(&self) -> Vec<String> {
+        self.client.admin().cluster_health().await.iter().flat_map(|report| report.storage_problems()).collect()
+    }
+
+    async fn wait_for_problem(&self, part: &str) -> Result<()> {
+        let found =
+            wait_for(part, async || self.problems().await.iter().any(|it| it.contains(part)).then_some(())).await;
+        let problems = self.problems().await;
+        found.with_context(|| format!("{problems:?}"))
+    }
+
+    async fn wait_until_healthy(&self) -> Result<()> {
+        let healthy = wait_for("health", async || self.problems().await.is_empty().then_some(())).await;
+        let problems = self.problems().await;
+        healthy.with_context(|| format!("{problems:?}"))
+    }
+
+    async fn restart(&self, node: NodeId) {
+        self.cluster.lose_power(node);
+        self.cluster.start(node).await;
+    }
+
+    fn cluster_id(&self) -> u64 {
+        let node = self.cluster.nodes().find_map(|node| self.cluster.node(node)).unwrap();
+        node.controller().metadata().cluster_id.unwrap()
+    }
+
+    /// Starts another cluster with the same bucket.
+    async fn second(&self) -> Self {
+        let second = self.cluster.start_second_cluster().await;
+        second.advance_wall_clock(Duration::from_millis(self.cluster.now_ms().saturating_sub(second.now_ms())));
+        Self::new(second).await
+    }
+
+    /// Settles the next `count` jobs of `billing`, and returns their numbers in order.
+    async fn work(&self, count: usize) -> Result<Vec<u64>> {
+        let mut jobs = self.client.worker(BILLING).topics([ORDERS]).concurrency(1).jobs().await?;
+        let mut numbers = Vec::new();
+        while numbers.len() < count {
+            let job = timeout(WAIT_TIMEOUT, jobs.next()).await?.context("the worker has stopped")??;
+            numbers.push(number_of(job.record.text()?));
+            job.done().await?;
+        }
+        jobs.close().await;
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+}
+
+#[cfg(feature = "injected-bugs")]
+#[test]
+#[ignore = "takes minutes in a debug build; `tests/run full archive` runs it"]
+fn every_injected_bug_is_detected() {
+    use highwater_util::ArchiveBug::{self, *};
+
+    let _alone = INJECTION.write();
+    for bug in ArchiveBug::ALL {
+        bug.set_injected(true);
+        let result = run_on(3, 1, async |world| match bug {
+            EvictedBeforeUpload | UploadNotAwaited => {
+                faults::records_stay_on_disk_while_their_uploads_fail(world).await
+            }
+            StaleUploadAccepted => faults::upload_of_an_earlier_term_is_rejected_and_deleted(world).await,
+            UploadUndoesCompaction => faults::slow_upload_does_not_undo_compaction(world).await,
+            AbortsNotArchived => records::aborted_records_stay_hidden_where_archive_and_disks_meet(world).await,
+            RetentionIgnoresArchive => records::retention_by_age_counts_archived_records(world).await,
+            MissingObjectResets => faults::missing_or_damaged_object_is_named_and_resets_no_consumer(world).await,
+            OrphansKept => faults::upload_of_an_earlier_term_is_rejected_and_deleted(world).await,
+            UploadInFlightDeleted => faults::slow_upload_is_not_taken_for_an_orphan(world).await,
+            DeletedBeforeManifest => restore::objects_stay_while_the_newest_manifest_lists_them(world).await,
+            OriginalSwept => restore::restored_cluster_deletes_nothing_of_a_stopped_original(world).await,
+        });
+        bug.set_injected(false);
+        println!("{}: {:.200}", bug.name(), format!("{:#}", result.expect_err(bug.name())));
+    }
+}

@@ -17,7 +17,7 @@ fn history_hash(seed: &str) -> String {
 
 #[test]
 fn simulation_with_same_seed_produces_same_history_in_two_processes() {
-    // `.ci/run` compares longer runs with an optimised build, also over QUIC and with five nodes.
+    // `tests/run full` compares longer runs with an optimised build, also over QUIC and with five nodes.
     let [first, again, other] = ["8", "8", "9"].map(history_hash);
     assert_eq!(first, again);
     assert_ne!(first, other, "different seeds give different histories");

@@ -1,0 +1,158 @@
+"""Runs the test suites, and prints one table. Exits with 1 if a part failed, or did not run and was not excluded.
+
+  quick   formatting and `cargo test --workspace`; the default
+  ci      also the linters, a simulation, kills of real nodes, and a short case of each protocol
+  full    everything, on optimized programs; takes hours
+
+A PART selects itself and every PART-*. Any other word is a FILTER, which selects the tests that have it in their names.
+Arguments after `--` go to pytest, such as `-- -m bench`. Repeat an interrupted command to continue it.
+"""
+
+import argparse
+import hashlib
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from shutil import rmtree
+
+from runner import ROOT, report
+from runner.execute import Executor
+from runner.parts import Options, all_parts
+from runner.plan import Level, Part, UsageError, select, with_builds
+from runner.results import Result, Store
+from runner.schedule import run_parts
+
+# Twice the time that a part may take on two idle cores.
+TIMEOUT_SECONDS = 80 * 60
+LEVELS = {level.name.lower(): level for level in Level}
+
+
+def main(root: Path = ROOT, define_parts: Callable[[Options], list[Part]] = all_parts) -> int:
+    parser = _new_parser()
+    end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
+    arguments = parser.parse_intermixed_args(sys.argv[1:end])
+    options = Options(arguments.effort, arguments.binary, arguments.old_binary, tuple(sys.argv[end + 1 :]))
+    try:
+        parts, excluded = _select(define_parts(options), arguments)
+    except UsageError as error:
+        parser.error(str(error))
+
+    if arguments.list:
+        for part in parts:
+            print(f"{part.name:22} {part.level.name.lower() if part.level else '':6} {part.about}")
+            if arguments.verbose:
+                print("".join(f"    {command}\n" for command in part.commands), end="")
+        return 0
+
+    history = Store(root / "target/test-runs/latest")
+    if arguments.report:
+        names = [part.name for part in with_builds(parts)]
+        results = [history.load(name) or Result(name, not_run=["no result is recorded"]) for name in names]
+        seconds = sum(result.seconds for result in results)
+    else:
+        started = time.monotonic()
+        results = _run(root, parts, options, history, arguments)
+        seconds = time.monotonic() - started
+
+    results += [Result(part.name, is_excluded=True) for part in excluded]
+    print((report.as_json if arguments.output == "json" else report.as_table)(results, seconds))
+    return 0 if report.has_passed(results) else 1
+
+
+def _new_parser() -> argparse.ArgumentParser:
+    def program(path: str) -> Path:
+        if not (Path(path).is_file() and os.access(path, os.X_OK)):
+            raise argparse.ArgumentTypeError(f"{path} is not an executable file")
+        return Path(path).resolve()
+
+    def effort(text: str) -> int:
+        if not text.isdecimal() or int(text) == 0:
+            raise argparse.ArgumentTypeError(f'"{text}" is not a positive integer')
+        return int(text)
+
+    usage = "tests/run [quick|ci|full] [PART or FILTER...] [OPTION...] [-- PYTEST_ARGUMENT...]"
+    parser = argparse.ArgumentParser("tests/run", usage, __doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("words", nargs="*", help=argparse.SUPPRESS)
+    add("--list", action="store_true", help="list the parts, and with -v their commands")
+    add("--exclude", action="append", default=[], metavar="PART", help="leave a part out; can be repeated")
+    add("--restart", action="store_true", help="discard the results of an interrupted run")
+    add("--report", action="store_true", help="run nothing, and show the latest result of each part")
+    # Only the searches of `full` get the variable.
+    default = os.environ.pop("HIGHWATER_EFFORT", "1")
+    add("--effort", type=effort, default=default, metavar="N", help="multiply the size of every search of `full`")
+    add("--binary", type=program, metavar="FILE", help="run the Python suites on this binary instead of building one")
+    add("--old-binary", type=program, metavar="FILE", help="upgrade from it instead of building the last release")
+    add("-v", "--verbose", action="store_true", help="show the output of the commands")
+    add("-o", "--output", choices=["table", "json"], default="table", help="the format of the results")
+    return parser
+
+
+def _select(known: list[Part], arguments: argparse.Namespace) -> tuple[list[Part], list[Part]]:
+    """Returns the parts to run, and those that the caller has excluded."""
+    words = arguments.words or (["full"] if arguments.list or arguments.report else [])
+    level = max((LEVELS[word] for word in words if word in LEVELS), default=None)
+    selected = select(known, level, [word for word in words if word not in LEVELS])
+
+    for name in arguments.exclude:
+        if not any(part.is_named(name) for part in known):
+            raise UsageError(f'--exclude: "{name}" is not a part; see --list')
+    excluded = [part for part in selected if any(map(part.is_named, arguments.exclude))]
+    if excluded == selected:
+        raise UsageError("all selected parts are excluded")
+
+    parts = [part for part in selected if part not in excluded]
+    if all(part.is_background for part in parts):
+        parts = [replace(part, is_background=False) for part in parts]
+    return parts, excluded
+
+
+def _run(
+    root: Path, parts: list[Part], options: Options, history: Store, arguments: argparse.Namespace
+) -> list[Result]:
+    # The parts name the programs by their paths.
+    os.environ.pop("CARGO_TARGET_DIR", None)
+    os.environ["CARGO_TERM_COLOR"] = "never"
+
+    commit, changes = _describe_checkout(root)
+    variables = sorted(item for item in os.environ.items() if item[0].startswith("HIGHWATER_"))
+    binaries = [path.stat().st_mtime_ns for path in (options.binary, options.old_binary) if path]
+    key = hashlib.sha256(repr((commit, changes, parts, variables, binaries)).encode()).hexdigest()
+    journal = Store(history.directory.with_name("interrupted") / key[:16])
+    if arguments.restart:
+        rmtree(journal.directory, ignore_errors=True)
+
+    logs = history.directory.with_name("logs")
+    executor = Executor(root, logs, commit, TIMEOUT_SECONDS * options.effort, arguments.verbose)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        # `nohup` ignores SIGHUP.
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, lambda *_: executor.stop.set())
+
+    filters = next((command.names for command in parts[0].commands if command.may_be_empty), ())
+    is_customized = filters or options.binary or options.pytest_arguments or variables
+    results = run_parts(parts, executor, journal, None if is_customized else history)
+
+    if filters and not any(result.total for result in results if result.part in {part.name for part in parts}):
+        results.append(Result("filter", not_run=[f"no part and no test matches {' or '.join(filters)}; see --list"]))
+    return results
+
+
+def _describe_checkout(root: Path) -> tuple[str, bytes]:
+    """Returns the commit, followed by `+` if there are uncommitted changes, and bytes that identify those."""
+
+    def git(*arguments: str, stdin: bytes = b"") -> bytes:
+        return subprocess.run(["git", *arguments], cwd=root, input=stdin, capture_output=True, check=True).stdout
+
+    try:
+        untracked = git("ls-files", "--others", "--exclude-standard")
+        changes = git("diff", "HEAD") + untracked + git("hash-object", "--stdin-paths", stdin=untracked)
+        return git("rev-parse", "--short=8", "HEAD").decode().strip() + ("+" if changes else ""), changes
+    except (OSError, subprocess.CalledProcessError):
+        # Nothing shows that the code is unchanged, so the run cannot be continued.
+        return "unknown", os.urandom(8)

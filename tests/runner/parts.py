@@ -1,0 +1,271 @@
+"""Every part of every level. A part should take at most 40 minutes on two cores: split one that takes longer."""
+
+import shlex
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from runner import ROOT, tools
+from runner.plan import Command, Framework, Level, Part
+from runner.tools import CURL, GO, JAVA, KCAT, MICROMAMBA, NAMESPACES, NODE, OPENSSL, PYTHON, RUST, VENV, Tool, debian
+
+# Release 0.1.3.
+LAST_RELEASE = "819836b"
+
+# Injected bugs are compiled in, but only their own tests enable them.
+WORKSPACE = "--locked --workspace --features highwater-chaos/injected-bugs"
+TEST = "cargo test --locked --workspace"
+OPTIMIZED_TEST = f"cargo test {WORKSPACE} --profile quick"
+CHAOS = "target/quick/highwater-chaos"
+JOBS = '--jobs "$(nproc)"'
+# As users build it: an empty RUSTFLAGS overrides .cargo/config.toml, which the product must not depend on.
+LINT = "RUSTFLAGS= CARGO_TARGET_DIR=target/lints"
+
+
+@dataclass(frozen=True)
+class Options:
+    effort: int = 1
+    binary: Path | None = None
+    old_binary: Path | None = None
+    pytest_arguments: tuple[str, ...] = ()
+
+
+def shell(*lines: str) -> list[Command]:
+    return [Command(line) for line in lines]
+
+
+def libtest(cargo: str, *names: str, flags: str = "") -> Command:
+    return Command(f"{cargo} --no-fail-fast -- {flags}".rstrip(), Framework.LIBTEST, names)
+
+
+def pytest(options: Options, arguments: str, variables: str = "") -> Command:
+    line = f"{variables} {VENV}/bin/pytest -v --durations=10 {arguments} {shlex.join(options.pytest_arguments)}"
+    return Command(line.strip(), Framework.PYTEST)
+
+
+def scenario(chaos: str, name: str, minutes: float, faults: str = "") -> str:
+    """Injects faults into real nodes, and checks the nodes' events together with the clients' history."""
+    line = f"{chaos} run chaos/scenarios/{name}.toml --node-events --minutes {minutes} --html target/chaos-{name}.html"
+    return f"{line} --require {faults}" if faults else line
+
+
+BUILD = Part("build", "the tests and the programs", shell(f"{TEST} --no-run"), RUST)
+OPTIMIZED_BUILD = Part(
+    "build-optimized",
+    "the long tests and the programs, optimized",
+    shell(f"{OPTIMIZED_TEST} --no-run --test cluster --test model --test simulation"),
+    RUST,
+)
+OLD_SOURCE = f"target/release-{LAST_RELEASE}"
+OLD_BUILD = Part(
+    "build-last-release",
+    "the binary to upgrade from",
+    shell(
+        f"mkdir -p {OLD_SOURCE}; git archive {LAST_RELEASE} | tar -x -C {OLD_SOURCE}; cd {OLD_SOURCE};"
+        " CARGO_INCREMENTAL=0 cargo build --locked --profile quick"
+    ),
+    RUST,
+)
+
+
+def all_parts(options: Options) -> list[Part]:
+    levels = {
+        Level.QUICK: quick(),
+        Level.CI: [*lints(options), *short_runs(options)],
+        Level.FULL: [*searches(options.effort), *real_nodes(options), *packaging()],
+    }
+    return [replace(part, level=level) for level, parts in levels.items() for part in parts]
+
+
+def quick() -> list[Part]:
+    return [
+        Part("format", "rustfmt", shell("cargo fmt --all --check"), [*RUST, tools.RUSTFMT]),
+        Part("rust", "`cargo test --workspace`", [libtest(TEST)], [tools.TERMINAL], [BUILD]),
+    ]
+
+
+def lints(options: Options) -> list[Part]:
+    clippy = shell(
+        f"{LINT} cargo clippy {WORKSPACE} --all-targets -- -D warnings",
+        # `--all-targets` leaves out a test that runs only by name.
+        f"{LINT} cargo clippy {WORKSPACE} --test cluster -- -D warnings",
+        lint_feature("client"),
+    )
+    api = [
+        Command(f"{LINT} RUSTDOCFLAGS='-D warnings' cargo doc {WORKSPACE} --no-deps"),
+        pytest(options, "tests/api", "HIGHWATER_RUSTDOC=target/lints/doc"),
+    ]
+    scripts = shell(
+        f"cd tests; ../{VENV}/bin/ruff check",
+        f"cd tests; ../{VENV}/bin/mypy",
+        "shellcheck .ci/* config/release/{build,debian/{postinst,prerm,postrm}}"
+        " tests/{release/*,macos,compare/run,model/inject}",
+        "diff /dev/null <(gofmt -d tests/compare/load tests/interop/{archive,tools}/go)",
+        "go vet -C tests/compare/load ./...",
+    )
+    own_tests = [
+        pytest(options, "tests/runner tests/compare tests/interop/differential -m short"),
+        Command("go test -C tests/compare/load -timeout 10m ./..."),
+    ]
+    package = shell("cargo package --locked --quiet --workspace --no-verify --allow-dirty")
+
+    parts = [
+        Part("lint-rust", "clippy", clippy, [*RUST, tools.CLIPPY]),
+        Part("api", "rustdoc, and the snapshot of the released API", api, [*RUST, *PYTHON]),
+        Part("lint-scripts", "ruff, mypy, shellcheck and go vet", scripts, [*PYTHON, GO, debian("shellcheck")]),
+        Part("self-tests", "this runner, and the drivers of the comparisons", own_tests, [*PYTHON, GO]),
+        Part("packages", "`cargo package`", package, RUST),
+    ]
+    # Real nodes mostly wait, so these fill the idle cores.
+    return [replace(part, is_background=True) for part in parts]
+
+
+def lint_feature(feature: str) -> str:
+    return f"{LINT} cargo clippy --locked --no-default-features --features {feature} -- -D warnings"
+
+
+def short_runs(options: Options) -> list[Part]:
+    def program(name: str, about: str, *lines: str) -> Part:
+        return Part(name, about, shell(*lines), builds=[BUILD])
+
+    def suite(path: str, about: str, *needs: Tool) -> Part:
+        binary = shlex.quote(str(options.binary or "target/debug/highwater"))
+        command = pytest(options, f"tests/{path} -m short --binary={binary}")
+        return Part(f"{Path(path).name}-short", about, [command], [*PYTHON, *needs], [] if options.binary else [BUILD])
+
+    chaos = "target/debug/highwater-chaos"
+    examples = [f"timeout 300 target/debug/examples/{file.stem}" for file in sorted(ROOT.glob("examples/*.rs"))]
+    return [
+        program("examples", "the programs in examples/", *examples),
+        program("faults-short", "kills of real nodes", scenario(chaos, "kills", 0.75)),
+        suite("harness", "the tools of the Python suites"),
+        suite("console", "the HTTP API", CURL),
+        suite("interop/kafka", "Kafka's Python clients"),
+        suite("interop/rocketmq", "RocketMQ's Java clients", *JAVA),
+        suite("interop/jms", "a JMS client", *JAVA),
+        suite("interop/archive", "tiered storage in a directory"),
+        program("ageing-short", "a few generations", f"{chaos} age --generations 12"),
+        program("simulation-short", "two seeds", f"{chaos} sim --brief --subscriptions --seed 1 --runs 2 {JOBS}"),
+    ]
+
+
+def searches(effort: int) -> list[Part]:
+    def part(name: str, about: str, *commands: Command) -> Part:
+        return Part(name, about, commands, builds=[OPTIMIZED_BUILD])
+
+    def simulate(arguments: str, runs: int) -> Command:
+        return Command(f"{CHAOS} sim {arguments} --seed 1 --runs {runs * effort} {JOBS}")
+
+    def simulated_clusters(module: str) -> Command:
+        cargo = f"HIGHWATER_EFFORT={effort} {OPTIMIZED_TEST} --test simulation"
+        return libtest(cargo, f"{module}::", flags="--include-ignored")
+
+    kinds = ["membership", "subscriptions", "transactions", "compaction", "amqp --queue any", "distant"]
+    workloads = [
+        *(simulate(f"--brief --{kind}", 5) for kind in kinds),
+        simulate("--uneven", 2),
+        simulate("--damage --seconds 20", 4),
+        simulated_clusters("queues"),
+    ]
+    # Seed 7 runs QUIC, and seed 8 has five nodes. Both must give the same histories in another process.
+    repeat = (
+        f"histories() {{ {CHAOS} sim --brief {JOBS} \"$@\" | tee -a /dev/stderr | grep '^seed [78] ' | sort; }};"
+        ' first=$(histories --seed 1 --runs 8); second=$(histories --seed 7 --runs 2); [ "$first" = "$second" ];'
+        ' [ "$(wc -l <<<"$second")" = 2 ]'
+    )
+    replays = shell(repeat, f"{CHAOS} replay chaos/scripts/*.json")
+    model = libtest(f"HIGHWATER_SEEDS=100..{100 + 600 * effort} {OPTIMIZED_TEST} --test model", "generated")
+    patches = [f"tests/model/inject {file.relative_to(ROOT)}" for file in sorted(ROOT.glob("tests/model/bugs/*.patch"))]
+    exhaustive = [
+        libtest(f"HIGHWATER_EFFORT={effort} {TEST} --lib"),
+        libtest(f"HIGHWATER_EFFORT={effort} {TEST} --test nodes", "corrupted_kafka_request"),
+    ]
+    fuzz = shell(f"chaos/fuzz/run --runs {1_000_000 * effort} --seconds {20 * effort}")
+
+    return [
+        part("model-seeds", "further seeds of the reference model", model),
+        Part("model-bugs", "bugs that the model's fixed seeds must find", shell(*patches), [*RUST, debian("rsync")]),
+        part("simulation-bugs", "bugs that the checker must find", Command(f"{CHAOS} injected-bugs {JOBS}")),
+        part("simulation-workloads", "seeds of every kind", *workloads),
+        part("simulation-replays", "repeated seeds, and the saved scripts", *replays),
+        part("simulation-coverage", "seeds that reach every coverage point", simulate("--require-coverage", 60)),
+        part("mirror-simulated", "switchovers and failovers with crashes", simulated_clusters("mirrors")),
+        part("archive-simulated", "tiered storage on a store with faults", simulated_clusters("archive")),
+        part("ageing-long", "years of use at a constant cost", Command(f"{CHAOS} age --generations {200 * effort}")),
+        Part("exhaustive", "all cases of the tests that usually take a sample", exhaustive, builds=[BUILD]),
+        Part("fuzz", "each fuzz target", fuzz, [*RUST, debian("c++", "g++"), debian("perl")]),
+    ]
+
+
+def real_nodes(options: Options) -> list[Part]:
+    def suite(path: str, about: str, *needs: Tool, name: str = "", arguments: str = "", upgrades: bool = False) -> Part:
+        arguments += " --binary=" + shlex.quote(str(options.binary or "target/quick/highwater"))
+        builds = [] if options.binary else [OPTIMIZED_BUILD]
+        if upgrades:
+            old_binary = options.old_binary or f"{OLD_SOURCE}/target/quick/highwater"
+            arguments += " --old-binary=" + shlex.quote(str(old_binary))
+            builds += [] if options.old_binary else [OLD_BUILD]
+
+        command = pytest(options, f"tests/{path} {arguments}", f"HIGHWATER_EFFORT={options.effort}")
+        return Part(name or Path(path).name, about, [command], [*PYTHON, *needs], builds)
+
+    scenarios = [
+        ("kills", 0.75, ""),
+        ("queues", 0.5, ""),
+        ("transactions", 0.5, ""),
+        ("network", 1, ""),
+        ("netns", 1, "netns"),
+        ("power", 1.5, "power-loss,fsync-error,disk-full,clock"),
+    ]
+    upgrade = "scenarios/test_upgrade.py"
+    languages = [*JAVA, GO, *NODE]
+    return [
+        Part(
+            "processes",
+            "clusters of real processes, and the manual's commands",
+            [libtest(f"{OPTIMIZED_TEST} --test cluster", flags="--show-output")],
+            [*NAMESPACES, CURL, KCAT, tools.TERMINAL],
+            [OPTIMIZED_BUILD],
+        ),
+        Part(
+            "faults-all",
+            "kills, and faults of networks, disks and clocks",
+            shell(*(scenario(CHAOS, name, minutes * options.effort, faults) for name, minutes, faults in scenarios)),
+            [*NAMESPACES, tools.LOOP_DEVICES, tools.FAKETIME],
+            [OPTIMIZED_BUILD],
+        ),
+        suite("scenarios", "slow disks, cut links and copies", *NAMESPACES, arguments=f"--ignore=tests/{upgrade}"),
+        suite(upgrade, "a rolling upgrade under load", name="upgrade", upgrades=True),
+        suite("storage", "restarts, rebuilds and scrubs, at a small scale", upgrades=True),
+        suite("console", "the console and the HTTP API", debian("chromium"), OPENSSL, CURL, name="console-browser"),
+        suite("interop/kafka", "Kafka's clients and their logins", *languages, KCAT, MICROMAMBA, name="kafka-clients"),
+        suite("interop/applications", "Streams, Connect and Spring", *JAVA, GO, name="kafka-applications"),
+        suite("interop/offsets", "readers of __consumer_offsets", *JAVA, name="kafka-offsets"),
+        suite("interop/tools", "Kafka's consoles, lag monitors and MirrorMaker 2", *JAVA, GO, OPENSSL),
+        suite("interop/mirror", "mirrors of Apache Kafka", *JAVA, OPENSSL, name="mirror-kafka"),
+        suite("interop/archive", "tiered storage on an S3 server", GO, MICROMAMBA, name="archive-s3"),
+        suite("interop/rocketmq", "RocketMQ's clients and tools", *languages, name="rocketmq-clients"),
+        suite("interop/jms", "JMS and AMQP clients", *languages, name="jms-clients"),
+        suite("interop/migration", "the security guide, under applications", *JAVA, OPENSSL, name="security"),
+        suite("interop/differential", "seeded scenarios beside Kafka, RocketMQ and Artemis", *JAVA),
+        suite("interop/languages", "the manual's programs in four languages", *languages),
+        suite("helm", "the Helm chart, on nodes in network namespaces", *NAMESPACES, MICROMAMBA, CURL, OPENSSL),
+    ]
+
+
+def packaging() -> list[Part]:
+    gateways = ["kafka", "rocketmq", "amqp", "http", "console"]
+    features = ["topic-files", "node-core", *gateways, "mirror", "archive", "cli", "testing"]
+    checks = shell(*map(lint_feature, features), f"{LINT} tests/jobs/check")
+    return [
+        Part("features", "each Cargo feature alone", checks, [*RUST, tools.CLIPPY]),
+        Part("lint-tools", "go vet of the replays of Kafka's tools", shell("go vet -C tests/interop/tools/go ."), [GO]),
+        Part("install", "installation from the packages and from a git URL", shell("tests/install --debug"), RUST),
+        Part(
+            "release",
+            "the binary on an old glibc, and the Debian package",
+            shell("tests/release/run"),
+            [*NAMESPACES, MICROMAMBA, debian("systemd-analyze", "systemd"), debian("pgrep", "procps")],
+            [Part("build-release", "the release files", shell("config/release/build"), RUST)],
+        ),
+        Part("macos", "compilation for macOS on Apple silicon", shell("tests/macos"), [*RUST, MICROMAMBA]),
+    ]

@@ -64,7 +64,7 @@ class Cluster:
     ) -> None:
         self.nodes = tuple(range(1, nodes + 1))
         self.seeds = self.nodes[:SEEDS_MAX]
-        self.initial_config, self.name, self.listeners = config, name, listeners
+        self.initial_configs, self.name, self.listeners = [config], name, listeners
         self.binary = binary or options.binary
         self.directory = directory or options.new_directory(name)
         self.directory.mkdir(parents=True, exist_ok=True)
@@ -141,7 +141,7 @@ class Cluster:
             "tls": {"ca": "certs/ca.pem", "certificate": f"certs/node-{node}.pem", "key": f"certs/node-{node}.key"},
             "listener": [{"kind": kind, "bind": self.address(node, kind), **admission} for kind in self.listeners],
         }
-        update(file, sections, self.initial_config)
+        update(file, sections, *self.initial_configs)
         return file
 
     def configure(self, config: Config, *nodes: int) -> None:

@@ -1,4 +1,4 @@
-"""A `highwater dev` cluster, which a test inspects through confluent-kafka and raw requests."""
+"""Clusters that a test inspects through confluent-kafka and raw requests."""
 import logging
 import re
 import socket
@@ -8,6 +8,7 @@ from typing import Any
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from harness.cluster import Cluster
 from harness.dev import DevCluster
 from harness.waiting import TIMEOUT, TRANSIENT, wait_until
 
@@ -23,27 +24,22 @@ def result(futures):
     return future.result()
 
 
-class KafkaCluster(DevCluster):
+class KafkaNodes(Cluster):
     def __init__(self, *args: Any, **keys: Any) -> None:
         super().__init__(*args, **keys)
         self.servers = ",".join(self.addresses("kafka"))
         self.config = {"bootstrap.servers": self.servers, "reconnect.backoff.max.ms": 500, "logger": logging.getLogger("rdkafka")}
 
-    def start(self):
-        super().start()
-        assert f"kafka {self.servers}" in self.banner
-        assert re.findall(r'^kafka = "(.*)"', self.cluster_file.read_text(), re.M) == self.servers.split(",")
-        self.admin = AdminClient(self.config)
-        self.wait_for_all_brokers()
+    def start(self, *nodes, **how):
+        super().start(*nodes, **how)
+        if not nodes and how.get("wait", True):
+            self.admin = AdminClient(self.config)
+            self.wait_for_all_brokers()
 
     def close(self):
         # The client would keep reconnecting.
         self.admin = None
         super().close()
-
-    def kill(self, *nodes):
-        super().kill(*nodes)
-        self.wait_for_all_brokers()
 
     def wait_for_all_brokers(self):
         # The response to Metadata v1 without topics starts with the number of brokers.
@@ -107,3 +103,16 @@ class KafkaCluster(DevCluster):
     def committed(self, group):
         found = result(self.admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)], request_timeout=5))
         return sum(partition.offset for partition in found.topic_partitions)
+
+
+class KafkaCluster(KafkaNodes, DevCluster):
+    """The same under `highwater dev`."""
+
+    def start(self):
+        super().start()
+        assert f"kafka {self.servers}" in self.banner
+        assert re.findall(r'^kafka = "(.*)"', self.cluster_file.read_text(), re.M) == self.servers.split(",")
+
+    def kill(self, *nodes):
+        super().kill(*nodes)
+        self.wait_for_all_brokers()

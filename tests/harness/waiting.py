@@ -15,6 +15,10 @@ INTERRUPTED = threading.Event()
 TRANSIENT: list[type[Exception]] = [OSError]
 
 
+class TimedOut(AssertionError):
+    pass
+
+
 def wait_until(
     what: str, poll: Callable[[], T | None], timeout: float = TIMEOUT, retry: tuple[type[Exception], ...] = ()
 ) -> T:
@@ -30,7 +34,15 @@ def wait_until(
 
         waited = time.monotonic() - started
         if waited > timeout:
-            raise AssertionError(f"timed out after {timeout:.0f} s waiting for {what}{last}")
+            raise TimedOut(f"timed out after {timeout:.0f} s waiting for {what}{last}")
         # The pauses grow with the wait, so that it costs the nodes little.
         if INTERRUPTED.wait(max(0.05, waited / 50)):
             raise KeyboardInterrupt
+
+
+def eventually(poll: Callable[[], object], timeout: float = TIMEOUT) -> bool:
+    """Whether `wait_until` succeeds."""
+    try:
+        return bool(wait_until("a condition", poll, timeout))
+    except TimedOut:
+        return False

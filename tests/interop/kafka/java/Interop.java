@@ -1,4 +1,4 @@
-// Apache Kafka's own client. ../driver/clients.py describes the subcommands.
+// Apache Kafka's own client. ../clients.py describes the subcommands.
 import java.io.*;
 import java.time.Duration;
 import java.util.*;

@@ -4,9 +4,10 @@ import subprocess
 import time
 from contextlib import closing
 
-from clients import NotRun
-from cluster import PARTITIONS, TIMEOUT, wait_until
 from confluent_kafka import Consumer, Producer, TopicPartition
+
+from harness import TIMEOUT, NotRun, wait_until
+from harness.kafka import PARTITIONS
 
 # Process ids in the history.
 PRODUCER, READER, MEMBER, FINAL = 100, 101, 102, 103
@@ -86,7 +87,7 @@ def record_and_check(load):
     history.record()
 
     def check(name):
-        path = load.cluster.directory.with_name(name)
+        path = load.cluster.directory / name
         path.write_text("".join(json.dumps(event) + "\n" for event in history.events))
         return subprocess.run([chaos, "check", path], capture_output=True, text=True)
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Kafka's own tools: the classes behind kafka-console-producer.sh, kafka-topics.sh and the others.
-# driver/clients.py describes the subcommands.
+# clients.py describes the subcommands.
 set -euo pipefail
 tools=org.apache.kafka.tools servers=(--bootstrap-server "$2")
 case $1 in

@@ -1,4 +1,4 @@
-// franz-go. ../../applications/driver/programs.py describes the subcommands.
+// franz-go. ../../../applications/programs.py describes the subcommands.
 package main
 
 import (

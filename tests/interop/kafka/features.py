@@ -1,11 +1,13 @@
-"""Columns of the matrix: the features that are tested with every client."""
+"""The features that are tested with every client."""
 import json
 import threading
 import time
 
-from clients import EXITS_ON_ERROR, NAMES, UNSUPPORTED
-from cluster import HEADERS, PARTITIONS, result, wait_until
 from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+
+from harness import wait_until
+from harness.kafka import HEADERS, PARTITIONS, result
+from interop.kafka.clients import EXITS_ON_ERROR, NAMES, UNSUPPORTED
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 # Padding of each value that every codec can compress.

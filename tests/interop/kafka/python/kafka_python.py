@@ -1,4 +1,4 @@
-"""kafka-python. ../driver/clients.py describes the subcommands."""
+"""kafka-python. ../clients.py describes the subcommands."""
 import json
 import logging
 import os

@@ -1,4 +1,4 @@
-// franz-go. ../driver/clients.py describes the subcommands.
+// franz-go. ../clients.py describes the subcommands.
 package main
 
 import (

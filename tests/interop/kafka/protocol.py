@@ -5,9 +5,11 @@ import struct
 import time
 from contextlib import closing, suppress
 
-from cluster import KAFKA_PORT, NODES, TIMEOUT, result, wait_until
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import OffsetSpec
+
+from harness import TIMEOUT, free_ports, wait_until
+from harness.kafka import NODES, result
 
 
 def group_member(cluster, topic, config=None):
@@ -132,8 +134,7 @@ def fetch_from_rack(cluster):
     """Restarts a follower with a rack; a consumer in that rack then fetches from that follower."""
     topic, received = cluster.create("racks", 1), {}
     node = cluster.admin.list_topics(topic, TIMEOUT).topics[topic].partitions[0].replicas[-1]
-    config = cluster.directory / f"node-{node}.toml"
-    config.write_text(config.read_text().replace('rack = ""', 'rack = "far-rack"'))
+    cluster.configure({"node": {"rack": "far-rack"}}, node)
     cluster.kill(node)
     wait_until("all nodes to report the rack", lambda: all(b"far-rack" in cluster.request(other, 3, 1, bytes(4)) for other in NODES))
     wait_until("another leader", lambda: cluster.leader(topic) != node)
@@ -146,19 +147,18 @@ def fetch_from_rack(cluster):
 
 
 def client_certificates(cluster):
-    """Restarts node 3 with a second listener, on the port that a fourth node would have."""
-    certs = cluster.directory / "certs"
-    with (cluster.directory / "node-3.toml").open("a") as config:
-        config.write(f'[[listener]]\nkind = "kafka"\nbind = "127.0.0.1:{KAFKA_PORT + 3}"\n')
-        config.write(f'advertised = "localhost:{KAFKA_PORT + 3}"\nclient_certificates = true\n')
+    """Restarts node 3 with a second listener."""
+    certs, port = cluster.directory / "certs", free_ports()
+    address = f"127.0.0.1:{port}"
+    cluster.configure({"listener": [dict(kind="kafka", bind=address, advertised=f"localhost:{port}", client_certificates=True)]}, 3)
     cluster.highwater("cert", "client", "--cluster-name", "dev", "--out", certs, "--name", "interop")
     cluster.kill(3)
     with_certificate, without_certificate = (ssl.create_default_context(cafile=certs / "ca.pem") for _ in range(2))
     with_certificate.load_cert_chain(*certs.glob("*interop.pem"), *certs.glob("*interop.key"))
-    assert b"localhost" in cluster.request(4, 3, 1, bytes(4), with_certificate), "the listener's own address is not advertised"
+    assert b"localhost" in cluster.request(address, 3, 1, bytes(4), with_certificate), "the listener's own address is not advertised"
     for tls in (without_certificate, None):
         with suppress(ssl.SSLError, ConnectionError):
-            assert not cluster.request(4, 3, 1, bytes(4), tls), "a client without a certificate received a response"
+            assert not cluster.request(address, 3, 1, bytes(4), tls), "a client without a certificate received a response"
 
 
 WITH_RESTARTS = [member_survives_its_coordinator, fetch_from_rack, client_certificates]

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# kcat. driver/clients.py describes the subcommands.
+# kcat. clients.py describes the subcommands.
 set -euo pipefail
 # Without -E, kcat exits when its last open connection is closed.
 case $1 in

@@ -5,48 +5,40 @@ import select
 import socket
 import ssl
 import struct
-import subprocess
 import time
 from contextlib import ExitStack
+from itertools import product
 from pathlib import Path
 
-from clients import NotRun, Program
-from cluster import NODES, TIMEOUT, Cluster, wait_until
-from logins import AUDIENCE, ISSUER, Login, Provider
+import pytest
 
-PORT, KAFKA_PORT, CERTIFICATE_PORT = 8620, 8692, 8792
+from harness import TIMEOUT, Program, attempt, require_programs, wait_until
+from harness.kafka import NODES, KafkaCluster
+from harness.logins import AUDIENCE, ISSUER, Login, Provider
+from interop.kafka.clients import NAMES, UNSUPPORTED, Client
+
+CLIENTS = [name for name in NAMES if name != "kafka-tools"]
 MECHANISMS = ["scram-256", "scram-512", "plain", "certificate", "token", "jwt"]
 # Lifetime of the JWTs with which clients must re-authenticate, in seconds.
 SHORT_LIFETIME = 4
 PASSWORD = "correct-horse-battery"
 
 
-class SecuredCluster(Cluster):
+class SecuredCluster(KafkaCluster):
     """A cluster that also trusts an OAuth provider, and has a second Kafka listener for client certificates."""
 
-    def __init__(self, binary, directory):
-        super().__init__(binary, directory, PORT, KAFKA_PORT)
-        self.ca = directory / "certs/ca.pem"
-
-    def prepare(self):
-        self.launch()
-        wait_until("the nodes to start", lambda: all(map(self.pid, NODES)))
-        self.stop()
+    def start(self):
         self.provider = Provider(self.directory / "jwks.json")
-        for node, config in zip(NODES, re.findall(r'^config = "(.*)"', (self.directory / "dev.toml").read_text(), re.M), strict=True):
-            with (self.directory / config).open("a") as file:
-                file.write(f'\n[[listener]]\nkind = "kafka"\nbind = "127.0.0.1:{CERTIFICATE_PORT + node - 1}"\nclient_certificates = true\n')
-                file.write(f'\n[oauth]\njwks_file = "{self.directory}/jwks.json"\nissuer = "{ISSUER}"\naudience = "{AUDIENCE}"\n')
-        self.start()
+        self.configure({"oauth": {"jwks_file": self.directory / "jwks.json", "issuer": ISSUER, "audience": AUDIENCE}})
+        self.certificate_servers = [self.add_listener(node, "kafka", client_certificates=True) for node in NODES]
+        super().start()
 
-    def native(self, user, *args):
-        """Returns the command and the environment that run the command line as a user, or anonymously."""
-        env = {"HIGHWATER_USER": user, "HIGHWATER_PASSWORD_FILE": str(self.directory / "password")} if user else {}
-        return [self.binary, "--cluster", self.directory / "dev.toml", *args], env
+    def env_of(self, user):
+        """Returns the environment that runs the command line as a user, or anonymously."""
+        return {"HIGHWATER_USER": user, "HIGHWATER_PASSWORD_FILE": str(self.directory / "password")} if user else {}
 
     def run_as(self, user, *args, input="", succeeds=True):
-        command, env = self.native(user, *args)
-        process = subprocess.run(command, env=os.environ | env, input=input, capture_output=True, text=True, timeout=TIMEOUT)
+        process = self.attempt(*args, env=self.env_of(user), stdin=input)
         assert (process.returncode == 0) == succeeds, f"{args}: {process.stderr}"
         return process.stdout if succeeds else process.stderr
 
@@ -60,7 +52,6 @@ class SecuredCluster(Cluster):
 
 def switch_on(cluster):
     """Creates two users with a prefix each, and the credentials of every mechanism for `alice`."""
-    cluster.prepare()
     for user in "alice", "bob":
         cluster.produce(cluster.create(f"{user}-orders", 1), [{"key": "k0", "value": "anonymous"}])
     cluster.create("alice-logins")
@@ -83,11 +74,23 @@ def switch_on(cluster):
         "scram-256": cluster.login("alice"),
         "scram-512": cluster.login("alice", "SCRAM-SHA-512", ca=cluster.ca),
         "plain": cluster.login("alice", "PLAIN", ca=cluster.ca),
-        "certificate": Login(cluster.directory, f"127.0.0.1:{CERTIFICATE_PORT}", **certificate),
+        "certificate": Login(cluster.directory, cluster.certificate_servers[0], **certificate),
         "token": cluster.login("token", "PLAIN", token, ca=cluster.ca),
         "jwt": cluster.jwt_login("long.jwt"),
     }
-    return True
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with SecuredCluster() as cluster:
+        switch_on(cluster)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def java(cluster):
+    with Java(Client("java", cluster)) as java:
+        yield java
 
 
 class Java(Program):
@@ -104,7 +107,7 @@ class Java(Program):
 
     def response(self):
         self.lines_read += 1
-        return wait_until("the Java client", lambda: self.check(None) or self.out.read_text().split("\n")[:-1][self.lines_read - 1 :])[0]
+        return wait_until("the Java client", lambda: self.lines()[self.lines_read - 1 :])[0]
 
     def call(self, *arguments):
         self.send(*arguments)
@@ -115,27 +118,30 @@ def start_producer(client, login):
     return client.run("produce", "alice-logins", "none", "plain", login=login)
 
 
-def logs_in(client, java, mechanism):
+@pytest.mark.parametrize("name, mechanism", [case for case in product(CLIENTS, MECHANISMS) if case not in UNSUPPORTED])
+def test_login(request, cluster, name, mechanism):
     """The topic takes records only from `alice`."""
-    login = client.cluster.logins[mechanism]
+    client, login = Client(name, cluster), cluster.logins[mechanism]
     if client.name == "java":
-        assert (result := java.call("produce", login, "alice-logins")) == "ok", result
+        assert (result := request.getfixturevalue("java").call("produce", login, "alice-logins")) == "ok", result
         return
     with start_producer(client, login) as producer:
         producer.feed(["k0|login"])
         producer.finish()
 
 
-def connections_of(pid):
+def connections_of(cluster, pid):
     """Returns the inodes of a process's established connections to the first Kafka listeners."""
     rows = [line.split() for table in ("tcp", "tcp6") for line in Path("/proc/net", table).read_text().splitlines()[1:]]
-    inodes = {row[9] for row in rows if row[3] == "01" and int(row[2][-4:], 16) - KAFKA_PORT in range(len(NODES))}
+    inodes = {row[9] for row in rows if row[3] == "01" and int(row[2][-4:], 16) in [cluster.port(node, "kafka") for node in NODES]}
     links = " ".join(os.path.realpath(link) for link in Path(f"/proc/{pid}/fd").iterdir())
     return {inode for inode in inodes if f"socket:[{inode}]" in links}
 
 
-def reauthenticates(client, java):
+@pytest.mark.parametrize("name", [name for name in CLIENTS if (name, "renewal") not in UNSUPPORTED])
+def test_renewal(request, cluster, name):
     """Produces with short-lived JWTs until a connection has outlived its first one."""
+    client, java = Client(name, cluster), name == "java" and request.getfixturevalue("java")
     login = client.cluster.jwt_login(f"short-{client.name}.jwt")
     renew = lambda: client.cluster.provider.write_token(Path(login.settings["token_file"]), "alice", SHORT_LIFETIME)
     first_seen = {}
@@ -145,7 +151,7 @@ def reauthenticates(client, java):
         if producer is not java:
             producer.feed(["k0|again"])
         now = time.monotonic()
-        return any(now - first_seen.setdefault(inode, now) > SHORT_LIFETIME + 1 for inode in connections_of(producer.process.pid))
+        return any(now - first_seen.setdefault(inode, now) > SHORT_LIFETIME + 1 for inode in connections_of(cluster, producer.process.pid))
 
     renew()
     if client.name == "java":
@@ -164,17 +170,12 @@ def reauthenticates(client, java):
 
 
 def kcat(login, *args, input=""):
-    return subprocess.run(["kcat", "-b", login.servers, *args], env=os.environ | login.env, input=input, capture_output=True, text=True, timeout=TIMEOUT)
+    require_programs("kcat")
+    return attempt(["kcat", "-b", login.servers, *args], input, env=login.env)
 
 
-def require(clients, *names):
-    if missing := [name for name in names if name not in clients]:
-        raise NotRun(f"needs {' and '.join(missing)}")
-
-
-def isolation(cluster, clients, java):
+def test_isolation(cluster, java):
     """Each user's kcat, Java and native clients work on the user's topics, and cannot see the other's."""
-    require(clients, "java", "kcat")
     for user, other in ("alice", "bob"), ("bob", "alice"):
         login, own, foreign = cluster.login(user), f"{user}-orders", f"{other}-orders"
         for listed in kcat(login, "-L").stdout, java.call("topics", login), cluster.run_as(user, "topic", "list"):
@@ -196,7 +197,7 @@ def isolation(cluster, clients, java):
 
 def park_fetch(cluster, node):
     """Logs in as `bob`, and sends a Fetch that waits at the leader for a minute. Returns the socket, and whether the fetch waits."""
-    plain = socket.create_connection(("127.0.0.1", KAFKA_PORT + node - 1), TIMEOUT)
+    plain = socket.create_connection(("127.0.0.1", cluster.port(node, "kafka")), TIMEOUT)
     tls = ssl.create_default_context(cafile=cluster.ca)
     tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
     connection = tls.wrap_socket(plain, server_hostname="127.0.0.1")
@@ -213,13 +214,11 @@ def park_fetch(cluster, node):
     return connection, is_parked
 
 
-def revocation(cluster, clients, java):
+def test_revocation(cluster, java, logs):
     """Deleting a user ends its consumers, and its idle and fetching connections on every node."""
-    require(clients, "java", "kcat")
-    login, logs = cluster.login("bob"), clients["kcat"].logs
+    login = cluster.login("bob")
     with ExitStack() as stack:
-        command, env = cluster.native("bob", "consume", "bob-orders", "--follow")
-        native = stack.enter_context(Program(command, logs / "native-follow", 0, env))
+        native = cluster.spawn("consume", "bob-orders", "--follow", env=cluster.env_of("bob"))
         command = ["kcat", "-b", login.servers, "-C", "-u", "-t", "bob-orders", "-X", "fetch.wait.max.ms=50000"]
         follower = stack.enter_context(Program(command, logs / "kcat-follow", 0, login.env))
         assert java.call("follow", login, "bob-orders") == "following"
@@ -228,8 +227,7 @@ def revocation(cluster, clients, java):
         assert any(parked), "no fetch is waiting"
 
         started = time.monotonic()
-        command, env = cluster.native("admin", "user", "delete", "bob")
-        deletion = stack.enter_context(Program(command, logs / "user-delete", 0, env))
+        deletion = cluster.spawn("user", "delete", "bob", env=cluster.env_of("admin"))
         for connection in connections:
             stack.enter_context(connection).settimeout(30)
             assert connection.recv(1) == b"", "a revoked connection got a response"
@@ -239,16 +237,15 @@ def revocation(cluster, clients, java):
         assert java.response() == "SaslAuthenticationException"
         wait_until("the consumers to fail", lambda: all(it.process.poll() for it in (native, follower)))
     assert kcat(cluster.logins["scram-256"], "-P", "-t", "alice-orders", input="still here\n").returncode == 0
-    return f"connections to three nodes, one with a parked fetch, ended {closed * 1000:.0f} ms after `highwater user delete` was started"
+    print(f"connections to three nodes, one with a parked fetch, ended {closed * 1000:.0f} ms after `highwater user delete` was started")
 
 
-def tools(cluster, clients):
+def test_tools(cluster):
     """kafka-configs.sh and kafka-acls.sh create a user with a quota and rights, and take them away."""
-    require(clients, "kafka-tools", "kcat")
     admin, carol = cluster.login("admin"), cluster.login("carol", "SCRAM-SHA-512")
 
     def tool(name, *args):
-        with clients["kafka-tools"].run("tool", name, "--command-config", admin.java_file, *args) as program:
+        with Client("kafka-tools", cluster).run("tool", name, "--command-config", admin.java_file, *args) as program:
             return program.finish()
 
     user = "--entity-type", "users", "--entity-name", "carol"

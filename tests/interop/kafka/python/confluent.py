@@ -1,4 +1,4 @@
-"""confluent-kafka, which is librdkafka. ../driver/clients.py describes the subcommands."""
+"""confluent-kafka, which is librdkafka. ../clients.py describes the subcommands."""
 import base64
 import json
 import os

@@ -1,4 +1,4 @@
-// Input and argument handling for both Node.js clients. ../driver/clients.py describes the subcommands.
+// Input and argument handling for both Node.js clients. ../clients.py describes the subcommands.
 const [subcommand, servers, ...args] = process.argv.slice(2)
 
 exports.brokers = servers.split(',')

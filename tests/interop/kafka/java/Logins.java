@@ -1,4 +1,4 @@
-// Apache Kafka's own client, with many logins in one JVM. ../driver/security.py sends it one command per line:
+// Apache Kafka's own client, with many logins in one JVM. ../test_security.py sends it one command per line:
 // `produce|repeat|consume|follow|topics SERVERS PROPERTIES-FILE [TOPIC]`. It prints the result of each, or the class of its exception.
 import java.io.*;
 import java.time.Duration;

@@ -24,13 +24,22 @@ def result(futures):
     return future.result()
 
 
+def request(address, key, version, body, tls=None):
+    """Sends one request, and returns the response body."""
+    plain = socket.create_connection(address.split(":"), TIMEOUT)
+    with tls.wrap_socket(plain, server_hostname="127.0.0.1") if tls else plain as connection:
+        connection.sendall(struct.pack(">ihhih", 10 + len(body), key, version, 0, -1) + body)
+        response = connection.makefile("rb")
+        return response.read(int.from_bytes(response.read(4), "big"))[4:]
+
+
 class KafkaNodes(Cluster):
     def __init__(self, *args: Any, **keys: Any) -> None:
         super().__init__(*args, **keys)
         self.servers = ",".join(self.addresses("kafka"))
         self.config = {"bootstrap.servers": self.servers, "reconnect.backoff.max.ms": 500, "logger": logging.getLogger("rdkafka")}
 
-    def start(self, *nodes, **how):
+    def start(self, *nodes: int, **how: Any) -> None:
         super().start(*nodes, **how)
         if not nodes and how.get("wait", True):
             self.admin = AdminClient(self.config)
@@ -47,13 +56,7 @@ class KafkaNodes(Cluster):
         wait_until("all brokers", lambda: all(self.request(node, 3, 1, bytes(4))[:4] == count for node in self.nodes))
 
     def request(self, node, key, version, body, tls=None):
-        """Sends one request to a node or an address, and returns the response body."""
-        address = node if isinstance(node, str) else self.address(node, "kafka")
-        plain = socket.create_connection(address.split(":"), TIMEOUT)
-        with tls.wrap_socket(plain, server_hostname="127.0.0.1") if tls else plain as connection:
-            connection.sendall(struct.pack(">ihhih", 10 + len(body), key, version, 0, -1) + body)
-            response = connection.makefile("rb")
-            return response.read(int.from_bytes(response.read(4), "big"))[4:]
+        return request(self.address(node, "kafka"), key, version, body, tls)
 
     def stored(self, topic):
         """Fetches a topic's batches without decompressing them."""
@@ -64,7 +67,7 @@ class KafkaNodes(Cluster):
     def highwater(self, *args):
         return self.run(*args).splitlines()
 
-    def read(self, topic):
+    def read(self, topic: str) -> list[str]:
         """Reads a topic with the native client, as `key|value`."""
         return self.highwater("consume", topic, "--from", "earliest", "--key-separator", "|")
 

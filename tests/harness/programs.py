@@ -20,7 +20,7 @@ Environment = Mapping[str, str]
 
 # Only this process has the pipe's write end. A guard in each process group kills the group when that end closes.
 GUARD_PIPE, _ = os.pipe()
-GUARD = f'(exec </dev/fd/{GUARD_PIPE} >/dev/null 2>&1; read _; kill -KILL 0) & exec "$@"'
+GUARD = f'(trap "" HUP INT TERM; exec </dev/fd/{GUARD_PIPE} >/dev/null 2>&1; read _; kill -KILL 0) & exec "$@"'
 
 
 class NotRun(SkipTest):

@@ -9,7 +9,7 @@ from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Consumer, Producer, Topic
 from confluent_kafka.admin import OffsetSpec
 
 from harness import TIMEOUT, free_ports, wait_until
-from harness.kafka import NODES, result
+from harness.kafka import NODES, request, result
 
 
 def group_member(cluster, topic, config=None):
@@ -155,10 +155,10 @@ def client_certificates(cluster):
     cluster.kill(3)
     with_certificate, without_certificate = (ssl.create_default_context(cafile=certs / "ca.pem") for _ in range(2))
     with_certificate.load_cert_chain(*certs.glob("*interop.pem"), *certs.glob("*interop.key"))
-    assert b"localhost" in cluster.request(address, 3, 1, bytes(4), with_certificate), "the listener's own address is not advertised"
+    assert b"localhost" in request(address, 3, 1, bytes(4), with_certificate), "the listener's own address is not advertised"
     for tls in (without_certificate, None):
         with suppress(ssl.SSLError, ConnectionError):
-            assert not cluster.request(address, 3, 1, bytes(4), tls), "a client without a certificate received a response"
+            assert not request(address, 3, 1, bytes(4), tls), "a client without a certificate received a response"
 
 
 WITH_RESTARTS = [member_survives_its_coordinator, fetch_from_rack, client_certificates]

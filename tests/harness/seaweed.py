@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import socket
-import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -16,21 +15,12 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
 
-from clients import require_programs
-from nodes import ENVIRONMENT, TIMEOUT, Command, Section, free_port, wait_until
+from harness import TIMEOUT, free_ports, wait_until
+from harness.programs import Command, Process
+from harness.tools import install_conda
 
 BUCKET, PREFIX = "highwater", "tests"
 ACCESS_KEY, SECRET_KEY = "testkey", "testsecret123"
-
-
-def install(work: Path) -> Path:
-    prefix = Path(os.environ.get("SEAWEEDFS_DIR", work / "seaweedfs")).resolve()
-    if not (prefix / "bin/weed").exists():
-        assert "SEAWEEDFS_DIR" not in os.environ, f"{prefix} has no bin/weed"
-        require_programs("micromamba")
-        options = ["-q", "-y", "-p", str(prefix), "--override-channels", "-c", "conda-forge"]
-        subprocess.run(["micromamba", "create", *options, "seaweedfs=4.18"], stdout=subprocess.DEVNULL, check=True)
-    return prefix / "bin/weed"
 
 
 def connect(port: int) -> http.client.HTTPConnection:
@@ -61,9 +51,14 @@ def request(
 
 
 class Seaweed:
-    """A server with one empty bucket. Leaving its `with` block kills it and deletes its data."""
+    """A server with one empty bucket. Leaving its `with` block kills it and deletes its data.
 
-    def __init__(self, weed: Path, directory: Path) -> None:
+    SEAWEEDFS_DIR names an installation with `bin/weed`, to use instead of the one from conda-forge.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        weed = Path(os.environ.get("SEAWEEDFS_DIR") or install_conda("seaweedfs=4.18")).resolve() / "bin/weed"
+        assert weed.exists(), f"{weed} does not exist"
         self.directory = directory
         (directory / "s3").mkdir(parents=True)
         keys = {"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}
@@ -75,7 +70,7 @@ class Seaweed:
         (directory / "archive.key").write_text(os.urandom(32).hex() + "\n")
 
         servers = ("master", "volume", "filer", "s3")
-        ports = {f"{server}.{kind}": free_port() for server in servers for kind in ("port", "port.grpc")}
+        ports = {f"{server}.{kind}": free_ports() for server in servers for kind in ("port", "port.grpc")}
         self.port = ports["s3.port"]
         # No option moves these, and a killed server leaves them behind.
         self.sockets = [Path(f"/tmp/seaweedfs-{it}-grpc-{ports[f'{it}.port.grpc']}.sock") for it in servers]
@@ -90,10 +85,15 @@ class Seaweed:
 
     def __enter__(self) -> "Seaweed":
         self.start()
-        wait_until("the bucket", lambda: self.request("PUT", "") is not None)
-        # The first object starts the creation of volumes. For 15 s there is only one, and uploads can hang.
-        wait_until("the first object", lambda: self.request("PUT", "ready", body=bytes(100_000)) is not None)
-        wait_until("the volumes", lambda: len(list(self.directory.glob(f"s3/{BUCKET}_*.dat"))) > 1)
+        try:
+            retry = (AssertionError,)
+            wait_until("the bucket", lambda: self.request("PUT", "") is not None, retry=retry)
+            # The first object starts the creation of volumes. For 15 s there is only one, and uploads can hang.
+            wait_until("an object", lambda: self.request("PUT", "ready", body=bytes(100_000)) is not None, retry=retry)
+            wait_until("the volumes", lambda: len(list(self.directory.glob(f"s3/{BUCKET}_*.dat"))) > 1)
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -102,7 +102,7 @@ class Seaweed:
 
     def start(self) -> None:
         with (self.directory / "s3.log").open("a") as log:
-            self.process = subprocess.Popen(self.command, cwd=self.directory, env=ENVIRONMENT, stdout=log, stderr=log)
+            self.process = Process(self.command, cwd=self.directory, stdout=log, stderr=log, start_new_session=True)
 
     def kill(self) -> None:
         self.process.kill()
@@ -110,7 +110,7 @@ class Seaweed:
         for path in self.sockets:
             path.unlink(missing_ok=True)
 
-    def section(self, port: int | None = None) -> Section:
+    def section(self, port: int | None = None) -> dict[str, str]:
         """Returns the `[archive]` section, with encryption, for the server itself or a proxy on `port`."""
         return {
             "url": f"s3://{BUCKET}/{PREFIX}",

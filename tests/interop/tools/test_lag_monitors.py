@@ -2,17 +2,17 @@
 
 import json
 import signal
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 from typing import Any
 
-from brokers import Broker
-from cluster import TIMEOUT, result, wait_until
 from confluent_kafka import Consumer, Producer, TopicPartition
-from programs import go_program
-from targets import NATIVE, Lag, Target, background, commit
+
+from harness import TIMEOUT, Program, wait_until
+from harness.kafka import result
+from interop.applications.brokers import Broker
+from interop.tools.programs import go_program
+from interop.tools.targets import NATIVE, Lag, Target, commit
 
 MONITORS = ("burrow", "kminion_admin_api", "kminion_offsets_topic", "kafka_exporter")
 TOPIC = "lag"
@@ -25,32 +25,31 @@ class Monitors:
 
     def __init__(self, target: Target, stack: ExitStack) -> None:
         self.target, self.stack = target, stack
-        self.outputs: dict[str, Path] = {}
-        self.processes: list[subprocess.Popen[bytes]] = []
+        self.binary = go_program()
+        self.programs: dict[str, Program] = {}
 
     def start(self, suffix: str = "") -> None:
         for monitor in MONITORS:
-            output = self.outputs[monitor + suffix] = self.target.directory / f"{monitor}{suffix}.json"
-            command = [go_program(self.target.directory.parent), monitor, self.target.broker.servers]
-            self.processes.append(self.stack.enter_context(background(command, output, output.with_suffix(".log"))))
+            command = [self.binary, monitor, self.target.broker.servers]
+            self.programs[monitor + suffix] = self.stack.enter_context(Program(command))
 
     def signal(self, number: signal.Signals) -> None:
-        for process in self.processes:
-            process.send_signal(number)
+        for program in self.programs.values():
+            program.process.send_signal(number)
 
     def reports(self, name: str) -> list[dict[str, Any]]:
-        return [json.loads(line) for line in self.outputs[name].read_text().split("\n")[:-1]]
+        return [json.loads(line) for line in self.programs[name].printed()]
 
     def require(self, when: str, expected: dict[str, Lag | None]) -> None:
         """Waits until each monitor has made a new report with this lag. `None` stands for a group that is absent."""
-        earlier = {name: len(self.reports(name)) for name in self.outputs}
+        earlier = {name: len(self.reports(name)) for name in self.programs}
         wrong: dict[str, object] = {}
 
         def agree() -> bool:
             wrong.clear()
             for name, count in earlier.items():
                 if not (reports := self.reports(name)[count:]):
-                    wrong[name] = self.outputs[name].with_suffix(".log").read_text()[-300:]
+                    wrong[name] = self.programs[name].err.read_text()[-300:]
                 elif (found := {group: reports[-1]["lag"].get(group) for group in expected}) != expected:
                     wrong[name] = {group: lag for group, lag in found.items() if lag != expected[group]}
             return not wrong
@@ -96,10 +95,10 @@ def commit_in_transaction(broker: Broker, first: int) -> None:
         wait_until("a commit", lambda: consumer.commit(offsets=offsets_from(first)[:1], asynchronous=False))
 
 
-def lag_monitors(target: Target) -> None:
+def test_lag_monitors(target: Target) -> None:
     broker = target.broker
     target.fill(TOPIC)
-    groups = [IDLE, CLASSIC, MODERN, TRANSACTIONAL, *([] if target.kafka else [NATIVE])]
+    groups = [IDLE, CLASSIC, MODERN, TRANSACTIONAL, *([] if target.is_kafka else [NATIVE])]
     with ExitStack() as stack:
         members = [stack.enter_context(member(broker, *it)) for it in ((CLASSIC, "classic"), (MODERN, "consumer"))]
         monitors = Monitors(target, stack)

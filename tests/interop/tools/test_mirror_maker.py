@@ -4,16 +4,19 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from apache_kafka import Kafka
-from brokers import Broker
-from cluster import result, wait_until
 from confluent_kafka import ConsumerGroupTopicPartitions
 from confluent_kafka.admin._acl import AclBinding, AclBindingFilter, AclOperation, AclPermissionType
 from confluent_kafka.admin._config import AlterConfigOpType, ConfigEntry, ConfigResource
 from confluent_kafka.admin._resource import ResourcePatternType, ResourceType
 from confluent_kafka.cimpl import NewPartitions
-from programs import java_command
-from targets import SECOND_KAFKA_PORT, Target, background, commit, kafka_ports
+
+from harness import Program, wait_until
+from harness.apache_kafka import Kafka
+from harness.kafka import result
+from interop.applications.brokers import Broker
+from interop.mirror.mirrors import broker_of
+from interop.tools.programs import java_command
+from interop.tools.targets import Target, commit
 
 Acl = TypeVar("Acl", bound=AclBinding)
 
@@ -76,16 +79,10 @@ def committed(broker: Broker, topic: str) -> int:
     return sum(it.offset for it in offsets if it.topic == topic)
 
 
-def has_logged(log: Path, text: str) -> bool:
-    return text in log.read_text()
-
-
-def mirror_maker(target: Target) -> None:
-    work, directory = target.directory.parent, target.directory / "mirror-maker"
-    directory.mkdir()
-    java = java_command(work, "services")
-    with Kafka(work, directory, 1, kafka_ports(SECOND_KAFKA_PORT)) as kafka:
-        clusters = {"tested": target.broker, "other": kafka.broker()}
+def test_mirror_maker(target: Target, tmp_path: Path) -> None:
+    java = java_command("services")
+    with Kafka(tmp_path, secure=True) as kafka:
+        clusters = {"tested": target.broker, "other": broker_of(kafka)}
         for broker in clusters.values():
             broker.produce(broker.create(TOPIC, config=CONFIGS), map(str, range(30)))
             commit(broker, GROUP, TOPIC, 10)
@@ -95,13 +92,13 @@ def mirror_maker(target: Target) -> None:
             change = ConfigResource(ResourceType.TOPIC, TOPIC, incremental_configs=unknown)
             result(broker.admin.incremental_alter_configs([change]))
 
-        config, log = directory / "mm2.properties", directory / "mm2.log"
+        config = tmp_path / "mm2.properties"
         config.write_text(properties(clusters))
-        with background([*java, "org.apache.kafka.connect.mirror.MirrorMaker", str(config)], log, log):
+        with Program([*java, "org.apache.kafka.connect.mirror.MirrorMaker", config], tmp_path / "mm2") as program:
             # The start takes long on a busy machine, so each of its steps gets the whole timeout.
             for step in ("Herder started", "Starting connector", "task-thread-MirrorSourceConnector"):
-                wait_until(step, partial(has_logged, log, step))
+                wait_until(step, lambda: step in program.err.read_text())
             require_copy(clusters["other"], clusters["tested"], f"other.{TOPIC}")
             require_copy(clusters["tested"], clusters["other"], f"tested.{TOPIC}")
             for name, broker in clusters.items():
-                wait_until(f"a heartbeat in {name}", lambda it=broker: it.read("heartbeats"))
+                wait_until(f"a heartbeat in {name}", partial(broker.read, "heartbeats"))

@@ -4,16 +4,28 @@ import os
 import random
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from brokers import Broker
-from cluster import TIMEOUT
+import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
-from distant import distant_cluster
-from mirrors import Highwater, Setup
+
+from harness import TIMEOUT, options
+from harness.apache_kafka import Kafka
+from interop.applications.brokers import Broker
+from interop.mirror.mirrors import Highwater, Setup, start, wait_for_backlog
+
+pytestmark = pytest.mark.bench
 
 RECORD_BYTES = 10_000
+
+
+@pytest.fixture(scope="module")
+def setup() -> Iterator[Setup]:
+    """The source has one node, so that it leaves the processors to the mirror."""
+    with start(Kafka(options.new_directory("source"), quick_start=False)) as started:
+        yield started
 
 
 def fill(broker: Broker, topic: str, megabytes: int) -> float:
@@ -52,17 +64,16 @@ def copy_backlog(highwater: Highwater, source: Broker, topic: str, url: str, meg
     """Returns the rate in MB/s, from the creation of the mirror on."""
     started = time.monotonic()
     highwater.mirror("create", topic, "--from", url, "--topics", topic, "--no-security")
-    while (highwater.status(topic) or {}).get("lag") != 0 or not highwater.status(topic)["topics"]:
-        time.sleep(0.5)
+    wait_for_backlog(lambda: highwater.status(topic))
     rate = megabytes / (time.monotonic() - started)
     highwater.wait_until_copied(topic, source, topic)
     highwater.mirror("delete", topic, "--force")
     return rate
 
 
-def catching_up(setup: Setup) -> None:
+def test_catching_up(setup: Setup, backlog_megabytes: int) -> None:
     source, highwater = setup.source, setup.highwater
-    for megabytes in (setup.megabytes // 10, setup.megabytes):
+    for megabytes in (backlog_megabytes // 10, backlog_megabytes):
         topic = source.create(f"backlog-{megabytes}", 12)
         fill(source, topic, megabytes)
         os.sync()
@@ -118,9 +129,6 @@ def measure_lag(setup: Setup, partitions: int, seconds: int = 20, rate: int = 5_
     return cpu
 
 
-def lag(setup: Setup) -> None:
+def test_lag(setup: Setup) -> None:
     few, many = measure_lag(setup, 10), measure_lag(setup, 100)
     print(f"ten times the partitions take {many / few:.1f} times the CPU")
-
-
-BENCHMARKS = [catching_up, lag, distant_cluster]

@@ -2,25 +2,26 @@
 
 import json
 import subprocess
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from apache_kafka import Kafka
-from brokers import Broker
-from cluster import TIMEOUT, Cluster, wait_until
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import OffsetSpec  # type: ignore[attr-defined]
 
+from harness import TIMEOUT, wait_until
+from harness.apache_kafka import Kafka
+from harness.kafka import KafkaCluster, KafkaNodes
+from interop.applications.brokers import Broker
+
 
 class Highwater(Broker):
-    cluster: Cluster
+    cluster: KafkaCluster
 
     def run(self, *args: str) -> subprocess.CompletedProcess[str]:
-        command = [self.cluster.binary, "--cluster", self.cluster.directory / "dev.toml", *args]
-        return subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT)
+        return self.cluster.attempt(*args, timeout=2 * TIMEOUT)
 
     def mirror(self, *args: str, succeeds: bool = True) -> str:
         process = self.run("mirror", *args)
@@ -59,15 +60,23 @@ def end_offsets(broker: Broker, topic: str) -> list[int]:
     return ends
 
 
-@contextmanager
-def start_highwater(binary: Path, directory: Path, name: str, port: int) -> Iterator[Highwater]:
-    cluster = Cluster(binary, directory / name, port, port + 24)
-    try:
-        cluster.start()
-        (cluster.directory / "highwater-secrets").symlink_to(directory / "highwater-secrets")
-        yield Highwater(cluster.servers, cluster)
-    finally:
-        cluster.stop()
+def wait_for_backlog(status: Callable[[], Any]) -> None:
+    def is_copied() -> bool:
+        # Frequent commands would take processor time from the measurement.
+        time.sleep(0.4)
+        return bool((found := status()) and found["topics"] and found["lag"] == 0)
+
+    wait_until("the backlog", is_copied, 20 * TIMEOUT)
+
+
+def broker_of(cluster: Kafka | KafkaNodes) -> Broker:
+    """Returns a new client that knows all nodes."""
+
+    def connect() -> Broker | None:
+        broker = Broker(cluster.servers)
+        return broker if broker.replicas == len(cluster.nodes) else None
+
+    return wait_until("all nodes", connect)
 
 
 @dataclass
@@ -75,11 +84,15 @@ class Setup:
     kafka: Kafka
     source: Broker
     highwater: Highwater
-    work: Path
-    directory: Path
-    megabytes: int
 
     def create_mirror(self, name: str, *options: str) -> None:
         """Mirrors the topics whose names start with the mirror's."""
         url = f"kafka://{self.kafka.addresses()}"
         self.highwater.mirror("create", name, "--from", url, "--topics", f"{name}*", *options)
+
+
+@contextmanager
+def start(kafka: Kafka) -> Iterator[Setup]:
+    with kafka, KafkaCluster() as cluster:
+        (cluster.directory / "highwater-secrets").symlink_to(kafka.secrets)
+        yield Setup(kafka, broker_of(kafka), Highwater(cluster.servers, cluster))

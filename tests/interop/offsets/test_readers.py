@@ -1,59 +1,47 @@
 """Cases for readers of `__consumer_offsets`."""
 
-import argparse
 import contextlib
 import json
-import logging
 import random
 import re
-import shutil
-import socket
 import struct
-import subprocess
-import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from clients import require_programs
-from cluster import TIMEOUT, Cluster, result, wait_until
+import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
-from java import QUICK_START, build
+
+from harness import ROOT, TIMEOUT, Program, options, wait_until
+from harness.apache_kafka import Kafka
+from harness.kafka import KafkaCluster, result
+from harness.tools import QUICK_START, maven_jars
 
 TOPIC = "__consumer_offsets"
-POM = Path(__file__).parent / "../../java/pom.xml"
+POM = ROOT / "tests/interop/kafka/java/pom.xml"
 GROUPS, PARTITIONS_PER_GROUP = 10_000, 10
 
 
-def free_ports(count: int) -> int:
-    """Returns the first of `count` consecutive ports that are free for TCP and UDP."""
-    while True:
-        first = random.randrange(20_000, 30_000)
-        with contextlib.suppress(OSError), contextlib.ExitStack() as sockets:
-            for port in range(first, first + count):
-                for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                    sockets.enter_context(socket.socket(type=kind)).bind(("127.0.0.1", port))
-            return first
+@pytest.fixture
+def servers(tmp_path: Path) -> Iterator[str]:
+    if address := options.originals.get("kafka"):
+        yield address
+    else:
+        with Kafka(tmp_path) if "kafka" in options.originals else KafkaCluster(1) as broker:
+            yield broker.servers
 
 
-@contextlib.contextmanager
-def highwater(binary: Path, work: Path, nodes: int) -> Iterator[Cluster]:
-    directory = Path(tempfile.mkdtemp(prefix="offsets-", dir=work))
-    port = free_ports(45)
-    cluster = Cluster(binary, directory / "data", port, port + 40, range(1, nodes + 1))
-    try:
-        cluster.start()
-        yield cluster
-    finally:
-        cluster.stop()
-        shutil.rmtree(cluster.directory, ignore_errors=True)
+@pytest.fixture
+def cluster(nodes: int) -> Iterator[KafkaCluster]:
+    with KafkaCluster(nodes) as started:
+        yield started
 
 
-def commit(cluster: Cluster, group: str, topic: str, partitions: int, offset: int) -> None:
+def commit(cluster: KafkaCluster, group: str, topic: str, partitions: int, offset: int) -> None:
     """Commits with OffsetCommit v2, which saves a client for each group."""
 
     def string(text: str) -> bytes:
@@ -68,7 +56,7 @@ def commit(cluster: Cluster, group: str, topic: str, partitions: int, offset: in
 class Reader:
     """Follows the topic with librdkafka, and fails if a position is out of range."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: KafkaCluster) -> None:
         self.consumer = Consumer(cluster.config | {"group.id": "reader", "auto.offset.reset": "error"})
         partitions = self.consumer.list_topics(TOPIC, TIMEOUT).topics[TOPIC].partitions
         self.consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in partitions])
@@ -76,40 +64,29 @@ class Reader:
 
     def wait_for(self, keys: int, offset: int) -> None:
         """Reads until this many keys have this committed offset."""
-        deadline = time.monotonic() + TIMEOUT
-        while (found := list(self.offsets.values()).count(offset)) != keys:
-            assert time.monotonic() < deadline, f"{found} of {keys} keys have the offset {offset}"
+
+        def has_read() -> bool:
             for message in self.consumer.consume(10_000, 0.2):
                 assert not message.error(), message.error()
                 key, value = message.key(), message.value()
                 if key and value and key.startswith(b"\0\1"):
                     self.offsets[key] = int.from_bytes(value[2:10], "big")
+            return list(self.offsets.values()).count(offset) == keys
+
+        wait_until(f"{keys} keys with the offset {offset}", has_read)
 
 
-@contextlib.contextmanager
-def console_consumer(work: Path, servers: str, formatter: str) -> Iterator[Path]:
-    """Runs kafka-console-consumer.sh on the topic, and yields the file with its output."""
-    require_programs("java", "mvn")
-    jars = work / "offsets-java"
-    jars.mkdir(exist_ok=True)
-    shutil.copy2(POM, jars)
-    build(jars, "[ path -nt pom.xml ] || mvn -q -B dependency:build-classpath -Dmdep.outputFile=path")
-
-    package, output = "org.apache.kafka.tools.consumer", jars / f"{formatter}.out"
-    command = ["java", *QUICK_START, "-Xmx128m", "-cp", (jars / "path").read_text(), f"{package}.ConsoleConsumer"]
+def console_consumer(servers: str, formatter: str) -> Program:
+    """Runs kafka-console-consumer.sh on the topic."""
+    package = "org.apache.kafka.tools.consumer"
+    command = ["java", *QUICK_START, "-Xmx128m", "-cp", maven_jars(POM), f"{package}.ConsoleConsumer"]
     command += ["--bootstrap-server", servers, "--topic", TOPIC, "--from-beginning"]
-    with output.open("w") as file:
-        process = subprocess.Popen([*command, "--formatter", f"{package}.{formatter}"], stdout=file)
-    try:
-        yield output
-    finally:
-        process.kill()
-        process.wait()
+    return Program([*command, "--formatter", f"{package}.{formatter}"])
 
 
-def printed_values(output: Path, group: str) -> list[Any]:
+def printed_values(formatter: Program, group: str) -> list[Any]:
     """Returns the values that a formatter has printed for a group; `None` for a tombstone."""
-    text, values = output.read_text(), []
+    text, values = formatter.out.read_text(), []
     for start in re.finditer(r'\{"key":', text):
         with contextlib.suppress(json.JSONDecodeError):
             record = json.JSONDecoder().raw_decode(text, start.start())[0]
@@ -118,8 +95,10 @@ def printed_values(output: Path, group: str) -> list[Any]:
     return values
 
 
-def formatters(work: Path, servers: str) -> None:
+def test_formatters(servers: str) -> None:
     """Kafka's formatters print a group's commits, its member, and the tombstones of both."""
+    # The member would leave its group during a long installation.
+    maven_jars(POM)
     name = f"orders-{random.randrange(1 << 30)}"
     group = f"billing:{name}"
     admin = AdminClient({"bootstrap.servers": servers})
@@ -132,8 +111,8 @@ def formatters(work: Path, servers: str) -> None:
     consumer.commit(offsets=[TopicPartition(name, 0, 5, "note")], asynchronous=False)
 
     with (
-        console_consumer(work, servers, "OffsetsMessageFormatter") as offsets,
-        console_consumer(work, servers, "GroupMetadataMessageFormatter") as groups,
+        console_consumer(servers, "OffsetsMessageFormatter") as offsets,
+        console_consumer(servers, "GroupMetadataMessageFormatter") as groups,
     ):
         (first,) = wait_until("the first commit", lambda: printed_values(offsets, group))
         # The Python client sends the metadata with a terminating NUL.
@@ -154,7 +133,9 @@ def formatters(work: Path, servers: str) -> None:
         assert printed_values(groups, group)[-2]["members"] == []
 
 
-def failover(cluster: Cluster) -> None:
+@pytest.mark.highwater_only
+@pytest.mark.parametrize("nodes", [3])
+def test_failover(cluster: KafkaCluster) -> None:
     """A reader gets the newest commits of all groups while each node in turn is killed."""
     topic, groups = cluster.create("orders"), [f"group-{index}" for index in range(40)]
     reader = Reader(cluster)
@@ -167,7 +148,9 @@ def failover(cluster: Cluster) -> None:
     reader.consumer.close()
 
 
-def memory(cluster: Cluster) -> None:
+@pytest.mark.highwater_only
+@pytest.mark.parametrize("nodes", [1])
+def test_memory(cluster: KafkaCluster) -> None:
     """A reader gets the offsets of many groups. Prints the node's memory without and with readers."""
 
     def resident_mib() -> float:
@@ -188,31 +171,3 @@ def memory(cluster: Cluster) -> None:
         print(f"  reader {count} has caught up in {time.monotonic() - started:.1f} s: {resident_mib():.0f} MiB")
     for reader in readers:
         reader.consumer.close()
-
-
-def main() -> None:
-    cases = ["formatters", "failover", "memory"]
-    parser = argparse.ArgumentParser()
-    parser.add_argument("work", type=Path)
-    parser.add_argument("binary", type=Path)
-    parser.add_argument("--only", nargs="+", choices=cases, default=cases)
-    parser.add_argument("--kafka")
-    args = parser.parse_args()
-    # The clients would log each connection to a killed node.
-    logging.getLogger("rdkafka").disabled = True
-    if args.kafka:
-        formatters(args.work, args.kafka)
-        print("formatters: passed on Kafka")
-        return
-
-    for case in args.only:
-        with highwater(args.binary.resolve(), args.work, 3 if case == "failover" else 1) as cluster:
-            if case == "formatters":
-                formatters(args.work, cluster.servers)
-            else:
-                {"failover": failover, "memory": memory}[case](cluster)
-        print(f"{case}: passed", flush=True)
-
-
-if __name__ == "__main__":
-    main()

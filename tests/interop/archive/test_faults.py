@@ -5,14 +5,14 @@ import signal
 import socket
 import subprocess
 import time
-from subprocess import PIPE, STDOUT
+from contextlib import closing
 
-from brokers import Broker
+import pytest
 from confluent_kafka import TopicPartition
-from harness import Setup
-from nodes import ENVIRONMENT, TIMEOUT, Command, Nodes, records_in, tiered, wait_until
-from seaweed import ACCESS_KEY, SECRET_KEY
-from story import kafka_consumer, story
+
+from harness import TIMEOUT, attempt, wait_until
+from harness.seaweed import ACCESS_KEY, SECRET_KEY, Seaweed
+from interop.archive.nodes import FAST_ARCHIVE, Nodes, kafka_consumer, records_in, tiered
 
 HISTORY = range(records_in(12))
 
@@ -25,40 +25,40 @@ def write_history(nodes: Nodes, topic: str = "orders") -> None:
 
 def run_with_config(nodes: Nodes, subcommand: str) -> subprocess.CompletedProcess[str]:
     """Runs `serve` or `doctor` with valid static keys in the environment, which the config does not select."""
-    env = ENVIRONMENT | {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
-    command: Command = [nodes.binary, subcommand, "--config", nodes.write_config(1)]
-    return subprocess.run(command, cwd=nodes.directory, env=env, stdout=PIPE, stderr=STDOUT, text=True, timeout=TIMEOUT)
+    env = nodes.env | {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
+    process = attempt([nodes.binary, subcommand, "--config", nodes.config_file(1)], cwd=nodes.directory, env=env)
+    process.stdout += process.stderr
+    return process
 
 
-def check_status(setup: Setup, nodes: Nodes, text: str) -> None:
-    with setup.step(f"`cluster status` says: {text}"):
-        wait_until("the warning", lambda: text in nodes.attempt("cluster", "status").stdout, 20)
+def check_status(nodes: Nodes, text: str) -> None:
+    wait_until(f"`cluster status` to say: {text}", lambda: text in nodes.attempt("cluster", "status").stdout, 20)
 
 
 def wait_for_no_problems(nodes: Nodes) -> None:
     def is_clear() -> bool:
         nodes.run("cluster", "status")
-        return not any(nodes.metric("problems"))
+        return not any(nodes.archive_metric("problems"))
 
-    wait_until("the warnings to end", is_clear)
+    wait_until("the warnings to end", is_clear, retry=(AssertionError,))
 
 
-def no_credentials(setup: Setup) -> None:
+def test_no_credentials() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         archive = {"url": "s3://highwater/tests", "endpoint": f"http://127.0.0.1:{listener.getsockname()[1]}"}
-        nodes = Nodes(setup.binary, setup.directory, archive)
-        for subcommand in ("serve", "doctor"):
-            process = run_with_config(nodes, subcommand)
-            assert process.returncode == 1 and "source of credentials" in process.stdout, process.stdout
+        with closing(Nodes(archive)) as nodes:
+            for subcommand in ("serve", "doctor"):
+                process = run_with_config(nodes, subcommand)
+                assert process.returncode == 1 and "source of credentials" in process.stdout, process.stdout
         assert not select.select([listener], [], [], 0)[0], "the node has connected to the endpoint"
 
 
-def wrong_key(setup: Setup) -> None:
-    with setup.seaweed() as s3, Nodes(setup.binary, setup.directory, s3.section()) as nodes:
+def test_wrong_key(s3: Seaweed) -> None:
+    with closing(Nodes(s3.section())) as nodes:
         assert "all four in" in (output := run_with_config(nodes, "doctor").stdout), output
         assert not s3.objects(), "doctor has left its object behind"
 
-        credentials = setup.directory / "credentials"
+        credentials = s3.directory / "credentials"
         credentials.write_text(credentials.read_text().replace(SECRET_KEY, "mistyped123"))
         process = run_with_config(nodes, "doctor")
         (row,) = (line for line in process.stdout.splitlines() if "write, list, read, delete" in line)
@@ -66,8 +66,8 @@ def wrong_key(setup: Setup) -> None:
         assert "mistyped123" not in process.stdout, "doctor prints the secret key"
 
 
-def outage(setup: Setup) -> None:
-    with setup.cluster() as (s3, nodes):
+def test_outage(s3: Seaweed, subtests: pytest.Subtests) -> None:
+    with Nodes({**s3.section(), **FAST_ARCHIVE}) as nodes:
         write_history(nodes)
         end = len(HISTORY)
         faults = {
@@ -75,16 +75,16 @@ def outage(setup: Setup) -> None:
             "stopped": (lambda: s3.process.send_signal(signal.SIGSTOP), lambda: s3.process.send_signal(signal.SIGCONT)),
         }
         for name, (inject, heal) in faults.items():
-            with setup.step(f"outage: the server is {name}"):
+            with subtests.test(f"the server is {name}"):
                 start, end = end, end + records_in(6)
                 inject()
                 try:
                     nodes.produce("orders", range(start, end))
                     started = time.monotonic()
-                    wait_until("the metric to warn", lambda: any(nodes.metric("problems")), 3 * TIMEOUT)
-                    print(f"        warned after {time.monotonic() - started:.0f} s")
-                    check_status(setup, nodes, "the bucket is unavailable")
-                    assert sum(nodes.metric("pending_bytes")) > 0
+                    wait_until("the metric to warn", lambda: any(nodes.archive_metric("problems")), 3 * TIMEOUT)
+                    print(f"warned after {time.monotonic() - started:.0f} s")
+                    check_status(nodes, "the bucket is unavailable")
+                    assert sum(nodes.archive_metric("pending_bytes")) > 0
                     assert nodes.storage("orders")["partitions"][0]["local_start"] <= start
                     assert len(nodes.run("consume", "orders", "--from", str(start)).splitlines()) == end - start
                 finally:
@@ -94,8 +94,8 @@ def outage(setup: Setup) -> None:
                 nodes.assert_holds("orders", range(end))
 
 
-def missing_object(setup: Setup) -> None:
-    with setup.cluster() as (s3, nodes):
+def test_missing_object(s3: Seaweed) -> None:
+    with Nodes({**s3.section(), **FAST_ARCHIVE}) as nodes:
         write_history(nodes)
         name = list(s3.objects("/topics/"))[2]
         file = name.rsplit("/", 1)[1]
@@ -105,9 +105,9 @@ def missing_object(setup: Setup) -> None:
 
         process = nodes.attempt("consume", "orders", "--from", "earliest")
         assert process.returncode == 1 and file in process.stderr, process.stderr
-        check_status(setup, nodes, f"{file} is missing")
+        check_status(nodes, f"{file} is missing")
 
-        with kafka_consumer(Broker(nodes.addresses("kafka")), auto_offset_reset="latest") as consumer:
+        with kafka_consumer(nodes.kafka(), auto_offset_reset="latest") as consumer:
             offsets: list[int | None] = []
 
             def has_read(count: int) -> bool:
@@ -128,8 +128,8 @@ def missing_object(setup: Setup) -> None:
         wait_for_no_problems(nodes)
 
 
-def deleted_topic(setup: Setup) -> None:
-    with setup.cluster() as (s3, nodes):
+def test_deleted_topic(s3: Seaweed) -> None:
+    with Nodes({**s3.section(), **FAST_ARCHIVE}) as nodes:
         write_history(nodes, "kept")
         write_history(nodes)
         folder = f"/topics/{nodes.json('topic', 'describe', 'orders')['id']}/"
@@ -137,6 +137,3 @@ def deleted_topic(setup: Setup) -> None:
         nodes.run("topic", "delete", "orders")
         wait_until("an empty folder", lambda: not s3.objects(folder))
         nodes.assert_holds("kept", HISTORY)
-
-
-CASES = [story, no_credentials, wrong_key, outage, missing_object, deleted_topic]

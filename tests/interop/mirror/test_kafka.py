@@ -3,12 +3,11 @@
 import itertools
 import random
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
-from apache_kafka import PASSWORD, USER
-from brokers import Broker, Feeder, wait_for_progress
-from cluster import TIMEOUT, result, wait_until
+import pytest
 from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import (  # type: ignore[attr-defined]
     AclBinding,
@@ -19,11 +18,22 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]
     ResourcePatternType,
     ResourceType,
 )
-from frameworks import assert_exact_counts, count_updates, has_gaps, sentence, start_word_count
-from mirrors import Setup, end_offsets
-from programs import install
+
+from harness import TIMEOUT, options, wait_until
+from harness.apache_kafka import PASSWORD, USER, Kafka
+from harness.kafka import result
+from interop.applications.brokers import Broker, Feeder, wait_for_progress
+from interop.applications.frameworks import assert_exact_counts, count_updates, has_gaps, sentence, start_word_count
+from interop.applications.programs import install
+from interop.mirror.mirrors import Setup, end_offsets, start
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
+
+
+@pytest.fixture(scope="module")
+def setup() -> Iterator[Setup]:
+    with start(Kafka(options.new_directory("source"), 3, secure=True)) as started:
+        yield started
 
 
 def records(broker: Broker, topic: str, isolation: str) -> list[tuple[Any, ...]]:
@@ -64,7 +74,7 @@ def transact(broker: Broker, topic: str, codec: str, is_done: Callable[[int], bo
         threading.Event().wait(0.05)
 
 
-def transactions_under_kills(setup: Setup) -> None:
+def test_transactions_under_kills(setup: Setup) -> None:
     """Records of all codecs, while each side loses nodes."""
     source, highwater = setup.source, setup.highwater
     topic = source.create("kills", config={"retention.ms": "-1", "min.insync.replicas": "2"})
@@ -99,7 +109,7 @@ def transactions_under_kills(setup: Setup) -> None:
     assert_same_records(setup, "kills", topic)
 
 
-def compacted_topic(setup: Setup) -> None:
+def test_compacted_topic(setup: Setup) -> None:
     """Batches that compaction has thinned out, emptied and given a delete horizon."""
     source = setup.source
     config = {"cleanup.policy": "compact", "segment.ms": "500", "min.cleanable.dirty.ratio": "0"}
@@ -116,7 +126,7 @@ def compacted_topic(setup: Setup) -> None:
     assert setup.highwater.configs("topic", topic)["cleanup.policy"] == "compact"
 
 
-def logins_and_acls(setup: Setup) -> None:
+def test_logins_and_acls(setup: Setup) -> None:
     """TLS, client certificates and SASL. New topics, partitions and ACLs follow, and no secret is stored or logged."""
     source, highwater, kafka = setup.source, setup.highwater, setup.kafka
     tls = f"kafka://{kafka.addresses('SSL')}?ca=kafka-ca.pem"
@@ -152,10 +162,10 @@ def logins_and_acls(setup: Setup) -> None:
     assert files and not [it for it in files if it.exists() and PASSWORD.encode() in it.read_bytes()]
 
 
-def streams_application_moves(setup: Setup) -> None:
+def test_streams_application_moves(setup: Setup, logs: Path) -> None:
     """An exactly-once application stops on Kafka, and continues on Highwater with exact counts."""
     source, highwater, name = setup.source, setup.highwater, "words"
-    client = install("streams", setup.work, setup.directory)
+    client = install("streams", logs)
     source.create(name)
     source.create(f"{name}-counts")
     with start_word_count(source, client, name, "exactly_once_v2", 1) as instance:
@@ -181,7 +191,7 @@ def streams_application_moves(setup: Setup) -> None:
     highwater.mirror("delete", name)
 
 
-def unclean_election(setup: Setup) -> None:
+def test_unclean_election(setup: Setup) -> None:
     """A replica that lacks records becomes the leader, and writes others at their offsets."""
     source, highwater, kafka, topic = setup.source, setup.highwater, setup.kafka, "unclean"
     config = {"unclean.leader.election.enable": "true", "min.insync.replicas": "1"}
@@ -201,6 +211,3 @@ def unclean_election(setup: Setup) -> None:
     assert_same_records(setup, topic, topic)
     assert highwater.values(f"{topic}.unmirrored") == ["lost"]
     kafka.start(1)
-
-
-CASES = [compacted_topic, logins_and_acls, transactions_under_kills, streams_application_moves, unclean_election]

@@ -1,15 +1,19 @@
-"""How the driver configures brokers and reads their output, without a real one. `check` runs these tests."""
+"""How the driver configures brokers and reads their output, without a real one."""
 import tempfile
 import tomllib
 import unittest
 from pathlib import Path
 
-from brokers.base import Setup, to_sample
-from brokers.highwater import Highwater
-from brokers.minimal import Minimal
-from clients import NotRun
-from network import ADDRESSES, Host, Network
-from plan import HIGHWATER, LISTENER, OVER_TCP, READ, STEADY, Link, produce
+import pytest
+
+from compare.driver.brokers.base import Setup, to_sample
+from compare.driver.brokers.highwater import Highwater
+from compare.driver.brokers.minimal import Minimal
+from compare.driver.network import ADDRESSES, Host, Network
+from compare.driver.plan import HIGHWATER, LISTENER, OVER_TCP, READ, STEADY, Link, produce
+from harness import NotRun
+
+pytestmark = pytest.mark.short
 
 
 class Configuration(unittest.TestCase):

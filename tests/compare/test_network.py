@@ -1,4 +1,4 @@
-"""The choice of the network, and the options that describe it. These tests create no namespace. `check` runs them."""
+"""The choice of the network, and the options that describe it. These tests create no namespace."""
 import io
 import os
 import sys
@@ -8,11 +8,14 @@ from contextlib import ExitStack, redirect_stderr
 from pathlib import Path
 from unittest import mock
 
-import main
-import network
-from brokers.base import Setup
-from plan import Link
-from results import Results
+import pytest
+
+from compare.driver import main, network
+from compare.driver.brokers.base import Setup
+from compare.driver.plan import Link
+from compare.driver.results import Results
+
+pytestmark = pytest.mark.short
 
 HOSTS = network.Network(Link(), tuple(network.Host(it, ("enter", it)) for it in network.ADDRESSES), network.Host(network.CLIENT_ADDRESS))
 

@@ -1,4 +1,4 @@
-"""Medians, ratios and the report, from made-up samples. `check` runs these tests."""
+"""Medians, ratios and the report, from made-up samples."""
 import json
 import shutil
 import tempfile
@@ -7,11 +7,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from xml.etree import ElementTree
 
-import chart
-import report
-from plan import HIGHWATER, SUBJECTS, Link, produce
-from results import Results, Sample, Summary
-from targets import TARGETS, evaluate
+import pytest
+
+from compare.driver import chart, report
+from compare.driver.plan import HIGHWATER, SUBJECTS, Link, produce
+from compare.driver.results import Results, Sample, Summary
+from compare.driver.targets import TARGETS, evaluate
+
+pytestmark = pytest.mark.short
 
 REPOSITORY = Path(__file__).parents[2]
 ETHERNET = Link()

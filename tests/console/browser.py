@@ -18,6 +18,8 @@ from playwright.sync_api import (
     sync_playwright,
 )
 
+from harness import require_programs
+
 # Only a failing test waits this long.
 TIMEOUT_MS = 90_000
 AUDIT = (Path(__file__).parent / "audit.js").read_text()
@@ -34,10 +36,10 @@ class BrowserTest(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        chromium = shutil.which(os.environ.get("CHROMIUM", "chromium"))
-        assert chromium, "chromium is missing: install it, or name another build of it in CHROMIUM"
+        chromium = os.environ.get("CHROMIUM", "chromium")
+        require_programs(chromium)
         playwright = cls.enterClassContext(sync_playwright())
-        cls.browser = playwright.chromium.launch(executable_path=chromium)
+        cls.browser = playwright.chromium.launch(executable_path=shutil.which(chromium))
         cls.addClassCleanup(cls.browser.close)
         expect.set_options(timeout=TIMEOUT_MS)
 

@@ -4,7 +4,7 @@ import re
 
 from jsonschema import Draft202012Validator
 
-from cluster import Api, send
+from console.cluster import Api, send
 
 
 class DescribedApi(Api):

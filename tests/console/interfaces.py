@@ -8,7 +8,7 @@ from urllib.parse import quote, urlencode
 from confluent_kafka import KafkaException
 from confluent_kafka import admin as kafka
 
-from cluster import Api, Cluster, log_in, send
+from console.cluster import Api, Cluster, log_in, send
 
 # The option of `quota set` and Kafka's key for each kind of quota.
 QUOTAS = {
@@ -29,8 +29,8 @@ class CommandLine:
     def __init__(self, cluster):
         self.cluster = cluster
 
-    def run(self, *arguments, input=None):
-        result = self.cluster.run(*map(str, arguments), input=input)
+    def run(self, *arguments, input=""):
+        result = self.cluster.attempt(*map(str, arguments), stdin=input)
         assert result.returncode in (0, 1, 2), result.stderr
         return result.returncode == 0
 

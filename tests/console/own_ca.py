@@ -1,14 +1,13 @@
 """A single node whose certificates come from openssl, by the steps of the manual."""
 
-import os
 import re
 import ssl
 import subprocess
-import tempfile
 import unittest
+from contextlib import closing
 from pathlib import Path
 
-from cluster import free_ports, wait_until
+from harness import Cluster, attempt, wait_until
 
 MANUAL = Path(__file__).parents[2] / "docs/operations/certificates.md"
 NODE_NAMES = "URI:highwater://highwater/node/1,DNS:node-1.highwater.highwater,DNS:localhost"
@@ -37,11 +36,8 @@ SHOP = identity("client-shop")
 
 class OwnCaTestCase(unittest.TestCase):
     def setUp(self):
-        self.binary = os.path.abspath(os.environ["HIGHWATER"])
-        self.home = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="highwater-identities-")))
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("HIGHWATER")}
-        self.environment.update(HOME=str(self.home), XDG_CONFIG_HOME=str(self.home))
-        self.port = free_ports(10)
+        self.cluster = self.enterContext(closing(Cluster(1)))
+        self.home, self.port = self.cluster.directory, self.cluster.port(1)
         self.ports = {"native": self.port, "kafka": self.port + 3, "http": self.port + 4}
         self.shell("new_ca ca\n" + STEPS.replace("broker-1.example.org", "localhost"))
 
@@ -54,18 +50,17 @@ class OwnCaTestCase(unittest.TestCase):
         """Writes the config. `listeners` has keys for all listeners, and `more` continues the section `[tls]`."""
         peer, control = (f'"127.0.0.1:{self.port + offset}"' for offset in (1, 2))
         lines = ["[cluster]", "home_groups = 1", f"seeds = [{{ id = 1, peer = {peer}, control = {control} }}]"]
-        lines += ["[node]", "id = 1", f"peer_bind = {peer}", f"control_bind = {control}"]
+        lines += ["[node]", "id = 1", 'data_dir = "node-1"', f"peer_bind = {peer}", f"control_bind = {control}"]
         lines += ["[tls]", 'ca = "ca.pem"', f'certificate = "{node}.pem"', f'key = "{node}.key"', more]
         for kind, port in self.ports.items():
             lines += ["[[listener]]", f'kind = "{kind}"', f'bind = "127.0.0.1:{port}"', 'tls = "required"', listeners]
             lines += [f'advertised = "localhost:{port}"', f"console = true\n{http}" if kind == "http" else ""]
-        (self.home / "node.toml").write_text("\n".join(lines))
+        (self.home / "node-1.toml").write_text("\n".join(lines))
 
     def highwater(self, *arguments, input=""):
         """Returns the exit status and all output of a command."""
-        options = {"cwd": self.home, "env": self.environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        result = subprocess.run([self.binary, *arguments], input=input, text=True, timeout=60, check=False, **options)
-        return result.returncode, result.stdout
+        result = attempt([self.cluster.binary, *arguments], input, cwd=self.home, env=self.cluster.env)
+        return result.returncode, result.stdout + result.stderr
 
     def client(self, login, words, input=""):
         return self.highwater(
@@ -81,17 +76,13 @@ class OwnCaTestCase(unittest.TestCase):
         return re.search(r"User:[\w.=-]+", self.succeed(login, "security status"))[0]
 
     def start(self, login=SHOP):
-        with (self.home / "node.log").open("w") as log:
-            command = [self.binary, "serve", "--config", "node.toml"]
-            node = subprocess.Popen(command, cwd=self.home, env=self.environment, stdout=log, stderr=log)
-        self.addCleanup(lambda: (node.kill(), node.wait()))
+        self.cluster.start(wait=False)
 
         def is_ready():
-            self.assertIsNone(node.poll(), (self.home / "node.log").read_text())
+            self.cluster.check_running()
             return self.client(login, "cluster status")[0] == 0
 
         wait_until("the node is ready", is_ready)
-        return node
 
     def tls(self, name=None):
         context = ssl.create_default_context(cafile=self.home / "ca.pem")

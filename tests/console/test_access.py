@@ -5,8 +5,9 @@ import ssl
 import unittest
 import urllib.parse
 
-from cluster import Api, Cluster, log_in, send, wait_until
-from described import DescribedApi
+from console.cluster import Api, Cluster, NoResponse, log_in, send
+from console.described import DescribedApi
+from harness import wait_until
 
 PAGES = ["/", "/topology", "/topics", "/groups", "/queues", "/mirrors", "/clients", "/quotas", "/users", "/acls"]
 LISTS = ["/cluster", "/cluster/partitions", "/cluster/moves", "/topics", "/groups", "/queues"]
@@ -74,8 +75,9 @@ class Access(unittest.TestCase):
         # A page without TLS on the same host could have set a cookie without the prefix.
         self.assertEqual(identity({"Cookie": session.removeprefix("__Host-")}).status, 401)
 
-        with self.assertRaises(ConnectionError):
+        with self.assertRaises(NoResponse) as caught:
             send(url, "GET", "/login")
+        self.assertIsInstance(caught.exception.__cause__, ConnectionError)
 
     def test_token_logs_in_until_it_is_revoked(self):
         self.cluster.add_user("robot")
@@ -91,8 +93,8 @@ class Access(unittest.TestCase):
         for header in (f"Bearer {token[:-4]}", "Bearer", "Basic !", "Digest x"):
             self.assertEqual(send(self.url, "GET", "/api/v1/topics", None, {"Authorization": header}).status, 401, header)
 
-        [token_id] = re.findall(r"^(\S+) +robot", self.cluster.cli("user", "token", "list"), re.MULTILINE)
-        self.cluster.cli("user", "token", "revoke", token_id)
+        [token_id] = re.findall(r"^(\S+) +robot", self.cluster.run("user", "token", "list"), re.MULTILINE)
+        self.cluster.run("user", "token", "revoke", token_id)
         self.cluster.synchronize()
         self.assertEqual(statuses(), [401, 401])
 
@@ -195,8 +197,8 @@ class Access(unittest.TestCase):
             self.admin.call("POST", "/topics", {"name": name})
             self.admin.call("PUT", f"/queues/{name}/{name}-queue")
             self.admin.call("POST", f"/topics/{name}/records", {"records": [{"value": f"{name}-value"}]})
-            self.cluster.cli("consume", name, "-g", f"{name}-group", "--count", "1")
-        self.cluster.cli("consume", "secret", "-g", "public-group", "--count", "1")
+            self.cluster.run("consume", name, "-g", f"{name}-group", "--count", "1")
+        self.cluster.run("consume", "secret", "-g", "public-group", "--count", "1")
         self.cluster.add_user("guest")
         self.grant("guest", "read", "topic", "public")
         self.grant("guest", "describe", "group", "public-group")
@@ -292,6 +294,6 @@ class Access(unittest.TestCase):
             with self.subTest(keys=keys):
                 config = self.cluster.directory / "checked.toml"
                 config.write_text(f"{base}\n[[listener]]\n{keys}\n")
-                result = self.cluster.run("config", "check", str(config))
+                result = self.cluster.attempt("config", "check", str(config))
                 self.assertEqual(result.returncode, 1 if problem else 0, result.stderr)
                 self.assertIn(problem or "", result.stdout + result.stderr)

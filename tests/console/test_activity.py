@@ -6,15 +6,15 @@ import re
 import signal
 import socket
 import struct
-import subprocess
 import threading
 import unittest
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from cluster import Api, Cluster, log_in, send, wait_until
-from described import DescribedApi
-from test_protocols import amqp_frame, amqp_text, remoting_frame
+from console.cluster import Api, Cluster, log_in, send
+from console.described import DescribedApi
+from console.test_protocols import amqp_frame, amqp_text, remoting_frame
+from harness import wait_until
 
 RATE = "produce_records_per_s"
 
@@ -47,16 +47,6 @@ def lags(api, after_ms=0):
     return [None if it["is_lag_partial"] else it["lag_records"] for it in samples]
 
 
-@contextmanager
-def frozen(cluster, node):
-    pid = cluster.pid(node)
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
-
-
 def read_to_end(connection):
     data = b""
     with suppress(ConnectionResetError):
@@ -72,7 +62,7 @@ class Teams(unittest.TestCase):
         cls.url = cls.cluster.node_urls[0]
         cls.admin = DescribedApi(cls.url, None, cls.cluster.create_token(Cluster.ADMIN))
         cls.cluster.add_user("shop")
-        cls.cluster.cli("acl", "add", "shop", "--role", "admin", "--prefix", "shop.")
+        cls.cluster.run("acl", "add", "shop", "--role", "admin", "--prefix", "shop.")
         cls.shop = DescribedApi(cls.url, None, cls.cluster.create_token("shop"))
         cls.cluster.synchronize()
 
@@ -120,7 +110,7 @@ class Teams(unittest.TestCase):
         )
 
         for group in ("shop.reports", "bank.audit"):
-            self.cluster.cli("consume", "shop.orders", "-g", group, "--count", "1")
+            self.cluster.run("consume", "shop.orders", "-g", group, "--count", "1")
         readers = lambda api: {it["name"]: it["lag"] for it in api.call("GET", "/topics/shop.orders/readers")["items"]}
         lag = self.admin.call("GET", "/topics/shop.orders")["records"] - 1
         wait_until("both groups are listed", lambda: readers(self.admin) == {"bank.audit": lag, "shop.reports": lag})
@@ -157,7 +147,7 @@ class Teams(unittest.TestCase):
         self.create_topics("shop.again")
         with traffic(self.shop, "shop.again"):
             wait_until("it has traffic", lambda: any(figures(self.shop, "/topics/shop.again/history", RATE)))
-        self.cluster.cli("consume", "shop.again", "-g", "shop.former", "--count", "1")
+        self.cluster.run("consume", "shop.again", "-g", "shop.former", "--count", "1")
         wait_until("it has a reader", lambda: self.shop.call("GET", "/topics/shop.again/readers")["items"])
 
         self.shop.call("DELETE", "/topics/shop.again", {"confirm": "shop.again"})
@@ -176,7 +166,7 @@ class Teams(unittest.TestCase):
     def test_connection_to_another_node_is_closed(self):
         connections = {}
         for node in (2, 3):
-            address = ("127.0.0.1", self.cluster.port + 10 * (node - 1) + 4)
+            address = ("127.0.0.1", self.cluster.port(node, "kafka"))
             connections[node] = self.enterContext(socket.create_connection(address, timeout=60))
             connections[node].sendall(kafka_metadata("remote"))
             connections[node].recv(1)
@@ -202,7 +192,9 @@ class Teams(unittest.TestCase):
 class Nodes(unittest.TestCase):
     def test_settings_show_the_defaults_of_each_node_and_stored_kafka_configs(self):
         cluster = self.enterContext(Cluster())
-        cluster.restart_with(2, "[retention]\nms = 604800000", "[retention]\nms = 3600000")
+        cluster.stop()
+        cluster.configure("retention.ms = 3600000", 2)
+        cluster.start()
         api = DescribedApi(cluster.url)
         api.call("POST", "/topics", {"name": "orders", "settings": {"compression": "lz4", "kafka.segment.ms": "60000"}})
 
@@ -225,7 +217,7 @@ class Nodes(unittest.TestCase):
         api.call("PUT", "/queues/orders/billing")
         api.call("POST", "/topics/orders/records", {"records": [{"key": str(n)} for n in range(101)]})
         for number in range(12):
-            cluster.cli("consume", "orders", "-g", f"group-{number}", "--count", "1")
+            cluster.run("consume", "orders", "-g", f"group-{number}", "--count", "1")
 
         def histories(after_ms):
             return lags(api, after_ms), figures(api, "/queues/orders/billing/history", "unsettled", after_ms)
@@ -239,7 +231,7 @@ class Nodes(unittest.TestCase):
                 None in it and it[-1] is not None for it in histories(start_ms)
             )
 
-        with frozen(cluster, 3):
+        with cluster.frozen(3):
             wait_until("the other nodes have taken over", has_recovered)
             self.assertEqual([it["id"] for it in api.call("GET", "/cluster/nodes")["items"]], [1, 2])
             self.assertTrue(api.call("GET", "/topics")["is_size_partial"])
@@ -257,7 +249,7 @@ class Nodes(unittest.TestCase):
         api.call("POST", "/topics", {"name": "orders", "partitions": 3})
         api.call("PUT", "/queues/orders/billing")
         api.call("POST", "/topics/orders/records", {"records": [{"key": str(n)} for n in range(101)]})
-        cluster.cli("consume", "orders", "-g", "reports", "--count", "1")
+        cluster.run("consume", "orders", "-g", "reports", "--count", "1")
         backlog = "/queues/orders/billing/history"
         wait_until(
             "both are known", lambda: (lags(api)[-1:], figures(api, backlog, "unsettled")[-1:]) == ([100], [101])
@@ -268,7 +260,7 @@ class Nodes(unittest.TestCase):
             samples = api.request("GET", "/cluster/history", {"after_ms": start_ms}).json.get("samples", [])
             return [it for it in samples if it["nodes"] == 1]
 
-        with frozen(cluster, 2), frozen(cluster, 3):
+        with cluster.frozen(2, 3):
             os.kill(cluster.pid(1), signal.SIGKILL)
             samples = wait_until(
                 "node 1 has reported for 20 s", lambda: len(it := samples_of_one_node()) >= 10 and it, 180
@@ -283,11 +275,11 @@ class Nodes(unittest.TestCase):
         for number in range(12):
             api.call("POST", "/topics", {"name": f"t{number}", "partitions": 3, "replication_factor": 1})
             api.call("POST", f"/topics/t{number}/records", {"records": [{"key": str(n)} for n in range(101)]})
-            cluster.cli("consume", f"t{number}", "-g", f"group-{number}", "--count", "1")
+            cluster.run("consume", f"t{number}", "-g", f"group-{number}", "--count", "1")
         wait_until("the lag is known", lambda: lags(api)[-1:] == [1_200])
         start_ms = api.call("GET", "/cluster/history")["samples"][-1]["time_ms"]
 
-        with frozen(cluster, 3):
+        with cluster.frozen(3):
             wait_until("30 s have been sampled", lambda: len(lags(api, start_ms)) >= 15, 180)
         wait_until("the lag is known again", lambda: lags(api)[-1] is not None)
         self.assertEqual(set(lags(api, start_ms)), {1_200, None})
@@ -320,13 +312,11 @@ def kafka_metadata(client_id):
 class Closing(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        cls.cluster = Cluster()
-        cls.cluster.dev_options = ["--nodes", "1"]
-        cls.enterClassContext(cls.cluster)
+        cls.cluster = cls.enterClassContext(Cluster(1))
         cls.api = DescribedApi(cls.cluster.url)
 
     def connect(self, listener, data):
-        port = self.cluster.port + {"kafka": 4, "rocketmq": 5, "rocketmq_grpc": 6, "amqp": 7}[listener]
+        port = self.cluster.port(1, listener)
         connection = self.enterContext(socket.create_connection(("127.0.0.1", port), timeout=60))
         connection.sendall(data)
         return connection
@@ -362,20 +352,17 @@ class Closing(unittest.TestCase):
 
     def test_native_consumer_continues_after_its_connection_is_closed(self):
         self.api.call("POST", "/topics", {"name": "followed"})
-        command = [self.cluster.binary, "consume", "followed", "--follow", "--count", "2"]
-        options = {"cwd": self.cluster.home, "env": self.cluster.environment, "stdout": subprocess.PIPE, "text": True}
-        consumer = self.enterContext(subprocess.Popen(command, **options))
-        self.addCleanup(consumer.kill)
+        consumer = self.enterContext(self.cluster.spawn("consume", "followed", "--follow", "--count", "2"))
         produce = lambda value: self.api.call("POST", "/topics/followed/records", {"records": [{"value": value}]})
         produce("first")
-        self.assertIn("first", consumer.stdout.readline())
+        self.assertIn("first", wait_until("a record is printed", consumer.lines)[0])
 
         others = lambda: [it for it in self.listed(protocol="native", user="ANONYMOUS") if it["client_id"] != "console"]
         [client] = wait_until("the consumer is older", lambda: [it for it in others() if it["connected_s"] >= 3])
         self.assertGreater(self.close(client_id=client["client_id"]), 0)
         wait_until("it has a new connection", lambda: any(it["connected_s"] < 3 for it in others()))
         produce("second")
-        self.assertIn("second", consumer.stdout.readline())
+        self.assertIn("second", consumer.finish().splitlines()[1])
 
     def test_unnamed_client_is_selected_alone_and_an_empty_selection_is_rejected(self):
         unnamed, named = (self.connect("kafka", kafka_metadata(name)) for name in ("", "named"))
@@ -391,6 +378,6 @@ class Closing(unittest.TestCase):
 
         self.assertEqual(self.close(protocol="kafka", unnamed=True), 1)
         read_to_end(unnamed)
-        self.assertRegex(self.cluster.cli("client", "close", "--client-id", "named"), r"CLOSED CONNECTIONS\n *1 +1\n")
+        self.assertRegex(self.cluster.run("client", "close", "--client-id", "named"), r"CLOSED CONNECTIONS\n *1 +1\n")
         read_to_end(named)
-        self.assertEqual(self.cluster.run("client", "close").returncode, 2)
+        self.assertEqual(self.cluster.attempt("client", "close").returncode, 2)

@@ -9,9 +9,13 @@ import unittest
 from contextlib import ExitStack, closing
 
 import openapi_spec_validator
+import pytest
 
-from cluster import Api, Cluster, Response, connect, send, wait_until
-from described import DescribedApi, input_schema
+from console.cluster import Api, Cluster, Response, connect, send
+from console.described import DescribedApi, input_schema
+from harness import wait_until
+
+pytestmark = pytest.mark.short
 
 
 def values(records):
@@ -100,7 +104,7 @@ class NodeApi(unittest.TestCase):
 
     def use_groups(self):
         call = self.api.call
-        self.cluster.cli("consume", "orders", "-g", "billing", "--count", "5")
+        self.cluster.run("consume", "orders", "-g", "billing", "--count", "5")
         wait_until("the group has no lag", lambda: call("GET", "/groups", {"search": "billing"})["items"][0]["lag"] == 0)
         for fields, lag in (({"dry_run": True}, 0), ({"confirm": "billing"}, 3)):
             self.assertEqual(call("POST", "/groups/billing/reset", {"to": "2", **fields})["offsets"][0]["to"], 2)
@@ -131,8 +135,8 @@ class NodeApi(unittest.TestCase):
     def use_mirrors(self):
         call = self.api.call
         with Cluster() as source:
-            source.cli("topic", "create", "copied")
-            address = re.search(r'^kafka = "(.*)"', (source.directory / "dev.toml").read_text(), re.M)[1]
+            source.run("topic", "create", "copied")
+            address = source.address(1, "kafka")
             mirror = {"from": f"kafka://{address}", "topics": ["copied"], "no_security": True}
             self.assertEqual(call("PUT", "/mirrors/dr", {**mirror, "dry_run": True})["topics"][0]["topic"], "copied")
             call("PUT", "/mirrors/dr", mirror)
@@ -142,8 +146,8 @@ class NodeApi(unittest.TestCase):
             self.assertEqual(call("GET", "/mirrors")["mirrors"][0]["state"], "paused")
             call("POST", "/mirrors/dr/resume")
 
-            source.cli("topic", "delete", "copied")
-            source.cli("topic", "create", "copied")
+            source.run("topic", "delete", "copied")
+            source.run("topic", "create", "copied")
             wait_until("the new topic is noticed", lambda: call("GET", "/mirrors")["items"][0]["has_problems"])
             call("POST", "/mirrors/dr/resync", {"topics": ["copied"], "confirm": "dr"})
         call("POST", "/mirrors/dr/promote", {"mode": "forced", "confirm": "dr"})

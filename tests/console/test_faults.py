@@ -1,24 +1,18 @@
 """The console while nodes fail, and the address of the console of `highwater dev`."""
 
-import os
-import signal
 import socket
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import Api, Cluster, log_in, send, wait_until
-from described import DescribedApi
+from console.cluster import Api, Cluster, log_in, send
+from console.described import DescribedApi
+from harness import wait_until
 
 PAGES = ["/", "/topology", "/topics", "/topics/orders", "/topics/orders/messages", "/groups", "/groups/billing"]
 PAGES += ["/queues", "/queues/orders/mailer", "/queues/orders/mailer/dead-letters", "/mirrors", "/clients", "/quotas", "/users", "/acls"]
 
 
 class Faults(unittest.TestCase):
-    def freeze(self, cluster, node):
-        pid = cluster.pid(node)
-        os.kill(pid, signal.SIGSTOP)
-        self.addCleanup(os.kill, pid, signal.SIGCONT)
-
     def test_killed_node_returns_and_no_acknowledged_record_is_lost(self):
         cluster = self.enterContext(Cluster())
         api = DescribedApi(cluster.url)
@@ -40,18 +34,16 @@ class Faults(unittest.TestCase):
         self.assertEqual(wait_until("all records are read back", settled)["lost"], 0)
 
     def test_dev_console_stays_on_loopback_whatever_the_nodes_bind(self):
-        cluster = Cluster()
-        cluster.dev_options = ["--nodes", "1", "--bind", "127.0.0.2"]
-        with cluster:
+        with Cluster(1, ["--bind", "127.0.0.2"]) as cluster:
             Api(cluster.url).call("GET", "/cluster")
-            socket.create_connection(("127.0.0.2", cluster.port + 3)).close()
-            self.assertRaises(ConnectionRefusedError, socket.create_connection, ("127.0.0.2", cluster.port + 8))
+            socket.create_connection(("127.0.0.2", cluster.port(1, "http"))).close()
+            self.assertRaises(ConnectionRefusedError, socket.create_connection, ("127.0.0.2", cluster.port(1) + 8))
 
     def test_dev_console_leaves_its_default_port_to_a_node(self):
-        cluster = Cluster()
-        cluster.dev_options = ["--nodes", "1", "--kafka-port", str(cluster.port + 8)]
+        cluster = Cluster(1)
+        cluster.args = ["--kafka-port", str(cluster.port(1) + 8)]
         with cluster:
-            self.assertIn(f"kafka {cluster.address(1, 8)}", cluster.banner)
+            self.assertIn(f"kafka 127.0.0.1:{cluster.port(1) + 8}", cluster.banner)
             self.assertEqual(len(Api(cluster.url).call("GET", "/cluster")["nodes"]), 1)
 
     def test_pages_work_with_a_frozen_node_and_report_the_loss_of_the_majority(self):
@@ -61,9 +53,9 @@ class Faults(unittest.TestCase):
         api.call("POST", "/topics", {"name": "orders", "partitions": 3})
         api.call("PUT", "/queues/orders/mailer")
         api.call("POST", "/topics/orders/records", {"records": [{"value": "a"}]})
-        cluster.cli("consume", "orders", "-g", "billing", "--count", "1")
+        cluster.run("consume", "orders", "-g", "billing", "--count", "1")
 
-        self.freeze(cluster, 3)
+        self.enterContext(cluster.frozen(3))
         view = wait_until("leaders have moved", lambda: (it := api.call("GET", "/cluster"))["health"] == "degraded" and it)
         self.assertIn("node 3: unreachable", view["reasons"])
         self.assertEqual((view["nodes"][2]["version"], view["nodes"][2]["version_label"]), (None, "-"))
@@ -73,7 +65,7 @@ class Faults(unittest.TestCase):
                 wait_until(f"{path} is served", lambda: send(console, "GET", path, None, headers).status == 200)
         self.assertTrue(api.call("GET", "/clients")["is_partial"])
 
-        self.freeze(cluster, 2)
+        self.enterContext(cluster.frozen(2))
         wait_until("the cluster is unavailable", lambda: api.call("GET", "/cluster")["health"] == "unavailable")
         wait_until("acquire fails", lambda: Api(cluster.url).request("POST", "/queues/orders/mailer/acquire").status == 503)
         wait_until("the depth is unknown", lambda: api.call("GET", "/queues")["items"][0]["depth"] is None)

@@ -2,15 +2,14 @@
 
 import base64
 import json
-import select
 import socket
 import ssl
 import struct
-import subprocess
 import time
 
-from cluster import Api, send, wait_until
-from own_ca import SHOP, OwnCaTestCase, identity
+from console.cluster import Api, send
+from console.own_ca import SHOP, OwnCaTestCase, identity
+from harness import Program, wait_until
 
 BYTE_ORDER_MARK = b"\xef\xbb\xbf"
 CHAIN = 'sign mid ca basicConstraints=critical,CA:true $P256; sign it mid "$NODE" $P256; '
@@ -50,7 +49,7 @@ def encode(data):
 class Identities(OwnCaTestCase):
     def test_steps_of_the_manual_give_a_working_node_and_client(self):
         self.configure()
-        self.assertEqual(self.highwater("config", "check", "node.toml")[0], 0)
+        self.assertEqual(self.highwater("config", "check", "node-1.toml")[0], 0)
         self.start()
         self.assertEqual(self.principal(SHOP), "User:shop")
         self.succeed(SHOP, "topic create orders")
@@ -95,19 +94,18 @@ class Identities(OwnCaTestCase):
                     (self.home / name).write_bytes(BYTE_ORDER_MARK + b"\r\n".join([*lines, b""]))
                 self.shell("cat mid.pem >> it.pem; cat mid.pem >> app.pem")
                 self.configure(node="it")
-                status, output = self.highwater("config", "check", "node.toml")
+                status, output = self.highwater("config", "check", "node-1.toml")
                 self.assertEqual(status, 0, output)
-                node = self.start(identity("app"))
+                self.start(identity("app"))
                 try:
                     self.assertEqual(self.principal(identity("app")), "User:shop")
                 finally:
-                    node.terminate()
-                    node.wait()
+                    self.cluster.stop()
 
     def assert_checks_name(self, name):
         for command in ("config check", "doctor --config"):
             with self.subTest(command):
-                status, output = self.highwater(*command.split(), "node.toml")
+                status, output = self.highwater(*command.split(), "node-1.toml")
                 # `doctor` may also find problems with the machine, and warns of a certificate that expires soon.
                 lines = [it for it in output.splitlines() if command == "config check" or "  failed  " in it]
                 self.assertEqual(status, 1, output)
@@ -115,7 +113,7 @@ class Identities(OwnCaTestCase):
 
     def assert_all_reject(self, name):
         self.assert_checks_name(name)
-        self.assertNotEqual(self.highwater("serve", "--config", "node.toml")[0], 0)
+        self.assertNotEqual(self.highwater("serve", "--config", "node-1.toml")[0], 0)
 
     def test_checks_name_each_key_or_chain_on_which_the_node_fails(self):
         uses = (
@@ -132,7 +130,7 @@ class Identities(OwnCaTestCase):
     def test_checks_name_a_certificate_with_which_a_node_cannot_connect_to_its_peers(self):
         self.shell('sign it ca "${NODE%,clientAuth}" $P256')
         self.configure(node="it")
-        config = self.home / "node.toml"
+        config = self.home / "node-1.toml"
         peer = f'{{ id = 2, peer = "127.0.0.1:{self.port + 8}", control = "127.0.0.1:{self.port + 9}" }}'
         config.write_text(config.read_text().replace(" }]", f" }}, {peer}]", 1))
         self.assert_checks_name("it.pem")
@@ -183,13 +181,10 @@ class Identities(OwnCaTestCase):
         self.succeed(admin, "topic create orders")
         self.succeed(admin, "produce orders", "before\n")
 
-        command = [self.binary, "--server", f"localhost:{self.port}", "--ca", "ca.pem", *SHOP]
+        command = [self.cluster.binary, "--server", f"localhost:{self.port}", "--ca", "ca.pem", *SHOP]
         command += ["consume", "orders", "--from", "earliest", "--follow"]
-        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
-        consumer = self.enterContext(subprocess.Popen(command, cwd=self.home, env=self.environment, **pipes))
-        self.addCleanup(consumer.kill)
-        self.assertTrue(select.select([consumer.stdout], [], [], 30)[0], "the consumer printed nothing")
-        self.assertIn(b"before", consumer.stdout.readline())
+        consumer = self.enterContext(Program(command, cwd=self.home, env=self.cluster.env))
+        self.assertIn("before", wait_until("a record is printed", consumer.lines)[0])
         kinds = "kafka", "http"
         revoked, others = ({kind: self.connect(kind, name) for kind in kinds} for name in ("client-shop", "admin"))
 
@@ -212,8 +207,7 @@ class Identities(OwnCaTestCase):
         wait_until("all connections of the certificate are closed", all_are_closed, timeout=30)
         self.succeed(admin, "produce orders", "after\n")
         self.assertNotEqual(self.client(SHOP, "topic list")[0], 0)
-        consumer.kill()
-        self.assertNotIn(b"after", consumer.stdout.read())
+        self.assertNotIn("after", consumer.out.read_text())
 
     def jwt(self, key, issuer, **claims):
         """Writes a token that `key` has signed, and returns the options that log in with it."""

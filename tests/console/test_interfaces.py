@@ -8,8 +8,8 @@ import re
 import unittest
 from contextlib import suppress
 
-from cluster import Api, Cluster
-from interfaces import QUOTAS, CommandLine, Forms, HttpApi, Inexpressible, Kafka
+from console.cluster import Api, Cluster
+from console.interfaces import QUOTAS, CommandLine, Forms, HttpApi, Inexpressible, Kafka
 
 REJECTED = None
 KEYED = {"queue.book": "mode=keyed attempts=3 lease=2m filter=region = 'eu'"}

@@ -4,15 +4,16 @@ mode, storage, and the closing of connections."""
 import os
 import re
 import shutil
-import signal
 import socket
 
 import confluent_kafka
-from browser import BrowserTest
-from cluster import Api, Cluster, wait_until
 from playwright.sync_api import expect
-from test_activity import kafka_metadata, traffic
-from test_pages import MARKUP
+
+from console.browser import BrowserTest
+from console.cluster import Api, Cluster
+from console.test_activity import kafka_metadata, traffic
+from console.test_pages import MARKUP
+from harness import wait_until
 
 POSITIVE = re.compile(r"^\s*(0\.)?[1-9]")
 SIZE = r"[\d.]+ [kMGT]B"
@@ -34,7 +35,7 @@ class OperatorPages(OperatorTest):
         cls.url = cls.cluster.node_urls[0]
         cls.api = Api(cls.url, None, cls.cluster.create_token(Cluster.ADMIN))
         cls.cluster.add_user("shop")
-        cls.cluster.cli("acl", "add", "shop", "--role", "admin", "--prefix", "shop.")
+        cls.cluster.run("acl", "add", "shop", "--role", "admin", "--prefix", "shop.")
         for topic in ("shop.orders", "shop.returns", "bank.payments"):
             cls.api.call("POST", "/topics", {"name": topic, "partitions": 3, "settings": {"retention.ms": "86400000"}})
         cls.cluster.synchronize()
@@ -59,7 +60,7 @@ class OperatorPages(OperatorTest):
         expect(page.locator("tbody tr").first).to_contain_text(re.compile(rf"{SIZE}/s.*{SIZE}", re.DOTALL))
         self.audit("topics-rates")
 
-        self.cluster.cli("consume", "shop.orders", "-g", "shop.reports", "--count", "100")
+        self.cluster.run("consume", "shop.orders", "-g", "shop.reports", "--count", "100")
         self.follow("shop.orders")
         expect(self.chart("Bytes per second").locator(".chart-value")).to_have_text(POSITIVE)
         expect(page.locator("#readers a")).to_have_text(["shop.reports", "shop.jms"])
@@ -92,7 +93,7 @@ class OperatorPages(OperatorTest):
     def test_nodes_show_disk_memory_and_scrubs(self):
         page = self.log_in(Cluster.ADMIN, "/topology")
         expect(page.locator(".meters dd")).to_have_text([re.compile(f"{SIZE} of {SIZE}")] * 6)
-        self.cluster.cli("cluster", "scrub")
+        self.cluster.run("cluster", "scrub")
         expect(page.locator("#storage tbody tr")).to_contain_text(["Completed"] * 3)
         self.audit("topology-storage")
 
@@ -101,7 +102,7 @@ class OperatorPages(OperatorTest):
         expect(page.locator("#security-mode")).to_have_text("Security mode: enforce")
         self.addCleanup(self.cluster.synchronize)
         self.addCleanup(self.cluster.cli, "security", "enforce")
-        self.cluster.cli("security", "audit")
+        self.cluster.run("security", "audit")
         self.follow("Security mode: audit")
         expect(page.locator("#mode")).to_contain_text("ACLs deny nothing yet")
         self.audit("acls-audit-mode")
@@ -118,7 +119,7 @@ class DevPages(OperatorTest):
         self.api.call("POST", "/topics", {"name": "orders", "partitions": 3})
 
     def test_markup_in_a_reader_and_in_a_client_that_is_closed_stays_text(self):
-        address = self.cluster.address(1, 4)
+        address = self.cluster.address(1, "kafka")
         consumer = confluent_kafka.Consumer({"bootstrap.servers": address, "group.id": MARKUP})
         self.addCleanup(consumer.close)
         commit = lambda: consumer.commit(offsets=[confluent_kafka.TopicPartition("orders", 0, 0)], asynchronous=False)
@@ -131,7 +132,7 @@ class DevPages(OperatorTest):
         expect(page.locator("main")).to_contain_text("orders")
         expect(page.get_by_role("alert")).to_have_count(0)
 
-        connection = self.enterContext(socket.create_connection(("127.0.0.1", self.cluster.port + 4), 60))
+        connection = self.enterContext(socket.create_connection(("127.0.0.1", self.cluster.port(1, "kafka")), 60))
         connection.sendall(kafka_metadata(MARKUP))
         self.follow("Clients")
         expect(page.locator("tbody th", has_text=MARKUP)).to_have_count(1)
@@ -152,9 +153,7 @@ class DevPages(OperatorTest):
         lines = [page.get_by_role("region", name="Throughput").locator("path.series-1") for page in (overview, topic)]
         expect(self.chart("Throughput").locator(".chart-value")).to_have_text(POSITIVE)
 
-        pid = self.cluster.pid(3)
-        os.kill(pid, signal.SIGSTOP)
-        self.addCleanup(os.kill, pid, signal.SIGCONT)
+        self.enterContext(self.cluster.frozen(3))
         expect(self.chart("Throughput")).to_contain_text("waiting for data")
         expect(self.chart("Throughput").locator(".chart-value")).to_contain_text("–")
         # The lines continue once the other nodes lead all partitions.
@@ -170,7 +169,7 @@ class DevPages(OperatorTest):
         for _ in range(100):
             records = [{"key": "one partition", "value": os.urandom(40_000).hex()}]
             self.api.call("POST", "/topics/orders/records", {"records": records})
-        wait_until("the throttle is set", lambda: self.cluster.run("cluster", "throttle", "100kB").returncode == 0)
+        wait_until("the throttle is set", lambda: self.cluster.attempt("cluster", "throttle", "100kB").returncode == 0)
         self.api.call("POST", "/dev/nodes/3/kill", {"confirm": "3"})
         shutil.rmtree(self.cluster.directory / "node-3")
 

@@ -1,8 +1,10 @@
 """Logins and rights on the pages that nodes serve."""
 
-from browser import BrowserTest
-from cluster import Api, Cluster, wait_until
 from playwright.sync_api import expect
+
+from console.browser import BrowserTest
+from console.cluster import Api, Cluster
+from harness import wait_until
 
 LISTS = ("/", "/topology", "/topics", "/groups", "/queues", "/mirrors", "/clients", "/quotas", "/users", "/acls")
 
@@ -17,7 +19,7 @@ class PageAccess(BrowserTest):
             cls.admin.call("POST", "/topics", {"name": topic})
             cls.admin.call("POST", f"/topics/{topic}/records", {"records": [{"value": f"{topic} value"}]})
         cls.admin.call("PUT", "/queues/secret/secret-jobs", {})
-        cls.cluster.cli("consume", "secret", "-g", "secret-readers", "--count", "1")
+        cls.cluster.run("consume", "secret", "-g", "secret-readers", "--count", "1")
 
     def add_reader(self, name):
         """Creates a user who may only read the topic `public`, and returns that ACL."""
@@ -70,7 +72,7 @@ class PageAccess(BrowserTest):
         # The topology names a topic with a single replica as a risk, and lists its move.
         self.admin.call("POST", "/topics", {"name": "secret.moving", "replication_factor": 1})
         self.admin.call("POST", "/topics/secret.moving/records", {"records": [{"value": "x" * 500_000}] * 3})
-        self.cluster.cli(*"topic alter secret.moving --replication-factor 3 --throttle 1kB --no-wait".split())
+        self.cluster.run(*"topic alter secret.moving --replication-factor 3 --throttle 1kB --no-wait".split())
         page = self.log_in(Cluster.ADMIN, "/topology")
         expect(page.locator("#cluster .banner, #moves")).to_contain_text(["secret.moving"] * 2)
         page.close()

@@ -1,15 +1,15 @@
 """The pages with a browser: their forms, confirmations and live updates, and the escaping of users' text."""
 
 import base64
-import os
 import re
-import signal
 import socket
 import struct
 
-from browser import BrowserTest
-from cluster import Api, Cluster, wait_until
 from playwright.sync_api import expect
+
+from console.browser import BrowserTest
+from console.cluster import Api, Cluster
+from harness import wait_until
 
 # Leaves an attribute, a text area and a `pre` element, and is a template too.
 MARKUP = """"'></textarea></pre><img/class=injected src=x onerror=alert(1)><script>alert(2)</script>{{7*7}}&lt;"""
@@ -65,7 +65,7 @@ class Pages(BrowserTest):
 
         def join(node):
             connection = self.enterContext(
-                socket.create_connection(("127.0.0.1", self.cluster.port + 10 * node + 4), 60)
+                socket.create_connection(("127.0.0.1", self.cluster.port(node + 1, "kafka")), 60)
             )
             connection.sendall(struct.pack(">i", len(request)) + request)
             return struct.unpack(">iih", connection.recv(10, socket.MSG_WAITALL))[2] == 0
@@ -295,7 +295,7 @@ class Pages(BrowserTest):
 
     def test_group_is_reset_after_a_preview_and_deleted_after_confirmation(self):
         self.create_topic("payments", "a", "b", "c")
-        self.cluster.cli("consume", "payments", "-g", "ledger", "--count", "3")
+        self.cluster.run("consume", "payments", "-g", "ledger", "--count", "3")
         committed = lambda: self.api.call("GET", "/groups/ledger")["partitions"][0]["committed"]
         page = self.visit("/groups")
         self.audit("groups")
@@ -365,8 +365,8 @@ class Pages(BrowserTest):
         page = self.visit("/mirrors")
         expect(page.get_by_text("No mirrors yet")).to_be_visible()
         with Cluster() as source:
-            source.cli("topic", "create", "copied")
-            address = re.search(r'^kafka = "(.*)"', (source.directory / "dev.toml").read_text(), re.M)[1]
+            source.run("topic", "create", "copied")
+            address = source.address(1, "kafka")
             self.api.call("PUT", "/mirrors/dr", {"from": f"kafka://{address}", "topics": ["copied"]})
             wait_until("the lag is known", lambda: [it["lag"] for it in self.api.call("GET", "/mirrors")["items"]] == [0])
             page.reload()
@@ -385,13 +385,13 @@ class Pages(BrowserTest):
 
     def test_topology_shows_a_running_move_until_it_ends(self):
         self.create_topic("moving", *["x" * 500_000] * 3, replication_factor=1)
-        self.cluster.cli("topic", "alter", "moving", "--replication-factor", "3", "--throttle", "1kB", "--no-wait")
+        self.cluster.run("topic", "alter", "moving", "--replication-factor", "3", "--throttle", "1kB", "--no-wait")
         page = self.visit("/topology?search=moving")
         expect(page.locator("#moves")).to_contain_text("moving/0")
         expect(page.locator(".matrix .learner").first).to_be_visible()
         self.audit("topology-move")
 
-        self.cluster.cli("cluster", "moves", "--throttle", "unlimited")
+        self.cluster.run("cluster", "moves", "--throttle", "unlimited")
         expect(page.locator("#moves")).to_have_count(0)
         expect(page.locator(".matrix .follower")).to_have_count(2)
         for name, link in (("topics", "Topics"), ("topic", "moving"), ("settings", "Settings")):
@@ -443,10 +443,8 @@ class Pages(BrowserTest):
         self.create_topic("outage", "kept")
         self.api.call("PUT", "/queues/outage/outage-jobs", {})
         page = self.visit("/topology?search=outage")
-        stopped = [self.cluster.pid(node) for node in (2, 3)]
         try:
-            for process in stopped:
-                os.kill(process, signal.SIGSTOP)
+            self.cluster.pause(2, 3)
             expect(page.locator("#health")).to_have_text("Unavailable.")
             expect(page.locator(".matrix .offline")).to_have_count(2)
             self.audit("topology-unavailable")
@@ -456,8 +454,7 @@ class Pages(BrowserTest):
             self.assertGreater(page.goto("/topics/outage/messages").status, 500)
             self.audit("unavailable")
         finally:
-            for process in stopped:
-                os.kill(process, signal.SIGCONT)
+            self.cluster.resume(2, 3)
             wait_until(
                 "the cluster is healthy", lambda: self.api.request("GET", "/cluster").json.get("health") == "healthy"
             )

@@ -9,8 +9,9 @@ from contextlib import closing
 
 import confluent_kafka
 
-from cluster import Cluster, send, wait_until
-from described import DescribedApi
+from console.cluster import Cluster, send
+from console.described import DescribedApi
+from harness import wait_until
 
 
 def remoting_frame(code, fields, body=b""):

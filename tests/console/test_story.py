@@ -2,9 +2,11 @@
 
 import re
 
-from browser import BrowserTest
-from cluster import Cluster, wait_until
 from playwright.sync_api import expect
+
+from console.browser import BrowserTest
+from console.cluster import Cluster
+from harness import wait_until
 
 POSITIVE = re.compile(r"^[1-9]")
 

@@ -6,7 +6,8 @@ import struct
 from collections.abc import Callable, Iterable, Mapping
 from typing import Self, TypeVar
 
-from cluster import KAFKA, SETUP_TIMEOUT_SECONDS, Cluster, Failure, wait_until
+from harness import wait_until
+from storage.cluster import SETUP_TIMEOUT_SECONDS, Cluster
 
 PRODUCE, FETCH, LIST_OFFSETS = (0, 3), (1, 4), (2, 1)
 EARLIEST = -2
@@ -53,7 +54,7 @@ class Connection:
     """A connection to one node. Each request names one topic."""
 
     def __init__(self, cluster: Cluster, node: int) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", cluster.port(node, KAFKA)), SETUP_TIMEOUT_SECONDS)
+        self.socket = socket.create_connection(("127.0.0.1", cluster.port(node, "kafka")), SETUP_TIMEOUT_SECONDS)
         self.responses = self.socket.makefile("rb")
 
     def __enter__(self) -> Self:
@@ -79,7 +80,7 @@ class Connection:
 
         response = Response(self.responses.read(int.from_bytes(self.responses.read(4))))
         if not response.read(8 if kind == FETCH else 4):
-            raise Failure("the node closed a Kafka connection")
+            raise AssertionError("the node closed a Kafka connection")
         response.read(6 + len(topic))
         results = {}
         for _ in range(*response.take("i")):
@@ -110,16 +111,18 @@ class Connection:
         return self.request(LIST_OFFSETS, struct.pack(">i", -1), topic, fields, lambda it: it.take("qq")[1])
 
 
-def write_to_each(cluster: Cluster, topics: Mapping[str, int], records: bytes) -> None:
-    """Writes a batch to each partition of the topics, by offering it to one node after another."""
-    remaining = {topic: set(range(partitions)) for topic, partitions in topics.items()}
+def write_to_each(cluster: Cluster, topics: Mapping[str, int], records: bytes) -> dict[tuple[str, int], int]:
+    """Writes a batch to each partition of the topics, by offering it to one node after another. Returns its offsets."""
+    offsets: dict[tuple[str, int], int] = {}
 
     def write_remaining() -> bool:
         for node in cluster.nodes:
             with Connection(cluster, node) as connection:
-                for topic, partitions in remaining.items():
-                    if partitions:
-                        partitions.difference_update(connection.produce(topic, partitions, records))
-        return not any(remaining.values())
+                for topic, count in topics.items():
+                    if remaining := [partition for partition in range(count) if (topic, partition) not in offsets]:
+                        for partition, offset in connection.produce(topic, remaining, records).items():
+                            offsets[topic, partition] = offset
+        return len(offsets) == sum(topics.values())
 
-    wait_until("a write to each partition", write_remaining)
+    wait_until("a write to each partition", write_remaining, SETUP_TIMEOUT_SECONDS)
+    return offsets

@@ -6,9 +6,9 @@ TCP stream goes from the client to that node too, so its equal share is a quarte
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import network
-from brokers import Broker
-from plan import HIGHWATER, produce
+from compare.driver import network
+from compare.driver.brokers import Broker
+from compare.driver.plan import HIGHWATER, produce
 
 CASE = produce(12, 1000)
 SECONDS = 10

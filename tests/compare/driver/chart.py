@@ -1,8 +1,8 @@
 """Bar charts of the medians, for a terminal and as SVG. Each case has a panel with its own scale, which starts at zero."""
 from html import escape
 
-from plan import IDLE, MINIMAL, OWN_SUBJECTS, PRODUCE, READ, STEADY, SUBJECTS, Case, Subject
-from results import Results
+from compare.driver.plan import IDLE, MINIMAL, OWN_SUBJECTS, PRODUCE, READ, STEADY, SUBJECTS, Case, Subject
+from compare.driver.results import Results
 
 BAR_COLUMNS = 40
 # Sizes in the SVG, in pixels.

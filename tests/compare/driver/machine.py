@@ -2,7 +2,6 @@
 import ipaddress
 import os
 import re
-import socket
 import subprocess
 import sys
 import textwrap
@@ -12,8 +11,6 @@ from pathlib import Path
 from statistics import median
 
 QUIET_SHARE, QUIET_TIMEOUT_SECONDS = 0.1, 3
-# Below the range of ephemeral ports.
-PORT_BLOCKS = iter(range(24000, 32000, 100))
 TCP_LISTEN = "0A"
 
 
@@ -50,18 +47,6 @@ def wait_until_quiet() -> float:
         share = 1 - (idle - idle_before) / max(1, total - total_before)
         if share <= QUIET_SHARE or time.monotonic() > deadline:
             return share
-
-
-def reserve_ports() -> int:
-    """Returns the first of 100 ports on which nothing listens, so that no load reaches another program."""
-    for first in PORT_BLOCKS:
-        with suppress(OSError):
-            for port in range(first, first + 100):
-                socket.create_server(("127.0.0.1", port)).close()
-                with socket.socket(type=socket.SOCK_DGRAM) as probe:
-                    probe.bind(("127.0.0.1", port))
-            return first
-    raise OSError("no block of 100 free ports between 24000 and 32000")
 
 
 def with_descendants(roots: list[int]) -> list[int]:

@@ -1,4 +1,4 @@
-"""The command line of `tests/compare/run`. The first argument is the working directory."""
+"""The command line of `tests/compare/run`."""
 import argparse
 import datetime
 import fcntl
@@ -12,18 +12,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-import bottleneck
-import chart
-import machine
-import network
-import report
-from brokers import PEERS, Broker, Highwater
-from brokers.base import SOURCES, Setup
-from clients import NotRun, require_programs
-from commands import Failure, execute
-from plan import BASELINE, CASES, DISTANT, HIGHWATER, ON_LOOPBACK, SUBJECTS, Link
-from results import Results
-from rounds import Job, Run, one_line
+from compare.driver import bottleneck, chart, machine, network, report
+from compare.driver.brokers import PEERS, Broker, Highwater
+from compare.driver.brokers.base import SOURCES, Setup
+from compare.driver.commands import Failure, execute
+from compare.driver.plan import BASELINE, CASES, DISTANT, HIGHWATER, ON_LOOPBACK, SUBJECTS, Link
+from compare.driver.results import Results
+from compare.driver.rounds import Job, Run, one_line
+from harness import ROOT, NotRun, require_programs
 
 FORMATS = {"table": report.as_text, "markdown": report.as_markdown, "json": report.as_json, "svg": chart.svg}
 INTERRUPTED = 130
@@ -157,7 +153,8 @@ def read_results(path: Path) -> Results:
 
 
 def main() -> int:
-    work, args = Path(sys.argv[1]), parse_arguments(sys.argv[2:])
+    work, args = Path(os.environ.get("INTEROP_DIR", ROOT / "target/compare")).resolve(), parse_arguments(sys.argv[1:])
+    work.mkdir(parents=True, exist_ok=True)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
 
@@ -186,7 +183,7 @@ def main() -> int:
 if __name__ == "__main__":
     try:
         sys.exit(main())
-    except (Failure, NotRun, OSError, ValueError) as error:
+    except (Failure, NotRun, AssertionError, OSError, ValueError) as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED)

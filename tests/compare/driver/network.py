@@ -10,8 +10,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from commands import Command, Failure, execute
-from plan import Link
+from compare.driver.commands import Command, Failure, execute
+from compare.driver.plan import Link
+from harness import cluster
 
 NODES = (0, 1, 2)
 ADDRESSES, CLIENT_ADDRESS = ("10.77.0.1", "10.77.0.2", "10.77.0.3"), "10.77.0.100"
@@ -21,11 +22,7 @@ STREAM_PORT = 5201
 
 
 @dataclass(frozen=True)
-class Host:
-    address: str = "127.0.0.1"
-    # The command that runs a program on this host, without a process in between.
-    prefix: tuple[str, ...] = ()
-
+class Host(cluster.Host):
     def ip(self, *commands: str) -> None:
         for command in commands:
             execute(["ip", *command.split()], prefix=self.prefix)

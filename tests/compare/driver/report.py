@@ -11,14 +11,30 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
 
-import chart
-import network
-from plan import (
-    BASELINE, BASELINE_LISTENER, CASES, DURABLE_PEERS, GRID, HIGHWATER, IDLE, KAFKA, LISTENER, MINIMAL, OWN_SUBJECTS, PRODUCE, READ,
-    SATURATED, STEADY, SUBJECTS, Case, Kind, Link,
+from compare.driver import chart, network
+from compare.driver.plan import (
+    BASELINE,
+    BASELINE_LISTENER,
+    CASES,
+    DURABLE_PEERS,
+    GRID,
+    HIGHWATER,
+    IDLE,
+    KAFKA,
+    LISTENER,
+    MINIMAL,
+    OWN_SUBJECTS,
+    PRODUCE,
+    READ,
+    SATURATED,
+    STEADY,
+    SUBJECTS,
+    Case,
+    Kind,
+    Link,
 )
-from results import Results, Summary
-from targets import TARGETS, Verdict, evaluate
+from compare.driver.results import Results, Summary
+from compare.driver.targets import TARGETS, Verdict, evaluate
 
 # The first row is the header.
 Table = list[list[str]]

@@ -3,7 +3,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
-from plan import Case, Link, Subject
+from compare.driver.plan import Case, Link, Subject
 
 
 @dataclass(frozen=True)

@@ -7,12 +7,12 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import machine
-from brokers import Broker
-from clients import NotRun
-from commands import Failure
-from plan import IDLE, Case, Subject
-from results import Results, Sample
+from compare.driver import machine
+from compare.driver.brokers import Broker
+from compare.driver.commands import Failure
+from compare.driver.plan import IDLE, Case, Subject
+from compare.driver.results import Results, Sample
+from harness import NotRun
 
 IDLE_SECONDS = 1
 
@@ -64,7 +64,7 @@ class Run:
         self.progress(f"installing {broker.name}")
         try:
             self.results.versions[broker.name] = broker.install()
-        # The builds of tests/interop fail with an assertion.
+        # The harness's builds and waits fail with an assertion.
         except (NotRun, Failure, AssertionError, OSError) as error:
             self.brokers.remove(broker)
             self.record_skip(broker.name, error)
@@ -81,7 +81,7 @@ class Run:
     def dropping_on_failure(self, broker: Broker) -> Iterator[None]:
         try:
             yield
-        except (Failure, OSError) as error:
+        except (Failure, AssertionError, OSError) as error:
             broker.stop()
             self.brokers.remove(broker)
             self.record_failure(broker.name, error)

@@ -1,11 +1,26 @@
 """Highwater's speed targets, and whether a run meets them."""
 from dataclasses import dataclass
 
-from plan import (
-    BASELINE, BASELINE_LISTENER, DISTANT, HIGHWATER, IDLE, KAFKA, LISTENER, MANY_PARTITIONS, NATS, ON_LOOPBACK, OVER_TCP, READ, STEADY,
-    Case, Link, Subject, produce,
+from compare.driver.plan import (
+    BASELINE,
+    BASELINE_LISTENER,
+    DISTANT,
+    HIGHWATER,
+    IDLE,
+    KAFKA,
+    LISTENER,
+    MANY_PARTITIONS,
+    NATS,
+    ON_LOOPBACK,
+    OVER_TCP,
+    READ,
+    STEADY,
+    Case,
+    Link,
+    Subject,
+    produce,
 )
-from results import Results
+from compare.driver.results import Results
 
 
 @dataclass(frozen=True)

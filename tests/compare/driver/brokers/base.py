@@ -5,8 +5,6 @@ import re
 import shutil
 import signal
 import socket
-import subprocess
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,13 +12,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import machine
-from clients import require_programs
-from commands import Command, Failure, execute
-from java import compile_java
-from network import LOOPBACK, NODES, Network
-from plan import READ_MEGABYTES, STEADY_RATE, Case, Kind, Subject
-from results import Sample
+from compare.driver import machine
+from compare.driver.commands import Command, Failure, execute
+from compare.driver.network import LOOPBACK, NODES, Network
+from compare.driver.plan import READ_MEGABYTES, STEADY_RATE, Case, Kind, Subject
+from compare.driver.results import Sample
+from harness import free_ports, wait_until
+from harness.programs import Process
+from harness.tools import compile_java, maven_jars
 
 SOURCES = Path(__file__).parents[2]
 TIMEOUT_SECONDS = 180
@@ -65,8 +64,8 @@ class Broker(ABC):
         self.home = setup.work / name
         self.data = self.home / "data"
         self.home.mkdir(exist_ok=True)
-        self.port = machine.reserve_ports()
-        self.processes: dict[Path, subprocess.Popen[bytes]] = {}
+        self.port = free_ports(100)
+        self.processes: dict[Path, Process] = {}
 
     @abstractmethod
     def install(self) -> str:
@@ -88,17 +87,16 @@ class Broker(ABC):
         command = [*self.hosts[node].prefix, *command]
         log = self.home / f"{name}.log"
         with log.open("w") as output:
-            self.processes[log] = subprocess.Popen(command, cwd=self.data, env=os.environ | (env or {}), stdout=output, stderr=output)
+            self.processes[log] = Process(command, env, cwd=self.data, stdout=output, stderr=output)
 
     def wait_until(self, what: str, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while not condition():
+        def poll() -> object:
             for log, process in self.processes.items():
                 if process.poll() is not None:
                     raise Failure(f"a process exited with code {process.returncode}; see {log}")
-            if time.monotonic() > deadline:
-                raise Failure(f"timed out waiting for {what}; see the logs in {self.home}")
-            time.sleep(0.1)
+            return condition()
+
+        wait_until(f"{what}; see the logs in {self.home}", poll, TIMEOUT_SECONDS)
 
     def wait_for_output(self, name: str, line: str) -> None:
         self.wait_until(name, lambda: line in (self.home / f"{name}.log").read_text(errors="replace"))
@@ -126,6 +124,7 @@ class Broker(ABC):
         # The data is deleted, so nothing needs an orderly shutdown.
         self.signal_all(signal.SIGKILL)
         for process in self.processes.values():
+            process.kill()
             process.wait()
         self.processes.clear()
         shutil.rmtree(self.data, ignore_errors=True)
@@ -171,9 +170,9 @@ class JavaBroker(Broker):
 
     def install_jars(self, artifact: str, *classes: str) -> str:
         """Returns the version of `artifact`, and that of Java."""
-        require_programs("java")
-        sources = {it: (SOURCES / f"java/{it}.java").read_text() for it in classes}
-        self.class_path = compile_java(self.home, SOURCES / "java/pom.xml", self.name, sources)
+        sources = [SOURCES / f"java/{it}.java" for it in classes]
+        pom = SOURCES / "java/pom.xml"
+        self.class_path = compile_java(pom, self.name, *sources) if sources else maven_jars(pom, self.name)
         version = find(rf"/{artifact}-([\d.]+)\.jar", self.class_path)
         java_version = find(r"(\d+)", execute(["java", "--version"]))
         return f"{version}, Java {java_version}"

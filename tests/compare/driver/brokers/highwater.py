@@ -2,11 +2,11 @@
 import hashlib
 from pathlib import Path
 
-from clients import NotRun
-from commands import Failure, execute
-from network import NODES
-from plan import LISTENERS, MANY_PARTITIONS, OVER_TCP, READ_MEGABYTES, Case, Kind, Subject
-from results import Sample
+from compare.driver.commands import Failure, execute
+from compare.driver.network import NODES
+from compare.driver.plan import LISTENERS, MANY_PARTITIONS, OVER_TCP, READ_MEGABYTES, Case, Kind, Subject
+from compare.driver.results import Sample
+from harness import NotRun
 
 from .base import TIMEOUT_SECONDS, Broker, Setup, to_sample
 from .kafka import linger_options

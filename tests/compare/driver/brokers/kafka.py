@@ -1,7 +1,7 @@
 """Apache Kafka from Maven: three nodes, each both broker and controller."""
-from commands import execute
-from network import NODES
-from plan import KAFKA, Case, Kind, Subject
+from compare.driver.commands import execute
+from compare.driver.network import NODES
+from compare.driver.plan import KAFKA, Case, Kind, Subject
 
 from .base import DAY_MS, JavaBroker
 

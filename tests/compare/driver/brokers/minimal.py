@@ -1,7 +1,7 @@
 """The minimal replicator, which is part of the Go load. It is a reference, not a broker."""
-from commands import execute
-from network import NODES
-from plan import MINIMAL_TLS
+from compare.driver.commands import execute
+from compare.driver.network import NODES
+from compare.driver.plan import MINIMAL_TLS
 
 from .base import Broker, find
 

@@ -1,8 +1,8 @@
 """NATS JetStream, built from its Go module."""
 import json
 
-from commands import execute
-from network import NODES
+from compare.driver.commands import execute
+from compare.driver.network import NODES
 
 from .base import Broker
 

@@ -4,9 +4,9 @@ import secrets
 import shutil
 from pathlib import Path
 
-from clients import NotRun
-from commands import execute
-from network import NODES
+from compare.driver.commands import execute
+from compare.driver.network import NODES
+from harness import NotRun
 
 from .base import DAY_MS, Broker, find
 

@@ -1,5 +1,5 @@
 """Apache RocketMQ from Maven: a master and two replicas. The load knows the master, so there is no name server."""
-from network import NODES
+from compare.driver.network import NODES
 
 from .base import DAY_MS, JavaBroker
 

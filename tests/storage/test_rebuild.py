@@ -1,12 +1,11 @@
 """The rate at which a node with an empty disk catches up."""
 
 import os
-import shutil
 import time
 from pathlib import Path
 
-from cluster import Cluster, Failure, wait_until
-from plan import Plan, Row
+from harness import wait_until
+from storage.cluster import SETUP_TIMEOUT_SECONDS, Cluster, report
 
 TOPIC = "stored"
 REBUILT_NODE = 3
@@ -15,14 +14,11 @@ MEGABYTE = 1_000_000
 
 def fill(cluster: Cluster, megabytes: int) -> None:
     """Writes records of 10 kB to the topic."""
-    lines = b"".join(os.urandom(5_000).hex()[1:].encode() + b"\n" for _ in range(100))
+    lines = [os.urandom(5_000).hex()[1:] for _ in range(100)]
     producer = cluster.spawn("produce", TOPIC)
-    assert producer.stdin is not None
-    with producer.stdin as pipe:
-        for _ in range(megabytes):
-            pipe.write(lines)
-    if producer.wait():
-        raise Failure("`highwater produce` failed")
+    for _ in range(megabytes):
+        producer.feed(lines)
+    producer.finish()
     cluster.wait_until_healthy()
 
 
@@ -42,17 +38,17 @@ def measure_disk(directory: Path, megabytes: int) -> float:
 
 def replace_disk(cluster: Cluster) -> float:
     """Returns the seconds from a node's start with an empty directory until it is ready."""
-    cluster.kill([REBUILT_NODE])
-    shutil.rmtree(cluster.data_directory(REBUILT_NODE))
+    cluster.wipe(REBUILT_NODE)
     started = time.monotonic()
-    cluster.start([REBUILT_NODE])
-    wait_until("the rebuilt node", lambda: cluster.is_ready(REBUILT_NODE))
+    cluster.start(REBUILT_NODE, wait=False)
+    wait_until("the rebuilt node", lambda: cluster.is_ready(REBUILT_NODE), SETUP_TIMEOUT_SECONDS)
     return time.monotonic() - started
 
 
-def rebuild(plan: Plan) -> list[Row]:
-    megabytes = plan.scaled(2_000)
-    with plan.cluster(3) as cluster:
+def test_rebuilt_node_has_all_records_when_it_is_ready(scale: float) -> None:
+    megabytes = round(2_000 * scale)
+    with Cluster(3) as cluster:
+        cluster.wait_until_healthy()
         cluster.run("cluster", "throttle", "unlimited")
         cluster.run("topic", "create", TOPIC, "--partitions", 6)
         cluster.wait_until_healthy()
@@ -61,8 +57,8 @@ def rebuild(plan: Plan) -> list[Row]:
         disk_rate = measure_disk(cluster.directory, megabytes)
         seconds = replace_disk(cluster)
         files = (path for path in cluster.data_directory(REBUILT_NODE).rglob("*") if path.is_file())
-        if sum(path.stat().st_size for path in files) < megabytes * MEGABYTE:
-            raise Failure("the node was ready before it had all records")
+        assert sum(path.stat().st_size for path in files) >= megabytes * MEGABYTE
+        cluster.wait_until_healthy()
 
     note = f"{megabytes:,} MB in {seconds:.1f} s, from the start until ready"
-    return [Row("unthrottled rebuild, against a sequential write", megabytes / seconds, disk_rate, "MB/s", note)]
+    report("unthrottled rebuild, against a sequential write", megabytes / seconds, disk_rate, "MB/s", note)

@@ -1,24 +1,40 @@
-"""The cases of `tests/helm/run`."""
+"""Runs the chart's commands, configs, probes and hook as real nodes in network namespaces. Needs root."""
 
 import json
-import os
 import shlex
 import shutil
-import signal
 import socket
-import sys
-import tempfile
-import time
 import tomllib
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
-from chart import EVERYTHING
-from clients import TOPIC, Client, run_when_settled
-from kubernetes import Cluster
-from network import TIMEOUT_SECONDS, shell, wait_until
+import pytest
+
+from harness import require_programs, wait_until
+from harness.network import Network
+from helm.chart import EVERYTHING, render
+from helm.clients import TOPIC, Client, run_when_settled
+from helm.kubernetes import Cluster
+from helm.network import TIMEOUT_SECONDS, shell
 
 CREATE_TOPIC = f"highwater topic create {TOPIC} --partitions 6"
+
+
+@pytest.fixture
+def cluster(binary: Path, tmp_path: Path) -> Iterator[Cluster]:
+    require_programs("curl", "openssl")
+    # This installs Helm, which is impossible in the test's network.
+    render(EVERYTHING)
+    with Network():
+        shell("echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")
+        cluster = Cluster(binary, tmp_path)
+        yield cluster
+
+        for log in sorted(tmp_path.glob("*.log")):
+            print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n")
+        for ordinal in list(cluster.pods):
+            cluster.kill(ordinal)
 
 
 def addresses(host: str, port: int) -> str:
@@ -35,7 +51,7 @@ def wait_until_unsafe(client: Client, node: int) -> None:
     wait_until(f"node {node} to be needed", lambda: "would have no quorum" in client.host.try_run(command).stdout)
 
 
-def defaults(cluster: Cluster) -> None:
+def test_defaults(cluster: Cluster) -> None:
     """The manual's steps start a cluster that grows without restarts, and whose hook gives up in time."""
     client = inside_client(cluster)
     client.follow_manual("Kubernetes")
@@ -67,7 +83,7 @@ def defaults(cluster: Cluster) -> None:
     assert cluster.pods[4].run_hook().returncode == 0, "the hook waits for a node that is not running"
 
 
-def external(cluster: Cluster) -> None:
+def test_external(cluster: Cluster) -> None:
     """Outside clients work through a rolling update, which waits while another node is down."""
     host = "broker-{id}.example.org"
     client = Client(cluster, addresses(host, 7420), addresses(host, 9094), outside=True)
@@ -111,7 +127,7 @@ def external(cluster: Cluster) -> None:
     client.verify_records()
 
 
-def everything(cluster: Cluster) -> None:
+def test_everything(cluster: Cluster) -> None:
     """A node with every option serves through node ports, uses the archive's Secret, and grows to three nodes."""
     cluster.release = "broker"
     cluster.namespace = "shop"
@@ -157,7 +173,7 @@ def everything(cluster: Cluster) -> None:
     assert len(json.loads(client.host.try_run("highwater cluster status -o json").stdout)["nodes"]) == 3
 
 
-def maintenance(cluster: Cluster) -> None:
+def test_maintenance(cluster: Cluster) -> None:
     """A cluster survives renewed certificates, a lost volume and an invalid config, and grows after it has shrunk."""
     client = inside_client(cluster)
     client.follow_manual("Kubernetes")
@@ -170,7 +186,7 @@ def maintenance(cluster: Cluster) -> None:
     for id in cluster.pods:
         renewed = (client.files / f"highwater-certs/node-{id}.pem").read_text().strip()
         command = f"openssl s_client -connect highwater-{id}.highwater:9092"
-        wait_until("the new certificate", lambda: renewed in client.host.try_run(command).stdout)  # noqa: B023
+        wait_until("the new certificate", lambda: renewed in client.host.try_run(command).stdout)
     assert before == cluster.pods
 
     cluster.kill(1)
@@ -202,7 +218,7 @@ def maintenance(cluster: Cluster) -> None:
     client.verify_records()
 
 
-def ipv6(cluster: Cluster) -> None:
+def test_ipv6(cluster: Cluster) -> None:
     """Probes, peers, clients and the hook work where pods have only IPv6 addresses."""
     cluster.is_ipv6 = True
     cluster.options.append("--set=ipv6=true")
@@ -216,32 +232,3 @@ def ipv6(cluster: Cluster) -> None:
 
     # The hook also passes if its connection is refused.
     cluster.pods[3].host.run("curl --fail http://127.0.0.1:7423/health/live")
-
-
-def main() -> None:
-    cases = {case.__name__: case for case in [defaults, external, everything, maintenance, ipv6]}
-    assert os.getpid() == 1, "start this with tests/helm/run, which gives it a network of its own"
-    # Process 1 ignores signals for which it has no handler.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    shell("ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward")
-    shell("echo 1 > /proc/sys/net/ipv6/conf/all/forwarding")
-
-    for name in sys.argv[2:] or cases:
-        print(f"{name}: {cases[name].__doc__}", flush=True)
-        start = time.monotonic()
-        with tempfile.TemporaryDirectory() as directory:
-            cluster = Cluster(Path(sys.argv[1]), Path(directory))
-            try:
-                cases[name](cluster)
-            except BaseException:
-                for log in sorted(cluster.directory.glob("*.log")):
-                    print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n", flush=True)
-                raise
-            finally:
-                for ordinal in list(cluster.pods):
-                    cluster.kill(ordinal)
-        print(f"  passed in {time.monotonic() - start:.0f} s", flush=True)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,13 +1,12 @@
 """Hosts that are network and mount namespaces, each with its own `/etc`, `/var/lib` and `/usr/local/bin`.
 
-The driver's own namespace, which `run` creates, is the router. Hosts inside the cluster reach each other. A host
+The test's own namespace, which a fixture creates, is the router. Hosts inside the cluster reach each other. A host
 outside has a route only to the external addresses, which the router forwards as a load balancer would.
 """
 
 import itertools
 import subprocess
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -19,13 +18,6 @@ _host_numbers = itertools.count(1)
 
 def shell(script: str) -> None:
     subprocess.run(["bash", "-ec", script], check=True)
-
-
-def wait_until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.25)
 
 
 class Host:

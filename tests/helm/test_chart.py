@@ -4,7 +4,8 @@ import tomllib
 import unittest
 
 import kubernetes_validate  # type: ignore[import-untyped]
-from chart import EVERYTHING, InvalidValues, Object, find, render
+
+from helm.chart import EVERYTHING, InvalidValues, Object, find, helm, render
 
 IMAGE = "--set=image=highwater"
 EXTERNAL = "--set-literal=external.host=broker-{id}.example.org"
@@ -16,6 +17,10 @@ def pod_template(*options: str) -> Object:
 
 
 class ChartTest(unittest.TestCase):
+    def test_helm_lint_has_no_warning(self) -> None:
+        for values in [IMAGE, EVERYTHING]:
+            self.assertIn("0 chart(s) failed", helm("lint", "--strict", values))
+
     def test_objects_match_the_schemas_of_kubernetes(self) -> None:
         for options in [[IMAGE], [IMAGE, EXTERNAL], [EVERYTHING, "--set=replicas=5"]]:
             for item in render(*options):

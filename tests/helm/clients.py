@@ -11,9 +11,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from chart import ROOT
-from kubernetes import Cluster
-from network import EXTERNAL_NETWORK, Host, wait_until
+from harness import ROOT, wait_until
+from helm.kubernetes import Cluster
+from helm.network import EXTERNAL_NETWORK, TIMEOUT_SECONDS, Host
 
 TOPIC = "orders"
 # Turns `kubectl create` into an update.
@@ -131,7 +131,4 @@ class Client:
 
 def run_when_settled(host: Host, command: str, stdin: str = "") -> None:
     """Retries a command, because a cluster of ready pods may still be electing leaders."""
-    try:
-        wait_until(command, lambda: host.try_run(command, stdin).returncode == 0)
-    except AssertionError:
-        host.run(command, stdin)
+    wait_until(command, lambda: host.run(command, stdin) is not None, TIMEOUT_SECONDS, retry=(AssertionError,))

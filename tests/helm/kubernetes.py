@@ -11,8 +11,10 @@ import threading
 import time
 from pathlib import Path
 
-from chart import ROOT, Object, find, render
-from network import TIMEOUT_SECONDS, Host, forward, shell, wait_until
+from harness import ROOT, wait_until
+from harness.programs import Process
+from helm.chart import Object, find, render
+from helm.network import TIMEOUT_SECONDS, Host, forward, shell
 
 # The address of a machine of the cluster, for Services of type NodePort. Load balancers have the addresses below it.
 MACHINE_IP = "192.0.2.100"
@@ -65,7 +67,7 @@ class Pod:
 
         words = json.loads(image_instruction("ENTRYPOINT")) + [self._expand(word) for word in self.container["args"]]
         with (cluster.directory / f"{self.name}.log").open("a") as log:
-            self.process = subprocess.Popen(self.host.command(words), stdout=log, stderr=log)
+            self.process = Process(self.host.command(words), stdout=log, stderr=log)
 
     def _expand(self, text: str) -> str:
         return re.sub(r"\$\((\w+)\)", lambda match: self.host.variables.get(match[1], match[0]), text)

@@ -1,13 +1,10 @@
 """Measures the console on three nodes with enforced ACLs, first with a tenth of the topics and then with all of them:
 the time of each page, and what ten open consoles cost in CPU time and in producers' throughput."""
 
-import argparse
 import html
 import os
 import random
 import re
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,8 +15,14 @@ from http.client import HTTPConnection
 from pathlib import Path
 from statistics import fmean, median, stdev
 
-from cluster import Api, Cluster, Response, connect, log_in, wait_until
+import pytest
 
+from console.cluster import Api, Cluster, Response, connect, log_in
+from harness import wait_until
+
+TOPICS = 2_000
+# The rounds with and without consoles, and the length of each half of one.
+ROUNDS, SECONDS = 20, 3
 PAGE_RATIO_MAX = 10
 THROUGHPUT_LOSS_MAX = 0.03
 # A page lists 50 items. The rest allows for headers and for a second, short table.
@@ -89,17 +92,17 @@ class Consoles:
 
 
 class Benchmark:
-    def __init__(self, cluster: Cluster, options: argparse.Namespace) -> None:
-        self.cluster, self.options = cluster, options
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
         token = cluster.create_token(Cluster.ADMIN)
         self.api = Api(cluster.node_urls[0], None, token)
         self.topics = 0
 
         for number in range(len(OPEN_PAGES)):
             cluster.add_user(f"viewer-{number}")
-            cluster.cli("acl", "add", f"viewer-{number}", "--role", "admin")
+            cluster.run("acl", "add", f"viewer-{number}", "--role", "admin")
         cluster.add_user("team")
-        cluster.cli("acl", "add", "team", "--role", "admin", "--prefix", "topic-")
+        cluster.run("acl", "add", "team", "--role", "admin", "--prefix", "topic-")
 
     def grow(self, topics: int) -> str:
         """Adds topics with five partition replicas on average. Every tenth has records, a queue and a consumer group."""
@@ -113,7 +116,7 @@ class Benchmark:
             wait_until("a queue exists", lambda: api.request("PUT", f"/queues/{name}/worker").status == 200)
             api.call("POST", f"/topics/{name}/records", {"records": [{"value": "x" * 100}] * 50})
             consume = ("consume", name, "-g", f"group-{number:04}", "--count", "1")
-            wait_until("a group has committed", lambda: self.cluster.run(*consume).returncode == 0)
+            wait_until("a group has committed", lambda: self.cluster.attempt(*consume).returncode == 0)
 
         # A client refreshes every topic that it has used after each change, so each batch has its own.
         for first in range(self.topics, topics, 100):
@@ -162,22 +165,17 @@ class Benchmark:
     @contextmanager
     def producers(self) -> Iterator[str]:
         """Runs `highwater bench produce`, and yields its topic."""
-        command = [self.cluster.binary, "bench", "produce", "--partitions", "3", "--seconds", "3600"]
-        command += ["--inflight", str(self.options.inflight), "--size", str(self.options.size)]
-        with subprocess.Popen(command, cwd=self.cluster.home, env=self.cluster.environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as load:
-            try:
-                [topic] = wait_until("the load starts", lambda: self.api.call("GET", "/topics", {"search": "bench"})["items"])
-                wait_until("records arrive", lambda: self.api.call("GET", f"/topics/{topic['name']}")["records"])
-                yield topic["name"]
-            finally:
-                load.kill()
+        with self.cluster.spawn("bench", "produce", "--partitions", 3, "--seconds", 3600, "--inflight", 64, "--size", 100):
+            [topic] = wait_until("the load starts", lambda: self.api.call("GET", "/topics", {"search": "bench"})["items"])
+            wait_until("records arrive", lambda: self.api.call("GET", f"/topics/{topic['name']}")["records"])
+            yield topic["name"]
         self.api.call("DELETE", f"/topics/{topic['name']}", {"confirm": topic["name"]})
 
     def count_records(self, topic: str) -> float:
         return float(sum(it["end_offset"] for it in self.api.call("GET", f"/topics/{topic}")["partitions"]["items"]))
 
     def print_cost_of_consoles(self) -> None:
-        rounds, seconds, cores = self.options.rounds, self.options.seconds, len(os.sched_getaffinity(0))
+        rounds, seconds, cores = ROUNDS, SECONDS, len(os.sched_getaffinity(0))
         with closing(Consoles(self.cluster, "topic-0000")) as consoles:
             results = consoles.alternate(self.cpu_ms, max(2, rounds // 4), 2 * seconds)
         closed, opened = (fmean(side) for side in zip(*results))
@@ -196,37 +194,20 @@ class Benchmark:
         print(f"  Loss: {loss:.1%} ± {margin:.1%} (two standard errors); target below {THROUGHPUT_LOSS_MAX:.0%}: {verdict}")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser("tests/console/run BINARY --bench", description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--topics", type=int, default=2_000, help="topics of the large cluster")
-    parser.add_argument("--rounds", type=int, default=20, help="rounds with and without consoles; 0 measures only the pages")
-    parser.add_argument("--seconds", type=float, default=3, help="length of each half of a round")
-    parser.add_argument("--inflight", type=int, default=64, help="the producers' records in flight")
-    parser.add_argument("--size", type=int, default=100, help="bytes of each record")
-    parser.add_argument("--history", type=float, default=0, help="seconds to wait first, for the charts to fill; 900 fills them")
-    parser.add_argument("--directory", type=Path, help="where the nodes' data goes, instead of the temporary directory")
-    options = parser.parse_args()
-    if options.rounds < 0 or options.rounds == 1 or options.topics < 10:
-        parser.error("use 0 or at least 2 rounds, and at least 10 topics")
-
+@pytest.mark.bench
+def test_pages_and_open_consoles_with_many_topics() -> None:
     sizes, pages = [], []
-    with Cluster(secured=True, parent=options.directory) as cluster:
-        benchmark = Benchmark(cluster, options)
-        time.sleep(options.history)
-        for topics in (options.topics // 10, options.topics):
+    with Cluster(secured=True) as cluster:
+        benchmark = Benchmark(cluster)
+        for topics in (TOPICS // 10, TOPICS):
             sizes.append(benchmark.grow(topics))
             print(sizes[-1], flush=True)
             pages.append(benchmark.time_pages())
-            if options.rounds:
-                benchmark.print_cost_of_consoles()
-                sys.stdout.flush()
+            benchmark.print_cost_of_consoles()
 
     print(f"\n{'Page':<42}{sizes[0]:>30}{sizes[1]:>32}  ratio  rows  at most {PAGE_RATIO_MAX} times, and paged")
     for path in pages[0]:
         (small, _), (large, rows) = pages[0][path], pages[1][path]
         verdict = "met" if large <= PAGE_RATIO_MAX * small and rows <= ROWS_MAX else "MISSED"
         print(f"{path:<42}{small:>27.1f} ms{large:>29.1f} ms{large / small:>7.1f}{rows:>6}  {verdict}")
-
-
-if __name__ == "__main__":
-    main()
+    assert max(rows for _, rows in pages[1].values()) <= ROWS_MAX, "a page is not paged"

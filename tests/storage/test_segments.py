@@ -2,12 +2,12 @@
 
 import os
 import time
+from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 
-import kafka
-from cluster import Cluster, Failure
-from plan import Plan, Row, progress
-from restarts import restart
+from storage import kafka
+from storage.cluster import Cluster, report
 
 TOPIC = "segments"
 PARTITIONS = range(100)
@@ -53,32 +53,28 @@ class Store:
         with kafka.Connection(self.cluster, 1) as connection:
             for offset in range(self.end_offset):
                 sizes = connection.fetch(TOPIC, PARTITIONS, offset, SEGMENT_BYTES * 3 // 2)
-                if sum(size > SEGMENT_BYTES for size in sizes.values()) < len(PARTITIONS):
-                    raise Failure(f"a partition sent no record for offset {offset}")
+                assert sum(size > SEGMENT_BYTES for size in sizes.values()) == len(PARTITIONS), f"offset {offset}"
             for offset in range(self.end_offset - 1, 0, -max(1, self.end_offset // SEEKS_BY_TIME)):
                 found = connection.list_offsets(TOPIC, PARTITIONS, self.first_timestamp_ms + offset)
-                if found != dict.fromkeys(PARTITIONS, offset):
-                    raise Failure(f"a seek by time did not find offset {offset}")
+                assert found == dict.fromkeys(PARTITIONS, offset)
 
     def measure(self, segments: int) -> tuple[int, float, float]:
         """Returns the number of segments, the seconds of a start, and the resident megabytes after the seeks."""
         self.grow_to(segments)
-        seconds = median(restart(self.cluster, len(PARTITIONS)) for _ in range(STARTS))
+        seconds = median(self.cluster.restart(len(PARTITIONS)) for _ in range(STARTS))
         self.seek_everywhere()
         count, megabytes = self.count_segments(), self.cluster.resident_bytes(1) / 1e6
-        progress(f"{count:,} segments: started in {seconds:.2f} s, {megabytes:.0f} MB after the seeks")
+        print(f"{count:,} segments: started in {seconds:.2f} s, {megabytes:.0f} MB after the seeks")
         return count, seconds, megabytes
 
 
-def segments(plan: Plan) -> list[Row]:
-    with plan.cluster(1, SETTINGS, plan.segment_directory) as cluster:
+def test_seeks_find_every_segment_after_kills_within_bounded_memory(scale: float) -> None:
+    with TemporaryDirectory(dir="/dev/shm") as tmpfs, Cluster(1, SETTINGS, directory=Path(tmpfs)) as cluster:
         store = Store(cluster)
-        few, few_seconds, few_megabytes = store.measure(plan.scaled(10_000))
-        many, many_seconds, many_megabytes = store.measure(plan.scaled(100_000))
+        few, few_seconds, few_megabytes = store.measure(round(10_000 * scale))
+        many, many_seconds, many_megabytes = store.measure(round(100_000 * scale))
 
     sizes = f"{many:,} segments against {few:,}"
     difference = f"{many_megabytes - few_megabytes:+.0f} MB"
-    return [
-        Row(f"memory after seeks, {sizes}", many_megabytes, few_megabytes, "MB", difference),
-        Row(f"time to start, {sizes}", many_seconds, few_seconds, "s"),
-    ]
+    report(f"memory after seeks, {sizes}", many_megabytes, few_megabytes, "MB", difference)
+    report(f"time to start, {sizes}", many_seconds, few_seconds, "s")

@@ -201,7 +201,8 @@ def test_slow_partitions(s3: Seaweed, scale: float) -> None:
             producer.produce(topic, record(number)[:100], partition=partition)
             producer.poll(0)
         after, minutes = nodes.archive_metric("requests_total", 'operation="put"'), (time.monotonic() - started) / 60
-        ages = [f"{time.time() - it:.0f} s" if it else "none" for it in nodes.archive_metric("manifest_timestamp_seconds")]
+        timestamps = nodes.archive_metric("manifest_timestamp_seconds")
+        ages = [f"{time.time() - it:.0f} s" if it else "none" for it in timestamps]
         print(f"        PUTs {before} to {after}; age of the last manifests: {', '.join(ages)}", flush=True)
         assert producer.flush(TIMEOUT) == 0 and not any(errors), f"not acknowledged: {set(map(str, errors))}"
 

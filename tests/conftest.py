@@ -24,6 +24,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     options.binary = config.option.binary.absolute()
     options.originals = dict(original.partition("=")[::2] for original in config.option.original)
+    # Without bytecode, each start of a Python client compiles its library again.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
     def interrupt(*_: object) -> None:
         INTERRUPTED.set()

@@ -208,9 +208,9 @@ class Cluster:
 
     def wipe(self, *nodes: int) -> None:
         """Kills nodes and deletes their data."""
+        if running := self.processes.keys() & (nodes or self.nodes):
+            self.kill(*running)
         for node in nodes or self.nodes:
-            if node in self.processes:
-                self.kill(node)
             shutil.rmtree(self.data_directory(node), ignore_errors=True)
 
     # The command line

@@ -1,0 +1,55 @@
+"""The promises of the harness that no suite would miss if they broke."""
+
+import signal
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from harness import ROOT, Program, attempt, free_ports, tools, wait_until
+
+pytestmark = pytest.mark.short
+TESTS = ROOT / "tests"
+
+
+def has_ended(pid):
+    try:
+        return "(zombie)" in Path(f"/proc/{pid}/status").read_text()
+    except FileNotFoundError:
+        return True
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_programs_and_their_children_end_with_the_run(number):
+    script = "from harness.programs import Process; Process(['sh', '-c', 'sleep 600 & echo $$ $!; wait']).wait()"
+    with Program([sys.executable, "-c", script], cwd=TESTS) as run:
+        pids = wait_until("the programs", run.lines)[0].split()
+        assert not any(map(has_ended, pids))
+        run.process.send_signal(number)
+        wait_until("the programs to end", lambda: all(map(has_ended, pids)))
+
+
+def test_reserved_port_is_not_given_to_another_process():
+    port = free_ports()
+    script = f"from harness import ports; ports.FIRST, ports.END = {port}, {port + 2}; ports.free_ports()"
+    assert "ports are free" in attempt([sys.executable, "-c", script], cwd=TESTS).stderr
+
+
+def test_installation_runs_once_for_each_input_and_again_after_a_failure(monkeypatch, tmp_path):
+    monkeypatch.setattr(tools, "TOOLS", tmp_path)
+    install = lambda text: tools.install("tool", {"input": text}, "test -e ../runs; cat input >> ../runs")
+    with pytest.raises(AssertionError):
+        install("a")
+
+    (tmp_path / "runs").touch()
+    with ThreadPoolExecutor(6) as pool:
+        assert len(set(pool.map(install, "aaabbb"))) == 2
+    assert sorted((tmp_path / "runs").read_text()) == ["a", "b"]
+
+
+def test_known_fault_excuses_only_the_final_assertion(tmp_path):
+    bodies = {"final": "expect(False, '')", "setup": "assert False", "fixed": "expect(True, '')"}
+    cases = "".join(f"@known_fault('fault')\ndef test_{name}(): {body}\n" for name, body in bodies.items())
+    (tmp_path / "test_cases.py").write_text(f"from harness.scenario import expect, known_fault\n{cases}")
+    assert attempt([sys.executable, "-m", "pytest", "-q", tmp_path], cwd=TESTS).stdout.startswith("xFF")

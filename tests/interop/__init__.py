@@ -1,0 +1,1 @@
+"""The suites that run the unmodified clients and tools of other brokers."""

@@ -156,7 +156,7 @@ pub use bytes::Bytes;
 pub use exports::*;
 #[cfg(feature = "client")]
 #[doc(inline)]
-pub use highwater_client::locator::connect;
+pub use highwater_client::locator::connect::connect;
 #[cfg(feature = "client")]
 pub use highwater_client::{
     Acked, Admin, Client, Consumer, Delivery, Failure, GroupConsumer, Job, NewQueue, NewTopic, Producer, Record, Reply,

@@ -24,6 +24,12 @@ pub mod chaos {
     pub use highwater_harness::*;
 }
 
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub mod connect {
+    pub use highwater_client::locator::connect::*;
+}
+
 #[doc(hidden)]
 pub mod wire {
     pub use super::api::*;

@@ -99,8 +99,8 @@ fn types_released_as_unwind_safe_remain_so() {
 #[expect(unused_imports, reason = "that the paths resolve is what is tested")]
 fn hidden_modules_resolve() {
     use crate::{
-        api, auth, broker, consumer_group, controller, gateway, group, health, metrics, partition, peer, queue, quota,
-        replica, routing, runtime, sabotage, sasl, session, transaction, wire,
+        api, auth, broker, connect::connect, consumer_group, controller, gateway, group, health, metrics, partition,
+        peer, queue, quota, replica, routing, runtime, sabotage, sasl, session, transaction, wire,
     };
     #[cfg(feature = "cli")]
     use crate::{chaos, cli};

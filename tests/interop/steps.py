@@ -10,6 +10,13 @@ from harness.kafka import KafkaCluster
 PASSWORD = "correct-horse-battery"
 
 
+def steady_cluster(nodes: int) -> KafkaCluster:
+    """Returns a cluster for cases that kill no node. On a busy machine, its nodes do not take each other for dead."""
+    cluster = KafkaCluster(nodes)
+    cluster.env["HIGHWATER__RAFT__SUSPICION_MS"] = "10000"
+    return cluster
+
+
 def write_password(cluster: KafkaCluster) -> Path:
     file = cluster.directory / "password"
     file.write_text(PASSWORD)

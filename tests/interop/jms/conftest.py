@@ -12,10 +12,8 @@ from interop.jms.programs import Broker
 
 
 @pytest.fixture(scope="module")
-def cluster(pytestconfig):
-    # On a starved machine, nodes suspect each other and leaders change, which JMS clients see as redeliveries and
-    # closed connections. A single node keeps CI deterministic.
-    with KafkaCluster(1 if pytestconfig.option.markexpr == "short" else 3) as cluster:
+def cluster():
+    with KafkaCluster() as cluster:
         yield cluster
 
 

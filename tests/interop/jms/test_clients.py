@@ -10,7 +10,7 @@ from confluent_kafka import Consumer, TopicPartition
 from harness import Program, run, wait_until
 from interop.cases import assert_passed, each_case, selected, thread_pool
 from interop.jms.programs import install
-from interop.steps import PASSWORD, enforce, write_password
+from interop.steps import PASSWORD, enforce, steady_cluster, write_password
 
 # Number of concurrent clients: a starting JVM uses a whole core.
 CONCURRENCY = 2
@@ -25,6 +25,13 @@ CASES = {
     "go-amqp": AMQP,
 }
 PROTOCOLS = ["jms", "kafka", "native", "rocketmq"]
+
+
+@pytest.fixture(scope="module")
+def cluster(pytestconfig):
+    # JMS clients see a change of leaders as redeliveries and closed connections. A single node keeps CI deterministic.
+    with steady_cluster(1 if pytestconfig.option.markexpr == "short" else 3) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module", autouse=True)

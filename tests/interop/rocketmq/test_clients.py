@@ -13,7 +13,7 @@ from harness.kafka import KafkaCluster
 from interop.cases import assert_passed, each_case, selected, thread_pool
 from interop.rocketmq.brokers import Broker
 from interop.rocketmq.programs import SOURCES, install
-from interop.steps import enforce
+from interop.steps import enforce, steady_cluster
 
 QUEUES = 2
 # RocketMQ keeps the topics of earlier runs.
@@ -104,6 +104,12 @@ def commands_show_dead_letter(cluster: KafkaCluster, topic: str) -> None:
 
 # What Highwater's other clients must see after a case of a Java client.
 CHECKS = {"shared_log": other_protocols_read, "resume": commands_show_group, "retry": commands_show_dead_letter}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with steady_cluster(3) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from api.rustdoc import Api, Documentation, group_aliases
 
-UPDATE = "UPDATE_API=1 tests/run ci api"
+UPDATE = "UPDATE_API=1 tests/run api"
 HEADING = f"# The documented Rust API. Record additions with `{UPDATE}`."
 INDENT = "\n    "
 # The order of an item's lines, after its declaration.

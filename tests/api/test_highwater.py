@@ -13,7 +13,7 @@ pytestmark = pytest.mark.short
 
 def test_documented_api_matches_the_snapshot():
     directory = os.environ.get("HIGHWATER_RUSTDOC")
-    assert directory, "HIGHWATER_RUSTDOC is not set; `tests/run ci api` builds the documentation and sets it"
+    assert directory, "HIGHWATER_RUSTDOC is not set; `tests/run api` builds the documentation and sets it"
 
     documentation = Documentation(Path(directory) / "highwater")
     snapshot.check(Path(__file__).with_name("snapshot.txt"), documentation, update=os.environ.get("UPDATE_API") == "1")

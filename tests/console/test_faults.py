@@ -33,6 +33,20 @@ class Faults(unittest.TestCase):
 
         self.assertEqual(wait_until("all records are read back", settled)["lost"], 0)
 
+    def test_demo_repeats_no_email_when_it_restarts_after_an_error(self):
+        api = Api(self.enterContext(Cluster(1, ["--demo"])).url)
+
+        def emails():
+            page = api.request("GET", "/topics/demo.emails/records", {"from": "earliest", "limit": 1_000}).json
+            return [record["value"]["text"] for record in page.get("records", [])]
+
+        wait_until("an email is sent", emails)
+        api.call("DELETE", "/topics/demo.orders", {"confirm": "demo.orders"})
+        wait_until("the demo has restarted", lambda: api.request("GET", "/topics/demo.orders").status == 200)
+        count = len(emails())
+        sent = wait_until("further emails are sent", lambda: len(it := emails()) > count + 1 and it)
+        self.assertCountEqual(sent, set(sent))
+
     def test_dev_console_stays_on_loopback_whatever_the_nodes_bind(self):
         with Cluster(1, ["--bind", "127.0.0.2"]) as cluster:
             Api(cluster.url).call("GET", "/cluster")
@@ -56,8 +70,9 @@ class Faults(unittest.TestCase):
         cluster.run("consume", "orders", "-g", "billing", "--count", "1")
 
         self.enterContext(cluster.frozen(3))
-        view = wait_until("leaders have moved", lambda: (it := api.call("GET", "/cluster"))["health"] == "degraded" and it)
-        self.assertIn("node 3: unreachable", view["reasons"])
+        # A busy cluster can be degraded for another reason first.
+        has_failed_over = lambda view: view["health"] == "degraded" and "node 3: unreachable" in view["reasons"]
+        view = wait_until("leaders have moved", lambda: has_failed_over(it := api.call("GET", "/cluster")) and it)
         self.assertEqual((view["nodes"][2]["version"], view["nodes"][2]["version_label"]), (None, "-"))
         consoles = [(url, session | {"X-Live": "1"}), (cluster.url, {"X-Live": "1"})]
         for console, headers in consoles:

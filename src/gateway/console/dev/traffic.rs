@@ -33,6 +33,9 @@ const UNACKNOWLEDGED_MAX: usize = 2_000;
 pub(super) async fn run(demo: Arc<Demo>, client: Client, operations: Operations) {
     let traffic = Traffic { first_number: demo.env.now_ms() % 100_000 * 1_000, demo, client, operations };
     let mut topic_id = None;
+    // These outlast a restart, so that no order or email is sent twice.
+    let mut last_order = traffic.first_number;
+    let mut emails = Emails::default();
     loop {
         traffic.wait_until_running().await;
         let result: Result<Infallible> = async {
@@ -43,10 +46,10 @@ pub(super) async fn run(demo: Arc<Demo>, client: Client, operations: Operations)
             }
             tokio::select! {
                 biased;
-                result = traffic.produce() => result,
+                result = traffic.produce(&mut last_order) => result,
                 result = traffic.verify() => result,
                 result = traffic.consume() => result,
-                result = traffic.send_emails() => result,
+                result = traffic.send_emails(&mut emails) => result,
             }
         }
         .await;
@@ -68,6 +71,13 @@ fn order(number: u64) -> String {
     format!(r#"{{"order":{number},"item":"{item}","quantity":{},"cents":{}}}"#, 1 + mixed % 3, 500 + mixed % 19_500)
 }
 
+#[derive(Default)]
+struct Emails {
+    sent: u64,
+    /// The offsets of the emails that fail. A replayed email has another offset, and succeeds.
+    failing: HashSet<u64>,
+}
+
 struct Traffic {
     demo: Arc<Demo>,
     client: Client,
@@ -84,9 +94,8 @@ impl Traffic {
         *self.demo.is_running.borrow() == Some(true)
     }
 
-    async fn produce(&self) -> Result<Infallible> {
+    async fn produce(&self, last_order: &mut u64) -> Result<Infallible> {
         let producer = self.client.producer().build();
-        let mut number = self.first_number + self.demo.ledger.lock().view().acknowledged;
         let mut receipts = FuturesUnordered::new();
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -101,7 +110,8 @@ impl Traffic {
                     }
                     // From 50 to 200 records per second, in a wave of one minute.
                     for _ in 0..5 + (self.demo.env.now_ms() / 2_000 % 30).abs_diff(15) {
-                        number += 1;
+                        *last_order += 1;
+                        let number = *last_order;
                         let record = Record::new(topic(ORDERS), order(number)).key(format!("customer-{}", number % 97));
                         let receipt = producer.send(record.header("content-type", "application/json")).await?;
                         receipts.push(self.await_receipt(receipt, number));
@@ -177,30 +187,28 @@ impl Traffic {
         }
     }
 
-    async fn send_emails(&self) -> Result<Infallible> {
+    async fn send_emails(&self, emails: &mut Emails) -> Result<Infallible> {
         let admin = self.client.admin();
         admin.ensure_topic(NewTopic::new(topic(EMAILS)).with(RETENTION)).await?;
         let queue = NewQueue::new(GroupName::from_static(MAILER), [topic(EMAILS)]);
         admin.ensure_queue(queue.attempts(3).backoff(2 * TICK).start(Position::Earliest)).await?;
 
-        // The offsets of the emails that fail. A replayed email has another offset, and succeeds.
-        let mut failing = HashSet::new();
-        let mut number = 0;
         loop {
             self.wait_until_running().await;
+            let number = emails.sent;
+            emails.sent += 1;
             let fails = number % FAILING_EMAIL_INTERVAL == 0;
             let address = format!("customer-{}@{}.example", number % 97, if fails { "full" } else { "mail" });
             let email =
                 format!(r#"{{"to":"{address}","subject":"Your order {} has shipped"}}"#, self.first_number + number);
             let acked = self.client.publish(Record::new(topic(EMAILS), email).key(address)).await?;
-            failing.extend(acked.offset.filter(|_| fails));
-            number += 1;
+            emails.failing.extend(acked.offset.filter(|_| fails));
 
             let request = Acquire { topic: EMAILS.into(), queue: MAILER.into(), limit: Some(20), ..Acquire::default() };
             for job in self.operations.acquire(request).await?.jobs {
-                let fails = failing.contains(&job.record.offset);
+                let fails = emails.failing.contains(&job.record.offset);
                 if job.attempt >= 3 {
-                    failing.remove(&job.record.offset);
+                    emails.failing.remove(&job.record.offset);
                 }
                 let outcome = Acknowledge {
                     topic: EMAILS.into(),

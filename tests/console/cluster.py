@@ -54,6 +54,16 @@ class Cluster(DevCluster):
         finally:
             self.resume(*nodes)
 
+    @contextmanager
+    def restart_prevented(self, node: int) -> Iterator[None]:
+        """Hides a node's config, because `dev` restarts a killed node after 8 s, however slow the test is."""
+        config = self.config_file(node)
+        hidden = config.rename(config.with_suffix(".hidden"))
+        try:
+            yield
+        finally:
+            hidden.rename(config)
+
     def _start_with_consoles(self) -> None:
         def add_console(node: int, **keys: object) -> str:
             return self.add_listener(node, "http", console=True, **keys)

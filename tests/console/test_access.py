@@ -281,6 +281,8 @@ class Access(unittest.TestCase):
         api.call("GET", "/topics")
 
     def test_config_that_would_expose_the_console_unsafely_is_rejected(self):
+        self.cluster.run("cert", "node", "--node", 9, "--host", "console.test", "--out", "certs", "--cluster-name", "dev")
+        certificate = 'certificate = "certs/node-9.pem"\nkey = "certs/node-9.key"'
         base = (self.cluster.directory / "node-1.toml").read_text()
         local, exposed = 'bind = "127.0.0.1:1"', 'bind = "0.0.0.0:1"\nadvertised = "console.test:1"'
         for keys, problem in [
@@ -289,7 +291,7 @@ class Access(unittest.TestCase):
             (f'kind = "console"\n{local}', 'use "http" with console = true'),
             (f'kind = "http"\n{local}\nconsole_hosts = ["a.test"]', "requires console = true"),
             (f'kind = "http"\n{local}\nconsole = true\nconsole_hosts = ["*.test"]', "without scheme, port or wildcard"),
-            (f'kind = "http"\n{exposed}\nrequire_login = true\nconsole = true\ntls = "required"', None),
+            (f'kind = "http"\n{exposed}\nrequire_login = true\nconsole = true\ntls = "required"\n{certificate}', None),
         ]:
             with self.subTest(keys=keys):
                 config = self.cluster.directory / "checked.toml"

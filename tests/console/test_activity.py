@@ -7,6 +7,7 @@ import signal
 import socket
 import struct
 import threading
+import time
 import unittest
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -359,8 +360,14 @@ class Closing(unittest.TestCase):
 
         others = lambda: [it for it in self.listed(protocol="native", user="ANONYMOUS") if it["client_id"] != "console"]
         [client] = wait_until("the consumer is older", lambda: [it for it in others() if it["connected_s"] >= 3])
+        closed_at = time.monotonic()
         self.assertGreater(self.close(client_id=client["client_id"]), 0)
-        wait_until("it has a new connection", lambda: any(it["connected_s"] < 3 for it in others()))
+
+        def has_new_connection():
+            seconds = time.monotonic() - closed_at
+            return any(it["connected_s"] <= seconds for it in others())
+
+        wait_until("it has a new connection", has_new_connection)
         produce("second")
         self.assertIn("second", consumer.finish().splitlines()[1])
 

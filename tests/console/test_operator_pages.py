@@ -170,8 +170,10 @@ class DevPages(OperatorTest):
             records = [{"key": "one partition", "value": os.urandom(40_000).hex()}]
             self.api.call("POST", "/topics/orders/records", {"records": records})
         wait_until("the throttle is set", lambda: self.cluster.attempt("cluster", "throttle", "100kB").returncode == 0)
-        self.api.call("POST", "/dev/nodes/3/kill", {"confirm": "3"})
-        shutil.rmtree(self.cluster.directory / "node-3")
+        with self.cluster.restart_prevented(3):
+            self.api.call("POST", "/dev/nodes/3/kill", {"confirm": "3"})
+            wait_until("the node has exited", lambda: not self.cluster.pid(3))
+            shutil.rmtree(self.cluster.directory / "node-3")
 
         page = self.open(self.cluster.url, "/topology")
         expect(page.locator("#node-3")).to_contain_text("rebuilding")

@@ -67,11 +67,12 @@ class Story(BrowserTest):
 
         self.submit("Kill this node", within=page.locator(f"#node-{victim}"))
         self.assertEqual(self.cluster.pid(victim), process)
-        self.submit(f"Kill node {victim}")
-        wait_until("another node leads", lambda: leader_of(partition) not in (None, victim))
-        expect(page.locator("#health")).not_to_have_text("Healthy.")
-        expect(page.locator(".matrix .lag", has_text="behind").first).to_be_visible()
-        self.audit("topology-degraded")
+        with self.cluster.restart_prevented(victim):
+            self.submit(f"Kill node {victim}")
+            wait_until("another node leads", lambda: leader_of(partition) not in (None, victim))
+            expect(page.locator("#health")).not_to_have_text("Healthy.")
+            expect(page.locator(".matrix .lag", has_text="behind").first).to_be_visible()
+            self.audit("topology-degraded")
 
         expect(self.figure("Failover")).to_contain_text(f"node {victim}")
         acknowledged = self.number("Acknowledged")

@@ -12,6 +12,10 @@ from storage.cluster import Cluster, report
 TOPIC = "segments"
 PARTITIONS = range(100)
 SEGMENT_BYTES = 4_096
+# A kill discards the segments whose records are still in the WAL, which holds about 4,000.
+SEGMENTS_MIN = 5_000
+# Less than the records of the added segments, at any scale.
+GROWTH_MEGABYTES_MAX = 32
 STARTS = 3
 SEEKS_BY_TIME = 50
 # The caches of records are full at both sizes, and few entries remain in the WAL.
@@ -71,10 +75,12 @@ class Store:
 def test_seeks_find_every_segment_after_kills_within_bounded_memory(scale: float) -> None:
     with TemporaryDirectory(dir="/dev/shm") as tmpfs, Cluster(1, SETTINGS, directory=Path(tmpfs)) as cluster:
         store = Store(cluster)
-        few, few_seconds, few_megabytes = store.measure(round(10_000 * scale))
-        many, many_seconds, many_megabytes = store.measure(round(100_000 * scale))
+        few, few_seconds, few_megabytes = store.measure(max(SEGMENTS_MIN, round(10_000 * scale)))
+        many, many_seconds, many_megabytes = store.measure(max(3 * SEGMENTS_MIN, round(100_000 * scale)))
 
     sizes = f"{many:,} segments against {few:,}"
     difference = f"{many_megabytes - few_megabytes:+.0f} MB"
     report(f"memory after seeks, {sizes}", many_megabytes, few_megabytes, "MB", difference)
     report(f"time to start, {sizes}", many_seconds, few_seconds, "s")
+    assert 0 < few < many
+    assert many_megabytes - few_megabytes < GROWTH_MEGABYTES_MAX

@@ -71,3 +71,21 @@ fn admin_requests_for_an_unknown_topic_all_fail_with_the_same_error_code() {
 const _: fn(config::ListenerKind) = |kind| match kind {
     config::ListenerKind::Native | config::ListenerKind::Http | config::ListenerKind::Kafka => {}
 };
+
+/// Rustdoc omits conversions into integers, so the snapshot in `tests/api` does not have them.
+const _: () = {
+    use types::security::*;
+
+    const fn assert_from<Source, Target: From<Source>>() {}
+    assert_from::<client::Code, u16>();
+    assert_from::<client::ErrorCode, u16>();
+    assert_from::<config::RetentionLimit, i64>();
+    assert_from::<Effect, u8>();
+    assert_from::<Operation, u8>();
+    assert_from::<PatternFilter, u8>();
+    assert_from::<PatternType, u8>();
+    assert_from::<QuotaKind, u8>();
+    assert_from::<ResourceType, u8>();
+    assert_from::<ScramMechanism, u8>();
+    assert_from::<SecurityMode, u8>();
+};

@@ -87,7 +87,7 @@ impl Service {
             };
             join(join(registration::run(&self, cluster), uploader::run(&self)), after_registration).await;
         };
-        let expiry = self.cache.expire_periodically();
+        let expiry = self.cache.expire_periodically(&self.partitions);
         join4(recovery::serve(&self), health::publish(&self), Box::pin(archive), expiry).await;
     }
 

@@ -141,12 +141,34 @@ impl Entries {
         }
     }
 
-    /// Drops the entries that have not been used for a while.
-    pub(super) fn expire(&mut self) {
+    /// Drops the entries that have not been used for a while, and those of objects that are not in use any more.
+    pub(super) fn expire(&mut self, is_in_use: impl Fn(TopicPartition, ObjectId) -> bool) {
         let is_old = |(key, entry): &(&Key, &Entry)| {
-            entry.rank.is_some() && entry.used_at.elapsed() >= key.2.map_or(INDEX_LIFETIME, |_| BLOCK_LIFETIME)
+            let (partition, object, block) = **key;
+            let lifetime = block.map_or(INDEX_LIFETIME, |_| BLOCK_LIFETIME);
+            entry.rank.is_some() && (entry.used_at.elapsed() >= lifetime || !is_in_use(partition, object))
         };
         let old: Vec<_> = self.entries.iter().filter(is_old).map(|(key, _)| *key).collect();
         old.into_iter().for_each(|key| self.remove(key));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use highwater_protocol::types::TopicId;
+
+    #[tokio::test(start_paused = true)]
+    async fn cache_drops_the_blocks_of_deleted_objects_unless_they_are_being_downloaded() {
+        let partition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
+        let keys = [0, 1, 2].map(|first| (partition, ObjectId { first, ..ObjectId::default() }, Some(0)));
+        let mut entries = Entries::new(1 << 20);
+        let _downloads = keys.map(|key| entries.begin(key, 0, 0));
+        for key in &keys[1..] {
+            entries.complete(*key, Ok((Value::Block(Arc::new([])), 0)));
+        }
+
+        entries.expire(|_, object| object.first == 2);
+        assert_eq!(keys.map(|key| entries.find(key).is_some()), [true, false, true]);
     }
 }

@@ -12,7 +12,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use highwater_broker::{
     controller::Controller,
     partition::{
-        self, FetchError,
+        self, FetchError, Partitions,
         archive::{ArchivedOffset, Block, BucketFuture, ObjectContents, ObjectIndex, Upload},
         machine::{archive::Object, compaction::TimedBatch},
     },
@@ -77,10 +77,14 @@ impl BlockCache {
         &self.0.bucket
     }
 
-    pub(crate) async fn expire_periodically(&self) {
+    pub(crate) async fn expire_periodically(&self, partitions: &Partitions) {
+        let is_in_use = |partition, object| {
+            let archive = partitions.find(partition).and_then(|handle| handle.archive());
+            archive.is_some_and(|archive| archive.contains(object))
+        };
         loop {
             tokio::time::sleep(EXPIRY_INTERVAL).await;
-            self.0.entries.lock().expire();
+            self.0.entries.lock().expire(is_in_use);
         }
     }
 

@@ -89,6 +89,11 @@ impl WatermarkHistory {
         }
         samples.push_back((now, range.end));
 
+        // Of the samples up to the log start, only the last one bounds the age of a retained record.
+        while samples.get(1).is_some_and(|(_, high_watermark)| *high_watermark <= range.start) {
+            samples.pop_front();
+        }
+
         if samples.len() > SAMPLES_MAX {
             // Removes the sample whose two neighbours are closest together, relative to their age.
             let age = |index: usize| (now - samples[index].0).as_secs_f64();
@@ -153,6 +158,13 @@ mod tests {
         assert_eq!(lag(&tracker, Position::Offset(11)), (0, 0));
         assert_eq!(lag(&tracker, Position::Latest), (0, 0));
         assert_eq!(lag(&tracker, Position::Time(1_000)), (2, 10));
+    }
+
+    #[test]
+    fn lag_tracker_drops_the_samples_of_deleted_records() {
+        let tracker = tracker((0..100).map(|n| Some(10 * n..10 * n + 25)));
+        assert_eq!(tracker.histories[&PARTITION].high_watermarks.len(), 4);
+        assert_eq!(lag(&tracker, Position::Earliest), (25, 15));
     }
 
     #[test]

@@ -40,6 +40,12 @@ impl Deliveries {
         }
 
         let State { total, by_subscription } = &mut *self.0.lock();
+        // Once in each slot of the longest period, the pairs that have been idle for all of it are dropped.
+        let [.., longest_slot_ms] = PERIODS_S.map(slot_ms);
+        if now_ms / longest_slot_ms != total.updated_ms / longest_slot_ms {
+            by_subscription.retain(|_, counter| counter.sums(now_ms) != Sums::default());
+        }
+
         total.add(messages as u64, now_ms);
         by_subscription.entry((group.clone(), topic.clone())).or_default().add(messages as u64, now_ms);
 
@@ -100,6 +106,17 @@ pub(super) fn rate(sums: Sums) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deliveries_forget_a_subscription_that_was_idle_for_a_day() {
+        let deliveries = Deliveries::default();
+        for (group, hour) in [("idle", 0), ("recent", 4), ("active", 27)] {
+            deliveries.record(&GroupName::from_static(group), &TopicName::from_static("orders"), 1, hour * 3_600_000);
+        }
+
+        let state = deliveries.0.lock();
+        assert_eq!(Vec::from_iter(state.by_subscription.keys().map(|(group, _)| group.as_str())), ["active", "recent"]);
+    }
 
     #[test]
     fn deliveries_keep_the_recently_used_subscriptions_and_the_whole_total() {

@@ -101,6 +101,10 @@ pub(super) async fn run(
         stream::iter(manager.hosted_replicas().into_values()).for_each_concurrent(CONCURRENT_REPLICAS_MAX, apply).await;
         manager.set_retention_started(None);
 
+        let partitions = manager.partitions();
+        partitions.record_tables().prune(|partition| Some(partitions.find(partition)?.watermarks().log_start));
+        forget_leaders_of_deleted_partitions(&manager, &controller);
+
         // Without a copy on another node, the controller could not start if a damaged entry followed its checkpoint.
         if let Some(hosted) = manager.hosted_replica(CONTROLLER_GROUP) {
             hosted.raft.log().request_checkpoint();
@@ -119,6 +123,18 @@ pub(super) async fn run(
                      start counting their age before until_ms"
                 );
             }
+        }
+    }
+}
+
+/// Gossip also names the leaders of partitions that this node does not host, and may arrive after their deletion.
+fn forget_leaders_of_deleted_partitions(manager: &ReplicaManager, controller: &Controller) {
+    let metadata = controller.metadata();
+    // Ids ascend, so a Raft group after the newest may be one that the metadata does not have yet.
+    let Some((newest, _)) = metadata.groups.get_max() else { return };
+    for group in controller.leaders().all().into_keys().take_while(|group| group < newest) {
+        if !metadata.groups.contains_key(&group) && !manager.is_hosted(group) {
+            controller.leaders().remove(group);
         }
     }
 }

@@ -37,6 +37,26 @@ async fn restarted_node_regains_leadership_of_the_partitions_it_led_before() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nodes_forget_the_leader_of_a_deleted_partition_that_they_did_not_host() {
+    run_local(async {
+        let world = World::with_config(3, 23, |config| config.retention.check_ms = 1_000).await;
+        let topics = [world.create_topic("alpha", 1, 1).await, world.create_topic("beta", 1, 1).await];
+        tokio::time::sleep(secs(8)).await;
+        let controller = world.node(0).controller();
+        let groups =
+            topics.map(|topic| controller.metadata().group_of(TopicPartition { topic, partition: 0 }).unwrap());
+        let known_by = |group| world.running_nodes().filter_map(|node| node.controller().leaders().get(group)).count();
+        assert_eq!(groups.map(known_by), [3, 3]);
+
+        let delete = highwater_broker::controller::machine::DeleteTopic { name: "alpha".parse().unwrap(), id: None };
+        controller.execute(Command::DeleteTopic(delete), secs(5)).await.unwrap();
+        tokio::time::sleep(secs(3)).await;
+        assert_eq!(groups.map(known_by), [0, 3]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_transfers_partition_leadership_during_graceful_shutdown() {
     run_local(async {
         let world = World::new(3, 29).await;

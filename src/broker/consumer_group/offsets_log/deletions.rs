@@ -11,6 +11,8 @@ use std::{collections::VecDeque, sync::Arc};
 
 /// The bytes of deletions that a replica remembers besides the newest: some 200 groups with ten offsets each.
 const BYTES_MAX: usize = 64 << 10;
+/// The age at which a deletion may be forgotten: a week. Kafka keeps these tombstones for a day by default.
+const AGE_MS_MAX: u64 = 7 * 86_400_000;
 
 #[derive(Default)]
 pub(super) struct Deletions {
@@ -58,8 +60,12 @@ impl Deletions {
             }
             _ => return,
         };
+        self.push(deletion);
+    }
 
-        while self.bytes > BYTES_MAX
+    fn push(&mut self, deletion: Deletion) {
+        let is_expired = |earlier: &Deletion| deletion.time_ms.saturating_sub(earlier.time_ms) > AGE_MS_MAX;
+        while (self.bytes > BYTES_MAX || self.latest.front().is_some_and(is_expired))
             && let Some(oldest) = self.latest.pop_front()
         {
             self.bytes -= oldest.size_bytes();
@@ -79,5 +85,20 @@ impl Deletions {
                 log.append(Record { offset: log.end(), timestamp_ms: *time_ms, group, kafka_id, change }, None);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deletion_of_a_group_is_forgotten_after_a_week() {
+        let mut deletions = Deletions::default();
+        for time_ms in [0, 1, AGE_MS_MAX + 1] {
+            let group = GroupName::from_static("billing");
+            deletions.push(Deletion { time_ms, group, kafka_id: None, partitions: [].into(), is_whole_group: true });
+        }
+        assert_eq!(Vec::from_iter(deletions.latest.iter().map(|deletion| deletion.time_ms)), [1, AGE_MS_MAX + 1]);
     }
 }

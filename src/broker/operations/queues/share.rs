@@ -36,6 +36,13 @@ type SessionKey = (String, GroupName, String);
 #[derive(Clone, Default)]
 pub(in crate::operations) struct ShareSessions(Arc<Mutex<BTreeMap<SessionKey, Weak<ShareSession>>>>);
 
+/// Removes the sessions that have ended, whenever their map has doubled or is full.
+fn forget_ended(sessions: &mut BTreeMap<SessionKey, Weak<ShareSession>>) {
+    if sessions.len().is_power_of_two() || sessions.len() >= limits::SHARE_SESSIONS_MAX {
+        sessions.retain(|_, session| session.upgrade().is_some_and(|session| !session.is_closed()));
+    }
+}
+
 /// One share consumer at this node.
 pub struct ShareSession {
     group: GroupName,
@@ -138,9 +145,7 @@ impl Broker {
             Some(session) => session,
             None if epoch != ShareSession::OPEN => return Ok(Err(ShareSessionError::NotFound)),
             None => {
-                if sessions.len() >= limits::SHARE_SESSIONS_MAX {
-                    sessions.retain(|_, session| session.upgrade().is_some_and(|session| !session.is_closed()));
-                }
+                forget_ended(&mut sessions);
                 if sessions.len() >= limits::SHARE_SESSIONS_MAX {
                     return Ok(Err(ShareSessionError::TooManySessions));
                 }
@@ -309,4 +314,19 @@ impl Broker {
 fn all_applied(response: Result<api::Settled, Refused>) -> Result<bool, Refused> {
     let api::SettledPartition { error, results } = response?.partitions.pop().unwrap_or_default();
     error.map_or_else(|| Ok(results.iter().all(|result| *result == SettleResult::Applied)), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ended_share_sessions_are_forgotten_long_before_the_limit() {
+        let mut sessions = BTreeMap::new();
+        for member in 0..100 {
+            forget_ended(&mut sessions);
+            sessions.insert((String::new(), GroupName::from_static("workers"), member.to_string()), Weak::new());
+        }
+        assert_eq!(sessions.len(), 1);
+    }
 }

@@ -6,13 +6,15 @@
 //! - Only compaction changes committed records. A window that it has reached since is not returned.
 
 use super::window::{EXTRACTED_BYTES_MAX, Window};
-use highwater_protocol::types::TopicPartition;
+use highwater_protocol::{clock, types::TopicPartition};
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    ops::Range,
+    ops::{Bound, Range},
     sync::Arc,
+    time::Duration,
 };
+use tokio::time::Instant;
 
 /// Smallest share of a reader, in bytes.
 pub(super) const SHARE_BYTES_MIN: usize = 2 << 10;
@@ -21,6 +23,8 @@ pub(super) const SHARE_BYTES_MIN: usize = 2 << 10;
 const WINDOWS_PER_READER: usize = 3;
 /// Number of requests after which a reader that made none of them may be forgotten.
 const READER_PERIOD_REQUESTS: u32 = 32_768;
+/// Time after which such a period ends on a node with fewer requests.
+const READER_PERIOD: Duration = Duration::from_secs(60);
 /// Estimated memory of a window's entries in the maps, in bytes.
 const ENTRY_BYTES: usize = 256;
 
@@ -45,6 +49,7 @@ pub(super) struct WindowCache {
     readers: BTreeSet<u64>,
     readers_in_previous_period: usize,
     requests_in_period: u32,
+    period_started: Instant,
 }
 
 impl WindowCache {
@@ -58,6 +63,7 @@ impl WindowCache {
             readers: BTreeSet::new(),
             readers_in_previous_period: 0,
             requests_in_period: 0,
+            period_started: clock::now(),
         }
     }
 
@@ -65,13 +71,34 @@ impl WindowCache {
     pub(super) fn register_reader(&mut self, id: u64) -> usize {
         self.requests_in_period += 1;
         if self.requests_in_period == READER_PERIOD_REQUESTS {
-            self.readers_in_previous_period = mem::take(&mut self.readers).len();
-            self.requests_in_period = 0;
+            self.start_period();
         }
         self.readers.insert(id);
 
         let readers = self.readers.len().max(self.readers_in_previous_period);
         (self.capacity_bytes / (readers * WINDOWS_PER_READER)).clamp(SHARE_BYTES_MIN, EXTRACTED_BYTES_MAX)
+    }
+
+    fn start_period(&mut self) {
+        self.readers_in_previous_period = mem::take(&mut self.readers).len();
+        self.requests_in_period = 0;
+        self.period_started = clock::now();
+    }
+
+    /// Forgets idle readers, the windows below each partition's `log_start`, and all of a partition that has none.
+    pub(super) fn prune(&mut self, log_start: impl Fn(TopicPartition) -> Option<u64>) {
+        if clock::now() >= self.period_started + READER_PERIOD {
+            self.start_period();
+        }
+
+        let mut after = Bound::Unbounded;
+        while let Some((&(partition, first), (window, _))) = self.windows.range((after, Bound::Unbounded)).next() {
+            if log_start(partition).is_none_or(|start| window.offsets.end <= start) {
+                self.remove((partition, first));
+            } else {
+                after = Bound::Excluded((partition, u64::MAX));
+            }
+        }
     }
 
     /// Returns a window that holds the record at `offset`, in a log that is compacted up to `compacted_end`.

@@ -26,7 +26,7 @@ use highwater_protocol::{
     api::{Lease, Refused},
     batch::Record,
     limits,
-    types::{GroupName, QueueMode},
+    types::{GroupName, QueueMode, TopicPartition},
 };
 use parking_lot::Mutex;
 use reader::{Log, Reader};
@@ -75,6 +75,11 @@ impl Default for RecordTableCache {
 impl RecordTableCache {
     pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self { windows: Arc::new(Mutex::new(WindowCache::new(bytes))), decode_lock: Arc::default() }
+    }
+
+    /// Frees what is cached of deleted records. `log_start` returns `None` for a partition that is not hosted.
+    pub fn prune(&self, log_start: impl Fn(TopicPartition) -> Option<u64>) {
+        self.windows.lock().prune(log_start);
     }
 
     /// Classifies consecutive records from the offset `from` on: at least one if there is one, at most 16,384, from

@@ -99,6 +99,36 @@ fn received_offsets(packed: &LeasedRecordsToSend) -> Vec<u64> {
 }
 
 #[tokio::test]
+async fn pruned_cache_keeps_only_the_windows_of_retained_records() {
+    let tables = RecordTableCache::default();
+    let batches = [batch_of(10, 30, Compression::None), batch_of(10, 30, Compression::None)];
+    let logs = [0, 1, 2].map(|partition| TestLog::new(partition, &batches));
+    for log in &logs {
+        for offset in [0, 10] {
+            deliver(&tables, log, &[lease(offset, offset + 1)], 1 << 20).await;
+        }
+    }
+
+    tables.prune(|partition| [Some(9), None, Some(10)][partition.partition as usize]);
+    let mut windows = tables.windows.lock();
+    let cached = logs.map(|log| [9, 19].map(|offset| windows.find(log.partition(), offset, 0).is_some()));
+    assert_eq!(cached, [[true, true], [false, false], [false, true]]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pruned_cache_takes_back_the_shares_of_idle_readers() {
+    let mut cache = WindowCache::new(1 << 20);
+    let shares: Vec<_> = (0..100).map(|reader| cache.register_reader(reader)).collect();
+    assert!(shares[99] < shares[0]);
+
+    for expected in [shares[99], shares[0]] {
+        tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+        cache.prune(|_| None);
+        assert_eq!(cache.register_reader(0), expected);
+    }
+}
+
+#[tokio::test]
 async fn round_robin_over_more_batches_than_the_cache_holds_rarely_reads_the_log() {
     const CAPACITY: usize = 1 << 20;
     for (partitions, compression) in [(60, Compression::Zstd), (200, Compression::None)] {

@@ -51,8 +51,8 @@ struct QueuedRequest {
 #[derive(Clone)]
 pub(crate) struct Pipeline {
     // The channel is unbounded in number but not in bytes: each partition has a window of batches, whose bytes hold
-    // permits.
-    queue: mpsc::UnboundedSender<QueuedRequest>,
+    // permits. Requests are boxed, because a channel keeps 64 or more slots once used.
+    queue: mpsc::UnboundedSender<Box<QueuedRequest>>,
     /// Bytes of in-flight requests in all pipelines of the connection.
     in_flight_bytes: Arc<AtomicUsize>,
 }
@@ -98,7 +98,7 @@ impl Pipeline {
         let (responder, receiver) = oneshot::channel();
         self.in_flight_bytes.fetch_add(body_len(&body), Relaxed);
         // A pipeline that has ended drops the sender, and the receiver sees the loss.
-        let _ = self.queue.send(QueuedRequest { message, body, responder });
+        let _ = self.queue.send(Box::new(QueuedRequest { message, body, responder }));
         receiver
     }
 
@@ -139,7 +139,7 @@ impl PipelineState {
 
 async fn write_requests(
     mut sender: Box<dyn FrameSender>,
-    mut requests: mpsc::UnboundedReceiver<QueuedRequest>,
+    mut requests: mpsc::UnboundedReceiver<Box<QueuedRequest>>,
     state: &Mutex<PipelineState>,
     request_sent: &Notify,
     in_flight_bytes: &AtomicUsize,
@@ -160,7 +160,8 @@ async fn write_requests(
                 state.last_progress = Some((clock::now(), in_flight_bytes.load(Relaxed)));
                 request_sent.notify_one();
             }
-            let to_frame = |QueuedRequest { message, body, responder }: QueuedRequest| {
+            let to_frame = |request: Box<QueuedRequest>| {
+                let QueuedRequest { message, body, responder } = *request;
                 let correlation = state.next_correlation;
                 state.next_correlation = correlation.wrapping_add(1);
                 state.in_flight.push_back(InFlightRequest { correlation, bytes: body_len(&body), responder });

@@ -118,7 +118,7 @@ impl FrameReservationQueue {
     }
 }
 
-/// A request whose response has not been sent yet.
+/// A request whose response has not been sent yet. It is boxed in its channel, which keeps 64 or more slots once used.
 pub(super) struct InFlightRequest {
     correlation: u32,
     kind: Kind,
@@ -163,7 +163,7 @@ pub(super) async fn read_requests(
     (admissions, pools): (FrameReservationQueue, Pools),
     throttle: &Throttle,
     connection_permits: Arc<Semaphore>,
-    pending: mpsc::UnboundedSender<InFlightRequest>,
+    pending: mpsc::UnboundedSender<Box<InFlightRequest>>,
     mut closed: watch::Receiver<bool>,
     mut handle: impl FnMut(Frame, Result<BytePermit, Refused>) -> Result<Option<PendingResponse>, ClientFault>,
 ) -> Result<(), ClientFault> {
@@ -179,13 +179,13 @@ pub(super) async fn read_requests(
             let kind = frame.message.kind();
             let received = clock::now();
             if let Some(response) = handle(frame, admissions.pop())? {
-                let _ = pending.send(InFlightRequest {
+                let _ = pending.send(Box::new(InFlightRequest {
                     correlation,
                     kind,
                     received,
                     response,
                     _request_permits: [stream_permit, connection_permit],
-                });
+                }));
             }
         }
     };
@@ -250,7 +250,7 @@ async fn next_response(waiting: &mut VecDeque<InFlightRequest>, metrics: &Metric
 /// connection must be closed.
 pub(super) async fn write_responses(
     mut sender: Box<dyn FrameSender>,
-    mut pending: mpsc::UnboundedReceiver<InFlightRequest>,
+    mut pending: mpsc::UnboundedReceiver<Box<InFlightRequest>>,
     mut pushes: mpsc::UnboundedReceiver<PushedDelivery>,
     (metrics, pools, throttle): (Metrics, Pools, &Throttle),
     on_written: impl Fn(u64),
@@ -276,7 +276,7 @@ pub(super) async fn write_responses(
                 batch.add_response(request, response);
             }
             request = pending.recv(), if more_requests => match request {
-                Some(request) => waiting.push_back(request),
+                Some(request) => waiting.push_back(*request),
                 None => more_requests = false,
             },
             else => return Ok(()),
@@ -284,7 +284,7 @@ pub(super) async fn write_responses(
 
         while batch.bytes < limits::WRITER_YIELD_BYTES {
             while let Ok(request) = pending.try_recv() {
-                waiting.push_back(request);
+                waiting.push_back(*request);
             }
             let Some((request, response)) = next_response(&mut waiting, &metrics).now_or_never() else { break };
             while let Ok(push) = pushes.try_recv() {

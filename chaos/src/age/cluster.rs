@@ -14,7 +14,7 @@ use highwater::{
 };
 use highwater_raft::{
     disk::Disk,
-    env::{Env, TaskSet},
+    env::{Env, TaskSet, supervisor},
     testing::{
         disk::SimLimits,
         network::{Hub, Timing},
@@ -104,6 +104,7 @@ impl Cluster {
 
     /// Frees the memory that only the simulation keeps of finished tasks.
     pub(super) fn forget_finished_tasks(&self) {
+        supervisor::testing::forget_finished();
         self.client_tasks.forget_finished();
         self.servers.borrow().iter().for_each(|server| server.tasks.forget_finished());
     }

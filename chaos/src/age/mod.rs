@@ -68,7 +68,7 @@ pub fn run(args: &Args, print: impl Fn(String)) -> anyhow::Result<bool> {
     let progress = ProgressBar::new(args.generations.into()).with_style(style);
     let report = age(&chosen, args.generations, args.seed, |finished| {
         progress.set_position(finished.into());
-        if progress.is_hidden() && finished.is_multiple_of(10) {
+        if progress.is_hidden() && finished.is_multiple_of(args.generations.div_ceil(25)) {
             eprintln!("generation {finished}/{}", args.generations);
         }
     });
@@ -188,7 +188,7 @@ mod tests {
     async fn keep_memory(mut life: Life) -> anyhow::Result<()> {
         let mut kept = Vec::new();
         while life.next().await.is_some() {
-            kept.extend((0..2_000).map(|_| vec![0_u8; 300]));
+            kept.extend((0..100).map(|_| vec![0_u8; 300]));
         }
         Ok(())
     }

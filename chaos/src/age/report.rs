@@ -9,10 +9,6 @@ use std::fmt;
 
 /// The fewest generations that can be compared.
 pub(super) const GENERATIONS_MIN: u32 = 12;
-/// The fewest generations whose first quarter fills the caches in memory.
-const WARM_GENERATIONS_MIN: usize = 100;
-/// The factor on the tolerances for memory in a shorter run, which therefore finds only large leaks.
-const SHORT_RUN_TOLERANCE_FACTOR: u64 = 16;
 
 /// What the nodes store.
 #[derive(Clone, Copy, Debug, Default)]
@@ -115,9 +111,6 @@ impl Trend {
 
         let limit = match limit {
             Limit::Early(thousandths) => early[quarter - 1] + early[quarter - 1] * thousandths / 1_000,
-            Limit::EarlyPlus(tolerance) if values.len() < WARM_GENERATIONS_MIN => {
-                early[quarter - 1] + SHORT_RUN_TOLERANCE_FACTOR * tolerance
-            }
             Limit::EarlyPlus(tolerance) => early[quarter - 1] + tolerance,
             Limit::Zero => 0,
         };

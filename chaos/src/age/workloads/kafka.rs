@@ -243,13 +243,19 @@ pub(super) async fn share_groups(mut life: Life) -> Result<()> {
             acknowledge_types: vec![ACCEPT],
         });
         let partitions = vec![message!(acknowledge::AcknowledgePartition { acknowledgement_batches: vec![batch] })];
-        let close_session = message!(wire::ShareAcknowledgeRequest {
+        let mut close_session = message!(wire::ShareAcknowledgeRequest {
             group_id: Some(GROUP.into()),
             member_id: Some(member.clone()),
             share_session_epoch: -1,
             topics: vec![message!(acknowledge::AcknowledgeTopic { topic_id, partitions })],
         });
-        kafka.call(2, close_session, |it| it.error_code).await?;
+        kafka.call(2, close_session.clone(), |it| it.error_code).await?;
+
+        // The search for the leader has opened sessions on other nodes, which would last as long as the connections.
+        close_session.topics.clear();
+        for stream in &mut kafka.streams {
+            exchange(stream, 2, &close_session).await?;
+        }
         kafka.call(1, heartbeat(-1), |it| it.error_code).await?;
     }
     Ok(())

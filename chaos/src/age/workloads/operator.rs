@@ -8,7 +8,7 @@ use super::{
 use crate::age::cluster::NODES;
 use anyhow::Result;
 use highwater::{
-    GroupName, NewQueue, NewTopic, NodeId, Position, Record, TopicName,
+    Client, GroupName, NewQueue, NewTopic, NodeId, Position, Record, TopicName,
     types::security::{
         Acl, EntityName, Operation, PatternType, Principal, QuotaEntity, QuotaKind, ResourceType, UserName,
     },
@@ -21,6 +21,7 @@ pub(super) async fn topics(mut life: Life) -> Result<()> {
     const WORKERS: GroupName = GroupName::from_static("workers");
     let client = life.cluster.connect().await?;
     let admin = client.admin();
+    open_all_pipelines(&client).await?;
 
     while let Some(generation) = life.next().await {
         let name: TopicName = generation.name("passing")?;
@@ -38,6 +39,19 @@ pub(super) async fn topics(mut life: Life) -> Result<()> {
         admin.alter_topic(&name, Vec::new(), 2).await?;
         admin.delete_topic(&name).await?;
     }
+    Ok(())
+}
+
+/// Fills a client's pool of streams for produce requests. A topic's random id selects one of 16 to each node, so one new
+/// topic in each generation would take hundreds of generations to fill it.
+async fn open_all_pipelines(client: &Client) -> Result<()> {
+    const WIDE: TopicName = topic("wide");
+    let partitions = 16 * u32::from(NODES);
+    client.admin().create_topic(NewTopic::new(WIDE).partitions(partitions).replication_factor(1)).await?;
+    for partition in 0..partitions {
+        client.publish(Record::new(WIDE, "value").partition(partition)).await?;
+    }
+    client.admin().delete_topic(&WIDE).await?;
     Ok(())
 }
 

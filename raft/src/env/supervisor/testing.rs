@@ -88,6 +88,16 @@ pub fn task_counts() -> BTreeMap<&'static str, (usize, usize)> {
     })
 }
 
+/// Frees the memory that this hook keeps of exited tasks.
+pub fn forget_finished() {
+    TASKS_BY_NAME.with_borrow_mut(|tasks| {
+        for NamedTasks { switches, .. } in tasks.values_mut() {
+            switches.retain(|switch| switch.strong_count() > 0);
+            switches.shrink_to_fit();
+        }
+    });
+}
+
 /// Registers a task under `name`, and wraps it so that it panics once it is killed.
 pub(super) fn killable<F: Future>(name: &'static str, task: F) -> impl Future<Output = F::Output> + use<F> {
     let switch = Arc::<KillSwitch>::default();

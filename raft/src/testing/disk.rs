@@ -9,6 +9,7 @@
 //! A *boot* is one run of the node's process, from its start to its crash. The *medium* is the storage that survives a
 //! power loss.
 
+pub(crate) mod content;
 mod decay;
 mod names;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use crate::{
     env::Env,
 };
 use bytes::Bytes;
+use content::Content;
 use futures_util::future::BoxFuture;
 use names::{ancestors, is_descendant, parent_directory};
 use parking_lot::{Mutex, MutexGuard};
@@ -119,6 +121,8 @@ struct DiskState {
     writes_to_fail: u32,
     reads_to_fail: u32,
     full: bool,
+    /// A lower bound of the free bytes, so that not every write has to add up all files.
+    free_bytes_min: u64,
     emfile_until: Option<tokio::time::Instant>,
     stall_until: Option<tokio::time::Instant>,
     sync_slowdown: Option<(String, u32)>,
@@ -149,13 +153,13 @@ pub struct Failures {
 #[derive(Clone, Debug)]
 pub struct DiskSnapshot {
     names: Names,
-    content: BTreeMap<u64, Vec<u8>>,
+    content: BTreeMap<u64, Content>,
 }
 
 #[derive(Default)]
 struct Inode {
-    current: Vec<u8>,
-    synced: Vec<u8>,
+    current: Content,
+    synced: Content,
     pending: Vec<FileChange>,
     /// Numbers of the blocks that were freed. A crash may bring their content back, but not their cost.
     holes: BTreeSet<u64>,
@@ -166,7 +170,7 @@ struct Inode {
 }
 
 impl Inode {
-    fn synced_with(content: Vec<u8>) -> Self {
+    fn synced_with(content: Content) -> Self {
         Self { current: content.clone(), synced: content, ..Self::default() }
     }
 
@@ -178,15 +182,15 @@ impl Inode {
     fn sync_changes(&mut self, count: usize) {
         for change in self.pending.drain(..count) {
             match change {
-                FileChange::Write(position, bytes) => write_into(&mut self.synced, position, &bytes),
-                FileChange::Length(len) => set_length(&mut self.synced, len),
+                FileChange::Write(position, bytes) => self.synced.write(position, &bytes),
+                FileChange::Length(len) => self.synced.set_len(len),
             }
         }
     }
 }
 
 enum FileChange {
-    Write(u64, Vec<u8>),
+    Write(u64, Content),
     Length(usize),
 }
 
@@ -218,29 +222,27 @@ impl DiskState {
         self.append_to_journal(|| Step::FolderSynced(directory.into()));
     }
 
+    /// Has the effect of `sync_names` on each directory in turn, in one pass over the changes.
+    fn sync_all_names(&mut self) {
+        let mut changes_by_directory = BTreeMap::<String, Vec<_>>::new();
+        for change in std::mem::take(&mut self.pending_names) {
+            match change.directories().into_iter().filter(|directory| self.names.has_directory(directory)).min() {
+                Some(directory) => changes_by_directory.entry(directory.into()).or_default().push(change),
+                None => self.pending_names.push(change),
+            }
+        }
+
+        for (directory, changes) in changes_by_directory {
+            changes.iter().for_each(|change| self.durable_names.apply(change));
+            self.append_to_journal(|| Step::FolderSynced(directory));
+        }
+    }
+
     fn append_to_journal(&mut self, step: impl FnOnce() -> Step) {
         if let Some(journal) = &mut self.journal {
             journal.push(step());
         }
     }
-}
-
-/// Writes `bytes` at `position` into a file's content; a gap between the old end and `position` is filled with zeros.
-pub(crate) fn write_into(content: &mut Vec<u8>, position: u64, bytes: &[u8]) {
-    let start = usize::try_from(position).expect("simulated files are small");
-    if content.len() == start {
-        return content.extend_from_slice(bytes);
-    }
-    if content.len() < start + bytes.len() {
-        content.resize(start + bytes.len(), 0);
-    }
-    content[start..start + bytes.len()].copy_from_slice(bytes);
-}
-
-/// Truncates a file's content or extends it with zeros. A new file gets zeroed pages, which take no memory until they are
-/// written.
-fn set_length(content: &mut Vec<u8>, len: usize) {
-    if content.is_empty() { *content = vec![0; len] } else { content.resize(len, 0) }
 }
 
 fn not_found(path: &str) -> io::Error {
@@ -261,7 +263,7 @@ impl SimDisk {
 
         let mut names = BTreeMap::new();
         for (inode, (path, content)) in (1..).zip(files) {
-            state.inodes.insert(inode, Inode::synced_with(content));
+            state.inodes.insert(inode, Inode::synced_with(content.into()));
             names.insert(path, inode);
             state.last_inode = inode;
         }
@@ -310,6 +312,7 @@ impl SimDisk {
         let mut state = self.state();
         state.incarnation += 1;
         state.frozen = false;
+        state.free_bytes_min = 0;
         state.stall_until = None;
 
         if lose_unsynced {
@@ -446,7 +449,7 @@ impl SimDisk {
     /// Returns a file's content as a read would see it; `None` when there is no such file.
     pub fn content(&self, path: &str) -> Option<Vec<u8>> {
         let state = self.state();
-        state.names.files.get(path).map(|id| state.inodes[id].current.clone())
+        state.names.files.get(path).map(|id| state.inodes[id].current.to_vec())
     }
 
     /// Simulates device latency; never completes once this boot has ended.
@@ -507,10 +510,10 @@ fn apply_power_loss(inode: &mut Inode, env: &Env) -> (u64, u64) {
     let mut torn = 0;
     for change in inode.pending.drain(..) {
         match change {
-            FileChange::Length(len) if env.random_below(2) == 0 => set_length(&mut inode.synced, len),
+            FileChange::Length(len) if env.random_below(2) == 0 => inode.synced.set_len(len),
             FileChange::Length(_) => {}
             FileChange::Write(position, bytes) => {
-                let kept = write_surviving_sectors(&mut inode.synced, position, &bytes, env);
+                let kept = write_surviving_sectors(&mut inode.synced, position, &bytes.to_vec(), env);
                 lost += bytes.len() as u64 - kept;
                 torn += u64::from(kept > 0 && kept < bytes.len() as u64);
             }
@@ -522,12 +525,12 @@ fn apply_power_loss(inode: &mut Inode, env: &Env) -> (u64, u64) {
 }
 
 /// Keeps none, all, a prefix or a random subset of a write's sectors; returns the bytes kept.
-fn write_surviving_sectors(content: &mut Vec<u8>, position: u64, bytes: &[u8], env: &Env) -> u64 {
+fn write_surviving_sectors(content: &mut Content, position: u64, bytes: &[u8], env: &Env) -> u64 {
     let mut kept = 0;
     match env.random_below(4) {
         0 => {}
         1 => {
-            write_into(content, position, bytes);
+            content.write(position, &Content::concat(&[bytes]));
             kept = bytes.len();
         }
         2 => {
@@ -535,13 +538,13 @@ fn write_surviving_sectors(content: &mut Vec<u8>, position: u64, bytes: &[u8], e
                 .expect("the length fits in usize")
                 / SECTOR_BYTES
                 * SECTOR_BYTES;
-            write_into(content, position, &bytes[..prefix_len]);
+            content.write(position, &Content::concat(&[&bytes[..prefix_len]]));
             kept = prefix_len;
         }
         _ => {
             for (i, sector) in bytes.chunks(SECTOR_BYTES).enumerate() {
                 if env.random_below(2) == 0 {
-                    write_into(content, position + (i * SECTOR_BYTES) as u64, sector);
+                    content.write(position + (i * SECTOR_BYTES) as u64, &Content::concat(&[sector]));
                     kept += sector.len();
                 }
             }
@@ -637,11 +640,7 @@ impl Disk for SimDisk {
                 state.append_to_journal(|| Step::Synced { inode, changes });
                 state.inode(inode).sync_changes(changes);
             }
-            for directory in std::iter::once(String::new()).chain(state.names.directories.clone()) {
-                if state.pending_names.iter().any(|change| change.is_in(&directory)) {
-                    state.sync_names(&directory);
-                }
-            }
+            state.sync_all_names();
             Ok(())
         })
     }
@@ -707,8 +706,7 @@ impl SimFile {
 
         let inode = state.inode(self.inode);
         let content = if is_direct && inode.pending.is_empty() { &inode.synced } else { &inode.current };
-        let start = usize::try_from(position).unwrap_or(usize::MAX).min(content.len());
-        let bytes = Bytes::copy_from_slice(&content[start..start.saturating_add(len).min(content.len())]);
+        let bytes = Bytes::from(content.read(position, len));
         state.bytes_read += bytes.len() as u64;
         Ok(bytes)
     }
@@ -717,10 +715,14 @@ impl SimFile {
         let mut state = self.disk.state();
         let len = state.inode(self.inode).current.len() as u64;
         let growth = new_len.saturating_sub(len);
-        if growth > 0 && (state.full || state.used_bytes() + growth > self.disk.limits.bytes) {
+        if growth > state.free_bytes_min {
+            state.free_bytes_min = self.disk.limits.bytes.saturating_sub(state.used_bytes());
+        }
+        if growth > 0 && (state.full || growth > state.free_bytes_min) {
             state.failures.full += 1;
             return Err(io::Error::new(io::ErrorKind::StorageFull, format!("simulated disk full: {}", self.path)));
         }
+        state.free_bytes_min -= growth;
         Ok(())
     }
 }
@@ -750,12 +752,13 @@ impl File for SimFile {
         Box::pin(async move {
             self.disk.simulate_latency(self.disk.limits.access_max).await;
             let mut state = self.disk.state();
+            state.free_bytes_min = 0;
             let inode = state.inode(self.inode);
             inode.current = inode.synced.clone();
             for change in &inode.pending {
                 match change {
-                    FileChange::Write(position, bytes) => write_into(&mut inode.current, *position, bytes),
-                    FileChange::Length(len) => set_length(&mut inode.current, *len),
+                    FileChange::Write(position, bytes) => inode.current.write(*position, bytes),
+                    FileChange::Length(len) => inode.current.set_len(*len),
                 }
             }
             Ok(())
@@ -764,13 +767,13 @@ impl File for SimFile {
 
     fn write_at<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            let mut bytes = parts.concat();
+            let mut bytes = Content::concat(parts);
             self.disk.hang_if_crashed().await;
 
             let fails = std::mem::replace(&mut self.disk.state().writes_to_fail, 0) > 0;
             if fails {
                 let sectors = self.disk.env.random_below((bytes.len() / SECTOR_BYTES) as u64 + 1);
-                bytes.truncate(usize::try_from(sectors).expect("the count fits in usize") * SECTOR_BYTES);
+                bytes.set_len(usize::try_from(sectors).expect("the count fits in usize") * SECTOR_BYTES);
             }
 
             // The write reaches the page cache immediately, so it may survive a crash that happens while the call
@@ -778,9 +781,9 @@ impl File for SimFile {
             self.check_capacity(position + bytes.len() as u64)?;
             {
                 let mut state = self.disk.state();
-                state.append_to_journal(|| Step::Wrote { inode: self.inode, position, bytes: bytes.clone().into() });
+                state.append_to_journal(|| Step::Wrote { inode: self.inode, position, bytes: bytes.to_vec().into() });
                 let inode = state.inode(self.inode);
-                write_into(&mut inode.current, position, &bytes);
+                inode.current.write(position, &bytes);
                 inode.note_written(position..position + bytes.len() as u64);
                 inode.pending.push(FileChange::Write(position, bytes));
             }
@@ -840,7 +843,7 @@ impl File for SimFile {
             state.append_to_journal(|| Step::Length { inode: self.inode, len });
             let inode = state.inode(self.inode);
             let len = usize::try_from(len).expect("simulated files are small");
-            set_length(&mut inode.current, len);
+            inode.current.set_len(len);
             inode.pending.push(FileChange::Length(len));
             Ok(())
         })

@@ -24,21 +24,16 @@ impl SimDisk {
     pub fn flip_cached_bit(&self, path: &str, byte: u64, bit: u8) {
         let mut state = self.state();
         let id = *state.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
-        let position = usize::try_from(byte).expect("the position fits in usize");
-        state.inode(id).current[position] ^= 1 << bit;
+        assert!(state.inode(id).current.flip_bit(byte, bit), "file {path} has no byte {byte}");
     }
 
     /// Flips one bit of a file, both on the medium and in the page cache.
     pub fn flip_bit(&self, path: &str, byte: u64, bit: u8) {
         let mut state = self.state();
         let id = *state.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
-        let position = usize::try_from(byte).expect("the position fits in usize");
         let inode = state.inode(id);
-        for bytes in [&mut inode.current, &mut inode.synced] {
-            if let Some(b) = bytes.get_mut(position) {
-                *b ^= 1 << bit;
-            }
-        }
+        inode.current.flip_bit(byte, bit);
+        inode.synced.flip_bit(byte, bit);
     }
 
     /// Makes each read of the sectors that hold these bytes fail, until they are written again.

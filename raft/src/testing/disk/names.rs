@@ -20,11 +20,16 @@ pub enum NameChange {
 impl NameChange {
     /// Whether a sync of the directory `path` makes this change durable.
     pub fn is_in(&self, path: &str) -> bool {
+        self.directories().contains(&path)
+    }
+
+    /// Returns the directories of the old and of the new name.
+    pub(super) fn directories(&self) -> [&str; 2] {
         match self {
             Self::Link(name, _) | Self::Unlink(name) | Self::MakeFolder(name) | Self::RemoveFolder(name) => {
-                parent_directory(name) == path
+                [parent_directory(name); 2]
             }
-            Self::Rename(from, to) => parent_directory(from) == path || parent_directory(to) == path,
+            Self::Rename(from, to) => [parent_directory(from), parent_directory(to)],
         }
     }
 }

@@ -4,7 +4,7 @@
 //! names since their directory's last sync a prefix survives. (A journalling file system writes names in order and data
 //! in any order.) A directory is a name in its parent; an empty directory is the same as none.
 
-use crate::testing::disk::{NameChange, Names, Step, write_into};
+use crate::testing::disk::{NameChange, Names, Step, content::write_into};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -38,8 +38,8 @@ pub(crate) async fn write_and_lose(cluster: &TestCluster, client: &Client) {
     let disk = cluster.disk(NodeId(1));
     for (path, _) in disk.files() {
         let content = disk.content(&path).unwrap_or_default();
-        for (position, _) in (0..).zip(content.windows(DOOMED.len())).filter(|(_, it)| *it == DOOMED.as_bytes()) {
-            disk.flip_bit(&path, position, 0);
+        for position in memchr::memmem::find_iter(&content, DOOMED) {
+            disk.flip_bit(&path, position as u64, 0);
         }
     }
 

@@ -1,5 +1,7 @@
 //! Helpers for tests of real processes: ports for their nodes, and waiting.
 
+#![allow(clippy::disallowed_methods, reason = "real processes run in wall-clock time")]
+
 use std::{
     net::{TcpListener, UdpSocket},
     sync::atomic::{AtomicU16, Ordering},

@@ -90,7 +90,7 @@ impl Builder {
         let local_tasks = tokio::task::LocalSet::new();
         // Clients and the connections that they open start local tasks, also from a task of `tokio::spawn`.
         let _context = local_tasks.enter();
-        local_tasks.block_on(&runtime, async move {
+        let run = async move {
             eprintln!("{self}");
             #[cfg(feature = "mirror")]
             super::mirrors::reset();
@@ -100,7 +100,9 @@ impl Builder {
             let _guard = ShutdownGuard(Rc::downgrade(&cluster.0));
             cluster.start_all().await;
             test(cluster.clone()).await
-        })
+        };
+        // With a box, the executor is compiled once instead of once for each test.
+        local_tasks.block_on(&runtime, futures_util::FutureExt::boxed_local(run))
     }
 }
 

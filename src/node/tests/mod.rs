@@ -232,7 +232,8 @@ fn values(served: &[ServedBatch]) -> Vec<String> {
 }
 
 async fn run_local<T>(test: impl Future<Output = T>) -> T {
-    LocalSet::new().run_until(test).await
+    // With a box, the executor is compiled once instead of once for each test.
+    LocalSet::new().run_until(futures_util::FutureExt::boxed_local(test)).await
 }
 
 #[tokio::test(start_paused = true)]

@@ -291,7 +291,8 @@ fn simulated_env() -> Env {
 }
 
 async fn run_local(test: impl Future<Output = ()>) {
-    LocalSet::new().run_until(test).await;
+    // With a box, the executor is compiled once instead of once for each test.
+    LocalSet::new().run_until(futures_util::FutureExt::boxed_local(test)).await;
 }
 
 async fn test_node() -> TestNode {

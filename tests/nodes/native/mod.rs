@@ -274,7 +274,7 @@ fn corrupt_record(cluster: &TestCluster, node: NodeId, value: &[u8]) {
     let disk = cluster.disk(node);
     for (path, _) in disk.files().into_iter().filter(|(path, _)| path.ends_with(".wal")) {
         let content = disk.content(&path).unwrap_or_default();
-        if let Some(position) = content.windows(value.len()).rposition(|window| window == value) {
+        if let Some(position) = memchr::memmem::find_iter(&content, value).last() {
             return disk.flip_bit(&path, position as u64, 2);
         }
     }

@@ -37,7 +37,8 @@ pub(super) fn simulate<T>(seed: u64, test: impl Future<Output = T>) -> T {
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
     let runtime = builder.build().unwrap();
-    tokio::task::LocalSet::new().block_on(&runtime, test)
+    // With a box, the executor is compiled once instead of once for each test.
+    tokio::task::LocalSet::new().block_on(&runtime, futures_util::FutureExt::boxed_local(test))
 }
 
 pub(super) struct World {

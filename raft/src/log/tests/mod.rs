@@ -106,7 +106,8 @@ impl TestNode {
 
 /// Runs `future` in a `LocalSet`, so that it can spawn tasks that are not `Send`.
 pub(super) async fn run_local<F: Future>(future: F) -> F::Output {
-    tokio::task::LocalSet::new().run_until(future).await
+    // With a box, the executor is compiled once instead of once for each test.
+    tokio::task::LocalSet::new().run_until(futures_util::FutureExt::boxed_local(future)).await
 }
 
 pub(super) async fn append(group: &Group, entries: Vec<Entry>) -> io::Result<()> {

@@ -193,5 +193,5 @@ proptest! {
 }
 
 fn cases() -> u32 {
-    if std::env::var_os("HIGHWATER_EXHAUSTIVE").is_some() { 3_000 } else { 40 }
+    highwater_raft::testing::search::size(40, 3_000).try_into().unwrap()
 }

@@ -188,7 +188,7 @@ async fn connection_quota_counts_connections_that_were_open_before_it_was_set() 
 
 #[tokio::test(start_paused = true)]
 async fn memory_stays_bounded_however_many_client_ids_leave_in_debt() {
-    let client_ids = if std::env::var_os("HIGHWATER_EXHAUSTIVE").is_some() { 1_000_000 } else { 45_000 };
+    let client_ids = highwater_raft::testing::search::size(45_000, 1_000_000);
     let fixture = Fixture::new(PER_CLIENT_ID, QuotaKind::ProduceBytes, 1_000);
     for n in 0..client_ids {
         assert!(is_admitted_at_once(&fixture.connect("a", &n.to_string()).unwrap().1, Kind::Produce, 10_000));

@@ -118,6 +118,10 @@ def _run(
     # The parts name the programs by their paths.
     os.environ.pop("CARGO_TARGET_DIR", None)
     os.environ["CARGO_TERM_COLOR"] = "never"
+    # With RUST_BACKTRACE, each error that a test expects would capture a backtrace.
+    os.environ.setdefault("RUST_LIB_BACKTRACE", "0")
+    # The compiler's allocator, jemalloc, causes far fewer page faults with huge pages.
+    os.environ.setdefault("MALLOC_CONF", "thp:always,metadata_thp:always")
 
     commit, changes = _describe_checkout(root)
     variables = sorted(item for item in os.environ.items() if item[0].startswith("HIGHWATER_"))

@@ -9,7 +9,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from runner.plan import Command, Framework, Part
@@ -64,6 +64,8 @@ class Executor:
         return result
 
     def _provide(self, tool: Tool, part: Part) -> bool:
+        # Other parts wait for the lock, so this does not run at low priority.
+        part = replace(part, is_background=False)
         with self._installing:
             if tool not in self._tools:
                 status, _ = self._shell(tool.probe, part)

@@ -17,8 +17,9 @@ TEST = "cargo test --locked --workspace"
 OPTIMIZED_TEST = f"cargo test {WORKSPACE} --profile quick"
 CHAOS = "target/quick/highwater-chaos"
 JOBS = '--jobs "$(nproc)"'
-# As users build it: an empty RUSTFLAGS overrides .cargo/config.toml, which the product must not depend on.
-LINT = "RUSTFLAGS= CARGO_TARGET_DIR=target/lints"
+# As users build it: RUSTFLAGS overrides .cargo/config.toml, which the product must not depend on. With the wrapper,
+# `cargo check` is `cargo clippy`, and `cargo doc` reuses its results instead of checking every crate again.
+LINT = "RUSTFLAGS='-D warnings' RUSTC_WORKSPACE_WRAPPER=clippy-driver CARGO_TARGET_DIR=target/lints"
 
 
 @dataclass(frozen=True)
@@ -85,13 +86,14 @@ def quick() -> list[Part]:
 
 def lints(options: Options) -> list[Part]:
     clippy = shell(
-        f"{LINT} cargo clippy {WORKSPACE} --all-targets -- -D warnings",
+        f"{LINT} cargo check {WORKSPACE} --all-targets --keep-going",
         # `--all-targets` leaves out a test that runs only by name.
-        f"{LINT} cargo clippy {WORKSPACE} --test cluster -- -D warnings",
+        f"{LINT} cargo check {WORKSPACE} --test cluster",
         lint_feature("client"),
     )
     api = [
-        Command(f"{LINT} RUSTDOCFLAGS='-D warnings' cargo doc {WORKSPACE} --no-deps"),
+        # An example brings in the dev-dependencies, so that all crates have the features that clippy has checked.
+        Command(f"{LINT} RUSTDOCFLAGS='-D warnings' cargo doc {WORKSPACE} --no-deps --lib --example embedded"),
         pytest(options, "tests/api", "HIGHWATER_RUSTDOC=target/lints/doc"),
     ]
     scripts = shell(
@@ -108,19 +110,20 @@ def lints(options: Options) -> list[Part]:
     ]
     package = shell("cargo package --locked --quiet --workspace --no-verify --allow-dirty")
 
-    parts = [
-        Part("lint-rust", "clippy", clippy, [*RUST, tools.CLIPPY]),
-        Part("api", "rustdoc, and the snapshot of the released API", api, [*RUST, *PYTHON]),
+    background = [
         Part("lint-scripts", "ruff, mypy, shellcheck and go vet", scripts, [*PYTHON, GO, debian("shellcheck")]),
+        Part("lint-rust", "clippy", clippy, [*RUST, tools.CLIPPY]),
+        Part("api", "rustdoc, and the snapshot of the released API", api, [*RUST, tools.CLIPPY, *PYTHON]),
+    ]
+    return [
+        *(replace(part, is_background=True) for part in background),
         Part("self-tests", "this runner, and the drivers of the comparisons", own_tests, [*PYTHON, GO]),
         Part("packages", "`cargo package`", package, RUST),
     ]
-    # Real nodes mostly wait, so these fill the idle cores.
-    return [replace(part, is_background=True) for part in parts]
 
 
 def lint_feature(feature: str) -> str:
-    return f"{LINT} cargo clippy --locked --no-default-features --features {feature} -- -D warnings"
+    return f"{LINT} cargo check --locked --no-default-features --features {feature}"
 
 
 def short_runs(options: Options) -> list[Part]:
@@ -133,6 +136,7 @@ def short_runs(options: Options) -> list[Part]:
         return Part(f"{Path(path).name}-short", about, [command], [*PYTHON, *needs], [] if options.binary else [BUILD])
 
     chaos = "target/debug/highwater-chaos"
+    aged = "--only retention --only groups --only queues --only kafka-share-groups"
     examples = [f"timeout 300 target/debug/examples/{file.stem}" for file in sorted(ROOT.glob("examples/*.rs"))]
     return [
         program("examples", "the programs in examples/", *examples),
@@ -143,7 +147,7 @@ def short_runs(options: Options) -> list[Part]:
         suite("interop/rocketmq", "RocketMQ's Java clients", *JAVA),
         suite("interop/jms", "a JMS client", *JAVA),
         suite("interop/archive", "tiered storage in a directory"),
-        program("ageing-short", "a few generations", f"{chaos} age --generations 12"),
+        program("ageing-short", "three years of four workloads", f"{chaos} age --generations 36 {aged}"),
         program("simulation-short", "two seeds", f"{chaos} sim --brief --subscriptions --seed 1 --runs 2 {JOBS}"),
     ]
 
@@ -237,7 +241,7 @@ def real_nodes(options: Options) -> list[Part]:
         suite(upgrade, "a rolling upgrade under load", name="upgrade", upgrades=True),
         suite("storage", "restarts, rebuilds and scrubs, at a small scale", upgrades=True),
         suite("console", "the console and the HTTP API", debian("chromium"), OPENSSL, CURL, name="console-browser"),
-        suite("interop/kafka", "Kafka's clients and their logins", *languages, KCAT, MICROMAMBA, name="kafka-clients"),
+        suite("interop/kafka", "Kafka's clients", *languages, *NAMESPACES, KCAT, MICROMAMBA, name="kafka-clients"),
         suite("interop/applications", "Streams, Connect and Spring", *JAVA, GO, name="kafka-applications"),
         suite("interop/offsets", "readers of __consumer_offsets", *JAVA, name="kafka-offsets"),
         suite("interop/tools", "Kafka's consoles, lag monitors and MirrorMaker 2", *JAVA, GO, OPENSSL),

@@ -53,7 +53,7 @@ class Part:
     # Parts without a level, which run only for the parts that name them here.
     builds: Sequence["Part"] = ()
     level: Level | None = None
-    # Runs at low priority, beside the later parts of its level.
+    # Runs at low priority beside the parts of `ci`, on the cores that they leave idle. It can have no builds.
     is_background: bool = False
 
     def is_named(self, word: str) -> bool:

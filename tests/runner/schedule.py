@@ -2,7 +2,7 @@
 
 import shutil
 from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 
 from runner.execute import Executor, Interrupted, show
@@ -34,15 +34,13 @@ def run_parts(parts: Sequence[Part], executor: Executor, journal: Store, history
             store.save(result)
 
     with suppress(Interrupted), ThreadPoolExecutor(1) as background:
-        jobs: list[Future[None]] = []
+        remaining = [part for part in parts if part.name not in results]
+        jobs = [background.submit(run, part) for part in remaining if part.is_background]
         # Builds run again, because their files may have been replaced since the interruption.
-        for part in with_builds([part for part in parts if part.name not in results]):
+        for part in with_builds([part for part in remaining if not part.is_background]):
             if part.level is Level.FULL:
                 wait(jobs)
-            if part.is_background:
-                jobs.append(background.submit(run, part))
-            else:
-                run(part)
+            run(part)
 
         for job in jobs:
             job.result()

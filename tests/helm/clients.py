@@ -119,7 +119,7 @@ class Client:
                 assert not producer.done(), f"a producer has ended: {producer.exception()}"
             return {record.split("-")[0] for record in self.acknowledged[start:]} == {"native", "kafka"}
 
-        wait_until("acknowledgements", has_both)
+        wait_until("acknowledgements", has_both, TIMEOUT_SECONDS)
 
     def verify_records(self) -> None:
         """Both protocols must return each acknowledged record as often as it was sent, and no other."""

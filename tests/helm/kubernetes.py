@@ -104,7 +104,7 @@ class Pod:
 
     def wait_until_ready(self) -> None:
         probes = ["startupProbe", "livenessProbe", "readinessProbe"]
-        wait_until(f"the probes of {self.name}", lambda: all(self.probe(name) for name in probes))
+        wait_until(f"the probes of {self.name}", lambda: all(self.probe(name) for name in probes), TIMEOUT_SECONDS)
 
     def run_hook(self) -> subprocess.CompletedProcess[str]:
         command = self.container.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command", ["true"])

@@ -186,7 +186,7 @@ def test_maintenance(cluster: Cluster) -> None:
     for id in cluster.pods:
         renewed = (client.files / f"highwater-certs/node-{id}.pem").read_text().strip()
         command = f"openssl s_client -connect highwater-{id}.highwater:9092"
-        wait_until("the new certificate", lambda: renewed in client.host.try_run(command).stdout)
+        wait_until("the new certificate", lambda: renewed in client.host.try_run(command).stdout, TIMEOUT_SECONDS)
     assert before == cluster.pods
 
     cluster.kill(1)

@@ -5,25 +5,23 @@ from pathlib import Path
 from typing import Any
 
 from harness import attempt, wait_until
-from harness.kafka import KafkaCluster
+from harness.kafka import KafkaNodes
 
 PASSWORD = "correct-horse-battery"
 
 
-def steady_cluster(nodes: int) -> KafkaCluster:
-    """Returns a cluster for cases that kill no node. On a busy machine, its nodes do not take each other for dead."""
-    cluster = KafkaCluster(nodes)
-    cluster.env["HIGHWATER__RAFT__SUSPICION_MS"] = "10000"
-    return cluster
+def steady_cluster(nodes: int) -> KafkaNodes:
+    """Returns a cluster for cases that kill no node. On a busy machine, its nodes are slower to suspect each other."""
+    return KafkaNodes(nodes, {"raft": {"suspicion_ms": 2_000}, "log": {"wal_file_bytes": 8 << 20}})
 
 
-def write_password(cluster: KafkaCluster) -> Path:
+def write_password(cluster: KafkaNodes) -> Path:
     file = cluster.directory / "password"
     file.write_text(PASSWORD)
     return file
 
 
-def enforce(cluster: KafkaCluster) -> list[str | Path]:
+def enforce(cluster: KafkaNodes) -> list[str | Path]:
     """Creates the topic `private`, and switches security on for good. Returns the arguments that log an administrator in."""
     cluster.create("private", 1)
     del cluster.admin
@@ -42,7 +40,7 @@ def check_history(checker: Path, path: Path, history: list[dict[str, Any]]) -> s
     return attempt([checker, "check", path])
 
 
-def run_chaos(cluster: KafkaCluster, logs: Path) -> None:
+def run_chaos(cluster: KafkaNodes, logs: Path) -> None:
     """Lets `highwater chaos` kill nodes for 25 s, beside a light load of its own."""
     load = "--partitions", "3", "--producers", "1", "--rate", "100"
     cluster.highwater("chaos", "--kill", "any", "--for", "25s", "--every", "6s", "--html", logs / "chaos.html", *load)

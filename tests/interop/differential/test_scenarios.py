@@ -6,13 +6,13 @@ docs/reference/differences.md lists the allowed differences. Each original is in
 import json
 import os
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
 
-from harness import DevCluster, Program, options
+from harness import Cluster, Program, options
 from harness.tools import RUNNER, compile_java
 from interop.cases import selected
 from interop.differential import originals
@@ -76,9 +76,7 @@ def observed(request: pytest.FixtureRequest, name: str) -> Observations:
     class_path = compile_java(originals.SOURCES / "pom.xml", name, RUNNER, *sources)
     with ExitStack() as stack:
         original = options.originals.get(name) or stack.enter_context(originals.start(name, logs / "original"))
-        cluster = stack.enter_context(closing(DevCluster(1, directory=logs / "highwater")))
-        cluster.env["HIGHWATER__RETENTION__CHECK_MS"] = "1000"
-        cluster.start()
+        cluster = stack.enter_context(Cluster(1, {"retention": {"check_ms": 1000}}, directory=logs / "highwater"))
         highwater = ",".join(cluster.address(1, kind) for kind in protocol.listeners)
 
         command = [*originals.java(logs, class_path), "-Drocketmq.client.rebalance.waitInterval=2000", "Lockstep"]

@@ -2,12 +2,11 @@
 
 The variable NODES holds the brokers' `amqp://` addresses, separated by commas.
 """
-import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 
 from harness import options
-from harness.kafka import KafkaCluster
+from harness.kafka import KafkaNodes
 from harness.tools import RUNNER, build_go, compile_java, example_of, install_node
 from interop.cases import Client
 
@@ -25,13 +24,12 @@ JAVA = {
 class Broker:
     addresses: list[str]
     # Absent for Artemis.
-    cluster: KafkaCluster | None = None
+    cluster: KafkaNodes | None = None
     name_server: str = ""
 
     @classmethod
-    def of(cls, cluster: KafkaCluster) -> "Broker":
-        nodes = tomllib.loads(cluster.cluster_file.read_text())["node"]
-        return cls([node["amqp"] for node in nodes], cluster, nodes[0]["rocketmq"])
+    def of(cls, cluster: KafkaNodes) -> "Broker":
+        return cls(cluster.addresses("amqp"), cluster, cluster.address(1, "rocketmq"))
 
     @property
     def urls(self) -> str:

@@ -2,12 +2,11 @@
 import json
 import socket
 import struct
-import tomllib
 from dataclasses import dataclass
 from typing import Any
 
 from harness import TIMEOUT, wait_until
-from harness.kafka import KafkaCluster
+from harness.kafka import KafkaNodes
 
 CREATE_TOPIC, GET_ROUTE, GET_CLUSTER, CREATE_GROUP = 17, 105, 106, 200
 
@@ -28,12 +27,11 @@ class Broker:
     name_servers: list[str]
     grpc: str
     # Absent for RocketMQ.
-    cluster: KafkaCluster | None = None
+    cluster: KafkaNodes | None = None
 
     @classmethod
-    def of(cls, cluster: KafkaCluster) -> "Broker":
-        nodes = tomllib.loads(cluster.cluster_file.read_text())["node"]
-        return cls([node["rocketmq"] for node in nodes], nodes[0]["rocketmq_grpc"], cluster)
+    def of(cls, cluster: KafkaNodes) -> "Broker":
+        return cls(cluster.addresses("rocketmq"), cluster.address(1, "rocketmq_grpc"), cluster)
 
     @property
     def env(self) -> dict[str, str]:

@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from harness import TIMEOUT, Program, run
-from harness.kafka import KafkaCluster
+from harness.kafka import KafkaNodes
 from interop.cases import assert_passed, each_case, selected, thread_pool
 from interop.rocketmq.brokers import Broker
 from interop.rocketmq.programs import SOURCES, install
@@ -71,14 +71,14 @@ def crc32c(text: str) -> int:
     return crc ^ 0xFFFFFFFF
 
 
-def write_with_other_protocols(cluster: KafkaCluster, topic: str) -> None:
+def write_with_other_protocols(cluster: KafkaNodes, topic: str) -> None:
     cluster.produce(topic, [{"key": "order-1", "value": "from-kafka", "headers": [("TAGS", b"paid"), ("region", b"eu")]}])
     line = cluster.directory / f"{topic}.txt"
     line.write_text("order-1|from-native\n")
     cluster.highwater("produce", topic, "--file", line, "--key-separator", "|", "-H", "TAGS=paid", "-H", "region=eu")
 
 
-def other_protocols_read(cluster: KafkaCluster, topic: str) -> None:
+def other_protocols_read(cluster: KafkaNodes, topic: str) -> None:
     records = map(json.loads, cluster.highwater("consume", topic, "--from", "earliest", "-o", "json"))
     (native,) = (it for it in records if it["value"] == "from-rocketmq")
     headers = {it["name"]: it["value"] for it in native["headers"]}
@@ -91,14 +91,14 @@ def other_protocols_read(cluster: KafkaCluster, topic: str) -> None:
         assert message.headers() == [(name, value.encode()) for name, value in headers.items()], message.headers()
 
 
-def commands_show_group(cluster: KafkaCluster, topic: str) -> None:
+def commands_show_group(cluster: KafkaNodes, topic: str) -> None:
     rows = cluster.highwater("group", "describe", topic)
     assert sum(row.startswith(f"{topic} ") for row in rows) == QUEUES, rows
     rows = cluster.highwater("why", f"{topic}/0:0")
     assert any(row.startswith(f"{topic} ") for row in rows), rows
 
 
-def commands_show_dead_letter(cluster: KafkaCluster, topic: str) -> None:
+def commands_show_dead_letter(cluster: KafkaNodes, topic: str) -> None:
     assert "poison" in "".join(cluster.highwater("dlq", "show", topic, "--group", topic)), "`dlq show` does not print the message"
 
 
@@ -124,19 +124,18 @@ def programs(request, broker):
         yield {name: pool.submit(run_client, name, cases) for name, cases in selected(request, test_case).items()}
 
 
-@pytest.mark.short
-@pytest.mark.usefixtures("programs")
-def test_guide(broker):
-    with install("java-5").start(broker, broker.name_servers[0], main="Orders") as program:
-        received = sorted(re.findall(r"^received .*", program.finish(), re.M))
-    assert received == [f"received order {number}" for number in (1, 2, 3)], received
-
-
 @each_case(CASES, SHORT, HIGHWATER_ONLY)
 def test_case(broker, programs, name, case):
     assert_passed(programs[name].result(), case)
     if broker.cluster and name.startswith("java") and case in CHECKS:
         CHECKS[case](broker.cluster, topic_of(name, case))
+
+
+@pytest.mark.short
+def test_guide(broker):
+    with install("java-5").start(broker, broker.name_servers[0], main="Orders") as program:
+        received = sorted(re.findall(r"^received .*", program.finish(), re.M))
+    assert received == [f"received order {number}" for number in (1, 2, 3)], received
 
 
 @pytest.mark.parametrize("tool", ["MqAdmin", "Dashboard"])

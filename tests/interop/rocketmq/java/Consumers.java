@@ -2,6 +2,7 @@ import java.util.*;
 import java.util.concurrent.*;
 import org.apache.rocketmq.client.consumer.*;
 import org.apache.rocketmq.client.consumer.listener.*;
+import org.apache.rocketmq.client.impl.MQClientManager;
 import org.apache.rocketmq.common.message.*;
 import org.apache.rocketmq.remoting.protocol.heartbeat.MessageModel;
 
@@ -36,6 +37,8 @@ class Consumers extends Remoting {
         var consumer = litePullConsumer(topic);
         consumer.setAutoCommit(false);
         consumer.start();
+        // Requests for offsets have a timeout of their own, 6 s, which `configure` cannot set.
+        MQClientManager.getInstance().getOrCreateMQClientInstance(consumer).getMQAdminImpl().setTimeoutMillis(20_000);
         var queues = consumer.fetchMessageQueues(topic);
         equal(QUEUES, queues.size());
         var first = queues.stream().filter(it -> it.getQueueId() == 0).findFirst().orElseThrow();

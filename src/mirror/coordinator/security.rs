@@ -73,6 +73,10 @@ impl Copier {
                 (Some(own), true) if *own == change => {}
                 (Some(own), false) if *own == change => steps.push(Step::Own(key, None)),
                 (Some(_), false) => self.conflicts += 1,
+                // The source has revoked it and used its id again. Unlike a password, it cannot be overwritten.
+                (Some(own @ (SecurityChange::CreateAccessKey(_) | SecurityChange::CreateToken(_))), true) => {
+                    steps.extend([Step::Own(key.clone(), own.removal()), Step::Own(key, Some(change))]);
+                }
                 _ => steps.push(Step::Own(key, Some(change))),
             }
         }

@@ -13,7 +13,7 @@ use highwater_protocol::{
         security::{Quota, QuotaScope},
     },
 };
-use std::{cmp::Reverse, collections::HashMap};
+use std::{cmp::Reverse, collections::BTreeMap};
 
 impl Operations {
     pub(crate) async fn identity(&self, _: Nothing) -> Result<Identity> {
@@ -115,18 +115,23 @@ impl Operations {
     }
 
     pub(crate) async fn users(&self, query: ListQuery) -> Result<UserList> {
-        let list = self.admin.users().await?;
-        let mut counts: HashMap<&str, (u64, u64)> = HashMap::new();
-        list.tokens.iter().for_each(|token| counts.entry(token.user.as_str()).or_default().0 += 1);
-        list.access_keys.iter().for_each(|key| counts.entry(key.user.as_str()).or_default().1 += 1);
+        let (items, paging) = query.select(self.all_users().await?.into_values(), |user| user.name.clone())?;
+        Ok(UserList { items, paging })
+    }
 
-        let (page, paging) = query.select(&list.users, |user| user.name.to_string())?;
-        let items = page.into_iter().map(|user| {
-            let (tokens, access_keys) = counts.get(user.name.as_str()).copied().unwrap_or_default();
-            let has_password = !user.credentials.is_empty();
-            UserView { name: user.name.to_string(), disabled: user.disabled, has_password, tokens, access_keys }
-        });
-        Ok(UserList { items: items.collect(), paging })
+    /// Returns the users that have a credential of any kind, or are disabled.
+    async fn all_users(&self) -> Result<BTreeMap<UserName, UserView>> {
+        let list = self.admin.users().await?;
+        let mut views = BTreeMap::<_, UserView>::new();
+        for user in list.users {
+            let view = views.entry(user.name).or_default();
+            view.disabled = user.disabled;
+            view.has_password = !user.credentials.is_empty();
+        }
+        list.tokens.into_iter().for_each(|token| views.entry(token.user).or_default().tokens += 1);
+        list.access_keys.into_iter().for_each(|key| views.entry(key.user).or_default().access_keys += 1);
+        views.iter_mut().for_each(|(name, view)| view.name = name.to_string());
+        Ok(views)
     }
 
     pub(crate) async fn set_user(&self, input: SetUser) -> Result<Done> {
@@ -146,7 +151,7 @@ impl Operations {
     pub(crate) async fn delete_user(&self, input: DeleteUser) -> Result<Done> {
         let user: UserName = input.user.parse()?;
         check_confirmed(Some(&input.confirm), user.as_str())?;
-        if !self.admin.users().await?.users.iter().any(|it| it.name == user) {
+        if !self.all_users().await?.contains_key(&user) {
             return Err(Error::not_found(format!("user {user} does not exist"), "check the name"));
         }
         self.admin.delete_user(&user).await?;

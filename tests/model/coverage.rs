@@ -1,5 +1,5 @@
-//! Checks that no request is forgotten: the fixed seeds must make each one that the product serves, unless it has a
-//! reason here.
+//! Checks that no request is forgotten: the fixed seeds or `rare-requests.script` must make each one that the product
+//! serves, unless it has a reason here.
 
 use crate::{
     spec::record::Protocol::{self, *},
@@ -17,9 +17,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const HEALTH: &str = "reports on nodes, disks or clients, which the model does not have";
 const REPAIR: &str = "needs lost or damaged replicas, which are the subject of the simulation";
-const MIRRORS: &str = "concerns mirrors, which are checked after a script and not in its steps";
+const MIRRORS: &str = "concerns mirrors, which a script operates through `Admin`, on connections that note no requests";
 const ARCHIVE: &str = "concerns where records are stored, which must make no difference to a script";
-const LOGINS: &str = "logs in, or manages users, credentials or quotas; a script's users are fixed, and have no quotas";
 const REPLIES: &str = "concerns reply destinations, which store nothing";
 const DISCOVERY: &str = "returns only addresses, versions or constants; a script's clients know their nodes";
 const MEMBERS: &str = "concerns the live members of a group, and a script's members leave within their step";
@@ -30,7 +29,7 @@ const UNMODELLED: &str = "is not in the model yet, and has hand-written tests";
 
 /// The requests that scripts do not make, separated by commas. Kafka's and Remoting's are given by their codes.
 const EXEMPT: &[(Protocol, &str, &str)] = &[
-    (Native, "ClusterStatus, DescribeHealth, SafeToStop, ReadClocks, ReadStatistics, ListClients", HEALTH),
+    (Native, "ClusterStatus, DescribeHealth, SafeToStop, ReadClocks, ReadStatistics", HEALTH),
     (Native, "ReadActivity, ReadTopicSizes, InspectTopic, CloseConnections", HEALTH),
     (Native, "DescribeStorage, PlanRepair, Repair, StartScrub, SetThrottle", REPAIR),
     (Native, "AlterMirror, DescribeMirrors, ReadMirrorSource, CompareMirror, MirrorOffsets", MIRRORS),
@@ -38,13 +37,11 @@ const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Http, "POST /mirrors/{mirror}/pause, POST /mirrors/{mirror}/resume", MIRRORS),
     (Http, "POST /mirrors/{mirror}/promote, POST /mirrors/{mirror}/resync", MIRRORS),
     (Native, "DescribeArchive, RestoreCluster", ARCHIVE),
-    (Native, "DescribeSecurity, ListUsers, ListQuotas, ListStorageQuotas", LOGINS),
     (Native, "OpenReplyDestination, ReceiveReplies, SendReply, CloseReplyDestination", REPLIES),
     (Native, "RegisterMember, ReadGroup, ConfigureGroup, CommitUnfenced", FOR_GATEWAYS),
     (Native, "LockPartitions, UnlockPartitions, Unsubscribe", MEMBERS),
     (Kafka, "10, 18, 60, 74", DISCOVERY),
     (Kafka, "15, 69, 76, 77", MEMBERS),
-    (Kafka, "17, 36, 48, 49, 50, 51", LOGINS),
     (Kafka, "23, 43", LEADERS),
     (Kafka, "34, 35, 55, 61", HEALTH),
     (Kafka, "27, 65, 90, 91, 92", UNMODELLED),
@@ -60,7 +57,6 @@ const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Http, "GET /clients, GET /cluster, GET /cluster/history, GET /cluster/partitions", HEALTH),
     (Http, "DELETE /clients, GET /cluster/nodes, GET /activity, GET /topics/{topic}/history", HEALTH),
     (Http, "GET /topics/{topic}/readers, GET /topics/{topic}/settings, GET /queues/{topic}/{queue}/history", HEALTH),
-    (Http, "GET /identity, GET /users, PUT /users/{user}, DELETE /users/{user}, GET /quotas, PUT /quotas", LOGINS),
     (Http, "PUT /queues/{topic}/{queue}", UNMODELLED),
 ];
 

@@ -18,19 +18,27 @@ mod script;
 mod spec;
 mod testbed;
 
+use highwater_raft::testing::search::chosen_seeds;
 use parking_lot::Mutex;
 use run::{Failure, run};
 use script::Script;
-use std::{env, fs, ops::Range, path::Path, thread};
+use std::{
+    env, fs,
+    io::{self, Write as _},
+    ops::Range,
+    path::Path,
+    thread,
+};
 use testbed::Requests;
 
+const SAVED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/model/scripts");
 const FIXED_SEEDS: Range<u64> = 0..28;
 /// The number of runs that shrinking may take, unless `HIGHWATER_MODEL_SHRINK` says otherwise.
 const SHRINK_RUNS: usize = 100;
 /// The number of trace lines in a report.
 const TRACE_LINES: usize = 12;
 
-/// `HIGHWATER_MODEL_SEEDS=FIRST..END` selects other seeds.
+/// `HIGHWATER_SEEDS=FIRST..END` selects other seeds.
 #[test]
 fn generated_scripts_agree_with_the_model_and_make_every_request() {
     let (chosen, requests) = (chosen_seeds(), Requests::default());
@@ -38,6 +46,8 @@ fn generated_scripts_agree_with_the_model_and_make_every_request() {
     let failures = in_parallel(chosen.clone().unwrap_or(FIXED_SEEDS), |seed| check_seed(seed, &requests));
     assert!(failures.is_empty(), "{} seeds disagree with the model:\n{}", failures.len(), failures.join("\n"));
     if chosen.is_none() {
+        let rare = Script::parse(&fs::read_to_string(format!("{SAVED}/rare-requests.script")).unwrap()).unwrap();
+        run(&rare, &requests).map_err(|failure| failure.error).unwrap();
         coverage::check(&requests.lock());
         assert!(run::has_evicted(), "no script has had records that are only in the bucket");
     }
@@ -46,23 +56,19 @@ fn generated_scripts_agree_with_the_model_and_make_every_request() {
 /// `HIGHWATER_MODEL_SCRIPT=FILE` selects another script.
 #[test]
 fn saved_scripts_agree_with_the_model() {
-    let saved = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/model/scripts")).unwrap();
+    let saved = fs::read_dir(SAVED).unwrap();
     let paths = match env::var_os("HIGHWATER_MODEL_SCRIPT") {
         Some(path) => vec![path.into()],
         None => saved.map(|entry| entry.unwrap().path()).collect(),
     };
 
     let failures = in_parallel(paths.into_iter(), |path| {
-        let script = match fs::read_to_string(&path).map_err(Into::into).and_then(|text| Script::parse(&text)) {
-            Ok(script) => script,
-            Err(error) => return Some(format!("cannot read {}: {error:#}", path.display())),
-        };
-        run(&script, &Requests::default()).err().map(|failure| report(&path, &failure))
+        check_saved(&path).unwrap_or_else(|error| Some(format!("cannot read {}: {error:#}", path.display())))
     });
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// `HIGHWATER_MODEL_SEEDS=FIRST..END` selects other seeds.
+/// `HIGHWATER_SEEDS=FIRST..END` selects other seeds.
 #[test]
 fn copies_of_a_record_are_never_easier_to_reach_than_the_record() {
     let check = |seed| run::check_copies(seed).err().map(|error| format!("seed {seed}: {error:#}"));
@@ -70,12 +76,28 @@ fn copies_of_a_record_are_never_easier_to_reach_than_the_record() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-fn chosen_seeds() -> Option<Range<u64>> {
-    let seeds = env::var("HIGHWATER_MODEL_SEEDS").ok()?;
-    let (first, end) = seeds.split_once("..").expect("seeds are given as FIRST..END");
-    let seeds = first.parse().unwrap()..end.parse().unwrap();
-    assert!(!Range::is_empty(&seeds), "the range of seeds is empty");
-    Some(seeds)
+/// Runs a saved script, and returns a report if it fails. One with the comments `# fault: FAULT` and `# error: TEXT`
+/// must fail at its last step instead, with that text in its error.
+fn check_saved(path: &Path) -> anyhow::Result<Option<String>> {
+    let text = fs::read_to_string(path)?;
+    let script = Script::parse(&text)?;
+    let comment = |prefix| text.lines().find_map(|line| line.strip_prefix(prefix));
+    let is_expected = |failure: &Failure| {
+        failure.step + 1 == script.steps.len()
+            && comment("# error: ").is_some_and(|error| format!("{:#}", failure.error).contains(error))
+    };
+
+    Ok(match (run(&script, &Requests::default()), comment("# fault: ")) {
+        (Ok(()), None) => None,
+        (Ok(()), Some(_)) => Some(format!("{} passes; remove its fault and its error", path.display())),
+        (Err(failure), Some(fault)) if is_expected(&failure) => {
+            // Unlike `eprintln`, this is not captured.
+            let line = format!("\nexpected failure: {}: {fault}\n", path.file_stem().unwrap().display());
+            io::stderr().write_all(line.as_bytes())?;
+            None
+        }
+        (Err(failure), _) => Some(report(path, &failure)),
+    })
 }
 
 /// Runs a seed's script. If that fails, saves a shorter script that does too, and returns a report.

@@ -14,7 +14,7 @@ use highwater::{
 };
 use highwater_gateway::Gateway;
 use parking_lot::Mutex;
-use std::{cell::Cell, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::sleep;
 
 /// The interval of retention and compaction.
@@ -45,6 +45,8 @@ pub enum Manner {
     Unconfirmed,
     /// The request is made without each of the rights that it needs, and then with exactly those.
     FewestRights,
+    /// The user has all rights, except on one of the request's topics.
+    PartlyForbidden,
 }
 
 pub struct Testbed {
@@ -53,7 +55,9 @@ pub struct Testbed {
     pub requests: Requests,
     /// How many records the current request must get at least.
     pub expected_records: Cell<usize>,
-    next_number: Cell<u64>,
+    next_number: Rc<Cell<u64>>,
+    /// Whether the cluster was started as the mirror of another.
+    pub is_second: bool,
 }
 
 impl Call {
@@ -76,8 +80,28 @@ impl Testbed {
             call: Cell::new(Call::ADMIN),
             requests,
             expected_records: Cell::new(0),
-            next_number: Cell::new(1),
+            next_number: Rc::new(Cell::new(1)),
+            is_second: false,
         }
+    }
+
+    /// Returns the testbed of a second cluster.
+    pub fn beside(&self, cluster: TestCluster) -> Self {
+        Self { next_number: self.next_number.clone(), is_second: true, ..Self::new(cluster, self.requests.clone()) }
+    }
+
+    /// Returns the number by which mirrors dial a node.
+    pub fn address_of(&self, node: u32) -> u32 {
+        if self.is_second { 100 + node } else { node }
+    }
+
+    pub fn stop(&self, node: u32, loses_power: bool) {
+        if loses_power {
+            self.cluster.lose_power(NodeId(node))
+        } else {
+            self.cluster.kill(NodeId(node))
+        }
+        highwater_node::testing::mirrors::dialer().cut(self.address_of(node));
     }
 
     pub fn now_ms(&self) -> u64 {
@@ -137,13 +161,18 @@ impl Testbed {
 
 /// Returns a client of a listener that has shown a user's certificate.
 pub fn identity(user: User) -> auth::Caller {
-    let login = Login::assumed(user.name().parse().unwrap(), Proof::Certificate, None);
-    let listener = auth::Caller::for_listener(([127, 0, 0, 1], 7_425).into(), true);
+    with_certificate(user.name(), "127.0.0.1")
+}
+
+pub fn with_certificate(user: &str, host: &str) -> auth::Caller {
+    let login = Login::assumed(user.parse().unwrap(), Proof::Certificate, None);
+    auth::Caller { certificate: Some(user.into()), login: Some(login), ..anonymous(host) }
+}
+
+pub fn anonymous(host: &str) -> auth::Caller {
     auth::Caller {
-        address: "127.0.0.1:50000".into(),
-        certificate: Some(user.name().into()),
-        login: Some(login),
-        ..listener
+        address: format!("{host}:50000"),
+        ..auth::Caller::for_listener(([127, 0, 0, 1], 7_425).into(), true)
     }
 }
 

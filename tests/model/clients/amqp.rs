@@ -70,6 +70,11 @@ fn to_stored(Received { message, .. }: &Received) -> Stored {
     Stored { position: None, timestamp: None, record }
 }
 
+fn to_delivery(lease: LeaseId, received: &Received) -> Delivery {
+    let attempt = Some(u64::from(received.message.delivery_count) + 1);
+    Delivery { lease, stored: to_stored(received), attempt, failures: None }
+}
+
 impl Amqp {
     pub fn new(bed: &Rc<Testbed>) -> Self {
         let (sessions, unsettled, transactions) = Default::default();
@@ -146,6 +151,16 @@ impl Amqp {
         Ok(())
     }
 
+    /// Settles messages of the subscriber, and returns those that are available then.
+    pub async fn settle_and_drain(&mut self, verdicts: &[(LeaseId, Verdict)]) -> Answer<Vec<Delivery>> {
+        let session = self.session("subscriber").await;
+        for (delivery, verdict) in verdicts {
+            session.settle((*delivery).try_into().unwrap(), outcome(*verdict), None).await;
+        }
+        let received = session.drain(self.subscriber.unwrap(), 1_000).await.map_err(refusal)?;
+        Ok(received.iter().map(|received| to_delivery(received.id.into(), received)).collect())
+    }
+
     pub async fn unsubscribe(&mut self, name: &str) -> Answer {
         let session = self.session("unsubscribe").await;
         let (name, desired_capabilities) = (format!("{name}|global"), vec!["global".into()]);
@@ -201,8 +216,8 @@ impl Client for Amqp {
 
         let mut deliveries = Vec::new();
         for received in session.drain(link, request.max.try_into().unwrap()).await.map_err(refusal)? {
-            let (lease, attempt) = (self.bed.next_number(), Some(u64::from(received.message.delivery_count) + 1));
-            deliveries.push(Delivery { lease, stored: to_stored(&received), attempt, failures: None });
+            let lease = self.bed.next_number();
+            deliveries.push(to_delivery(lease, &received));
             self.unsettled.insert(lease, (self.bed.user(), Unsettled { link, delivery: received.id }));
         }
         if deliveries.is_empty() {

@@ -27,9 +27,11 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Spawner {
     }
 }
 
+pub type Sender = SendRequest<axum::body::Body>;
+
 pub struct Grpc {
     bed: Rc<Testbed>,
-    senders: BTreeMap<(User, u32), SendRequest<axum::body::Body>>,
+    senders: BTreeMap<(User, u32), Sender>,
     /// The topic, the group and the receipt handle of each lease.
     receipts: BTreeMap<LeaseId, (String, String, String)>,
     /// The topics and the ids of each transaction's half messages.
@@ -50,6 +52,7 @@ fn check(status: Option<&Status>) -> Answer {
         20_000 | 30_000 | 40_401 => return Ok(()),
         40_013 => Reason::Lost,
         40_000..40_100 | 41_300..41_400 => Reason::Invalid,
+        42_900 => Reason::Busy,
         40_300 => Reason::Denied,
         40_400..40_500 => Reason::NotFound,
         _ => Reason::Unexpected,
@@ -81,36 +84,48 @@ pub fn encode(message: &Message, kind: i32) -> proto::Message {
     }
 }
 
+pub async fn connect(stream: tokio::io::DuplexStream) -> Sender {
+    let (sender, connection) = http2::handshake(Spawner, hyper_util::rt::TokioIo::new(stream)).await.unwrap();
+    tokio::task::spawn_local(async { drop(connection.await) });
+    sender
+}
+
+/// Makes a call, and returns the messages of its response.
+pub async fn exchange<R: prost::Message + Default>(
+    sender: &mut Sender,
+    method: &str,
+    metadata: &[(&str, String)],
+    request: impl prost::Message,
+) -> anyhow::Result<Vec<R>> {
+    let message = request.encode_to_vec();
+    let body = [&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat();
+    let request = hyper::Request::post(format!("http://node/apache.rocketmq.v2.MessagingService/{method}"));
+    let request = metadata.iter().fold(request, |request, (name, value)| request.header(*name, value));
+    let response = sender.send_request(request.header("content-type", "application/grpc").body(body.into())?).await?;
+
+    let mut bytes: Bytes = axum::body::to_bytes(axum::body::Body::new(response.into_body()), usize::MAX).await?;
+    let mut messages = Vec::new();
+    while bytes.has_remaining() {
+        let (_is_compressed, length) = (bytes.get_u8(), bytes.get_u32());
+        messages.push(R::decode(bytes.split_to(length as usize)).unwrap());
+    }
+    Ok(messages)
+}
+
 impl Grpc {
     pub fn new(bed: &Rc<Testbed>) -> Self {
         Self { bed: bed.clone(), senders: BTreeMap::new(), receipts: BTreeMap::new(), transactions: BTreeMap::new() }
     }
 
-    /// Makes a call, and returns the messages of its response.
     async fn call<R: prost::Message + Default>(&mut self, method: &str, request: impl prost::Message) -> Vec<R> {
         self.bed.note_request(Protocol::Grpc, method);
         let endpoint @ (user, node) = self.bed.endpoint();
         if self.senders.get(&endpoint).is_none_or(SendRequest::is_closed) {
             let stream = self.bed.gateway(node).connect_rocketmq_grpc_as(identity(user), false);
-            let (sender, connection) = http2::handshake(Spawner, hyper_util::rt::TokioIo::new(stream)).await.unwrap();
-            tokio::task::spawn_local(async { drop(connection.await) });
-            self.senders.insert(endpoint, sender);
+            self.senders.insert(endpoint, connect(stream).await);
         }
-
-        let message = request.encode_to_vec();
-        let body = [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), &message].concat();
-        let request = hyper::Request::post(format!("http://node/apache.rocketmq.v2.MessagingService/{method}"));
-        let request = request.header("content-type", "application/grpc").header("x-mq-client-id", "client@1");
-        let response = self.senders.get_mut(&endpoint).unwrap().send_request(request.body(body.into()).unwrap()).await;
-
-        let body = axum::body::Body::new(response.unwrap().into_body());
-        let mut bytes: Bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap();
-        let mut messages = Vec::new();
-        while bytes.has_remaining() {
-            let (_is_compressed, length) = (bytes.get_u8(), bytes.get_u32());
-            messages.push(R::decode(bytes.split_to(length as usize)).unwrap());
-        }
-        messages
+        let metadata = [("x-mq-client-id", "client@1".into())];
+        exchange(self.senders.get_mut(&endpoint).unwrap(), method, &metadata, request).await.unwrap()
     }
 
     /// Makes a call whose response has only a status.

@@ -2,7 +2,10 @@
 
 use super::{
     Client, by_topic, group_by,
-    native::convert::{acl_of_words, acl_words},
+    native::{
+        convert::{acl_of_words, acl_words},
+        security::{limit_of_word, limit_words},
+    },
 };
 use crate::{
     spec::{
@@ -10,9 +13,11 @@ use crate::{
         dead_letters::Disposal,
         leases::{Acquire, Delivery, LeaseId, Verdict},
         logic::{Answer, Reason},
+        logins::{Account, Credential, UserChange},
         moves::Moves,
         producing::{Message, Receipt},
         queues::{FIGURES, Figures},
+        quotas::{Entity, QuotaChange, Quotas},
         reading::{Offsets, Position, Read, Search},
         record::{Protocol, Record, Stored},
         settings::{Change, Settings},
@@ -85,7 +90,17 @@ impl Http {
     }
 
     /// Makes a request. `route` is as in the API's description, and `fields` include those of its path.
-    pub async fn call(&mut self, route: &str, mut fields: Value) -> Answer<Value> {
+    pub async fn call(&mut self, route: &str, fields: Value) -> Answer<Value> {
+        self.call_with(&format!("Bearer {}", self.tokens[&self.bed.user()]), route, fields).await
+    }
+
+    /// Returns the principal that a credential proves.
+    pub async fn identify(&mut self, scheme: &str, Credential { user, secret, .. }: &Credential) -> Answer<String> {
+        let proof = if scheme == "Basic" { STANDARD.encode(format!("{user}:{secret}")) } else { secret.clone() };
+        Ok(read(&self.call_with(&format!("{scheme} {proof}"), "GET /identity", json!({})).await?["principal"]))
+    }
+
+    async fn call_with(&mut self, authorization: &str, route: &str, mut fields: Value) -> Answer<Value> {
         self.bed.note_request(Protocol::Http, route);
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let fields = fields.as_object_mut().unwrap();
@@ -105,12 +120,12 @@ impl Http {
             line = format!("{line}?{}", query.join("&"));
         }
 
-        let (user, node) = self.bed.endpoint();
+        let (_, node) = self.bed.endpoint();
         let serve = || Box::new(self.bed.gateway(node).serve_console_in_memory()) as _;
         let mut stream = self.consoles.entry(node).or_insert_with(serve)();
-        let (token, body) = (&self.tokens[&user], json!(fields).to_string());
+        let body = json!(fields).to_string();
         let request = format!(
-            "{line} HTTP/1.0\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
+            "{line} HTTP/1.0\r\nhost: localhost\r\nauthorization: {authorization}\r\n\
              content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
@@ -396,6 +411,53 @@ impl Client for Http {
         let acls = self.list("GET /acls", json!({})).await?;
         let acls = acls.iter().map(|acl| acl_of_words(ACL_FIELDS.map(|field| acl[field].as_str().unwrap())));
         Ok(acls.filter(|acl| query.selects(acl)).collect())
+    }
+
+    async fn alter_users(&mut self, changes: &[UserChange]) -> Answer {
+        let (route, fields) = match &changes[0] {
+            UserChange::Add(new) => ("PUT /users/{user}", json!({ "user": new.user, "password": new.secret })),
+            UserChange::SetDisabled(user, disabled) => {
+                ("PUT /users/{user}", json!({ "user": user, "disabled": disabled }))
+            }
+            UserChange::Delete(user) => ("DELETE /users/{user}", json!({ "user": user, "confirm": user })),
+            UserChange::Revoke(_) => panic!("the HTTP API revokes no credentials"),
+        };
+        self.call(route, fields).await.map(drop)
+    }
+
+    async fn list_users(&mut self) -> Answer<BTreeMap<String, Account>> {
+        let account = |view: &Value| Account {
+            is_disabled: read(&view["disabled"]),
+            has_password: read(&view["has_password"]),
+            tokens: read(&view["tokens"]),
+            keys: read(&view["access_keys"]),
+        };
+        Ok(self.list("GET /users", json!({})).await?.iter().map(|view| (read(&view["name"]), account(view))).collect())
+    }
+
+    async fn set_quotas(&mut self, changes: &[QuotaChange]) -> Vec<Answer> {
+        let mut answers = Vec::new();
+        for (entity, limit, value) in changes {
+            let kind = limit_words(*limit).0;
+            let mut fields = json!({ "kind": kind, "limit": value, "confirm": kind });
+            match entity {
+                Entity::Clients(user, client_id) => {
+                    (fields["user"], fields["client_id"]) = (json!(user), json!(client_id))
+                }
+                Entity::Prefix(prefix) => fields["topic_prefix"] = json!(prefix),
+            }
+            answers.push(self.call("PUT /quotas", fields).await.map(drop));
+        }
+        answers
+    }
+
+    async fn list_quotas(&mut self) -> Answer<Quotas> {
+        let quota = |view: &Value| {
+            let clients = Entity::Clients(read(&view["user"]), read(&view["client_id"]));
+            let entity = read::<Option<_>>(&view["topic_prefix"]).map_or(clients, Entity::Prefix);
+            ((entity, limit_of_word(view["kind"].as_str().unwrap())), read(&view["limit"]))
+        };
+        Ok(self.list("GET /quotas", json!({})).await?.iter().map(quota).collect())
     }
 
     async fn list_moves(&mut self) -> Answer<Moves> {

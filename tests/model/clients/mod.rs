@@ -9,6 +9,7 @@ pub mod http;
 pub mod kafka;
 pub mod native;
 pub mod remoting;
+pub mod sessions;
 
 use crate::spec::{
     access::{Acl, AclQuery},
@@ -16,9 +17,11 @@ use crate::spec::{
     groups::{Commit, Consume, TopicPartition},
     leases::{Acquire, Delivery, LeaseId, Verdict},
     logic::Answer,
+    logins::{Account, UserChange},
     moves::{Move, Moves},
     producing::{Message, Receipt},
     queues::Figures,
+    quotas::{QuotaChange, Quotas},
     reading::{Offsets, Position, Read},
     record::{Filter, Record, Stored},
     settings::Change,
@@ -103,6 +106,12 @@ operations! {
     fn create_acls(acls: &[Acl]) -> Answer;
     fn delete_acls(acls: &[Acl]) -> Answer;
     fn list_acls(query: &AclQuery) -> Answer<BTreeSet<Acl>>;
+
+    /// Only the native client makes several changes at once, and all kinds of them.
+    fn alter_users(changes: &[UserChange]) -> Answer;
+    fn list_users() -> Answer<BTreeMap<String, Account>>;
+    fn set_quotas(changes: &[QuotaChange]) -> Vec<Answer>;
+    fn list_quotas() -> Answer<Quotas>;
 
     fn start_moves(moves: &[Move], throttle: Option<u64>) -> Answer;
     fn cancel_moves(partitions: &[TopicPartition]) -> Answer;

@@ -97,40 +97,42 @@ fn decode(mut body: Bytes) -> Vec<(Stored, i64)> {
     messages
 }
 
+/// Makes a request at a node. The statuses that say what a pull or a lookup has found are no refusals.
+pub async fn exchange(stream: &mut DuplexStream, request: &Command, node: u32) -> Answer<Command> {
+    let encoding = if node == 1 { Encoding::Json } else { Encoding::Binary };
+    stream.write_all(&frame::encode(request, encoding)).await.map_err(|error| Reason::Unexpected.because(error))?;
+
+    // The node's own requests, about rebalances, need no response.
+    let response = loop {
+        match read_command(stream).await.map_err(|error| Reason::Unexpected.because(error))? {
+            response if response.is_response() => break response,
+            _ => {}
+        }
+    };
+    let reason = match response.status() {
+        Status::SUCCESS | Status(19..=22) => return Ok(response),
+        Status::NO_PERMISSION => Reason::Denied,
+        Status::TOPIC_NOT_EXIST | Status::SUBSCRIPTION_GROUP_NOT_EXIST | Status::CONSUMER_NOT_ONLINE => {
+            Reason::NotFound
+        }
+        Status::MESSAGE_ILLEGAL | Status::INVALID_PARAMETER => Reason::Invalid,
+        Status::SYSTEM_BUSY => Reason::Busy,
+        _ => Reason::Unexpected,
+    };
+    Err(reason.because(format!("status {}: {}", response.code, response.remark)))
+}
+
 impl Remoting {
     pub fn new(bed: &Rc<Testbed>) -> Self {
         Self { bed: bed.clone(), streams: BTreeMap::new(), transactions: BTreeMap::new() }
     }
 
-    /// Makes a request. The statuses that say what a pull or a lookup has found are no refusals.
     pub async fn call(&mut self, request: Command) -> Answer<Command> {
         self.bed.note_request(Protocol::Remoting, request.code);
         let (user, node) = self.bed.endpoint();
         let connect = || self.bed.gateway(node).connect_rocketmq_as(identity(user), Channel::Encrypted, false);
         let stream = self.streams.entry((user, node)).or_insert_with(connect);
-        let encoding = if node == 1 { Encoding::Json } else { Encoding::Binary };
-        stream
-            .write_all(&frame::encode(&request, encoding))
-            .await
-            .map_err(|error| Reason::Unexpected.because(error))?;
-
-        // The node's own requests, about rebalances, need no response.
-        let response = loop {
-            match read_command(stream).await.map_err(|error| Reason::Unexpected.because(error))? {
-                response if response.is_response() => break response,
-                _ => {}
-            }
-        };
-        let reason = match response.status() {
-            Status::SUCCESS | Status(19..=22) => return Ok(response),
-            Status::NO_PERMISSION => Reason::Denied,
-            Status::TOPIC_NOT_EXIST | Status::SUBSCRIPTION_GROUP_NOT_EXIST | Status::CONSUMER_NOT_ONLINE => {
-                Reason::NotFound
-            }
-            Status::MESSAGE_ILLEGAL | Status::INVALID_PARAMETER => Reason::Invalid,
-            _ => Reason::Unexpected,
-        };
-        Err(reason.because(format!("status {}: {}", response.code, response.remark)))
+        exchange(stream, &request, node).await
     }
 
     /// Returns the number of a topic's queues.

@@ -2,8 +2,11 @@
 
 use super::Run;
 use crate::{
-    clients::native::convert::{OPERATIONS, RESOURCES, from_acl, parse},
-    script::{Action, Pick, Step},
+    clients::native::{
+        convert::{OPERATIONS, RESOURCES, from_acl, parse},
+        requests::Requester,
+    },
+    script::{Action, GROUPS, Pick, Step, TOPICS},
     spec::{
         access::{Acl, AclQuery, CLUSTER, Operation, Resource, User},
         record::Protocol,
@@ -19,7 +22,7 @@ use tokio::time::sleep;
 const WITHHELD_RIGHTS_MAX: usize = 4;
 
 impl Run {
-    /// Creates the ACLs that never change and a token for each user, and enforces ACLs.
+    /// Creates the ACLs that never change and a token for each user but the tenant, and enforces ACLs.
     pub(super) async fn set_up_security(&mut self) {
         self.advertise();
         let allow_all = |user, resource, name| Acl::allow(user, Operation::All, resource, name);
@@ -37,7 +40,7 @@ impl Run {
         while admin.create_acls(self.model.acls.iter().map(from_acl)).await.is_err() {
             sleep(Duration::from_millis(200)).await;
         }
-        for user in User::ALL {
+        for user in [User::Admin, User::Ada, User::Bob, User::Eve] {
             self.http.tokens.insert(user, admin.create_token(&parse(user.name()), None, "").await.unwrap().token);
         }
         admin.set_security_mode(SecurityMode::Enforce).await.unwrap();
@@ -135,6 +138,46 @@ impl Run {
         }
         self.grant_eve(&needed).await?;
         self.take_once(step).await
+    }
+
+    /// Takes a step with all rights on the groups and on the topics, but for the topic that its node selects.
+    pub(super) async fn take_partly_forbidden(&mut self, step: &Step) -> Result<()> {
+        let allow = |resource, name| Acl::allow(Some(User::Eve), Operation::All, resource, name);
+        let mut acls = Vec::from(TOPICS.map(|topic| allow(Resource::Topic, topic)));
+        acls.remove(step.node as usize - 1);
+        acls.extend(GROUPS.map(|group| allow(Resource::Group, group)));
+        self.grant_eve(&acls).await?;
+        self.take_once(step).await
+    }
+
+    /// Names all topics in one request of each kind. Exactly those on which the user lacks the right are denied.
+    pub(super) async fn try_all_topics(&mut self, first: Pick) -> Result<()> {
+        use Operation::*;
+        let (user, node) = self.bed.endpoint();
+        let mut names = Vec::from_iter(self.model.topics.keys().cloned());
+        let Some(first) = first.of(0..names.len()) else { return Ok(()) };
+        names.rotate_left(first);
+
+        for right in [Read, Describe, DescribeConfigs, AlterConfigs, Alter, Delete] {
+            let topics =
+                Vec::from_iter(names.iter().map(|name| (name.clone(), !self.model.allows_topic(user, right, name))));
+            let denied =
+                timed!(self, try_topics(right, topics), anyhow::Ok(self.kafka.try_topics(right, &topics).await))?;
+            for (name, is_forbidden) in topics {
+                let is_hidden = !self.model.allows_topic(user, Describe, &name);
+                ensure!(
+                    denied[&name] == is_forbidden || (denied[&name] && is_hidden),
+                    "{name} must be denied: {is_forbidden}"
+                );
+            }
+        }
+
+        let reader = Requester::new(&self.native.network, user);
+        let served = timed!(self, fetch_all(), self.observer.readable_topics(reader, node).await);
+        for name in served.iter().flatten().filter(|name| names.contains(name)) {
+            ensure!(self.model.allows_topic(user, Read, name), "{name} must be denied");
+        }
+        Ok(())
     }
 
     async fn try_as_eve(&mut self, step: &Step) -> Result<()> {

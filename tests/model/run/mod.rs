@@ -30,10 +30,12 @@ mod access;
 mod copies;
 mod groups;
 mod limits;
+mod logins;
 mod mirror;
 mod observer;
 mod operator;
 mod queues;
+mod quotas;
 mod records;
 mod tiering;
 mod time;
@@ -46,10 +48,11 @@ use crate::{
     clients::{Client as _, amqp::Amqp, grpc::Grpc, http::Http, kafka::Kafka, native::Native, remoting::Remoting},
     script::{Action, Script, Step},
     spec::{
-        Model,
+        Model, SECOND,
         access::{Caller, User},
         backup::Backup,
         logic::{Objections, Window},
+        logins::Credential,
         producing::Receipt,
         record::Protocol,
         transactions::Ending,
@@ -63,9 +66,6 @@ use tokio::time::{sleep, timeout};
 
 /// The virtual time after which a step counts as stuck.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// One in so many scripts ends with a mirror of its cluster.
-const SEEDS_PER_MIRROR: u64 = 9;
 
 /// A step at which the cluster and the model disagree.
 pub struct Failure {
@@ -93,6 +93,10 @@ struct Run {
     /// The scheduled records that can be cancelled: the protocol for that, and their topics, ids and receipts.
     cancellable: Vec<(Protocol, String, u64, Receipt)>,
     backups: Vec<(tempfile::TempDir, Backup)>,
+    /// All credentials that steps have tried to give to guests.
+    issued: Vec<Credential>,
+    visits: Vec<logins::Visit>,
+    mirror: Option<Box<mirror::Mirror>>,
 }
 
 /// An answer, or the answers to a request's items.
@@ -133,12 +137,7 @@ pub fn run(script: &Script, requests: &Requests) -> Result<(), Failure> {
             };
             return Err(Failure { step: index, error, trace: run.trace });
         }
-
-        if script.seed % SEEDS_PER_MIRROR != SEEDS_PER_MIRROR - 1 {
-            return Ok(());
-        }
-        let mirrored = Box::pin(run.check_mirror()).await;
-        mirrored.map_err(|error| Failure { step: script.steps.len().saturating_sub(1), error, trace: run.trace })
+        Ok(())
     })
 }
 
@@ -159,6 +158,9 @@ impl Run {
             http: Http::new(bed),
             cancellable: Vec::new(),
             backups: Vec::new(),
+            issued: Vec::new(),
+            visits: Vec::new(),
+            mirror: None,
         }
     }
 
@@ -228,16 +230,20 @@ impl Run {
     }
 
     async fn step(&mut self, index: usize, step: &Step) -> Result<()> {
+        self.take_and_observe(step).await?;
+        // The bucket belongs to the first cluster.
+        if self.observer.has_bucket { Box::pin(self.tier_topics(index)).await } else { Ok(()) }
+    }
+
+    async fn take_and_observe(&mut self, step: &Step) -> Result<()> {
         self.take(step).await?;
-        if !self.observer.is_current {
-            self.observe().await?;
-        }
-        if self.model.has_bucket { Box::pin(self.tier_topics(index)).await } else { Ok(()) }
+        if self.observer.is_current { Ok(()) } else { self.observe().await }
     }
 
     async fn take(&mut self, step: &Step) -> Result<()> {
         match step.manner {
             Manner::FewestRights => self.take_with_fewest_rights(step).await,
+            Manner::PartlyForbidden => self.take_partly_forbidden(step).await,
             _ => self.take_once(step).await,
         }
     }
@@ -255,8 +261,20 @@ impl Run {
         use Action::*;
         match action {
             Inspect(steps) => {
+                let mut observed_ms = self.bed.now_ms();
                 for step in steps {
                     self.take(step).await?;
+                    // Retention must not remove a record that no observation has seen.
+                    if self.bed.now_ms() > observed_ms + SECOND {
+                        self.observe().await?;
+                        observed_ms = self.bed.now_ms();
+                    }
+                }
+                Ok(())
+            }
+            Series(steps) => {
+                for step in steps {
+                    self.take_and_observe(step).await?;
                 }
                 Ok(())
             }
@@ -277,7 +295,7 @@ impl Run {
                 self.read(*topic, *from, (*filter, *search), *includes_uncommitted).await
             }
             Offsets { topic, place } => self.list_offsets(*topic, *place).await,
-            Subscribe { topic, filter, drafts } => self.subscribe(topic, *filter, drafts).await,
+            Subscribe { topic, filter, drafts, rounds } => self.subscribe(topic, *filter, drafts, rounds).await,
 
             Consume { group, topics, filter, skips_every, transaction } => {
                 let (group, topics) = (group.clone(), topics.clone());
@@ -325,6 +343,22 @@ impl Run {
             CreateAcls(acls) => self.create_acls(acls).await,
             DeleteAcls(acls) => self.delete_acls(acls).await,
             ListAcls(query) => self.list_acls(query).await,
+            TryAllTopics(first) => self.try_all_topics(*first).await,
+
+            AlterUsers(edits) => self.alter_users(edits).await,
+            ListUsers => self.list_users().await,
+            LogIn(attempt) => self.log_in(attempt).await,
+            ReplaceToken { connection, token } => self.replace_token(*connection, *token).await,
+            LogOut(connection) => self.log_out(*connection).await,
+            SetQuotas(changes) => self.set_quotas(changes).await,
+            ListQuotas => self.list_quotas().await,
+            Flood(connection, rate) => self.flood(*connection, *rate).await,
+            Crowd(connection) => self.crowd(*connection).await,
+            Meter(limit) => self.meter(*limit).await,
+            AsTenant(action) => self.act_as_tenant(action).await,
+
+            Mirror(action) => self.operate_mirror(action).await,
+            ReconfigureGroups => self.reconfigure_groups().await,
             Move { targets, throttle } => self.start_moves(targets, *throttle).await,
             AlterMoves { moves, throttle } => self.alter_moves(moves, *throttle).await,
             SetReplicas(topic, count) => self.set_replicas(topic, *count).await,

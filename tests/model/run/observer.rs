@@ -12,6 +12,7 @@ use crate::{
         logic::Window,
         observation::{EntryReport, LogReport, TopicReport},
         queues::{BacklogReport, Exit},
+        quotas::Connection,
         reading::check_records,
         record::{Protocol, Stored},
     },
@@ -79,6 +80,10 @@ fn by_leader(topics: &[TopicMetadata]) -> Result<BTreeMap<u32, Partitions<'_>>, 
     Ok(leaders)
 }
 
+pub(super) fn unreadable(refused: Refused) -> anyhow::Error {
+    anyhow::anyhow!("the cluster cannot be read: {refused:?}")
+}
+
 impl Observer {
     pub fn new(network: &Arc<Network>) -> Self {
         Self {
@@ -89,13 +94,12 @@ impl Observer {
         }
     }
 
-    pub(super) async fn snapshot(&mut self, transactional: &[String]) -> Result<Snapshot, Refused> {
+    pub(super) async fn snapshot(&mut self, is_transactional: impl Fn(&str) -> bool) -> Result<Snapshot, Refused> {
         let (list, _) = request!(self.nodes.request(1, api::ListMoves::default()), MoveList);
         let moves = list.moves.iter().filter_map(|it| to_move(it).map(|(key, to)| (key, (to, it.throttle)))).collect();
         let topics = request!(self.nodes.request(1, api::Metadata::default()), MetadataAnswer).0.topics;
         let queues = self.queues(&topics).await?;
-        let transactional =
-            Vec::from_iter(topics.iter().filter(|it| transactional.contains(&it.name.to_string())).cloned());
+        let transactional = Vec::from_iter(topics.iter().filter(|it| is_transactional(it.name.as_str())).cloned());
         let committed = self.logs(&transactional, IsolationLevel::Committed).await?;
         let logs = self.logs(&topics, IsolationLevel::Uncommitted).await?;
         Ok(Snapshot { moves, topics, queues, committed, logs })
@@ -217,6 +221,20 @@ impl Observer {
         Ok(reports)
     }
 
+    /// Fetches the first partitions of all topics in one request, and returns the topics for which that is served.
+    pub(super) async fn readable_topics(&mut self, mut reader: Requester, node: u32) -> Result<Vec<String>, Refused> {
+        let topics = request!(self.nodes.request(1, api::Metadata::default()), MetadataAnswer).0.topics;
+        let first = |topic: &TopicMetadata| {
+            let offset = self.starts.get(&(topic.id, 0)).copied().unwrap_or(0);
+            api::FetchPartition { topic: topic.id, partition: 0, offset, bytes_max: 1 << 10, from_follower: false }
+        };
+        let fetch =
+            api::Fetch { bytes_max: 1 << 20, partitions: topics.iter().map(first).collect(), ..Default::default() };
+        let served = request!(reader.request(node, fetch), Fetched).0.partitions;
+        let is_served = |topic: &&TopicMetadata| served.iter().any(|own| own.topic == topic.id && own.bytes > 0);
+        Ok(topics.iter().filter(is_served).map(|topic| topic.name.to_string()).collect())
+    }
+
     pub(super) async fn group(
         &mut self,
         group: &str,
@@ -232,6 +250,23 @@ impl Observer {
         };
         let existing = partitions.into_iter().filter(|it| topics.iter().any(|topic| topic.id == it.topic));
         Ok(existing.filter_map(|it| Some(((it.name, it.partition), (it.committed?, it.metadata)))).collect())
+    }
+
+    /// Returns the open connections of a node. It waits for one that has just restarted.
+    pub(super) async fn connections(&mut self, node: u32) -> Result<Vec<Connection>> {
+        let clients = loop {
+            match self.nodes.request(node, api::ListClients::default()).await.map(|frame| frame.message) {
+                Ok(Message::ClientList(list)) => break list.clients,
+                Err(refused) if refused.code.is_retriable() => sleep(Duration::from_millis(50)).await,
+                other => bail!("the clients cannot be listed: {other:?}"),
+            }
+        };
+        let mut open = Vec::new();
+        for client in clients {
+            let connection = Connection { node, user: client.user, client_id: client.client_id, host: client.host };
+            open.extend((0..client.connections).map(|_| connection.clone()));
+        }
+        Ok(open)
     }
 
     pub(super) async fn acls(&mut self) -> Result<BTreeSet<Acl>, Refused> {
@@ -286,17 +321,26 @@ impl Run {
         Ok(())
     }
 
-    async fn observe_logs(&mut self) -> Result<Snapshot> {
+    /// Returns a snapshot, and the time at which it was begun.
+    pub(super) async fn read_cluster(&mut self) -> Result<(u64, Snapshot)> {
         self.bed.wait_for_metadata().await;
         let first_ms = self.bed.now_ms();
-        let (began_ms, snapshot) = loop {
+        let transactional = self.model.topics_with_hidden_records();
+        loop {
             let began_ms = self.bed.now_ms();
-            match self.observer.snapshot(&self.model.topics_with_hidden_records()).await {
-                Ok(snapshot) => break (began_ms, snapshot),
+            match self.observer.snapshot(|name| transactional.iter().any(|own| own == name)).await {
+                Ok(snapshot) => return Ok((began_ms, snapshot)),
                 Err(refused) if began_ms - first_ms > 4 * SOON_MS => bail!("the cluster cannot be read: {refused:?}"),
                 Err(_) => sleep(Duration::from_millis(50)).await,
             }
-        };
+        }
+    }
+
+    async fn observe_logs(&mut self) -> Result<Snapshot> {
+        let (began_ms, snapshot) = self.read_cluster().await?;
+        if let Some(mirror) = &mut self.mirror {
+            mirror.note_source_topics(&snapshot.topics);
+        }
 
         let reads: Vec<_> = snapshot
             .committed
@@ -329,7 +373,6 @@ impl Run {
         self.model.observe_placement(&replicas.collect(), &moves)?;
         self.model.observe_queues(&queues)?;
 
-        let unreadable = |refused| anyhow::anyhow!("the cluster cannot be read: {refused:?}");
         for group in GROUPS {
             let offsets = self.observer.group(group, &topics).await.map_err(unreadable)?;
             self.model.now.latest = self.bed.now_ms();

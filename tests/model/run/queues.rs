@@ -3,7 +3,7 @@
 use super::Run;
 use crate::{
     clients::amqp::SUBSCRIPTIONS,
-    script::{Demand, Draft, GROUPS, GRPC_GROUPS, Pick, QUEUES, TOPICS},
+    script::{Demand, Draft, GROUPS, GRPC_GROUPS, Pick, QUEUES, TENANT_PREFIX, TOPICS},
     spec::{
         Model, SECOND, Witness,
         access::{Caller, Operation, User},
@@ -44,7 +44,8 @@ pub(super) fn adapt(verdict: Verdict, via: Protocol) -> Verdict {
 impl Run {
     /// Returns the queues of the topics that steps create.
     pub(super) fn queues(&self) -> Vec<(String, String)> {
-        let topics = self.model.topics.iter().filter(|(_, topic)| !topic.is_implicit);
+        let topics =
+            self.model.topics.iter().filter(|(name, topic)| !topic.is_implicit && !name.starts_with(TENANT_PREFIX));
         topics.flat_map(|(name, topic)| topic.queues.keys().map(|queue| (name.clone(), queue.clone()))).collect()
     }
 

@@ -1,17 +1,18 @@
 //! The steps that send and read records, alone or in transactions.
 
-use super::Run;
+use super::{Run, queues::adapt};
 use crate::{
     clients::{READERS, native},
     script::{Demand, Draft, GROUPS, Pick, Place, TOPICS, Value},
     spec::{
         Model, SECOND,
         access::{Caller, Operation, User},
-        leases::{Lease, Verdict},
+        leases::{Delivery, Lease, Verdict},
         logic::Truth,
         producing::Message,
         reading::{Position, Read, Search, check_records},
-        record::{DESTINATION, EXPIRY, Filter, ID, Protocol, Record, partition_of},
+        record::{DESTINATION, EXPIRY, Filter, ID, Protocol, Record, Stored, partition_of},
+        subscribers::Subscriber,
         transactions::{Ending, Transaction, TransactionId, Work},
     },
     testbed::Call,
@@ -22,7 +23,7 @@ use highwater::Admin;
 
 impl Run {
     /// Numbers a draft, and leaves out what the current protocol cannot send.
-    fn message(&self, draft: &Draft) -> Message {
+    pub(super) fn message(&self, draft: &Draft) -> Message {
         use Protocol::*;
         let (via, id, now_ms) = (self.caller().via, self.bed.next_number(), self.bed.now_ms());
         // A client looks for a missing or hidden topic for about a second, so most messages avoid one.
@@ -183,7 +184,13 @@ impl Run {
         self.judge_read(|model, caller| model.list_offsets(caller, &topic, position, &before, &answer)).await
     }
 
-    pub(super) async fn subscribe(&mut self, topic: &str, filter: Option<Filter>, drafts: &[Draft]) -> Result<()> {
+    pub(super) async fn subscribe(
+        &mut self,
+        topic: &str,
+        filter: Option<Filter>,
+        drafts: &[Draft],
+        rounds: &[Vec<Option<Verdict>>],
+    ) -> Result<()> {
         let subscriber = self.caller();
         let from_end = |run: &Self| {
             let ends =
@@ -211,9 +218,36 @@ impl Run {
             records
         };
         let before = visible(&self.model, &narrowest);
+        let mut got =
+            if subscriber.via == Protocol::Amqp { self.redeliver(&widest, rounds).await? } else { Vec::new() };
         self.bed.expected_records.set(before.len());
-        let got = call!(self, collect()).map_err(|refusal| anyhow::anyhow!("{refusal:?}"))?;
+        got.extend(call!(self, collect()).map_err(|refusal| anyhow::anyhow!("{refusal:?}"))?);
         self.judge_read(|model, caller| check_records(caller.via, &got, &before, &visible(model, &widest))).await
+    }
+
+    /// Lets the AMQP subscriber settle or keep its messages in several rounds. Returns all but the redeliveries.
+    async fn redeliver(&mut self, read: &Read, rounds: &[Vec<Option<Verdict>>]) -> Result<Vec<Stored>> {
+        let mut subscriber = Subscriber::default();
+        let mut held = Vec::<Delivery>::new();
+        for round in rounds {
+            let mut verdicts = Vec::new();
+            for (delivery, verdict) in std::mem::take(&mut held).into_iter().zip(round.iter().cycle()) {
+                match verdict.map(|verdict| adapt(verdict, Protocol::Amqp)) {
+                    Some(verdict) => {
+                        verdicts.push((delivery.lease, verdict));
+                        subscriber.settle(delivery, verdict);
+                    }
+                    None => held.push(delivery),
+                }
+            }
+
+            let answer = timed!(self, settle_and_drain(verdicts), self.amqp.settle_and_drain(&verdicts).await);
+            let deliveries = answer.map_err(|refusal| anyhow::anyhow!("{refusal:?}"))?;
+            subscriber.receive(&deliveries)?;
+            self.judge_read(|model, _| subscriber.check_redeliveries(&model.visible(read))).await?;
+            held.extend(deliveries);
+        }
+        Ok(subscriber.received)
     }
 
     pub(super) async fn begin(

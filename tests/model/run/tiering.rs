@@ -2,7 +2,7 @@
 //! bucket as they do on the disks.
 
 use super::Run;
-use crate::spec::settings::TIERING;
+use crate::{script::TENANT_PREFIX, spec::settings::TIERING};
 use anyhow::Result;
 use highwater::config::Config;
 use highwater_broker::security::auth::Caller;
@@ -43,8 +43,13 @@ impl Run {
     /// Turns tiering on or off after the step with this index. Schedules and dead-letter topics follow their topics.
     pub(super) async fn tier_topics(&mut self, index: usize) -> Result<()> {
         let is_on = index % CYCLE_STEPS < TIERED_STEPS;
-        let names =
-            Vec::from_iter(self.model.topics.iter().filter(|(_, it)| !it.is_implicit).map(|(it, _)| it.clone()));
+        let names = Vec::from_iter(
+            self.model
+                .topics
+                .iter()
+                .filter(|(name, it)| !it.is_implicit && !name.starts_with(TENANT_PREFIX))
+                .map(|(it, _)| it.clone()),
+        );
         for name in &names {
             self.set_tiering(name, is_on).await;
         }

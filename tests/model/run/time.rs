@@ -5,7 +5,7 @@ use crate::{
     clients::READERS,
     script::{Draft, Pick},
     spec::{
-        Deadline, MINUTE, SECOND, Witness,
+        Deadline, MINUTE, NODES, SECOND, Witness,
         access::User,
         leases::{Acquire, Verdict},
         logic::Window,
@@ -29,6 +29,10 @@ impl Run {
         let then_ms = self.bed.now_ms() + ms;
         self.end_transactions(|transaction| transaction.began_ms + 10 * MINUTE < then_ms).await?;
 
+        // A node takes up to a minute to notice that a jump of its clock has ended a connection's token.
+        self.visits
+            .retain(|visit| visit.login.credential.expiry_ms.is_none_or(|expiry_ms| expiry_ms > then_ms + MINUTE));
+        self.advance_mirror_clock(ms).await?;
         self.model.now = Window::at(self.bed.now_ms());
         self.trace.push(format!("  {} skip {ms} ms", self.bed.now_ms()));
         self.bed.cluster.advance_wall_clock(Duration::from_millis(ms));
@@ -109,18 +113,21 @@ impl Run {
         self.end_transactions(|transaction| transaction.owner.via == Protocol::Amqp).await?;
         self.release(|lease| is_connected(lease.holder.via)).await?;
 
-        let cluster = self.bed.cluster.clone();
-        let nodes: Vec<_> = cluster.nodes().filter(|node| all || *node == NodeId(self.bed.endpoint().1)).collect();
+        let nodes = Vec::from_iter((1..=NODES).filter(|node| all || *node == self.bed.endpoint().1));
         self.trace.push(format!("  {} restart {nodes:?}", self.bed.now_ms()));
-        self.native.network.gateways.lock().retain(|node, _| !nodes.contains(&NodeId(*node)));
-        nodes.iter().for_each(|node| if loses_power { cluster.lose_power(*node) } else { cluster.kill(*node) });
-        for node in nodes {
-            cluster.start(node).await;
-        }
-
+        self.restart_nodes(&nodes, loses_power).await;
         self.model.node_crashed();
+        self.observe().await
+    }
+
+    pub(super) async fn restart_nodes(&mut self, nodes: &[u32], loses_power: bool) {
+        self.visits.retain(|visit| !nodes.contains(&visit.login.connection.node));
+        self.native.network.gateways.lock().retain(|node, _| !nodes.contains(node));
+        nodes.iter().for_each(|node| self.bed.stop(*node, loses_power));
+        for node in nodes {
+            self.bed.cluster.start(NodeId(*node)).await;
+        }
         self.disconnect_clients();
         self.advertise();
-        self.observe().await
     }
 }

@@ -1,7 +1,7 @@
 //! The kinds of step that scripts have, with their weights and the protocols that can perform them.
 
 use super::{
-    Action, GRPC_GROUPS, Pick,
+    Action, Draft, GRPC_GROUPS, MirrorAction, Pick, TOPICS, UserEdit,
     generate::Theme::{self, *},
     values::*,
 };
@@ -10,6 +10,8 @@ use crate::spec::{
     dead_letters::Audience,
     gateway_queues::ShareConfig,
     leases::Verdict,
+    logins::Proof,
+    quotas::Limit,
     reading::Search,
     record::Protocol::{self, *},
     rocketmq::{GroupConfig, Way},
@@ -30,7 +32,7 @@ pub struct Kind(pub u32, pub &'static [Theme], pub &'static [Protocol], pub Boxe
 macro_rules! kinds {
     ($($weight:literal [$($theme:ident)*] by $($via:ident)+: $($name:ident in $strategy:expr),* => $action:expr;)*) => {
         vec![$({
-            let action = ($($strategy,)* Just(()),).prop_map(|($($name,)* (),)| $action);
+            let action = ($($strategy,)* Just(()),).prop_map(move |($($name,)* (),)| $action);
             Kind($weight, &[$($theme),*], &[$($via),+], action.boxed())
         }),*]
     };
@@ -95,9 +97,19 @@ fn records() -> Vec<Kind> {
         4 [Jms] by Amqp Amqp Native: it in drafts(0.2) => Action::Send(it);
         3 [Schedules] by Native Native Remoting Grpc Amqp Http: it in drafts(0.8) => Action::Send(it);
         2 [Schedules] by Native: it in pick() => Action::Cancel(it);
-        2 [Jms] by Native Amqp Amqp: topic in topic(), filter in filter(), drafts in drafts(0.01)
-            => Action::Subscribe { topic, filter, drafts };
+        2 [Jms] by Native Amqp Amqp: it in subscription() => it;
     }
+}
+
+pub fn subscription() -> impl Strategy<Value = Action> {
+    use Verdict::*;
+    let verdict =
+        option::weighted(0.85, select(&[Accept, Accept, Reject, Fail(None), Fail(None), Fail(None), GiveBack][..]));
+    let parts = (topic(), filter(), vec(drafts(0.01), 2), drafts(0.01), vec(vec(verdict, 3..=5), 4..=6));
+    parts.prop_map(|(topic, filter, own, others, rounds)| {
+        let own = own.into_iter().flatten().map(|draft| Draft { topic: topic.clone(), ..draft });
+        Action::Subscribe { drafts: own.chain(others).collect(), topic, filter, rounds }
+    })
 }
 
 fn groups() -> Vec<Kind> {
@@ -180,6 +192,7 @@ fn operations() -> Vec<Kind> {
     kinds! {
         3 [Access] by Native Kafka Http: it in vec(acl(), 1..=3) => Action::CreateAcls(it);
         1 [Access] by Native Kafka Http: it in vec(pick(), 1..=2) => Action::DeleteAcls(it);
+        2 [Access] by Kafka: first in pick() => Action::TryAllTopics(first);
         2 [Operations] by Native Kafka: targets in targets(), throttle in option::of(1..=2_u64)
             => Action::Move { targets, throttle };
         1 [] by Native Kafka: partition in pick(), to in select(vec![vec![1, 1], vec![NODES + 1]])
@@ -196,5 +209,124 @@ fn operations() -> Vec<Kind> {
         3 [Cleanup] by Native: it in select(times) => Action::Skip(it);
         3 [Cleanup Transactions] by Native: it in one_of(&["prices", "prices", "orders"]) => Action::Age(it);
         6 [Queues Cleanup Schedules] by Native: kind in pick(), deadline in pick() => Action::Cross(kind, deadline);
+    }
+}
+
+/// Returns the requests that name all topics, or most.
+pub fn wide_requests() -> Vec<Kind> {
+    let drafts = || Vec::from_iter(TOPICS[..3].iter().map(|topic| Draft::with_key(topic, 0, "a")));
+    let offsets = || vec((pick(), pick()), 8);
+    kinds! {
+        1 [] by Native Kafka Grpc Amqp: => Action::Send(drafts());
+        1 [] by Native Kafka: group in group(), offsets in offsets() => Action::Commit { group, offsets };
+        1 [] by Native Kafka: group in group(), partitions in vec(pick(), 8)
+            => Action::DeleteOffsets { group, partitions };
+        1 [] by Native Http: group in group(), place in place() => Action::Reset { group, topic: None, place };
+        1 [] by Native Kafka Amqp:
+            => Action::Begin { drafts: drafts(), jobs: None, offsets: Vec::new(), ending: Some(Ending::Commit) };
+        1 [] by Kafka: offsets in offsets()
+            => Action::Begin { drafts: drafts()[..1].into(), jobs: None, offsets, ending: Some(Ending::Commit) };
+        1 [] by Kafka: => Action::DeleteTopics(TOPICS.map(str::to_owned).into());
+        1 [] by Kafka: first in pick() => Action::TryAllTopics(first);
+    }
+}
+
+/// Returns the steps that concern the guests: their credentials, connections and quotas.
+pub fn guests() -> Vec<Kind> {
+    let alter = |edit| Action::AlterUsers(vec![edit]);
+    kinds! {
+        4 [Logins] by Native: edits in vec(user_edit(), 1..=3) => Action::AlterUsers(edits);
+        1 [Logins] by Kafka Http: user in guest() => alter(UserEdit::Add(user, Proof::Password, None));
+        3 [] by Kafka: password in pick() => alter(UserEdit::Revoke(password, Proof::Password));
+        4 [] by Http: user in guest(), is_off in prop::bool::weighted(0.3)
+            => alter(UserEdit::SetDisabled(user, is_off));
+        3 [] by Http: user in guest() => alter(UserEdit::Delete(user));
+        2 [Logins] by Native Kafka Http: => Action::ListUsers;
+        16 [Logins Quotas] by Native Native Kafka Kafka Amqp Remoting Grpc Http: it in attempt() => Action::LogIn(it);
+        3 [Logins] by Native: connection in pick(), token in pick() => Action::ReplaceToken { connection, token };
+        2 [Quotas] by Native: connection in pick() => Action::LogOut(connection);
+    }
+}
+
+/// Returns the steps that set and use the guests' quotas.
+pub fn client_quotas() -> Vec<Kind> {
+    kinds! {
+        4 [Quotas] by Native Kafka Http: changes in vec(client_quota(), 1..=3) => Action::SetQuotas(changes);
+        2 [Quotas] by Native Kafka Http: => Action::ListQuotas;
+        3 [Quotas] by Native: connection in pick(), rate in option::of(select(&[8, 24][..]))
+            => Action::Flood(connection, rate);
+        3 [Quotas] by Native: connection in pick() => Action::Crowd(connection);
+    }
+}
+
+/// Returns the steps that measure a rate of bytes.
+pub fn byte_rates() -> Vec<Kind> {
+    kinds! {
+        1 [] by Native Kafka Remoting Grpc Amqp Http: => Action::Meter(Limit::Produce);
+        1 [] by Native Kafka Remoting: => Action::Meter(Limit::Fetch);
+    }
+}
+
+/// Returns the steps that set and use the tenant's quotas.
+pub fn storage_quotas() -> Vec<Kind> {
+    let tenant = |action| Action::AsTenant(Box::new(action));
+    kinds! {
+        3 [] by Native Kafka Http: limit in storage_quota(Limit::Partitions) => Action::SetQuotas(vec![limit]);
+        3 [] by Native Kafka Http: limits in vec(storage_quota(Limit::StoredBytes), 3) => Action::SetQuotas(limits);
+        2 [] by Native Kafka Http: topic in new_tenant_topic() => tenant(Action::CreateTopics(vec![topic]));
+        3 [] by Native Kafka Http: topic in tenant_topic() => tenant(Action::AddPartitions { topic, added: 1 });
+        1 [] by Native: topic in tenant_topic() => tenant(Action::DeleteTopics(vec![topic]));
+        5 [] by Native Kafka Remoting Grpc Amqp Http: it in vec(tenant_draft(), 1..=3) => tenant(Action::Send(it));
+    }
+}
+
+/// Returns a change of each kind of thing that a mirror copies, apart from the [`obstacles`].
+pub fn mirrored() -> Vec<Kind> {
+    let others = kinds! {
+        1 [] by Native: topic in topic(), name in one_of(&["retention.ms", "message.timestamp.type", "queue.mail"])
+            => Action::AlterTopic { topic, changes: vec![(name, None)] };
+        1 [] by Native: topic in topic(), changes in vec(change(), 1..=2) => Action::AlterTopic { topic, changes };
+        1 [] by Native: topic in topic(), offsets in vec(pick(), 2) => Action::DeleteRecords { topic, offsets };
+        1 [] by Native: demand in demand(), verdict in verdict() => Action::Acquire(demand, Some(verdict));
+        1 [] by Native: demand in demand() => Action::Acquire(demand, None);
+    };
+    others.into_iter().chain(carried_over()).collect()
+}
+
+/// Returns the changes that a promotion has to copy a last time.
+pub fn carried_over() -> Vec<Kind> {
+    kinds! {
+        1 [] by Native: edits in vec(user_edit(), 3) => Action::AlterUsers(edits);
+        1 [] by Native: credential in pick(), proof in proof()
+            => Action::AlterUsers(vec![UserEdit::Rotate(credential, proof)]);
+        1 [] by Native: acls in vec(acl(), 1..=3) => Action::CreateAcls(acls);
+        1 [] by Native: acls in vec(pick(), 1..=2) => Action::DeleteAcls(acls);
+        1 [] by Native: first in client_quota(), second in storage_quota(Limit::Partitions)
+            => Action::SetQuotas(vec![first, second]);
+        1 [] by Native: group in group(), offsets in vec((pick(), pick()), 2..=4) => Action::Commit { group, offsets };
+    }
+}
+
+/// Returns the changes of a single partition that a promotion has to wait for.
+pub fn obstacles() -> Vec<Kind> {
+    kinds! {
+        1 [] by Native Kafka: drafts in drafts_for_one_partition() => Action::Send(drafts);
+        1 [] by Native Kafka: topic in one_of(&TOPICS[..3]) => Action::AddPartitions { topic, added: 1 };
+        1 [] by Kafka: drafts in drafts_for_one_partition()
+            => Action::Begin { drafts, jobs: None, offsets: Vec::new(), ending: None };
+    }
+}
+
+/// Returns the steps that a mirror has to cope with, besides those of all scripts.
+pub fn mirror_events() -> Vec<Kind> {
+    kinds! {
+        2 [] by Native: => Action::Mirror(MirrorAction::Pause);
+        1 [] by Native: => Action::Mirror(MirrorAction::Lag);
+        1 [] by Native: => Action::Mirror(MirrorAction::Restart);
+        // For AMQP, see `amqp-send-leaves-a-mirror-unchanged.script`.
+        3 [] by Native Kafka Remoting Grpc Kafka Http: it in pick() => Action::Mirror(MirrorAction::Write(it));
+        2 [] by Native: queue in pick(), option in queue_option() => Action::AlterQueue { queue, option };
+        2 [] by Native: drafts in drafts(0.8) => Action::Send(drafts);
+        2 [] by Native: demand in demand() => Action::Acquire(demand, Some(Verdict::Reject));
     }
 }

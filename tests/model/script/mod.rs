@@ -16,6 +16,8 @@ use crate::spec::{
     dead_letters::Audience,
     gateway_queues::ShareConfig,
     leases::Verdict,
+    logins::Proof,
+    quotas::{Limit, QuotaChange},
     reading::Search,
     record::{Filter, Protocol},
     rocketmq::{GroupConfig, Way},
@@ -29,6 +31,8 @@ use serde::{Deserialize, Serialize};
 
 /// The topics that scripts create. One name is a prefix of another, and the last is for restored copies.
 pub const TOPICS: [&str; 4] = ["orders", "orders-eu", "prices", "copy"];
+/// The start of the names of the tenant's topics.
+pub const TENANT_PREFIX: &str = "team";
 pub const GROUPS: [&str; 2] = ["audit", "search"];
 /// The queues that operators create.
 pub const QUEUES: [&str; 3] = ["billing", "mail", "jms"];
@@ -115,10 +119,69 @@ pub struct Demand {
     pub lease_ms: Option<u64>,
 }
 
+/// A change of a guest.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum UserEdit {
+    /// Adds a credential. A token can have a lifetime in milliseconds.
+    Add(String, Proof, Option<u64>),
+    Revoke(Pick, Proof),
+    /// Revokes a credential, and adds another in its place.
+    Rotate(Pick, Proof),
+    SetDisabled(String, bool),
+    Delete(String),
+}
+
+/// An attempt to log in, with a credential that may have ended.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Attempt {
+    pub node: u32,
+    pub credential: Pick,
+    pub mechanism: Pick,
+    /// It is used if the protocol's client can choose one.
+    pub client_id: String,
+    pub flaw: Option<Flaw>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Flaw {
+    WrongSecret,
+    /// The secret is that of another user.
+    OtherName,
+    /// The client first tries so many wrong secrets.
+    AfterGuesses(usize),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum MirrorAction {
+    Create,
+    /// Resumes the mirror, and waits until it equals its source.
+    CatchUp,
+    Pause,
+    /// Delays the responses of the step's node to the mirror.
+    Lag,
+    /// Cuts the power of the step's node in the mirror's cluster.
+    Restart,
+    /// Tries to write to the copy of a partition.
+    Write(Pick),
+    /// Promotes a mirror that has copied everything but the effects of these steps.
+    Promote(Promotion, Vec<Step>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Promotion {
+    DryRun,
+    Whole,
+    Topic(String),
+    Switchover,
+    Failover,
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Action {
-    /// Several steps that change nothing, with one observation after all.
+    /// Several steps that change no topic or group, with one observation after all.
     Inspect(Vec<Step>),
+    /// Several steps, with an observation after each.
+    Series(Vec<Step>),
 
     CreateTopics(Vec<NewTopic>),
     AlterTopic {
@@ -162,6 +225,9 @@ pub enum Action {
         topic: String,
         filter: Option<Filter>,
         drafts: Vec<Draft>,
+        /// An AMQP subscriber's verdicts on the messages that it holds, before each of its drains.
+        #[serde(default)]
+        rounds: Vec<Vec<Option<Verdict>>>,
     },
 
     Consume {
@@ -247,6 +313,32 @@ pub enum Action {
     CreateAcls(Vec<Acl>),
     DeleteAcls(Vec<Pick>),
     ListAcls(AclQuery),
+    /// Names all topics, from one on, in single requests.
+    TryAllTopics(Pick),
+
+    AlterUsers(Vec<UserEdit>),
+    ListUsers,
+    /// Opens a connection of a guest, which stays open.
+    LogIn(Attempt),
+    ReplaceToken {
+        connection: Pick,
+        token: Pick,
+    },
+    LogOut(Pick),
+
+    SetQuotas(Vec<QuotaChange>),
+    ListQuotas,
+    /// Makes requests on a guest's connection as fast as possible. It may first change its quota.
+    Flood(Pick, Option<u64>),
+    /// Opens and closes connections like one of a guest, at the limit of its quota.
+    Crowd(Pick),
+    /// Sends or reads records under a quota of bytes.
+    Meter(Limit),
+    AsTenant(Box<Action>),
+
+    Mirror(MirrorAction),
+    /// Gives the groups of a promoted cluster what a mirror does not copy.
+    ReconfigureGroups,
 
     Move {
         targets: Vec<(Pick, Vec<u32>)>,

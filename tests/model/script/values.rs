@@ -1,10 +1,12 @@
 //! The values in generated steps. There are few names, so that steps meet, and most numbers lie at a boundary.
 
-use super::{Demand, Draft, GROUPS, GRPC_GROUPS, Pick, Place, QUEUES, TOPICS, Value};
+use super::{Attempt, Demand, Draft, Flaw, GROUPS, GRPC_GROUPS, Pick, Place, QUEUES, TOPICS, UserEdit, Value};
 use crate::spec::{
     DAY, HOUR, MINUTE, SECOND,
     access::{Acl, AclQuery, CLUSTER, Operation, Resource, User},
     leases::Verdict,
+    logins::{GUESSES_MAX, GUESTS, Proof},
+    quotas::{DEFAULT, Entity, Limit, QuotaChange},
     record::Filter,
     settings::Change,
     topics::NewTopic,
@@ -240,4 +242,91 @@ pub fn acl_query() -> impl Strategy<Value = AclQuery> {
         name: Some(acl.name).filter(|_| has[4]),
         matches_patterns: has[5],
     })
+}
+
+/// Returns plain records for one partition. Mostly it is the last of several, which a faulty loop would miss.
+pub fn drafts_for_one_partition() -> impl Strategy<Value = Vec<Draft>> {
+    /// Picks the last of up to six items.
+    const LAST: u8 = 59;
+    (topic(), any::<u8>(), 1..=3_usize).prop_map(|(topic, partition, count)| {
+        let (topic, partition) = if partition < 64 { (topic.as_str(), partition) } else { (TOPICS[0], LAST) };
+        vec![Draft::with_key(topic, partition, "a"); count]
+    })
+}
+
+pub fn guest() -> impl Strategy<Value = String> + Clone {
+    one_of(&GUESTS)
+}
+
+pub fn proof() -> impl Strategy<Value = Proof> {
+    select(&[Proof::Password, Proof::Token, Proof::Key][..])
+}
+
+pub fn user_edit() -> impl Strategy<Value = UserEdit> {
+    let lifetime = option::of(select(&[SECOND / 2, 2 * SECOND, HOUR][..]));
+    prop_oneof![
+        6 => (guest(), proof(), lifetime).prop_map(|(user, proof, ms)| UserEdit::Add(user, proof, ms)),
+        2 => (pick(), proof()).prop_map(|(pick, proof)| UserEdit::Revoke(pick, proof)),
+        4 => (pick(), proof()).prop_map(|(pick, proof)| UserEdit::Rotate(pick, proof)),
+        4 => (guest(), prop::bool::weighted(0.3)).prop_map(|(user, is_off)| UserEdit::SetDisabled(user, is_off)),
+        1 => guest().prop_map(UserEdit::Delete),
+    ]
+}
+
+pub fn attempt() -> impl Strategy<Value = Attempt> {
+    let flaw = prop_oneof![
+        3 => Just(Flaw::WrongSecret),
+        4 => Just(Flaw::OtherName),
+        1 => select(&[GUESSES_MAX - 1, GUESSES_MAX + 1, GUESSES_MAX + 1][..]).prop_map(Flaw::AfterGuesses),
+    ];
+    // Most connections meet at one node, where they share quotas.
+    (select(&[1, 2, 2, 2, 2, 3][..]), pick(), pick(), one_of(&["shop", "shop", "batch"]), option::weighted(0.3, flaw))
+        .prop_map(|(node, credential, mechanism, client_id, flaw)| Attempt {
+            node,
+            credential,
+            mechanism,
+            client_id,
+            flaw,
+        })
+}
+
+/// Returns a quota that can apply to the guests. It may be invalid.
+pub fn client_quota() -> impl Strategy<Value = QuotaChange> {
+    use Limit::*;
+    let user = option::weighted(0.7, one_of(&[GUESTS[0], GUESTS[1], DEFAULT]));
+    let client_id = option::weighted(0.6, one_of(&["shop", "rocketmq", DEFAULT]));
+    let limit = prop_oneof![
+        (Just(Connections), option::weighted(0.8, select(&[0, 1, 1, 2, 3, 5, 9, 9][..]))),
+        (Just(Requests), option::weighted(0.8, select(&[0, 8, 8, 8, 24, 24][..]))),
+    ];
+    (user, client_id, limit)
+        .prop_map(|(user, client_id, (limit, value))| (Entity::Clients(user, client_id), limit, value))
+}
+
+/// Returns a quota that can apply to the tenant's topics.
+pub fn storage_quota(limit: Limit) -> impl Strategy<Value = QuotaChange> {
+    let mut entities = vec![Entity::user(User::Tenant.name())];
+    entities.extend(["team", "team-a", "team-b"].map(|prefix| Entity::Prefix(prefix.into())));
+    entities.extend((limit == Limit::Partitions).then(|| Entity::user(DEFAULT)));
+    let values: &[u64] = if limit == Limit::Partitions { &[2, 3, 4, 9] } else { &[5_000, 10_000, 90_000, 90_000] };
+    (select(entities), Just(limit), option::weighted(0.85, select(values)))
+}
+
+pub fn tenant_topic() -> impl Strategy<Value = String> {
+    one_of(&["team-a", "team-a2", "team-b"])
+}
+
+pub fn new_tenant_topic() -> impl Strategy<Value = NewTopic> {
+    let settings = || vec![set("retention.ms", "unlimited")];
+    (tenant_topic(), 1..=2_u32, 1..=2_u32).prop_map(move |(name, partitions, replicas)| NewTopic {
+        name,
+        partitions,
+        replicas,
+        settings: settings(),
+    })
+}
+
+pub fn tenant_draft() -> impl Strategy<Value = Draft> {
+    (tenant_topic(), any::<u8>())
+        .prop_map(|(topic, partition)| Draft { value: Value::Binary(6_000), ..Draft::with_key(&topic, partition, "a") })
 }

@@ -17,10 +17,12 @@ pub enum User {
     Bob,
     /// Gets the rights that one request needs, with or without one of them.
     Eve,
+    /// Owns the topics that have quotas of storage.
+    Tenant,
 }
 
 impl User {
-    pub const ALL: [Self; 4] = [Self::Admin, Self::Ada, Self::Bob, Self::Eve];
+    pub const ALL: [Self; 5] = [Self::Admin, Self::Ada, Self::Bob, Self::Eve, Self::Tenant];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -28,6 +30,7 @@ impl User {
             Self::Ada => "ada",
             Self::Bob => "bob",
             Self::Eve => "eve",
+            Self::Tenant => "tenant",
         }
     }
 }

@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 /// For how long the cluster may still act on a state that has since changed.
 const REACTION_MS: u64 = SECOND;
 /// An upper bound of the bytes that a stored record takes beyond its value.
-const OVERHEAD_BYTES: u64 = 1_000;
+pub(super) const OVERHEAD_BYTES: u64 = 1_000;
 
 /// How far an entry has come on its way out of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(super) struct Progress {
     /// The first time at which a round of compaction may have seen it.
     seen_since_ms: Option<u64>,
     /// The time by which a round has certainly seen it, as it has removed an earlier record of its key.
-    seen_by_ms: Option<u64>,
+    pub seen_by_ms: Option<u64>,
 }
 
 impl Model {
@@ -32,7 +32,7 @@ impl Model {
     }
 
     /// Whether cleanup has noticed that an entry is older than this. In the bucket, that may take 1% longer.
-    fn has_outlived(&self, entry: &Entry, period_ms: u64) -> Truth {
+    pub(super) fn has_outlived(&self, entry: &Entry, period_ms: u64) -> Truth {
         let lag_ms = if self.has_bucket { period_ms / 100 } else { 0 };
         self.is_older_than(entry, period_ms.saturating_add(lag_ms))
             | Truth::maybe_if(self.is_older_than(entry, period_ms).is_possible())
@@ -49,25 +49,33 @@ impl Model {
     /// Returns the offsets up to which retention must and may remove a partition's records.
     fn retention_end(&self, topic: &Topic, partition: &Partition) -> Window {
         let settings = &topic.settings;
-        let exceeds = |from: u64, limit: u64| {
-            let sizes = || partition.entries.range(from..).map(|(_, it)| it.record.as_ref().map_or(0, |it| it.bytes()));
-            Truth::from(sizes().sum::<u64>() > limit.saturating_add(2 * SEGMENT_BYTES) && !settings.compacts())
-                | Truth::maybe_if(sizes().map(|bytes| bytes + OVERHEAD_BYTES).sum::<u64>() >= limit)
-        };
+        let (hold_bytes, retention_bytes) = (settings.hold_bytes(), settings.retention_bytes());
+        let (retention_ms, compacts) = (settings.retention_ms(), settings.compacts());
+        if !settings.deletes() {
+            let first = partition.entries.first_key_value();
+            return first.map_or(Window::at(partition.end), |(offset, entry)| Window {
+                earliest: entry.batch_start,
+                latest: *offset,
+            });
+        }
 
         let mut end = Window::at(partition.end);
-        for (&offset, entry) in partition.entries.iter().rev() {
+        let mut bytes = 0;
+        for (count, (&offset, entry)) in (1..).zip(partition.entries.iter().rev()) {
+            bytes += entry.record.as_ref().map_or(0, |record| record.bytes());
+            let exceeds = |limit: u64| {
+                Truth::from(bytes > limit.saturating_add(2 * SEGMENT_BYTES) && !compacts)
+                    | Truth::maybe_if(bytes + count * OVERHEAD_BYTES >= limit)
+            };
+
             let is_needed = self.is_needed_by(|_| true, partition, offset);
-            let is_held = self.is_kept_by_queue(topic, partition, offset)
-                & (settings.hold_bytes() > 0)
-                & !exceeds(offset, settings.hold_bytes());
+            let is_held = self.is_kept_by_queue(topic, partition, offset) & (hold_bytes > 0) & !exceeds(hold_bytes);
             // Replayed and purged letters go within half a minute, which is longer than a script waits.
             let is_finished_letter = !is_needed & Truth::maybe_if(topic.queues.contains_key(LIST));
-            let is_due =
-                self.has_outlived(entry, settings.retention_ms()) | exceeds(offset, settings.retention_bytes());
+            let is_due = self.has_outlived(entry, retention_ms) | exceeds(retention_bytes);
             let is_open = Truth::maybe_if(offset >= partition.stable_end());
 
-            let is_removed = (is_due & !is_held | is_finished_letter) & settings.deletes() & !is_open;
+            let is_removed = (is_due & !is_held | is_finished_letter) & !is_open;
             if !is_removed.is_certain() {
                 end.earliest = entry.batch_start;
             }
@@ -211,6 +219,7 @@ impl Model {
 impl Partition {
     /// Notes that compaction has removed an entry, and so has seen its successor.
     pub(super) fn note_compacted(&mut self, offset: u64, removed: &Entry, now: Window) {
+        self.compacted.insert(offset, removed.clone());
         let key = |entry: &Entry| entry.record.as_ref().map(|record| record.key.clone());
         let successor = self.entries.range_mut(offset..).find(|(_, entry)| key(entry) == key(removed));
         if let Some((_, successor)) = successor.filter(|_| removed.transaction.is_none()) {

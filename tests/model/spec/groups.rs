@@ -62,8 +62,11 @@ impl Group {
 }
 
 impl Model {
+    /// An idle group may have expired since the last observation, and is then created anew.
     fn use_group(&mut self, name: &str) -> &mut Group {
+        let may_have_expired = self.may_have_expired(name);
         let group = self.groups.entry(name.into()).or_default();
+        group.offsets.values_mut().for_each(|committed| committed.is_optional |= may_have_expired);
         group.used = self.now;
         group
     }
@@ -114,7 +117,7 @@ impl Model {
 
             let offsets = &mut self.use_group(&request.group).offsets;
             let key = (read.topic.clone(), number);
-            let is_optional = allowed.earliest == start && !offsets.contains_key(&key);
+            let is_optional = allowed.earliest == start && offsets.get(&key).is_none_or(|old| old.is_optional);
             offsets.insert(key, Committed { offset: allowed, is_optional, metadata: String::new() });
         }
     }
@@ -270,6 +273,22 @@ impl Model {
         for (key, (offset, metadata)) in observed {
             let committed = Committed { offset: Window::at(*offset), is_optional: false, metadata: metadata.clone() };
             group.offsets.insert(key.clone(), committed);
+        }
+        Ok(())
+    }
+
+    /// A promoted mirror has all of a group's offsets. It also keeps those that were deleted at its source.
+    pub fn move_group_to_mirror(&mut self, name: &str, copied: &BTreeMap<TopicPartition, (u64, String)>) -> Result<()> {
+        let may_have_expired = self.may_have_expired(name);
+        let group = self.groups.entry(name.into()).or_default();
+        group.used.latest = self.now.latest;
+        ensure!(
+            may_have_expired || group.offsets.keys().all(|key| copied.contains_key(key)),
+            "the mirror has only {copied:?} of {group:?}"
+        );
+        for (key, (offset, metadata)) in copied {
+            let kept = Committed { offset: Window::at(*offset), is_optional: false, metadata: metadata.clone() };
+            group.offsets.entry(key.clone()).or_insert(kept);
         }
         Ok(())
     }

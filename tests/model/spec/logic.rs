@@ -108,6 +108,8 @@ pub enum Reason {
     Denied,
     /// The request breaks a rule or a limit.
     Invalid,
+    /// What RocketMQ's clients are told at a quota.
+    Busy,
     OutOfRange,
     /// The lease has ended.
     Lost,

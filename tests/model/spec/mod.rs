@@ -15,14 +15,18 @@ pub mod gateway_queues;
 pub mod groups;
 pub mod leases;
 pub mod logic;
+pub mod logins;
+pub mod mirrors;
 pub mod moves;
 pub mod observation;
 pub mod producing;
 pub mod queues;
+pub mod quotas;
 pub mod reading;
 pub mod record;
 pub mod rocketmq;
 pub mod settings;
+pub mod subscribers;
 pub mod topics;
 pub mod transactions;
 
@@ -55,16 +59,20 @@ pub struct Model {
     pub topics: BTreeMap<String, topics::Topic>,
     /// Topics that the cluster may create by itself, with the settings that they then have.
     implicit_topics: BTreeMap<String, topics::Topic>,
+    /// The deleted topics that a user's Rust client may still have cached.
+    cached_topics: BTreeSet<(access::User, String)>,
     /// Records that are to appear in a log.
     arrivals: Vec<producing::Arrival>,
 
     pub groups: BTreeMap<String, groups::Group>,
-    rocketmq_groups: BTreeMap<String, rocketmq::GroupConfig>,
+    pub rocketmq_groups: BTreeMap<String, rocketmq::GroupConfig>,
     pub share_config: gateway_queues::ShareConfig,
     /// The leases that workers have received and not settled, including those that they have lost.
     pub leases: BTreeMap<leases::LeaseId, leases::Lease>,
     /// All transactions so far, by their ids.
     pub transactions: Vec<transactions::Transaction>,
+    pub accounts: logins::Accounts,
+    pub quotas: quotas::Quotas,
     pub acls: BTreeSet<access::Acl>,
     /// The rights that judgements have depended on. Scripts use them to grant exactly what a request needs.
     pub consulted_rights: RefCell<BTreeSet<(access::User, access::Operation, access::Resource, String)>>,

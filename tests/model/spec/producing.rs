@@ -108,12 +108,15 @@ impl Model {
             arrival.offset = receipt.offset.filter(|_| message.due_ms.is_none());
             self.arrivals.push(arrival);
         }
+        for message in messages.iter().filter(|message| caller.via == Protocol::Native && message.due_ms.is_none()) {
+            self.cached_topics.remove(&(caller.user, message.topic.clone()));
+        }
         Ok(())
     }
 
     /// The objections to one of a request's messages. It can share a batch, and so a refusal, with others of its topic.
     pub(super) fn on_message(&self, caller: Caller, message: &Message, request: &[Message]) -> Objections {
-        let mut objections = self.on_single_message(caller, message);
+        let mut objections = self.on_single_message(caller, message).and(self.on_new_bytes(&message.topic, request));
         let mut batch_bytes = 0;
         for other in request.iter().filter(|other| other.topic == message.topic) {
             objections = objections.and(self.on_single_message(caller, other).optional());
@@ -127,6 +130,9 @@ impl Model {
     fn on_single_message(&self, caller: Caller, message: &Message) -> Objections {
         let objections = self.on_partition(caller, Operation::Write, &message.topic, message.partition.unwrap_or(0));
         let Some(topic) = self.topics.get(&message.topic) else { return objections };
+        let is_cached =
+            caller.via == Protocol::Native && self.cached_topics.contains(&(caller.user, message.topic.clone()));
+        let objections = objections.add(Reason::NotFound, Truth::maybe_if(is_cached));
         let is_beyond = |time_ms: u64, ahead_ms: u64| self.now.plus(ahead_ms).is_before(Window::at(time_ms));
 
         if let Some(due_ms) = message.due_ms {

@@ -247,7 +247,7 @@ impl Model {
     /// JMS message.
     pub(super) fn overdue_expiry(&self, options: &QueueOptions, partition: &Partition, queue: &str) -> Option<String> {
         let is_overdue = |(offset, job): &(&u64, &Job)| {
-            let is_old = options.ttl_ms.is_some_and(|ms| job.entry.arrived.plus(ms).is_before(self.now).is_certain());
+            let is_old = options.ttl_ms.is_some_and(|ms| self.has_outlived(&job.entry, ms).is_certain());
             let own_expiry = job.own_expiry().filter(|_| is_of_jms(queue));
             let is_old = is_old || own_expiry.is_some_and(|at| at.plus(super::SECOND).is_before(self.now).is_certain());
             let is_waiting = matches!(job.state, State::Waiting(_)) && **offset < partition.stable_end();

@@ -69,7 +69,7 @@ pub type Offsets = BTreeMap<u32, u64>;
 
 impl Model {
     /// Whether an entry is a record, and of no transaction that is open or aborted.
-    pub(super) fn is_committed(&self, entry: &Entry) -> bool {
+    pub fn is_committed(&self, entry: &Entry) -> bool {
         entry.record.is_some() && entry.transaction.is_none_or(|id| self.transactions[id].state == State::Committed)
     }
 

@@ -2,7 +2,7 @@
 
 use super::{
     Model, NODES,
-    access::{Caller, Operation},
+    access::{Caller, Operation, User},
     logic::{Answer, Objections, Reason, Truth, Window},
     moves::Placement,
     queues::Backlog,
@@ -28,6 +28,7 @@ pub struct Topic {
     pub(super) former_counts: Vec<u32>,
     /// Whether the cluster has created the topic for dead letters or retries.
     pub is_implicit: bool,
+    pub(super) creator: Option<User>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -36,6 +37,8 @@ pub struct Partition {
     /// The high watermark.
     pub end: u64,
     pub entries: BTreeMap<u64, Entry>,
+    /// What compaction has removed, and a mirror may still have.
+    pub(super) compacted: BTreeMap<u64, Entry>,
     /// The transactions that have records and no marker yet, with their first offsets, by producer id.
     pub(super) open_transactions: BTreeMap<i64, (TransactionId, u64)>,
     /// The state of each of the topic's queues.
@@ -134,9 +137,11 @@ impl Model {
     }
 
     pub fn create_topic(&mut self, caller: Caller, new: &NewTopic, answer: &Answer) -> Result<()> {
-        let topic = Topic { replicas: Some(new.replicas as usize), ..Topic::default() }.changed(&new.settings);
+        let creator = Some(caller.user);
+        let topic = Topic { replicas: Some(new.replicas as usize), creator, ..Topic::default() }.changed(&new.settings);
         let objections = self
             .on_settings(caller, &new.name, topic.as_ref(), &new.settings)
+            .and(self.on_new_partitions(&new.name, creator, new.partitions))
             .add(Reason::Denied, !self.may_create(caller.user, &new.name))
             .add(Reason::Exists, self.topics.contains_key(&new.name))
             .add(Reason::Invalid, new.partitions > 1_000 || new.replicas > NODES);
@@ -202,6 +207,7 @@ impl Model {
         if let Some(topic) = self.topics.get(name) {
             let is_ordered = topic.queues.values().any(|options| options.mode != Mode::Any);
             let count = topic.partition_count();
+            objections = objections.and(self.on_new_partitions(name, topic.creator, total.saturating_sub(count)));
             objections =
                 objections.add(Reason::Invalid, total < count || total > 1_000 || (total > count && is_ordered)).add(
                     Reason::Invalid,
@@ -228,6 +234,8 @@ impl Model {
 
         if objections.judge(answer)?.is_some() {
             self.topics.remove(name);
+            let others = User::ALL.into_iter().filter(|user| caller != Caller { user: *user, via: Protocol::Native });
+            self.cached_topics.extend(others.map(|user| (user, name.into())));
             self.arrivals.retain(|arrival| arrival.topic != name);
             self.groups.values_mut().for_each(|group| group.offsets.retain(|(topic, _), _| topic != name));
         }

@@ -85,7 +85,7 @@ pub fn check(code: i16) -> Answer {
     let reason = match code {
         0 => return Ok(()),
         1 => Reason::OutOfRange,
-        3 | 69 | 100 => Reason::NotFound,
+        3 | 69 | 91 | 100 => Reason::NotFound,
         29..=31 | 53 => Reason::Denied,
         36 => Reason::Exists,
         10 | 32 | 37..=40 | 42 | 44 | 87 => Reason::Invalid,

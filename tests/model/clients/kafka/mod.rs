@@ -15,7 +15,9 @@ macro_rules! items {
 
 mod connection;
 mod groups;
+mod mixed;
 mod records;
+mod security;
 
 use super::{
     Client, for_each_item,
@@ -29,8 +31,10 @@ use crate::{
         groups::{Commit, Consume, TopicPartition},
         leases::{Acquire, Delivery, LeaseId, Verdict},
         logic::Answer,
+        logins::{Account, UserChange},
         moves::{Move, Moves},
         producing::{Message, Receipt},
+        quotas::{QuotaChange, Quotas},
         reading::{Offsets, Position, Read},
         record::Stored,
         settings::Change,
@@ -438,6 +442,22 @@ impl Client for Kafka {
             }
         }
         Ok(acls)
+    }
+
+    async fn alter_users(&mut self, changes: &[UserChange]) -> Answer {
+        self.alter_password(&changes[0]).await
+    }
+
+    async fn list_users(&mut self) -> Answer<BTreeMap<String, Account>> {
+        self.describe_passwords().await
+    }
+
+    async fn set_quotas(&mut self, changes: &[QuotaChange]) -> Vec<Answer> {
+        self.alter_quotas(changes).await
+    }
+
+    async fn list_quotas(&mut self) -> Answer<Quotas> {
+        self.describe_quotas().await
     }
 
     async fn start_moves(&mut self, moves: &[Move], _: Option<u64>) -> Answer {

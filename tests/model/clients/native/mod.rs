@@ -4,6 +4,7 @@ pub mod convert;
 pub mod link;
 mod members;
 pub mod requests;
+pub mod security;
 
 use super::{Client, QUIET_TIME, by_topic, for_each_item, transaction_ids};
 use crate::{
@@ -14,9 +15,11 @@ use crate::{
         groups::{Commit, Consume, TopicPartition},
         leases::{Acquire, Delivery, LeaseId, Verdict},
         logic::{Answer, Reason},
+        logins::{Account, UserChange},
         moves::{Move, Moves},
         producing::{Message, Receipt},
         queues::{FIGURES, Figures},
+        quotas::{QuotaChange, Quotas},
         reading::{Offsets, Position, Read},
         record::{Filter, Stored},
         settings::{Change, Settings},
@@ -92,6 +95,36 @@ impl Native {
 
     async fn request(&mut self, message: impl Into<api::Message>) -> Answer<api::Message> {
         Ok(Requester::new(&self.network, self.bed.user()).request_any(message).await.map_err(refusal)?.message)
+    }
+
+    /// Sends items in one request. If that is refused as a whole, it sends each by itself.
+    async fn change_offsets<T: Clone>(
+        &mut self,
+        items: &[Answer<T>],
+        request: &dyn Fn(Vec<T>) -> api::Message,
+    ) -> Vec<Answer> {
+        if items.is_empty() {
+            return Vec::new();
+        }
+        let response = async { self.request(request(items.iter().cloned().collect::<Answer<_>>()?)).await }.await;
+
+        let mut answers = vec![Ok(()); items.len()];
+        match response {
+            Ok(api::Message::Committed(response)) => {
+                response
+                    .errors
+                    .into_iter()
+                    .for_each(|(index, refused)| answers[index as usize] = Err(refusal(refused)));
+            }
+            Ok(_) => {}
+            Err(refusal) if items.len() == 1 => answers[0] = Err(refusal),
+            Err(_) => {
+                for (item, answer) in items.chunks(1).zip(&mut answers) {
+                    *answer = Box::pin(self.change_offsets(item, request)).await.remove(0);
+                }
+            }
+        }
+        answers
     }
 
     async fn record(&mut self, message: &Message) -> Answer<highwater::Record> {
@@ -289,26 +322,19 @@ impl Client for Native {
     }
 
     async fn commit(&mut self, group: &str, commits: &[Commit]) -> Vec<Answer> {
-        let mut answers = Vec::new();
+        let mut offsets = Vec::new();
         for Commit { topic, partition, offset, metadata } in commits.iter().cloned() {
-            let answer = async {
-                let offset = api::CommitOffset {
-                    topic: self.topic_id(&topic).await?,
-                    partition,
-                    offset,
-                    leader_epoch: 0,
-                    metadata,
-                };
-                let (group, generation) = (parse(group), Default::default());
-                let commit = api::Commit { group, member: None, generation, sequence: 0, offsets: vec![offset] };
-                let api::Message::Committed(response) = self.request(commit).await? else {
-                    panic!("expected Committed")
-                };
-                response.errors.into_iter().try_for_each(|(_, refused)| Err(refusal(refused)))
-            };
-            answers.push(answer.await);
+            let id = self.topic_id(&topic).await;
+            offsets.push(id.map(|topic| api::CommitOffset { topic, partition, offset, leader_epoch: 0, metadata }));
         }
-        answers
+        let commit = |offsets| api::Commit {
+            group: parse(group),
+            member: None,
+            generation: Default::default(),
+            sequence: 0,
+            offsets,
+        };
+        self.change_offsets(&offsets, &|offsets| commit(offsets).into()).await
     }
 
     async fn lag(&mut self, group: &str, topic: &str) -> Answer<Offsets> {
@@ -340,18 +366,11 @@ impl Client for Native {
     }
 
     async fn delete_offsets(&mut self, group: &str, partitions: &[TopicPartition]) -> Vec<Answer> {
-        let mut answers = Vec::new();
+        let mut ids = Vec::new();
         for (topic, partition) in partitions {
-            let answer = async {
-                let partitions = vec![(self.topic_id(topic).await?, *partition)];
-                match self.request(api::DeleteOffsets { group: parse(group), partitions }).await? {
-                    api::Message::Committed(it) => it.errors.into_iter().try_for_each(|(_, it)| Err(refusal(it))),
-                    _ => Ok(()),
-                }
-            };
-            answers.push(answer.await);
+            ids.push(self.topic_id(topic).await.map(|id| (id, *partition)));
         }
-        answers
+        self.change_offsets(&ids, &|partitions| api::DeleteOffsets { group: parse(group), partitions }.into()).await
     }
 
     async fn delete_group(&mut self, group: &str) -> Answer {
@@ -511,6 +530,28 @@ impl Client for Native {
     async fn list_transactions(&mut self) -> Answer<Vec<TransactionId>> {
         let listed = self.admin().await.transactions(false).await.map_err(refusal)?.transactions;
         Ok(transaction_ids(listed.iter().map(|it| it.id.as_str())))
+    }
+
+    async fn alter_users(&mut self, changes: &[UserChange]) -> Answer {
+        self.admin()
+            .await
+            .alter_security(changes.iter().flat_map(security::from_user_change).collect())
+            .await
+            .map_err(refusal)
+    }
+
+    async fn list_users(&mut self) -> Answer<BTreeMap<String, Account>> {
+        Ok(security::to_accounts(&self.admin().await.users().await.map_err(refusal)?))
+    }
+
+    async fn set_quotas(&mut self, changes: &[QuotaChange]) -> Vec<Answer> {
+        let answer = self.admin().await.alter_security(changes.iter().map(security::from_quota_change).collect()).await;
+        vec![answer.map_err(refusal); changes.len()]
+    }
+
+    async fn list_quotas(&mut self) -> Answer<Quotas> {
+        let admin = self.admin().await;
+        Ok(security::to_quotas(admin.quotas().await.map_err(refusal)?, admin.storage_quotas().await.map_err(refusal)?))
     }
 
     async fn start_moves(&mut self, moves: &[Move], throttle: Option<u64>) -> Answer {

@@ -5,9 +5,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from harness.apache_kafka import Kafka
-
 from harness import ROOT, Program, free_ports, require_programs, wait_until
+from harness.apache_kafka import Kafka
 from harness.tools import QUICK_START, compile_java, install, read_files
 
 SOURCES = Path(__file__).parent / "java"

@@ -28,7 +28,7 @@ use proptest::{
 use std::collections::BTreeSet;
 
 /// The number of steps after the set-up.
-const STEPS: usize = 40;
+const STEPS: usize = 50;
 /// One step of so many is not left to chance.
 const TURN_INTERVAL: usize = 5;
 /// The factor by which a theme favours its steps.

@@ -197,7 +197,7 @@ impl Traffic {
             self.wait_until_running().await;
             let number = emails.sent;
             emails.sent += 1;
-            let fails = number % FAILING_EMAIL_INTERVAL == 0;
+            let fails = number.is_multiple_of(FAILING_EMAIL_INTERVAL);
             let address = format!("customer-{}@{}.example", number % 97, if fails { "full" } else { "mail" });
             let email =
                 format!(r#"{{"to":"{address}","subject":"Your order {} has shipped"}}"#, self.first_number + number);

@@ -414,6 +414,8 @@ fn corrupted_responses_never_stop_a_node_change_a_record_or_take_much_memory() {
     // The whole simulation runs on this thread, and its disk is in memory too.
     let peak = |is_corrupted| allocation_counter::measure(|| mirror_responses(is_corrupted)).bytes_max;
     let (intact, corrupted) = (peak(false), peak(true));
+    println!("peak memory: {intact} bytes, and {corrupted} with corrupted responses");
+    assert!(intact.max(corrupted) < 128 << 20, "the node has taken more than 128 MiB");
     assert!(corrupted < intact + (64 << 20), "corruption has raised the peak from {intact} to {corrupted} bytes");
 }
 

@@ -250,7 +250,7 @@ def real_nodes(options: Options) -> list[Part]:
         suite("interop/rocketmq", "RocketMQ's clients and tools", *languages, name="rocketmq-clients"),
         suite("interop/jms", "JMS and AMQP clients", *languages, name="jms-clients"),
         suite("interop/migration", "the security guide, under applications", *JAVA, OPENSSL, name="security"),
-        suite("interop/differential", "seeded scenarios beside Kafka, RocketMQ and Artemis", *JAVA),
+        suite("interop/differential", "seeded scenarios beside Kafka, RocketMQ and Artemis", *JAVA, tools.CC),
         suite("interop/languages", "the manual's programs in four languages", *languages),
         suite("helm", "the Helm chart, on nodes in network namespaces", *NAMESPACES, MICROMAMBA, CURL, OPENSSL),
     ]

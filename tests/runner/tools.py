@@ -26,7 +26,8 @@ def _component(name: str, subcommand: str) -> Tool:
     return Tool(name, f"cargo {subcommand} --version", install, f"run `{install}`")
 
 
-RUST = [Tool("cargo", "cargo --version", None, "install Rust with rustup"), debian("cc", "gcc libc6-dev")]
+CC = debian("cc", "gcc libc6-dev")
+RUST = [Tool("cargo", "cargo --version", None, "install Rust with rustup"), CC]
 RUSTFMT = _component("rustfmt", "fmt")
 CLIPPY = _component("clippy", "clippy")
 

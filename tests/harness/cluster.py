@@ -92,6 +92,9 @@ class Cluster:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+        # Clients fail over, so a test need not notice.
+        panicked = [log.name for log in self.directory.glob("*.log") if b"panicked at" in log.read_bytes()]
+        assert not panicked, f"see the panics in {panicked}"
 
     def close(self) -> None:
         with self.clients:

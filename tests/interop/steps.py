@@ -11,8 +11,8 @@ PASSWORD = "correct-horse-battery"
 
 
 def steady_cluster(nodes: int) -> KafkaNodes:
-    """Returns a cluster for cases that kill no node. On a busy machine, its nodes are slower to suspect each other."""
-    return KafkaNodes(nodes, {"raft": {"suspicion_ms": 2_000}, "log": {"wal_file_bytes": 8 << 20}})
+    """Returns a cluster for cases that kill no node."""
+    return KafkaNodes(nodes, {"log": {"wal_file_bytes": 8 << 20}})
 
 
 def write_password(cluster: KafkaNodes) -> Path:

@@ -9,6 +9,7 @@ Arguments after `--` go to pytest, such as `-- -m bench`. Repeat an interrupted 
 """
 
 import argparse
+import fcntl
 import hashlib
 import os
 import signal
@@ -21,7 +22,7 @@ from pathlib import Path
 from shutil import rmtree
 
 from runner import ROOT, report
-from runner.execute import Executor
+from runner.execute import Executor, show
 from runner.parts import Options, all_parts
 from runner.plan import Level, Part, UsageError, select, with_builds
 from runner.results import Result, Store
@@ -56,7 +57,13 @@ def main(root: Path = ROOT, define_parts: Callable[[Options], list[Part]] = all_
         seconds = sum(result.seconds for result in results)
     else:
         started = time.monotonic()
-        results = _run(root, parts, options, history, arguments)
+        history.directory.mkdir(parents=True, exist_ok=True)
+        with history.directory.with_name("lock").open("w") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                parser.error("another run is using this checkout; wait for it to end")
+            results = _run(root, parts, options, history, arguments)
         seconds = time.monotonic() - started
 
     results += [Result(part.name, is_excluded=True) for part in excluded]
@@ -124,7 +131,7 @@ def _run(
     os.environ.setdefault("MALLOC_CONF", "thp:always,metadata_thp:always")
 
     commit, changes = _describe_checkout(root)
-    variables = sorted(item for item in os.environ.items() if item[0].startswith("HIGHWATER_"))
+    variables = sorted(item for item in os.environ.items() if item[0].startswith(("HIGHWATER_", "PYTEST_ADDOPTS")))
     binaries = [path.stat().st_mtime_ns for path in (options.binary, options.old_binary) if path]
     key = hashlib.sha256(repr((commit, changes, parts, variables, binaries)).encode()).hexdigest()
     journal = Store(history.directory.with_name("interrupted") / key[:16])
@@ -142,8 +149,13 @@ def _run(
     is_customized = filters or options.binary or options.pytest_arguments or variables
     results = run_parts(parts, executor, journal, None if is_customized else history)
 
-    if filters and not any(result.total for result in results if result.part in {part.name for part in parts}):
-        results.append(Result("filter", not_run=[f"no part and no test matches {' or '.join(filters)}; see --list"]))
+    if is_customized:
+        causes = [name for name, _ in variables] or ["the arguments"]
+        show(f"not recorded for --report: {' and '.join(causes)} may have changed what the parts run")
+
+    for word in filters:
+        if not any(executor.has_run_test(part, word) for part in parts):
+            results.append(Result("filter", not_run=[f'"{word}" matches no part, and no test that ran; see --list']))
     return results
 
 

@@ -1,6 +1,7 @@
 """Runs one part: installs its tools, runs each of its commands, and ends the processes that they leave."""
 
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -30,7 +31,7 @@ class Interrupted(Exception):
 def show(text: str, end: str = "\n") -> None:
     """Reports progress. Only the table goes to stdout."""
     with suppress(OSError):
-        print(("\r\x1b[K" if sys.stderr.isatty() else "") + text, end=end, file=sys.stderr, flush=True)
+        print(("\r\x1b[K" if sys.stderr.isatty() else "") + text + end, end="", file=sys.stderr, flush=True)
 
 
 @dataclass
@@ -47,6 +48,11 @@ class Executor:
 
     def log(self, part: Part) -> Path:
         return self.logs / f"{part.name}.log"
+
+    def has_run_test(self, part: Part, word: str) -> bool:
+        """Whether the part's log names a test, of libtest or of `pytest -v`, with this word."""
+        text = self.log(part).read_text(errors="replace") if self.log(part).exists() else ""
+        return any(word.lower() in name.lower() for name in re.findall(r"^test .+ \.\.\.|^\S+\.py::.+", text, re.M))
 
     def run(self, part: Part) -> Result:
         started = time.monotonic()

@@ -20,6 +20,14 @@ JOBS = '--jobs "$(nproc)"'
 # As users build it: RUSTFLAGS overrides .cargo/config.toml, which the product must not depend on. With the wrapper,
 # `cargo check` is `cargo clippy`, and `cargo doc` reuses its results instead of checking every crate again.
 LINT = "RUSTFLAGS='-D warnings' RUSTC_WORKSPACE_WRAPPER=clippy-driver CARGO_TARGET_DIR=target/lints"
+# The tests of `cargo test` that need root or further tools. They have a part of their own, so that `quick` does not.
+FAULT_TESTS = [
+    "chaos_tool_rejects_libfaketime_library_that_does_not_shift_the_clock",
+    "injected_disk_fault_makes_fsync_fail_while_writes_still_succeed",
+    "fault_between_network_namespaces_affects_only_the_specified_direction",
+]
+SKIP_FAULT_TESTS = " ".join(f"--skip {name}" for name in FAULT_TESTS)
+FAULT_TOOLS = [*NAMESPACES, tools.LOOP_DEVICES, tools.FAKETIME]
 
 
 @dataclass(frozen=True)
@@ -64,7 +72,7 @@ OLD_BUILD = Part(
         f"mkdir -p {OLD_SOURCE}; git archive {LAST_RELEASE} | tar -x -C {OLD_SOURCE}; cd {OLD_SOURCE};"
         " CARGO_INCREMENTAL=0 cargo build --locked --profile quick"
     ),
-    RUST,
+    [*RUST, Tool("the last release", f"git cat-file -e {LAST_RELEASE}", None, "fetch it, or pass --old-binary")],
 )
 
 
@@ -80,7 +88,7 @@ def all_parts(options: Options) -> list[Part]:
 def quick() -> list[Part]:
     return [
         Part("format", "rustfmt", shell("cargo fmt --all --check"), [*RUST, tools.RUSTFMT]),
-        Part("rust", "`cargo test --workspace`", [libtest(TEST)], [tools.TERMINAL], [BUILD]),
+        Part("rust", "`cargo test --workspace`", [libtest(TEST, flags=SKIP_FAULT_TESTS)], [tools.TERMINAL], [BUILD]),
     ]
 
 
@@ -98,10 +106,11 @@ def lints(options: Options) -> list[Part]:
     ]
     scripts = shell(
         f"cd tests; ../{VENV}/bin/ruff check",
+        f"cd tests; ../{VENV}/bin/ruff format --diff runner storage",
         f"cd tests; ../{VENV}/bin/mypy",
         "shellcheck .ci/* config/release/{build,debian/{postinst,prerm,postrm}}"
         " tests/{release/*,macos,compare/run,model/inject}",
-        "diff /dev/null <(gofmt -d tests/compare/load tests/interop/{archive,tools}/go)",
+        "gofmt -d tests/compare/load tests/interop/{archive,tools}/go | diff /dev/null -",
         "go vet -C tests/compare/load ./...",
     )
     own_tests = [
@@ -139,6 +148,7 @@ def short_runs(options: Options) -> list[Part]:
     aged = "--only retention --only groups --only queues --only kafka-share-groups"
     examples = [f"timeout 300 target/debug/examples/{file.stem}" for file in sorted(ROOT.glob("examples/*.rs"))]
     return [
+        Part("rust-root", "the tests that need root", [libtest(f"{TEST} --lib", *FAULT_TESTS)], FAULT_TOOLS, [BUILD]),
         program("examples", "the programs in examples/", *examples),
         program("faults-short", "kills of real nodes", scenario(chaos, "kills", 0.75)),
         suite("harness", "the tools of the Python suites"),
@@ -180,14 +190,19 @@ def searches(effort: int) -> list[Part]:
     model = libtest(f"HIGHWATER_SEEDS=100..{100 + 600 * effort} {OPTIMIZED_TEST} --test model", "generated")
     patches = [f"tests/model/inject {file.relative_to(ROOT)}" for file in sorted(ROOT.glob("tests/model/bugs/*.patch"))]
     exhaustive = [
-        libtest(f"HIGHWATER_EFFORT={effort} {TEST} --lib"),
+        libtest(f"HIGHWATER_EFFORT={effort} {TEST} --lib", flags=SKIP_FAULT_TESTS),
         libtest(f"HIGHWATER_EFFORT={effort} {TEST} --test nodes", "corrupted_kafka_request"),
     ]
     fuzz = shell(f"chaos/fuzz/run --runs {1_000_000 * effort} --seconds {20 * effort}")
 
     return [
         part("model-seeds", "further seeds of the reference model", model),
-        Part("model-bugs", "bugs that the model's fixed seeds must find", shell(*patches), [*RUST, debian("rsync")]),
+        Part(
+            "model-bugs",
+            "bugs that the model's fixed seeds must find",
+            shell("tests/model/inject", *patches),
+            [*RUST, debian("rsync"), debian("patch")],
+        ),
         part("simulation-bugs", "bugs that the checker must find", Command(f"{CHAOS} injected-bugs {JOBS}")),
         part("simulation-workloads", "seeds of every kind", *workloads),
         part("simulation-replays", "repeated seeds, and the saved scripts", *replays),
@@ -234,7 +249,7 @@ def real_nodes(options: Options) -> list[Part]:
             "faults-all",
             "kills, and faults of networks, disks and clocks",
             shell(*(scenario(CHAOS, name, minutes * options.effort, faults) for name, minutes, faults in scenarios)),
-            [*NAMESPACES, tools.LOOP_DEVICES, tools.FAKETIME],
+            FAULT_TOOLS,
             [OPTIMIZED_BUILD],
         ),
         suite("scenarios", "slow disks, cut links and copies", *NAMESPACES, arguments=f"--ignore=tests/{upgrade}"),

@@ -79,15 +79,19 @@ def select(parts: Sequence[Part], level: Level | None, words: Sequence[str]) -> 
 
     if filters:
         selected = [filtered for part in selected if (filtered := _filter(part, filters)).commands]
-        if not selected:
-            raise UsageError(f'"{filters[0]}" is not a part, and the selected parts take no filter; see --list')
+        for name in names or [""]:
+            if not any(part.is_named(name) or not name for part in selected):
+                raise UsageError(
+                    f'"{filters[0]}" is not a part, and {name or "this level"} takes no filter; see --list'
+                )
     return selected
 
 
 def _filter(part: Part, filters: tuple[str, ...]) -> Part:
-    tests = [command for command in part.commands if command.framework is not Framework.NONE]
+    # libtest cannot narrow one filter by another.
+    tests = [command for command in part.commands if command.framework is not Framework.NONE and not command.names]
     filtered = [replace(command, names=filters, may_be_empty=True) for command in tests]
-    return replace(part, commands=list(dict.fromkeys(filtered)))
+    return replace(part, commands=filtered)
 
 
 def with_builds(parts: Sequence[Part]) -> list[Part]:

@@ -6,6 +6,7 @@ from dataclasses import asdict
 
 from runner.results import Result, Status
 
+PART_MINUTES_MAX = 40
 HEADER = ("PART", "RESULT", "PASSED", "FAILED", "NOT RUN", "EXPECTED FAILURES", "MINUTES", "COMMIT")
 ROW = "{:22} {:8} {:>7} {:>7} {:>8} {:>18} {:>8}  {}"
 
@@ -27,7 +28,12 @@ def as_table(results: Sequence[Result], seconds: float) -> str:
         total.not_run += [f"NOT RUN: {result.part}: {name}" for name in result.not_run]
         total.expected_failures += [f"expected failure: {result.part}: {name}" for name in result.expected_failures]
 
-    details = [*total.expected_failures, *total.not_run, *total.failed]
+    slow = [
+        f"over {PART_MINUTES_MAX} minutes: {result.part}"
+        for result in results
+        if result.seconds > 60 * PART_MINUTES_MAX
+    ]
+    details = [*slow, *total.expected_failures, *total.not_run, *total.failed]
     summary = f"{total.passed} passed, {len(total.failed) + len(total.not_run)} failed"
     return "\n".join([*details, "", ROW.format(*HEADER), *map(_row, [*results, total]), "", summary])
 

@@ -28,7 +28,7 @@ def part(name, *lines, level=Level.QUICK, framework=Framework.NONE, **more):
 
 sys.exit(main(pathlib.Path.cwd(), lambda options: [{parts}]))
 """
-PYTEST = f"part('suite', '{sys.executable} -m pytest -p no:cacheprovider', framework=Framework.PYTEST)"
+PYTEST = f"part('suite', '{sys.executable} -m pytest -v -p no:cacheprovider', framework=Framework.PYTEST)"
 INTERRUPTED_ONCE = """
     part('first', 'echo >>target/first; false'),
     part('second', '[ -e target/second ] || { touch target/second; kill $PPID; exec sleep 600; }'),
@@ -150,7 +150,22 @@ def test_pytest_skip_is_not_run_and_an_expected_failure_is_named():
 
     filtered = start(PYTEST, "good", "known")
     assert filtered.returncode == 0 and "test_known: a known fault" in filtered.stdout
-    assert run(PYTEST, "misspelled")[1]["filter"] == "not_run"
+    assert run(PYTEST, "good", "misspelled")[1]["filter"] == "not_run"
+
+
+def test_named_part_that_takes_no_filter_is_an_error():
+    assert "plain takes no filter" in start(f"{PYTEST}, part('plain', 'true')", "suite", "plain", "good").stderr
+
+
+def test_narrowed_run_is_not_recorded(monkeypatch):
+    monkeypatch.setenv("PYTEST_ADDOPTS", "-k good")
+    assert "PYTEST_ADDOPTS" in start("part('a', 'true')").stderr
+    assert run("part('a', 'true')", "--report") == (1, {"a": "not_run"})
+
+
+def test_second_run_in_a_checkout_is_refused():
+    Path("second.py").write_text(PROGRAM.format(parts="part('b', 'true')"))
+    assert "another run" in start(f"part('a', '{sys.executable} -B second.py')").stderr
 
 
 def test_suite_without_tests_is_not_run():

@@ -115,6 +115,8 @@ class Executor:
 
     def _show_failure(self, output: str) -> None:
         if not self.is_verbose:
+            # libtest reports the failures of each binary at the end of that binary's output.
+            output = "".join(re.findall(r"^failures:\n.*?^test result: FAILED.*?\n", output, re.M | re.S)) or output
             lines = [line for line in output.splitlines() if line and not line.endswith(" ... ok")]
             show("\n".join(lines[-FAILURE_LINES:]))
 

@@ -137,6 +137,9 @@ pub fn run(script: &Script, requests: &Requests) -> Result<(), Failure> {
             };
             return Err(Failure { step: index, error, trace: run.trace });
         }
+        if std::env::var_os("HIGHWATER_MODEL_TRACE").is_some() {
+            println!("seed {}\n{}", script.seed, run.trace.join("\n"));
+        }
         Ok(())
     })
 }

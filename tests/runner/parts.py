@@ -190,7 +190,8 @@ def searches(effort: int) -> list[Part]:
     model = libtest(f"HIGHWATER_SEEDS=100..{100 + 600 * effort} {OPTIMIZED_TEST} --test model", "generated")
     patches = [f"tests/model/inject {file.relative_to(ROOT)}" for file in sorted(ROOT.glob("tests/model/bugs/*.patch"))]
     exhaustive = [
-        libtest(f"HIGHWATER_EFFORT={effort} {TEST} --lib", flags=SKIP_FAULT_TESTS),
+        libtest(f"HIGHWATER_EFFORT={effort} PROPTEST_CASES={3_000 * effort} {TEST} --lib", flags=SKIP_FAULT_TESTS),
+        libtest(f"HIGHWATER_UNLOAD=1 {TEST} --lib", "group::tests::"),
         libtest(f"HIGHWATER_EFFORT={effort} {TEST} --test nodes", "corrupted_kafka_request"),
     ]
     fuzz = shell(f"chaos/fuzz/run --runs {1_000_000 * effort} --seconds {20 * effort}")
@@ -231,9 +232,13 @@ def real_nodes(options: Options) -> list[Part]:
         ("kills", 0.75, ""),
         ("queues", 0.5, ""),
         ("transactions", 0.5, ""),
+        ("calm", 0.5, ""),
+        ("leaders", 1, ""),
+        ("health", 2.5, ""),
         ("network", 1, ""),
         ("netns", 1, "netns"),
         ("power", 1.5, "power-loss,fsync-error,disk-full,clock"),
+        ("outages", 1, "power-loss"),
     ]
     upgrade = "scenarios/test_upgrade.py"
     languages = [*JAVA, GO, *NODE]

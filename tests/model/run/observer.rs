@@ -97,12 +97,16 @@ impl Observer {
     pub(super) async fn snapshot(&mut self, is_transactional: impl Fn(&str) -> bool) -> Result<Snapshot, Refused> {
         let (list, _) = request!(self.nodes.request(1, api::ListMoves::default()), MoveList);
         let moves = list.moves.iter().filter_map(|it| to_move(it).map(|(key, to)| (key, (to, it.throttle)))).collect();
-        let topics = request!(self.nodes.request(1, api::Metadata::default()), MetadataAnswer).0.topics;
+        let topics = self.topics().await?;
         let queues = self.queues(&topics).await?;
         let transactional = Vec::from_iter(topics.iter().filter(|it| is_transactional(it.name.as_str())).cloned());
         let committed = self.logs(&transactional, IsolationLevel::Committed).await?;
         let logs = self.logs(&topics, IsolationLevel::Uncommitted).await?;
         Ok(Snapshot { moves, topics, queues, committed, logs })
+    }
+
+    pub(super) async fn topics(&mut self) -> Result<Vec<TopicMetadata>, Refused> {
+        Ok(request!(self.nodes.request(1, api::Metadata::default()), MetadataAnswer).0.topics)
     }
 
     async fn queues(
@@ -223,7 +227,7 @@ impl Observer {
 
     /// Fetches the first partitions of all topics in one request, and returns the topics for which that is served.
     pub(super) async fn readable_topics(&mut self, mut reader: Requester, node: u32) -> Result<Vec<String>, Refused> {
-        let topics = request!(self.nodes.request(1, api::Metadata::default()), MetadataAnswer).0.topics;
+        let topics = self.topics().await?;
         let first = |topic: &TopicMetadata| {
             let offset = self.starts.get(&(topic.id, 0)).copied().unwrap_or(0);
             api::FetchPartition { topic: topic.id, partition: 0, offset, bytes_max: 1 << 10, from_follower: false }

@@ -25,7 +25,7 @@ const RECORD_BYTES: u64 = 4_000;
 const RECORDS: u64 = 4;
 
 impl Run {
-    /// Sets quotas as the administrator, whoever makes the current step.
+    /// Sets quotas as the administrator, also in the step of another user.
     pub(super) async fn impose(&mut self, changes: &[QuotaChange]) -> Result<()> {
         let call = self.bed.call.replace(Call::ADMIN);
         let answers = call!(self, set_quotas(changes));

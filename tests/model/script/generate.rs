@@ -4,15 +4,16 @@
 //! of step. Each seed favours one [`Theme`], so that it reaches states which take many related steps.
 
 use super::{
-    Action, GROUPS, MirrorAction, Pick, Promotion, Step, TOPICS, UserEdit,
+    Action, Draft, GROUPS, MirrorAction, Pick, Promotion, Step, TENANT_PREFIX, TOPICS, UserEdit,
     kinds::{self, Kind},
-    values::{drafts, new_tenant_topic, new_topic, topic},
+    values::{drafts, new_tenant_topic, new_topic, tenant_draft, topic},
 };
 use crate::{
     spec::{
         NODES,
         access::{Acl, Operation, Resource, User},
         logins::{GUESTS, Proof},
+        quotas::{Entity, Limit},
         record::Protocol,
         topics::NewTopic,
     },
@@ -110,12 +111,35 @@ fn without_mirror(theme: Theme, number: usize) -> Steps {
     let guests = matches!(theme, Theme::Logins | Theme::Quotas).then(add_guests);
     let tenant = vec(new_tenant_topic(), 4)
         .prop_map(|topics| by_admin(Action::AsTenant(Box::new(Action::CreateTopics(topics)))));
-    let tenant = (theme == Theme::Quotas).then(|| tenant.boxed());
+    let tenant = (theme == Theme::Quotas).then(|| [overlapping_quotas(), tenant.boxed()]).into_iter().flatten();
     let long_step = match number % 2 {
         0 => kinds::subscription().prop_map(on_new_topic).boxed(),
         _ => in_turn(kinds::byte_rates(), number / 2).next().unwrap(),
     };
     guests.into_iter().chain(tenant).chain(steps).chain([long_step, partly_forbidden(number)]).collect()
+}
+
+/// Writes to a topic and adds a partition, while each of the quotas that cover it is in turn the only one reached.
+fn overlapping_quotas() -> BoxedStrategy<Step> {
+    let series = (new_tenant_topic(), tenant_draft()).prop_map(|(new, draft)| {
+        let as_tenant = |action| Action::AsTenant(Box::new(action));
+        let topic = new.name.clone();
+        let send = as_tenant(Action::Send(vec![Draft { topic: topic.clone(), ..draft }]));
+        let grow = as_tenant(Action::AddPartitions { topic: topic.clone(), added: 1 });
+        let entities = [Entity::user(User::Tenant.name()), Entity::Prefix(TENANT_PREFIX.into()), Entity::Prefix(topic)];
+
+        let mut actions = vec![as_tenant(Action::CreateTopics(vec![new])), send.clone()];
+        for reached in entities.iter().map(Some).chain([None]) {
+            for limit in [Limit::StoredBytes, Limit::Partitions] {
+                let quota =
+                    |entity| (Entity::clone(entity), limit, Some(if reached == Some(entity) { 1 } else { 90_000 }));
+                actions.push(Action::SetQuotas(entities.iter().map(quota).collect()));
+            }
+            actions.extend([send.clone(), grow.clone()]);
+        }
+        by_admin(Action::Series(actions.into_iter().map(by_admin).collect()))
+    });
+    series.boxed()
 }
 
 /// Moves a subscription and all its messages to a new topic, where no setting or transaction holds them back.

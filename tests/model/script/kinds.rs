@@ -1,7 +1,7 @@
 //! The kinds of step that scripts have, with their weights and the protocols that can perform them.
 
 use super::{
-    Action, Draft, GRPC_GROUPS, MirrorAction, Pick, TOPICS, UserEdit,
+    Action, Draft, GROUPS, GRPC_GROUPS, MirrorAction, Pick, TOPICS, UserEdit,
     generate::Theme::{self, *},
     values::*,
 };
@@ -303,7 +303,8 @@ pub fn carried_over() -> Vec<Kind> {
         1 [] by Native: acls in vec(pick(), 1..=2) => Action::DeleteAcls(acls);
         1 [] by Native: first in client_quota(), second in storage_quota(Limit::Partitions)
             => Action::SetQuotas(vec![first, second]);
-        1 [] by Native: group in group(), offsets in vec((pick(), pick()), 2..=4) => Action::Commit { group, offsets };
+        // Always the same group, so that offsets change that have been copied.
+        1 [] by Native: offsets in vec((pick(), pick()), 2..=4) => Action::Commit { group: GROUPS[0].into(), offsets };
     }
 }
 

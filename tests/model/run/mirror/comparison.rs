@@ -3,7 +3,7 @@
 use super::{super::Run, Mirror, NAME};
 use crate::{
     clients::native::convert::parse,
-    run::observer::{Snapshot, unreadable},
+    run::observer::unreadable,
     script::GROUPS,
     spec::{DAY, HOUR, SECOND, settings::TIERING},
 };
@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The time in which a mirror catches up.
 const CATCH_UP_MS: u64 = 20 * SECOND;
+/// The time in which it copies the groups' offsets, once it has everything else.
+const OFFSETS_MS: u64 = 5 * SECOND;
 /// The interval at which it copies unchanged offsets again, whose group may have expired there.
 const REFRESH_MS: u64 = 30 * SECOND;
 
@@ -26,8 +28,7 @@ pub(super) type Facts = BTreeSet<String>;
 /// Fails unless a copy has exactly the facts of its source.
 pub(super) fn compare(source: &Facts, copy: &Facts) -> Result<()> {
     let missing = Vec::from_iter(source.difference(copy));
-    // The deletion of an offset is not copied.
-    let added = Vec::from_iter(copy.difference(source).filter(|fact| !fact.starts_with("group ")));
+    let added = Vec::from_iter(copy.difference(source));
     let [missing_text, added_text] = [&missing, &added].map(|facts| format!("{facts:?}"));
     ensure!(missing.is_empty() && added.is_empty(), "the mirror lacks {missing_text:.900}, and adds {added_text:.900}");
     Ok(())
@@ -37,8 +38,7 @@ impl Run {
     /// Waits until the mirror equals its source and reports no problem.
     pub(super) async fn catch_up(&mut self) -> Result<()> {
         self.resume_mirror().await?;
-        let may_lack_groups = self.bed.now_ms() + HOUR > self.mirror().created_ms + 7 * DAY;
-        let deadline_ms = self.bed.now_ms() + CATCH_UP_MS + if may_lack_groups { REFRESH_MS } else { 0 };
+        let deadline_ms = self.bed.now_ms() + CATCH_UP_MS;
         loop {
             self.mirror().replace_outdated_copies().await?;
             let problems = self.solve_problems().await?;
@@ -56,6 +56,19 @@ impl Run {
 
         let mirror = self.mirror();
         mirror.copied = mirror.ids.keys().cloned().collect();
+        self.wait_for_offsets().await
+    }
+
+    async fn wait_for_offsets(&mut self) -> Result<()> {
+        let may_lack_groups = self.bed.now_ms() + HOUR > self.mirror().created_ms + 7 * DAY;
+        let deadline_ms = self.bed.now_ms() + OFFSETS_MS + if may_lack_groups { REFRESH_MS } else { 0 };
+        // The copy may have more, since the deletion of an offset is not copied.
+        while let missing = &self.group_facts().await? - &self.mirror().standby.group_facts().await?
+            && !missing.is_empty()
+        {
+            ensure!(self.bed.now_ms() <= deadline_ms, "the mirror does not copy the offsets {missing:?}");
+            self.wait_until(self.bed.now_ms() + SECOND).await?;
+        }
         Ok(())
     }
 
@@ -113,10 +126,10 @@ impl Run {
         facts
     }
 
-    /// Describes the logs, the queues and the groups.
+    /// Describes the logs and the queues.
     async fn content_facts(&mut self, compacted: &BTreeSet<String>) -> Result<Facts> {
         let snapshot = self.observer.snapshot(|_| true).await.map_err(unreadable)?;
-        let mut facts = self.group_facts(&snapshot).await?;
+        let mut facts = Facts::new();
         for (queue, report) in &snapshot.queues {
             facts.insert(format!("{queue:?}: {:?} {:?} {}", report.unsettled, report.counts, report.failures_max));
         }
@@ -144,10 +157,11 @@ impl Run {
         Ok(facts)
     }
 
-    async fn group_facts(&mut self, snapshot: &Snapshot) -> Result<Facts> {
+    async fn group_facts(&mut self) -> Result<Facts> {
+        let topics = self.observer.topics().await.map_err(unreadable)?;
         let mut facts = Facts::new();
         for group in GROUPS {
-            let offsets = self.observer.group(group, &snapshot.topics).await.map_err(unreadable)?;
+            let offsets = self.observer.group(group, &topics).await.map_err(unreadable)?;
             facts.extend(offsets.iter().map(|offset| format!("group {group}: {offset:?}")));
         }
         Ok(facts)

@@ -267,6 +267,13 @@ def real_nodes(options: Options) -> list[Part]:
         suite("interop/tools", "Kafka's consoles, lag monitors and MirrorMaker 2", *JAVA, GO, OPENSSL),
         suite("interop/mirror", "mirrors of Apache Kafka", *JAVA, OPENSSL, name="mirror-kafka"),
         suite("interop/archive", "tiered storage on an S3 server", GO, MICROMAMBA, name="archive-s3"),
+        suite(
+            "interop/archive/test_bench.py",
+            "the benchmarks of tiered storage, at a small scale",
+            MICROMAMBA,
+            name="archive-load",
+            arguments="-m bench --archive-scale=0.1",
+        ),
         suite("interop/rocketmq", "RocketMQ's clients and tools", *languages, name="rocketmq-clients"),
         suite("interop/jms", "JMS and AMQP clients", *languages, name="jms-clients"),
         suite("interop/migration", "the security guide, under applications", *JAVA, OPENSSL, name="security"),

@@ -71,8 +71,10 @@ impl Broker {
 
     fn denial(&self, metadata: &Metadata, operation: Operation, resource: Resource<'_>) -> Refused {
         let principal = &self.identity.principal;
+        // Clients retry for as long as their metadata has the topic, so only one that they cannot look up is hidden.
         if let Resource::TopicId(topic) = resource
             && !self.is_allowed(metadata, Operation::Describe, resource)
+            && !self.is_allowed(metadata, Operation::DescribeConfigs, resource)
         {
             return hidden_topic_error(topic, principal);
         }

@@ -29,10 +29,7 @@ impl Producer {
     #[doc(hidden)]
     pub async fn current_topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
         let cluster = &self.state.client.cluster;
-        if cluster.cached_topic(name).is_some() {
-            // If the request fails, the cached topic is used.
-            let _ = cluster.fetch_topic(name).await;
-        }
+        cluster.revalidate_topic(name).await;
         cluster.topic(name).await
     }
 

@@ -335,6 +335,7 @@ async fn resolve_queue_topics(
 
     let mut topics = Vec::new();
     for name in names {
+        inner.cluster.revalidate_topic(&name).await;
         let mut topic = inner.cluster.topic(&name).await?;
         if !topic.settings.has_queue(group) {
             // The queue may be newer than the cached metadata.

@@ -36,7 +36,15 @@ const ABSENT_MS: u64 = 0;
 
 /// What a leader knows about the expiry times of its partition's messages.
 #[derive(Default)]
-pub(crate) struct ExpiryTimes(Mutex<Index>);
+pub(crate) struct ExpiryTimes(Mutex<Scans>);
+
+#[derive(Default)]
+struct Scans {
+    /// An index for each isolation level, since an aborted record is a message only to a queue that reads uncommitted.
+    indexes: [Index; 2],
+    /// The first unsettled offset of each queue with a selector at the last check, and whether that was scanned.
+    selector_starts: BTreeMap<u64, (u64, bool)>,
+}
 
 #[derive(Default)]
 struct Index {
@@ -47,8 +55,6 @@ struct Index {
     scanned: u64,
     /// The end of each range of messages, by their expiry time and first offset.
     ranges: BTreeMap<(u64, u64), u64>,
-    /// The first unsettled offset of each queue with a selector at the last check, and whether that was scanned.
-    selector_starts: BTreeMap<u64, (u64, bool)>,
 }
 
 impl Index {
@@ -83,7 +89,7 @@ impl Handle {
         let topic = metadata.name_of(self.partition().topic).and_then(|name| metadata.topics.get_key_value(name));
         let end = self.watermarks().high_watermark;
         let Some((name, topic)) = topic.filter(|_| self.first_unsettled_offset().is_some_and(|it| it < end)) else {
-            *self.shared().expiry_times.0.lock() = Index::default();
+            *self.shared().expiry_times.0.lock() = Scans::default();
             return Ok(());
         };
 
@@ -113,8 +119,11 @@ impl Handle {
         let reader = (partitions.record_tables(), env);
         let of_jms =
             || of_jms.iter().filter_map(|(group, config)| Some((*group, *config, *starts.get(&config.spec.id)?)));
-        self.expire_messages(of_jms().map(|(_, config, start)| (config.spec.id, start)).collect(), reader, now_ms)
-            .await;
+        for reads_uncommitted in [false, true] {
+            let queues = of_jms().filter(|(_, config, _)| config.reads_uncommitted == reads_uncommitted);
+            let starts = queues.map(|(_, config, start)| (config.spec.id, start)).collect();
+            self.expire_messages(starts, reads_uncommitted, reader, now_ms).await;
+        }
 
         let checked = std::mem::take(&mut self.shared().expiry_times.0.lock().selector_starts);
         for (group, config, start) in of_jms().filter(|(_, config, start)| config.filter.is_some() && *start < end) {
@@ -136,7 +145,11 @@ impl Handle {
         (records, env): (&RecordTableCache, &Env),
     ) {
         let queue_filter = config.filter.as_deref().and_then(|text| text.parse().ok());
-        let rules = RecordRules { queue_filter, ..RecordRules::new(group.clone(), QueueProtocol::Jms) };
+        let rules = RecordRules {
+            queue_filter,
+            reads_uncommitted: config.reads_uncommitted,
+            ..RecordRules::new(group.clone(), QueueProtocol::Jms)
+        };
         let mut dropped = Vec::new();
         'scans: for _ in 0..SCANS_MAX {
             let Ok(scanned) = records.scan(self, offsets.start, SCAN_BYTES, &rules, env).await else { break };
@@ -164,16 +177,20 @@ impl Handle {
     async fn expire_messages(
         &self,
         starts: BTreeMap<u64, u64>,
+        reads_uncommitted: bool,
         (records, env): (&RecordTableCache, &Env),
         now_ms: u64,
     ) {
         let watermarks = self.watermarks();
-        let mut index = std::mem::take(&mut *self.shared().expiry_times.0.lock());
+        let scans = &self.shared().expiry_times.0;
+        let level = usize::from(reads_uncommitted);
+        let mut index = std::mem::take(&mut scans.lock().indexes[level]);
         let Some(first_unsettled) = starts.values().copied().min() else { return };
 
         let is_new_and_behind = |(queue, start): (&u64, &u64)| *start < index.scanned && !index.queues.contains(queue);
         if index.epoch != watermarks.epoch || starts.iter().any(is_new_and_behind) {
             index = Index { epoch: watermarks.epoch, ..Index::default() };
+            scans.lock().selector_starts.clear();
         }
         index.queues = starts.keys().copied().collect();
         index.scanned = index.scanned.max(first_unsettled);
@@ -181,7 +198,7 @@ impl Handle {
             index.ranges.retain(|_, end| *end > first_unsettled);
         }
 
-        let rules = RecordRules::new(READER, QueueProtocol::Jms);
+        let rules = RecordRules { reads_uncommitted, ..RecordRules::new(READER, QueueProtocol::Jms) };
         for _ in 0..SCANS_MAX {
             if index.scanned >= watermarks.high_watermark || index.ranges.len() >= RANGES_MAX {
                 break;
@@ -198,7 +215,7 @@ impl Handle {
         for (queue, _) in starts.into_iter().filter(|(_, start)| *start < expired_end) {
             self.expire_records(queue, expired.clone());
         }
-        *self.shared().expiry_times.0.lock() = index;
+        scans.lock().indexes[level] = index;
     }
 }
 

@@ -104,7 +104,7 @@ async fn alter(
     if !groups.is_empty()
         && let Err(error) = client.call_broker(cancel(groups)).await
     {
-        let error = to_api_error(error);
+        let error = to_partition_error(error)?;
         errors.extend(positions.into_iter().map(|position| (position, error.clone())));
     }
     Ok(errors)
@@ -140,13 +140,21 @@ pub(super) async fn start_moves(client: &Client, targets: Vec<(usize, PartitionT
     if !plan.moves.is_empty()
         && let Err(error) = client.call_broker(plan.to_request(None)).await
     {
-        let error = to_api_error(error);
+        let error = to_partition_error(error)?;
         errors.extend(positions.iter().map(|position| (*position, error.clone())));
     }
 
     let refused = |(index, error): (u32, Refused)| Some((*positions.get(index as usize)?, to_api_error(error)));
     errors.extend(plan.refused.into_iter().filter_map(refused));
     Ok(errors)
+}
+
+/// Fails during a change of controller, because clients retry only if the whole request has that error.
+fn to_partition_error(error: Refused) -> Result<ApiError, Refused> {
+    match to_api_error(error.clone()) {
+        ApiError(ErrorCode::NotController, _) => Err(error),
+        converted => Ok(converted),
+    }
 }
 
 fn to_api_error(error: Refused) -> ApiError {

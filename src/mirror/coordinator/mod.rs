@@ -17,7 +17,7 @@ const GROUPS_INTERVAL: Duration = Duration::from_secs(1);
 const SECURITY_INTERVAL: Duration = Duration::from_secs(5);
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(500);
-/// How many times as long as its last round a job pauses, so that a large source is not kept busy.
+/// How many times as long as its rounds take a job pauses, so that a large source is not kept busy.
 const PAUSE_FACTOR: u32 = 2;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
@@ -92,10 +92,15 @@ async fn coordinate(node: &Node, name: String) {
 
 impl Mirror<'_> {
     async fn repeat(&self, job: &'static str, interval: Duration, mut round: impl AsyncFnMut() -> Result<Outcome>) {
+        let mut previous = Duration::ZERO;
         loop {
             let started = clock::now();
             self.node.findings.record(self.name, job, round().await);
-            tokio::time::sleep(interval.max(((clock::now() - started) * PAUSE_FACTOR).min(PAUSE_MAX))).await;
+
+            // A single slow round is a delay in the network, after which the copy is outdated.
+            let elapsed = clock::now() - started;
+            tokio::time::sleep(interval.max((elapsed.min(previous) * PAUSE_FACTOR).min(PAUSE_MAX))).await;
+            previous = elapsed;
         }
     }
 }

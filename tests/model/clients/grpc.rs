@@ -243,6 +243,10 @@ impl Client for Grpc {
                 failures,
             });
         }
+        if deliveries.is_empty() && request.filter.is_some() {
+            // The partitions apply the filter for 100 ms longer than the client waits.
+            tokio::time::sleep(std::time::Duration::from_millis(110)).await;
+        }
         Ok(deliveries)
     }
 

@@ -51,7 +51,7 @@ use crate::{
         Model, SECOND,
         access::{Caller, User},
         backup::Backup,
-        logic::{Objections, Window},
+        logic::{Objections, Undecidable, Window},
         logins::Credential,
         producing::Receipt,
         record::Protocol,
@@ -131,6 +131,10 @@ pub fn run(script: &Script, requests: &Requests) -> Result<(), Failure> {
             let result = timeout(STEP_TIMEOUT, AssertUnwindSafe(Box::pin(run.step(index, step))).catch_unwind()).await;
             let error = match result {
                 Ok(Ok(Ok(()))) => continue,
+                Ok(Ok(Err(error))) if error.is::<Undecidable>() => {
+                    println!("seed {} ends at step {index}: {error}", script.seed);
+                    break;
+                }
                 Ok(Ok(Err(error))) => error,
                 Ok(Err(_)) => anyhow::anyhow!("the step has panicked: {step:?}"),
                 Err(_) => anyhow::anyhow!("the step does not end: {step:?}"),

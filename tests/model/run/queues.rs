@@ -10,7 +10,7 @@ use crate::{
         dead_letters::{Audience, Disposal, OTHER_TOPIC},
         gateway_queues::{SHARE_GROUP, ShareConfig},
         leases::{Acquire, Lease, LeaseId, Verdict},
-        logic::{Truth, Window},
+        logic::{Answer, Reason, Truth, Undecidable, Window},
         reading::check_records,
         record::{Filter, ID, Protocol},
         settings::Mode,
@@ -109,7 +109,10 @@ impl Run {
         };
 
         // An AMQP message does not show its offset, so the model could not tell two copies of a record apart.
-        let records = self.model.browse(&topic, &queue, Truth::is_possible);
+        let records = match self.model.topics[&topic].queues.contains_key(&queue) {
+            true => self.model.browse(&topic, &queue, Truth::is_possible),
+            false => self.model.visible(&self.model.whole(&topic)),
+        };
         let has_copies = BTreeSet::from_iter(records.iter().map(|it| it.record.number(ID))).len() < records.len();
         if has_copies && self.caller().via == Protocol::Amqp {
             return Ok(Vec::new());
@@ -217,6 +220,12 @@ impl Run {
         let verdict = adapt(verdict, holder.via);
         let is_resent = self.bed.call.get().loses_response;
         let answers = call!(self, settle(leases, verdict));
+
+        // A share consumer loses its locks when a move changes the leader, and is not told what has become of them.
+        let is_moving = self.model.moves().keys().any(|(topic, _)| *topic == self.model.leases[&leases[0]].topic);
+        let has_lost_leader =
+            |answer: &Answer| answer.as_ref().is_err_and(|refusal| refusal.reason == Reason::NotLeader);
+        ensure!(!is_moving || !answers.iter().any(has_lost_leader), Undecidable);
         leases
             .iter()
             .zip(&answers)

@@ -281,6 +281,10 @@ impl Run {
         let id = self.model.transactions.len();
         let answer = call!(self, begin(id, &work));
         self.model.begin(caller, &work, &answer)?;
+        if answer.is_err() && caller.via.is_rocketmq() {
+            // The half messages that were stored would delay a switchover.
+            let _ = call!(self, end(id, Ending::Abort));
+        }
         let Some(ending) = ending.filter(|_| answer.is_ok()) else { return Ok(()) };
         if let [_, .., (last, _)] = work.verdicts[..]
             && self.bed.endpoint().1 == 3

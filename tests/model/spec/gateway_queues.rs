@@ -67,6 +67,11 @@ impl Model {
         if let Some((previous, _)) = &previous {
             objections = objections.and(self.on_subscription(caller, previous, queue));
         }
+        if caller.via == Protocol::Grpc && self.topics.get(topic).is_some_and(|own| !own.queues.contains_key(queue)) {
+            // A new queue makes its topic a source of the group's dead-letter topic.
+            let dead_letters = format!("{queue}.rmq-dlq");
+            objections = objections.and(self.on_group_topic(caller, queue, &dead_letters, topic, false).optional());
+        }
         if objections.judge(answer)?.is_none() {
             return Ok(());
         }

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use std::{
-    fmt::Debug,
+    fmt::{self, Debug, Display, Formatter},
     ops::{BitAnd, BitOr, Not},
 };
 
@@ -113,6 +113,8 @@ pub enum Reason {
     OutOfRange,
     /// The lease has ended.
     Lost,
+    /// The request is bound to a node that no longer leads.
+    NotLeader,
     /// A failure that a healthy cluster never reports.
     Unexpected,
 }
@@ -126,6 +128,16 @@ pub struct Refusal {
 impl Reason {
     pub fn because(self, message: impl ToString) -> Refusal {
         Refusal { reason: self, message: message.to_string() }
+    }
+}
+
+/// Ends a script without a failure: the answer is allowed, but does not tell the model the cluster's state.
+#[derive(Debug)]
+pub struct Undecidable;
+
+impl Display for Undecidable {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        formatter.write_str("the model cannot follow the cluster")
     }
 }
 

@@ -143,7 +143,16 @@ impl Model {
             self.apply(lease, verdict);
             self.leases.remove(&lease);
         }
-        work.commits.into_iter().for_each(|(group, commit)| self.store_commit(&group, commit));
+        for (group, commit) in work.commits {
+            // As in Kafka, the offset that was written last stays, whichever transaction commits last.
+            let later = self.transactions[id + 1..].iter().filter(|later| later.state == State::Committed);
+            let is_replaced = later.flat_map(|later| &later.work.commits).any(|(own_group, own)| {
+                (own_group, &own.topic, own.partition) == (&group, &commit.topic, commit.partition)
+            });
+            if !is_replaced {
+                self.store_commit(&group, commit);
+            }
+        }
         Ok(())
     }
 

@@ -86,6 +86,7 @@ pub fn check(code: i16) -> Answer {
         0 => return Ok(()),
         1 => Reason::OutOfRange,
         3 | 69 | 91 | 100 => Reason::NotFound,
+        6 => Reason::NotLeader,
         29..=31 | 53 => Reason::Denied,
         36 => Reason::Exists,
         10 | 32 | 37..=40 | 42 | 44 | 87 => Reason::Invalid,

@@ -146,7 +146,10 @@ impl Kafka {
         let topics = by_topic(&targets, |((topic, number), nodes)| (topic, partition(*number, nodes.clone())), topic);
         let request = message!(wire::AlterPartitionReassignmentsRequest { timeout_ms: 10_000, topics });
         let response = self.nodes.call(0, request, |it| it.error_code).await?;
-        response.responses.iter().flat_map(|topic| &topic.partitions).try_for_each(|it| check(it.error_code))
+        // A move can end just before it is cancelled. The next observation shows whether it has.
+        const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
+        let codes = response.responses.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code);
+        codes.filter(|code| *code != NO_REASSIGNMENT_IN_PROGRESS).try_for_each(check)
     }
 }
 

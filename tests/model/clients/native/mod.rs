@@ -72,7 +72,7 @@ impl Native {
         native
     }
 
-    /// Returns the current user's client, which lives as long as the cluster.
+    /// Returns the current user's client, which outlives restarts of the nodes.
     pub async fn client(&mut self) -> highwater::Client {
         let user = self.bed.user();
         if !self.clients.contains_key(&user) {
@@ -83,6 +83,11 @@ impl Native {
         }
         self.network.loses_response.store(self.bed.call.get().loses_response, Relaxed);
         self.clients[&user].clone()
+    }
+
+    /// Replaces the clients, which may have cached a topic that a mirror has since created again.
+    pub fn reconnect(&mut self) {
+        self.clients.clear();
     }
 
     pub async fn admin(&mut self) -> Admin {

@@ -174,6 +174,7 @@ impl Run {
         let messages = [self.message(&Draft::with_key(topic, (*number).try_into()?, "a"))];
         let standby = &mut self.mirror.as_mut().unwrap().standby;
         standby.bed.call.set(Call { loses_response: false, ..self.bed.call.get() });
+        standby.native.reconnect();
         let answers = call!(standby, send(&messages));
         self.trace.append(&mut standby.trace);
 

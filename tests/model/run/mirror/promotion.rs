@@ -36,6 +36,11 @@ impl Run {
             self.wait_until(quiet_ms).await?;
         }
 
+        if *kind == Promotion::Whole {
+            // The promotion then ends before the mirror's periodic jobs have copied the last changes.
+            self.try_promotion(None, true).await?;
+        }
+
         for step in meanwhile {
             self.take_and_observe(step).await?;
         }
@@ -182,6 +187,9 @@ impl Run {
         mirror.admin.set_security_mode(SecurityMode::Enforce).await?;
         mirror.admin = self.bed.cluster.client().await.admin();
         mirror.ids.clear();
+        // The model forgets the moves of the former source, so they must end.
+        mirror.admin.throttle_moves(None, 0).await?;
+        mirror.standby.native.reconnect();
 
         // Connections and RocketMQ's recall handles belong to one cluster.
         self.visits.clear();
@@ -210,8 +218,12 @@ impl Run {
         self.list_quotas().await
     }
 
-    /// Sets the groups' configs again, which a mirror does not copy.
+    /// Lets a former primary copy the groups' offsets, and sets their configs again, which a mirror does not copy.
     pub(in crate::run) async fn reconfigure_groups(&mut self) -> Result<()> {
+        if self.mirror.is_some() {
+            // See `former-primary-copies-a-rewound-offset.script`.
+            self.wait_until(self.bed.now_ms() + 2 * SECOND).await?;
+        }
         self.bed.call.set(Call::ADMIN);
         for group in GROUPS.into_iter().chain(GRPC_GROUPS) {
             if let Some(config) = self.model.rocketmq_groups.get(group).copied() {

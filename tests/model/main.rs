@@ -18,7 +18,7 @@ mod script;
 mod spec;
 mod testbed;
 
-use highwater_raft::testing::search::chosen_seeds;
+use highwater_raft::testing::search::{chosen_seeds, is_exhaustive};
 use parking_lot::Mutex;
 use run::{Failure, run};
 use script::Script;
@@ -32,6 +32,8 @@ use std::{
 use testbed::Requests;
 
 const SAVED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/model/scripts");
+/// The long scripts of the seeds that have found errors in the model itself.
+const SAVED_SEEDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/model/seeds");
 const FIXED_SEEDS: Range<u64> = 0..28;
 /// The number of runs that shrinking may take, unless `HIGHWATER_MODEL_SHRINK` says otherwise.
 const SHRINK_RUNS: usize = 100;
@@ -56,7 +58,8 @@ fn generated_scripts_agree_with_the_model_and_make_every_request() {
 /// `HIGHWATER_MODEL_SCRIPT=FILE` selects another script.
 #[test]
 fn saved_scripts_agree_with_the_model() {
-    let saved = fs::read_dir(SAVED).unwrap();
+    let directories = [SAVED].into_iter().chain(is_exhaustive().then_some(SAVED_SEEDS));
+    let saved = directories.flat_map(|directory| fs::read_dir(directory).unwrap());
     let paths = match env::var_os("HIGHWATER_MODEL_SCRIPT") {
         Some(path) => vec![path.into()],
         None => saved.map(|entry| entry.unwrap().path()).collect(),

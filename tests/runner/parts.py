@@ -187,7 +187,8 @@ def searches(effort: int) -> list[Part]:
         ' [ "$(wc -l <<<"$second")" = 2 ]'
     )
     replays = shell(repeat, f"{CHAOS} replay chaos/scripts/*.json")
-    model = libtest(f"HIGHWATER_SEEDS=100..{100 + 600 * effort} {OPTIMIZED_TEST} --test model", "generated")
+    seeds = f"HIGHWATER_EFFORT={effort} HIGHWATER_SEEDS=100..{100 + 1_000 * effort}"
+    model = libtest(f"{seeds} {OPTIMIZED_TEST} --test model", "generated", "saved", flags="--nocapture")
     patches = [f"tests/model/inject {file.relative_to(ROOT)}" for file in sorted(ROOT.glob("tests/model/bugs/*.patch"))]
     exhaustive = [
         libtest(f"HIGHWATER_EFFORT={effort} PROPTEST_CASES={3_000 * effort} {TEST} --lib", flags=SKIP_FAULT_TESTS),

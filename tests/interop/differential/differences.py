@@ -116,7 +116,7 @@ def compare(broker: str, steps: list[Step], observations: list[list[Any]]) -> Ve
     # A scenario ends early once the brokers have diverged.
     for index, (step, (original, highwater)) in enumerate(zip(steps, observations, strict=False)):
         if step["op"] == "createTopic" and not error_of(original):
-            partitions = step["partitions"]
+            partitions = step.get("partitions")
         elif step["op"] == "addPartitions":
             first_added = partitions
         if (error_of(original) or original) == (error_of(highwater) or highwater):

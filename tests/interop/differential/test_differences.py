@@ -41,6 +41,11 @@ class Comparison(unittest.TestCase):
         verdict = compare("artemis", [WILDCARD], [[None, {"error": "InvalidDestination", "detail": "has a wildcard"}]])
         self.assertEqual((verdict.allowed, verdict.difference), ({"jms-addresses"}, None))
 
+    def test_equal_observations_of_each_protocol_agree(self) -> None:
+        for broker, scenario in ("kafka", Kafka(1)), ("rocketmq", RocketMq(1)), ("artemis", Jms(1)):
+            scenario.generate()
+            self.assertFalse(compare(broker, scenario.steps, [[None, None]] * len(scenario.steps)).difference)
+
     def test_scenario_depends_only_on_its_seed(self) -> None:
         for generator in (Kafka, RocketMq, Jms):
             for seed in range(300):

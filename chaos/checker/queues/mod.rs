@@ -5,8 +5,12 @@ mod contents;
 mod deliveries;
 
 use super::{Anomaly, anomaly};
-use crate::history::{Event, EventKind, Partition};
+use crate::history::{Event, EventKind, Partition, QueueEvent};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A verdict that takes longer, in microseconds, may have been resent to a new leader. It is then confirmed even if
+/// that leader has already given the job to another worker.
+const FAILOVER_US_MIN: u64 = 250_000;
 
 type JobId = (Partition, u64);
 
@@ -27,7 +31,9 @@ struct QueueChecker {
     keys: BTreeMap<JobId, u64>,
     /// Time at which each job's completion was acknowledged.
     done_at: BTreeMap<JobId, u64>,
-    /// Number of acknowledged failures of each job.
+    /// Time at which a worker last submitted a failure of a job.
+    failing_at: BTreeMap<(u32, JobId), u64>,
+    /// Number of failures of each job that the queue has certainly stored.
     failures: BTreeMap<JobId, u32>,
     dead_letters: BTreeMap<JobId, u64>,
     credit: usize,
@@ -152,7 +158,14 @@ impl QueueChecker {
                 }
             }
             EventKind::JobDone { partition, offset } => drop(self.done_at.insert((partition, offset), event.at)),
-            EventKind::JobFailed { partition, offset } => *self.failures.entry((partition, offset)).or_default() += 1,
+            EventKind::Queue(QueueEvent::Failing { partition, offset, .. }) => {
+                self.failing_at.insert((event.process, (partition, offset)), event.at);
+            }
+            EventKind::JobFailed { partition, offset } => {
+                let submitted_at = self.failing_at.remove(&(event.process, (partition, offset)));
+                let is_certain = submitted_at.is_none_or(|at| event.at < at + FAILOVER_US_MIN);
+                *self.failures.entry((partition, offset)).or_default() += u32::from(is_certain);
+            }
             EventKind::DeadLetter { partition, offset, .. } => {
                 *self.dead_letters.entry((partition, offset)).or_default() += 1
             }

@@ -111,3 +111,20 @@ fn worker_receives_only_the_classes_that_its_filter_matches() {
     assert_eq!(anomalies(&[filter([1, 2]), lost_alone(OTHER_WORKER, 0, 1, 0)]), NO_ANOMALIES);
     assert_eq!(anomalies(&[filter([1, 2]), lost_alone(WORKER, 0, 1, 0)]), ["filter ignored"]);
 }
+
+#[test]
+fn failure_that_is_confirmed_after_a_failover_need_not_be_charged() {
+    let anomalies_after = |delay_us: u64| {
+        let mut history = History::default();
+        let queue = EventKind::QueueCreated { is_keyed: false, credit: 2, lease_ms: 5_000, attempts_max: Some(2) };
+        history.push(0, 0, queue);
+        let mut at = 0;
+        for (process, kind) in [failed(1, 0, false), lost_alone(WORKER, 0, 2, 0)].concat() {
+            at += if matches!(kind, EventKind::JobFailed { .. }) { delay_us } else { 1 };
+            history.push(at, process, kind);
+        }
+        anomaly_kinds_of(&history)
+    };
+    assert_eq!(anomalies_after(100_000), ["attempts lost"]);
+    assert_eq!(anomalies_after(3_600_000), NO_ANOMALIES);
+}

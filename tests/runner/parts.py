@@ -177,7 +177,7 @@ def searches(effort: int) -> list[Part]:
     workloads = [
         *(simulate(f"--brief --{kind}", 5) for kind in kinds),
         simulate("--uneven", 2),
-        simulate("--damage --seconds 20", 4),
+        simulate("--damage", 4),
         simulated_clusters("queues"),
     ]
     # Seed 7 runs QUIC, and seed 8 has five nodes. Both must give the same histories in another process.

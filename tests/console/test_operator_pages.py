@@ -101,7 +101,7 @@ class OperatorPages(OperatorTest):
         page = self.log_in(Cluster.ADMIN, "/")
         expect(page.locator("#security-mode")).to_have_text("Security mode: enforce")
         self.addCleanup(self.cluster.synchronize)
-        self.addCleanup(self.cluster.cli, "security", "enforce")
+        self.addCleanup(self.cluster.run, "security", "enforce")
         self.cluster.run("security", "audit")
         self.follow("Security mode: audit")
         expect(page.locator("#mode")).to_contain_text("ACLs deny nothing yet")

@@ -148,6 +148,9 @@ impl Run {
     }
 
     pub(super) async fn configure_group(&mut self, group: &str, config: GroupConfig) -> Result<()> {
+        if config.is_fifo {
+            self.release_timed(group).await?;
+        }
         let answer = timed!(self, configure_group(group, config), self.remoting.configure_group(group, config).await);
         self.model.configure_group(self.caller(), group, config, &answer)?;
         self.try_group(Protocol::Grpc, group).await

@@ -260,6 +260,11 @@ impl Run {
         Ok(())
     }
 
+    /// Ends the leases that can expire, before their queue becomes keyed: only the first of a key counts a failure.
+    pub(super) async fn release_timed(&mut self, queue: &str) -> Result<()> {
+        self.release(|lease| lease.queue == queue && matches!(lease.holder.via, Protocol::Http | Protocol::Grpc)).await
+    }
+
     pub(super) async fn browse(&mut self, queue: Pick, filter: Option<Filter>) -> Result<()> {
         let is_jms = self.caller().via == Protocol::Amqp;
         let Some((topic, queue)) = queue.of(self.queues().into_iter().filter(|it| !is_jms || it.1 == QUEUES[2])) else {

@@ -52,6 +52,9 @@ impl Run {
         else {
             return Ok(());
         };
+        if option == "mode=keyed" {
+            self.release_timed(&queue).await?;
+        }
         let changes = [(format!("queue.{queue}"), Some(self.model.topics[&topic].queues[&queue].text_with(option)))];
         // The other requests are patches, which keep the options that they do not name.
         let replaces = (self.caller().via, self.bed.endpoint().1) == (Protocol::Native, 1);

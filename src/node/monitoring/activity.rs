@@ -47,6 +47,11 @@ impl Round {
         self.queues.insert((partition, queue), Some(counts));
     }
 
+    /// Makes all queues partial in the interval that follows this round.
+    pub(super) fn forget_counts(&mut self) {
+        self.queues.values_mut().for_each(|counts| *counts = None);
+    }
+
     /// Publishes the interval from the end of the previous round to `now`. The next round starts after `pause`.
     pub(super) fn publish(
         &self,

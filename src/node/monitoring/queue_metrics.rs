@@ -24,6 +24,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Ratio of a pause to the round before it, which bounds the cost of very many queues.
 const PAUSE_PER_ROUND: u32 = 10;
+/// Lateness of a round from which the process counts as having stalled.
+const STALL_MIN: Duration = Duration::from_millis(500);
 /// Number of queues that a partition describes in one turn of its actor.
 const QUEUES_PER_TURN: usize = 32;
 /// Timeout for a partition's response; after it, the round skips the partition's remaining queues.
@@ -47,8 +49,13 @@ pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics:
         if let Some(previous) = &previous {
             round.publish(previous, ended, pause, &metrics.activity);
         }
-        previous = is_current.then_some((ended, round));
         tokio::time::sleep(pause).await;
+
+        // After a stall, this node may not know yet that others lead its partitions and report their backlogs.
+        if clock::now() > ended + pause + STALL_MIN {
+            round.forget_counts();
+        }
+        previous = is_current.then_some((ended, round));
     }
 }
 

@@ -17,7 +17,7 @@ pub type TopicPartition = (String, u32);
 pub struct Group {
     pub offsets: BTreeMap<TopicPartition, Committed>,
     /// When the group was last used.
-    used: Window,
+    pub(super) used: Window,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

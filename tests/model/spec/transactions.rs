@@ -151,6 +151,8 @@ impl Model {
             });
             if !is_replaced {
                 self.store_commit(&group, commit);
+                // The group's expiry counts from the time at which the offset was written.
+                self.groups.get_mut(&group).unwrap().used.earliest = self.transactions[id].began_ms;
             }
         }
         Ok(())

@@ -348,7 +348,15 @@ impl Client for Native {
     }
 
     async fn list_groups(&mut self) -> Answer<BTreeSet<String>> {
-        Ok(self.admin().await.groups().await.map_err(refusal)?.groups.iter().map(|it| it.group.to_string()).collect())
+        let admin = self.admin().await;
+        loop {
+            let listing = admin.groups().await.map_err(refusal)?;
+            // After a restart, the listing says that it lacks the nodes to which the client has yet to reconnect.
+            if listing.missing.is_empty() {
+                return Ok(listing.groups.iter().map(|summary| summary.group.to_string()).collect());
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
     }
 
     async fn reset(

@@ -5,14 +5,19 @@ use highwater_client::{Client, ConnectError, Credentials, Record, Transport};
 use std::net::SocketAddr;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
-/// Returns an address that forwards TCP to `node`, and drops UDP.
-async fn without_udp(node: SocketAddr) -> SocketAddr {
-    let (listener, black_hole) = loop {
+/// Binds a port for both protocols. The one that the kernel chooses for either may be in use for the other.
+async fn bind_tcp_and_udp() -> (TcpListener, UdpSocket) {
+    loop {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         if let Ok(socket) = UdpSocket::bind(listener.local_addr().unwrap()).await {
-            break (listener, socket);
+            return (listener, socket);
         }
-    };
+    }
+}
+
+/// Returns an address that forwards TCP to `node`, and drops UDP.
+async fn without_udp(node: SocketAddr) -> SocketAddr {
+    let (listener, black_hole) = bind_tcp_and_udp().await;
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         let _black_hole = black_hole;
@@ -33,6 +38,7 @@ async fn client_falls_back_to_tcp_and_gets_the_same_records_logins_and_errors() 
         let authority = tls::Authority::create(&cluster, 100, Env::real().now_ms()).unwrap();
         let listen = async |change: fn(&mut Listener)| {
             let mut config = listener(ListenerKind::Native, [127, 0, 0, 1]);
+            config.bind = bind_tcp_and_udp().await.0.local_addr().unwrap();
             change(&mut config);
             let native = node.gateway.listen_native(&config, &certificates_of(&cluster, &authority)).unwrap();
             let builder = Client::builder().bootstrap(without_udp(native.local_addr().unwrap()).await.to_string());

@@ -1,5 +1,5 @@
 from harness.scenario import TIERED, expect, known_fault, records
-from harness.waiting import eventually
+from harness.waiting import eventually, wait_until
 
 
 def test_evicted_records_are_read_only_while_the_bucket_is_available(new_cluster, bucket):
@@ -28,5 +28,5 @@ def test_restore_keeps_records_that_the_original_kept_for_ever(new_cluster, buck
 
     restored = new_cluster(1, "retention.ms = 5000", bucket=bucket)
     assert " 5000 " in restored.cli(f"archive restore {source}")
-    restored.cli(f"archive take-over {source}")
+    wait_until("the original to count as stopped", lambda: restored.succeeds(f"archive take-over {source}"))
     expect(not eventually(lambda: len(restored.read("orders")) < 5000, timeout=30), "records were deleted")

@@ -84,7 +84,7 @@ def test_outage(s3: Seaweed, subtests: pytest.Subtests) -> None:
                     wait_until("the metric to warn", lambda: any(nodes.archive_metric("problems")), 3 * TIMEOUT)
                     print(f"warned after {time.monotonic() - started:.0f} s")
                     check_status(nodes, "the bucket is unavailable")
-                    assert sum(nodes.archive_metric("pending_bytes")) > 0
+                    wait_until("the next sample of pending bytes", lambda: any(nodes.archive_metric("pending_bytes")))
                     assert nodes.storage("orders")["partitions"][0]["local_start"] <= start
                     assert len(nodes.run("consume", "orders", "--from", str(start)).splitlines()) == end - start
                 finally:

@@ -255,6 +255,9 @@ impl PartitionCursors {
         cursor.high_watermark = cursor.high_watermark.max(response.high_watermark);
         cursor.retry_at = None;
         cursor.offline_reported = false;
+        if response.bytes > 0 {
+            cursor.read_failure_span = None;
+        }
 
         // A response may start before `fetch_from`, when a request went to a new leader before the old leader's
         // responses had arrived. Its later part is still new.

@@ -8,6 +8,7 @@ use highwater_protocol::{
     batch::{Builder, patch_offset_and_epoch},
     types::{Position, TopicId, TopicPartition},
 };
+use std::time::Duration;
 
 pub(super) const PARTITION: TopicPartition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
 
@@ -52,6 +53,23 @@ fn take_offsets(cursors: &mut PartitionCursors) -> Vec<u64> {
     let (deliveries, failure) = cursors.take_records(usize::MAX);
     assert_eq!(failure, None);
     deliveries.iter().map(|delivery| delivery.offset).collect()
+}
+
+#[test]
+fn consumer_reports_read_failures_only_if_no_records_arrive_between_them() {
+    let mut cursors = cursors_at(0);
+    let target = next_fetch_target(&cursors);
+    let start = tokio::time::Instant::now();
+    let is_reported = |cursors: &mut PartitionCursors, second| {
+        let now = start + Duration::from_secs(second);
+        cursors.record_read_failure(PARTITION, target.version, now, Duration::ZERO).is_some()
+    };
+
+    for second in 0..20 {
+        assert!(!is_reported(&mut cursors, second), "after {second} s");
+        push_batch(&mut cursors, FetchTarget { offset: second, ..target }, second..second + 1, 1);
+    }
+    assert_eq!((20..40).find(|second| is_reported(&mut cursors, *second)), Some(30));
 }
 
 /// A subscription to the new leader begins while the old leader still delivers: records that both send reach the

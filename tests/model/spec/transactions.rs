@@ -131,7 +131,7 @@ impl Model {
                 (Protocol::Native, Ending::Abort, _) => None,
                 (_, _, Err(refusal)) if refusal.reason == Reason::Lost => Some(Verdict::Interrupt),
 
-                (Protocol::Native, _, Err(_)) => Some(Verdict::Fail(None)),
+                (Protocol::Native | Protocol::Amqp, _, Err(_)) => Some(Verdict::Fail(None)),
                 _ => Some(Verdict::Fail(Some(0))),
             };
             self.abort(id, verdict);

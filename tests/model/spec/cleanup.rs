@@ -222,7 +222,8 @@ impl Partition {
         self.compacted.insert(offset, removed.clone());
         let key = |entry: &Entry| entry.record.as_ref().map(|record| record.key.clone());
         let successor = self.entries.range_mut(offset..).find(|(_, entry)| key(entry) == key(removed));
-        if let Some((_, successor)) = successor.filter(|_| removed.transaction.is_none()) {
+        // The last record of a log stays, so its time as a tombstone may count from a later round.
+        if let Some((_, successor)) = successor.filter(|(at, _)| removed.transaction.is_none() && **at + 1 < self.end) {
             successor.cleanup.seen_by_ms.get_or_insert(now.latest);
         }
     }

@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 pub const DEFAULT: &str = "*";
 /// The time in which all nodes measure the stored bytes.
 pub const MEASUREMENT_MS: u64 = 1_200;
+/// Each write to a segment may be padded to this size, also that of an empty partition's first Raft entries.
+const BLOCK_BYTES: u64 = 4_096;
 /// The time that some requests take if no quota holds them.
 const LATENCY_MS: u64 = 700;
 
@@ -153,10 +155,11 @@ impl Model {
     pub(super) fn on_new_bytes(&self, name: &str, request: &[Message]) -> Objections {
         let is_reached = |(max, topics): (u64, Vec<&Topic>)| {
             let partitions = topics.iter().flat_map(|topic| &topic.partitions);
+            let padding = partitions.clone().map(|partition| (1 + partition.end) * BLOCK_BYTES).sum::<u64>();
             let stored = partitions.flat_map(|partition| partition.entries.values()).flat_map(|entry| &entry.record);
             let all = stored.clone().chain(request.iter().skip(1).map(|message| &message.record));
             Truth::from(stored.map(Record::bytes).sum::<u64>() >= max)
-                | Truth::maybe_if(all.map(|record| record.bytes() + OVERHEAD_BYTES).sum::<u64>() >= max)
+                | Truth::maybe_if(all.map(|record| record.bytes() + OVERHEAD_BYTES).sum::<u64>() + padding >= max)
         };
         let creator = self.topics.get(name).and_then(|topic| topic.creator);
         over_quota(Truth::any(self.storage_quotas(name, creator, Limit::StoredBytes).into_iter().map(is_reached)))

@@ -32,7 +32,7 @@ use std::{
 use testbed::Requests;
 
 const SAVED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/model/scripts");
-/// The long scripts of the seeds that have found errors in the model itself.
+/// The long scripts of the seeds that have failed, which only the long search runs.
 const SAVED_SEEDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/model/seeds");
 const FIXED_SEEDS: Range<u64> = 0..28;
 /// The number of runs that shrinking may take, unless `HIGHWATER_MODEL_SHRINK` says otherwise.

@@ -92,14 +92,14 @@ class Cluster:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-        # Clients fail over, so a test need not notice.
-        panicked = [log.name for log in self.directory.glob("*.log") if b"panicked at" in log.read_bytes()]
-        assert not panicked, f"see the panics in {panicked}"
 
     def close(self) -> None:
+        """Fails if a node has panicked or exited. Clients fail over, so the test need not have noticed."""
         with self.clients:
             self.is_closed = True
             self.wipe()
+        panicked = [log.name for log in self.directory.glob("*.log") if b"panicked at" in log.read_bytes()]
+        assert not panicked, f"see the panics in {panicked}"
 
     # Addresses and files
 
@@ -206,8 +206,11 @@ class Cluster:
 
     def kill(self, *nodes: int) -> None:
         with ExitStack() as killed:
-            for node in nodes or list(self.processes):
-                killed.enter_context(self.processes.pop(node)).kill()
+            try:
+                self.check_running()
+            finally:
+                for node in nodes or list(self.processes):
+                    killed.enter_context(self.processes.pop(node)).kill()
 
     def wipe(self, *nodes: int) -> None:
         """Kills nodes and deletes their data."""

@@ -69,6 +69,9 @@ class DevCluster(Cluster):
             with supervisor:
                 supervisor.send_signal(signal.SIGINT)
                 supervisor.wait(TIMEOUT)
+            # Tests and the demo end nodes only with SIGKILL.
+            if crash := re.search(r"node \d+ exited \((?!signal: 9 ).*", self.banner):
+                raise NodeExited(crash[0])
 
     def kill(self, *nodes: int) -> None:
         """Kills nodes, and waits until `dev` has restarted them."""

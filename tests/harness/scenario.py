@@ -73,7 +73,9 @@ class Site(KafkaNodes):
         return self.run(*shlex.split(line), stdin=stdin)
 
     def succeeds(self, line: str) -> bool:
-        return self.attempt(*shlex.split(line)).returncode == 0
+        result = self.attempt(*shlex.split(line))
+        assert "try '--help'" not in result.stderr, result.stderr
+        return result.returncode == 0
 
     @property
     def url(self) -> str:

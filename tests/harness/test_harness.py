@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from harness import ROOT, Program, attempt, free_ports, tools, wait_until
+from harness.cluster import FAULT_METRICS, Cluster, NodeExited
+from harness.dev import DevCluster
 
 pytestmark = pytest.mark.short
 TESTS = ROOT / "tests"
@@ -28,6 +30,19 @@ def test_programs_and_their_children_end_with_the_run(number):
         assert not any(map(has_ended, pids))
         run.process.send_signal(number)
         wait_until("the programs to end", lambda: all(map(has_ended, pids)))
+
+
+@pytest.mark.parametrize("kind", [Cluster, DevCluster])
+def test_crash_that_nobody_notices_fails_the_test(kind):
+    with pytest.raises(NodeExited), kind(1) as cluster:
+        pid = cluster.pid(1)
+        cluster.send_signal(signal.SIGABRT)
+        wait_until("the crash", lambda: cluster.pid(1) != pid)
+
+
+def test_health_is_judged_by_metrics_that_exist():
+    with Cluster(1) as cluster:
+        wait_until("the metrics", lambda: all(f"_{name} " in cluster.http(1, "/metrics")[1] for name in FAULT_METRICS))
 
 
 def test_reserved_port_is_not_given_to_another_process():

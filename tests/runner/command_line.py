@@ -13,7 +13,6 @@ import fcntl
 import hashlib
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -22,6 +21,7 @@ from pathlib import Path
 from shutil import rmtree
 
 from runner import ROOT, report
+from runner.checkout import describe_checkout
 from runner.execute import Executor, show
 from runner.parts import Options, all_parts
 from runner.plan import Level, Part, UsageError, select, with_builds
@@ -30,6 +30,7 @@ from runner.schedule import run_parts
 
 # Twice the time that a part may take on two idle cores.
 TIMEOUT_SECONDS = 80 * 60
+CUSTOMIZING_VARIABLES = ("HIGHWATER_", "PYTEST_ADDOPTS", "UPDATE_", "INSTA_", "PROPTEST_")
 LEVELS = {level.name.lower(): level for level in Level}
 
 
@@ -55,6 +56,8 @@ def main(root: Path = ROOT, define_parts: Callable[[Options], list[Part]] = all_
         names = [part.name for part in with_builds(parts)]
         results = [history.load(name) or Result(name, not_run=["no result is recorded"]) for name in names]
         seconds = sum(result.seconds for result in results)
+        commit, _ = describe_checkout(root)
+        show(f"{sum(result.commit == commit for result in results)} of {len(results)} results are from {commit}")
     else:
         started = time.monotonic()
         history.directory.mkdir(parents=True, exist_ok=True)
@@ -130,22 +133,22 @@ def _run(
     # The compiler's allocator, jemalloc, causes far fewer page faults with huge pages.
     os.environ.setdefault("MALLOC_CONF", "thp:always,metadata_thp:always")
 
-    commit, changes = _describe_checkout(root)
-    variables = sorted(item for item in os.environ.items() if item[0].startswith(("HIGHWATER_", "PYTEST_ADDOPTS")))
+    checkout = describe_checkout(root)
+    variables = sorted(item for item in os.environ.items() if item[0].startswith(CUSTOMIZING_VARIABLES))
     binaries = [path.stat().st_mtime_ns for path in (options.binary, options.old_binary) if path]
-    key = hashlib.sha256(repr((commit, changes, parts, variables, binaries)).encode()).hexdigest()
+    key = hashlib.sha256(repr((checkout, parts, variables, binaries)).encode()).hexdigest()
     journal = Store(history.directory.with_name("interrupted") / key[:16])
     if arguments.restart:
         rmtree(journal.directory, ignore_errors=True)
 
     logs = history.directory.with_name("logs")
-    executor = Executor(root, logs, commit, TIMEOUT_SECONDS * options.effort, arguments.verbose)
+    executor = Executor(root, logs, checkout, TIMEOUT_SECONDS * options.effort, arguments.verbose)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         # `nohup` ignores SIGHUP.
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda *_: executor.stop.set())
 
-    filters = next((command.names for command in parts[0].commands if command.may_be_empty), ())
+    filters = parts[0].commands[0].filters
     is_customized = filters or options.binary or options.pytest_arguments or variables
     results = run_parts(parts, executor, journal, None if is_customized else history)
 
@@ -157,18 +160,3 @@ def _run(
         if not any(executor.has_run_test(part, word) for part in parts):
             results.append(Result("filter", not_run=[f'"{word}" matches no part, and no test that ran; see --list']))
     return results
-
-
-def _describe_checkout(root: Path) -> tuple[str, bytes]:
-    """Returns the commit, followed by `+` if there are uncommitted changes, and bytes that identify those."""
-
-    def git(*arguments: str, stdin: bytes = b"") -> bytes:
-        return subprocess.run(["git", *arguments], cwd=root, input=stdin, capture_output=True, check=True).stdout
-
-    try:
-        untracked = git("ls-files", "--others", "--exclude-standard")
-        changes = git("diff", "HEAD") + untracked + git("hash-object", "--stdin-paths", stdin=untracked)
-        return git("rev-parse", "--short=8", "HEAD").decode().strip() + ("+" if changes else ""), changes
-    except (OSError, subprocess.CalledProcessError):
-        # Nothing shows that the code is unchanged, so the run cannot be continued.
-        return "unknown", os.urandom(8)

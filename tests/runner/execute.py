@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from runner.checkout import describe_checkout
 from runner.plan import Command, Framework, Part
 from runner.results import Result
 from runner.tools import Tool
@@ -38,13 +39,21 @@ def show(text: str, end: str = "\n") -> None:
 class Executor:
     root: Path
     logs: Path
-    commit: str
+    # The checkout at the start of the run.
+    checkout: tuple[str, bytes]
     # The seconds after which a command counts as hanging.
     timeout: float
     is_verbose: bool = False
     stop: threading.Event = field(default_factory=threading.Event)
+    # Whether the checkout has differed since then. Later parts may use programs that were built meanwhile.
+    is_modified: bool = False
     _tools: dict[Tool, bool] = field(default_factory=dict)
     _installing: threading.Lock = field(default_factory=threading.Lock)
+
+    @property
+    def commit(self) -> str:
+        commit, _ = self.checkout
+        return commit.rstrip("+") + "+" if self.is_modified else commit
 
     def log(self, part: Part) -> Path:
         return self.logs / f"{part.name}.log"
@@ -59,13 +68,15 @@ class Executor:
         self.logs.mkdir(parents=True, exist_ok=True)
         self.log(part).write_text("")
 
-        result = Result(part.name, self.commit)
+        result = Result(part.name)
         missing = [tool for tool in part.tools if not self._provide(tool, part)]
         result.not_run += [f"{tool.name} is not available; {tool.advice}" for tool in missing]
         if not missing:
             for command in part.commands:
                 self._run_command(command, part, result)
+                self.is_modified = describe_checkout(self.root) != self.checkout or self.is_modified
 
+        result.commit = self.commit
         result.seconds = time.monotonic() - started
         return result
 
@@ -108,7 +119,7 @@ class Executor:
             result.failed.append(f"`{command}` timed out")
         elif status and len(result.failed) == failed_before:
             result.failed.append(f"`{command}` exited with {status}")
-        elif result.total == total_before and not command.may_be_empty:
+        elif result.total == total_before and not command.filters:
             result.not_run.append(f"`{command}` has no test")
         if status:
             self._show_failure(output)

@@ -32,8 +32,8 @@ class Command:
     framework: Framework = Framework.NONE
     # Parts of the names of the tests to run; empty for all.
     names: tuple[str, ...] = ()
-    # A caller's filter need not match in every command.
-    may_be_empty: bool = False
+    # The caller's filters, which need not match in every command.
+    filters: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         if not self.names:
@@ -89,8 +89,11 @@ def select(parts: Sequence[Part], level: Level | None, words: Sequence[str]) -> 
 
 def _filter(part: Part, filters: tuple[str, ...]) -> Part:
     # libtest cannot narrow one filter by another.
-    tests = [command for command in part.commands if command.framework is not Framework.NONE and not command.names]
-    filtered = [replace(command, names=filters, may_be_empty=True) for command in tests]
+    filtered = []
+    for command in part.commands:
+        names = tuple(name for name in command.names if any(word in name for word in filters))
+        if command.framework is not Framework.NONE and (names or not command.names):
+            filtered.append(replace(command, names=names or filters, filters=filters))
     return replace(part, commands=filtered)
 
 

@@ -30,7 +30,7 @@ def run_parts(parts: Sequence[Part], executor: Executor, journal: Store, history
 
         result.seconds += results[part.name].seconds if part.name in results else 0
         results[part.name] = result
-        for store in filter(None, [journal, history]):
+        for store in filter(None, [None if executor.is_modified else journal, history]):
             store.save(result)
 
     with suppress(Interrupted), ThreadPoolExecutor(1) as background:

@@ -45,7 +45,7 @@ def repository(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests"))
     subprocess.run(["git", "init", "-q"], check=True)
-    Path(".gitignore").write_text("target\n")
+    Path(".git/info/exclude").write_text("target\n")
     commit()
 
 
@@ -131,6 +131,16 @@ def test_report_has_the_latest_result_and_commit_of_each_part():
     assert found["a"]["commit"] != found["b"]["commit"]
 
 
+def test_edit_during_a_run_marks_all_later_results():
+    _, found = rows("part('before', 'true'), part('edit', 'touch file'), part('revert', 'rm file')")
+    assert [row["commit"].endswith("+") for row in found.values()] == [False, True, True]
+
+
+def test_filter_selects_among_the_tests_that_a_command_names():
+    listed = start("*all_parts(options)", "full", "model-seeds", "saved", "--list", "-v").stdout
+    assert "saved" in listed and "generated" not in listed
+
+
 def test_name_selects_the_parts_of_its_level():
     parts = "part('jms-short', 'true', level=Level.CI), part('jms', 'true', level=Level.FULL), part('jmsx', 'true')"
     assert list(run(parts, "ci", "jms")[1]) == ["jms-short"]
@@ -185,7 +195,7 @@ def test_rust_tests_are_counted_and_named():
 
 
 def test_hanging_command_fails_and_its_processes_are_ended(tmp_path):
-    result = Executor(tmp_path, tmp_path, "-", timeout=5).run(
+    result = Executor(tmp_path, tmp_path, ("-", b""), timeout=5).run(
         Part("hangs", "", shell("sleep 600 & echo $! >pid; wait"))
     )
 

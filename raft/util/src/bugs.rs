@@ -105,7 +105,7 @@ bugs! {
         OverlapDropped = "overlap-dropped",
         /// A leader that is cut off from its peers keeps acting as leader, and clients keep sending to that leader.
         CutLeaderKept = "cut-leader-kept",
-        /// A client that a node rejected once avoids that node for seconds, even if it is the new leader.
+        /// A client that a leader rejected once avoids the partition for seconds, even if it has a new leader.
         FencedTooLong = "fenced-too-long",
         /// A consumer with little buffer space always fetches from the first node, instead of from each node in turn.
         FirstNodeOnly = "first-node-only",

@@ -519,7 +519,9 @@ impl ReplicaLogic for PartitionLogic {
         self.waiters.deliver_wakeups(|wakeup| observe::waiter_woken(&self.shared, wakeup));
         let watermarks = self.shared.watermarks.read();
         debug_assert!(
-            !self.waiters.has_due_waiter(watermarks.bytes_at_hw, watermarks.high_watermark),
+            // The checker must find the injected bug without help.
+            Bug::ParkBlind.is_injected()
+                || !self.waiters.has_due_waiter(watermarks.bytes_at_hw, watermarks.high_watermark),
             "a waiting fetch has enough data but was not woken"
         );
         let completed = std::mem::take(&mut self.completed);

@@ -114,7 +114,7 @@ impl PartitionRoute {
 
     /// Returns the ban that applies to this leader, even if the ban has expired.
     fn leader_ban_for(&self, route: Route) -> Option<LeaderBan> {
-        self.ban.filter(|ban| route == ban.route || route.epoch < ban.route.epoch)
+        self.ban.filter(|ban| route == ban.route || route.epoch < ban.route.epoch || Bug::FencedTooLong.is_injected())
     }
 
     /// Bans a leader that rejected a request: for longer with each rejection, and for `LEADER_BAN_DURATION_MAX` at once
@@ -516,7 +516,7 @@ impl Cluster {
         &self,
         targets: Vec<RequestTarget>,
         hedge_delay: Duration,
-        message: impl Fn(&RequestTarget) -> Message,
+        message: impl Fn(&RequestTarget) -> Message + Send + Sync,
     ) -> Result<(Arc<NodeConnection>, Frame), RequestError> {
         let send = |to: RequestTarget, attempt: u32| {
             let message = message(&to);

@@ -25,6 +25,8 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests fail by panicking"))]
 #![forbid(unsafe_code)]
 #![deny(missing_debug_implementations)]
+// Programs spawn these futures, and the snapshot of the API cannot see whether they are `Send`.
+#![cfg_attr(not(test), deny(clippy::future_not_send))]
 
 #[cfg(feature = "node")]
 #[doc(hidden)]

@@ -184,7 +184,8 @@ def describe_enum(declaration: str) -> Iterator[str]:
         names.append(name)
         if name != "..":
             yield from describe_struct(f"{attributes}variant {name}{rest}", f"{name}.")
-    yield head.strip() if "#[non_exhaustive]" in head else with_members(head, names)
+    # Casts and a derived `Ord` depend on the order.
+    yield head.strip() if "#[non_exhaustive]" in head else f"{head.strip()} {{ {', '.join(names)} }}"
 
 
 def split_members(body: str) -> list[str]:

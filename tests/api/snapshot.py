@@ -8,6 +8,7 @@ from api.rustdoc import Api, Documentation, group_aliases
 UPDATE = "UPDATE_API=1 tests/run api"
 HEADING = f"# The documented Rust API. Record additions with `{UPDATE}`."
 INDENT = "\n    "
+PARAMETER = re.compile(r"(?:(?<=\()|(?<=, ))(?!self:)[a-z_]\w*: ")
 # The order of an item's lines, after its declaration.
 MEMBERS = ("variant", "field", "type", "const", "fn", "dyn", "impl")
 
@@ -34,14 +35,18 @@ def difference(api: Api, other: Api) -> Api:
     """Returns the lines of `api` that `other` lacks."""
     missing = {}
     for path, lines in api.items():
-        present = set(map(without_parameter_names, other.get(path, ())))
-        if absent := frozenset(line for line in lines if without_parameter_names(line) not in present):
+        present = other.get(path, frozenset())
+        if absent := frozenset(line for line in lines - present if not any(is_renamed(line, it) for it in present)):
             missing[path] = absent
     return missing
 
 
-def without_parameter_names(line: str) -> str:
-    return re.sub(r"(\(|, )(?!self:)[a-z_]\w*: ", r"\1", line)
+def is_renamed(line: str, other: str) -> bool:
+    """Tells whether two lines differ only in the names of parameters, none of which has moved."""
+    if PARAMETER.sub("", line) != PARAMETER.sub("", other):
+        return False
+    names, other_names = PARAMETER.findall(line), PARAMETER.findall(other)
+    return all(old == new or new not in names for old, new in zip(names, other_names, strict=False))
 
 
 def signed(sign: str, lines: frozenset[str]) -> list[str]:

@@ -63,7 +63,7 @@ pub struct SeedArgs {
     /// Unload idle replicas in all seeds, not only in every fifth
     #[arg(long)]
     pub unloading: bool,
-    /// Make half of the faults bit errors, bad sectors and lost files, in small files
+    /// Make half of the faults bit errors, bad sectors and lost files, in small files, not only in every 15th seed
     #[arg(long)]
     pub damage: bool,
     /// Run QUIC in all seeds, with round trips of 2 to 100 ms and 0.5% loss between the nodes
@@ -84,7 +84,7 @@ impl SeedArgs {
         let options = if self.compaction { options.with_compaction() } else { options };
         let options = if self.transactions { options.with_transactions() } else { options };
         let options = if self.unloading || seed % 5 == 3 { options.with_unloading() } else { options };
-        let options = if self.damage { options.with_damage() } else { options };
+        let options = if self.damage || seed % 15 == 11 && !self.brief { options.with_damage() } else { options };
         let options = if self.distant { options.with_distant_nodes() } else { options };
         let options = if self.amqp { options.with_amqp() } else { options };
         let options = if self.subscriptions { options.with_subscriptions() } else { options };

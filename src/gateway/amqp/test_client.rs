@@ -250,9 +250,18 @@ impl TestClient {
 
     /// Settles a message that was received.
     pub async fn settle(&self, delivery: u32, outcome: Outcome, transaction: Option<&Bytes>) {
-        let state = DeliveryState { outcome: Some(outcome), transaction: transaction.cloned() };
-        let disposition = DispositionFrame { role: Role::Receiver, first: delivery, last: None, settled: true, state };
-        self.perform(Performative::Disposition(disposition)).await;
+        self.settle_all(&[(delivery, outcome)], transaction).await;
+    }
+
+    /// Settles messages, with one frame for consecutive ones that have the same outcome.
+    pub async fn settle_all(&self, outcomes: &[(u32, Outcome)], transaction: Option<&Bytes>) {
+        for range in outcomes.chunk_by(|previous, next| previous.0 + 1 == next.0 && previous.1 == next.1) {
+            let (first, outcome) = range[0].clone();
+            let last = range[1..].last().map(|(delivery, _)| *delivery);
+            let state = DeliveryState { outcome: Some(outcome), transaction: transaction.cloned() };
+            let disposition = DispositionFrame { role: Role::Receiver, first, last, settled: true, state };
+            self.perform(Performative::Disposition(disposition)).await;
+        }
     }
 
     /// Begins a transaction, and returns its id.

@@ -154,9 +154,8 @@ impl Amqp {
     /// Settles messages of the subscriber, and returns those that are available then.
     pub async fn settle_and_drain(&mut self, verdicts: &[(LeaseId, Verdict)]) -> Answer<Vec<Delivery>> {
         let session = self.session("subscriber").await;
-        for (delivery, verdict) in verdicts {
-            session.settle((*delivery).try_into().unwrap(), outcome(*verdict), None).await;
-        }
+        let outcomes = verdicts.iter().map(|(delivery, verdict)| ((*delivery).try_into().unwrap(), outcome(*verdict)));
+        session.settle_all(&Vec::from_iter(outcomes), None).await;
         let received = session.drain(self.subscriber.unwrap(), 1_000).await.map_err(refusal)?;
         Ok(received.iter().map(|received| to_delivery(received.id.into(), received)).collect())
     }
@@ -228,9 +227,8 @@ impl Client for Amqp {
 
     async fn settle(&mut self, leases: &[LeaseId], verdict: Verdict) -> Vec<Answer> {
         let session = self.session("disposition").await;
-        for lease in leases {
-            session.settle(self.unsettled[lease].1.delivery, outcome(verdict), None).await;
-        }
+        let outcomes = leases.iter().map(|lease| (self.unsettled[lease].1.delivery, outcome(verdict)));
+        session.settle_all(&Vec::from_iter(outcomes), None).await;
         vec![self.forget(leases).await; leases.len()]
     }
 
@@ -243,9 +241,9 @@ impl Client for Amqp {
     async fn begin(&mut self, id: TransactionId, work: &Work) -> Answer {
         let session = self.session("transaction").await;
         let transaction = session.declare().await.map_err(refusal)?;
-        for (lease, verdict) in &work.verdicts {
-            session.settle(self.unsettled[lease].1.delivery, outcome(*verdict), Some(&transaction)).await;
-        }
+        let outcomes =
+            work.verdicts.iter().map(|(lease, verdict)| (self.unsettled[lease].1.delivery, outcome(*verdict)));
+        session.settle_all(&Vec::from_iter(outcomes), Some(&transaction)).await;
         // As Qpid JMS does, it leaves a rejected message to fail the commit.
         self.transfer(&work.messages, Some(&transaction)).await?;
         self.transactions.insert(id, (transaction, work.verdicts.iter().map(|(lease, _)| *lease).collect()));

@@ -35,8 +35,8 @@ pub(super) fn compare(source: &Facts, copy: &Facts) -> Result<()> {
 }
 
 impl Run {
-    /// Waits until the mirror equals its source and reports no problem.
-    pub(super) async fn catch_up(&mut self) -> Result<()> {
+    /// Waits until the mirror equals its source and reports no problem. Returns the groups' offsets.
+    pub(super) async fn catch_up(&mut self) -> Result<Facts> {
         self.resume_mirror().await?;
         let deadline_ms = self.bed.now_ms() + CATCH_UP_MS;
         loop {
@@ -59,15 +59,37 @@ impl Run {
         self.wait_for_offsets().await
     }
 
-    async fn wait_for_offsets(&mut self) -> Result<()> {
+    async fn wait_for_offsets(&mut self) -> Result<Facts> {
         let may_lack_groups = self.bed.now_ms() + HOUR > self.mirror().created_ms + 7 * DAY;
         let deadline_ms = self.bed.now_ms() + OFFSETS_MS + if may_lack_groups { REFRESH_MS } else { 0 };
-        // The copy may have more, since the deletion of an offset is not copied.
-        while let missing = &self.group_facts().await? - &self.mirror().standby.group_facts().await?
-            && !missing.is_empty()
-        {
+        loop {
+            // The copy may have more, since the deletion of an offset is not copied.
+            let offsets = self.group_facts().await?;
+            let missing = &offsets - &self.mirror().standby.group_facts().await?;
+            if missing.is_empty() {
+                return Ok(offsets);
+            }
             ensure!(self.bed.now_ms() <= deadline_ms, "the mirror does not copy the offsets {missing:?}");
             self.wait_until(self.bed.now_ms() + SECOND).await?;
+        }
+    }
+
+    /// Checks that the standby has those of the `copied` offsets that are unchanged, and none beyond the end of a log.
+    pub(super) async fn check_promoted_offsets(&mut self, copied: &Facts) -> Result<()> {
+        let unchanged = copied & &self.group_facts().await?;
+        let standby = &mut self.mirror().standby;
+        let lost = &unchanged - &standby.group_facts().await?;
+        ensure!(lost.is_empty(), "the promotion has lost the offsets {lost:?}");
+
+        let topics = standby.observer.topics().await.map_err(unreadable)?;
+        let mut offsets = Vec::new();
+        for group in GROUPS {
+            offsets.extend(standby.observer.group(group, &topics).await.map_err(unreadable)?);
+        }
+        let logs = standby.observer.snapshot(|_| true).await.map_err(unreadable)?.logs;
+        for ((topic, number), (offset, _)) in offsets {
+            let end = logs[&topic].logs[number as usize].end;
+            ensure!(offset <= end, "a group would skip the records {end}..{offset} of {topic}/{number}");
         }
         Ok(())
     }

@@ -91,7 +91,7 @@ impl Run {
         match (action, self.mirror.is_some()) {
             (MirrorAction::Create, false) => self.create_mirror().await,
             (MirrorAction::Create, true) | (_, false) => Ok(()),
-            (MirrorAction::CatchUp, _) => self.catch_up().await,
+            (MirrorAction::CatchUp, _) => self.catch_up().await.map(drop),
             (MirrorAction::Pause, _) => self.pause_mirror().await,
             (MirrorAction::Lag, _) => {
                 dialer().lag(self.bed.address_of(self.bed.endpoint().1), LAG);

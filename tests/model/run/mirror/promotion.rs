@@ -6,8 +6,8 @@ use crate::{
     run::observer::unreadable,
     script::{GROUPS, GRPC_GROUPS, Promotion, Step},
     spec::{
-        MINUTE, SECOND, gateway_queues::SHARE_GROUP, leases::Verdict, logic::Window, mirrors::QUIET_MS,
-        record::Protocol, transactions::Ending,
+        MINUTE, SECOND, gateway_queues::SHARE_GROUP, groups::TopicPartition, leases::Verdict, logic::Window,
+        mirrors::QUIET_MS, record::Protocol, transactions::Ending,
     },
     testbed::Call,
 };
@@ -17,7 +17,7 @@ use highwater_protocol::{
     construct,
     types::security::SecurityMode,
 };
-use std::{mem::swap, time::Duration};
+use std::{collections::BTreeMap, mem::swap, time::Duration};
 use tokio::time::sleep;
 
 /// The time in which a switchover ends if it waits for nothing.
@@ -31,7 +31,9 @@ impl Run {
         self.mirror().configure(|config| config.reverse = reverse).await?;
         self.stop_clients().await?;
         let quiet_ms = self.bed.now_ms() + QUIET_MS;
-        self.catch_up().await?;
+        let copied_offsets = self.catch_up().await?;
+        let end_of = |(topic, number): &TopicPartition| self.model.topics[topic].partitions[*number as usize].end;
+        let copied_ends = BTreeMap::from_iter(self.partitions().iter().map(|it| (it.clone(), end_of(it))));
         if !is_switchover && *kind != Promotion::Failover {
             self.wait_until(quiet_ms).await?;
         }
@@ -55,11 +57,16 @@ impl Run {
             }
             Promotion::Topic(topic) if self.model.topics.contains_key(topic) => {
                 self.promote_checked(Some(topic)).await?;
+                self.check_promoted_offsets(&copied_offsets).await?;
                 self.leave_standby(|name| name == topic).await
             }
             Promotion::Topic(_) => Ok(()),
             Promotion::Switchover => self.switch_over().await,
-            Promotion::Failover => self.fail_over().await,
+            Promotion::Failover => {
+                self.fail_over(&copied_ends).await?;
+                self.check_promoted_offsets(&copied_offsets).await?;
+                self.leave_standby(|_| true).await
+            }
         }
     }
 
@@ -136,7 +143,7 @@ impl Run {
     }
 
     /// A forced promotion keeps what was copied, and aborts the open transactions.
-    async fn fail_over(&mut self) -> Result<()> {
+    async fn fail_over(&mut self, copied_ends: &BTreeMap<TopicPartition, u64>) -> Result<()> {
         let plan = self.request_promotion(api::Promotion::new(PromotionMode::Forced)).await?;
         ensure!(plan.blockers.is_empty(), "the failover is refused");
         self.observe().await?;
@@ -158,7 +165,17 @@ impl Run {
                 ensure!(is_right, "the source has not committed {entry:?} at {topic}/{number}:{offset}");
             }
         }
-        self.leave_standby(|_| true).await
+
+        let compacted = self.mirror().compacted.clone();
+        for ((topic, number), end) in copied_ends.iter().filter(|((topic, _), _)| !compacted.contains(topic)) {
+            let Some(source) = self.model.topics.get(topic) else { continue };
+            let log = &copy.committed[topic].logs[*number as usize];
+            for (offset, own) in source.partitions[*number as usize].entries.range(log.start.min(*end)..*end) {
+                let is_lost = own.record.is_some() && self.model.is_committed(own) && !log.entries.contains_key(offset);
+                ensure!(!is_lost, "the failover has lost {topic}/{number}:{offset}");
+            }
+        }
+        Ok(())
     }
 
     /// Checks that exactly the promoted topics take records and have no open transactions, and ends the mirror.

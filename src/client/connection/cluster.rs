@@ -383,8 +383,11 @@ impl Cluster {
         let _guard = LookupGuard::new(self, name);
         let started = clock::now();
         loop {
-            let refreshed =
-                if std::mem::take(&mut is_alone) { self.fetch_topic(name).await } else { self.refresh().await };
+            let refreshed = if std::mem::take(&mut is_alone) {
+                self.fetch_topics(std::slice::from_ref(name)).await
+            } else {
+                self.refresh().await
+            };
             if let Some(topic) = self.cached_topic(name) {
                 return Ok(topic);
             }
@@ -398,13 +401,6 @@ impl Cluster {
                 }
                 _ => {}
             }
-        }
-    }
-
-    /// Looks up a cached topic again, which may have been deleted and created anew. If that fails, it stays cached.
-    pub(crate) async fn revalidate_topic(&self, name: &TopicName) {
-        if self.cached_topic(name).is_some() {
-            let _ = self.fetch_topic(name).await;
         }
     }
 

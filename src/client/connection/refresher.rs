@@ -89,16 +89,27 @@ impl Cluster {
         Ok((node, self.merge_metadata(node, response, &topics)))
     }
 
-    /// Fetches the metadata of one topic, without waiting for the refresher.
-    pub(crate) async fn fetch_topic(&self, name: &TopicName) -> Result<(), RequestError> {
-        let request = |_: &RequestTarget| Metadata { topics: Some(vec![name.clone()]), ..Metadata::default() }.into();
+    /// Fetches the metadata of some topics, without waiting for the refresher.
+    pub(crate) async fn fetch_topics(&self, names: &[TopicName]) -> Result<(), RequestError> {
+        let request = |_: &RequestTarget| Metadata { topics: Some(names.to_vec()), ..Metadata::default() }.into();
         let (connection, response) = self.call_hedged(self.targets(), HEDGE_DELAY, request).await?;
         let Message::MetadataAnswer(response) = response.message else {
             return Err(unexpected_response(&format!("node {}", connection.node()), "Metadata", &response.message));
         };
-        let is_cached = self.cached_topic(name).is_some();
-        self.merge_topics(response, if is_cached { std::slice::from_ref(name) } else { &[] });
+        self.merge_topics(response, &self.only_cached(names));
         Ok(())
+    }
+
+    /// Looks up cached topics again, which may have been deleted and created anew. If that fails, they stay cached.
+    pub(crate) async fn revalidate_topics(&self, names: &[TopicName]) {
+        let cached = self.only_cached(names);
+        if !cached.is_empty() {
+            let _ = self.fetch_topics(&cached).await;
+        }
+    }
+
+    fn only_cached(&self, names: &[TopicName]) -> Vec<TopicName> {
+        names.iter().filter(|name| self.cached_topic(name).is_some()).cloned().collect()
     }
 }
 

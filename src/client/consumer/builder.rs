@@ -165,11 +165,11 @@ impl Builder {
         partitions: impl IntoIterator<Item = (TopicName, u32, Position)>,
     ) -> Result<Consumer, ConsumeError> {
         let shared = Arc::new(ConsumerState::new(self.inner, self.options, Vec::new(), None));
-        let mut seen = BTreeSet::new();
+        let partitions = Vec::from_iter(partitions);
+        let names = BTreeSet::from_iter(partitions.iter().map(|(name, ..)| name.clone()));
+        shared.inner.cluster.revalidate_topics(&Vec::from_iter(names)).await;
+
         for (name, partition, from) in partitions {
-            if seen.insert(name.clone()) {
-                shared.inner.cluster.revalidate_topic(&name).await;
-            }
             let topic = shared.inner.cluster.topic_with_partition(&name, partition).await?;
             if partition >= topic.partitions {
                 return Err(ConsumeError::UnknownPartition { topic: name, partition });

@@ -29,7 +29,7 @@ impl Producer {
     #[doc(hidden)]
     pub async fn current_topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
         let cluster = &self.state.client.cluster;
-        cluster.revalidate_topic(name).await;
+        cluster.revalidate_topics(std::slice::from_ref(name)).await;
         cluster.topic(name).await
     }
 

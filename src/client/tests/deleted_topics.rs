@@ -176,3 +176,17 @@ async fn group_consumer_survives_deletion_of_one_topic_and_reads_it_again_once_r
     assert_eq!(poll_values(&mut consumer, 1).await, ["e"]);
     assert_eq!(client.stats().records_redelivered, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_consumer_checks_all_of_its_cached_topics_in_one_request() {
+    let cluster = FakeCluster::new(2);
+    let topics = Vec::from_iter((0..50).map(|number| cluster.create_topic(&format!("t{number}"), 1)));
+    let client = cluster.client().await;
+    for topic in &topics {
+        client.topic(topic).await.unwrap();
+    }
+
+    let before = client.stats().metadata_answers;
+    client.consumer().assign(topics.into_iter().map(|topic| (topic, 0, Position::Earliest))).await.unwrap();
+    assert!((1..=2).contains(&(client.stats().metadata_answers - before)), "{:?}", client.stats());
+}

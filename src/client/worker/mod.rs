@@ -333,9 +333,9 @@ async fn resolve_queue_topics(
         names = all.into_iter().filter(|topic| topic.settings.has_queue(group)).map(|topic| topic.name).collect();
     }
 
+    inner.cluster.revalidate_topics(&names).await;
     let mut topics = Vec::new();
     for name in names {
-        inner.cluster.revalidate_topic(&name).await;
         let mut topic = inner.cluster.topic(&name).await?;
         if !topic.settings.has_queue(group) {
             // The queue may be newer than the cached metadata.

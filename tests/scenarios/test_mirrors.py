@@ -1,3 +1,5 @@
+import struct
+
 from harness import wait_until
 from harness.scenario import expect, known_fault, records
 
@@ -32,3 +34,31 @@ def test_switchover_after_a_trial_read_repeats_no_records(new_cluster):
     west.cli("mirror switchover dr")
     repeated = west.cli("consume orders -g billing").splitlines()
     expect(not repeated, f"{len(repeated)} consumed records were delivered again")
+
+
+def set_quotas(cluster, users, is_removal=False):
+    """Sends Kafka's AlterClientQuotas, which takes many quotas at once."""
+    text = lambda value: struct.pack(">h", len(value)) + value.encode()
+    array = lambda *items: struct.pack(">i", len(items)) + b"".join(items)
+    quota = array(text("producer_byte_rate") + struct.pack(">d?", 1e6, is_removal))
+    for first in range(0, len(users), 500):
+        entries = (array(text("user") + text(f"user-{user}")) + quota for user in users[first : first + 500])
+        cluster.request(1, 49, 0, array(*entries) + b"\0")
+
+
+def test_revocation_reaches_a_standby_that_has_no_room_for_new_quotas(new_cluster):
+    east, west = new_cluster(1), new_cluster(1)
+    east.cli("topic create orders")
+    east.cli("user key import alice --id key00001 --secret-file -", "a secret of some length")
+    set_quotas(east, range(9_500))
+    west.cli(f"mirror create dr --topics orders --from {east.url}")
+    wait_until("the quotas", lambda: west.cli("quota list").count("user-") == 9_500)
+    assert "key00001" in west.cli("user key list")
+
+    west.stop()
+    set_quotas(east, range(1_000), is_removal=True)
+    set_quotas(east, range(10_000, 11_000))
+    east.cli("user key revoke key00001")
+    west.start()
+    wait_until("the revocation", lambda: "key00001" not in west.cli("user key list"))
+    wait_until("the new quotas", lambda: west.cli("quota list") == east.cli("quota list"))

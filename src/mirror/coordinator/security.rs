@@ -33,6 +33,20 @@ enum Step {
     Disown(Binary, Option<SecurityChange>),
 }
 
+impl Step {
+    /// Whether the step gives nobody access, even if no other step is taken.
+    fn is_safe_alone(&self) -> bool {
+        use SecurityChange::{CreateAcl, DeleteAcl, SetDisabled};
+        let (Self::Own(_, change) | Self::Disown(_, change)) = self;
+        change.as_ref().is_some_and(|change| match change {
+            CreateAcl(acl) => acl.effect == Effect::Deny,
+            DeleteAcl(acl) => acl.effect == Effect::Allow,
+            SetDisabled { disabled, .. } => *disabled,
+            _ => matches!(self, Self::Disown(..)),
+        })
+    }
+}
+
 impl Copier {
     pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>) -> Result<Outcome> {
         if mirror.link.config.skips_security {
@@ -44,8 +58,14 @@ impl Copier {
 
         if let Some(changes) = security.changes {
             self.versions = None;
-            for steps in self.plan(mirror, changes, security.copied).chunks(limits::SECURITY_CHANGES_MAX) {
-                apply(mirror, steps).await?;
+            let steps = self.plan(mirror, changes, security.copied);
+            if let Err(error) = apply_all(mirror, &steps).await {
+                // A rejected item must not hold back revocations. The removals may also make room for it.
+                let safe = steps.into_iter().filter(Step::is_safe_alone);
+                let (removals, denials): (Vec<_>, Vec<_>) = safe.partition(|step| matches!(step, Step::Disown(..)));
+                apply_all(mirror, &removals).await?;
+                apply_all(mirror, &denials).await?;
+                return Err(error);
             }
             self.versions = Some((security.version, own_version()));
         }
@@ -81,13 +101,20 @@ impl Copier {
             }
         }
 
-        // Removals come last, so that a user who changes mechanisms keeps their tokens.
+        // Removals come last, so that whatever replaces an item exists before it is gone.
         for key in owned {
             let removal = here.contains_key(&key).then(|| decode(&key.0).ok()).flatten();
             steps.push(Step::Disown(key, removal));
         }
         steps
     }
+}
+
+async fn apply_all(mirror: &Mirror<'_>, steps: &[Step]) -> Result<()> {
+    for steps in steps.chunks(limits::SECURITY_CHANGES_MAX) {
+        apply(mirror, steps).await?;
+    }
+    Ok(())
 }
 
 async fn apply(mirror: &Mirror<'_>, steps: &[Step]) -> Result<()> {

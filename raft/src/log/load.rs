@@ -61,6 +61,9 @@ pub(super) async fn load_group(
     if purged > applied || last != state.next_index() {
         return Ok(Err(format!("the purge point {:?} does not fit the stored entries", state.purged)));
     }
+    if state.segments.last().is_some_and(|open| open.first > state.moved_end() || open.offset > state.moved_offset) {
+        return Ok(Err(format!("the open segment begins after the last entry in segments, {:?}", state.moved)));
+    }
     state.damaged_bases.extend(stored.lost_base.map(|first| (first, "the oldest checkpoint is missing".into())));
     stored.remove_obsolete_files(&state).await?;
     stored.load_references(&state, files).await?;

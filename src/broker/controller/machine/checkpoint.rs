@@ -61,6 +61,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
 
     if [next_group, next_replica, next_producer_block, metadata.version].iter().any(|n| *n >= limits::COUNTER_END)
         || metadata.security.version() > metadata.version
+        || (metadata.security.is_unused() && metadata.security != Default::default())
     {
         return Err(damaged("a counter is out of range".into()));
     }

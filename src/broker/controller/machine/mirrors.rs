@@ -133,7 +133,7 @@ pub enum Detached {
 
 impl Mirrors {
     pub(super) fn is_unused(&self) -> bool {
-        !self.is_used
+        *self == Self::default()
     }
 
     /// Returns a topic's entry, with its link.

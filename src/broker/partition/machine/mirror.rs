@@ -171,7 +171,7 @@ impl MirrorProgress {
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.revision == 0
+        *self == Self::default()
     }
 
     fn edit(&mut self) -> &mut Self {

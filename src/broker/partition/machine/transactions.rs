@@ -71,7 +71,7 @@ pub(super) struct Transactions {
 
 impl Transactions {
     pub(super) fn is_unused(&self) -> bool {
-        self.participant.is_unused()
+        *self == Self::default()
     }
 
     /// Completes and checks the state from a checkpoint.

@@ -62,3 +62,28 @@ def test_revocation_reaches_a_standby_that_has_no_room_for_new_quotas(new_cluste
     west.start()
     wait_until("the revocation", lambda: "key00001" not in west.cli("user key list"))
     wait_until("the new quotas", lambda: west.cli("quota list") == east.cli("quota list"))
+
+
+def test_quota_that_a_standby_keeps_rejecting_holds_back_nothing_else(new_cluster):
+    east, west = new_cluster(1), new_cluster(1)
+    east.cli("topic create orders")
+    east.cli("user create bob", "the old password")
+    east.cli("user key import alice --id key00001 --secret-file -", "a secret of some length")
+    east.cli("acl add app --operation read --topic orders")
+    set_quotas(west, range(10_000))
+    west.cli(f"mirror create dr --topics orders --from {east.url}")
+    wait_until("the first copy", lambda: "alice" in west.cli("user key list"))
+
+    west.stop()
+    set_quotas(east, [10_000])
+    east.cli("user password bob", "the new password")
+    east.cli("user key revoke key00001")
+    east.cli("user key import dave --id key00001 --secret-file -", "another secret of some length")
+    east.cli("acl add app --operation read --topic-prefix ord")
+    east.cli("acl remove app --operation read --topic orders")
+    west.start()
+
+    wait_until("the ACLs", lambda: west.cli("acl list") == east.cli("acl list"))
+    assert "dave" in west.cli("user key list")
+    west.run("--user", "bob", "topic", "list", env={"HIGHWATER_PASSWORD": "the new password"})
+    wait_until("a report", lambda: "too many quotas" in west.attempt("mirror", "status").stdout)

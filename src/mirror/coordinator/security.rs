@@ -30,20 +30,41 @@ pub(crate) struct Copier {
 /// One step towards the source's state of the item with this key.
 enum Step {
     Own(Binary, Option<SecurityChange>),
+    /// Changes an item that is already a copy.
+    Replace(Binary, Option<SecurityChange>),
     Disown(Binary, Option<SecurityChange>),
 }
 
+/// A set of steps that fails alone if one of the cluster's limits is reached. Those that restrict access come first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    /// Removals and replacements, which need no room.
+    Revocations,
+    DisabledUsers,
+    DenyAcls,
+    LiftedRestrictions,
+    AllowAcls,
+    Passwords,
+    Tokens,
+    AccessKeys,
+    Quotas,
+}
+
 impl Step {
-    /// Whether the step gives nobody access, even if no other step is taken.
-    fn is_safe_alone(&self) -> bool {
-        use SecurityChange::{CreateAcl, DeleteAcl, SetDisabled};
-        let (Self::Own(_, change) | Self::Disown(_, change)) = self;
-        change.as_ref().is_some_and(|change| match change {
-            CreateAcl(acl) => acl.effect == Effect::Deny,
-            DeleteAcl(acl) => acl.effect == Effect::Allow,
-            SetDisabled { disabled, .. } => *disabled,
-            _ => matches!(self, Self::Disown(..)),
-        })
+    fn stage(&self) -> Stage {
+        use SecurityChange::{CreateAccessKey, CreateAcl, CreateToken, DeleteAcl, SetCredential, SetDisabled};
+        match self {
+            Self::Disown(_, Some(DeleteAcl(acl))) if acl.effect == Effect::Deny => Stage::LiftedRestrictions,
+            Self::Disown(_, Some(SetDisabled { .. })) => Stage::LiftedRestrictions,
+            Self::Disown(..) | Self::Replace(..) | Self::Own(_, None) => Stage::Revocations,
+            Self::Own(_, Some(SetDisabled { .. })) => Stage::DisabledUsers,
+            Self::Own(_, Some(CreateAcl(acl))) if acl.effect == Effect::Deny => Stage::DenyAcls,
+            Self::Own(_, Some(CreateAcl(_))) => Stage::AllowAcls,
+            Self::Own(_, Some(SetCredential { .. })) => Stage::Passwords,
+            Self::Own(_, Some(CreateToken(_))) => Stage::Tokens,
+            Self::Own(_, Some(CreateAccessKey(_))) => Stage::AccessKeys,
+            Self::Own(_, Some(_)) => Stage::Quotas,
+        }
     }
 }
 
@@ -59,13 +80,8 @@ impl Copier {
         if let Some(changes) = security.changes {
             self.versions = None;
             let steps = self.plan(mirror, changes, security.copied);
-            if let Err(error) = apply_all(mirror, &steps).await {
-                // A rejected item must not hold back revocations. The removals may also make room for it.
-                let safe = steps.into_iter().filter(Step::is_safe_alone);
-                let (removals, denials): (Vec<_>, Vec<_>) = safe.partition(|step| matches!(step, Step::Disown(..)));
-                apply_all(mirror, &removals).await?;
-                apply_all(mirror, &denials).await?;
-                return Err(error);
+            if apply_all(mirror, &steps).await.is_err() {
+                apply_in_stages(mirror, steps).await?;
             }
             self.versions = Some((security.version, own_version()));
         }
@@ -95,9 +111,10 @@ impl Copier {
                 (Some(_), false) => self.conflicts += 1,
                 // The source has revoked it and used its id again. Unlike a password, it cannot be overwritten.
                 (Some(own @ (SecurityChange::CreateAccessKey(_) | SecurityChange::CreateToken(_))), true) => {
-                    steps.extend([Step::Own(key.clone(), own.removal()), Step::Own(key, Some(change))]);
+                    steps.extend([Step::Replace(key.clone(), own.removal()), Step::Replace(key, Some(change))]);
                 }
-                _ => steps.push(Step::Own(key, Some(change))),
+                (Some(_), true) => steps.push(Step::Replace(key, Some(change))),
+                (None, _) => steps.push(Step::Own(key, Some(change))),
             }
         }
 
@@ -108,6 +125,21 @@ impl Copier {
         }
         steps
     }
+}
+
+/// Continues after a stage that fails, but gives nobody access while a restriction is missing. Returns the first error.
+async fn apply_in_stages(mirror: &Mirror<'_>, mut steps: Vec<Step>) -> Result<()> {
+    steps.sort_by_key(Step::stage);
+    let (restrictions, grants) = steps.split_at(steps.partition_point(|step| step.stage() <= Stage::DenyAcls));
+    for steps in [restrictions, grants] {
+        let stages = Vec::from_iter(steps.chunk_by(|step, next| step.stage() == next.stage()));
+        let mut result = Ok(());
+        for stage in stages {
+            result = result.and(apply_all(mirror, stage).await);
+        }
+        result?;
+    }
+    Ok(())
 }
 
 async fn apply_all(mirror: &Mirror<'_>, steps: &[Step]) -> Result<()> {
@@ -123,7 +155,7 @@ async fn apply(mirror: &Mirror<'_>, steps: &[Step]) -> Result<()> {
     let seed = mirror.node.service.broker.seed_for(&security);
     for step in steps {
         match step {
-            Step::Own(key, change) => {
+            Step::Own(key, change) | Step::Replace(key, change) => {
                 added.push(key.clone());
                 changes.extend(change.clone());
             }

@@ -26,7 +26,10 @@ use rustix::process::{Pid, Signal};
 use std::{
     io::ErrorKind,
     net::{TcpListener, UdpSocket},
-    os::unix::{fs::OpenOptionsExt as _, process::CommandExt},
+    os::unix::{
+        fs::OpenOptionsExt as _,
+        process::{CommandExt, ExitStatusExt as _},
+    },
     path::{Path, PathBuf},
     process::{Child, Command, ExitCode, Stdio},
     time::Duration,
@@ -453,7 +456,14 @@ async fn stop_nodes(nodes: Vec<NodeProcess>) -> bool {
     let start = clock::now();
     let mut is_clean = true;
     while !children.is_empty() && start.elapsed() < STOP_TIMEOUT {
-        children.retain_mut(|(_, child)| matches!(child.try_wait(), Ok(None)));
+        children.retain_mut(|(id, child)| match child.try_wait() {
+            // A node that has only just started does not handle the signal yet.
+            Ok(Some(status)) if !status.success() && status.signal() != Some(Signal::INT.as_raw()) => {
+                output::eprint_line(format!("node {id} exited ({status})"));
+                false
+            }
+            other => matches!(other, Ok(None)),
+        });
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 

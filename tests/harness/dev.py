@@ -70,8 +70,8 @@ class DevCluster(Cluster):
                 supervisor.send_signal(signal.SIGINT)
                 supervisor.wait(TIMEOUT)
             # Tests and the demo end nodes only with SIGKILL.
-            if crash := re.search(r"node \d+ exited \((?!signal: 9 ).*", self.banner):
-                raise NodeExited(crash[0])
+            if supervisor.returncode or re.search(r"node \d+ exited \((?!signal: 9 )", self.banner):
+                raise NodeExited(f"`highwater dev` exited with {supervisor.returncode}: {self.banner}")
 
     def kill(self, *nodes: int) -> None:
         """Kills nodes, and waits until `dev` has restarted them."""

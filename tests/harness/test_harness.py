@@ -1,5 +1,6 @@
 """The promises of the harness that no suite would miss if they broke."""
 
+import os
 import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -38,6 +39,21 @@ def test_crash_that_nobody_notices_fails_the_test(kind):
         pid = cluster.pid(1)
         cluster.send_signal(signal.SIGABRT)
         wait_until("the crash", lambda: cluster.pid(1) != pid)
+
+
+def test_crash_of_the_supervisor_fails_the_test():
+    with pytest.raises(NodeExited), DevCluster(1) as cluster:
+        cluster.supervisor.kill()
+
+
+def test_crash_during_the_shutdown_fails_the_test():
+    with pytest.raises(NodeExited), DevCluster(1) as cluster:
+        pid = cluster.pid(1)
+        cluster.pause()
+        cluster.supervisor.terminate()
+        wait_until("the shutdown", lambda: "stopping" in cluster.banner)
+        os.kill(pid, signal.SIGABRT)
+        os.kill(pid, signal.SIGCONT)
 
 
 def test_health_is_judged_by_metrics_that_exist():

@@ -35,6 +35,7 @@ def cluster(binary: Path, tmp_path: Path) -> Iterator[Cluster]:
             print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n")
         for ordinal in list(cluster.pods):
             cluster.kill(ordinal)
+        assert not [log.name for log in tmp_path.glob("*.log") if b"panicked at" in log.read_bytes()]
 
 
 def addresses(host: str, port: int) -> str:

@@ -56,7 +56,7 @@ def main(root: Path = ROOT, define_parts: Callable[[Options], list[Part]] = all_
         names = [part.name for part in with_builds(parts)]
         results = [history.load(name) or Result(name, not_run=["no result is recorded"]) for name in names]
         seconds = sum(result.seconds for result in results)
-        commit, _ = describe_checkout(root)
+        commit = describe_checkout(root)[0].rstrip("+")
         show(f"{sum(result.commit == commit for result in results)} of {len(results)} results are from {commit}")
     else:
         started = time.monotonic()

@@ -187,6 +187,7 @@ async fn new_consumer_checks_all_of_its_cached_topics_in_one_request() {
     }
 
     let before = client.stats().metadata_answers;
-    client.consumer().assign(topics.into_iter().map(|topic| (topic, 0, Position::Earliest))).await.unwrap();
+    let _consumer =
+        client.consumer().assign(topics.into_iter().map(|topic| (topic, 0, Position::Earliest))).await.unwrap();
     assert!((1..=2).contains(&(client.stats().metadata_answers - before)), "{:?}", client.stats());
 }

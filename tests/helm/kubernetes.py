@@ -50,6 +50,7 @@ class Pod:
         }
         [self.container] = self.template["spec"]["containers"]
         self.is_terminating = False
+        self.may_fail = False
 
         self.host = Host(cluster.binary, cluster.inside_names, ipv6=cluster.is_ipv6)
         self.host.user = self.template["spec"]["securityContext"]["runAsUser"]
@@ -130,6 +131,7 @@ class Cluster:
         self.options: list[str] = []
         self.objects: list[Object] = []
         self.pods: dict[int, Pod] = {}
+        self.crashes: list[str] = []
         self._lock = threading.Lock()
         # Names in public DNS, with their addresses.
         self.public_names = {f"broker-{id}.example.org": f"192.0.2.{id}" for id in range(1, 6)}
@@ -190,6 +192,8 @@ class Cluster:
 
     def kill(self, ordinal: int) -> None:
         pod = self.pods.pop(ordinal)
+        if pod.process.poll() and not pod.may_fail:
+            self.crashes.append(f"{pod.name} exited with {pod.process.returncode}")
         pod.process.kill()
         pod.process.wait()
         pod.host.remove()

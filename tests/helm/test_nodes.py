@@ -35,6 +35,7 @@ def cluster(binary: Path, tmp_path: Path) -> Iterator[Cluster]:
             print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n")
         for ordinal in list(cluster.pods):
             cluster.kill(ordinal)
+        assert not cluster.crashes
         assert not [log.name for log in tmp_path.glob("*.log") if b"panicked at" in log.read_bytes()]
 
 
@@ -79,6 +80,7 @@ def test_defaults(cluster: Cluster) -> None:
     assert len(json.loads(client.host.run("highwater cluster status -o json"))["nodes"]) == 4
     client.verify_records()
 
+    cluster.pods[4].may_fail = True
     cluster.pods[4].process.kill()
     cluster.pods[4].process.wait()
     assert cluster.pods[4].run_hook().returncode == 0, "the hook waits for a node that is not running"
@@ -197,6 +199,7 @@ def test_maintenance(cluster: Cluster) -> None:
     cluster.apply("--set-literal=config=topics.partitons = 6")
     assert cluster.delete(3).returncode == 0
     cluster.start(3)
+    cluster.pods[3].may_fail = True
     assert cluster.pods[3].process.wait(TIMEOUT_SECONDS) != 0
     cluster.options.pop()
     cluster.apply()

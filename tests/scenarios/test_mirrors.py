@@ -36,10 +36,23 @@ def test_switchover_after_a_trial_read_repeats_no_records(new_cluster):
     expect(not repeated, f"{len(repeated)} consumed records were delivered again")
 
 
+def text(value):
+    return struct.pack(">h", len(value)) + value.encode()
+
+
+def array(*items):
+    return struct.pack(">i", len(items)) + b"".join(items)
+
+
+def add_acls(cluster, topics):
+    """Sends Kafka's CreateAcls, to let one user read these topics."""
+    acls = [b"\2" + text(f"t{topic}") + b"\3" + text("User:filler") + text("*") + b"\3\3" for topic in topics]
+    for first in range(0, len(acls), 1_000):
+        cluster.request(1, 30, 1, array(*acls[first : first + 1_000]))
+
+
 def set_quotas(cluster, users, is_removal=False):
     """Sends Kafka's AlterClientQuotas, which takes many quotas at once."""
-    text = lambda value: struct.pack(">h", len(value)) + value.encode()
-    array = lambda *items: struct.pack(">i", len(items)) + b"".join(items)
     quota = array(text("producer_byte_rate") + struct.pack(">d?", 1e6, is_removal))
     for first in range(0, len(users), 500):
         entries = (array(text("user") + text(f"user-{user}")) + quota for user in users[first : first + 500])
@@ -84,6 +97,26 @@ def test_quota_that_a_standby_keeps_rejecting_holds_back_nothing_else(new_cluste
     west.start()
 
     wait_until("the ACLs", lambda: west.cli("acl list") == east.cli("acl list"))
-    assert "dave" in west.cli("user key list")
+    wait_until("the new key", lambda: "dave" in west.cli("user key list"))
     west.run("--user", "bob", "topic", "list", env={"HIGHWATER_PASSWORD": "the new password"})
     wait_until("a report", lambda: "too many quotas" in west.attempt("mirror", "status").stdout)
+
+
+def test_standby_without_room_for_acls_removes_a_revoked_one_and_keeps_a_widened_one(new_cluster):
+    east, west = new_cluster(1), new_cluster(1)
+    east.cli("topic create orders")
+    for user in "widened", "revoked":
+        east.cli(f"acl add {user} --operation read --topic orders")
+    add_acls(west, range(49_998))
+    west.cli(f"mirror create dr --topics orders --from {east.url}")
+    wait_until("the first copy", lambda: "revoked" in west.cli("acl list"))
+
+    west.stop()
+    east.cli("acl add widened --operation read --topic-prefix ord")
+    east.cli("acl add revoked --operation read --topic ord --topic other")
+    for user in "widened", "revoked":
+        east.cli(f"acl remove {user} --operation read --topic orders")
+    west.start()
+
+    wait_until("the revocation", lambda: "revoked" not in west.cli("acl list"))
+    assert west.cli("acl list").count("widened") == 1

@@ -15,7 +15,7 @@ use highwater_protocol::{
     limits,
     types::{
         decode, encode,
-        security::{Effect, ResourceType, SecurityChange},
+        security::{Acl, Effect, PatternType, ResourceType, SecurityChange},
     },
 };
 use std::collections::BTreeMap;
@@ -80,8 +80,10 @@ impl Copier {
         if let Some(changes) = security.changes {
             self.versions = None;
             let steps = self.plan(mirror, changes, security.copied);
-            if apply_all(mirror, &steps).await.is_err() {
-                apply_in_stages(mirror, steps).await?;
+            if let Err(error) = apply_all(mirror, &steps).await {
+                // The next round takes the steps that are left.
+                apply_in_stages(mirror, keep_widened_acls(steps)).await?;
+                return Err(error);
             }
             self.versions = Some((security.version, own_version()));
         }
@@ -111,7 +113,7 @@ impl Copier {
                 (Some(_), false) => self.conflicts += 1,
                 // The source has revoked it and used its id again. Unlike a password, it cannot be overwritten.
                 (Some(own @ (SecurityChange::CreateAccessKey(_) | SecurityChange::CreateToken(_))), true) => {
-                    steps.extend([Step::Replace(key.clone(), own.removal()), Step::Replace(key, Some(change))]);
+                    steps.extend([Step::Replace(key.clone(), own.removal()), Step::Own(key, Some(change))]);
                 }
                 (Some(_), true) => steps.push(Step::Replace(key, Some(change))),
                 (None, _) => steps.push(Step::Own(key, Some(change))),
@@ -127,7 +129,38 @@ impl Copier {
     }
 }
 
-/// Continues after a stage that fails, but gives nobody access while a restriction is missing. Returns the first error.
+/// Leaves out the removal of each allow ACL that a new one includes: it is no revocation, and the new one may not fit.
+fn keep_widened_acls(mut steps: Vec<Step>) -> Vec<Step> {
+    let mut added = BTreeMap::<_, Vec<Acl>>::new();
+    for step in steps.iter().filter(|step| step.stage() == Stage::AllowAcls) {
+        if let Step::Own(_, Some(SecurityChange::CreateAcl(acl))) = step {
+            added.entry((acl.principal.clone(), acl.resource_type, acl.name.clone())).or_default().push(acl.clone());
+        }
+    }
+
+    steps.retain(|step| {
+        let Step::Disown(_, Some(SecurityChange::DeleteAcl(old))) = step else { return true };
+        let names = (0..=old.name.len()).filter_map(|end| old.name.get(..end)).chain([Acl::WILDCARD]);
+        let candidates = names.filter_map(|name| added.get(&(old.principal.clone(), old.resource_type, name.into())));
+        !candidates.flatten().any(|new| includes(new, old))
+    });
+    steps
+}
+
+/// Compares two ACLs of the same principal and type of resource.
+fn includes(wide: &Acl, narrow: &Acl) -> bool {
+    let is_wildcard = |acl: &Acl| acl.pattern_type == PatternType::Literal && acl.name == Acl::WILDCARD;
+    let has_wider_pattern = match wide.pattern_type {
+        PatternType::Literal => is_wildcard(wide) || narrow.pattern_type == PatternType::Literal,
+        _ => !is_wildcard(narrow),
+    };
+    has_wider_pattern
+        && wide.effect == narrow.effect
+        && wide.covers(&narrow.name)
+        && wide.applies_to(narrow.operation, narrow.host)
+}
+
+/// Continues after a stage that fails, but adds no grant while a restriction is missing. Returns the first error.
 async fn apply_in_stages(mirror: &Mirror<'_>, mut steps: Vec<Step>) -> Result<()> {
     steps.sort_by_key(Step::stage);
     let (restrictions, grants) = steps.split_at(steps.partition_point(|step| step.stage() <= Stage::DenyAcls));

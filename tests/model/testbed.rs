@@ -10,9 +10,9 @@ use highwater::{
     NodeId,
     auth::{self, Login, Proof},
     config::Config,
-    testing::{Builder, TestCluster},
 };
 use highwater_gateway::Gateway;
+use highwater_node::testing::{Builder, TestCluster};
 use parking_lot::Mutex;
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::sleep;

@@ -158,6 +158,7 @@ class Cluster:
         ordinals = range(spec["ordinals"]["start"], spec["ordinals"]["start"] + spec["replicas"])
         for ordinal in self.pods.keys() - ordinals:
             # Its node was removed from the cluster, and so exits by itself.
+            self.pods[ordinal].may_fail = True
             self.pods[ordinal].process.wait(TIMEOUT_SECONDS)
             assert self.delete(ordinal).returncode == 0
         for ordinal in ordinals:

@@ -187,7 +187,7 @@ impl Run {
     }
 
     /// Replaces the rights of Eve.
-    async fn grant_eve(&mut self, acls: impl IntoIterator<Item = &Acl>) -> Result<()> {
+    pub(super) async fn grant_eve(&mut self, acls: impl IntoIterator<Item = &Acl>) -> Result<()> {
         self.bed.call.set(Call::ADMIN);
         self.end_transactions(|transaction| transaction.owner.user == User::Eve).await?;
         self.release(|lease| lease.holder.user == User::Eve).await?;

@@ -142,9 +142,13 @@ fn overlapping_quotas() -> BoxedStrategy<Step> {
     series.boxed()
 }
 
+fn plain_topic(name: &str) -> NewTopic {
+    NewTopic { name: name.into(), partitions: 2, replicas: 1, settings: Vec::new() }
+}
+
 /// Moves a subscription and all its messages to a new topic, where no setting or transaction holds them back.
 fn on_new_topic(mut action: Action) -> Step {
-    let new = NewTopic { name: "events".into(), partitions: 2, replicas: 1, settings: Vec::new() };
+    let new = plain_topic("events");
     if let Action::Subscribe { topic, drafts, .. } = &mut action {
         drafts.iter_mut().map(|draft| &mut draft.topic).chain([topic]).for_each(|topic| topic.clone_from(&new.name));
     }
@@ -152,14 +156,15 @@ fn on_new_topic(mut action: Action) -> Step {
     by_admin(Action::Series(vec![by_admin(Action::CreateTopics(vec![new])), subscribe]))
 }
 
-/// Gives the groups offsets everywhere, and makes a request with each of its topics forbidden in turn.
+/// Makes a request with each of its topics forbidden in turn. All topics exist by then, and the groups have offsets.
 fn partly_forbidden(turn: usize) -> BoxedStrategy<Step> {
     let series = in_turn(kinds::wide_requests(), turn).next().unwrap().prop_map(|step| {
+        let create = by_admin(Action::CreateTopics(TOPICS[..3].iter().copied().map(plain_topic).collect()));
         let offsets = || (0..8).map(|index| (Pick(index), Pick(1))).collect();
         let commits = GROUPS.map(|group| by_admin(Action::Commit { group: group.into(), offsets: offsets() }));
         let tries =
             [2, 3, 1].map(|node| Step { user: User::Eve, manner: Manner::PartlyForbidden, node, ..step.clone() });
-        by_admin(Action::Series(commits.into_iter().chain(tries).collect()))
+        by_admin(Action::Series([create].into_iter().chain(commits).chain(tries).collect()))
     });
     series.boxed()
 }

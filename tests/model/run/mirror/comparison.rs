@@ -5,7 +5,11 @@ use crate::{
     clients::native::convert::parse,
     run::observer::unreadable,
     script::GROUPS,
-    spec::{DAY, HOUR, SECOND, settings::TIERING},
+    spec::{
+        DAY, HOUR, SECOND,
+        access::{Acl, Operation, Resource, User},
+        settings::TIERING,
+    },
 };
 use anyhow::{Result, bail, ensure};
 use highwater::NodeId;
@@ -57,6 +61,19 @@ impl Run {
         let mirror = self.mirror();
         mirror.copied = mirror.ids.keys().cloned().collect();
         self.wait_for_offsets().await
+    }
+
+    /// Returns just after the mirror has copied the users and ACLs, which it does every few seconds.
+    pub(super) async fn wait_for_security_round(&mut self) -> Result<()> {
+        self.grant_eve([&Acl::allow(Some(User::Eve), Operation::Read, Resource::Group, "marker")]).await?;
+        let deadline_ms = self.bed.now_ms() + CATCH_UP_MS;
+        loop {
+            let result = compare(&self.metadata_facts(), &self.mirror().standby.metadata_facts());
+            if result.is_ok() || self.bed.now_ms() > deadline_ms {
+                return result;
+            }
+            self.wait_until(self.bed.now_ms() + SECOND / 4).await?;
+        }
     }
 
     async fn wait_for_offsets(&mut self) -> Result<Facts> {

@@ -41,6 +41,7 @@ impl Run {
         if *kind == Promotion::Whole {
             // The promotion then ends before the mirror's periodic jobs have copied the last changes.
             self.try_promotion(None, true).await?;
+            self.wait_for_security_round().await?;
         }
 
         for step in meanwhile {

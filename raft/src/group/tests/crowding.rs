@@ -9,7 +9,9 @@ use std::time::Duration;
 
 /// Starts a Raft group whose leader has no permit to stay warm, and whose messages take `delay_ms` each way.
 async fn crowded_world(seed: u64, delay_ms: u64) -> (World, u32) {
-    let world = World::start(seed, 3).await;
+    let mut world = World::start(seed, 3).await;
+    // A node without room for replicas is crowded whatever its permits, and each load needs a barrier.
+    world.disable_unloading();
     let leader = world.wait_for_leader().await;
     world.hub.set_timing(Timing { delay: Duration::from_millis(delay_ms), ..Timing::default() });
     world.sleep_ms(10_000).await;

@@ -128,7 +128,9 @@ fn raft_request_with_forged_sender_id_is_dropped() {
 #[test]
 fn granting_pre_vote_does_not_change_term() {
     simulate(62, async {
-        let world = World::start(62, 3).await;
+        let mut world = World::start(62, 3).await;
+        // A replica that has just been loaded rejects candidates for the length of a lease.
+        world.disable_unloading();
         let leader = world.wait_for_leader().await;
         world.propose(leader, 0..10);
         world.wait_all_applied(10).await;

@@ -128,6 +128,12 @@ impl World {
         self.live_nodes().for_each(|(_, node)| node.host.as_ref().unwrap().set_loaded_replicas_max(0));
     }
 
+    /// Gives all nodes room for their replicas, for a test of a state that only loaded replicas have.
+    pub(super) fn disable_unloading(&mut self) {
+        self.unloads = false;
+        self.live_nodes().for_each(|(_, node)| node.host.as_ref().unwrap().set_loaded_replicas_max(1_000));
+    }
+
     /// Returns the number of loaded replicas on all live nodes.
     pub(super) fn loaded_replicas(&self) -> usize {
         self.live_nodes().map(|(_, node)| node.host.as_ref().unwrap().loaded_groups().len()).sum()

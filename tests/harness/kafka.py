@@ -51,9 +51,11 @@ class KafkaNodes(Cluster):
         super().close()
 
     def wait_for_all_brokers(self):
-        # The response to Metadata v1 without topics starts with the number of brokers.
-        count = struct.pack(">i", len(self.nodes))
-        wait_until("all brokers", lambda: all(self.request(node, 3, 1, bytes(4))[:4] == count for node in self.nodes))
+        wait_until("all brokers", lambda: all(self.live_brokers(node) == len(self.nodes) for node in self.nodes))
+
+    def live_brokers(self, node):
+        # In the response to DescribeCluster v0, the array of brokers follows 35 bytes of fields.
+        return self.request(node, 60, 0, bytes(3))[35] - 1
 
     def request(self, node, key, version, body, tls=None):
         return request(self.address(node, "kafka"), key, version, body, tls)

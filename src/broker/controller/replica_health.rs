@@ -73,6 +73,7 @@ struct NodeReports {
     kafka_listener_names: BTreeMap<NodeId, Vec<String>>,
     listeners: BTreeMap<NodeId, Vec<ListenerAddress>>,
     faults: BTreeMap<NodeId, NodeState>,
+    recently_alive: BTreeSet<NodeId>,
     started: BTreeSet<NodeId>,
     /// The number of replicas that this node still has to catch up on after its start; `None` until that is known.
     awaited_replicas: Option<usize>,
@@ -210,6 +211,16 @@ impl ReplicaHealth {
     /// Returns the fault that keeps a running node from serving.
     pub fn fault_of(&self, node: NodeId) -> Option<NodeState> {
         self.lock().faults.get(&node).copied()
+    }
+
+    /// Records the peers that are alive, or were until a few seconds ago.
+    pub fn set_recently_alive(&self, peers: BTreeSet<NodeId>) {
+        self.lock().recently_alive = peers;
+    }
+
+    /// Returns the peers that are alive, or were until a few seconds ago.
+    pub fn recently_alive(&self) -> BTreeSet<NodeId> {
+        self.lock().recently_alive.clone()
     }
 
     /// Records whether a node's process has joined the cluster and opened its replicas.

@@ -12,7 +12,10 @@ use highwater_protocol::{
     types::{NodeId, TopicId, TopicName, TopicPartition, cleanup::CleanupPolicy, security::Operation},
 };
 use highwater_raft::GroupId;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 impl Broker {
     /// Waits until this node knows its cluster's topics.
@@ -162,7 +165,17 @@ impl Broker {
         if self.node_fault().is_some() || 2 * nodes.len() <= self.nodes().len() {
             nodes.extend(self.nodes());
         }
+        self.kafka_addresses_of(nodes, listener)
+    }
 
+    /// Like [`Self::kafka_addresses`], but includes the nodes that were alive until a few seconds ago.
+    pub fn recent_kafka_addresses(&self, listener: usize) -> BTreeMap<NodeId, String> {
+        let mut addresses = self.kafka_addresses(listener);
+        addresses.extend(self.kafka_addresses_of(self.controller.replica_health().recently_alive(), listener));
+        addresses
+    }
+
+    fn kafka_addresses_of(&self, nodes: BTreeSet<NodeId>, listener: usize) -> BTreeMap<NodeId, String> {
         let reports = self.controller.replica_health();
         let address = |node| Some((node, reports.kafka_address_for(node, self.node(), listener)?));
         nodes.into_iter().filter_map(address).collect()

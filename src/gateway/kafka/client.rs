@@ -66,6 +66,15 @@ pub(super) struct Endpoint {
     pub(super) port: i32,
 }
 
+fn parse_endpoints(addresses: BTreeMap<NodeId, String>) -> BTreeMap<NodeId, Endpoint> {
+    let parse_endpoint = |(node, address): (NodeId, String)| {
+        let (host, port) = address.rsplit_once(':')?;
+        let host = host.trim_start_matches('[').trim_end_matches(']');
+        Some((node, Endpoint { host: host.into(), port: port.parse().ok()? }))
+    };
+    addresses.into_iter().filter_map(parse_endpoint).collect()
+}
+
 impl Client {
     pub(super) fn new(broker: Broker, gateway: Gateway, listener_index: usize) -> Self {
         Self {
@@ -153,12 +162,13 @@ impl Client {
 
     /// Returns the endpoints of the reachable nodes that serve Kafka clients.
     pub(super) fn live_brokers(&self) -> BTreeMap<NodeId, Endpoint> {
-        let parse_endpoint = |(node, address): (NodeId, String)| {
-            let (host, port) = address.rsplit_once(':')?;
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            Some((node, Endpoint { host: host.into(), port: port.parse().ok()? }))
-        };
-        self.broker.kafka_addresses(self.listener_index).into_iter().filter_map(parse_endpoint).collect()
+        parse_endpoints(self.broker.kafka_addresses(self.listener_index))
+    }
+
+    /// Returns the brokers for Metadata. As in Kafka, a failed one stays listed for some seconds: a transaction of
+    /// librdkafka hangs forever if the coordinator that it has just used leaves the list (its issue 5511).
+    pub(super) fn listed_brokers(&self) -> BTreeMap<NodeId, Endpoint> {
+        parse_endpoints(self.broker.recent_kafka_addresses(self.listener_index))
     }
 
     /// Sends a native request to the broker, with the same authorisation and logging as for native clients.

@@ -76,7 +76,7 @@ impl SimpleHandler for MetadataRequest {
             message!(MetadataResponseBroker { node_id: to_broker_id(*node), host, port, rack })
         };
         message!(MetadataResponse {
-            brokers: view.nodes.iter().map(broker).collect(),
+            brokers: client.listed_brokers().iter().map(broker).collect(),
             cluster_id: Some(cluster_id(client)),
             controller_id: advertised_controller(client, &view.nodes),
             topics,

@@ -104,6 +104,29 @@ fn stall_disk(cluster: &TestCluster, node: NodeId) {
 }
 
 #[test]
+fn failed_node_stays_listed_as_a_broker_for_some_seconds_after_its_roles_have_moved() {
+    for inject in [TestCluster::kill, cut_off] {
+        TestCluster::builder().run(async |cluster| {
+            let (_client, node) = setup(&cluster).await;
+            let id = node.0.cast_signed();
+            let other = cluster.nodes().find(|other| *other != node).unwrap();
+            let mut connection = Connection::new(&cluster, other, 0);
+
+            inject(&cluster, node);
+            for _ in 0..80 {
+                sleep(Duration::from_millis(100)).await;
+                assert_eq!(connection.metadata(12).await.unwrap().brokers.len(), 3);
+            }
+            let response = connection.metadata(12).await.unwrap();
+            assert!(partitions(&response).iter().all(|it| it.error_code == 0 && it.leader_id != id), "{response:?}");
+
+            sleep(Duration::from_secs(4)).await;
+            assert_eq!(connection.metadata(12).await.unwrap().brokers.len(), 2);
+        });
+    }
+}
+
+#[test]
 fn node_that_cannot_serve_sends_kafka_clients_to_the_other_nodes() {
     for inject in [cut_off, stall_disk] {
         TestCluster::builder().run(async |cluster| {

@@ -165,9 +165,8 @@ impl Client {
         parse_endpoints(self.broker.kafka_addresses(self.listener_index))
     }
 
-    /// Returns the brokers for Metadata. As in Kafka, a failed one stays listed for some seconds: a transaction of
-    /// librdkafka hangs forever if the coordinator that it has just used leaves the list (its issue 5511).
-    pub(super) fn listed_brokers(&self) -> BTreeMap<NodeId, Endpoint> {
+    /// Like `live_brokers`, but includes the nodes that were reachable until a few seconds ago.
+    pub(super) fn recent_brokers(&self) -> BTreeMap<NodeId, Endpoint> {
         parse_endpoints(self.broker.recent_kafka_addresses(self.listener_index))
     }
 

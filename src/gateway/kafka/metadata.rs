@@ -38,6 +38,11 @@ impl SimpleHandler for MetadataRequest {
             ErrorCode::LeaderNotAvailable
         };
         let view = ClusterView::new(client, missing_listener_code);
+        // A transaction of librdkafka hangs forever if the coordinator that it has just used leaves the list (its issue
+        // 5511). Admin clients name no topics when they look for brokers, and then wait for each one that is listed.
+        let names_topics = self.topics.as_ref().is_some_and(|topics| !topics.is_empty());
+        let brokers = if names_topics { &client.recent_brokers() } else { &view.nodes };
+
         let mut topics = match self.topics {
             // In version 0 an empty list asks for all topics.
             Some(entries) if version > 0 || !entries.is_empty() => {
@@ -76,7 +81,7 @@ impl SimpleHandler for MetadataRequest {
             message!(MetadataResponseBroker { node_id: to_broker_id(*node), host, port, rack })
         };
         message!(MetadataResponse {
-            brokers: client.listed_brokers().iter().map(broker).collect(),
+            brokers: brokers.iter().map(broker).collect(),
             cluster_id: Some(cluster_id(client)),
             controller_id: advertised_controller(client, &view.nodes),
             topics,

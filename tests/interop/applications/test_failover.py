@@ -1,9 +1,11 @@
-"""Transactions of librdkafka, which caches a group's coordinator, continue when that node fails for good."""
+"""librdkafka, which caches brokers and coordinators, continues when a node is gone for good."""
 
 import threading
 from collections import Counter
 
+import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient
 
 from harness import TIMEOUT, wait_until
 from harness.kafka import KafkaNodes
@@ -12,7 +14,8 @@ from harness.kafka import KafkaNodes
 PRODUCERS = [f"copier-{number}" for number in range(6)]
 
 
-def test_transactions_with_offsets_continue_without_the_node_of_their_group_coordinator():
+@pytest.mark.parametrize("end", [KafkaNodes.kill, KafkaNodes.stop])
+def test_transactions_with_offsets_continue_without_the_node_of_their_group_coordinator(end):
     with KafkaNodes() as cluster:
         cluster.create("orders")
         group = Consumer(cluster.config | {"group.id": "billing"}).consumer_group_metadata()
@@ -39,9 +42,27 @@ def test_transactions_with_offsets_continue_without_the_node_of_their_group_coor
             thread.start()
         try:
             wait_for_commits()
-            cluster.kill(cluster.coordinator("billing"))
+            end(cluster, cluster.coordinator("billing"))
+            wait_for_commits()
+            wait_until("the node to leave Metadata", lambda: len(cluster.admin.list_topics("orders", 5).brokers) == 2)
             wait_for_commits()
         finally:
             stop.set()
         for thread in threads:
             thread.join(TIMEOUT)
+            assert not thread.is_alive()
+
+
+def test_groups_are_listed_just_after_a_node_has_stopped():
+    with KafkaNodes() as cluster:
+        cluster.stop(3)
+        wait_until("the others to notice", lambda: cluster.live_brokers(1) == cluster.live_brokers(2) == 2)
+
+        admin = AdminClient(cluster.config)
+
+        def lists_groups():
+            errors = admin.list_consumer_groups(request_timeout=20).result().errors
+            assert all(error.code() != error._TIMED_OUT for error in errors), "the client waits for the stopped node"
+            return not errors
+
+        wait_until("the groups", lists_groups)

@@ -104,7 +104,12 @@ fn stall_disk(cluster: &TestCluster, node: NodeId) {
 }
 
 #[test]
-fn failed_node_stays_listed_as_a_broker_for_some_seconds_after_its_roles_have_moved() {
+fn failed_node_stays_listed_for_some_seconds_but_only_to_clients_that_name_topics() {
+    use wire::metadata_request::MetadataRequestTopic;
+    let orders = || {
+        message!(MetadataRequest { topics: Some(vec![message!(MetadataRequestTopic { name: Some("orders".into()) })]) })
+    };
+
     for inject in [TestCluster::kill, cut_off] {
         TestCluster::builder().run(async |cluster| {
             let (_client, node) = setup(&cluster).await;
@@ -115,13 +120,14 @@ fn failed_node_stays_listed_as_a_broker_for_some_seconds_after_its_roles_have_mo
             inject(&cluster, node);
             for _ in 0..80 {
                 sleep(Duration::from_millis(100)).await;
-                assert_eq!(connection.metadata(12).await.unwrap().brokers.len(), 3);
+                assert_eq!(connection.request(12, orders()).await.unwrap().brokers.len(), 3);
             }
             let response = connection.metadata(12).await.unwrap();
+            assert_eq!(response.brokers.len(), 2);
             assert!(partitions(&response).iter().all(|it| it.error_code == 0 && it.leader_id != id), "{response:?}");
 
             sleep(Duration::from_secs(4)).await;
-            assert_eq!(connection.metadata(12).await.unwrap().brokers.len(), 2);
+            assert_eq!(connection.request(12, orders()).await.unwrap().brokers.len(), 2);
         });
     }
 }

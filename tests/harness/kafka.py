@@ -55,7 +55,9 @@ class KafkaNodes(Cluster):
 
     def live_brokers(self, node):
         # In the response to DescribeCluster v0, the array of brokers follows 35 bytes of fields.
-        return self.request(node, 60, 0, bytes(3))[35] - 1
+        response = self.request(node, 60, 0, bytes(3))
+        # A node that cannot serve closes the connection.
+        return response[35] - 1 if response else 0
 
     def request(self, node, key, version, body, tls=None):
         return request(self.address(node, "kafka"), key, version, body, tls)

@@ -54,10 +54,8 @@ class KafkaNodes(Cluster):
         wait_until("all brokers", lambda: all(self.live_brokers(node) == len(self.nodes) for node in self.nodes))
 
     def live_brokers(self, node):
-        # In the response to DescribeCluster v0, the array of brokers follows 35 bytes of fields.
-        response = self.request(node, 60, 0, bytes(3))
-        # A node that cannot serve closes the connection.
-        return response[35] - 1 if response else 0
+        # The response to Metadata v1 starts with the number of brokers. A node that cannot serve sends none.
+        return int.from_bytes(self.request(node, 3, 1, bytes(4))[:4], "big")
 
     def request(self, node, key, version, body, tls=None):
         return request(self.address(node, "kafka"), key, version, body, tls)

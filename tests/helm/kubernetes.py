@@ -159,7 +159,7 @@ class Cluster:
         for ordinal in self.pods.keys() - ordinals:
             # Its node was removed from the cluster, and so exits by itself.
             self.pods[ordinal].may_fail = True
-            self.pods[ordinal].process.wait(TIMEOUT_SECONDS)
+            assert self.pods[ordinal].process.wait(TIMEOUT_SECONDS) == 1
             assert self.delete(ordinal).returncode == 0
         for ordinal in ordinals:
             if ordinal not in self.pods:

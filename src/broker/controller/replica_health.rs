@@ -14,7 +14,7 @@ use highwater_raft::GroupId;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,
 };
 
@@ -73,7 +73,7 @@ struct NodeReports {
     kafka_listener_names: BTreeMap<NodeId, Vec<String>>,
     listeners: BTreeMap<NodeId, Vec<ListenerAddress>>,
     faults: BTreeMap<NodeId, NodeState>,
-    recently_alive: BTreeSet<NodeId>,
+    expired_sessions: BTreeSet<NodeId>,
     started: BTreeSet<NodeId>,
     /// The number of replicas that this node still has to catch up on after its start; `None` until that is known.
     awaited_replicas: Option<usize>,
@@ -168,6 +168,15 @@ impl ReplicaHealth {
         self.lock().kafka_listener_names.get(&node).cloned().unwrap_or_default()
     }
 
+    /// Records a node's Kafka listeners as a third node knows them, unless they are known already.
+    pub fn add_relayed_kafka_listeners(&self, node: NodeId, addresses: Vec<String>, names: Vec<String>) {
+        let reports = &mut *self.lock();
+        if let Entry::Vacant(entry) = reports.kafka_addresses.entry(node) {
+            entry.insert(addresses);
+            reports.kafka_listener_names.insert(node, names);
+        }
+    }
+
     /// Returns the address of `node` for the clients of the Kafka listener at `index` of `entry_node`: that of its
     /// listener with the same name, or at the same index if either node reports no names.
     pub fn kafka_address_for(&self, node: NodeId, entry_node: NodeId, index: usize) -> Option<String> {
@@ -213,14 +222,14 @@ impl ReplicaHealth {
         self.lock().faults.get(&node).copied()
     }
 
-    /// Records the peers that are alive, or were until a few seconds ago.
-    pub fn set_recently_alive(&self, peers: BTreeSet<NodeId>) {
-        self.lock().recently_alive = peers;
+    /// Records the peers that have been unreachable for more than a few seconds.
+    pub fn set_expired_sessions(&self, peers: BTreeSet<NodeId>) {
+        self.lock().expired_sessions = peers;
     }
 
-    /// Returns the peers that are alive, or were until a few seconds ago.
-    pub fn recently_alive(&self) -> BTreeSet<NodeId> {
-        self.lock().recently_alive.clone()
+    /// Whether a node has been unreachable for more than a few seconds.
+    pub fn has_session_expired(&self, node: NodeId) -> bool {
+        self.lock().expired_sessions.contains(&node)
     }
 
     /// Records whether a node's process has joined the cluster and opened its replicas.

@@ -25,6 +25,15 @@ impl Broker {
         while self.may_be_outdated() && self.wait_until_caught_up(Duration::from_secs(1)).await.is_err() {}
     }
 
+    /// Waits until a peer has told this node the addresses of the others, unless no peer can be expected to.
+    pub async fn wait_for_peer_addresses(&self) {
+        let reports = self.controller.replica_health();
+        let is_alone = || reports.has_started(self.node()) && self.peer_client.live_peers().is_empty();
+        while !self.has_heard_from_a_peer() && self.node_fault().is_none() && !is_alone() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
     /// Whether this node's metadata lists the node. A node that is joining still replays older metadata, and a removed
     /// one gets no more.
     pub fn is_member(&self) -> bool {
@@ -159,20 +168,25 @@ impl Broker {
     }
 
     /// Returns the addresses at which the clients of this node's Kafka listener number `listener` reach the live nodes.
-    /// An isolated node cannot tell which nodes are alive, and returns all: clients forget those that it leaves out.
     pub fn kafka_addresses(&self, listener: usize) -> BTreeMap<NodeId, String> {
-        let mut nodes = self.alive_nodes();
-        if self.node_fault().is_some() || 2 * nodes.len() <= self.nodes().len() {
-            nodes.extend(self.nodes());
-        }
-        self.kafka_addresses_of(nodes, listener)
+        self.kafka_addresses_of(self.presumably_alive_nodes(), listener)
     }
 
     /// Like [`Self::kafka_addresses`], but includes the nodes that were alive until a few seconds ago.
     pub fn recent_kafka_addresses(&self, listener: usize) -> BTreeMap<NodeId, String> {
-        let mut addresses = self.kafka_addresses(listener);
-        addresses.extend(self.kafka_addresses_of(self.controller.replica_health().recently_alive(), listener));
-        addresses
+        let reports = self.controller.replica_health();
+        let mut nodes = self.presumably_alive_nodes();
+        nodes.extend(self.nodes().into_iter().filter(|node| !reports.has_session_expired(*node)));
+        self.kafka_addresses_of(nodes, listener)
+    }
+
+    /// An isolated node cannot tell which nodes are alive, and returns all: clients forget those that it leaves out.
+    fn presumably_alive_nodes(&self) -> BTreeSet<NodeId> {
+        let mut nodes = self.alive_nodes();
+        if self.node_fault().is_some() || 2 * nodes.len() <= self.nodes().len() {
+            nodes.extend(self.nodes());
+        }
+        nodes
     }
 
     fn kafka_addresses_of(&self, nodes: BTreeSet<NodeId>, listener: usize) -> BTreeMap<NodeId, String> {

@@ -83,6 +83,10 @@ pub struct GossipMessage {
     /// The problems of the mirrored partitions that the sender leads.
     #[serde(rename = "i", default, skip_serializing_if = "Vec::is_empty")]
     pub mirror_problems: Vec<String>,
+    /// The `kafka_addresses` and `kafka_listener_names` of the sender's peers. A node that has just started must list
+    /// them all, even one that has just failed.
+    #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
+    pub relayed_kafka_listeners: Vec<(NodeId, Vec<String>, Vec<String>)>,
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
@@ -128,7 +132,19 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         damage: controller.replica_health().damage_of(controller.node()),
         is_sole_seed: controller.replica_health().is_sole_seed(controller.node()),
         mirror_problems: controller.replica_health().mirror_problems_of(controller.node()),
+        relayed_kafka_listeners: kafka_listeners_of_peers(controller),
     })
+}
+
+fn kafka_listeners_of_peers(controller: &Controller) -> Vec<(NodeId, Vec<String>, Vec<String>)> {
+    let reports = controller.replica_health();
+    let metadata = controller.metadata();
+    let peers = metadata.nodes.keys().copied().filter(|node| *node != controller.node());
+    peers
+        .filter(|node| !reports.has_session_expired(*node))
+        .map(|node| (node, reports.kafka_addresses_of(node), reports.kafka_listener_names_of(node)))
+        .filter(|(_, addresses, _)| !addresses.is_empty())
+        .collect()
 }
 
 /// Keeps the seven highest bits of a size, so that not every write changes this node's state.
@@ -157,10 +173,20 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         damage,
         is_sole_seed,
         mirror_problems,
+        relayed_kafka_listeners,
     }) = decode(message)
     else {
         return;
     };
+
+    // Before the feature level, which marks the sender as heard from, and so admits Kafka clients.
+    controller.replica_health().set_kafka_addresses(from, kafka_addresses);
+    controller.replica_health().set_kafka_listener_names(from, kafka_listener_names);
+    for (node, addresses, names) in relayed_kafka_listeners {
+        if node != controller.node() {
+            controller.replica_health().add_relayed_kafka_listeners(node, addresses, names);
+        }
+    }
 
     let decode_problem = |(group, problem): (u64, u8)| Some((GroupId(group), ReplicaProblem::from_u8(problem)?));
     controller.replica_health().set_problems(from, replica_health.into_iter().filter_map(decode_problem).collect());
@@ -170,9 +196,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
     controller.replica_health().set_replica_capacity(from, replica_capacity);
     controller.replica_health().set_feature_level(from, feature_level);
     controller.replica_health().set_version(from, version);
-    controller.replica_health().set_kafka_addresses(from, kafka_addresses);
     controller.replica_health().set_rack(from, rack);
-    controller.replica_health().set_kafka_listener_names(from, kafka_listener_names);
     controller.replica_health().set_listeners(from, listeners);
     controller.replica_health().set_started(from, !starting);
     controller.replica_health().set_storage(from, storage);
@@ -290,6 +314,22 @@ mod tests {
 
         assert_eq!(version_after(encode_local_state(&controller)), Some(Some(VERSION.to_owned())));
         assert_eq!(version_after(encode(&GossipMessage::default())), Some(None));
+    }
+
+    #[test]
+    fn kafka_address_that_a_node_reports_itself_overrides_a_relayed_one() {
+        let controller = Controller::new(NodeId(1), crate::replica::Leaders::default(), Arc::new(UnreachablePeers));
+        let addresses_after = |from, message: &GossipMessage| {
+            apply_message(&controller, NodeId(from), &encode(message));
+            controller.replica_health().kafka_addresses_of(NodeId(3))
+        };
+        let relayed_kafka_listeners = vec![(NodeId(3), vec!["old:9092".into()], Vec::new())];
+        let relayed = GossipMessage { relayed_kafka_listeners, ..GossipMessage::default() };
+        let own = GossipMessage { kafka_addresses: vec!["new:9092".into()], ..GossipMessage::default() };
+
+        assert_eq!(addresses_after(2, &relayed), ["old:9092"]);
+        assert_eq!(addresses_after(3, &own), ["new:9092"]);
+        assert_eq!(addresses_after(2, &relayed), ["new:9092"]);
     }
 
     #[test]

@@ -114,8 +114,13 @@ impl<R: AsyncRead + Unpin> Requests<R> {
             return Err(self.reject(refused.message));
         }
 
-        // A client that is told its topics do not exist forgets them and its positions, so wait for metadata first.
-        let waited = timeout(METADATA_WAIT_TIMEOUT, self.gateway.0.broker.wait_for_metadata()).await;
+        // A client forgets the topics and brokers that a response leaves out, and its positions in those topics.
+        let broker = &self.gateway.0.broker;
+        let informed = async {
+            broker.wait_for_metadata().await;
+            broker.wait_for_peer_addresses().await;
+        };
+        let waited = timeout(METADATA_WAIT_TIMEOUT, informed).await;
         waited.map(|()| first).map_err(|_| Closed::ordinary("timed out waiting for cluster metadata"))
     }
 

@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for which a peer must be unreachable, or this node without a majority, before that has consequences here. A busy
 /// node is often suspected for less.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
-/// Time for which an unreachable peer counts as recently alive: Kafka's default `broker.session.timeout.ms`.
+/// Time for which an unreachable peer stays among Kafka's brokers: Kafka's default `broker.session.timeout.ms`.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 /// Lag behind the leaders of an older release at which a starting node counts as caught up.
 const CATCH_UP_LAG_MAX: Duration = Duration::from_millis(500);
@@ -117,9 +117,8 @@ impl HealthMonitor {
             }
         }
 
-        let is_recent =
-            |node: &NodeId| history.unreachable_since.get(node).is_none_or(|since| now < *since + SESSION_TIMEOUT);
-        reports.set_recently_alive(peers.keys().copied().filter(is_recent).collect());
+        let expired = history.unreachable_since.iter().filter(|(_, since)| now >= **since + SESSION_TIMEOUT);
+        reports.set_expired_sessions(expired.map(|(node, _)| *node).collect());
         any_returned
     }
 

@@ -1,5 +1,6 @@
 """librdkafka, which caches brokers and coordinators, continues when a node is gone for good."""
 
+import struct
 import threading
 from collections import Counter
 
@@ -11,10 +12,16 @@ from harness import TIMEOUT, wait_until
 from harness.kafka import KafkaNodes
 
 # Enough for some producers to have their transaction coordinator on another node than the group's.
-PRODUCERS = [f"copier-{number}" for number in range(6)]
+PRODUCERS = [f"copier-{number}" for number in range(12)]
 
 
-@pytest.mark.parametrize("end", [KafkaNodes.kill, KafkaNodes.stop])
+def kill_and_restart_another(cluster, node):
+    other = node % 3 + 1
+    cluster.kill(node, other)
+    cluster.start(other)
+
+
+@pytest.mark.parametrize("end", [KafkaNodes.kill, KafkaNodes.stop, kill_and_restart_another])
 def test_transactions_with_offsets_continue_without_the_node_of_their_group_coordinator(end):
     with KafkaNodes() as cluster:
         cluster.create("orders")
@@ -51,6 +58,19 @@ def test_transactions_with_offsets_continue_without_the_node_of_their_group_coor
         for thread in threads:
             thread.join(TIMEOUT)
             assert not thread.is_alive()
+
+
+@pytest.mark.parametrize("killed", [[3], [2, 3]], ids=str)
+def test_first_metadata_of_a_restarted_node_lists_all_brokers(killed):
+    with KafkaNodes() as cluster:
+        cluster.create("orders")
+
+        def count_brokers():
+            return int.from_bytes(cluster.request(3, 3, 1, struct.pack(">ih6s", 1, 6, b"orders"))[:4], "big")
+
+        cluster.kill(*killed)
+        cluster.start(3, wait=False)
+        assert wait_until("a response", count_brokers) == 3
 
 
 def test_groups_are_listed_just_after_a_node_has_stopped():

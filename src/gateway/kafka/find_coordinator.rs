@@ -12,19 +12,27 @@ use super::{
 };
 use highwater_protocol::{
     api::{FindGroup, Message},
+    clock,
     types::{NodeId, security::Operation},
 };
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// Kafka's codes for the type of a coordinator key.
 const KEY_TYPE_GROUP: i8 = 0;
 const KEY_TYPE_TRANSACTION: i8 = 1;
 /// The first version that asks for several coordinators at a time.
 const BATCHING_MIN_VERSION: i16 = 4;
+/// Time for which a request waits for an election. Kafka names a coordinator throughout a failover, and a transaction
+/// of librdkafka hangs after three responses without one.
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl SimpleHandler for FindCoordinatorRequest {
     async fn handle(self, client: &Client, version: i16) -> FindCoordinatorResponse {
+        let deadline = clock::now() + ELECTION_WAIT;
         if version < BATCHING_MIN_VERSION {
-            return match find_coordinator(client, self.key_type, &self.key).await {
+            return match wait_for_coordinator(client, self.key_type, &self.key, deadline).await {
                 Ok((node_id, Endpoint { host, port })) => message!(FindCoordinatorResponse { node_id, host, port }),
                 Err(ApiError(code, message)) => message!(FindCoordinatorResponse {
                     error_code: code.into(),
@@ -37,7 +45,7 @@ impl SimpleHandler for FindCoordinatorRequest {
 
         let mut coordinators = Vec::new();
         for key in self.coordinator_keys {
-            coordinators.push(match find_coordinator(client, self.key_type, &key).await {
+            coordinators.push(match wait_for_coordinator(client, self.key_type, &key, deadline).await {
                 Ok((node_id, Endpoint { host, port })) => message!(Coordinator { key, node_id, host, port }),
                 Err(ApiError(code, message)) => message!(Coordinator {
                     key,
@@ -49,6 +57,21 @@ impl SimpleHandler for FindCoordinatorRequest {
             });
         }
         message!(FindCoordinatorResponse { coordinators })
+    }
+}
+
+async fn wait_for_coordinator(
+    client: &Client,
+    key_type: i8,
+    key: &str,
+    deadline: Instant,
+) -> Result<(i32, Endpoint), ApiError> {
+    let may_wait = || clock::now() < deadline && client.broker.node_fault().is_none();
+    loop {
+        match find_coordinator(client, key_type, key).await {
+            Err(ApiError(ErrorCode::CoordinatorNotAvailable, _)) if may_wait() => sleep(POLL_INTERVAL).await,
+            result => return result,
+        }
     }
 }
 

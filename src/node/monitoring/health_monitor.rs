@@ -36,8 +36,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for which a peer must be unreachable, or this node without a majority, before that has consequences here. A busy
 /// node is often suspected for less.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
-/// Time for which an unreachable peer stays among Kafka's brokers: Kafka's default `broker.session.timeout.ms`.
-const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
+/// Time for which an unreachable peer stays among Kafka's brokers. It covers an election and librdkafka's longest
+/// reconnect backoff of 10 s, after which that client looks for a new coordinator.
+const BROKER_SESSION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Lag behind the leaders of an older release at which a starting node counts as caught up.
 const CATCH_UP_LAG_MAX: Duration = Duration::from_millis(500);
 
@@ -117,7 +118,7 @@ impl HealthMonitor {
             }
         }
 
-        let expired = history.unreachable_since.iter().filter(|(_, since)| now >= **since + SESSION_TIMEOUT);
+        let expired = history.unreachable_since.iter().filter(|(_, since)| now >= **since + BROKER_SESSION_TIMEOUT);
         reports.set_expired_sessions(expired.map(|(node, _)| *node).collect());
         any_returned
     }

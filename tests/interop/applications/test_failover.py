@@ -10,9 +10,11 @@ from confluent_kafka.admin import AdminClient
 
 from harness import TIMEOUT, wait_until
 from harness.kafka import KafkaNodes
+from harness.scenario import expect, known_fault
 
 # Enough for some producers to have their transaction coordinator on another node than the group's.
-PRODUCERS = [f"copier-{number}" for number in range(12)]
+# With the short interval of refreshes, a producer soon sees a new list of brokers, and caches no coordinator for long.
+PRODUCERS = {f"copier-{number}": refresh_ms for number, refresh_ms in enumerate([100, 300_000] * 8)}
 
 
 def kill_and_restart_another(cluster, node):
@@ -29,7 +31,7 @@ def test_transactions_with_offsets_continue_without_the_node_of_their_group_coor
         commits, stop = Counter(), threading.Event()
 
         def transact(name):
-            settings = {"transactional.id": name, "topic.metadata.refresh.interval.ms": 100}
+            settings = {"transactional.id": name, "topic.metadata.refresh.interval.ms": PRODUCERS[name]}
             producer = Producer({"bootstrap.servers": cluster.servers} | settings)
             producer.init_transactions()
             while not stop.wait(0.05):
@@ -41,7 +43,7 @@ def test_transactions_with_offsets_continue_without_the_node_of_their_group_coor
 
         def wait_for_commits():
             before = commits.copy()
-            wait_until("commits of all producers", lambda: all(commits[it] > before[it] + 1 for it in PRODUCERS))
+            wait_until("commits of all", lambda: all(commits[name] > before[name] + 1 for name in PRODUCERS))
 
         # A call that hangs cannot be interrupted.
         threads = [threading.Thread(target=transact, args=[name], daemon=True) for name in PRODUCERS]
@@ -60,8 +62,13 @@ def test_transactions_with_offsets_continue_without_the_node_of_their_group_coor
             assert not thread.is_alive()
 
 
-@pytest.mark.parametrize("killed", [[3], [2, 3]], ids=str)
-def test_first_metadata_of_a_restarted_node_lists_all_brokers(killed):
+NOT_STORED = known_fault("Kafka addresses are not stored, so a restarted cluster omits a node that is still down")
+
+
+@pytest.mark.parametrize(
+    ("killed", "restarted"), [([3], [3]), ([2, 3], [3]), pytest.param([1, 2, 3], [1, 3], marks=NOT_STORED)], ids=str
+)
+def test_first_metadata_of_a_restarted_node_lists_all_brokers(killed, restarted):
     with KafkaNodes() as cluster:
         cluster.create("orders")
 
@@ -69,8 +76,8 @@ def test_first_metadata_of_a_restarted_node_lists_all_brokers(killed):
             return int.from_bytes(cluster.request(3, 3, 1, struct.pack(">ih6s", 1, 6, b"orders"))[:4], "big")
 
         cluster.kill(*killed)
-        cluster.start(3, wait=False)
-        assert wait_until("a response", count_brokers) == 3
+        cluster.start(*restarted, wait=False)
+        expect(wait_until("a response", count_brokers) == 3, "a broker is missing")
 
 
 def test_groups_are_listed_just_after_a_node_has_stopped():

@@ -118,7 +118,7 @@ fn failed_node_stays_listed_for_some_seconds_but_only_to_clients_that_name_topic
             let mut connection = Connection::new(&cluster, other, 0);
 
             inject(&cluster, node);
-            for _ in 0..80 {
+            for _ in 0..190 {
                 sleep(Duration::from_millis(100)).await;
                 assert_eq!(connection.request(12, orders()).await.unwrap().brokers.len(), 3);
             }
@@ -130,6 +130,30 @@ fn failed_node_stays_listed_for_some_seconds_but_only_to_clients_that_name_topic
             assert_eq!(connection.request(12, orders()).await.unwrap().brokers.len(), 2);
         });
     }
+}
+
+#[test]
+fn find_coordinator_names_a_coordinator_throughout_a_failover() {
+    async fn find(cluster: &TestCluster, node: NodeId) -> NodeId {
+        let request = message!(FindCoordinatorRequest { key: "billing".into() });
+        let response = Connection::new(cluster, node, 0).request(2, request).await.unwrap();
+        assert_eq!(response.error_code, 0, "{response:?}");
+        NodeId(response.node_id.cast_unsigned())
+    }
+
+    TestCluster::builder().run(async |cluster| {
+        let (_client, node) = setup(&cluster).await;
+        let old = find(&cluster, node).await;
+        let other = cluster.nodes().find(|other| *other != old).unwrap();
+
+        cluster.kill(old);
+        let replaced = async {
+            while find(&cluster, other).await == old {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        timeout(RESUME_TIME_MAX, replaced).await.unwrap();
+    });
 }
 
 #[test]

@@ -27,8 +27,12 @@ impl Broker {
 
     /// Waits until a peer has told this node the addresses of the others, unless no peer can be expected to.
     pub async fn wait_for_peer_addresses(&self) {
-        let reports = self.controller.replica_health();
-        let is_alone = || reports.has_started(self.node()) && self.peer_client.live_peers().is_empty();
+        // No peer counts as alive before its first heartbeat, so only the controller's leader knows that it is alone.
+        let is_alone = || {
+            self.controller.replica_health().has_started(self.node())
+                && self.controller.leader() == Some(self.node())
+                && self.peer_client.live_peers().is_empty()
+        };
         while !self.has_heard_from_a_peer() && self.node_fault().is_none() && !is_alone() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -48,7 +48,7 @@
 //! ```
 //!
 //! # Have records pushed
-//! At most ten records are sent ahead of the handler. Its first failure ends the call, and that record is not done.
+//! At most ten records are sent ahead of the handler. A record that fails or panics is retried.
 //! ```
 //! # use highwater::*;
 //! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
@@ -56,10 +56,10 @@
 //! # const ORDERS: TopicName = TopicName::from_static("orders");
 //! # client.admin().ensure_topic(NewTopic::new(ORDERS)).await?;
 //! # client.publish(Record::new(ORDERS, "2 apples")).await?;
-//! # async fn bill(_: &Delivery) -> Result<()> { Err(Error::new(ErrorKind::Invalid, "end of the test")) }
+//! # async fn bill(_: &Delivery) -> Result<(), Failure> { Err(Failure::dead("end of the test")) }
 //! # let stopped = async {
-//! let mut orders = client.consumer().join("billing".parse()?, [ORDERS]).await?;
-//! orders.handle(Credit::records(10), async |order| Ok(bill(&order).await?)).await?;
+//! let orders = client.consumer().join("billing".parse()?, [ORDERS]).await?;
+//! orders.process(Credit::records(10), async |order| Ok(bill(&order).await?)).await?;
 //! # Ok::<_, Error>(()) }.await;
 //! # assert_eq!(stopped.unwrap_err().kind(), ErrorKind::Handler);
 //! # Ok::<_, Error>(()) }).unwrap();
@@ -68,7 +68,7 @@
 //! # Embed a node or a cluster
 //! A node on a data directory needs no port and no certificate. With a config file instead, it is one of several, and
 //! its client reaches the whole cluster. Await [`failed`](node::Node::failed) beside your own work, and end with
-//! [`shutdown`](node::Node::shutdown).
+//! [`shutdown_within`](node::Node::shutdown_within).
 //! ```
 //! # #[tokio::main] async fn main() -> highwater::Result<()> {
 //! # let directory = tempfile::tempdir()?;
@@ -159,8 +159,8 @@ pub use exports::*;
 pub use highwater_client::locator::connect::connect;
 #[cfg(feature = "client")]
 pub use highwater_client::{
-    Acked, Admin, Client, Consumer, Delivery, Failure, GroupConsumer, Job, NewQueue, NewTopic, Producer, Record, Reply,
-    TraceContext, Transaction, Worker,
+    Acked, Admin, Client, ConnectionEvent, Consumer, Delivery, Failure, GroupConsumer, HandlerResult, Job, NewQueue,
+    NewTopic, Producer, Record, Reply, TraceContext, Transaction, Work, Worker,
     consumer::{Batch, Credit, Event, Leaving, OutOfRange, Received},
     producer::Receipt,
 };

@@ -5,6 +5,7 @@
 //! spawns, through any library, joins the same set, so that a crash drops every task of the node.
 
 mod log_limiter;
+mod nested;
 mod poll_counts;
 mod quic;
 #[doc(hidden)]
@@ -13,6 +14,8 @@ mod task_group;
 mod udp;
 
 pub(crate) use log_limiter::LogLimiter;
+#[doc(hidden)]
+pub use nested::with_nested_local_sets;
 #[doc(hidden)]
 pub use poll_counts::PollCounts;
 pub use quic::{Datagrams, RandomConnectionIdGenerator, Socket, is_stray_packet};
@@ -347,6 +350,7 @@ impl TaskSet {
 
     /// Spawns a task that belongs to this set on the thread's `LocalSet`.
     pub fn spawn_local(&self, future: impl Future<Output = ()> + 'static) {
+        let Some(future) = nested::defer(self, future) else { return };
         self.track(
             tokio::task::spawn_local(TaggedFuture { set: self.clone(), future: Box::pin(future), delay: None })
                 .abort_handle(),

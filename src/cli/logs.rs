@@ -25,10 +25,6 @@ use tracing_subscriber::{
 /// The bytes that a writable pipe takes without blocking: at least 512 by POSIX, a page on Linux.
 const NONBLOCKING_WRITE_BYTES_MAX: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
 
-/// Silences the modules of openraft that log routine events as errors: a heartbeat that ends after its replica was
-/// closed, and a change of members that a change of leader interrupts.
-const ROUTINE_ERRORS_OFF: &str = "openraft::core::heartbeat=off,openraft::raft::api::management=off";
-
 /// Number of log lines that were dropped and whose loss is not reported yet.
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
@@ -56,7 +52,8 @@ pub(super) fn init_with_audit_file(default_filter: &str, format: OutputFormat, a
 }
 
 fn without_routine_errors(filter: &str) -> EnvFilter {
-    EnvFilter::new(format!("{filter},{ROUTINE_ERRORS_OFF}"))
+    let silenced = highwater_node::ROUTINE_ERROR_TARGETS.map(|target| format!(",{target}=off"));
+    EnvFilter::new(filter.to_owned() + &silenced.concat())
 }
 
 fn formatter<W>(format: OutputFormat, colour: bool, writer: W) -> Box<dyn Layer<Registry> + Send + Sync>

@@ -122,6 +122,7 @@ fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
         let mut stop = signal(SignalKind::interrupt())?;
         let supervisor_pipe = args.supervised.then(open_supervisor_pipe).transpose()?;
         let node = Node::builder(config.clone())
+            .unfiltered_log()
             .accept_older_copies(args.accept_older_copies)
             // `dev` starts all nodes of its cluster together.
             .listen_before_founding(!args.supervised)

@@ -1,45 +1,65 @@
-//! A thread for the tasks and sockets of one client, whose application may not keep its own runtime running.
+//! The threads of a client: one for its own tasks and sockets, which no handler can block, and those for handlers.
 //!
-//! **Invariant:** the thread ends when the client and everything created from it are dropped.
+//! **Invariant:** the threads end when the client and everything created from it are dropped.
 
-use super::{ConnectError, Dialer, Host, QuicDialer, TokioHost};
+use super::{ConnectError, Dialer, Host, HostKind, QuicDialer, TokioHost};
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     types::NodeId,
     wire::{Connection, StreamClosed},
 };
 use std::{io, sync::Arc, time::Duration};
-use tokio::{runtime::Handle, sync::oneshot};
+use tokio::{runtime::Handle, sync::mpsc, task::LocalSet};
 
 /// Time that the thread runs on, to notify the nodes of closed connections.
 const LINGER: Duration = Duration::from_millis(100);
 
+/// A thread with a runtime and a `LocalSet`. It ends when this value is dropped.
+pub(crate) struct RuntimeThread {
+    pub(crate) runtime: Handle,
+    calls: mpsc::UnboundedSender<Box<dyn FnOnce() + Send>>,
+}
+
+impl RuntimeThread {
+    pub(crate) fn start(name: &str) -> io::Result<Self> {
+        let (calls, mut received) = mpsc::unbounded_channel::<Box<dyn FnOnce() + Send>>();
+        let (report, started) = std::sync::mpsc::channel();
+
+        // The thread creates the runtime, because async code must not drop one, not even after an error.
+        std::thread::Builder::new().name(name.into()).spawn(
+            move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+                Err(error) => drop(report.send(Err(error))),
+                Ok(runtime) => LocalSet::new().block_on(&runtime, async {
+                    let _ = report.send(Ok(Handle::current()));
+                    while let Some(call) = received.recv().await {
+                        call();
+                    }
+                    tokio::time::sleep(LINGER).await;
+                }),
+            },
+        )?;
+
+        Ok(Self { runtime: started.recv().map_err(io::Error::other)??, calls })
+    }
+
+    /// Calls a function on the thread, within its `LocalSet`.
+    pub(crate) fn execute(&self, call: impl FnOnce() + Send + 'static) {
+        let _ = self.calls.send(Box::new(call));
+    }
+}
+
 /// A [`Host`] that runs tasks on its own thread.
 pub(super) struct BackgroundHost {
     host: TokioHost,
-    runtime: Handle,
-    _stop_on_drop: oneshot::Sender<()>,
+    thread: RuntimeThread,
 }
 
 impl BackgroundHost {
-    pub(super) async fn start() -> io::Result<Self> {
-        let (stop, stopped) = oneshot::channel();
-        let (report, started) = oneshot::channel();
-
-        // The thread creates the runtime, because async code must not drop one, not even after an error.
-        std::thread::Builder::new().name("highwater-client".into()).spawn(move || {
-            match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-                Err(error) => drop(report.send(Err(error))),
-                Ok(runtime) => runtime.block_on(async {
-                    let _ = report.send(Ok((TokioHost::current(), Handle::current())));
-                    let _ = stopped.await;
-                    tokio::time::sleep(LINGER).await;
-                }),
-            }
-        })?;
-
-        let (host, runtime) = started.await.map_err(io::Error::other)??;
-        Ok(Self { host, runtime, _stop_on_drop: stop })
+    pub(super) fn start() -> io::Result<Self> {
+        let thread = RuntimeThread::start("highwater-client")?;
+        let runtime = thread.runtime.clone();
+        let _context = runtime.enter();
+        Ok(Self { host: TokioHost::current(), thread })
     }
 
     /// Creates a dialer whose sockets and connections this thread drives.
@@ -47,8 +67,8 @@ impl BackgroundHost {
         &self,
         create: impl FnOnce() -> Result<QuicDialer, ConnectError>,
     ) -> Result<Arc<dyn Dialer>, ConnectError> {
-        let _context = self.runtime.enter();
-        Ok(Arc::new(BackgroundDialer { dialer: create()?, runtime: self.runtime.clone() }))
+        let _context = self.thread.runtime.enter();
+        Ok(Arc::new(BackgroundDialer { dialer: create()?, runtime: self.thread.runtime.clone() }))
     }
 }
 
@@ -67,6 +87,10 @@ impl Host for BackgroundHost {
 
     fn process_name(&self) -> Option<String> {
         self.host.process_name()
+    }
+
+    fn kind(&self) -> HostKind {
+        HostKind::Dedicated
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! **Invariant:** no error and no `Debug` output contains a password or a token.
 
-use super::Builder;
+use super::{Builder, Host, HostKind, run_remotely, runner::HandlerThreads};
 use futures_util::future::{BoxFuture, FutureExt as _};
+use highwater_protocol::{Error, ErrorKind};
 use std::{
     ffi::OsString,
     fmt,
@@ -64,6 +65,18 @@ impl Credentials {
         F: Future<Output = highwater_protocol::Result<String>> + Send + 'static,
     {
         Self(Source::Provider(Arc::new(move || provider().boxed())))
+    }
+
+    /// Makes a token provider run where handlers do, because it may block.
+    pub(super) fn off_client_thread(self, host: &Arc<dyn Host>) -> Self {
+        let (Source::Provider(provider), HostKind::Dedicated) = (self.0.clone(), host.kind()) else { return self };
+        let spawner = HandlerThreads::default().spawner(host);
+        Self::token_provider(move || {
+            let (provider, spawner) = (provider.clone(), spawner.clone());
+            let token = run_remotely(move |task| spawner.spawn(task), async move { provider().await });
+            let failure = || Error::new(ErrorKind::Handler, "the token provider panicked, or its runtime has ended");
+            token.map(move |token| token.unwrap_or_else(|| Err(failure())))
+        })
     }
 
     /// Reads credentials from the environment: `HIGHWATER_USER` with `HIGHWATER_PASSWORD_FILE` or `HIGHWATER_PASSWORD`,

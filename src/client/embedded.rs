@@ -1,12 +1,12 @@
 //! Clients that run inside a node, which creates them, shuts them down, and tells them of its failure.
 
-use super::{Builder, Client, ClientState, ConnectError, Dialer, Host, background::BackgroundHost};
+use super::{Builder, Client, ClientState, ConnectError, Dialer, Host, Producer, background::BackgroundHost};
 use highwater_protocol::{
     api::{ErrorCode, Refused},
     types::NodeId,
 };
 use parking_lot::Mutex;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 impl Builder {
     /// Creates a client that knows only `node`, and connects when it first needs to. `dialer` must reach that node for
@@ -63,6 +63,13 @@ impl Client {
         Node::client_builder(nodes.into_iter()).connect().await
     }
 
+    /// Makes a node's client report its cluster as lost while `has_majority` returns false.
+    #[doc(hidden)]
+    pub fn report_outages(&self, has_majority: impl Fn() -> bool + Send + Sync + 'static) {
+        let _ = self.inner.cluster.pool.connectivity.has_majority.set(Box::new(has_majority));
+        self.inner.cluster.report_outages();
+    }
+
     /// Closes the client because its node has failed; its operations then report `reason`.
     #[doc(hidden)]
     pub fn close_with_node_failure(&self, reason: &str) {
@@ -73,38 +80,46 @@ impl Client {
 
 /// Starts a thread for the background tasks of clients. It ends when the result is dropped.
 #[doc(hidden)]
-pub async fn start_client_thread() -> std::io::Result<Arc<dyn Host>> {
-    Ok(Arc::new(BackgroundHost::start().await?))
+pub fn start_client_thread() -> std::io::Result<Arc<dyn Host>> {
+    Ok(Arc::new(BackgroundHost::start()?))
 }
 
 /// A set of clients that keeps none of them alive. A client stays in it while it has a producer, consumer or worker.
 #[derive(Default)]
 #[expect(missing_debug_implementations, reason = "public only for the other crates")]
 #[doc(hidden)]
-pub struct ClientSet(Mutex<Vec<Weak<ClientState>>>);
+pub struct ClientSet(Mutex<Vec<WeakClient>>);
+
+struct WeakClient {
+    state: Weak<ClientState>,
+    /// Only the clones of the `Client` itself share this.
+    handle: Weak<OnceLock<Producer>>,
+}
 
 impl ClientSet {
     /// Adds a client.
     pub fn insert(&self, client: &Client) {
         let mut clients = self.0.lock();
         if clients.len() == clients.capacity() {
-            clients.retain(|client| client.strong_count() > 0);
+            clients.retain(|client| client.state.strong_count() > 0);
             // Room for as many again keeps the cost of these scans constant per client.
             let live = clients.len();
             clients.reserve(live);
         }
-        clients.push(Arc::downgrade(&client.inner));
+        clients.push(WeakClient {
+            state: Arc::downgrade(&client.inner),
+            handle: Arc::downgrade(&client.default_producer),
+        });
+    }
+
+    /// Whether the application has dropped every `Client`. Their tasks and handlers may remain.
+    pub fn are_all_dropped(&self) -> bool {
+        self.0.lock().iter().all(|client| client.handle.strong_count() == 0)
     }
 
     /// Returns the clients that are not closed.
     pub fn open_clients(&self) -> Vec<Client> {
-        let clients: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        let clients: Vec<_> = self.0.lock().iter().filter_map(|client| client.state.upgrade()).collect();
         clients.into_iter().filter(|inner| !inner.cluster.pool.is_closed()).map(Client::from_state).collect()
-    }
-
-    /// Shuts all open clients down concurrently, and returns the first failure.
-    pub async fn shutdown(&self) -> highwater_protocol::Result<()> {
-        let clients = self.open_clients();
-        futures_util::future::join_all(clients.iter().map(Client::shutdown)).await.into_iter().collect()
     }
 }

@@ -20,6 +20,40 @@ pub trait Host: Send + Sync + 'static {
     fn process_name(&self) -> Option<String> {
         None
     }
+    /// Says where the tasks run, which decides where handlers do.
+    #[doc(hidden)]
+    fn kind(&self) -> HostKind {
+        HostKind::Shared
+    }
+}
+
+/// Where the tasks of a [`Host`] run.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostKind {
+    /// On a runtime that the application has chosen, also for its handlers.
+    Shared,
+    /// On a thread that runs no code of the application.
+    Dedicated,
+    /// On the current thread's `LocalSet`, in virtual time.
+    Simulated,
+}
+
+/// Runs a future in the task that `spawn` starts, for as long as it is awaited; `None` if that task is dropped.
+#[doc(hidden)]
+pub async fn run_remotely<T: Send + 'static>(
+    spawn: impl FnOnce(BoxFuture<'static, ()>) + Send,
+    future: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
+    let (mut sender, receiver) = tokio::sync::oneshot::channel();
+    spawn(Box::pin(async move {
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            output = future => drop(sender.send(output)),
+        }
+    }));
+    receiver.await.ok()
 }
 
 /// `Host` that uses the operating system's clock and entropy, and runs tasks on the tokio runtime that it was created
@@ -96,5 +130,9 @@ impl Host for Env {
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         Env::spawn(self, task);
+    }
+
+    fn kind(&self) -> HostKind {
+        if self.is_simulated() { HostKind::Simulated } else { HostKind::Shared }
     }
 }

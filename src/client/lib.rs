@@ -52,6 +52,7 @@ mod record;
 mod released;
 mod replay;
 mod request;
+mod runner;
 mod schedule;
 mod shared_fetch;
 mod shutdown;
@@ -78,6 +79,7 @@ pub use connection::cluster::Topic;
 pub use consumer::{Consumer, GroupConsumer};
 
 pub use connection::dial::Dialer;
+pub use connection::events::{ConnectionEvent, ConnectionEvents};
 pub use connection::quic::{QuicDialer, Transport};
 #[doc(hidden)]
 pub use credentials::read_secret;
@@ -94,14 +96,20 @@ pub use highwater_protocol::api::{
 };
 pub use highwater_protocol::error::RequestError;
 pub use host::{Host, TokioHost};
+#[doc(hidden)]
+pub use host::{HostKind, run_remotely};
 pub use payload::CONTENT_TYPE_HEADER;
 pub use producer::Producer;
 pub use queues::{NewQueue, QueueQuery, QueueState};
 pub use record::{Acked, Delivery, Record};
 pub use replay::{Replay, ReplayError, SkippedLetter};
 pub use request::{Reply, Request};
+pub use runner::{HandlerResult, SharedHandler, Work, WorkGuard};
 #[doc(hidden)]
 pub use shared_fetch::{PartitionRead, ReadOutcome, SharedFetcher};
+pub use shutdown::{RecordId, Unfinished};
+#[doc(hidden)]
+pub use shutdown::{shut_down_all, shutdown_reserve};
 pub use stats::Stats;
 pub use trace::TraceContext;
 pub use transaction::Transaction;
@@ -118,7 +126,7 @@ pub use highwater_protocol::api::{
     MirrorConfig, MirrorPlan, MirrorState, MirrorStatus, MirroredPartition, MirroredTopic, Promotion, PromotionMode,
 };
 
-use connection::{cluster::Cluster, dial::dial_first_reachable, login, pool::ConnectionPool};
+use connection::{cluster::Cluster, pool::ConnectionPool};
 #[doc(hidden)]
 pub use embedded::{ClientSet, ConnectsTo, LocalNode, start_client_thread};
 #[doc(hidden)]
@@ -161,7 +169,9 @@ pub(crate) struct ClientState {
     counters: Arc<stats::Counters>,
     request_timeout: Duration,
     components: shutdown::Components,
+    handler_threads: runner::HandlerThreads,
     inbox: request::CurrentInbox,
+    responders: request::Responders,
     reply_links: request::ReplyLinks,
     idle_sessions: transaction::IdleSessions,
     new_partitions: admin::NewPartitions,
@@ -185,6 +195,7 @@ pub struct Builder {
     name: String,
     request_timeout: Duration,
     dial_timeout: Duration,
+    cluster_wait: Duration,
 }
 
 impl Builder {
@@ -231,8 +242,8 @@ impl Builder {
         self
     }
 
-    /// Uses this `Host` for the wall clock, randomness and background tasks, instead of the operating system and the
-    /// current tokio runtime.
+    /// Uses this `Host` for the wall clock, randomness and background tasks, instead of the operating system and a
+    /// thread of the client's own. Workers and listeners then run their handlers there too, so these must not block.
     pub fn host(mut self, host: Arc<dyn Host>) -> Self {
         self.host = Some(host);
         self
@@ -256,12 +267,18 @@ impl Builder {
         self
     }
 
+    /// Keeps trying to connect for this long while no node is reachable, for a program that may start before its
+    /// cluster. A rejected login or certificate still fails at once. Default: each address is tried once.
+    pub fn wait_for_cluster(mut self, timeout: Duration) -> Self {
+        self.cluster_wait = timeout.min(TIMEOUT_MAX);
+        self
+    }
+
     /// Connects to the cluster; returns when one node has responded.
     ///
-    /// The client's background tasks run on the current tokio runtime, unless the client has a [`host`](Self::host).
-    /// While that runtime does not run, as between two `block_on` calls on a single-threaded runtime, nothing is sent,
-    /// and consumer groups may drop the client's members; [`connect_to`](Self::connect_to) prevents that. The client is
-    /// closed when the runtime is dropped.
+    /// The client gets a thread of its own, so that it sends records and heartbeats and renews leases even while the
+    /// application blocks. With a [`host`](Self::host), its tasks run there instead. With only a
+    /// [`dialer`](Self::dialer), they run on the current tokio runtime, and the client is closed when that is dropped.
     ///
     /// # Errors
     /// - [`ConnectError::NoBootstrap`] if no bootstrap address was added.
@@ -273,17 +290,24 @@ impl Builder {
             return Err(ConnectError::NoBootstrap);
         }
 
-        let dialer: Arc<dyn Dialer> = match &self.dialer {
-            Some(dialer) => dialer.clone(),
-            None => Arc::new(self.quic_dialer()?),
+        let (host, dialer): (Arc<dyn Host>, Arc<dyn Dialer>) = match (self.host.clone(), self.dialer.clone()) {
+            (host, Some(dialer)) => (host.unwrap_or_else(|| Arc::new(TokioHost::current())), dialer),
+            (Some(host), None) => (host, Arc::new(self.quic_dialer()?)),
+            (None, None) => {
+                let host = background::BackgroundHost::start()
+                    .map_err(|error| ConnectError::Setup { why: format!("failed to start a thread: {error}") })?;
+                let dialer = host.dialer(|| self.quic_dialer())?;
+                (Arc::new(host), dialer)
+            }
         };
 
-        let host = self.host.clone().unwrap_or_else(|| Arc::new(TokioHost::current()));
         let counters = Arc::<stats::Counters>::default();
         let pool = self.create_pool(dialer, &host, &counters);
-        connect_to_any(&pool, &self.bootstrap).await?;
+        connection::bootstrap::connect(&pool, &self.bootstrap, self.cluster_wait).await?;
 
-        Ok(self.create_client(pool, host, counters))
+        let client = self.create_client(pool, host, counters);
+        client.inner.cluster.report_outages();
+        Ok(client)
     }
 
     fn quic_dialer(&self) -> Result<QuicDialer, ConnectError> {
@@ -316,7 +340,7 @@ impl Builder {
         counters: &Arc<stats::Counters>,
     ) -> ConnectionPool {
         ConnectionPool::new(dialer, host.clone(), self.name.clone(), self.dial_timeout, counters.clone())
-            .with_credentials(self.credentials.clone())
+            .with_credentials(self.credentials.clone().map(|credentials| credentials.off_client_thread(host)))
     }
 
     fn create_client(self, pool: ConnectionPool, host: Arc<dyn Host>, counters: Arc<stats::Counters>) -> Client {
@@ -328,7 +352,9 @@ impl Builder {
             counters,
             request_timeout: self.request_timeout,
             components: Default::default(),
+            handler_threads: Default::default(),
             inbox: Default::default(),
+            responders: Default::default(),
             reply_links: Default::default(),
             idle_sessions: Default::default(),
             new_partitions: Default::default(),
@@ -348,19 +374,6 @@ impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client").field("nodes", &self.inner.cluster.nodes()).finish_non_exhaustive()
     }
-}
-
-/// Connects to the first node that responds.
-async fn connect_to_any(pool: &ConnectionPool, bootstrap: &[String]) -> Result<(), ConnectError> {
-    let dial = async |address: &String| match pool.bootstrap(address).await {
-        Ok(_) => Ok(Ok(())),
-        Err(error) => match login::login_rejection(&error) {
-            // The other nodes would reject the login too.
-            Some(rejection) => Ok(Err(ConnectError::login_rejected(rejection))),
-            None => Err((address.clone(), error.to_string())),
-        },
-    };
-    dial_first_reachable(bootstrap, dial).await.map_err(|attempts| ConnectError::Unreachable { attempts })?
 }
 
 impl Client {
@@ -383,6 +396,7 @@ impl Client {
             name: concat!("highwater-rust/", env!("CARGO_PKG_VERSION")).into(),
             request_timeout: REQUEST_TIMEOUT,
             dial_timeout: DIAL_TIMEOUT,
+            cluster_wait: Duration::ZERO,
         }
     }
 
@@ -419,7 +433,7 @@ impl Client {
         consumer::Builder::new(self.inner.clone())
     }
 
-    /// Returns a builder for a worker, which processes records of this group's work queues; [`Worker::run`] or
+    /// Returns a builder for a worker, which processes records of this group's work queues; [`Worker::process`] or
     /// [`Worker::jobs`] starts the worker.
     pub fn worker(&self, group: GroupName) -> Worker {
         Worker::new(self.inner.clone(), group)
@@ -446,6 +460,11 @@ impl Client {
     pub async fn nodes(&self) -> Result<BTreeMap<NodeId, String>, RequestError> {
         self.inner.cluster.refresh().await?;
         Ok(self.inner.cluster.nodes())
+    }
+
+    /// Returns the time of the client's wall clock, which in the test kit is the simulated one.
+    pub fn now(&self) -> std::time::SystemTime {
+        highwater_protocol::types::time_from_ms(self.inner.host.now_ms())
     }
 
     /// Returns the counters of this client since its creation.

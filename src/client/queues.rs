@@ -3,7 +3,7 @@
 //! A work queue leases each record of a topic to one worker of a group, and again after each failed attempt. A record
 //! is settled once it has left the queue: accepted by a worker, dead-lettered, expired or purged.
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, admin::differences::Differences};
 use crate::connection::{cluster::Route, pool::unexpected_response};
 use highwater_protocol::{
     api::{Code, DescribeQueue, Message, PurgeQueue, QueueDetails, QueuePartition, Refused},
@@ -28,13 +28,14 @@ pub struct NewQueue {
     group: GroupName,
     topics: Vec<TopicName>,
     config: QueueConfig,
+    must_match: bool,
 }
 
 impl NewQueue {
     /// Describes a queue with the defaults: five attempts per record, a lease of 30 s, and a backoff of 1 s that
     /// doubles. The queue starts at the earliest record of each partition.
     pub fn new(group: GroupName, topics: impl IntoIterator<Item = TopicName>) -> Self {
-        Self { group, topics: topics.into_iter().collect(), config: QueueConfig::default() }
+        Self { group, topics: topics.into_iter().collect(), config: QueueConfig::default(), must_match: false }
     }
 
     /// Sets the number of failed attempts after which a record goes to the dead-letter topic.
@@ -97,6 +98,13 @@ impl NewQueue {
     /// Restricts the queue to the records whose headers match the filter. It skips all other records.
     pub fn filter(mut self, filter: Filter) -> Self {
         self.config.filter = Some(filter.to_string());
+        self
+    }
+
+    /// Makes [`Admin::ensure_queue`] fail if the queue exists with other options, instead of logging a warning. All
+    /// options but the start are compared, also those that are left at their defaults.
+    pub fn must_match(mut self) -> Self {
+        self.must_match = true;
         self
     }
 
@@ -183,16 +191,21 @@ fn partition_not_found(topic: &TopicName, partition: u32, partitions: u32) -> Ad
 
 impl Admin {
     /// Creates the work queue in each of its topics, unless that topic already has a queue for the group. Existing
-    /// queues are left unchanged.
+    /// queues are left unchanged, and options that differ from the description are logged as a warning.
     ///
     /// # Errors
     /// The same as for [`describe_topic`](Self::describe_topic) and [`alter_topic`](Self::alter_topic). Queues that
-    /// were created before the error remain.
+    /// were created before the error remain. [`Code::BadSetting`] names the options that differ, if they
+    /// [must match](NewQueue::must_match).
     pub async fn ensure_queue(&self, queue: NewQueue) -> Result<(), AdminError> {
         for topic in &queue.topics {
             let metadata = self.describe_topic(topic).await?;
             if !metadata.settings.has_queue(&queue.group) {
                 self.alter_topic(topic, vec![Setting::Queue(&queue.group, &queue.config).change()], 0).await?;
+            } else if let Some(existing) = metadata.settings.queue(&queue.group) {
+                let mut differences = Differences::default();
+                differences.compare_queue("", &existing, &queue.config);
+                differences.report(&format!("queue {} of topic {topic}", queue.group), queue.must_match)?;
             }
         }
         Ok(())

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use highwater_protocol::{
     api::EXPIRY_HEADER,
-    batch::RecordHeader,
+    batch::{self, RecordHeader},
     types::{AckLevel, PRIORITY_HEADER, PRIORITY_MAX, TopicName},
 };
 
@@ -111,6 +111,9 @@ pub struct Acked {
 }
 
 /// Record that was consumed.
+///
+/// Its key and headers have their own memory. Its value is not copied: it keeps the whole response in which it arrived
+/// in memory, so call [`deep_clone`](Self::deep_clone) on a record that you keep for long.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
     /// Topic of the record.
@@ -123,7 +126,7 @@ pub struct Delivery {
     pub timestamp: i64,
     /// Key; absent when it was produced without one.
     pub key: Option<Bytes>,
-    /// Value; absent in a tombstone.
+    /// Value; absent in a tombstone. It shares its memory with other records: see [`deep_clone`](Self::deep_clone).
     pub value: Option<Bytes>,
     /// Headers, in the order in which they were produced.
     pub headers: Vec<RecordHeader>,
@@ -133,4 +136,45 @@ pub struct Delivery {
     pub attempt: u32,
     /// Whether the record was delivered to a member of the group before, which may have processed it.
     pub redelivered: bool,
+}
+
+impl Delivery {
+    /// Converts a record of a batch. Applications keep keys and headers, as in an index, so these are copied out of it.
+    pub(crate) fn from_stored(
+        topic: &TopicName,
+        partition: u32,
+        record: batch::Record,
+        leader_epoch: u64,
+        attempt: u32,
+    ) -> Self {
+        let batch::Record { offset, timestamp, mut key, value, mut headers } = record;
+        unshare(&mut key);
+        headers.iter_mut().for_each(|header| unshare(&mut header.value));
+
+        let topic = topic.clone();
+        Self {
+            topic,
+            partition,
+            offset,
+            timestamp,
+            key,
+            value,
+            headers,
+            leader_epoch,
+            attempt,
+            redelivered: attempt > 1,
+        }
+    }
+
+    /// Clones the record with a copy of its value, which keeps no other records in memory.
+    #[must_use]
+    pub fn deep_clone(&self) -> Self {
+        let mut clone = self.clone();
+        unshare(&mut clone.value);
+        clone
+    }
+}
+
+fn unshare(bytes: &mut Option<Bytes>) {
+    *bytes = bytes.as_deref().map(Bytes::copy_from_slice);
 }

@@ -332,7 +332,7 @@ impl Replay {
             Some("topic" | "partition" | "offset" | "group") => is_retry,
             _ if is_from_rocketmq && name == ROCKETMQ_FAILURES_HEADER => false,
             _ if is_from_rocketmq && ROCKETMQ_RETRY_HEADERS.contains(&name) => is_retry,
-            _ => !is_routing_header(name),
+            _ => !is_routing_header(name) && name != highwater_protocol::api::REPLY_DEADLINE_HEADER,
         };
 
         let own = letter.headers.iter().filter(|header| is_kept(&header.name)).cloned();

@@ -2,12 +2,16 @@
 //! destination topic when they are due. A work queue on the schedule tracks which records still wait.
 
 use super::{Admin, AdminError, NewTopic, QueueState, RequestError};
-use crate::Record;
+use crate::{Host, Record};
 use highwater_protocol::{
     api::Code,
     batch::RecordHeader,
     types::{GroupName, QueueConfig, SCHEDULE_HEADER, SCHEDULE_QUEUE, Schedule, TopicName},
 };
+use std::time::Duration;
+
+/// Marks a due time as relative, until the record is sent.
+const DELAY_PREFIX: &str = "now+";
 
 impl Record {
     /// Schedules the record for the time `at_ms`, in milliseconds since 1970; until then it has no offset in its
@@ -19,6 +23,28 @@ impl Record {
         self.topic = schedule.clone();
         self.headers.retain(|header| header.name != SCHEDULE_HEADER);
         self.headers.push(RecordHeader::new(SCHEDULE_HEADER, at_ms.to_string()));
+        self
+    }
+
+    /// Schedules the record for `delay` after it is sent, by the client's [clock](crate::Client::now); in the test kit,
+    /// that is the simulated one. `schedule` is the topic that [`Admin::ensure_schedule`] returned.
+    #[must_use]
+    pub fn delayed(mut self, schedule: &TopicName, delay: Duration) -> Self {
+        self.topic = schedule.clone();
+        self.headers.retain(|header| header.name != SCHEDULE_HEADER);
+        let delay_ms = u64::try_from(delay.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+        self.header(SCHEDULE_HEADER, format!("{DELAY_PREFIX}{delay_ms}"))
+    }
+
+    /// Replaces the delay of [`delayed`](Self::delayed) by a due time.
+    pub(crate) fn resolve_delay(mut self, host: &dyn Host) -> Self {
+        let delay_ms = |value: &[u8]| str::from_utf8(value).ok()?.strip_prefix(DELAY_PREFIX)?.parse::<u64>().ok();
+        for header in self.headers.iter_mut().filter(|header| header.name == SCHEDULE_HEADER) {
+            if let Some(delay_ms) = header.value.as_deref().and_then(delay_ms) {
+                // The clock rounds down, and a record must not arrive early.
+                header.value = Some(delay_ms.saturating_add_signed(host.now_ms() + 1).to_string().into());
+            }
+        }
         self
     }
 }

@@ -40,12 +40,12 @@
 //! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
 //! # Push delivery
-//! With `handle`, brokers push records to a member. The credit bounds the records that are sent and not handled yet.
+//! With `process`, brokers push records to a member. The credit bounds the records that are sent and not handled yet.
 //! ```no_run
 //! # use highwater::{client::GroupConsumer, *};
 //! # async fn bill(_: &Delivery) -> Result<()> { Ok(()) }
-//! # async fn run(mut orders: GroupConsumer) -> Result<()> {
-//! orders.handle(Credit::records(10), async |order| Ok(bill(&order).await?)).await
+//! # async fn run(orders: GroupConsumer) -> Result<()> {
+//! orders.process(Credit::records(10), async |order| Ok(bill(&order).await?)).await
 //! # }
 //! ```
 //! # Read without a consumer group

@@ -1,9 +1,10 @@
 //! A test kit for services that use Highwater: a whole cluster in the test's own thread, in virtual time, from one
 //! seed.
 //!
-//! The nodes run the product's own code over a simulated network and simulated disks. A minute of waiting takes
-//! milliseconds, and a failure can be reproduced from its seed. Nodes can be killed, lose power (and with it the writes
-//! that no `fdatasync` has covered), be cut off, and come back.
+//! The nodes run the product's own code over a simulated network and simulated disks. A minute of waiting takes about
+//! a second in a debug build, and a failure can be reproduced from its seed. Nodes can be killed, lose power (and with
+//! it the writes that no `fdatasync` has covered), be cut off, and come back. The wall clock is simulated too: use
+//! [`Client::now`](crate::Client::now) and [`Record::delayed`](crate::Record::delayed), not `SystemTime::now`.
 //!
 //! ```toml
 //! [dev-dependencies]

@@ -6,6 +6,8 @@ use super::{
 use crate::node_client::RoutedNodeClient;
 use crate::{
     cluster::bootstrap::ClusterDiscovery,
+    directory_lock,
+    log_filter::LogFilter,
     monitoring::{lag, status::NodeHealth},
     recovery::{entries_service, rollback_detection},
 };
@@ -30,7 +32,7 @@ use highwater_gateway::{self as gateway, Gateway, ListenError, routing::Router};
 use highwater_protocol::{advice::Advice as _, limits, tls};
 use highwater_raft::{
     BootId,
-    disk::{Disk, RealDisk},
+    disk::Disk,
     group::{self, HostOptions, RaftHost, Timing},
     log::{Directory, Options},
     transport::{
@@ -58,12 +60,21 @@ pub struct Builder {
     boot: Option<BootId>,
     accept_older_copies: bool,
     listens_before_founding: bool,
+    filters_log: bool,
     /// Whether it is an error if the config has no peers, but the data directory has.
     pub(super) rejects_missing_peers: bool,
     #[cfg(feature = "mirror")]
     mirror_network: Option<Arc<dyn highwater_mirror::Network>>,
     #[cfg(feature = "archive")]
     archive_store: Option<Arc<dyn highwater_archive::store::Store>>,
+}
+
+struct StopOnDrop(Option<Arbiters>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.iter().for_each(Arbiters::stop);
+    }
 }
 
 impl std::fmt::Debug for Builder {
@@ -84,6 +95,7 @@ impl Builder {
             boot: None,
             accept_older_copies: false,
             listens_before_founding: false,
+            filters_log: true,
             rejects_missing_peers: false,
             #[cfg(feature = "mirror")]
             mirror_network: None,
@@ -163,6 +175,12 @@ impl Builder {
         self
     }
 
+    /// Passes openraft's routine messages to the program's subscriber too. They are several hundred for each start.
+    pub fn unfiltered_log(mut self) -> Self {
+        self.filters_log = false;
+        self
+    }
+
     /// Builds and starts the node, which then finds its cluster by itself: see [`Node::ready`] and [`Node::run`].
     /// [`open`](Self::open) also waits until it is ready.
     pub async fn start(self) -> Result<Node, NodeError> {
@@ -177,18 +195,23 @@ impl Builder {
             Arbiters::spawn(&format!("highwater-{}", self.config.node.id), count).map_err(thread_error)?
         };
 
+        // The threads stop if the node fails to start, or this future is dropped.
+        let mut guard = StopOnDrop(Some(arbiters.clone()));
         let node_env = env.clone();
         let node_arbiters = arbiters.clone();
         let built = arbiters.run(&env, 0, move || self.build(node_env, node_arbiters)).await;
-        let node = built.unwrap_or_else(|error| Err(NodeError::Threads(error.to_string())));
-        if node.is_err() {
-            arbiters.stop();
-        }
-        node
+        let node = built.unwrap_or_else(|error| Err(NodeError::Threads(error.to_string())))?;
+        guard.0 = None;
+        Ok(node)
     }
 
     async fn build(self, env: Env, arbiters: Arbiters) -> Result<Node, NodeError> {
         let Self { mut config, disk, network, native_address, certificates, boot, accept_older_copies, .. } = self;
+        let log_filter = match self.filters_log && !env.is_simulated() {
+            true => LogFilter::install_on(&arbiters, &env).await,
+            false => LogFilter::default(),
+        };
+
         for problem in config.problems().into_iter().chain(config.warnings()) {
             tracing::warn!(problem, "configuration problem");
         }
@@ -218,8 +241,8 @@ impl Builder {
         let (disk, locked_disk) = match disk {
             Some(disk) => (disk, None),
             None => {
-                let real = RealDisk::new(&config.node.data_dir);
-                let real = Arc::new(real.map_err(|error| NodeError::Directory(error.to_string()))?);
+                let real = directory_lock::lock(&config.node.data_dir, &arbiters).await;
+                let real = real.map_err(|error| NodeError::Directory(error.to_string()))?;
                 (real.clone() as Arc<dyn Disk>, Some(real))
             }
         };
@@ -301,7 +324,7 @@ impl Builder {
         if self.rejects_missing_peers && is_alone && members > 1 {
             // The program may go on to do that at once.
             directory.close().await;
-            let _ = locked_disk.map(|disk| disk.unlock());
+            let _ = locked_disk.as_ref().map(directory_lock::unlock);
             let reason = format!("it belongs to a cluster of {members} nodes; open the node with its config");
             return Err(NodeError::Directory(reason));
         }
@@ -397,6 +420,8 @@ impl Builder {
             _node_client: node_client,
             clients,
             client_thread: std::sync::OnceLock::new(),
+            dialers: Arc::default(),
+            log_filter,
             arbiters,
             phases: phases.clone(),
             directory: directory.clone(),
@@ -484,7 +509,9 @@ impl Builder {
         startup.spawn_critical("router", routed_connections);
         super::recovery::spawn(&startup, recovery_inbox);
         startup.spawn_tasks(failures);
-        Ok(Node(Arc::new(state)))
+        let node = Node(Arc::new(state));
+        directory_lock::register(&node);
+        Ok(node)
     }
 }
 
@@ -584,6 +611,9 @@ async fn start_quic_network(
     }
     rollback_detection::prepare_transport(directory, &mut options).await?;
     let runtimes = arbiters.network_runtimes(env).await.map_err(|error| NodeError::Threads(error.to_string()))?;
+    if !env.is_simulated() {
+        directory_lock::wait_for_control_port(&config.node).await;
+    }
     QuicNetwork::start_on(options, env.clone(), runtimes).await.map_err(NodeError::Network)
 }
 

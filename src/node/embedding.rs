@@ -9,8 +9,8 @@ use highwater_protocol::{
     types::NodeId,
     wire::{Connection, StreamClosed},
 };
+use highwater_raft::transport::detector::State;
 use std::{sync::Arc, time::Duration};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// Interval between the log lines of a node that is not ready yet.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -24,9 +24,6 @@ impl Builder {
         self.rejects_missing_peers = true;
         let node = self.start().await?;
         node.stop_on_failure();
-        if !node.0.env.is_simulated() {
-            let _ = node.0.client_thread.set(start_client_thread().await?);
-        }
         if let Err(error) = node.ready().await {
             // The directory and the ports are free when this returns.
             let _ = node.stop().await;
@@ -58,7 +55,8 @@ impl Node {
     /// itself: see [`failed`](Self::failed).
     ///
     /// There is no timeout. A new cluster starts once all its seed nodes run, and an existing one needs a majority, so
-    /// open several nodes of one process concurrently. Dropping the future stops the node.
+    /// open several nodes of one process concurrently. Dropping the future or the node stops it, and the directory
+    /// can be opened again at once.
     ///
     /// # Errors
     /// Fails if the config file, the data directory, a certificate or a port cannot be used, or if the cluster rejects
@@ -124,21 +122,19 @@ impl Node {
     /// Returns a new client of the whole cluster, with all permissions. It reaches the other nodes over this node's
     /// connections to them, so no node needs a listener. All nodes must run a release that has this function.
     ///
-    /// The client keeps the node alive, and [`shutdown`](Self::shutdown) shuts it down first. Its background tasks run
-    /// on the current runtime. If that is single-threaded, and so stops whenever the program blocks, they run on a
-    /// thread that [`open`](Self::open) has started for them.
-    ///
-    /// # Panics
-    /// Outside of a tokio runtime.
+    /// The client keeps the node alive, and [`shutdown`](Self::shutdown) shuts it down first. The background tasks of
+    /// a node's clients share a thread, which runs no handlers.
     pub fn client(&self) -> Client {
         let state = &self.0;
-        let host: Arc<dyn Host> = match state.client_thread.get() {
-            _ if state.env.is_simulated() => Arc::new(state.env.clone()),
-            Some(thread) if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread => thread.clone(),
-            _ => Arc::new(TokioHost::current()),
-        };
+        let host = self.client_thread().unwrap_or_else(|| Arc::new(state.env.clone()));
         let builder = Client::builder().name(format!("embedded-{}", self.id()));
-        let client = builder.build_in_node(self.id(), Arc::new(NodeDialer(self.clone())), host);
+        let client = builder.build_in_node(
+            self.id(),
+            Arc::new(NodeDialer { node: self.clone(), _counted: state.dialers.clone() }),
+            host,
+        );
+        let node = Arc::downgrade(state);
+        client.report_outages(move || node.upgrade().is_none_or(|node| Self(node).reaches_majority()));
 
         // In this order, a concurrent failure or shutdown either finds the client or is seen here.
         state.clients.insert(&client);
@@ -148,6 +144,32 @@ impl Node {
             None => {}
         }
         client
+    }
+
+    /// Returns the thread for the tasks of clients; `None` in a simulation.
+    pub(crate) fn client_thread(&self) -> Option<Arc<dyn Host>> {
+        let start = || {
+            start_client_thread().unwrap_or_else(|error| {
+                tracing::error!(%error, "failed to start a thread for clients; a handler that blocks will stall them");
+                Arc::new(TokioHost::current())
+            })
+        };
+        (!self.0.env.is_simulated()).then(|| self.0.client_thread.get_or_init(start).clone())
+    }
+
+    /// Whether the application has dropped the node and its clients, so that this is its only handle besides those of
+    /// the clients' remaining tasks.
+    pub(crate) fn is_dropped(&self) -> bool {
+        Arc::strong_count(&self.0) == Arc::strong_count(&self.0.dialers) && self.0.clients.are_all_dropped()
+    }
+
+    fn reaches_majority(&self) -> bool {
+        let metadata = self.0.controller.metadata();
+        let liveness = self.0.host.liveness();
+        let peers = liveness.borrow();
+        let suspected = peers.iter().filter(|(_, peer)| matches!(peer.state, State::Suspected(_)));
+        2 * suspected.filter(|(node, _)| metadata.nodes.contains_key(&(**node).into())).count()
+            < metadata.nodes.len().max(1)
     }
 
     /// Opens a connection with all permissions to any node of the cluster, through this one.
@@ -179,10 +201,13 @@ impl Node {
 }
 
 /// The dialer of a node's own clients, which keeps the node alive.
-struct NodeDialer(Node);
+struct NodeDialer {
+    node: Node,
+    _counted: Arc<()>,
+}
 
 impl Dialer for NodeDialer {
     fn dial(&self, node: Option<NodeId>, _: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>> {
-        Box::pin(std::future::ready(self.0.route_to(node.unwrap_or(self.0.id()))))
+        Box::pin(std::future::ready(self.node.route_to(node.unwrap_or(self.node.id()))))
     }
 }

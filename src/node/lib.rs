@@ -26,10 +26,12 @@
 mod builder;
 mod cluster;
 mod compaction_timer;
+mod directory_lock;
 pub mod embed;
 mod embedding;
 mod error;
 mod failure;
+mod log_filter;
 mod monitoring;
 mod no_network;
 mod node_client;
@@ -40,6 +42,7 @@ mod replicas;
 mod restart_backoff;
 mod retention;
 mod scrubber;
+mod shutdown;
 mod startup;
 mod sweep;
 #[cfg(any(test, feature = "testing"))]
@@ -52,10 +55,11 @@ pub use builder::Builder;
 pub(crate) use cluster::bootstrap::{FoundingRecord, SeedStatus};
 pub use error::NodeError;
 pub use highwater_broker::config::source::Source;
+#[doc(hidden)]
+pub use log_filter::ROUTINE_ERROR_TARGETS;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use recovery::entries_service::{EntriesPage, EntriesRequest, PageEntry};
 
-use cluster::leader_balancer;
 use failure::FirstFailure;
 use highwater_broker::{
     config::Config,
@@ -67,21 +71,14 @@ use highwater_broker::{
 };
 use highwater_client::{ClientSet, Host};
 use highwater_gateway::{Gateway, Health as _, routing::Router};
-use highwater_protocol::{clock, types::NodeId, wire::MemoryConnection};
+use highwater_protocol::{types::NodeId, wire::MemoryConnection};
 use highwater_raft::{disk::RealDisk, group::RaftHost, log::Directory, transport::quic::QuicNetwork};
 use monitoring::status::NodeHealth;
 use replicas::ReplicaManager;
 use std::{
     net::SocketAddr,
     sync::{Arc, OnceLock},
-    time::Duration,
 };
-
-/// The timeout for closing the replicas and the log, which may never finish after a failure. It is longer than a
-/// temporary disk stall.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for the node's threads to exit once they are stopped.
-const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running node, from [`Node::open`]. Clones refer to the same node, which runs until [`Node::shutdown`], a failure,
 /// or until its last clone and [client](Node::client) are dropped.
@@ -107,8 +104,11 @@ struct NodeState {
     _node_client: Arc<dyn highwater_broker::operations::NodeClient>,
     /// The clients from [`Node::client`].
     clients: Arc<ClientSet>,
-    /// The thread for those of them that are created on a single-threaded runtime; [`Builder::open`] starts it.
+    /// The thread for their tasks, which starts with the first of them.
     client_thread: OnceLock<Arc<dyn Host>>,
+    /// Counts the handles of the node that those clients hold, plus one.
+    dialers: Arc<()>,
+    log_filter: log_filter::LogFilter,
     health: Arc<NodeHealth>,
     listeners: Vec<SocketAddr>,
     failure: FirstFailure,
@@ -251,53 +251,6 @@ impl Node {
         &self.0.listeners
     }
 
-    /// Ends everything in order:
-    ///
-    /// 1. The node's [clients](Self::client) [shut down](highwater_client::Client::shutdown): they finish their work,
-    ///    flush, commit and leave their groups. Without a majority, this lasts until their timeouts expire.
-    /// 2. Leaderships go to other nodes, and requests in flight are completed, within `node.drain_ms`.
-    /// 3. The log is sealed, and the ports and the data directory are released.
-    ///
-    /// If the future is dropped, call this again, or [`stop`](Self::stop).
-    ///
-    /// # Errors
-    /// Returns the node's failure, or else the first error of a client's shutdown, as [`NodeError::Threads`]. The node
-    /// has stopped in either case.
-    pub async fn shutdown(&self) -> Result<(), NodeError> {
-        let clients = self.shut_down_clients().await;
-        self.drain().await;
-        self.close().await.and(clients)
-    }
-
-    /// Shuts down the clients from [`Node::client`].
-    pub(crate) async fn shut_down_clients(&self) -> Result<(), NodeError> {
-        self.0.clients.shutdown().await.map_err(|error| NodeError::client_shutdown(&error))
-    }
-
-    async fn drain(&self) {
-        let state = &self.0;
-        state.phases.advance_to(Phase::Draining);
-        let drain_time = Duration::from_millis(state.config.node.drain_ms);
-        let deadline = clock::now() + drain_time;
-
-        // The other half is for requests in flight and for closing the replicas, whose remaining leaders ask for
-        // elections.
-        let peers = state.peer_client.live_peers();
-        leader_balancer::transfer_all(&state.manager, &state.controller, &peers, deadline - drain_time / 2).await;
-        while state.gateway.has_records_in_flight() && clock::now() < deadline {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    }
-
-    /// Stops the node without waiting for its clients or transferring leaderships: flushes and seals the log.
-    ///
-    /// # Errors
-    /// Returns the node's failure, if it has failed. The node has stopped in either case.
-    pub async fn stop(&self) -> Result<(), NodeError> {
-        self.0.phases.advance_to(Phase::Draining);
-        self.close().await
-    }
-
     /// Fails this node's replica of a Raft group as a panic would, for simulations. Returns whether the node had such a
     /// replica.
     #[cfg(any(test, feature = "testing"))]
@@ -306,45 +259,5 @@ impl Node {
         let failed_replica =
             hosted.map(|it| replicas::FailedReplica { group, replica: it.replica, reason: "injected failure".into() });
         failed_replica.map(|failed_replica| self.0.manager.report_failure(failed_replica)).is_some()
-    }
-
-    /// Closes the node; each step is idempotent. Returns the node's failure, if it has failed.
-    async fn close(&self) -> Result<(), NodeError> {
-        let state = &self.0;
-        let mut log_is_closed = state.log_is_closed.lock().await;
-        if state.phases.current() < Phase::Stopped {
-            state.phases.advance_to(Phase::Closing);
-            state.clients.open_clients().iter().for_each(highwater_client::Client::close);
-            let closing = tokio::time::timeout(CLOSE_TIMEOUT, async {
-                let groups = state.manager.hosted_replicas().into_keys();
-                futures_util::future::join_all(groups.map(|group| state.manager.close(group))).await;
-                state.host.shutdown().await;
-                state.directory.close().await
-            });
-
-            let closed = closing.await;
-            *log_is_closed = closed.is_ok();
-            match closed {
-                Ok(None) => {}
-                Ok(Some(error)) => state.failure.record(NodeError::Storage(error)),
-                Err(_) => tracing::warn!("timed out closing the node; the log will be recovered without data loss"),
-            }
-
-            state.router.stop(&format!("node {} has stopped", self.id()));
-            if let Some(quic) = &state.quic {
-                quic.shutdown().await;
-            }
-            state.phases.advance_to(Phase::Stopped);
-            state.arbiters.stop();
-        }
-
-        // The program may keep handles of this node while it opens the directory and the ports again.
-        let has_exited = tokio::time::timeout(THREAD_EXIT_TIMEOUT, state.arbiters.exited()).await.is_ok();
-        if let Some(disk) = state.locked_disk.as_ref().filter(|_| has_exited && *log_is_closed)
-            && let Err(error) = disk.unlock()
-        {
-            tracing::warn!(%error, "the data directory stays locked until the node is dropped");
-        }
-        state.failure.check()
     }
 }

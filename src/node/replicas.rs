@@ -401,8 +401,9 @@ impl ReplicaManager {
         // opened again.
         let this = self.clone();
         let (done, closed) = oneshot::channel::<()>();
+        let log_filter = crate::log_filter::LogFilter::current();
         self.0.env.spawn(async move {
-            hosted.raft.close().await;
+            log_filter.scope(hosted.raft.close()).await;
             hosted.replica_handle.stopped().await;
             this.lock_restart_tracker().closing.remove(&group);
             this.0.reconcile_needed.notify_one();

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, fs, path::Path};
 
 const GUIDES: &[&str] = &[
     "docs/guides/embedding.md",
+    "docs/guides/handlers.md",
     "docs/guides/producing-and-consuming.md",
     "docs/guides/request-reply.md",
     "docs/guides/testing.md",

@@ -592,6 +592,10 @@ pub(super) struct WorldHost {
 }
 
 impl Host for WorldHost {
+    fn kind(&self) -> highwater::client::HostKind {
+        highwater::client::HostKind::Simulated
+    }
+
     fn now_ms(&self) -> i64 {
         i64::try_from(self.env.now_ms()).unwrap_or(i64::MAX).saturating_add(self.clock_skew_ms)
     }

@@ -222,12 +222,12 @@ impl ReplicaHealth {
         self.lock().faults.get(&node).copied()
     }
 
-    /// Records the peers that have been unreachable for more than a few seconds.
+    /// Records the peers that have been unreachable for longer than a Kafka broker session.
     pub fn set_expired_sessions(&self, peers: BTreeSet<NodeId>) {
         self.lock().expired_sessions = peers;
     }
 
-    /// Whether a node has been unreachable for more than a few seconds.
+    /// Whether a node has been unreachable for longer than a Kafka broker session.
     pub fn has_session_expired(&self, node: NodeId) -> bool {
         self.lock().expired_sessions.contains(&node)
     }

@@ -176,7 +176,7 @@ impl Broker {
         self.kafka_addresses_of(self.presumably_alive_nodes(), listener)
     }
 
-    /// Like [`Self::kafka_addresses`], but includes the nodes that were alive until a few seconds ago.
+    /// Like [`Self::kafka_addresses`], but includes the nodes that were alive within the broker session timeout.
     pub fn recent_kafka_addresses(&self, listener: usize) -> BTreeMap<NodeId, String> {
         let reports = self.controller.replica_health();
         let mut nodes = self.presumably_alive_nodes();

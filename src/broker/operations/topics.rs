@@ -105,7 +105,8 @@ impl Broker {
             let _ = self.check(Operation::Describe, name.into());
         }
         let topics = self.describe_topics_in(&metadata, request.topics.as_deref());
-        Ok(api::MetadataAnswer { version: metadata.version, nodes: nodes.collect(), topics, change_count })
+        let is_isolated = self.node_fault() == Some(api::NodeState::Isolated);
+        Ok(api::MetadataAnswer { version: metadata.version, nodes: nodes.collect(), topics, change_count, is_isolated })
     }
 
     /// Describes the named topics, or all; topics that do not exist or that the caller may not see are left out.

@@ -231,6 +231,11 @@ impl Arbiters {
         }
     }
 
+    /// Whether the threads were told to stop.
+    pub fn is_stopped(&self) -> bool {
+        matches!(&*self.0, Mode::Dedicated { arbiters, .. } if arbiters[0].queue().is_none())
+    }
+
     /// Waits until the threads have exited, and so have dropped their tasks and sockets.
     pub async fn exited(&self) {
         if let Mode::Dedicated { arbiters, .. } = &*self.0 {

@@ -15,7 +15,11 @@ use highwater_protocol::{
     error::Classify,
     types::TopicName,
 };
-use std::{collections::BTreeMap, pin::pin, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{Arc, Weak},
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// Message that publishes a record; resolves when the record is acknowledged or has failed.
@@ -73,6 +77,7 @@ const QUEUED_BYTES_MAX: usize = 8 << 20;
 struct QueuedRecord {
     record: Record,
     admission: Admission,
+    _counted: Weak<()>,
     reply: oneshot::Sender<Result<Receipt, SendError>>,
 }
 
@@ -92,6 +97,7 @@ pub struct Publisher {
     // Unbounded in number: each record in it holds an `Admission`.
     queue: mpsc::UnboundedSender<QueuedRecord>,
     capacity: Arc<Semaphore>,
+    waiting: Arc<()>,
     producer: Producer,
 }
 
@@ -100,8 +106,10 @@ impl Publisher {
     /// tasks run.
     pub fn new(producer: Producer) -> Self {
         let (queue, receiver) = mpsc::unbounded_channel();
-        producer.host().spawn(Box::pin(forward_to_producer(producer.clone(), producer.register_feeder(), receiver)));
-        Self { queue, capacity: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)), producer }
+        let feeder = producer.register_feeder();
+        let waiting = feeder.waiting();
+        producer.host().spawn(Box::pin(forward_to_producer(producer.clone(), feeder, receiver)));
+        Self { queue, capacity: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)), waiting, producer }
     }
 
     /// Publishes a record from an actor's handler. Records are sent in the order of the calls, even if the actor stops
@@ -156,9 +164,10 @@ impl Publisher {
         record: Record,
         admission: Admission,
     ) -> impl Future<Output = Result<Acked, PublishError>> + use<> {
-        let record = self.producer.add_trace_context(record);
+        let record = self.producer.prepare(record);
         let (reply, receipt) = oneshot::channel();
-        let queued = self.queue.send(QueuedRecord { record, admission, reply }).map_err(|_| PublishError::Ended);
+        let record = QueuedRecord { record, admission, _counted: Arc::downgrade(&self.waiting), reply };
+        let queued = self.queue.send(record).map_err(|_| PublishError::Ended);
         async move {
             queued?;
             Ok(receipt.await.map_err(|_| PublishError::Ended)??.await?)
@@ -214,7 +223,8 @@ async fn forward_to_producer(producer: Producer, mut feeder: Feeder, mut queue: 
     }
 }
 
-async fn publish(producer: &Producer, topic: &Arc<Topic>, QueuedRecord { record, admission, reply }: QueuedRecord) {
+async fn publish(producer: &Producer, topic: &Arc<Topic>, queued: QueuedRecord) {
+    let QueuedRecord { record, admission, _counted, reply } = queued;
     // The topic is not looked up again: otherwise each record for a missing partition would cost a metadata refresh.
     let partition = record.partition;
     let receipt = producer.send_to(topic.clone(), record).await;

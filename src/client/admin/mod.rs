@@ -5,6 +5,7 @@ mod archive;
 mod clients;
 mod cluster;
 mod dead_letters;
+pub(crate) mod differences;
 mod explain;
 mod groups;
 mod health;

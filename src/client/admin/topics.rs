@@ -1,6 +1,8 @@
 //! Administration: creates, changes, describes and deletes topics.
 
-use super::{Admin, AdminError, RETRY_DELAY, expect_done, is_unsupported, unexpected_response_error};
+use super::{
+    Admin, AdminError, RETRY_DELAY, differences::Differences, expect_done, is_unsupported, unexpected_response_error,
+};
 use crate::{LookupError, RequestError, Topic};
 use highwater_protocol::{
     api::PatchTopic,
@@ -9,7 +11,10 @@ use highwater_protocol::{
     },
     clock,
     types::queue_options::keep_other_queue_options,
-    types::{TopicId, TopicName, TopicPartition, settings::Setting},
+    types::{
+        TopicId, TopicName, TopicPartition,
+        settings::{Setting, TopicSettings as _, parse_queue_setting, stored_value},
+    },
 };
 use parking_lot::Mutex;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -48,13 +53,14 @@ pub struct NewTopic {
     partitions: u32,
     replication_factor: u32,
     settings: Vec<(String, String)>,
+    must_match: bool,
 }
 
 impl NewTopic {
     /// Starts the description of a topic with this name, and with the cluster's defaults for partitions, replicas and
     /// settings.
     pub fn new(name: TopicName) -> Self {
-        Self { name, partitions: 0, replication_factor: 0, settings: Vec::new() }
+        Self { name, partitions: 0, replication_factor: 0, settings: Vec::new(), must_match: false }
     }
 
     /// Sets the number of partitions.
@@ -81,6 +87,37 @@ impl NewTopic {
         self
     }
 
+    /// Makes [`Admin::ensure_topic`] fail if the topic exists with other settings, instead of logging a warning.
+    pub fn must_match(mut self) -> Self {
+        self.must_match = true;
+        self
+    }
+
+    /// Compares what this description sets with an existing topic.
+    fn compare(&self, existing: &Topic) -> Differences {
+        let mut differences = Differences::default();
+        let counts = [
+            ("partitions", existing.partitions, self.partitions),
+            ("replication_factor", existing.replication_factor, self.replication_factor),
+        ];
+        for (name, existing, wanted) in counts.into_iter().filter(|(.., wanted)| *wanted > 0) {
+            differences.compare(name, Some(existing), Some(wanted));
+        }
+
+        for (name, value) in &self.settings {
+            let queue = parse_queue_setting(name, value);
+            match queue.and_then(|(group, wanted)| Some((existing.settings.queue(&group)?, wanted))) {
+                Some((existing, wanted)) => differences.compare_queue(&format!("{name} "), &existing, &wanted),
+                None => differences.compare(
+                    name,
+                    existing.settings.value_of(name),
+                    Some(&stored_value(name, value.clone())),
+                ),
+            }
+        }
+        differences
+    }
+
     /// Adds a typed setting.
     #[doc(hidden)]
     pub fn with(mut self, setting: Setting<'_>) -> Self {
@@ -97,6 +134,8 @@ pub struct Ensured {
     pub topic: Arc<Topic>,
     /// Whether this call created the topic.
     pub created: bool,
+    /// Each setting of the description that the existing topic does not have, as in `partitions is 1, not 3`.
+    pub differences: Vec<String>,
 }
 
 impl Admin {
@@ -104,20 +143,25 @@ impl Admin {
     /// service that restarts does not undo an operator's changes. Any number of processes may call this at once, and
     /// a client that may not create topics succeeds if the topic exists.
     ///
+    /// Settings that differ from the description are logged as a warning, and listed in the result.
+    ///
     /// # Errors
-    /// Those of [`create_topic`](Self::create_topic), except that the topic exists.
+    /// Those of [`create_topic`](Self::create_topic). That the topic exists is an error only if its settings differ and
+    /// [must match](NewTopic::must_match).
     pub async fn ensure_topic(&self, topic: NewTopic) -> highwater_protocol::Result<Ensured> {
         // The lookup of a missing topic waits for lagging nodes, so creating is tried first.
         let name = topic.name.clone();
-        let existing = match self.create_topic(topic).await {
-            Ok(topic) => return Ok(Ensured { topic, created: true }),
+        self.client.cluster.revalidate_topics(std::slice::from_ref(&name)).await;
+        let existing = match self.create_topic(topic.clone()).await {
+            Ok(topic) => return Ok(Ensured { topic, created: true, differences: Vec::new() }),
             Err(error) if error.code() == Some(Code::TopicExists) => self.wait_for_topic(name).await?,
             Err(error) if error.code() == Some(Code::Denied) => {
                 self.client.cluster.topic(&name).await.map_err(|_| error)?
             }
             Err(error) => return Err(error.into()),
         };
-        Ok(Ensured { topic: existing, created: false })
+        let differences = topic.compare(&existing).report(&format!("topic {}", topic.name), topic.must_match)?;
+        Ok(Ensured { topic: existing, created: false, differences })
     }
 
     /// Creates a topic; returns when it can be used.
@@ -127,7 +171,7 @@ impl Admin {
     ///   [`Code::TopicExists`].
     /// - [`AdminError::Lookup`] if the topic was created but could not be looked up afterwards.
     pub async fn create_topic(&self, topic: NewTopic) -> Result<Arc<Topic>, AdminError> {
-        let NewTopic { name, partitions, replication_factor, settings } = topic;
+        let NewTopic { name, partitions, replication_factor, settings, must_match: _ } = topic;
         let mut id_bytes = [0; 16];
         id_bytes[..8].copy_from_slice(&self.client.host.random_u64().to_le_bytes());
         id_bytes[8..].copy_from_slice(&self.client.host.random_u64().to_le_bytes());

@@ -215,7 +215,7 @@ impl Drop for LookupGuard<'_> {
 }
 
 pub(crate) struct Cluster {
-    pub(crate) pool: ConnectionPool,
+    pub(crate) pool: Arc<ConnectionPool>,
     bootstrap: Vec<String>,
     pub(crate) request_timeout: Duration,
     counters: Arc<Counters>,
@@ -246,7 +246,7 @@ impl Cluster {
     ) -> (Arc<Self>, impl Future<Output = ()> + Send) {
         let (wake, wake_receiver) = mpsc::channel(1);
         let cluster = Arc::new(Self {
-            pool,
+            pool: Arc::new(pool),
             bootstrap,
             request_timeout,
             counters,
@@ -262,6 +262,11 @@ impl Cluster {
         });
         let refresher = refresh_task(Arc::downgrade(&cluster), wake_receiver);
         (cluster, refresher)
+    }
+
+    /// Makes the client log and announce when it loses its cluster.
+    pub(crate) fn report_outages(&self) {
+        self.pool.connectivity.report_outages(self.wake.downgrade());
     }
 
     /// Closes all connections, and wakes all callers that wait for a metadata change, as none will come.

@@ -1,7 +1,9 @@
 //! Connections to the nodes: dialling, logins, the pool, and the metadata that says which node to ask.
 
+pub(crate) mod bootstrap;
 pub(crate) mod cluster;
 pub(crate) mod dial;
+pub(crate) mod events;
 pub(crate) mod login;
 pub(crate) mod login_dialer;
 pub(crate) mod pipeline;

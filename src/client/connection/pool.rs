@@ -13,13 +13,14 @@
 
 use super::{
     dial::Dialer,
+    events::Connectivity,
     login::{Authentication, LOGIN_TIMEOUT, LoginStream, login_rejection},
     pipeline::Pipeline,
 };
 use crate::{
     credentials::{Credentials, Source},
     error::RequestError,
-    host::Host,
+    host::{Host, HostKind, run_remotely},
     stats::Counters,
 };
 use highwater_protocol::{
@@ -68,7 +69,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Connections to all nodes.
 pub(crate) struct ConnectionPool {
     dialer: Arc<dyn Dialer>,
-    host: Arc<dyn Host>,
+    pub(super) host: Arc<dyn Host>,
     client_name: String,
     authentication: Option<Authentication>,
     /// The rejections of the password, by address; `None` if the client has no password.
@@ -79,6 +80,7 @@ pub(crate) struct ConnectionPool {
     /// Id of the cluster, set by the first node that reports one in its handshake.
     cluster_id: OnceLock<u64>,
     closed: watch::Sender<bool>,
+    pub(crate) connectivity: Arc<Connectivity>,
 }
 
 struct Peer {
@@ -127,6 +129,7 @@ impl ConnectionPool {
             peers,
             cluster_id,
             closed,
+            connectivity: Arc::default(),
         }
     }
 
@@ -165,6 +168,7 @@ impl ConnectionPool {
             return Ok(existing.clone());
         }
         *current = Some(connection.clone());
+        self.connectivity.record_connection(peer.node);
         Ok(connection)
     }
 
@@ -185,7 +189,7 @@ impl ConnectionPool {
     }
 
     /// Returns the connection to a node, and dials it when there is none.
-    pub(crate) async fn connection(&self, node: NodeId) -> Result<Arc<NodeConnection>, RequestError> {
+    pub(crate) async fn connection(self: &Arc<Self>, node: NodeId) -> Result<Arc<NodeConnection>, RequestError> {
         if self.is_closed() {
             return Err(RequestError::Closed);
         }
@@ -196,6 +200,18 @@ impl ConnectionPool {
             return Ok(connection);
         }
 
+        if self.host.kind() != HostKind::Dedicated {
+            return self.reconnect(&peer).await;
+        }
+
+        // Others wait for this dial, so it must not stall when a handler blocks the caller's thread.
+        let pool = self.clone();
+        let reconnect = Box::pin(async move { pool.reconnect(&peer).await });
+        run_remotely(|task| self.host.spawn(task), reconnect).await.unwrap_or(Err(RequestError::Closed))
+    }
+
+    async fn reconnect(&self, peer: &Peer) -> Result<Arc<NodeConnection>, RequestError> {
+        let node = peer.node;
         let mut state = peer.dial_state.lock().await;
         if let Some(connection) = peer.usable_connection() {
             return Ok(connection);
@@ -209,7 +225,7 @@ impl ConnectionPool {
         match self.dial(Some(node), &address).await {
             Ok(connection) => {
                 *state = DialState::default();
-                self.store_connection(&peer, connection)
+                self.store_connection(peer, connection)
             }
             Err(error) => {
                 let delay = RECONNECT_BACKOFF.delay(state.failures);
@@ -230,8 +246,17 @@ impl ConnectionPool {
         connected.iter().chain(&others).map(|peer| peer.node).collect()
     }
 
+    /// Returns the earliest and the latest time on the wall clocks of this client and its nodes, in milliseconds.
+    pub(crate) fn clock_range_ms(&self) -> (i64, i64) {
+        let own = self.host.now_ms();
+        let peers = lock(&self.peers);
+        let times = peers.values().filter_map(|peer| peer.usable_connection()?.now_ms());
+        times.fold((own, own), |(earliest, latest), time| (earliest.min(time), latest.max(time)))
+    }
+
     /// Closes all connections, and makes all later attempts to connect fail.
     pub(crate) fn close(&self) {
+        self.connectivity.close();
         self.closed.send_replace(true);
         for peer in lock(&self.peers).values() {
             if let Some(connection) = lock(&peer.connection).take() {
@@ -342,6 +367,8 @@ impl ConnectionPool {
         let (alive, dropped) = oneshot::channel();
         let connection = Arc::new(NodeConnection {
             welcome,
+            welcomed_at: clock::now(),
+            connectivity: self.connectivity.clone(),
             connection,
             host: self.host.clone(),
             counters: self.counters.clone(),
@@ -370,6 +397,8 @@ impl Peer {
 /// Connection whose handshake is done.
 pub(crate) struct NodeConnection {
     pub(crate) welcome: Welcome,
+    welcomed_at: Instant,
+    connectivity: Arc<Connectivity>,
     pub(crate) connection: Arc<dyn Connection>,
     host: Arc<dyn Host>,
     counters: Arc<Counters>,
@@ -390,6 +419,12 @@ impl NodeConnection {
         self.welcome.node
     }
 
+    /// Estimates the node's wall clock from its reading in the handshake.
+    fn now_ms(&self) -> Option<i64> {
+        let reading = Some(self.welcome.time_ms).filter(|time_ms| *time_ms > 0)?;
+        i64::try_from(u128::from(reading) + self.welcomed_at.elapsed().as_millis()).ok()
+    }
+
     pub(crate) fn is_broken(&self) -> bool {
         self.broken.load(Relaxed)
     }
@@ -406,6 +441,7 @@ impl NodeConnection {
         if !self.broken.swap(true, Relaxed) {
             Counters::increment(&self.counters.connections_lost);
             tracing::debug!(node = %self.node(), reason = reason, "connection lost");
+            self.connectivity.record_disconnection(self.node(), reason);
             self.connection.close(reason);
         }
     }
@@ -585,6 +621,8 @@ mod tests {
     async fn client_keeps_connection_when_requests_time_out_waiting_for_a_free_stream() {
         let connection = NodeConnection {
             welcome: Welcome::default(),
+            welcomed_at: clock::now(),
+            connectivity: Arc::default(),
             connection: Arc::new(SaturatedConnection),
             host: Arc::new(TestHost::new(1)),
             counters: Arc::default(),

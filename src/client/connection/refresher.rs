@@ -9,6 +9,7 @@
 
 use super::{
     cluster::{Cluster, HEDGE_DELAY, RETRY_BACKOFF, RETRY_DELAY_MAX, RequestTarget},
+    events::PROBE_INTERVAL,
     pool::{lock, unexpected_response, unreachable_error},
 };
 use crate::error::RequestError;
@@ -20,7 +21,7 @@ use highwater_protocol::{
 };
 use highwater_util::Backoff;
 use std::{
-    sync::{Weak, atomic::Ordering::Relaxed},
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::{sync::mpsc, time::timeout};
@@ -48,7 +49,7 @@ enum RefreshMode {
 
 impl Cluster {
     /// Fetches metadata; returns the node that responded, and whether anything changed.
-    async fn fetch_metadata(&self, mode: RefreshMode) -> Result<(NodeId, bool), RequestError> {
+    async fn fetch_metadata(self: &Arc<Self>, mode: RefreshMode) -> Result<(NodeId, bool), RequestError> {
         let (topics, change_counts) = self.metadata_request_params();
         let (targets, wait, hedge_delay) = match mode {
             RefreshMode::Immediate => (self.targets(), Duration::ZERO, HEDGE_DELAY),
@@ -86,7 +87,14 @@ impl Cluster {
         let Message::MetadataAnswer(response) = response.message else {
             return Err(unexpected_response(&format!("node {node}"), "Metadata", &response.message));
         };
-        Ok((node, self.merge_metadata(node, response, &topics)))
+        let is_isolated = response.is_isolated;
+        let has_changed = self.merge_metadata(node, response, &topics);
+        if is_isolated {
+            self.check_other_nodes();
+        } else {
+            self.pool.connectivity.record_check(None);
+        }
+        Ok((node, has_changed))
     }
 
     /// Fetches the metadata of some topics, without waiting for the refresher.
@@ -141,8 +149,9 @@ async fn run_refresh_loop(cluster: &Weak<Cluster>, mut wake_receiver: mpsc::Rece
     let mut idle_since = clock::now();
     let mut keep_watching = false;
     let mut quick_responses = 0_u32;
+    let mut idle_time_max = METADATA_AGE_MAX;
 
-    while keep_watching || !matches!(timeout(METADATA_AGE_MAX, wake_receiver.recv()).await, Ok(None)) {
+    while keep_watching || !matches!(timeout(idle_time_max, wake_receiver.recv()).await, Ok(None)) {
         let Some(cluster) = cluster.upgrade() else { return };
         let _ = wake_receiver.try_recv();
         if idle_since.elapsed() > RETRY_DELAY_MAX {
@@ -167,6 +176,13 @@ async fn run_refresh_loop(cluster: &Weak<Cluster>, mut wake_receiver: mpsc::Rece
                 cluster.fetch_metadata(RefreshMode::Immediate).await
             }
         };
+
+        // A long poll asks only two nodes, so its failure is left to the next request to confirm.
+        if let (Err(error), RefreshMode::Immediate) = (&fetched, mode) {
+            cluster.pool.connectivity.record_check(Some(error.to_string()));
+        }
+        let needs_probe = cluster.pool.connectivity.needs_probes(fetched.is_err());
+        idle_time_max = if needs_probe { PROBE_INTERVAL } else { METADATA_AGE_MAX };
 
         // Quick responses increase the delay: a node with many changes, or one that does not hold requests, would
         // otherwise be polled in a tight loop.

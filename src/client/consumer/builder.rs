@@ -154,6 +154,9 @@ impl Builder {
     /// neither polled nor committed for that long (and for at least a session), although there are records for it,
     /// counts as stalled: the member leaves the group until the application polls again, and its unfinished records go
     /// to other members.
+    ///
+    /// With [`GroupConsumer::process`] and with a pool of actors, this is the time limit of one record instead, and the
+    /// member keeps the record's partition until the handler has stopped.
     pub fn process_time_max(mut self, time: Duration) -> Self {
         self.process_time_max = time.min(Duration::from_millis(limits::CLIENT_TIMEOUT_MS_MAX));
         self
@@ -295,7 +298,7 @@ impl Builder {
 fn start_fetching(shared: Arc<ConsumerState>) -> Consumer {
     shared.inner.components.register(Phase::Consumers, &shared);
     shared.inner.host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
-    Consumer { shared }
+    Consumer { shared, reads: Default::default() }
 }
 
 /// Guard of a join in progress. If the join is cancelled, the guard leaves the group, which would otherwise wait for

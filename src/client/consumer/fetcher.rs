@@ -327,7 +327,7 @@ impl Fetcher {
     fn fetch_capacity(&self, node_count: usize, is_second: bool) -> usize {
         let options = &self.shared.options;
         let reserved: usize = self.fetches.values().map(|in_flight| in_flight.reserved_bytes).sum();
-        let free = options.prefetch_bytes.saturating_sub(lock(&self.shared.cursors).buffered_bytes());
+        let free = options.prefetch_bytes.saturating_sub(lock(&self.shared.cursors).deliverable_bytes());
         let capacity = free.saturating_sub(reserved).min(options.fetch_bytes_max);
         let capacity = if is_second { capacity.max(free.min(FETCH_CAPACITY_MIN)) } else { capacity };
         capacity.min(options.prefetch_bytes / node_count)

@@ -2,7 +2,12 @@
 //! and not yet handled). They arrive on subscriptions: streams on which one node each pushes records.
 
 use super::{Consumer, QUEUED_ERRORS_MAX, cursors::CommitScope};
-use crate::{ConsumeError, Delivery, connection::pool::lock, stats::Counters};
+use crate::{
+    ConsumeError, Delivery, RecordId,
+    connection::pool::lock,
+    runner::{Claim, Runner},
+    stats::Counters,
+};
 use futures_util::future::{BoxFuture, FutureExt, Shared};
 use std::{
     collections::BTreeMap,
@@ -155,7 +160,7 @@ impl Consumer {
     /// Pushes records to `listener` from now on. Records that earlier polls returned count as processed, and the
     /// listener starts after them.
     ///
-    /// In a consumer group, prefer [`GroupConsumer::handle`](super::GroupConsumer::handle), whose handler can fail.
+    /// In a consumer group, prefer [`GroupConsumer::process`](super::GroupConsumer::process), whose handler can fail.
     pub fn listen(self, credit: Credit, listener: impl Listener) -> Listening {
         let shared = self.shared.clone();
         shared.start_listening(credit);
@@ -163,9 +168,9 @@ impl Consumer {
         let (stop, stopped) = watch::channel(false);
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let (error_tx, error_rx) = mpsc::channel(QUEUED_ERRORS_MAX);
-        let host = shared.inner.host.clone();
+        let spawner = shared.inner.handler_threads.spawner(&shared.inner.host);
         let drain = super::group::Drain::register(&shared);
-        host.spawn(Box::pin(async move {
+        spawner.spawn(Box::pin(async move {
             let outcome = self.run_listener(listener, stopped, error_tx).await;
             drop(drain);
             let _ = outcome_tx.send(outcome);
@@ -180,7 +185,9 @@ impl Consumer {
         mut stopped: watch::Receiver<bool>,
         error_tx: mpsc::Sender<ConsumeError>,
     ) -> Result<(), ConsumeError> {
+        let runner = Runner::new(self.shared.inner.clone());
         loop {
+            poll_fn(|cx| self.reads.poll_proceed(cx)).await;
             let deliveries = tokio::select! {
                 biased;
                 () = wait_for_stop(&mut stopped) => return self.close().await,
@@ -203,12 +210,25 @@ impl Consumer {
             };
 
             for delivery in deliveries {
-                match listener.deliver(delivery).await {
-                    ControlFlow::Continue(()) => self.shared.mark_processed(),
-                    ControlFlow::Break(()) => return self.shut_down(CommitScope::Processed).await,
+                let record = RecordId::of(&delivery);
+                let claim = || (record, Box::new(ListenerClaim) as Box<dyn Claim>);
+                let flow = runner.run_inline(std::pin::pin!(listener.deliver(delivery)), claim).await;
+                match flow {
+                    Some(ControlFlow::Continue(())) => self.shared.mark_processed(),
+                    Some(ControlFlow::Break(())) => return self.shut_down(CommitScope::Processed).await,
+                    None => return self.shut_down(CommitScope::Processed).await.and(Err(ConsumeError::Closed)),
                 }
             }
         }
+    }
+}
+
+/// The claim of a listener, which cannot have a record delivered again, and so is cancelled only with its client.
+struct ListenerClaim;
+
+impl Claim for ListenerClaim {
+    fn check_lost(&mut self) -> bool {
+        false
     }
 }
 

@@ -72,7 +72,7 @@ pub(super) struct Membership {
     /// Start position of this member, and of the group if it creates it; absent: that of the group.
     start: Option<StartPosition>,
     auto_commit: bool,
-    process_time_max: Duration,
+    pub(super) process_time_max: Duration,
     /// Member id, chosen at random by the client, so that a repeated join creates no second member.
     member_id: MemberId,
     state: Mutex<MemberState>,
@@ -269,7 +269,10 @@ impl Membership {
             self.report_delivered_offsets(shared).await?;
         }
 
-        self.leave(shared).await?;
+        // A handler that has outlasted a shutdown keeps its partition until the session ends, when its process has too.
+        if !(shared.is_closed() && lock(&shared.cursors).is_handling()) {
+            self.leave(shared).await?;
+        }
         committed
     }
 
@@ -400,11 +403,11 @@ impl Membership {
         Ok(())
     }
 
-    /// Whether a whole session timeout has passed without a response from the coordinator: other members may have the
-    /// partitions by now.
-    pub(super) fn is_session_expired(&self) -> bool {
+    /// Whether other members may have the partitions by now: this one is leaving because its application has stalled,
+    /// or a whole session timeout has passed without a response from the coordinator.
+    pub(super) fn may_have_lost_partitions(&self) -> bool {
         let state = lock(&self.state);
-        state.session_renewed_at.elapsed() >= state.session_timeout
+        self.is_suspended() || state.session_renewed_at.elapsed() >= state.session_timeout
     }
 
     /// Reports to the coordinator, by an immediate heartbeat, up to which offset each partition's records were

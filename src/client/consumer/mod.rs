@@ -19,18 +19,22 @@ mod group;
 mod listener;
 mod member;
 mod notice;
+mod ownership;
 mod push;
 mod rejections;
+mod yielding;
 
 pub use builder::Builder;
 pub(super) use coordinator::is_transient;
 pub use cursors::OutOfRange;
 pub(super) use group::StagedOffsets;
+#[cfg(feature = "node")]
+pub(super) use group::handlers::OnFailure;
 pub use group::{Batch, Event, GroupConsumer, Leaving, Received};
 pub use listener::{Credit, Listener, Listening, fallible};
 pub use notice::Notice;
 
-use super::{ClientState, ConsumeError, Delivery, Topic, shutdown::Component};
+use super::{ClientState, ConsumeError, Delivery, Topic, Unfinished, shutdown::Component};
 use crate::connection::{cluster::Route, pool::lock};
 use credit::CreditLedger;
 use cursors::{CommitScope, PartitionCursors};
@@ -256,6 +260,10 @@ impl ConsumerState {
 
     async fn close_and_leave(&self, scope: CommitScope) -> Result<(), ConsumeError> {
         self.close(scope);
+        self.wait_until_left().await
+    }
+
+    async fn wait_until_left(&self) -> Result<(), ConsumeError> {
         match self.leave_result.get() {
             Some(leave_result) => leave_result.clone().await.unwrap_or(Err(ConsumeError::Closed)),
             None => Ok(()),
@@ -276,7 +284,7 @@ impl ConsumerState {
         if self.is_closed() {
             return Poll::Ready(Err(ConsumeError::Closed));
         }
-        if self.membership.as_ref().is_some_and(|membership| membership.is_session_expired()) {
+        if self.membership.as_ref().is_some_and(|membership| membership.may_have_lost_partitions()) {
             // Other members may own the partitions, so nothing is delivered. Records delivered earlier still count as
             // processed.
             self.mark_processed();
@@ -285,6 +293,7 @@ impl ConsumerState {
 
         let (deliveries, failure, buffered_before, buffered_after) = {
             let mut cursors = lock(&self.cursors);
+            cursors.responder_clock_ms = cursors.responder_clock_ms.map(|_| self.inner.earliest_clock_ms());
             let buffered_before = cursors.buffered_bytes();
             let (deliveries, failure) = take(&mut cursors);
             (deliveries, failure, buffered_before, cursors.buffered_bytes())
@@ -322,6 +331,12 @@ impl Component for ConsumerState {
             Ok(())
         })
     }
+
+    fn abandon(&self, unfinished: &mut Unfinished) {
+        if !lock(&self.cursors).uncommitted_offsets(CommitScope::Processed).is_empty() {
+            unfinished.consumer_groups.extend(self.membership.as_ref().map(|membership| membership.group().clone()));
+        }
+    }
 }
 
 /// Guard held by each task that the consumer needs. It closes the consumer when that task ends, even by a panic or
@@ -344,6 +359,7 @@ impl Drop for CloseOnDrop {
 #[must_use = "a consumer does nothing unless it is polled or given a listener"]
 pub struct Consumer {
     shared: Arc<ConsumerState>,
+    reads: yielding::ReadRun,
 }
 
 impl Debug for Consumer {
@@ -367,6 +383,7 @@ impl Consumer {
     pub async fn poll(&mut self, max_wait: Duration) -> Result<Vec<Delivery>, ConsumeError> {
         self.shared.start_polling();
         self.shared.mark_processed();
+        poll_fn(|cx| self.reads.poll_proceed(cx)).await;
 
         let max = self.shared.options.poll_records_max;
         match tokio::time::timeout(max_wait, poll_fn(|cx| self.poll_records(cx, max))).await {
@@ -376,10 +393,14 @@ impl Consumer {
     }
 
     fn poll_records(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Vec<Delivery>, ConsumeError>> {
-        self.shared.poll_deliveries(cx, |cursors| match cursors.is_draining {
+        let polled = self.shared.poll_deliveries(cx, |cursors| match cursors.is_draining {
             true => (Vec::new(), None),
             false => cursors.take_records(max),
-        })
+        });
+        if polled.is_pending() {
+            self.reads.end();
+        }
+        polled
     }
 
     /// Lists the partitions that are consumed now, as topic name and partition number.
@@ -520,6 +541,7 @@ impl Stream for Consumer {
         self.shared.start_polling();
         self.shared.mark_processed();
 
+        std::task::ready!(self.reads.poll_proceed(cx));
         match std::task::ready!(self.poll_records(cx, 1)) {
             Ok(deliveries) => Poll::Ready(deliveries.into_iter().next().map(Ok)),
             Err(ConsumeError::Closed) => Poll::Ready(None),

@@ -1,10 +1,9 @@
 //! Connects to a located cluster.
 
 use super::{Environment, Selection, Target, known_nodes};
-use crate::{Builder, Client, Credentials, background::BackgroundHost, read_secret_file};
+use crate::{Builder, Client, Credentials, read_secret_file};
 use highwater_protocol::{Error, ErrorKind, Result, tls::Identity};
-use std::{ffi::OsStr, sync::Arc};
-use tokio::runtime::{Handle, RuntimeFlavor};
+use std::ffi::OsStr;
 
 /// Connects to a cluster. The text means the same as `--cluster` on the command line:
 ///
@@ -56,10 +55,6 @@ impl Client {
 impl Builder {
     /// Connects like [`connect`]. The settings of this builder outrank those of the locator.
     ///
-    /// A single-threaded runtime stops between two `block_on` calls and while a handler blocks, which would stop
-    /// sending and heartbeats. On such a runtime the client therefore gets a thread of its own, unless it has a
-    /// [`host`](Self::host) or a [`dialer`](Self::dialer).
-    ///
     /// # Errors
     /// The same as for [`connect`].
     pub async fn connect_to(self, cluster: impl AsRef<OsStr>) -> Result<Client> {
@@ -97,13 +92,6 @@ impl Target {
         }
         builder.server_name = builder.server_name.or_else(|| self.access.server_name.clone());
         builder.transport = builder.transport.or(self.access.transport);
-
-        let is_single_threaded = Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
-        if is_single_threaded && builder.host.is_none() && builder.dialer.is_none() {
-            let host = BackgroundHost::start().await?;
-            builder.dialer = Some(host.dialer(|| builder.quic_dialer())?);
-            builder.host = Some(Arc::new(host));
-        }
 
         known_nodes::connect(builder, &self.cluster, environment).await.map_err(|error| match Error::from(error) {
             error if self.cluster.is_stopped() => {

@@ -4,7 +4,7 @@
 
 use super::Producer;
 use crate::{
-    LookupError, ProduceError, SendError,
+    LookupError, ProduceError, SendError, Unfinished,
     shutdown::{Component, Phase},
 };
 use futures_util::future::BoxFuture;
@@ -18,12 +18,20 @@ use tokio::sync::watch;
 /// The task's part in its client's shutdown.
 pub(crate) struct Feeder {
     is_closing: watch::Receiver<bool>,
-    _signal: Arc<CloseSignal>,
+    signal: Arc<CloseSignal>,
 }
 
-struct CloseSignal(watch::Sender<bool>);
+struct CloseSignal {
+    is_closing: watch::Sender<bool>,
+    waiting: Arc<()>,
+}
 
 impl Feeder {
+    /// Returns the counter of the records that wait in the task: each must hold a weak reference to it.
+    pub(crate) fn waiting(&self) -> Arc<()> {
+        self.signal.waiting.clone()
+    }
+
     /// Waits for a shutdown. The task must then accept no more records, pass on those that it has, and end.
     pub(crate) async fn closing(&mut self) {
         let _ = self.is_closing.wait_for(|is_closing| *is_closing).await;
@@ -33,19 +41,23 @@ impl Feeder {
 impl Component for CloseSignal {
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         Box::pin(async move {
-            self.0.send_replace(true);
-            self.0.closed().await;
+            self.is_closing.send_replace(true);
+            self.is_closing.closed().await;
             Ok(())
         })
+    }
+
+    fn abandon(&self, unfinished: &mut Unfinished) {
+        unfinished.unacknowledged_records += Arc::weak_count(&self.waiting);
     }
 }
 
 impl Producer {
     pub(crate) fn register_feeder(&self) -> Feeder {
         let (sender, is_closing) = watch::channel(false);
-        let signal = Arc::new(CloseSignal(sender));
+        let signal = Arc::new(CloseSignal { is_closing: sender, waiting: Arc::default() });
         self.state.client.components.register(Phase::Feeders, &signal);
-        Feeder { is_closing, _signal: signal }
+        Feeder { is_closing, signal }
     }
 
     /// Has the next flush report a record that was not accepted, and whose sender no longer waits for the result.

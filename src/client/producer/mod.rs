@@ -20,6 +20,7 @@ pub(super) use window::{batch_bytes_max, topic_compression};
 
 use super::{
     ClientState, LookupError, ProduceError, Record, RequestError, SendError, TIMEOUT_MAX, Topic, TraceContext,
+    Unfinished,
     shutdown::{Component, Phase},
 };
 use crate::connection::pool::{lock, unexpected_response};
@@ -214,7 +215,7 @@ impl Producer {
     ///
     /// Delivery errors are reported by the [`Receipt`].
     pub async fn send(&self, record: Record) -> Result<Receipt, SendError> {
-        let record = self.add_trace_context(record);
+        let record = self.prepare(record);
         self.required_buffer_bytes(&record)?;
         let topic = self.lookup_topic(&record).await?;
         let bytes = record.estimated_size() + HEADER_LEN;
@@ -246,10 +247,10 @@ impl Producer {
         Ok(self.send(record).await?.await?)
     }
 
-    /// Gives a record the trace context of the calling task, unless it has one.
-    pub(crate) fn add_trace_context(&self, record: Record) -> Record {
+    /// Completes a record with what depends on the calling task and the time of the call: its trace context and delay.
+    pub(crate) fn prepare(&self, record: Record) -> Record {
         let from_hook = self.state.trace_source.as_ref().and_then(|current| current());
-        record.or_trace(from_hook.or_else(TraceContext::current))
+        record.or_trace(from_hook.or_else(TraceContext::current)).resolve_delay(&*self.state.client.host)
     }
 
     /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the entire buffer, or
@@ -486,6 +487,11 @@ impl Component for ProducerState {
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         Box::pin(async move { Ok(Producer { state: self }.close().await?) })
     }
+
+    fn abandon(&self, unfinished: &mut Unfinished) {
+        lock(&self.buffers).values().for_each(|buffer| buffer.abandon(unfinished));
+        unfinished.record(self.unreported.take().map_err(Into::into));
+    }
 }
 
 impl Component for PartitionBuffer {
@@ -496,6 +502,10 @@ impl Component for PartitionBuffer {
         };
         self.wake.notify_one();
         Box::pin(async move { Ok(unreported.wait_for_all(pending).await?) })
+    }
+
+    fn abandon(&self, unfinished: &mut Unfinished) {
+        unfinished.unacknowledged_records += lock(&self.window).record_count();
     }
 }
 

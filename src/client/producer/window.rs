@@ -306,6 +306,11 @@ impl SendWindow {
         self.next_id += 1;
     }
 
+    /// Counts the records that are not acknowledged.
+    pub(super) fn record_count(&self) -> usize {
+        self.entries.iter().map(|batch| batch.record_count() as usize).sum()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

@@ -6,20 +6,24 @@
 //! - A request gets at most one reply: late and duplicate ones are discarded.
 //! - A request whose future was dropped leaves nothing behind in the client, apart from its record in the producer.
 
+mod abandoned;
 mod inbox;
 mod links;
 mod reply;
+mod responders;
 mod serve;
 
 pub use reply::Reply;
 
-pub(super) use {inbox::CurrentInbox, links::ReplyLinks};
+pub(super) use {inbox::CurrentInbox, links::ReplyLinks, responders::Responders};
 
 use super::{Client, Delivery, Record, TIMEOUT_MAX};
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     Error, ErrorKind, Result,
-    api::{REPLY_ERROR_HEADER, REPLY_ID_HEADER, REPLY_TO_HEADER},
+    api::{EXPIRY_HEADER, REPLY_DEADLINE_HEADER, REPLY_ERROR_HEADER, REPLY_ID_HEADER, REPLY_TO_HEADER},
+    clock,
+    types::GroupName,
 };
 use std::time::Duration;
 
@@ -30,22 +34,23 @@ pub struct Request {
     client: Client,
     record: Record,
     timeout: Duration,
+    responder: Option<GroupName>,
 }
 
 impl Client {
-    /// Publishes a record and waits for the reply of its handler, such as [`Worker::serve`](super::Worker::serve) or
-    /// [`GroupConsumer::serve`](super::consumer::GroupConsumer::serve). The result has the reply's value, headers and
-    /// time, and the request's topic, partition and offset.
+    /// Publishes a record and waits for the reply of its handler, such as [`Worker::respond`](super::Worker::respond).
+    /// The result has the reply's value, headers and time, and the request's topic, partition and offset.
     ///
-    /// The request is stored like any record, and handled at least once. The reply is never stored: it is lost if the
-    /// connection to the node that holds it ends. A timeout, or dropping the future, does not withdraw the request.
+    /// The request is stored like any record. After its timeout, workers and consumers that reply to requests skip it,
+    /// unless it has an [expiry](Record::expires) of its own; dropping the future does not withdraw it sooner. The reply
+    /// is never stored: it is lost if the connection to the node that holds it ends.
     ///
     /// ```
     /// # use {highwater_client::*, highwater_protocol::{Result, types::*}, std::time::Duration};
     /// # async fn run(client: Client) -> Result<()> {
     /// # const WORDS: TopicName = TopicName::from_static("words");
     /// # const SHOUT: GroupName = GroupName::from_static("shout");
-    /// tokio::spawn(client.worker(SHOUT).serve(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
+    /// tokio::spawn(client.worker(SHOUT).respond(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
     ///
     /// let reply = client.request(Record::new(WORDS, "hello")).timeout(Duration::from_secs(5)).await?;
     /// assert_eq!(reply.text()?, "HELLO");
@@ -58,7 +63,7 @@ impl Client {
     ///   ends. [`Error::maybe_done`] then tells whether the request may have been sent.
     /// - Those of [`publish`](Self::publish).
     pub fn request(&self, record: Record) -> Request {
-        Request { client: self.clone(), record, timeout: self.inner.request_timeout }
+        Request { client: self.clone(), record, timeout: self.inner.request_timeout, responder: None }
     }
 }
 
@@ -70,14 +75,37 @@ impl Request {
         self
     }
 
+    /// Fails with [`ErrorKind::NoResponders`], without sending the request, unless a worker of this queue or a member of
+    /// this consumer group is reading the topic. By default, a request waits for a handler to start.
+    ///
+    /// The check is repeated at most once a second while it succeeds, and takes about 0.2 s to fail. It needs the
+    /// right to describe the group.
+    pub fn require_responder(mut self, group: GroupName) -> Self {
+        self.responder = Some(group);
+        self
+    }
+
     async fn send(self) -> Result<Delivery> {
-        let Self { client, mut record, timeout } = self;
+        let Self { client, mut record, timeout, responder } = self;
+        let started = clock::now();
         let topic = record.topic.clone();
         let mut is_sent = false;
 
         let exchange = async {
+            if let Some(group) = responder {
+                Box::pin(client.inner.responders.require(&client, &topic, &group)).await?;
+            }
+
             let mut ticket = client.inner.inbox.register(&client.inner).await?;
-            record.headers.retain(|header| header.name != REPLY_TO_HEADER && header.name != REPLY_ID_HEADER);
+            record
+                .headers
+                .retain(|header| ![REPLY_TO_HEADER, REPLY_ID_HEADER, REPLY_DEADLINE_HEADER].contains(&&*header.name));
+            if record.headers.iter().all(|header| header.name != EXPIRY_HEADER) {
+                // By the latest clock, so that a client whose own is behind does not send requests that have expired.
+                let (_, now_ms) = client.inner.cluster.pool.clock_range_ms();
+                let left_ms = u64::try_from(timeout.saturating_sub(started.elapsed()).as_millis()).unwrap_or(u64::MAX);
+                record = record.header(REPLY_DEADLINE_HEADER, left_ms.saturating_add_signed(now_ms).to_string());
+            }
             let record = record.header(REPLY_TO_HEADER, ticket.address()).header(REPLY_ID_HEADER, ticket.id());
 
             is_sent = true;

@@ -66,6 +66,9 @@ impl Client {
     /// Sends the reply to a [request](Self::request), from wherever it was handled: an actor, a job or another task.
     /// The requester takes the first reply; later ones succeed and are discarded. Cancelling may or may not send it.
     ///
+    /// Read the requests with [`Worker::skip_abandoned_requests`](crate::Worker::skip_abandoned_requests) or its
+    /// [equivalent](crate::GroupConsumer::skip_abandoned_requests), so that old ones do not delay new ones.
+    ///
     /// # Errors
     /// - [`ErrorKind::NotFound`] if the requester's connection has ended. Sending again does not help.
     /// - [`ErrorKind::Invalid`] if the record is not a request, or the reply is too large.

@@ -2,7 +2,7 @@
 
 use super::{Reply, reply::Requester};
 use crate::{
-    ClientState, Delivery, Failure, Worker,
+    ClientState, Delivery, Failure, HandlerResult, SharedHandler, Work, Worker,
     consumer::{Credit, GroupConsumer},
 };
 use futures_util::FutureExt;
@@ -10,16 +10,41 @@ use highwater_protocol::{ErrorKind, Result};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::Arc,
+    time::Duration,
 };
 
+/// Time by which a handler may outlast its request's deadline, so that the requester's own timeout comes first.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+
 impl Worker {
-    /// Like [`run`](Self::run), with a handler whose result is the reply to a [request](crate::Client::request).
+    /// Like [`process`](Self::process), with a handler whose result is the reply to a
+    /// [request](crate::Client::request). When a requester times out, its request is skipped, or its handler dropped.
     ///
     /// An error or a panic is sent to the requester, which decides whether to try again: the request is not
     /// redelivered. After [`Failure::dead`] it is also dead-lettered. Only [`Failure::interrupted`] sends no reply and
     /// leaves the request in the queue. A reply that cannot be delivered is discarded.
     ///
-    /// A record that is not a request is treated as by `run`, and its reply is discarded.
+    /// A record that is not a request is treated as by `process`, and its reply is discarded.
+    ///
+    /// # Errors
+    /// The same as for [`run`](Self::run).
+    pub async fn respond(
+        self,
+        handler: impl AsyncFn(Work) -> HandlerResult<Reply> + SharedHandler<Reply>,
+    ) -> Result<()> {
+        let client = self.inner.clone();
+        let serve_one = move |request: Delivery| {
+            let handler = handler.clone();
+            within(request.time_to_reply(&client), async move { handler.handle_work(Work(request)).await })
+        };
+        let client = self.inner.clone();
+        self.serve(serve_one).await?;
+        client.wait_for_shutdown().await;
+        Ok(())
+    }
+
+    /// Like [`respond`](Self::respond), which supersedes it, for a handler that takes a [`Delivery`] and fails with a
+    /// [`Failure`].
     ///
     /// # Errors
     /// The same as for [`run`](Self::run).
@@ -30,12 +55,17 @@ impl Worker {
     {
         let client = self.inner.clone();
         let handler = Arc::new(handler);
-        let serving = self.run(move |request| {
+        let serving = self.skip_abandoned_requests().run(move |request| {
             let client = client.clone();
             let handler = handler.clone();
             async move {
                 let Ok(requester) = Requester::of(&request) else { return handler(request).await.map(drop) };
-                let outcome = catch_panic(async move { handler(request).await }).await;
+                if request.time_to_reply(&client).is_zero() {
+                    // Its leader counts a returned request as expired. One before 0.1.4 delivers it again instead.
+                    return if request.redelivered { Ok(()) } else { Err(Failure::interrupted()) };
+                }
+
+                let outcome = run_handler(Work(request), |Work(request)| handler(request)).await;
                 let rejection = outcome.as_ref().err().filter(|failure| failure.is_permanent()).cloned();
                 respond(&client, &requester, outcome).await?;
                 rejection.map_or(Ok(()), Err)
@@ -46,13 +76,34 @@ impl Worker {
 }
 
 impl GroupConsumer {
-    /// Like [`handle`](Self::handle), with a handler whose result is the reply to a [request](crate::Client::request).
+    /// Like [`process`](Self::process), with a handler whose result is the reply to a
+    /// [request](crate::Client::request). When a requester times out, its request is skipped, or its handler dropped.
     ///
     /// An error or a panic is sent to the requester, and the request counts as done. Only [`Failure::interrupted`]
-    /// sends no reply and ends this call, so that the request is delivered again. A reply that cannot be delivered is
-    /// discarded.
+    /// sends no reply, and has the request delivered again. A reply that cannot be delivered is discarded.
     ///
-    /// A record that is not a request is treated as by `handle`, and its reply is discarded.
+    /// A record that is not a request is treated as by `process`, and its reply is discarded.
+    ///
+    /// # Errors
+    /// The same as for [`process`](Self::process).
+    pub async fn respond(
+        self,
+        credit: Credit,
+        mut handler: impl AsyncFnMut(Work) -> HandlerResult<Reply> + Send + 'static,
+    ) -> Result<()> {
+        self.become_responder();
+        let client = self.client().clone();
+        let serve_one = async move |request: Work| {
+            let Ok(requester) = Requester::of(&request) else { return handler(request).await.map(drop) };
+            let time = request.time_to_reply(&client);
+            let outcome = run_handler(request, |request| within(time, async { handler(request).await })).await;
+            Ok(respond(&client, &requester, outcome).await?)
+        };
+        self.process(credit, serve_one).await
+    }
+
+    /// Like [`respond`](Self::respond), under the rules of [`handle`](Self::handle): the handler runs in this task, and
+    /// [`Failure::interrupted`] ends the call.
     ///
     /// # Errors
     /// The same as for [`handle`](Self::handle).
@@ -61,6 +112,7 @@ impl GroupConsumer {
         F: FnMut(Delivery) -> R,
         R: Future<Output = Result<Reply, Failure>>,
     {
+        self.become_responder();
         let client = self.client().clone();
         let serve_one = move |request| {
             let client = client.clone();
@@ -74,6 +126,25 @@ impl GroupConsumer {
         };
         self.handle(credit, serve_one).await
     }
+}
+
+/// Stops a handler when its requester has stopped waiting.
+async fn within(time: Duration, handling: impl Future<Output = HandlerResult<Reply>>) -> Result<Reply, Failure> {
+    let Ok(result) = tokio::time::timeout(time.saturating_add(DEADLINE_MARGIN), handling).await else {
+        tracing::warn!(waited = ?time, "dropped a handler whose requester has timed out");
+        return Err(Failure::interrupted_by("the requester has timed out"));
+    };
+    Ok(result?)
+}
+
+/// Returns a handler's outcome. The error of a cancelled handler is no reply: its request is delivered again.
+async fn run_handler<R>(request: Work, handler: impl FnOnce(Work) -> R) -> Result<Reply, Failure>
+where
+    R: Future<Output = Result<Reply, Failure>>,
+{
+    let is_cancelled = request.cancellation_check();
+    let outcome = catch_panic(async move { handler(request).await }).await;
+    outcome.map_err(|failure| if is_cancelled() { Failure::interrupted() } else { failure })
 }
 
 async fn catch_panic(handling: impl Future<Output = Result<Reply, Failure>>) -> Result<Reply, Failure> {

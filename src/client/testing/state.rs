@@ -208,6 +208,7 @@ impl ClusterState {
             nodes: self.addresses(),
             topics,
             change_count: self.change_counter(),
+            is_isolated: false,
         }
     }
 

@@ -7,9 +7,9 @@
 //!  offsets ───┘        else ───▶ End(abort) ──▶ both are delivered again
 //! ```
 
-use super::{Transaction, session::timed_out_error};
+use super::{Transaction, attempts::Attempts, session::timed_out_error};
 use crate::{
-    Admin, ClientState, Failure, Job, RequestError, WorkError,
+    Admin, ClientState, Failure, Job, RequestError, Unfinished, WorkError,
     backup::Leader,
     connection::pool::unexpected_response,
     consumer::StagedOffsets,
@@ -43,20 +43,35 @@ impl Component for RunningCommit {
             Ok(())
         })
     }
+
+    fn abandon(&self, unfinished: &mut Unfinished) {
+        unfinished.transactions += 1;
+    }
 }
 
-pub(super) async fn run(transaction: Transaction) -> Result<()> {
+pub(super) async fn run(mut transaction: Transaction) -> Result<()> {
+    let attempts = Attempts::take_records(&mut transaction);
     let (result_tx, result_rx) = oneshot::channel();
     let host = transaction.client.host.clone();
     let running = Arc::new(RunningCommit(watch::Sender::new(())));
     transaction.client.components.register(Phase::Producers, &running);
-    host.spawn(Box::pin(commit(transaction, result_tx, running)));
+    host.spawn(Box::pin(commit(transaction, attempts, result_tx, running)));
     result_rx.await.unwrap_or_else(|_| Err(unknown_outcome(RequestError::Closed.into())))
 }
 
-async fn commit(mut transaction: Transaction, result_tx: oneshot::Sender<Result<()>>, running: Arc<RunningCommit>) {
+async fn commit(
+    mut transaction: Transaction,
+    attempts: Attempts,
+    result_tx: oneshot::Sender<Result<()>>,
+    running: Arc<RunningCommit>,
+) {
     let mut offsets = Vec::new();
-    let written = write(&mut transaction, &mut offsets).await;
+    let written = match attempts.is_incomplete {
+        true => {
+            Err(Error::new(ErrorKind::Lost, "transaction aborted: its work was cancelled, or is no longer in progress"))
+        }
+        false => write(&mut transaction, &mut offsets).await,
+    };
 
     let (wait, overdue) = match &written {
         Ok(()) => {
@@ -65,7 +80,7 @@ async fn commit(mut transaction: Transaction, result_tx: oneshot::Sender<Result<
         }
         Err(error) => (transaction.client.request_timeout, error.clone()),
     };
-    let mut ending = pin!(end(transaction, offsets, written));
+    let mut ending = pin!(end(transaction, attempts, offsets, written));
     match timeout(wait, &mut ending).await {
         Ok(result) => drop(result_tx.send(result)),
         Err(_) => {
@@ -87,8 +102,14 @@ async fn write(transaction: &mut Transaction, offsets: &mut Vec<StagedOffsets>) 
 }
 
 /// Commits the transaction if it was written, and otherwise aborts it. Passes the outcome on to its inputs.
-async fn end(transaction: Transaction, mut offsets: Vec<StagedOffsets>, written: Result<()>) -> Result<()> {
-    let Transaction { client, jobs, session, timeout: limit, .. } = transaction;
+async fn end(
+    transaction: Transaction,
+    attempts: Attempts,
+    mut offsets: Vec<StagedOffsets>,
+    written: Result<()>,
+) -> Result<()> {
+    let Transaction { client, jobs, consumed, session, timeout: limit, .. } = transaction;
+    drop(consumed);
     let result = match (session, written) {
         (None, written) => written,
         (Some(session), Ok(())) => {
@@ -112,18 +133,30 @@ async fn end(transaction: Transaction, mut offsets: Vec<StagedOffsets>, written:
         Ok(()) => {
             offsets.into_iter().for_each(StagedOffsets::committed);
             jobs.for_each(Job::forget);
+            attempts.end(&Ok(()), Vec::new());
         }
         // If the transaction was aborted, the leases expire.
         Err(error) if error.maybe_done() => {
             offsets.into_iter().for_each(StagedOffsets::resume_at_committed_offsets);
             jobs.for_each(Job::forget);
+            attempts.end(&Err(Failure::interrupted_by(error)), Vec::new());
         }
         Err(error) => {
             drop(offsets);
-            // A job whose results are rejected would otherwise be retried for ever.
+            let was_overdue = attempts.was_overdue;
+            // A job whose results are rejected, or always come too late, would otherwise be retried for ever.
             let is_rejected = matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Denied | ErrorKind::NotFound);
-            let failure = || if is_rejected { Failure::again(error.to_string()) } else { Failure::interrupted() };
-            join_all(jobs.map(|job| job.fail(failure()))).await;
+            let failure = || {
+                if is_rejected || was_overdue {
+                    Failure::again(error.to_string())
+                } else {
+                    Failure::interrupted_by(error)
+                }
+            };
+            let mut jobs: Vec<_> = jobs.collect();
+            let of_attempts = jobs.split_off(jobs.len() - attempts.of_jobs.len());
+            attempts.end(&Err(failure()), of_attempts);
+            join_all(jobs.into_iter().map(|job| job.fail(failure()))).await;
         }
     }
     result
@@ -132,7 +165,7 @@ async fn end(transaction: Transaction, mut offsets: Vec<StagedOffsets>, written:
 fn unknown_outcome(error: Error) -> Error {
     Error::new(error.kind(), format!("outcome of transaction unknown: {error}"))
         .with_advice("do not repeat the transaction: its jobs and consumed records are delivered again if it failed")
-        .with_source(error)
+        .with_original(Some(Arc::new(error)))
         .maybe_stored()
 }
 

@@ -12,6 +12,7 @@
 //! **Invariant:** nothing depends on the fencing of an id. An outdated process fails to commit because it has lost
 //! the lease of a job, or a partition of its consumer group.
 
+mod attempts;
 mod commit;
 mod output;
 mod session;
@@ -19,8 +20,9 @@ mod session;
 pub(super) use session::IdleSessions;
 
 use super::{
-    Client, ClientState, Failure, Job, Record, TraceContext,
+    Client, ClientState, Failure, Job, Record, TraceContext, Work,
     consumer::{Batch, StagedOffsets},
+    runner::Attempt,
 };
 use futures_util::future::try_join3;
 use highwater_protocol::{
@@ -31,7 +33,11 @@ use highwater_protocol::{
 use highwater_util::Bug;
 use output::Output;
 use session::Session;
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 /// Default time that a transaction may stay open in the cluster.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
@@ -47,6 +53,7 @@ impl Client {
             output: Output::default(),
             jobs: Vec::new(),
             consumed: Vec::new(),
+            work: Vec::new(),
             session: None,
         }
     }
@@ -73,6 +80,8 @@ pub struct Transaction {
     output: Output,
     jobs: Vec<(Job, Verdict)>,
     consumed: Vec<Batch>,
+    /// Attempts of handlers. They keep their records until the commit, so that an earlier failure has its own reason.
+    work: Vec<Weak<Attempt>>,
     /// The transaction's identity in the cluster, once it has begun to write.
     session: Option<Session>,
 }
@@ -93,7 +102,7 @@ impl Transaction {
     /// Fails if the topic or partition does not exist, the record is too large, or earlier records cannot be written.
     /// The record is then not added, nor is it if the future is dropped.
     pub async fn send(&mut self, record: Record) -> Result<()> {
-        let record = record.or_trace(TraceContext::current());
+        let record = record.or_trace(TraceContext::current()).resolve_delay(&*self.client.host);
         let topic = self.client.cluster.topic_with_partition(&record.topic, record.partition.unwrap_or(0)).await?;
 
         if self.output.buffered_bytes() >= BUFFERED_BYTES_MAX {
@@ -135,6 +144,18 @@ impl Transaction {
             client.idle_sessions.clear();
             *slot = None;
             may_start_over = false;
+        }
+    }
+
+    /// Completes a handler's record, of a queue or a consumer group, if the transaction commits. The handler must await
+    /// the commit, as its last step: the next record of the key may start as soon as that succeeds.
+    ///
+    /// The outcome of the commit outranks the handler's result. Without a commit, that result applies as usual. The
+    /// commit fails if the work is [cancelled](Work#cancellation) or its handler has ended.
+    pub fn complete(&mut self, work: &Work) {
+        let attempt = work.attempt();
+        if !self.work.iter().any(|added| added.ptr_eq(&attempt)) {
+            self.work.push(attempt);
         }
     }
 

@@ -77,6 +77,10 @@ impl Session {
         &self.producer
     }
 
+    pub(super) fn is_overdue(&self) -> bool {
+        self.began_at.elapsed() >= self.timeout
+    }
+
     /// Runs a step of the transaction until its timeout.
     pub(super) async fn before_deadline<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
         timeout_at(self.began_at + self.timeout, step).await.unwrap_or_else(|_| Err(timed_out_error(self.timeout)))

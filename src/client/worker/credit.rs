@@ -58,6 +58,10 @@ impl WorkerCredit {
         self.wait_for(|used| used.suspects == 0).await;
     }
 
+    pub(super) fn record_count(&self) -> usize {
+        self.used.borrow().records
+    }
+
     pub(super) fn holds_suspect(&self) -> bool {
         self.used.borrow().suspects > 0
     }
@@ -72,6 +76,13 @@ impl WorkerCredit {
             used.suspects += share.suspects;
         });
         CreditPermit { used: self.used.clone(), share }
+    }
+}
+
+impl CreditPermit {
+    /// Moves the credit to a new permit, and leaves this one empty.
+    pub(super) fn take(&mut self) -> Self {
+        Self { used: self.used.clone(), share: std::mem::take(&mut self.share) }
     }
 }
 

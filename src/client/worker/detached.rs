@@ -41,7 +41,7 @@ impl Job {
     /// end with the worker's connection. The last renewal may be up to 10 s old, and that time is missing from the
     /// lease.
     pub fn detach(self) -> DetachedJob {
-        let (record, mut job) = self.into_parts();
+        let Self { record, lease: mut job } = self;
         job.shared.leases.remove(job.partition, &job.lease);
         // Without its credit, the lease submits no verdict when it is dropped.
         job.credit = None;

@@ -13,7 +13,7 @@ use highwater_protocol::{
     api::{AcquiredPartition, Code, Lease, Message, Refused, Verdict},
     batch::{self, Record},
     clock,
-    types::{TopicName, TopicPartition},
+    types::TopicPartition,
     wire::Frame,
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -156,7 +156,8 @@ impl Grant {
                     deadline: None,
                     is_delivered: false,
                 };
-                let record = to_delivery(&topic.name, partition.partition, record, leader_epoch, leased.attempt);
+                let record =
+                    Delivery::from_stored(&topic.name, partition.partition, record, leader_epoch, leased.attempt);
                 jobs.push(Job { record, lease: job_lease });
             }
         }
@@ -219,19 +220,6 @@ pub(super) fn decode_records(batches: Bytes) -> BTreeMap<u64, (Record, u64)> {
         records.extend(batch.records().map_while(Result::ok).map(|record| (record.offset, (record, epoch))));
     }
     records
-}
-
-pub(super) fn to_delivery(
-    topic: &TopicName,
-    partition: u32,
-    record: Record,
-    leader_epoch: u64,
-    attempt: u32,
-) -> Delivery {
-    let Record { offset, timestamp, key, value, headers } = record;
-    let topic = topic.clone();
-    let redelivered = attempt > 1;
-    Delivery { topic, partition, offset, timestamp, key, value, headers, leader_epoch, attempt, redelivered }
 }
 
 #[cfg(test)]

@@ -95,6 +95,11 @@ impl HeldLeases {
         }
     }
 
+    /// Removes all leases, and returns their partitions and offsets.
+    pub(super) fn remove_all(&self) -> Vec<(TopicPartition, u64)> {
+        std::mem::take(&mut *self.0.lock()).into_keys().collect()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }

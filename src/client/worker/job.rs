@@ -87,7 +87,8 @@ impl Job {
         self.lease.time_limit
     }
 
-    /// Resolves when the lease is lost: another worker gets the record, and work on it is wasted.
+    /// Resolves when the lease is lost: another worker gets the record, and work on it is wasted. A shutdown that can
+    /// wait no longer has the same effect.
     ///
     /// In an ordered queue, a lease that could not be renewed is reported as lost before it expires: by a fifth of its
     /// length, and by at most 2 s. Work that stops within that time does not overlap with the key's next job.
@@ -108,10 +109,6 @@ impl Job {
     pub(crate) fn forget(mut self) {
         self.lease.shared.leases.remove(self.lease.partition, &self.lease.lease);
         self.lease.credit = None;
-    }
-
-    pub(super) fn into_parts(self) -> (Delivery, JobLease) {
-        (self.record, self.lease)
     }
 }
 
@@ -153,14 +150,15 @@ impl JobLease {
         }
     }
 
-    fn is_lost(&mut self) -> bool {
+    pub(super) fn is_lost(&mut self) -> bool {
         self.lost.is_terminated() || self.lost.try_recv() != Err(oneshot::error::TryRecvError::Empty)
     }
 
     /// Marks the job as handed to the application, which starts its time limit.
     fn start(&mut self) {
         self.is_delivered = true;
-        self.deadline = self.time_limit.and_then(|limit| clock::now().checked_add(limit));
+        let time_limit = self.time_limit.filter(|_| !self.shared.has_runner);
+        self.deadline = time_limit.and_then(|limit| clock::now().checked_add(limit));
         if let Some(at) = self.deadline.and_then(|deadline| deadline.checked_add(TIME_LIMIT_GRACE)) {
             self.shared.leases.give_up_at(self.partition, &self.lease, at);
         }
@@ -189,7 +187,11 @@ impl JobLease {
         async { result_rx.await.unwrap_or(Err(WorkError::Closed)) }
     }
 
-    fn submit_verdict(&mut self, verdict: Verdict, result_tx: Option<oneshot::Sender<Result<(), WorkError>>>) {
+    pub(super) fn submit_verdict(
+        &mut self,
+        verdict: Verdict,
+        result_tx: Option<oneshot::Sender<Result<(), WorkError>>>,
+    ) {
         if let Some(settlement) = self.end_with(verdict) {
             // Sending fails only when the client's tasks are gone; the broker then ends the lease by itself.
             let _ = self.settlements.send(Settlement { result_tx, ..settlement });

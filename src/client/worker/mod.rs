@@ -25,6 +25,7 @@ mod credit;
 mod detached;
 mod error;
 mod grant;
+mod handlers;
 mod held;
 mod isolation;
 mod job;
@@ -37,8 +38,9 @@ mod state;
 mod timed;
 mod timed_renewer;
 
+pub use crate::runner::Failure;
 pub use detached::DetachedJob;
-pub use error::{Failure, WorkError};
+pub use error::WorkError;
 pub use job::{Job, Jobs};
 #[doc(hidden)]
 pub use leasing::LeaseQuery;
@@ -50,10 +52,9 @@ pub use timed::TimedLease;
 #[doc(hidden)]
 pub use timed_renewer::TimedRenewer;
 
-use super::{ClientState, Delivery, RequestError, Topic, shutdown::Phase};
+use super::{ClientState, RequestError, Topic, shutdown::Phase};
 use acquirer::Acquirer;
 use credit::{CreditAmount, WorkerCredit};
-use futures_util::future::FutureExt;
 use held::HeldLeases;
 use highwater_protocol::{
     api::{AcquireOptions, Code, Refused},
@@ -64,7 +65,7 @@ use job::JobLease;
 use renewer::Renewer;
 use settler::Settler;
 use state::WorkerState;
-use std::{fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 use tokio::sync::{Notify, mpsc, watch};
 
 /// Lease length that is assumed until a leader has reported the real one, in milliseconds.
@@ -74,14 +75,16 @@ const BYTES_MAX_DEFAULT: usize = 64 << 20;
 /// Number of characters to which a worker's name is shortened, since every request carries it.
 const NAME_CHARS_MAX: usize = 100;
 
-/// Settings of a worker, which [`run`](Self::run) or [`jobs`](Self::jobs) starts. The number of attempts and the
-/// backoff between them are settings of the queue.
-#[must_use = "a worker does nothing until `run` or `jobs` is called"]
+/// Settings of a worker, which [`process`](Self::process) or [`jobs`](Self::jobs) starts. The number of attempts and
+/// the backoff between them are settings of the queue.
+#[must_use = "a worker does nothing until `process` or `jobs` is called"]
 pub struct Worker {
     pub(super) inner: Arc<ClientState>,
     group: GroupName,
     topics: Vec<TopicName>,
-    concurrency: usize,
+    concurrency: Option<usize>,
+    has_runner: bool,
+    is_responder: bool,
     bytes_max: usize,
     name: Option<String>,
     timeout: Option<Duration>,
@@ -107,7 +110,9 @@ impl Worker {
             inner,
             group,
             topics: Vec::new(),
-            concurrency: 1,
+            concurrency: None,
+            has_runner: false,
+            is_responder: false,
             bytes_max: BYTES_MAX_DEFAULT,
             name: None,
             timeout: None,
@@ -123,9 +128,9 @@ impl Worker {
         self
     }
 
-    /// Sets how many records the worker holds at a time. Default: 1.
+    /// Sets how many records the worker holds at a time. Default: 1, or the size of its pool of actors.
     pub fn concurrency(mut self, records: usize) -> Self {
-        self.concurrency = records.clamp(1, highwater_protocol::limits::QUEUE_SETTLED_MAX);
+        self.concurrency = Some(records.clamp(1, highwater_protocol::limits::QUEUE_SETTLED_MAX));
         self
     }
 
@@ -144,7 +149,7 @@ impl Worker {
     }
 
     /// Limits the time that a job may take; exceeding it is a failed attempt. If the queue has a `timeout` too, the
-    /// shorter one applies. [`run`](Self::run) enforces the limit; with [`jobs`](Self::jobs), see [`Job::time_limit`].
+    /// shorter one applies. A handler is then cancelled; with [`jobs`](Self::jobs), see [`Job::time_limit`].
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -172,36 +177,12 @@ impl Worker {
         self
     }
 
-    /// Hands each record to `handler`, in a task of its own, until an error stops the worker. `Ok` settles the record
-    /// as done. After an error or a panic the record is redelivered after the queue's backoff, or dead-lettered when
-    /// its attempts are used up; [`Failure::dead`] dead-letters it at once.
-    ///
-    /// Leases are renewed meanwhile. If a lease is lost all the same, because the cluster was unreachable for too long,
-    /// its handler's future is dropped. So is that of a handler that exceeds the [time limit](Self::timeout), which
-    /// counts as a failure. Dropping this future stops the worker; running handlers run to completion. So does
-    /// [`Client::shutdown`](super::Client::shutdown), which makes it return `Ok`.
-    ///
-    /// # Errors
-    /// - Those of [`jobs`](Self::jobs).
-    /// - [`WorkError::Refused`] if a partition's leader denies access, or is too old for the worker's filter or lease
-    ///   options.
-    /// - [`WorkError::Request`] if a node rejects the client's login, for example after its token was revoked.
-    pub async fn run<F, R>(self, handler: F) -> Result<(), WorkError>
-    where
-        F: Fn(Delivery) -> R + Send + Sync + 'static,
-        R: Future<Output = Result<(), Failure>> + Send + 'static,
-    {
-        let host = self.inner.host.clone();
-        let handler = Arc::new(handler);
-        let mut jobs = self.jobs().await?;
-
-        while let Some(job) = jobs.next().await {
-            let job = job?;
-            let handler = handler.clone();
-            host.spawn(Box::pin(async move { run_job(job, &*handler).await }));
-        }
-
-        Ok(())
+    /// Makes [requests](super::Client::request) whose requesters have timed out expire in the queue, for handlers that
+    /// call [`Client::reply`](super::Client::reply). [`respond`](Self::respond) does this by itself. Nodes before release
+    /// 0.1.4 deliver them nevertheless.
+    pub fn skip_abandoned_requests(mut self) -> Self {
+        self.is_responder = true;
+        self
     }
 
     /// Starts the worker and returns its jobs, which the caller settles.
@@ -221,7 +202,11 @@ impl Worker {
         let (stopped_tx, stopped_rx) = watch::channel(());
 
         let job_rx = Arc::new(closer::WaitingJobs::new(job_rx));
-        let closer = Arc::new(closer::Closer { waiting: Arc::downgrade(&job_rx), stopped: stopped_rx.clone() });
+        let closer = Arc::new(closer::Closer {
+            shared: shared.clone(),
+            waiting: Arc::downgrade(&job_rx),
+            stopped: stopped_rx.clone(),
+        });
         shared.inner.components.register(Phase::Handlers, &closer);
 
         let settler = Settler::new(shared.clone());
@@ -260,13 +245,15 @@ impl Worker {
         let host = &self.inner.host;
         let name = self.name.or_else(|| host.process_name());
         let name = name.unwrap_or_else(|| format!("worker-{:06x}", host.random_u64() >> 40));
+        let concurrency = self.concurrency.unwrap_or(1);
         let options = AcquireOptions {
             worker: name.chars().take(NAME_CHARS_MAX).collect(),
             lease_ms: self.lease.map_or(0, |lease| u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)),
             is_durable: self.is_durable,
+            is_responder: self.is_responder,
             filter: self.filter.as_ref().map(Filter::to_string).unwrap_or_default(),
             // Durable leases may be detached, and then no longer count towards the concurrency.
-            is_serial: self.concurrency == 1 && !self.is_durable,
+            is_serial: concurrency == 1 && !self.is_durable,
             ..AcquireOptions::default()
         };
 
@@ -276,49 +263,12 @@ impl Worker {
             topics,
             options,
             timeout: self.timeout,
-            credit: WorkerCredit::new(CreditAmount { records: self.concurrency, bytes: self.bytes_max }),
+            has_runner: self.has_runner,
+            credit: WorkerCredit::new(CreditAmount { records: concurrency, bytes: self.bytes_max }),
             leases: HeldLeases::default(),
             lease_ms: watch::Sender::new(LEASE_MS_DEFAULT),
             renewal_needed: Notify::new(),
         })
-    }
-}
-
-/// Runs the handler until it returns, exceeds its time limit or loses its lease, and settles the job.
-async fn run_job<R>(job: Job, handler: impl FnOnce(Delivery) -> R)
-where
-    R: Future<Output = Result<(), Failure>>,
-{
-    let (record, mut lease) = job.into_parts();
-    let topic = record.topic.clone();
-    let partition = record.partition;
-    let offset = record.offset;
-
-    let time_limit = lease.time_limit;
-    let handle = async move {
-        let handling = handler(record);
-        match time_limit {
-            Some(limit) => {
-                tokio::time::timeout(limit, handling).await.unwrap_or_else(|_| Err(Failure::timed_out(limit)))
-            }
-            None => handling.await,
-        }
-    };
-    let outcome = tokio::select! {
-        biased;
-        () = lease.wait_lost() => None,
-        // State that a panic leaves inconsistent belongs to the handler.
-        outcome = AssertUnwindSafe(handle).catch_unwind() => Some(outcome),
-    };
-
-    let settled = match outcome {
-        None => return tracing::warn!(%topic, partition, offset, "lease lost; cancelling job handler"),
-        Some(Ok(Ok(()))) => lease.acknowledge().await,
-        Some(Ok(Err(failure))) => lease.fail(failure).await,
-        Some(Err(panic)) => lease.fail(Failure::from_panic(&*panic)).await,
-    };
-    if let Err(error) = settled {
-        tracing::warn!(%topic, partition, offset, %error, "failed to settle job; it may be redelivered");
     }
 }
 

@@ -150,7 +150,8 @@ impl Settler {
         let now = clock::now();
         for settlement in settlements {
             if settlement.deadline <= now {
-                self.report_result(settlement, Ok(SettleResult::LeaseLost));
+                // No leader has responded, so nothing suggests that an earlier copy was applied.
+                self.report_result(Settlement { is_retry: false, ..settlement }, Ok(SettleResult::LeaseLost));
             } else {
                 self.enqueue(settlement);
             }
@@ -226,7 +227,12 @@ impl Settler {
 
     /// Reports the leader's result for a verdict, or its rejection, to the job.
     fn report_result(&self, settlement: Settlement, result: Result<SettleResult, &Refused>) {
-        let Some(result_tx) = settlement.result_tx else { return };
+        let is_of_handler =
+            self.shared.has_runner && !matches!(settlement.verdict, Verdict::Return | Verdict::Interrupt { .. });
+        if settlement.result_tx.is_none() && !is_of_handler {
+            return;
+        }
+
         let TopicPartition { topic, partition } = settlement.partition;
         let topic_name =
             || self.shared.topic(topic).expect("job should belong to one of the worker's topics").name.clone();
@@ -234,7 +240,7 @@ impl Settler {
         // A verdict that returns a record ends its lease, so a second copy of it finds none.
         let returns_record =
             matches!(settlement.verdict, Verdict::Release { .. } | Verdict::Return | Verdict::Interrupt { .. });
-        let _ = result_tx.send(match result {
+        let result = match result {
             Ok(SettleResult::Applied) => Ok(()),
             Ok(SettleResult::AlreadySettled) if settlement.is_retry => Ok(()),
             Ok(SettleResult::LeaseLost) if settlement.is_retry && returns_record => Ok(()),
@@ -245,7 +251,12 @@ impl Settler {
                 Err(WorkError::NoQueue { group: self.shared.group.clone(), topic: Some(topic_name()) })
             }
             Err(rejection) => Err(WorkError::Refused { topic: topic_name(), partition, refused: rejection.clone() }),
-        });
+        };
+        match (settlement.result_tx, result) {
+            (Some(result_tx), result) => drop(result_tx.send(result)),
+            (None, Err(error)) => tracing::warn!(%error, "failed to settle job; it may be redelivered"),
+            (None, Ok(())) => {}
+        }
     }
 }
 

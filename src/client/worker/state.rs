@@ -17,6 +17,8 @@ pub(super) struct WorkerState {
     pub(super) options: AcquireOptions,
     /// The worker's own time limit for a job.
     pub(super) timeout: Option<Duration>,
+    /// Whether a runner enforces the time limit and cancels jobs, instead of the application.
+    pub(super) has_runner: bool,
     pub(super) credit: WorkerCredit,
     pub(super) leases: HeldLeases,
     /// Length of the shortest lease that the worker has been granted, in milliseconds.

@@ -6,7 +6,7 @@ pub use highwater_protocol::api::TimedLease;
 
 use super::{
     WorkerState,
-    grant::{count_at, decode_records, partition_of, to_delivery},
+    grant::{count_at, decode_records, partition_of},
     leasing::{LeaseQuery, Leasing, RETRY_DELAY, Shard, may_pass},
 };
 use crate::{Client, Delivery, LookupError, RequestError, Topic, connection::pool::unexpected_response};
@@ -176,7 +176,7 @@ impl Leasing {
                 for offset in lease.first..lease.end {
                     let Some((record, epoch)) = records.remove(&offset) else { continue };
                     let attempt = lease.attempt.saturating_sub(count_at(&response.uncharged, offset));
-                    let delivery = to_delivery(topic, partition.partition, record, epoch, attempt);
+                    let delivery = Delivery::from_stored(topic, partition.partition, record, epoch, attempt);
                     leased.push((TimedLease { partition, offset, id: lease.id }, delivery));
                 }
             }

@@ -165,7 +165,7 @@ impl Client {
         parse_endpoints(self.broker.kafka_addresses(self.listener_index))
     }
 
-    /// Like `live_brokers`, but includes the nodes that were reachable until a few seconds ago.
+    /// Like `live_brokers`, but includes the nodes that were reachable within the broker session timeout.
     pub(super) fn recent_brokers(&self) -> BTreeMap<NodeId, Endpoint> {
         parse_endpoints(self.broker.recent_kafka_addresses(self.listener_index))
     }

@@ -180,6 +180,7 @@ impl<'a> Handshake<'a> {
             cluster_id: broker.cluster_id(),
             batch_bytes_max: limits::BATCH_BYTES_MAX,
             feature_level: limits::FEATURE_LEVEL,
+            time_ms: self.gateway.0.env.now_ms(),
         };
         let mut broker = self.gateway.broker_for(self.caller.clone(), self.pools);
         // TLS accepts the certificate of a disabled user. Clients would retry if the connection were just closed.

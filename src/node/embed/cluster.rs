@@ -3,9 +3,9 @@
 use crate::{Node, NodeError};
 use futures_util::future::{join_all, select_all};
 use highwater_broker::config::{Config, Listener, ListenerKind};
-use highwater_client::{Client, ClientSet, ConnectError};
+use highwater_client::{Client, ClientSet, ConnectError, shut_down_all, shutdown_reserve};
 use highwater_protocol::{
-    limits,
+    clock, limits,
     tls::{Authority, FOR_DAYS_DEFAULT, TlsError},
     types::NodeId,
 };
@@ -15,6 +15,7 @@ use std::{
     io::{self, Write as _},
     net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 /// The cluster's name, which its certificates carry.
@@ -134,19 +135,40 @@ impl LocalCluster {
         select_all(self.nodes.iter().map(wait_for_failure)).await.0
     }
 
-    /// [Shuts down](Client::shutdown) the clients of the cluster and of its nodes, then stops all nodes. All
-    /// acknowledged records are on their disks.
+    /// [Shuts down](Client::shutdown_within) the clients of the cluster and of its nodes, then stops all nodes, and
+    /// returns within `timeout`. All acknowledged records are on their disks.
     ///
     /// # Errors
-    /// The error of the first node that failed, or else of the first client; all nodes are stopped regardless.
+    /// The same as for [`Node::shutdown_within`].
+    pub async fn shutdown_within(self, timeout: Duration) -> highwater_protocol::Result<()> {
+        let timeout = timeout.min(Duration::from_millis(limits::CLIENT_TIMEOUT_MS_MAX));
+        let deadline = clock::now() + timeout;
+        let clients = shut_down_all(self.open_clients(), timeout - shutdown_reserve(timeout)).await;
+
+        let stop = |_| {
+            let (nodes, clients) = (self.nodes.clone(), clients.clone());
+            async move { join_all(nodes.iter().map(|node| node.stop_by(deadline, clients.clone()))).await }
+        };
+        self.nodes[0].on_client_thread(stop).await.into_iter().collect()
+    }
+
+    /// Like [`shutdown_within`](Self::shutdown_within), with `node.drain_ms` (10 s by default) for the clients. It then
+    /// waits until the nodes have stopped.
+    ///
+    /// # Errors
+    /// The error of the first node that failed, or else that of the clients; all nodes are stopped regardless.
     pub async fn shutdown(self) -> Result<(), NodeError> {
-        let (clients, node_clients) =
-            tokio::join!(self.clients.shutdown(), join_all(self.nodes.iter().map(Node::shut_down_clients)));
-        let clients = clients.map_err(|error| NodeError::client_shutdown(&error));
+        let timeout = self.nodes.iter().map(Node::drain_time).max().unwrap_or_default();
+        let clients = shut_down_all(self.open_clients(), timeout).await;
 
         // Stopped together, the nodes hold no elections to replace each other.
         let nodes = join_all(self.nodes.iter().map(Node::stop)).await;
-        nodes.into_iter().chain([clients]).chain(node_clients).collect()
+        nodes.into_iter().chain([clients.map_err(|error| NodeError::client_shutdown(&error))]).collect()
+    }
+
+    fn open_clients(&self) -> Vec<Client> {
+        let sets = self.nodes.iter().map(|node| &*node.0.clients).chain([&self.clients]);
+        sets.flat_map(ClientSet::open_clients).collect()
     }
 }
 

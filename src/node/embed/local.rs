@@ -101,7 +101,10 @@ impl LocalNode for Node {
     fn client_builder<'a>(nodes: impl Iterator<Item = &'a Self>) -> Builder {
         let mut dialer = LocalDialer::new();
         let mut builder = Client::builder().name("in-process");
-        for node in nodes {
+        for (index, node) in nodes.enumerate() {
+            if let Some(thread) = (index == 0).then(|| node.client_thread()).flatten() {
+                builder = builder.host(thread);
+            }
             dialer = dialer.node(node);
             builder = builder.bootstrap(LocalDialer::address(node.id()));
         }

@@ -4,10 +4,9 @@
 //! - [`LocalCluster`] is a cluster in this process, its certificates and ports included.
 //! - [`Node::open`](crate::Node::open) starts one node, alone or as one of several, and
 //!   [`Node::client`](crate::Node::client) reaches its whole cluster without a listener.
-//! - [`Publisher`] is an actor that accepts [`Publish`] messages; [`deliver_to`] sends consumed records to any actor
-//!   that accepts [`Delivery`](highwater_client::Delivery) messages, and requests more when the actor has handled them.
-//!   [`work_for`] does the same with records of a work queue; there the handler's result decides whether a record has
-//!   succeeded or failed.
+//! - [`ActorPool`] runs actors that receive the records of a queue or a consumer group as [`Work`] messages, and
+//!   replaces those that fail.
+//! - [`Publisher`] publishes for an actor, in order and with back-pressure.
 //!
 //! A node that fails leaves the program alive. Await [`Node::failed`](crate::Node::failed) or
 //! [`LocalCluster::failed`] beside the program's own work.
@@ -18,5 +17,5 @@ mod cluster;
 mod local;
 
 pub use cluster::LocalCluster;
-pub use highwater_client::actors::{Publish, PublishError, Publisher, Work, deliver_to, work_for};
+pub use highwater_client::actors::{ActorPool, Publish, PublishError, Publisher, Work, deliver_to, work_for};
 pub use local::LocalDialer;

@@ -490,6 +490,10 @@ struct ClientHost {
 }
 
 impl Host for ClientHost {
+    fn kind(&self) -> highwater_client::HostKind {
+        highwater_client::HostKind::Simulated
+    }
+
     fn now_ms(&self) -> i64 {
         i64::try_from(self.env.now_ms()).unwrap_or(i64::MAX)
     }

@@ -20,6 +20,7 @@ use highwater_raft::testing::{
     network::{Hub, Timing},
 };
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tokio::{task::LocalSet, time::Instant};
 
 mod clocks;

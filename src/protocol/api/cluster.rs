@@ -37,6 +37,9 @@ pub struct Welcome {
     /// it does not know.
     #[serde(rename = "l", default, skip_serializing_if = "crate::types::is_zero")]
     pub feature_level: u32,
+    /// Wall clock of the node, in milliseconds since 1970; 0 before release 0.1.4.
+    #[serde(rename = "t", default, skip_serializing_if = "crate::types::is_zero")]
+    pub time_ms: u64,
 }
 
 /// Requests nodes, topics and leaders.
@@ -70,6 +73,9 @@ pub struct MetadataAnswer {
     /// Number of metadata and leader changes that this node has seen; the client sends it back as `last_change_count`.
     #[serde(rename = "c", default)]
     pub change_count: u64,
+    /// Whether this node reaches no majority of the nodes; never set before release 0.1.4.
+    #[serde(rename = "i", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated: bool,
 }
 
 /// Address of a node for clients.

@@ -80,6 +80,10 @@ pub struct AcquireOptions {
     /// Whether the push consumer has ended, so that its keys go to others.
     #[serde(rename = "e", default, skip_serializing_if = "is_default")]
     pub is_leaving: bool,
+    /// Whether the worker replies to requests, so that those past their `reply-deadline-ms` expire in its queue. Leaders
+    /// before release 0.1.4 ignore it.
+    #[serde(rename = "rp", default, skip_serializing_if = "is_default")]
+    pub is_responder: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -432,6 +436,9 @@ pub struct QueueDetails {
     /// Number of expired records that retention removed because the queue has the option `hold=off`.
     #[serde(rename = "x", default, skip_serializing_if = "crate::types::is_zero")]
     pub removed_by_retention: u64,
+    /// Whether the request of a worker is waiting for records; absent before release 0.1.4.
+    #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
+    pub has_waiting_workers: Option<bool>,
 }
 
 /// The records of one partition that a worker holds.

@@ -12,6 +12,8 @@ pub const REPLIES_SINCE: u32 = 3;
 pub const REPLY_TO_HEADER: &str = "reply-to";
 /// Header that identifies a request. The reply repeats it.
 pub const REPLY_ID_HEADER: &str = "reply-id";
+/// Header with the time at which a requester stops waiting, in milliseconds since 1970.
+pub const REPLY_DEADLINE_HEADER: &str = "reply-deadline-ms";
 /// Header of a reply that holds the reason why the request's handler failed.
 pub const REPLY_ERROR_HEADER: &str = "reply-error";
 

@@ -61,6 +61,8 @@ pub enum ErrorKind {
     Io,
     /// A bug, or a failure that no other kind describes.
     Internal,
+    /// No worker or consumer reads the topic of a request that requires one. The request was not sent.
+    NoResponders,
 }
 
 /// An error of any operation. Every other error type of Highwater converts into it with `?`.
@@ -121,6 +123,13 @@ impl Error {
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.0.cause = Some(Cause::Source(source.into().into()));
+        self
+    }
+
+    /// Sets the error that this one was converted from, and whose message it includes.
+    #[doc(hidden)]
+    pub fn with_original(mut self, original: Option<Arc<dyn StdError + Send + Sync>>) -> Self {
+        self.0.cause = original.map(Cause::Original);
         self
     }
 
@@ -229,7 +238,9 @@ pub fn maybe_done(class: impl Into<Class>, maybe_done: bool) -> Class {
 impl ErrorKind {
     fn reaction(self) -> Reaction {
         match self {
-            Self::Unreachable | Self::Unavailable | Self::TimedOut => Reaction::Retry { after_ms: 500 },
+            Self::Unreachable | Self::Unavailable | Self::TimedOut | Self::NoResponders => {
+                Reaction::Retry { after_ms: 500 }
+            }
             Self::Overloaded => Reaction::Retry { after_ms: 200 },
             Self::Offline => Reaction::Retry { after_ms: 10_000 },
             _ => Reaction::Reject,
@@ -256,6 +267,7 @@ impl ErrorKind {
             Self::Closed => "create a new one",
             Self::Unsupported => "use compatible client and broker versions",
             Self::Io => "check the path or address, and its permissions",
+            Self::NoResponders => "start a handler for the topic, then retry",
             Self::Internal => "report this as a bug, and include the node's logs",
         }
     }

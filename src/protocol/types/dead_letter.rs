@@ -38,6 +38,7 @@ pub fn remove_headers_of_delivery(headers: &mut Vec<RecordHeader>, protocol: Que
     headers.retain(|header| match header.name.as_str() {
         TARGET_QUEUE_HEADER => !obeys_target,
         EXPIRY_HEADER => !obeys_expiry,
+        crate::api::REPLY_DEADLINE_HEADER => protocol != QueueProtocol::Native,
         name => !is_routing_header(name),
     });
 }

@@ -3,9 +3,11 @@
 
 use serde::{Deserialize, Serialize};
 use std::{
+    any::Any,
     cmp::Ordering,
     fmt,
     hash::{Hash, Hasher},
+    panic::AssertUnwindSafe,
     str::FromStr,
     sync::Arc,
 };
@@ -87,19 +89,24 @@ fn check_name(kind: &'static str, name: &str) -> Result<(), NameError> {
 }
 
 /// Text of a name. It compares and hashes as a `str`, whichever variant holds it.
-#[derive(Clone, Eq)]
+#[derive(Clone)]
 enum Text {
     Constant(&'static str),
     /// Text on the heap. A thin pointer keeps a name at two machine words, which matters because each record has a
     /// name.
-    Shared(Arc<String>),
+    Shared(Arc<SharedText>),
+}
+
+struct SharedText {
+    text: Box<str>,
+    attachment: Option<AssertUnwindSafe<Arc<dyn Any + Send + Sync>>>,
 }
 
 impl Text {
     fn as_str(&self) -> &str {
         match self {
             Self::Constant(text) => text,
-            Self::Shared(text) => text,
+            Self::Shared(shared) => &shared.text,
         }
     }
 }
@@ -109,6 +116,8 @@ impl PartialEq for Text {
         self.as_str() == other.as_str()
     }
 }
+
+impl Eq for Text {}
 
 impl Ord for Text {
     fn cmp(&self, other: &Self) -> Ordering {
@@ -160,7 +169,7 @@ macro_rules! name {
             type Err = NameError;
             fn from_str(name: &str) -> Result<Self, NameError> {
                 check_name($what, name)?;
-                Ok(Self(Text::Shared(Arc::new(name.into()))))
+                Ok(Self(Text::Shared(Arc::new(SharedText { text: name.into(), attachment: None }))))
             }
         }
         impl TryFrom<String> for $name {
@@ -201,6 +210,21 @@ name!(
 );
 
 impl TopicName {
+    /// Returns an equal name that carries a value, as do its clones. This adds state to released structs whose fields
+    /// are all public.
+    #[doc(hidden)]
+    pub fn with_attachment(&self, value: Arc<dyn Any + Send + Sync>) -> Self {
+        let attachment = Some(AssertUnwindSafe(value));
+        Self(Text::Shared(Arc::new(SharedText { text: self.as_str().into(), attachment })))
+    }
+
+    /// Returns the value of [`with_attachment`](Self::with_attachment).
+    #[doc(hidden)]
+    pub fn attachment<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
+        let Text::Shared(shared) = &self.0 else { return None };
+        shared.attachment.as_ref()?.0.clone().downcast().ok()
+    }
+
     /// Whether clients cannot create a topic of this name: it begins with `__highwater`, or names an internal topic of
     /// Kafka such as `__consumer_offsets`.
     pub fn is_reserved(&self) -> bool {

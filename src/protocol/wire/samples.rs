@@ -73,13 +73,15 @@ pub fn samples() -> Vec<Message> {
     vec![
         not_leader_error().into(),
         Hello { version_min: 1, version_max: 2, client_name: "test".into() }.into(),
-        Welcome { version: 1, node: NodeId(2), cluster_id: 1 << 60, batch_bytes_max: 1 << 20, feature_level: 0 }.into(),
+        Welcome { version: 1, node: NodeId(2), cluster_id: 1 << 60, batch_bytes_max: 1 << 20, ..Welcome::default() }
+            .into(),
         Metadata { topics: Some(vec![name()]), wait_ms: 750, last_change_count: 12 }.into(),
         MetadataAnswer {
             version: 12,
             nodes: vec![NodeAddress { node: NodeId(1), address: "host:7420".into() }],
             topics: vec![topic],
             change_count: 40,
+            is_isolated: false,
         }
         .into(),
         Produce { topic: TOPIC, partition: 3, ack: AckLevel::Leader, timeout_ms: 500 }.into(),

@@ -43,8 +43,8 @@ pub async fn group(client: Client) -> Result<()> {
 
 pub async fn push(client: Client) -> Result<()> {
     // job: push
-    let mut orders = client.consumer().join("billing".parse()?, [ORDERS]).await?;
-    orders.handle(Credit::records(10), async |order| Ok(bill(&order).await?)).await?;
+    let orders = client.consumer().join("billing".parse()?, [ORDERS]).await?;
+    orders.process(Credit::records(10), async |order| Ok(bill(&order).await?)).await?;
     // end
     Ok(())
 }

@@ -26,7 +26,7 @@ fn example_of_request_receives_the_reply_of_a_worker() {
         let client = cluster.client().await;
         client.admin().ensure_topic(NewTopic::new(WORDS)).await.unwrap();
         client.admin().ensure_queue(NewQueue::new(SHOUT, [WORDS])).await.unwrap();
-        tokio::spawn(client.worker(SHOUT).serve(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
+        tokio::spawn(client.worker(SHOUT).respond(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
 
         let reply = client.request(Record::new(WORDS, "hello")).timeout(Duration::from_secs(5)).await.unwrap();
         assert_eq!(reply.text().unwrap(), "HELLO");

@@ -2,13 +2,16 @@
 
 use super::{TIMEOUT, TestCluster};
 use futures_util::future::join_all;
-use highwater_client::{Client, Delivery, Failure, Job, Jobs, NewQueue, NewTopic, Record, Reply, consumer::Credit};
+use highwater_client::{
+    Client, Delivery, Failure, Host, Job, Jobs, NewQueue, NewTopic, Record, Reply, Work, consumer::Credit,
+};
+use highwater_node::embed::LocalDialer;
 use highwater_protocol::{
     ErrorKind, Result,
     api::{ErrorCode, REPLY_ID_HEADER, REPLY_TO_HEADER, ReplyAddress},
     types::{GroupName, NodeId, Position, TopicName},
 };
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tokio::{
     task::{JoinHandle, spawn_local},
     time::{Instant, sleep, timeout},
@@ -238,5 +241,125 @@ fn clients_of_embedded_nodes_exchange_replies_with_all_their_fields() {
             assert_eq!((&reply.key, &reply.value, &reply.headers), (&expected.key, &None, &expected.headers));
             assert_eq!((reply.timestamp, reply.partition, reply.offset), (7, 1, offset));
         }
+    });
+}
+
+/// Starts a handler in one of six ways. It takes 100 ms for each request.
+async fn start_slow_handler(client: &Client, way: u32) -> JoinHandle<Result<()>> {
+    async fn slow(word: Delivery) -> Result<Reply, Failure> {
+        sleep(Duration::from_millis(100)).await;
+        shout(word).await
+    }
+
+    let join = client.consumer().join("readers".parse().unwrap(), [WORDS]);
+    let own = client.clone();
+    let reply = async move |word: Work| Ok(own.reply(&word, slow(word.0.clone()).await?).await?);
+    match way {
+        0 => tokio::spawn(client.worker(SHOUT).serve(slow)),
+        1 => tokio::spawn(client.worker(SHOUT).respond(async |word| Ok(slow(word.0).await?))),
+        2 => tokio::spawn(async move { join.await?.serve(Credit::default(), slow).await }),
+        3 => tokio::spawn(join.await.unwrap().respond(Credit::default(), async |word| Ok(slow(word.0).await?))),
+        4 => tokio::spawn(client.worker(SHOUT).skip_abandoned_requests().process(reply)),
+        _ => tokio::spawn(join.await.unwrap().skip_abandoned_requests().process(Credit::default(), reply)),
+    }
+}
+
+#[test]
+fn requests_whose_callers_have_timed_out_do_not_delay_a_new_one() {
+    for way in 0..6 {
+        TestCluster::builder().nodes(1).run(async |cluster| {
+            let (client, handler) = setup(&cluster).await;
+            let request =
+                |client: &Client| client.request(Record::new(WORDS, "a").partition(0)).timeout(Duration::from_secs(2));
+            let gone = cluster.client().await;
+            assert!(join_all((0..200).map(|_| request(&gone).into_future())).await.iter().all(Result::is_err));
+            gone.close();
+
+            let _handler = start_slow_handler(&handler, way).await;
+            assert_eq!(request(&client).await.unwrap().text().unwrap(), "A");
+
+            // Readers that do not reply still get them.
+            let audit = GroupName::from_static("audit");
+            handler.admin().ensure_queue(NewQueue::new(audit.clone(), [WORDS])).await.unwrap();
+            assert_eq!(handler.worker(audit).jobs().await.unwrap().next().await.unwrap().unwrap().record.offset, 0);
+            let mut archive = handler.consumer().join("archive".parse().unwrap(), [WORDS]).await.unwrap();
+            assert_eq!(archive.recv().await.unwrap().offset, 0);
+        });
+    }
+}
+
+/// A host whose wall clock is wrong by this many milliseconds.
+struct SkewedHost(Arc<dyn Host>, i64);
+
+impl Host for SkewedHost {
+    fn now_ms(&self) -> i64 {
+        self.0.now_ms() + self.1
+    }
+
+    fn random_u64(&self) -> u64 {
+        self.0.random_u64()
+    }
+
+    fn spawn(&self, task: futures_util::future::BoxFuture<'static, ()>) {
+        self.0.spawn(task);
+    }
+}
+
+#[test]
+fn wrong_clocks_of_requester_and_handler_expire_no_request() {
+    for way in [0, 2] {
+        TestCluster::builder().nodes(1).run(async |cluster| {
+            setup(&cluster).await;
+            let connect = async |skew_ms| {
+                let dialer = LocalDialer::new().node(&cluster.node(NodeId(1)).unwrap());
+                let builder = Client::builder().bootstrap(LocalDialer::address(NodeId(1))).dialer(Arc::new(dialer));
+                builder.host(Arc::new(SkewedHost(cluster.client_host(), skew_ms))).connect().await.unwrap()
+            };
+
+            let _handler = start_slow_handler(&connect(3_600_000).await, way).await;
+            assert_eq!(ask(&connect(-3_600_000).await, "a").await.unwrap(), "A");
+        });
+    }
+}
+
+#[test]
+fn request_that_requires_a_responder_fails_quickly_and_unsent_while_there_is_none() {
+    for (way, group) in [(1, SHOUT), (3, GroupName::from_static("readers"))] {
+        TestCluster::builder().nodes(1).run(async |cluster| {
+            let (client, handler) = setup(&cluster).await;
+            let request =
+                || client.request(Record::new(WORDS, "a").partition(0)).require_responder(group.clone()).into_future();
+
+            let started = Instant::now();
+            for error in join_all((0..50).map(|_| request())).await.into_iter().map(Result::unwrap_err) {
+                assert_eq!((error.kind(), error.maybe_done()), (ErrorKind::NoResponders, false));
+            }
+            assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+
+            let handler = start_slow_handler(&handler, way).await;
+            for offset in 0..20 {
+                assert_eq!(request().await.unwrap().offset, offset);
+            }
+            handler.abort();
+            sleep(Duration::from_secs(2)).await;
+            assert_eq!(request().await.unwrap_err().kind(), ErrorKind::NoResponders);
+        });
+    }
+}
+
+#[test]
+fn handler_that_hangs_is_dropped_when_its_requester_has_timed_out() {
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let (client, handler) = setup(&cluster).await;
+        spawn_handler(handler.worker(SHOUT).respond(async |word| match word.text()? {
+            "hang" => std::future::pending().await,
+            _ => Ok(shout(word.0).await?),
+        }));
+
+        assert_eq!(ask(&client, "hang").await.unwrap_err().kind(), ErrorKind::TimedOut);
+        assert_eq!(ask(&client, "a").await.unwrap(), "A");
+        sleep(Duration::from_secs(1)).await;
+        let partitions = client.admin().describe_queue(&SHOUT, &[WORDS], None).await.unwrap();
+        assert_eq!(partitions.iter().map(|partition| partition.state.expired).sum::<u64>(), 1);
     });
 }

@@ -192,6 +192,7 @@ impl Acquisition {
             discards_unmatched,
             consumer,
             is_leaving: _,
+            is_responder,
         } = &acquire.options;
         if *lease_ms != 0 && !(QUEUE_LEASE_MS_MIN..=QUEUE_LEASE_MS_MAX).contains(lease_ms) {
             let message = format!("invalid lease duration {lease_ms} ms: use a duration between 1s and 12h");
@@ -228,6 +229,7 @@ impl Acquisition {
             rules: RecordRules {
                 worker_filter,
                 discarding_filter,
+                is_responder: *is_responder,
                 ..RecordRules::new(acquire.group.clone(), QueueProtocol::Native)
             },
             records_left: u64::from(acquire.records_max).min(limits::QUEUE_SETTLED_MAX as u64),

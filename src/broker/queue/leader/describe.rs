@@ -46,6 +46,7 @@ impl Queue {
             filtered: counts.filtered,
             removed_by_retention: counts.removed_by_retention,
             workers: self.workers(turn.now),
+            has_waiting_workers: Some(!self.watches.is_empty()),
             pauses: forwarding_error.into_iter().chain(self.pauses(cursor, turn)).collect(),
             matching: request.filter.as_ref().and_then(|filter| self.backlog.count_matching(
                 cursor,

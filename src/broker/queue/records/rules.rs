@@ -1,7 +1,7 @@
 //! What a record's key and headers mean to a queue: expiry, priority, addressee and filters.
 
 use highwater_protocol::{
-    api::EXPIRY_HEADER,
+    api::{EXPIRY_HEADER, REPLY_DEADLINE_HEADER},
     batch::{EncodedRecord, EncodedRecords, RecordHeader},
     filter::{Filter, jms::header::ENVELOPE},
     types::{
@@ -22,13 +22,23 @@ pub(crate) struct RecordRules {
     pub(crate) discarding_filter: Option<Filter>,
     /// Whether the queue also delivers the records of open and aborted transactions.
     pub(crate) reads_uncommitted: bool,
+    /// Whether a request expires when its requester stops waiting.
+    pub(crate) is_responder: bool,
 }
 
 impl RecordRules {
     /// Returns the rules of a queue without filters.
     pub(crate) fn new(group: GroupName, protocol: QueueProtocol) -> Self {
         let (queue_filter, worker_filter, discarding_filter) = (None, None, None);
-        Self { group, protocol, queue_filter, worker_filter, discarding_filter, reads_uncommitted: false }
+        Self {
+            group,
+            protocol,
+            queue_filter,
+            worker_filter,
+            discarding_filter,
+            reads_uncommitted: false,
+            is_responder: false,
+        }
     }
 }
 
@@ -64,6 +74,7 @@ pub(super) struct Classifier<'a> {
     queue_filter: Option<&'a Filter>,
     worker_filter: Option<&'a Filter>,
     discarding_filter: Option<&'a Filter>,
+    is_responder: bool,
     now_ms: u64,
     /// A buffer for the headers that filters read.
     headers: Vec<RecordHeader>,
@@ -93,6 +104,7 @@ impl<'a> Classifier<'a> {
             queue_filter: rules.queue_filter.as_ref(),
             worker_filter: rules.worker_filter.as_ref(),
             discarding_filter: rules.discarding_filter.as_ref(),
+            is_responder: rules.is_responder,
             now_ms,
             headers: Vec::new(),
             previous_headers: Vec::new(),
@@ -123,7 +135,7 @@ impl<'a> Classifier<'a> {
         let mut replay_target = None;
         let mut is_jms_message = false;
         for (name, value) in record.headers() {
-            if name == EXPIRY_HEADER.as_bytes() {
+            if name == EXPIRY_HEADER.as_bytes() || self.is_responder && name == REPLY_DEADLINE_HEADER.as_bytes() {
                 expiry = value;
             } else if name == PRIORITY_HEADER.as_bytes() {
                 priority = value;

@@ -70,6 +70,7 @@ fn batch_with_headers(records: &[&[(&str, &str)]]) -> Batch {
 
 fn rules() -> RecordRules {
     RecordRules {
+        is_responder: false,
         protocol: highwater_protocol::types::QueueProtocol::Native,
         group: "workers".parse().unwrap(),
         queue_filter: None,

@@ -180,7 +180,11 @@ impl PartitionCursors {
                 || cursor.announced != Announced::Nothing;
             cursor.revoked_at.is_some_and(|since| !is_in_use || is_overdue(since))
         };
-        self.by_partition.iter().filter(|(_, cursor)| is_releasable(cursor)).map(|(partition, _)| *partition).collect()
+        let releasable = self.by_partition.iter().filter(|(_, cursor)| is_releasable(cursor));
+        releasable
+            .map(|(partition, _)| *partition)
+            .filter(|partition| !self.being_handled.contains_key(partition))
+            .collect()
     }
 
     /// Whether a revoked partition is waiting for the application to finish its records.

@@ -67,6 +67,11 @@ pub(in crate::consumer) struct Claims {
 }
 
 impl Claims {
+    /// Returns the partition and the id of the first claim.
+    pub(in crate::consumer) fn first(&self) -> (TopicPartition, u64) {
+        (self.claims[0].partition, self.claims[0].id)
+    }
+
     pub(in crate::consumer) fn is_settled(&self) -> bool {
         self.claims.iter().all(|claim| claim.indexes.is_empty())
     }
@@ -152,9 +157,12 @@ impl PartitionCursors {
         for partition in std::mem::take(&mut self.with_returned) {
             let Some(cursor) = self.by_partition.get_mut(&partition) else { continue };
             let start = deliveries.len();
-            if !cursor.paused && cursor.revoked_at.is_none() && cursor.is_committable() {
+            let is_held = cursor.paused || self.being_handled.contains_key(&partition);
+            if !is_held && cursor.revoked_at.is_none() && cursor.is_committable() {
                 let returned = std::iter::from_fn(|| cursor.unfinished.returned.pop_first());
-                deliveries.extend(returned.take(max - start).map(|(_, record)| record));
+                let wanted =
+                    returned.map(|(_, record)| record).filter(|record| !record.is_abandoned(self.responder_clock_ms));
+                deliveries.extend(wanted.take(max - start));
             }
 
             if !cursor.unfinished.returned.is_empty() {

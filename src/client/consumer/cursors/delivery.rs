@@ -22,6 +22,11 @@ impl PartitionCursors {
     ) -> (Vec<Delivery>, Option<ConsumeError>) {
         let mut deliveries = Vec::new();
         while let Some(partition) = self.ready.pop_front() {
+            if let Some(has_missed_turn) = self.being_handled.get_mut(&partition) {
+                *has_missed_turn = true;
+                continue;
+            }
+
             let start = deliveries.len();
             let failure = self.take_from_partition(partition, max, &mut deliveries);
             on_run(self, partition, &deliveries, start);
@@ -68,19 +73,12 @@ impl PartitionCursors {
                         continue;
                     }
 
-                    let redelivered = record.offset < cursor.redelivered_below;
-                    deliveries.push(Delivery {
-                        topic: cursor.topic.clone(),
-                        partition: partition.partition,
-                        offset: record.offset,
-                        timestamp: record.timestamp,
-                        key: record.key,
-                        value: record.value,
-                        headers: record.headers,
-                        leader_epoch: batch.leader_epoch,
-                        attempt: if redelivered { cursor.attempts.max(1) + 1 } else { 1 },
-                        redelivered,
-                    });
+                    let attempt = if record.offset < cursor.redelivered_below { cursor.attempts.max(1) + 1 } else { 1 };
+                    let epoch = batch.leader_epoch;
+                    let record = Delivery::from_stored(&cursor.topic, partition.partition, record, epoch, attempt);
+                    if !record.is_abandoned(self.responder_clock_ms) {
+                        deliveries.push(record);
+                    }
                 }
                 Some(Err(error)) => return self.fail_damaged(partition, &error),
                 Some(Ok(_)) | None => {

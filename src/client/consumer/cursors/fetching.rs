@@ -28,7 +28,8 @@ impl PartitionCursors {
     /// fetched.
     pub(in crate::consumer) fn due_fetches(&self, now: Instant) -> (Vec<FetchTarget>, Option<Instant>) {
         self.due_fetch_targets(now, |cursor| {
-            cursor.state == CursorState::Active && !cursor.paused && cursor.revoked_at.is_none()
+            let has_enough = self.is_concurrent && cursor.batches.len() > 1;
+            cursor.state == CursorState::Active && !cursor.paused && cursor.revoked_at.is_none() && !has_enough
         })
     }
 

@@ -28,6 +28,7 @@ mod changes;
 mod claims;
 mod delivery;
 mod fetching;
+mod handling;
 
 pub(super) use assignment::StartPosition;
 pub(super) use changes::Change;
@@ -259,12 +260,18 @@ pub(super) struct PartitionCursors {
     former_delivered_offsets: BTreeMap<TopicPartition, u64>,
     /// Partitions that may have records which the application has returned.
     with_returned: BTreeSet<TopicPartition>,
+    /// Partitions of which a handler has a record, each with whether it was taken out of `ready` meanwhile.
+    being_handled: BTreeMap<TopicPartition, bool>,
     /// Partitions that were taken from the application, which has not been told yet.
     lost: Vec<(TopicName, u32)>,
     /// Whether the assignment may differ from what the application was told.
     may_have_changes: bool,
     /// Whether the client is shutting down, so that a `GroupConsumer` or a listener gets no more records.
     pub(super) is_draining: bool,
+    /// Whether partitions are handled concurrently, so that none may fill the buffer.
+    pub(super) is_concurrent: bool,
+    /// The current time, if this consumer skips abandoned requests.
+    pub(super) responder_clock_ms: Option<i64>,
 }
 
 impl PartitionCursors {
@@ -281,9 +288,12 @@ impl PartitionCursors {
             delivered_credit: CreditBySubscription::new(),
             former_delivered_offsets: BTreeMap::new(),
             with_returned: BTreeSet::new(),
+            being_handled: BTreeMap::new(),
             lost: Vec::new(),
             may_have_changes: false,
             is_draining: false,
+            is_concurrent: false,
+            responder_clock_ms: None,
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod batch;
 mod event;
+pub(super) mod handlers;
 mod staged;
 
 pub use batch::{Batch, Received};
@@ -16,19 +17,20 @@ use super::{
     cursors::{Claims, CommitScope},
 };
 use crate::{
-    ClientState, ConsumeError, Delivery, Failure,
+    ClientState, ConsumeError, Unfinished,
     connection::pool::lock,
     shutdown::{Component, Phase},
 };
-use futures_util::future::BoxFuture;
+use futures_util::{Stream, future::BoxFuture};
 use highwater_protocol::{
-    Error, ErrorKind, Result,
+    ErrorKind, Result,
     types::{Generation, MemberId, Position, TopicName},
 };
 use parking_lot::Mutex;
 use std::{
     fmt,
     future::poll_fn,
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll},
 };
@@ -61,9 +63,9 @@ const CREDIT_STEPS: u32 = 16;
 /// | Method | Delivers |
 /// |---|---|
 /// | [`batch`](Self::batch) | The records that are available |
-/// | [`recv`](Self::recv) | One record, which can move to a task of its own |
+/// | [`recv`](Self::recv), or as a [`Stream`] | One record, which can move to a task of its own |
 /// | [`event`](Self::event) | Batches, and changes of the assignment |
-/// | [`handle`](Self::handle) | Records that brokers push to a handler, within a credit |
+/// | [`process`](Self::process) | Records that brokers push to a handler, within a credit |
 ///
 /// Keep calling one of them: partitions move to other members only then, and a member that neither reads nor finishes
 /// records for [`process_time_max`](super::Builder::process_time_max) leaves the group until it reads again.
@@ -72,13 +74,25 @@ pub struct GroupConsumer {
     consumer: Consumer,
     /// Number of handled records whose credit is freed together; absent before the first read.
     credit_step: Option<u32>,
+    has_stream_ended: bool,
     _drain: Arc<Drain>,
 }
 
 impl GroupConsumer {
     pub(super) fn new(consumer: Consumer) -> Self {
         let drain = Drain::register(&consumer.shared);
-        Self { consumer, credit_step: None, _drain: drain }
+        Self { consumer, credit_step: None, has_stream_ended: false, _drain: drain }
+    }
+
+    /// Skips [requests](crate::Client::request) whose requesters have timed out, and counts them as done, for handlers
+    /// that call [`Client::reply`](crate::Client::reply). [`respond`](Self::respond) does this by itself.
+    pub fn skip_abandoned_requests(self) -> Self {
+        self.become_responder();
+        self
+    }
+
+    pub(crate) fn become_responder(&self) {
+        lock(&self.consumer.shared.cursors).responder_clock_ms = Some(0);
     }
 
     pub(crate) fn client(&self) -> &Arc<ClientState> {
@@ -131,42 +145,6 @@ impl GroupConsumer {
         poll_fn(|cx| self.poll_event(cx, max)).await
     }
 
-    /// Has brokers push records, and calls `handler` for one at a time, in this task. `Ok` marks the record as done.
-    /// `credit` limits the records that are sent ahead of the handler; it also applies to later reads.
-    ///
-    /// ```no_run
-    /// # use {highwater_client::{consumer::Credit, *}, highwater_protocol::{Result, types::*}};
-    /// # async fn bill(_: &Delivery) -> Result<()> { Ok(()) }
-    /// # async fn run(mut orders: GroupConsumer) -> Result<()> {
-    /// orders.handle(Credit::records(10), async |order| Ok(bill(&order).await?)).await
-    /// # }
-    /// ```
-    /// The handler may borrow from its environment, also inside `tokio::spawn`. To change state across an `await`, loop
-    /// over [`recv`](Self::recv) instead. If the future is dropped or the handler panics, the record in progress is
-    /// delivered again.
-    ///
-    /// # Errors
-    /// Runs until an error occurs: one of [`batch`](Self::batch), or [`ErrorKind::Handler`] for any [`Failure`] of the
-    /// handler. That record is not done, and is the next to be delivered.
-    pub async fn handle<F, R>(&mut self, credit: Credit, mut handler: F) -> Result<()>
-    where
-        // With `AsyncFnMut`, the compiler could not prove that this future is `Send` for a closure that borrows.
-        F: FnMut(Delivery) -> R,
-        R: Future<Output = Result<(), Failure>>,
-    {
-        self.consumer.shared.start_listening(credit);
-        self.credit_step = Some(credit.records / CREDIT_STEPS);
-        loop {
-            let record = self.recv().await?;
-            if let Err(failure) = handler(Delivery::clone(&record)).await {
-                let Delivery { topic, partition, offset, .. } = &*record;
-                let message = format!("failed to handle {topic}/{partition} at offset {offset}: {failure}");
-                return Err(Error::new(ErrorKind::Handler, message));
-            }
-            record.done();
-        }
-    }
-
     fn poll_batch(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Batch>> {
         loop {
             match std::task::ready!(self.poll_event(cx, max))? {
@@ -181,6 +159,7 @@ impl GroupConsumer {
     fn poll_event(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Event>> {
         // An application that drops a record and reads it again never waits, and must not starve the heartbeats.
         let budget = std::task::ready!(tokio::task::coop::poll_proceed(cx));
+        std::task::ready!(self.consumer.reads.poll_proceed(cx));
         let shared = &self.consumer.shared;
         shared.record_activity();
         let credit_step = *self.credit_step.get_or_insert_with(|| {
@@ -207,8 +186,6 @@ impl GroupConsumer {
 
         let event = match polled {
             Poll::Ready(Ok(records)) => {
-                // Other records are bounded by the buffer. Yielding between them would split the credit into more
-                // grants, and a broker sends a stored batch again for each grant.
                 if records[0].redelivered {
                     budget.made_progress();
                 }
@@ -220,7 +197,10 @@ impl GroupConsumer {
             // After a session timeout the cursors were not consulted, and may report lost partitions.
             Poll::Pending => match change.or_else(|| lock(&shared.cursors).next_change()) {
                 Some(change) => Ok(Event::from_change(change, shared)),
-                None => return Poll::Pending,
+                None => {
+                    self.consumer.reads.end();
+                    return Poll::Pending;
+                }
             },
         };
         Poll::Ready(event)
@@ -302,6 +282,25 @@ impl GroupConsumer {
     }
 }
 
+/// The records of [`recv`](GroupConsumer::recv), until the client is closed. Only those that are marked as done are
+/// committed, so adaptors that read ahead or run concurrently lose nothing.
+impl Stream for GroupConsumer {
+    type Item = Result<Received>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.has_stream_ended {
+            return Poll::Ready(None);
+        }
+
+        let result = std::task::ready!(self.poll_batch(cx, 1)).map(Received);
+        // The failure of an embedded node is the last item.
+        self.has_stream_ended = result.is_err() && self.consumer.shared.is_closed();
+        let is_plain_close = self.client().cluster.node_failure().is_none()
+            && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Closed);
+        Poll::Ready((!is_plain_close).then_some(result))
+    }
+}
+
 impl fmt::Debug for GroupConsumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("GroupConsumer").field(&self.consumer).finish()
@@ -333,6 +332,10 @@ impl Component for Drain {
                 settled.await;
             }
         })
+    }
+
+    fn abandon(&self, unfinished: &mut Unfinished) {
+        unfinished.running.extend(lock(&self.0.cursors).records_in_progress());
     }
 }
 

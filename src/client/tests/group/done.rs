@@ -461,17 +461,8 @@ async fn discarded_consumers_listeners_and_records_cause_compiler_warnings() {
     fixture.join("member-1: 0").await;
 }
 
-/// Stream adaptors read ahead, so they could not know which records are done.
 #[test]
-fn group_consumer_is_no_stream_and_its_records_can_move_between_tasks() {
-    // For a stream both implementations would apply, and the call would be ambiguous.
-    trait NoStream<Choice> {
-        fn check() {}
-    }
-    impl<T> NoStream<()> for T {}
-    impl<T: futures_util::Stream> NoStream<u8> for T {}
-    <GroupConsumer as NoStream<_>>::check();
-
+fn group_consumer_and_its_records_can_move_between_tasks() {
     fn assert_portable<T: Send + Sync + 'static>() {}
     assert_portable::<(GroupConsumer, Batch, Received, Event)>();
 }

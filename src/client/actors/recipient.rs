@@ -1,11 +1,12 @@
-//! Delivery of a consumer's or a worker's records to an actor.
+//! Delivery of a consumer's or a worker's records to an actor that the application has started.
 //!
 //! **Invariant:** a record is done only when the actor has responded with `Ok`. An actor that stops or panics drops its
 //! messages without a response, and those records are delivered again.
 
 use crate::{
-    Consumer, Delivery, Failure, GroupConsumer, WorkError, Worker,
-    consumer::{Credit, Listener, Listening},
+    ConsumeError, Consumer, Delivery, Failure, GroupConsumer, Work, WorkError, Worker,
+    consumer::{Credit, Listener, Listening, OnFailure},
+    runner::{Intake, OnCancel, Spawner},
 };
 use actix::{Message, Recipient};
 use futures_util::future::BoxFuture;
@@ -33,12 +34,6 @@ impl Message for Delivery {
     type Result = ();
 }
 
-/// A record of a work queue or a consumer group, sent to an actor by [`Worker::deliver_to`] or
-/// [`GroupConsumer::deliver_to`]. It is done when the handler's result is `Ok`; for an asynchronous handler, that is
-/// the result of its future.
-#[derive(Clone, Debug)]
-pub struct Work(pub Delivery);
-
 impl Message for Work {
     type Result = Result<(), Failure>;
 }
@@ -47,65 +42,71 @@ impl GroupConsumer {
     /// Sends the records to an actor, one at a time and in order, and commits those that it has handled. `credit`
     /// limits the records that brokers send ahead of the actor.
     ///
-    /// ```no_run
-    /// # use actix::prelude::*;
-    /// # use {highwater_client::{actors::Work, consumer::Credit, *}, highwater_protocol::{Result, types::*}};
-    /// struct Billing;
-    /// # impl Actor for Billing { type Context = Context<Self>; }
-    ///
-    /// impl Handler<Work> for Billing {
-    ///     type Result = Result<(), Failure>;
-    ///
-    ///     fn handle(&mut self, Work(order): Work, _: &mut Context<Self>) -> Self::Result {
-    ///         println!("billing order {}", order.offset);
-    ///         Ok(())
-    ///     }
-    /// }
-    ///
-    /// # async fn run(client: Client, billing: GroupName, orders: TopicName) -> Result<()> {
-    /// let orders = client.consumer().join(billing, [orders]).await?;
-    /// orders.deliver_to(Credit::records(10), Billing.start().recipient()).await
-    /// # }
-    /// ```
+    /// [`deliver_to_pool`](Self::deliver_to_pool) supersedes this: it replaces an actor that panics, and can stop one
+    /// that hangs.
     ///
     /// If the actor drops a record and lives on, as after a restart by its `Supervisor`, it gets the record again after
-    /// a delay that grows to 5 s. When this future ends or is dropped, the consumer leaves its group, and other members
-    /// continue with the first record that is not done.
+    /// a delay that grows to 5 s. When this future ends or is dropped, the consumer leaves its group once the actor has
+    /// responded, and other members continue with the first record that is not done.
     ///
     /// # Errors
     /// Runs until an error occurs: one of [`handle`](Self::handle), or [`ErrorKind::Closed`] when the actor has
     /// stopped.
     pub async fn deliver_to(mut self, credit: Credit, recipient: Recipient<Work>) -> Result<()> {
-        let result = tokio::select! {
-            biased;
-            result = self.handle(credit, |record| send_until_handled(&recipient, record)) => result,
-            () = wait_until_stopped(&recipient) => Err(actor_stopped()),
+        self.start_push(credit);
+        let start_loop = |intake: &Arc<Intake>| {
+            let handle = intake.add_loop();
+            intake.client().host.spawn(Box::pin(async move { deliver_in_order(&handle, &recipient).await }));
+            Ok(())
         };
-
-        // The first error is the one to report.
-        let _ = self.close().await;
-        result
+        self.run_intake(OnFailure::End, start_loop).await.and(Err(ConsumeError::Closed.into()))
     }
 }
 
-/// Sends a record until the actor responds; for a stopped actor, that is never.
-async fn send_until_handled(recipient: &Recipient<Work>, record: Delivery) -> Result<(), Failure> {
+async fn deliver_in_order(intake: &Intake, recipient: &Recipient<Work>) {
+    loop {
+        let next = tokio::select! {
+            biased;
+            next = intake.next() => next,
+            () = wait_until_stopped(recipient) => return intake.end(Err(actor_stopped())),
+        };
+        let Some((attempt, work)) = next else { return };
+        attempt.run(OnCancel::Wait, send_until_handled(intake, recipient, work)).await;
+        attempt.finish().await;
+    }
+}
+
+/// Sends a record until the actor responds or has stopped.
+async fn send_until_handled(intake: &Intake, recipient: &Recipient<Work>, mut work: Work) -> Result<(), Failure> {
     let mut backoff = RESEND_BACKOFF;
-    for drops in 0.. {
-        let attempt = record.attempt.saturating_add(drops);
-        let work = Work(Delivery { attempt, redelivered: record.redelivered || drops > 0, ..record.clone() });
-        if let Ok(result) = recipient.send(work).await {
+    loop {
+        if let Some(result) = request(recipient, work.clone()).await {
             return result;
         }
 
-        tokio::time::sleep(backoff.next_delay()).await;
+        let has_ended = tokio::time::timeout(backoff.next_delay(), intake.ended()).await.is_ok();
         if !recipient.connected() {
-            break;
+            intake.end(Err(actor_stopped()));
         }
-        let Delivery { topic, partition, offset, .. } = &record;
+        if has_ended || !recipient.connected() || work.is_cancelled() {
+            return Err(Failure::interrupted());
+        }
+
+        let Delivery { topic, partition, offset, attempt, redelivered, .. } = &mut work.0;
         tracing::warn!(%topic, partition, offset, "actor dropped a record without a response; sending it again");
+        (*attempt, *redelivered) = (attempt.saturating_add(1), true);
     }
-    std::future::pending().await
+}
+
+/// Waits until the actor has responded or dropped the message. A handler's future may outlive its actor.
+async fn request(recipient: &Recipient<Work>, work: Work) -> Option<Result<(), Failure>> {
+    // The first message of a new sender enters even a full mailbox at once.
+    let response = recipient.clone().send(work);
+    match recipient.connected() {
+        true => response.await.ok(),
+        // A message that enters the mailbox while the actor is stopping on another thread may never be dropped.
+        false => tokio::time::timeout(STOP_CHECK_INTERVAL, response).await.ok()?.ok(),
+    }
 }
 
 async fn wait_until_stopped(recipient: &Recipient<Work>) {
@@ -121,7 +122,10 @@ fn actor_stopped() -> Error {
 
 impl Worker {
     /// Sends the records to an actor, as many at a time as the [concurrency](Self::concurrency). The handler's result
-    /// settles each record as in [`run`](Self::run).
+    /// settles each record as in [`process`](Self::process).
+    ///
+    /// [`deliver_to_pool`](Self::deliver_to_pool) supersedes this. Here a panic may end the actor and this call, a time
+    /// limit includes the wait in the mailbox, and only the actor itself can stop [cancelled](Work#cancellation) work.
     ///
     /// Records that the actor drops, because it stops, restarts or panics, return to the queue without using up an
     /// attempt. Only the oldest of them counts as failed, and only if it was a redelivery, so that a record which
@@ -140,7 +144,7 @@ impl Worker {
 /// Sends a worker's records to an actor, as many at a time as the worker's concurrency. Runs until the worker fails,
 /// the actor stops ([`WorkError::Closed`]) or the future is dropped.
 ///
-/// Superseded by [`Worker::deliver_to`], which returns [`Error`].
+/// Superseded by [`Worker::deliver_to_pool`].
 pub async fn work_for(worker: Worker, recipient: Recipient<Work>) -> Result<(), WorkError> {
     let actor = Arc::new(WorkerActor {
         recipient,
@@ -150,11 +154,12 @@ pub async fn work_for(worker: Worker, recipient: Recipient<Work>) -> Result<(), 
     });
 
     let sender = actor.clone();
+    let spawner = Spawner::Host(worker.inner.host.clone());
     tokio::select! {
         biased;
         () = actor.stopped.notified() => Err(WorkError::Closed),
         () = wait_until_stopped(&actor.recipient) => Err(WorkError::Closed),
-        result = worker.run(move |record| sender.clone().send(record)) => result,
+        result = worker.run_tasks(spawner, OnCancel::Wait, move |record| sender.clone().send(record)) => result,
     }
 }
 
@@ -174,7 +179,7 @@ impl WorkerActor {
     async fn send(self: Arc<Self>, record: Delivery) -> Result<(), Failure> {
         let number = self.sent_count.fetch_add(1, Relaxed);
         let may_count = record.redelivered && self.recipient.connected();
-        if let Some(result) = self.request(record).await {
+        if let Some(result) = request(&self.recipient, Work(record)).await {
             return result;
         }
 
@@ -187,15 +192,6 @@ impl WorkerActor {
         match may_count && dropped.is_oldest() {
             true => Err(Failure::again("the actor stopped or panicked before it had handled the record")),
             false => Err(Failure::interrupted()),
-        }
-    }
-
-    async fn request(&self, record: Delivery) -> Option<Result<(), Failure>> {
-        tokio::select! {
-            biased;
-            response = self.recipient.send(Work(record)) => response.ok(),
-            // A message that enters the mailbox while the actor is stopping on another thread may never be dropped.
-            () = wait_until_stopped(&self.recipient) => None,
         }
     }
 }
@@ -242,7 +238,7 @@ impl Listener for ActorListener {
 /// ahead of the actor. Delivery ends when the actor stops or the returned handle is dropped, so keep the handle.
 ///
 /// A handler cannot reject a record: once it has returned, the record is processed and will be committed. In a
-/// consumer group, [`GroupConsumer::deliver_to`] supersedes this function.
+/// consumer group, [`GroupConsumer::deliver_to_pool`] supersedes this function.
 pub fn deliver_to(consumer: Consumer, credit: Credit, recipient: Recipient<Delivery>) -> Listening {
     consumer.listen(credit, ActorListener(recipient))
 }

@@ -5,6 +5,7 @@
 //! The schedule is the topic that holds delayed jobs until they are due. The history is the list of events that the
 //! checker reads; a process is a client, by its id there.
 
+mod actors;
 mod audit;
 mod producer;
 mod worker;

@@ -16,6 +16,8 @@ pub struct QueueWorkload {
     pub concurrency: usize,
     /// Whether each worker has a filter that matches only some classes of job.
     pub filters: bool,
+    /// Whether, in a simulation, one of the workers runs its jobs in a pool of actors.
+    pub actors: bool,
 
     /// Number of jobs that the producer sends at once.
     pub burst: (u64, u64),
@@ -68,6 +70,7 @@ impl Default for QueueWorkload {
             attempts: 3,
             concurrency: 3,
             filters: false,
+            actors: false,
             burst: (1, 1),
             pause_ms: (0, 60),
             large_one_in: 0,
@@ -99,6 +102,7 @@ impl QueueWorkload {
         Self {
             // In the other modes a single worker receives all jobs of a partition.
             filters: matches!(mode, QueueMode::Any | QueueMode::Keyed),
+            actors: true,
             burst: (1, 3),
             pause_ms: (0, 150),
             large_one_in: 35,

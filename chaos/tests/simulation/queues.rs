@@ -3,6 +3,7 @@
 use highwater::types::QueueMode;
 use highwater_chaos::{
     checker::count_done_jobs,
+    history::EventKind,
     sim::{self, Options},
 };
 use highwater_raft::testing::search;
@@ -17,6 +18,11 @@ fn simulate_seed(seed: u64, mode: QueueMode) {
         "seed {seed}, {mode}: {}",
         count_done_jobs(&outcome.history.events)
     );
+
+    // Only actors are not told how often a job has failed.
+    let is_in_actor =
+        |kind: &EventKind| matches!(kind, EventKind::JobStarted { details: Some(job), .. } if job.failures.is_none());
+    assert!(outcome.history.events.iter().any(|event| is_in_actor(&event.kind)), "seed {seed}, {mode}: no actor ran");
 }
 
 fn simulate_seeds(mode: QueueMode) {

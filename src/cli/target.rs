@@ -76,11 +76,15 @@ impl CommandContext {
 
     /// Connects to the cluster that the options and the environment select.
     pub(super) async fn connect_with(&self, builder: Builder) -> anyhow::Result<Client> {
+        // A command keeps its runtime running, so the client needs no thread of its own.
+        self.connect_as_library(builder.host(Arc::new(TokioHost::current()))).await
+    }
+
+    /// Like [`connect_with`](Self::connect_with), with the threads that the client has in an application.
+    pub(super) async fn connect_as_library(&self, mut builder: Builder) -> anyhow::Result<Client> {
         let environment = Environment::of_process();
         let target = self.target.selection(self.cluster.as_deref()).locate(&environment).map_err(error_with_advice)?;
 
-        // A command keeps its runtime running, so the client needs no thread of its own.
-        let mut builder = builder.host(Arc::new(TokioHost::current()));
         // The parser fills in variables as if they were options, but a variable must not outrank the locator.
         let is_variable = self.certificate.as_deref().map(Path::as_os_str) == environment.get("HIGHWATER_CERTIFICATE");
         if !(is_variable && target.access.certificate.is_some())

@@ -6,6 +6,7 @@ mod compaction;
 mod consume;
 mod costs;
 mod group;
+mod handlers;
 mod load;
 mod moves;
 mod page_cache;
@@ -47,6 +48,9 @@ pub(super) enum Command {
     Latency(consume::LatencyArgs),
     /// Measure work queue throughput: records produced, delivered to a worker and completed per second
     Work(work::WorkArgs),
+    /// Compare the rate of jobs through a closure and through actors
+    #[command(hide = true)]
+    Handlers(handlers::HandlersArgs),
     /// Measure work queues under difficult loads, each against a baseline from the same run
     #[command(hide = true)]
     Queues(queues::QueuesArgs),
@@ -197,6 +201,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         Command::Produce(args) => run_produce(context, args).await,
         Command::Consume(args) => consume::run(context, args).await,
         Command::Group(args) => group::run(context, args).await,
+        Command::Handlers(args) => handlers::run(context, args).await,
         Command::Work(args) => work::run(context, args).await,
         Command::Queues(args) => queues::run(context, args).await,
         Command::Moves(args) => moves::run(context, args).await,

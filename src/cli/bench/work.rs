@@ -234,7 +234,7 @@ async fn run_plain_consumer(client: &Client, topic: &TopicName, partitions: u32)
     }
 }
 
-async fn produce_record_copies(client: &Client, record: &Record, records: u64) -> anyhow::Result<()> {
+pub(super) async fn produce_record_copies(client: &Client, record: &Record, records: u64) -> anyhow::Result<()> {
     let producer = client.producer().build();
     for _ in 0..records {
         drop(producer.send(record.clone()).await.map_err(error_with_advice)?);

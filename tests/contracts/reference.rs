@@ -58,7 +58,10 @@ fn configuration_reference_page_matches_the_config_file_template() {
                 None if key == "kind" || key == "bind" => (key, "required".into()),
                 None => (key, format!("`{value}`")),
             };
-            let description = if comment.is_empty() { doc_of(&fields, &format!("pub {key}:")) } else { &comment };
+            // Several sections have keys of the same name.
+            let section = format!("pub struct {} {{", sections[sections.len() - 1].trim_matches(['[', ']']));
+            let fields = &fields[fields.iter().position(|item| item.line.eq_ignore_ascii_case(&section)).unwrap()..];
+            let description = if comment.is_empty() { doc_of(fields, &format!("pub {key}:")) } else { &comment };
             text += &row(&[&format!("`{key}`"), &default, description]);
         }
     }

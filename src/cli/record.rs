@@ -6,7 +6,12 @@ use bytes::Bytes;
 use highwater_client::{Delivery, Record};
 use highwater_protocol::{batch::RecordHeader, types::TopicName};
 use serde::{Deserialize, Serialize};
-use std::str::FromStr;
+use std::{collections::BTreeMap, str::FromStr};
+
+pub(super) const WHOLE_LINE_HINT: &str = "to store each line as it is, leave out --json";
+const OVERRIDDEN_VALUE: &str = "value, which value_base64 overrides,";
+/// Fields of `consume -o json` that describe a delivery. The first three give the record's former place.
+const DELIVERY_FIELDS: [&str; 5] = ["topic", "partition", "offset", "attempt", "redelivered"];
 
 /// The separator between key and value. Escapes such as `\t` work as in other tools.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +64,7 @@ pub(super) struct JsonOutputRecord<'a> {
 
 /// A record header in JSON. Headers are listed in the order that they have in the record.
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct JsonHeader {
     name: String,
     #[serde(deserialize_with = "Option::deserialize")]
@@ -101,7 +107,7 @@ fn to_text_and_base64(bytes: Option<&Bytes>) -> (Option<String>, Option<String>)
     }
 }
 
-/// The fields read from a JSON line. Its topic, partition and offset are ignored.
+/// The fields read from a JSON line.
 #[derive(Deserialize)]
 struct JsonInputRecord {
     #[serde(default)]
@@ -117,10 +123,12 @@ struct JsonInputRecord {
     headers: Vec<JsonHeader>,
     #[serde(default)]
     timestamp: Option<i64>,
+    #[serde(flatten)]
+    others: BTreeMap<String, serde_json::Value>,
 }
 
-/// Parses a line of JSON into a record.
-pub(super) fn parse_json(topic: &TopicName, line: &[u8]) -> Result<Record, String> {
+/// Parses a line of JSON into a record. Also returns the fields that are not used although they may be the user's own.
+pub(super) fn parse_json(topic: &TopicName, line: &[u8]) -> Result<(Record, Vec<&'static str>), String> {
     let invalid =
         |error: &dyn std::fmt::Display| format!("invalid record, expected the format of `consume -o json`: {error}");
     if line.trim_ascii_start().starts_with(b"[") {
@@ -131,19 +139,38 @@ pub(super) fn parse_json(topic: &TopicName, line: &[u8]) -> Result<Record, Strin
         true => invalid(&format!("{error}; each record must be on one line, as `jq -c .` prints it")),
         false => invalid(&error),
     })?;
-    let decode = |text: Option<String>, base64: Option<String>| match base64 {
-        Some(base64) => STANDARD.decode(base64).map(|decoded| Some(decoded.into())).map_err(|error| invalid(&error)),
-        None => Ok(text.map(Bytes::from)),
+    let unknown: Vec<_> =
+        input.others.keys().filter(|name| !DELIVERY_FIELDS.contains(&name.as_str())).take(10).collect();
+    if !unknown.is_empty() {
+        return Err(invalid(&format!("the fields {unknown:?} would be lost; {WHOLE_LINE_HINT}")));
+    }
+    let is_present = |name: &&str| input.others.contains_key(*name);
+    let has_usual_type = |(name, value): (&String, &serde_json::Value)| match name.as_str() {
+        "topic" => value.is_string(),
+        "redelivered" => value.is_boolean(),
+        _ => value.is_u64(),
+    };
+    let is_consumed_record = DELIVERY_FIELDS[..3].iter().all(is_present) && input.others.iter().all(has_usual_type);
+    let mut unused: Vec<_> =
+        DELIVERY_FIELDS.into_iter().filter(|name| !is_consumed_record && is_present(name)).collect();
+
+    let mut decode = |field, text: Option<String>, base64: Option<String>| {
+        let Some(base64) = base64 else { return Ok(text.map(Bytes::from)) };
+        let decoded = STANDARD.decode(base64).map_err(|error| invalid(&error))?;
+        if text.is_some_and(|text| !text.is_empty() && text != String::from_utf8_lossy(&decoded)) {
+            unused.push(field);
+        }
+        Ok::<_, String>(Some(decoded.into()))
     };
 
     let mut record = Record::new(topic.clone(), Bytes::new());
-    record.key = decode(input.key, input.key_base64)?;
-    record.value = decode(input.value, input.value_base64)?;
+    record.key = decode("key, which key_base64 overrides,", input.key, input.key_base64)?;
+    record.value = decode(OVERRIDDEN_VALUE, input.value, input.value_base64)?;
     record.timestamp = input.timestamp;
     for JsonHeader { name, value, value_base64 } in input.headers {
-        record.headers.push(RecordHeader { name, value: decode(value, value_base64)? });
+        record.headers.push(RecordHeader { name, value: decode(OVERRIDDEN_VALUE, value, value_base64)? });
     }
-    Ok(record)
+    Ok((record, unused))
 }
 
 #[cfg(test)]
@@ -197,7 +224,8 @@ mod tests {
         ] {
             let original = delivery(key, value, headers);
             let line = serde_json::to_vec(&JsonOutputRecord::from(&original)).unwrap();
-            let parsed = parse_json(&"copy".parse().unwrap(), &line).unwrap();
+            let (parsed, unused_fields) = parse_json(&"copy".parse().unwrap(), &line).unwrap();
+            assert!(unused_fields.is_empty(), "{unused_fields:?}");
             assert_eq!(
                 (&parsed.key, &parsed.value, &parsed.headers),
                 (&original.key, &original.value, &original.headers)
@@ -214,6 +242,21 @@ mod tests {
         {"topic":"orders","partition":2,"offset":17,"timestamp":5,"key":"caf�","key_base64":"Y2Fm6Q==","value":"x","headers":[],"attempt":1,"redelivered":false}
         {"topic":"orders","partition":2,"offset":17,"timestamp":5,"key":"caf�","key_base64":"Y2Fm6A==","value":"x","headers":[],"attempt":1,"redelivered":false}
         "#);
+    }
+
+    #[test]
+    fn cli_produce_rejects_or_names_each_json_field_that_it_does_not_store() {
+        let parse = |line: &str| parse_json(&"orders".parse().unwrap(), line.as_bytes()).map(|(_, unused)| unused);
+        assert!(
+            parse(r#"{"sensor":"boiler","value":"21.5","unit":"C"}"#).unwrap_err().contains(r#"["sensor", "unit"]"#)
+        );
+        assert!(
+            parse(r#"{"value":"","headers":[{"name":"a","value":"b","type":"c"}]}"#).unwrap_err().contains("`type`")
+        );
+        assert!(parse(r#"{"value":"a","value":"b"}"#).unwrap_err().contains("duplicate field"));
+        assert_eq!(parse(r#"{"topic":"weather","offset":0.5,"value":"21.5"}"#), Ok(vec!["topic", "offset"]));
+        assert_eq!(parse(r#"{"topic":"a","partition":"north","offset":1,"value":"2"}"#).unwrap().len(), 3);
+        assert_eq!(parse(r#"{"value":"edited","value_base64":"/w=="}"#).unwrap().len(), 1);
     }
 
     #[test]

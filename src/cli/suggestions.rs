@@ -3,7 +3,11 @@
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Commands of other tools, with their equivalents here.
-const COMMAND_SUGGESTIONS: [(&[&str], &str); 11] = [
+const COMMAND_SUGGESTIONS: [(&[&str], &str); 12] = [
+    (
+        &["queue", "queues"],
+        "highwater topic create NAME --queue GROUP creates a work queue, and highwater group list shows them",
+    ),
     (&["status", "health", "info"], "highwater cluster status"),
     (&["start", "up", "run", "server"], "highwater dev (a local cluster) or highwater serve (one node)"),
     (
@@ -101,6 +105,7 @@ mod tests {
     fn cli_suggests_its_own_equivalent_for_commands_and_options_of_other_tools() {
         let command_lines = [
             "status",
+            "queue create jobs",
             "consume -t orders",
             "consume orders --offset=5",
             "topic describe orders --topic x",
@@ -110,6 +115,8 @@ mod tests {
         insta::assert_snapshot!(command_lines.map(|words| usage_error(&format!("highwater {words}"))).join("\n"), @r"
         error: unrecognized subcommand 'status'
           tip: highwater cluster status
+        error: unrecognized subcommand 'queue'
+          tip: highwater topic create NAME --queue GROUP creates a work queue, and highwater group list shows them
         error: unexpected argument '-t' found
           tip: the topic is a positional argument, as in `highwater consume orders`
         error: unexpected argument '--offset' found

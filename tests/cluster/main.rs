@@ -41,6 +41,7 @@ mod notices;
 mod operator_errors;
 mod overload;
 mod parked;
+mod produce;
 mod queues;
 mod recovery;
 mod repair;

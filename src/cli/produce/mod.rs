@@ -28,7 +28,7 @@ use lines::{InputItem, LINE_BYTES_MAX};
 use scheduled::ScheduledRecords;
 use serde::Serialize;
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
     io::{IsTerminal as _, Read},
     path::PathBuf,
     process::ExitCode,
@@ -43,6 +43,9 @@ pub(super) struct Args {
     /// Read lines from this file instead of stdin
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Key of all records
+    #[arg(short = 'k', long, value_name = "TEXT", conflicts_with_all = ["key_separator", "key_column", "json"])]
+    record_key: Option<String>,
     /// Split each line into key and value at the first occurrence of this separator; \t is a tab
     #[arg(long, value_name = "TEXT")]
     key_separator: Option<Separator>,
@@ -52,7 +55,8 @@ pub(super) struct Args {
     /// Send values, or fields of CSV input, that equal this text as null
     #[arg(long, value_name = "TEXT")]
     null_marker: Option<String>,
-    /// Parse each line as JSON in the format of `consume -o json`; uses its key, value, headers and timestamp
+    /// Parse each line as JSON in the format of `consume -o json`; uses its key, value, headers and timestamp, and
+    /// rejects a line with unknown fields
     #[arg(long, conflicts_with_all = ["key_separator", "null_marker"])]
     json: bool,
     #[command(flatten)]
@@ -147,6 +151,13 @@ const SHUTDOWN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const TIMESTAMPS_IN_SECONDS: std::ops::Range<i64> = 1_000_000_000..10_000_000_000;
 
 pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Result<ExitCode> {
+    // In other tools, `--key` is the key of the records.
+    if let Some(key) = context.key.as_ref().filter(|key| context.certificate.is_none() || !key.exists()) {
+        anyhow::bail!(
+            "to set the key of the records, use --record-key {key:?}; --key names the key file of a --certificate"
+        );
+    }
+
     args.file = args.file.filter(|file| file.as_os_str() != "-");
     let client = context.connect().await?;
 
@@ -321,6 +332,8 @@ struct ProduceState {
     failed: u64,
     without_key: u64,
     has_warned_of_timestamps: bool,
+    /// Fields of JSON input that were reported as not stored.
+    unused_fields: BTreeSet<&'static str>,
     first_failure: Option<String>,
     scheduled: Option<ScheduledRecords>,
 }
@@ -336,6 +349,7 @@ impl ProduceState {
             failed: 0,
             without_key: 0,
             has_warned_of_timestamps: false,
+            unused_fields: BTreeSet::new(),
             first_failure: None,
             scheduled,
         }
@@ -392,9 +406,13 @@ impl ProduceState {
     /// Builds a line's record; `None` for an empty line in JSON input.
     fn parse_line(&mut self, args: &Args, line: Bytes) -> Result<Option<Record>, String> {
         if args.json {
-            let record = (!line.trim_ascii().is_empty()).then(|| record::parse_json(&args.topic, &line)).transpose()?;
-            record.iter().filter_map(|record| record.timestamp).for_each(|timestamp| self.check_timestamp(timestamp));
-            return Ok(record);
+            if line.trim_ascii().is_empty() {
+                return Ok(None);
+            }
+            let (record, unused_fields) = record::parse_json(&args.topic, &line)?;
+            unused_fields.into_iter().for_each(|field| self.warn_of_unused_field(field));
+            record.timestamp.into_iter().for_each(|timestamp| self.check_timestamp(timestamp));
+            return Ok(Some(record));
         }
 
         let parts = args.key_separator.as_ref().map(|separator| separator.split(&line));
@@ -412,6 +430,14 @@ impl ProduceState {
         let mut record = Record::new(args.topic.clone(), row.value);
         record.key = row.key;
         record
+    }
+
+    fn warn_of_unused_field(&mut self, field: &'static str) {
+        if self.unused_fields.insert(field) {
+            let warning =
+                format!("line {}: the field {field} is not stored; {}", self.lines + 1, record::WHOLE_LINE_HINT);
+            self.progress.suspend(|| output::eprint_line(warning));
+        }
     }
 
     /// Warns of the first timestamp that seems to be in seconds.
@@ -498,6 +524,7 @@ impl ProduceState {
 /// Applies the options that are the same for all records.
 fn apply_options(args: &Args, mut record: Record) -> Record {
     record.partition = args.partition;
+    record.key = args.record_key.clone().map(Bytes::from).or(record.key);
     record.headers.extend(args.headers.iter().map(|(name, value)| RecordHeader::new(name, value.clone())));
     if let Some(priority) = args.priority {
         record = record.priority(priority);

@@ -57,6 +57,9 @@ pub(super) enum Command {
         /// Add a work queue with this group name; can be repeated
         #[arg(long = "queue", value_name = "GROUP")]
         queues: Vec<GroupName>,
+        /// Succeed if the topic exists. It stays unchanged, with a warning if its settings differ
+        #[arg(long)]
+        if_not_exists: bool,
         #[command(flatten)]
         options: QueueOptions,
     },
@@ -317,22 +320,32 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
 
 async fn execute(context: &CommandContext, admin: Admin, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Create { topic, partitions, replication_factor, mut settings, queues, options } => {
+        Command::Create { topic, partitions, replication_factor, mut settings, queues, if_not_exists, options } => {
             let queue = options.into_config()?;
             settings.extend(queues.iter().map(|group| Setting::Queue(group, &queue).entry()));
 
             let new_topic = NewTopic::new(topic.clone()).partitions(partitions).replication_factor(replication_factor);
             let new_topic =
                 settings.iter().cloned().fold(new_topic, |new_topic, (name, value)| new_topic.setting(name, value));
-            let created = admin.create_topic(new_topic).await.map_err(super::error_with_advice)?;
+            let (created, is_new) = if if_not_exists {
+                let ensured = admin.ensure_topic(new_topic).await.map_err(super::error_with_advice)?;
+                (ensured.topic, ensured.created)
+            } else {
+                (admin.create_topic(new_topic).await.map_err(super::error_with_advice)?, true)
+            };
             let described = admin.describe_topic(&created.name).await.map_err(super::error_with_advice)?;
             let row = topic_row(&admin, described).await;
 
             context.output.print_value(&row, || {
                 let partitions = output::pluralize(created.partitions.into(), "partition");
                 let replicas = output::pluralize(created.replication_factor.into(), "replica");
-                format!("created topic {topic}: {partitions}, {replicas} each")
+                let outcome = if is_new { format!("created topic {topic}") } else { format!("topic {topic} exists") };
+                format!("{outcome}: {partitions}, {replicas} each")
             })?;
+            if !is_new {
+                return Ok(());
+            }
+
             print_duration_hints(context, &settings);
             print_filter_warnings(&settings);
             if created.replication_factor == 2 {

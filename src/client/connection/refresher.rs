@@ -10,6 +10,7 @@
 use super::{
     cluster::{Cluster, HEDGE_DELAY, RETRY_BACKOFF, RETRY_DELAY_MAX, RequestTarget},
     events::PROBE_INTERVAL,
+    login::login_rejection,
     pool::{lock, unexpected_response, unreachable_error},
 };
 use crate::error::RequestError;
@@ -181,7 +182,9 @@ async fn run_refresh_loop(cluster: &Weak<Cluster>, mut wake_receiver: mpsc::Rece
         if let (Err(error), RefreshMode::Immediate) = (&fetched, mode) {
             cluster.pool.connectivity.record_check(Some(error.to_string()));
         }
-        let needs_probe = cluster.pool.connectivity.needs_probes(fetched.is_err());
+        // Probes with a rejected login would only fill the audit log.
+        let is_rejected = fetched.as_ref().is_err_and(|error| login_rejection(error).is_some());
+        let needs_probe = !is_rejected && cluster.pool.connectivity.needs_probes(fetched.is_err());
         idle_time_max = if needs_probe { PROBE_INTERVAL } else { METADATA_AGE_MAX };
 
         // Quick responses increase the delay: a node with many changes, or one that does not hold requests, would

@@ -27,6 +27,11 @@ impl ReadRun {
             return Poll::Ready(());
         }
 
+        // `now_or_never`, whose waker has no task, would conclude that there are no records.
+        if cx.waker().data().is_null() {
+            return Poll::Ready(());
+        }
+
         self.end();
         // Unlike waking the task at once, this lets the runtime check its timers and signals first.
         std::pin::pin!(tokio::task::yield_now()).poll_unpin(cx)

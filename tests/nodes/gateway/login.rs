@@ -164,7 +164,11 @@ fn connections_end_within_a_second_when_their_credential_is_revoked() {
         // The response reaches the client before its connection ends.
         by_password.admin().set_password(&ada(), "another").await.unwrap();
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(connections(), before - 2);
+        // Both connections have ended, and the client that has a valid token has logged in anew.
+        assert_eq!(
+            (connections(), switching.stats().connections_lost, switching.stats().connections),
+            (before - 1, 1, 2)
+        );
 
         admin.set_user_disabled(&ada(), true).await.unwrap();
         assert_login_fails(&cluster, Credentials::password("ada", "another")).await;
@@ -237,14 +241,18 @@ fn connection_ends_when_its_jwt_expires_unless_the_client_has_a_new_one_of_the_s
 
         cluster.client().await.admin().users().await.unwrap();
         let refreshed = connect(&cluster, provider("ada")).await.unwrap();
-        let _switching = connect(&cluster, provider("bob")).await.unwrap();
+        let switching = connect(&cluster, provider("bob")).await.unwrap();
         let _fixed = connect(&cluster, Credentials::token(issue("ada"))).await.unwrap();
         let connections = || cluster.node(NodeId(1)).unwrap().gateway().connections();
         sleep(Duration::from_secs(8)).await;
         let before = connections();
 
         sleep(Duration::from_secs(3)).await;
-        assert_eq!(connections(), before - 2);
+        // Both connections have ended, and the client that has a valid token has logged in anew.
+        assert_eq!(
+            (connections(), switching.stats().connections_lost, switching.stats().connections),
+            (before - 1, 1, 2)
+        );
         sleep(Duration::from_secs(30)).await;
         assert_eq!((principal(&refreshed).await.as_str(), refreshed.stats().connections), ("User:ada", 1));
     });

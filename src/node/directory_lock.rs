@@ -75,8 +75,9 @@ pub(crate) async fn lock(directory: &Path, arbiters: &Arbiters) -> io::Result<Ar
 
 /// Stops a node that only the unfinished work of its dropped clients keeps alive, as during an outage.
 async fn stop_dropped_node(node: Node) {
+    tracing::info!("stopping a dropped node, to open its directory again");
     if let Err(error) = highwater_client::shut_down_all(node.0.clients.open_clients(), DROPPED_CLIENTS_TIMEOUT).await {
-        tracing::warn!(%error, "closed the clients of a dropped node, to open its directory again");
+        tracing::warn!(%error, "the clients of a dropped node left work unfinished");
     }
     let _ = node.stop().await;
 }
@@ -100,7 +101,7 @@ pub(crate) async fn wait_for_control_port(config: &config::Node) {
 
 fn in_use_error(directory: &Path) -> io::Error {
     let message = format!(
-        "{} is in use by another node of this process, which each of its clients keeps alive, also in a handler; \
+        "{} is in use by another node of this process, which its clients, producers and consumers keep alive; \
          shut that node down",
         directory.display()
     );

@@ -322,6 +322,10 @@ impl ConsumerState {
 }
 
 impl Component for ConsumerState {
+    fn is_in_use(&self) -> bool {
+        !self.is_closed()
+    }
+
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         Box::pin(async move {
             let is_reported = self.leave_result.get().is_some_and(|result| result.peek().is_some());

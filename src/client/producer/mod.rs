@@ -484,6 +484,10 @@ impl Drop for ProducerState {
 }
 
 impl Component for ProducerState {
+    fn is_in_use(&self) -> bool {
+        !self.closed.load(Relaxed)
+    }
+
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         Box::pin(async move { Ok(Producer { state: self }.close().await?) })
     }

@@ -18,7 +18,7 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 impl Worker {
     /// Like [`process`](Self::process), with a handler whose result is the reply to a
-    /// [request](crate::Client::request). When a requester times out, its request is skipped, or its handler dropped.
+    /// [request](crate::Client::request). When a requester times out, its request is skipped or cancelled.
     ///
     /// An error or a panic is sent to the requester, which decides whether to try again: the request is not
     /// redelivered. After [`Failure::dead`] it is also dead-lettered. Only [`Failure::interrupted`] sends no reply and
@@ -35,7 +35,9 @@ impl Worker {
         let client = self.inner.clone();
         let serve_one = move |request: Delivery| {
             let handler = handler.clone();
-            within(request.time_to_reply(&client), async move { handler.handle_work(Work(request)).await })
+            let request = Work(request);
+            limit_to_reply_time(&client, &request);
+            async move { Ok(handler.handle_work(request).await?) }
         };
         let client = self.inner.clone();
         self.serve(serve_one).await?;
@@ -77,7 +79,7 @@ impl Worker {
 
 impl GroupConsumer {
     /// Like [`process`](Self::process), with a handler whose result is the reply to a
-    /// [request](crate::Client::request). When a requester times out, its request is skipped, or its handler dropped.
+    /// [request](crate::Client::request). When a requester times out, its request is skipped or cancelled.
     ///
     /// An error or a panic is sent to the requester, and the request counts as done. Only [`Failure::interrupted`]
     /// sends no reply, and has the request delivered again. A reply that cannot be delivered is discarded.
@@ -95,8 +97,8 @@ impl GroupConsumer {
         let client = self.client().clone();
         let serve_one = async move |request: Work| {
             let Ok(requester) = Requester::of(&request) else { return handler(request).await.map(drop) };
-            let time = request.time_to_reply(&client);
-            let outcome = run_handler(request, |request| within(time, async { handler(request).await })).await;
+            limit_to_reply_time(&client, &request);
+            let outcome = run_handler(request, |request| async { Ok(handler(request).await?) }).await;
             Ok(respond(&client, &requester, outcome).await?)
         };
         self.process(credit, serve_one).await
@@ -128,13 +130,11 @@ impl GroupConsumer {
     }
 }
 
-/// Stops a handler when its requester has stopped waiting.
-async fn within(time: Duration, handling: impl Future<Output = HandlerResult<Reply>>) -> Result<Reply, Failure> {
-    let Ok(result) = tokio::time::timeout(time.saturating_add(DEADLINE_MARGIN), handling).await else {
-        tracing::warn!(waited = ?time, "dropped a handler whose requester has timed out");
-        return Err(Failure::interrupted_by("the requester has timed out"));
-    };
-    Ok(result?)
+/// Has a handler cancelled when its requester has stopped waiting.
+fn limit_to_reply_time(client: &ClientState, request: &Work) {
+    if let Some(attempt) = request.attempt().upgrade() {
+        attempt.set_reply_time(request.time_to_reply(client).saturating_add(DEADLINE_MARGIN));
+    }
 }
 
 /// Returns a handler's outcome. The error of a cancelled handler is no reply: its request is delivered again.

@@ -188,6 +188,11 @@ impl Attempt {
         self.state.lock().progress.cause().map_or_else(Failure::interrupted, Cause::failure)
     }
 
+    /// Cancels the attempt at a request when its requester stops waiting.
+    pub(crate) fn set_reply_time(&self, time: Duration) {
+        self.state.lock().progress.abandoned_at = clock::now().checked_add(time);
+    }
+
     pub(super) fn cancel_for_shutdown(&self, grace: Duration) {
         let now = clock::now();
         let mut state = self.state.lock();
@@ -203,8 +208,8 @@ impl Attempt {
             if !state.progress.has_started() {
                 // The handler never will, and its thread may be blocked for long.
                 state.claim.settle(Outcome::NotStarted);
-            } else if cause == Cause::Lost {
-                tracing::warn!(record = %self.record(), "lease or partition lost; cancelling the handler");
+            } else if matches!(cause, Cause::Lost | Cause::Abandoned) {
+                tracing::warn!(record = %self.record(), reason = %cause.failure(), "cancelling a handler");
             }
         }
         if let Some(task) = state.handler_task.as_ref().filter(|_| must_wake) {

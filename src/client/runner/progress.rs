@@ -24,13 +24,18 @@ const STALL_TIME: Duration = Duration::from_secs(5);
 pub(super) enum Cause {
     TimeLimit(Duration),
     Lost,
-    Shutdown { grace: Duration },
+    /// The record is a request whose requester has timed out.
+    Abandoned,
+    Shutdown {
+        grace: Duration,
+    },
 }
 
 impl Cause {
     pub(super) fn failure(self) -> Failure {
         match self {
             Self::TimeLimit(limit) => Failure::timed_out(limit),
+            Self::Abandoned => Failure::interrupted_by("the requester has timed out"),
             Self::Lost => Failure::interrupted_by("the lease or partition was lost"),
             Self::Shutdown { .. } => Failure::interrupted_by("the client is shutting down"),
         }
@@ -38,7 +43,7 @@ impl Cause {
 
     fn cleanup_time(self) -> Duration {
         match self {
-            Self::TimeLimit(_) => CLEANUP_TIME,
+            Self::TimeLimit(_) | Self::Abandoned => CLEANUP_TIME,
             Self::Lost => CLEANUP_TIME_AFTER_LOSS,
             Self::Shutdown { grace } => grace.min(CLEANUP_TIME),
         }
@@ -58,6 +63,7 @@ pub(super) struct Progress {
     pub(super) is_committing: bool,
     /// Whether the handler's future has ended. Work that it has started may still run.
     has_returned: bool,
+    pub(super) abandoned_at: Option<Instant>,
     /// The first cancellation.
     cancelled: Option<(Cause, Instant)>,
     cleanup_until: Option<Instant>,
@@ -109,6 +115,9 @@ impl Progress {
 
     /// Counts the time up to `now`. Returns whether the handler's task must be woken.
     pub(super) fn advance(&mut self, now: Instant, awaits_cancellation: bool) -> bool {
+        if self.abandoned_at.take_if(|at| *at <= now).is_some() {
+            self.cancel(Cause::Abandoned, now);
+        }
         let needs_probe = self.cancelled.is_none() && self.count_time(now);
         let must_stop = self.cleanup_until.is_some_and(|until| !awaits_cancellation || until <= now);
         needs_probe || must_stop && !std::mem::replace(&mut self.must_stop, true)

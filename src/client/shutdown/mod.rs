@@ -38,6 +38,11 @@ pub(crate) trait Component: Send + Sync + 'static {
     /// Closes the component. It may be closed already, and the future may be dropped.
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, Result<()>>;
 
+    /// Whether the application still has a handle of the component.
+    fn is_in_use(&self) -> bool {
+        false
+    }
+
     /// Cancels the handlers that have not finished in time. They get `grace` to clean up.
     fn cancel(&self, _grace: Duration) {}
 
@@ -69,6 +74,11 @@ impl Components {
 
     pub(crate) fn record_cancelled(&self, records: impl IntoIterator<Item = RecordId>) {
         self.cancelled.lock().extend(records);
+    }
+
+    pub(crate) fn is_any_in_use(&self) -> bool {
+        let phases = [Phase::Handlers, Phase::Producers, Phase::Consumers];
+        phases.into_iter().flat_map(|phase| self.of_phase(phase)).any(|component| component.is_in_use())
     }
 
     fn of_phase(&self, phase: Phase) -> Vec<Arc<dyn Component>> {

@@ -21,6 +21,10 @@ pub(super) struct Closer {
 }
 
 impl Component for Closer {
+    fn is_in_use(&self) -> bool {
+        self.waiting.strong_count() > 0
+    }
+
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         if let Some(waiting) = self.waiting.upgrade() {
             let mut waiting = waiting.lock();

@@ -164,11 +164,7 @@ fn connections_end_within_a_second_when_their_credential_is_revoked() {
         // The response reaches the client before its connection ends.
         by_password.admin().set_password(&ada(), "another").await.unwrap();
         sleep(Duration::from_secs(1)).await;
-        // Both connections have ended, and the client that has a valid token has logged in anew.
-        assert_eq!(
-            (connections(), switching.stats().connections_lost, switching.stats().connections),
-            (before - 1, 1, 2)
-        );
+        assert_eq!(connections(), before - 2);
 
         admin.set_user_disabled(&ada(), true).await.unwrap();
         assert_login_fails(&cluster, Credentials::password("ada", "another")).await;

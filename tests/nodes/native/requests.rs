@@ -348,11 +348,18 @@ fn request_that_requires_a_responder_fails_quickly_and_unsent_while_there_is_non
 }
 
 #[test]
-fn handler_that_hangs_is_dropped_when_its_requester_has_timed_out() {
+fn handler_that_hangs_is_cancelled_when_its_requester_has_timed_out() {
     TestCluster::builder().nodes(1).run(async |cluster| {
         let (client, handler) = setup(&cluster).await;
         spawn_handler(handler.worker(SHOUT).respond(async |word| match word.text()? {
-            "hang" => std::future::pending().await,
+            "hang" => {
+                let guard = word.guard();
+                tokio::spawn(async move {
+                    word.cancelled().await;
+                    drop(guard);
+                });
+                std::future::pending().await
+            }
             _ => Ok(shout(word.0).await?),
         }));
 

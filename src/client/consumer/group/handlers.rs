@@ -267,7 +267,8 @@ impl Claim for RecordClaim {
         match outcome {
             Outcome::Done => self.received.take().into_iter().for_each(Received::done),
             Outcome::Failed(failure) => self.handle_failure(failure),
-            Outcome::NotStarted => {}
+            // Returning a record counts an attempt.
+            Outcome::NotStarted => self.received.iter_mut().for_each(|received| received.0.records[0].attempt -= 1),
         }
         self.received = None;
 

@@ -278,3 +278,20 @@ fn burst_of_panics_delays_a_pool_only_briefly() {
         assert!(started.elapsed() < 5 * SECOND, "{:?}", started.elapsed());
     });
 }
+
+#[test]
+fn actor_that_fails_to_start_in_a_consumer_group_raises_no_attempt() {
+    with_orders("", &["a"], async |_, client| {
+        let billing = Billing { failing_starts: Arc::new(7.into()), ..Billing::default() };
+        let journal = billing.journal.clone();
+        spawn_local(join(&client).await.deliver_to_pool(ActorPool::new(1, move || {
+            billing.start_or_panic();
+            let journal = billing.journal.clone();
+            ClosureActor(async move |order: Work| {
+                journal.add(order.attempt.to_string());
+                Ok(())
+            })
+        })));
+        assert_eq!(journal.wait_for(1).await, ["1"]);
+    });
+}

@@ -99,10 +99,10 @@ async fn directory_of_a_dropped_node_or_a_cancelled_open_can_be_opened_at_once()
         drop(join(&client).await);
     }
 
-    let node = Node::open(directory.path()).await.unwrap();
+    let producer = Node::open(directory.path()).await.unwrap().client().producer().build();
     let error = Node::open(directory.path()).await.unwrap_err();
     assert!(error.to_string().contains("in use by another node of this process"), "{error}");
-    node.stop().await.unwrap();
+    producer.publish(Record::new(ORDERS, "b")).await.unwrap();
 }
 
 #[test]

@@ -112,7 +112,8 @@ impl ClientSet {
         });
     }
 
-    /// Whether the application has dropped every `Client`, producer, consumer and worker. Their tasks and handlers may remain.
+    /// Whether the application has dropped every `Client`, producer, consumer and worker. Their tasks and handlers may
+    /// remain.
     pub fn are_all_dropped(&self) -> bool {
         let has_handles = self.0.lock().iter().any(|client| client.handle.strong_count() > 0);
         !has_handles && self.open_clients().iter().all(|client| !client.inner.components.is_any_in_use())

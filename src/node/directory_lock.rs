@@ -101,8 +101,8 @@ pub(crate) async fn wait_for_control_port(config: &config::Node) {
 
 fn in_use_error(directory: &Path) -> io::Error {
     let message = format!(
-        "{} is in use by another node of this process, which its clients, producers and consumers keep alive; \
-         shut that node down",
+        "{} is in use by another node of this process, which its clients, producers and consumers keep alive, \
+         also in a handler; shut that node down",
         directory.display()
     );
     io::Error::new(io::ErrorKind::ResourceBusy, message)

@@ -60,7 +60,8 @@ impl Node {
         Duration::from_millis(self.0.config.node.drain_ms)
     }
 
-    /// Runs a future on the clients' thread, if there is one: the caller's timers stall while handlers block its runtime.
+    /// Runs a future on the clients' thread, if there is one: the caller's timers stall while handlers block its
+    /// runtime.
     pub(crate) async fn on_client_thread<F>(&self, start: impl Fn(Self) -> F + Send + Sync) -> F::Output
     where
         F: Future<Output: Send + 'static> + Send + 'static,

@@ -50,8 +50,8 @@ type Start = dyn Fn(&PanicSlot, Option<System>) -> Instance + Send + Sync;
 /// replaces it after a delay that grows from 10 to 80 ms. An actor that fails to start costs no attempt, and its delay
 /// grows to 2 s.
 ///
-/// Actors that it has started are dropped with it, and a panic of theirs replaces it too, so start shared actors outside
-/// of the pool. The caller may use any runtime. In the test kit, all actors share the test's thread.
+/// Actors that it has started are dropped with it, and a panic of theirs replaces it too, so start shared actors
+/// outside of the pool. The caller may use any runtime. In the test kit, all actors share the test's thread.
 #[derive(Clone)]
 #[must_use = "a pool starts no actor until it is passed to `deliver_to_pool`"]
 pub struct ActorPool {

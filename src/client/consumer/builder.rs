@@ -298,7 +298,7 @@ impl Builder {
 fn start_fetching(shared: Arc<ConsumerState>) -> Consumer {
     shared.inner.components.register(Phase::Consumers, &shared);
     shared.inner.host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
-    Consumer { shared, reads: Default::default() }
+    Consumer { in_use: Some(shared.in_use.clone()), shared, reads: Default::default() }
 }
 
 /// Guard of a join in progress. If the join is cancelled, the guard leaves the group, which would otherwise wait for

@@ -125,6 +125,8 @@ struct ConsumerState {
     leave_result: OnceLock<Shared<oneshot::Receiver<Result<(), ConsumeError>>>>,
     /// Wakes a shutdown that waits for the records that the application holds.
     records_settled: Notify,
+    /// Shared with the application's handle.
+    in_use: Arc<()>,
 }
 
 /// Maximum number of errors that wait to be returned to the application; further errors are dropped.
@@ -154,6 +156,7 @@ impl ConsumerState {
             membership,
             leave_result: OnceLock::new(),
             records_settled: Notify::new(),
+            in_use: Arc::default(),
         }
     }
 
@@ -323,7 +326,7 @@ impl ConsumerState {
 
 impl Component for ConsumerState {
     fn is_in_use(&self) -> bool {
-        !self.is_closed()
+        Arc::strong_count(&self.in_use) > 1
     }
 
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
@@ -364,6 +367,7 @@ impl Drop for CloseOnDrop {
 pub struct Consumer {
     shared: Arc<ConsumerState>,
     reads: yielding::ReadRun,
+    in_use: Option<Arc<()>>,
 }
 
 impl Debug for Consumer {

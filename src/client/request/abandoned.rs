@@ -5,7 +5,18 @@ use crate::{ClientState, Delivery};
 use highwater_protocol::api::REPLY_DEADLINE_HEADER;
 use std::time::Duration;
 
+/// Time by which a handler may outlast its request's deadline, so that the requester's own timeout comes first.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+
 impl Delivery {
+    /// Returns the time after which this request's handler is cancelled. A leader before 0.1.4 delivers a cancelled
+    /// request again instead of expiring it, and that attempt runs to its end.
+    pub(crate) fn cancel_after(&self, client: &ClientState) -> Option<Duration> {
+        Some(self.time_to_reply(client))
+            .filter(|time| !time.is_zero() || !self.redelivered)?
+            .checked_add(DEADLINE_MARGIN)
+    }
+
     fn reply_deadline_ms(&self) -> Option<i64> {
         self.header_text(REPLY_DEADLINE_HEADER)?.parse().ok()
     }

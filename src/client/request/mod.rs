@@ -42,8 +42,8 @@ impl Client {
     /// The result has the reply's value, headers and time, and the request's topic, partition and offset.
     ///
     /// The request is stored like any record. After its timeout, workers and consumers that reply to requests skip it,
-    /// unless it has an [expiry](Record::expires) of its own; dropping the future does not withdraw it sooner. The reply
-    /// is never stored: it is lost if the connection to the node that holds it ends.
+    /// unless it has an [expiry](Record::expires) of its own; dropping the future does not withdraw it sooner. The
+    /// reply is never stored: it is lost if the connection to the node that holds it ends.
     ///
     /// ```
     /// # use {highwater_client::*, highwater_protocol::{Result, types::*}, std::time::Duration};
@@ -75,8 +75,8 @@ impl Request {
         self
     }
 
-    /// Fails with [`ErrorKind::NoResponders`], without sending the request, unless a worker of this queue or a member of
-    /// this consumer group is reading the topic. By default, a request waits for a handler to start.
+    /// Fails with [`ErrorKind::NoResponders`], without sending the request, unless a worker of this queue or a member
+    /// of this consumer group is reading the topic. By default, a request waits for a handler to start.
     ///
     /// The check is repeated at most once a second while it succeeds, and takes about 0.2 s to fail. It needs the
     /// right to describe the group.

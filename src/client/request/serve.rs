@@ -10,11 +10,7 @@ use highwater_protocol::{ErrorKind, Result};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::Arc,
-    time::Duration,
 };
-
-/// Time by which a handler may outlast its request's deadline, so that the requester's own timeout comes first.
-const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 impl Worker {
     /// Like [`process`](Self::process), with a handler whose result is the reply to a
@@ -32,32 +28,30 @@ impl Worker {
         self,
         handler: impl AsyncFn(Work) -> HandlerResult<Reply> + SharedHandler<Reply>,
     ) -> Result<()> {
-        let client = self.inner.clone();
-        let serve_one = move |request: Delivery| {
+        let serve_one = move |request| {
             let handler = handler.clone();
-            let request = Work(request);
-            limit_to_reply_time(&client, &request);
-            async move { Ok(handler.handle_work(request).await?) }
+            async move { Ok(handler.handle_work(Work(request)).await?) }
         };
         let client = self.inner.clone();
-        self.serve(serve_one).await?;
+        self.skip_abandoned_requests().serve(serve_one).await?;
         client.wait_for_shutdown().await;
         Ok(())
     }
 
     /// Like [`respond`](Self::respond), which supersedes it, for a handler that takes a [`Delivery`] and fails with a
-    /// [`Failure`].
+    /// [`Failure`]. A handler that has started is not cancelled when its requester times out.
     ///
     /// # Errors
     /// The same as for [`run`](Self::run).
-    pub async fn serve<F, R>(self, handler: F) -> Result<()>
+    pub async fn serve<F, R>(mut self, handler: F) -> Result<()>
     where
         F: Fn(Delivery) -> R + Send + Sync + 'static,
         R: Future<Output = Result<Reply, Failure>> + Send + 'static,
     {
         let client = self.inner.clone();
         let handler = Arc::new(handler);
-        let serving = self.skip_abandoned_requests().run(move |request| {
+        self.is_responder = true;
+        let serving = self.run(move |request| {
             let client = client.clone();
             let handler = handler.clone();
             async move {
@@ -97,7 +91,6 @@ impl GroupConsumer {
         let client = self.client().clone();
         let serve_one = async move |request: Work| {
             let Ok(requester) = Requester::of(&request) else { return handler(request).await.map(drop) };
-            limit_to_reply_time(&client, &request);
             let outcome = run_handler(request, |request| async { Ok(handler(request).await?) }).await;
             Ok(respond(&client, &requester, outcome).await?)
         };
@@ -127,13 +120,6 @@ impl GroupConsumer {
             }
         };
         self.handle(credit, serve_one).await
-    }
-}
-
-/// Has a handler cancelled when its requester has stopped waiting.
-fn limit_to_reply_time(client: &ClientState, request: &Work) {
-    if let Some(attempt) = request.attempt().upgrade() {
-        attempt.set_reply_time(request.time_to_reply(client).saturating_add(DEADLINE_MARGIN));
     }
 }
 

@@ -31,6 +31,11 @@ pub(crate) trait Claim: Send {
         None
     }
 
+    /// Whether the handler of a request is cancelled when its requester times out.
+    fn ends_with_requester(&self) -> bool {
+        false
+    }
+
     /// Hands the record to a transaction that is committing; `None` if one has taken it.
     fn take_input(&mut self) -> Option<Input> {
         None
@@ -189,7 +194,7 @@ impl Attempt {
     }
 
     /// Cancels the attempt at a request when its requester stops waiting.
-    pub(crate) fn set_reply_time(&self, time: Duration) {
+    pub(super) fn set_reply_time(&self, time: Duration) {
         self.state.lock().progress.abandoned_at = clock::now().checked_add(time);
     }
 
@@ -217,8 +222,8 @@ impl Attempt {
         }
     }
 
-    /// Reports a handler that outlasts a shutdown. If it had exceeded its time limit, that is charged now. If it had also
-    /// stalled, its record is dead-lettered, since each further attempt would take another restart.
+    /// Reports a handler that outlasts a shutdown. If it had exceeded its time limit, that is charged now. If it had
+    /// also stalled, its record is dead-lettered, since each further attempt would take another restart.
     pub(super) fn abandon(&self, unfinished: &mut Unfinished) {
         let mut state = self.state.lock();
         if state.progress.has_started() {

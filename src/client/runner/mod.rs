@@ -79,7 +79,12 @@ impl Runner {
 
     /// Begins an attempt, and returns it with the argument for its handler.
     pub(crate) fn begin(self: &Arc<Self>, record: Delivery, claim: Box<dyn Claim>) -> (Arc<Attempt>, Work) {
+        let reply_time = claim.ends_with_requester().then(|| record.cancel_after(&self.client)).flatten();
         let attempt = self.register(RecordId::of(&record), claim);
+        if let Some(time) = reply_time {
+            attempt.set_reply_time(time);
+        }
+
         let work = Work::of_attempt(record, attempt.signal.clone());
         (attempt, work)
     }
@@ -156,8 +161,8 @@ impl Runner {
                 tracing::warn!(
                     record = %first,
                     handlers = stalled.len(),
-                    "a cancelled handler has not stopped, and holds back the records that need its key, partition or thread; \
-                     make it check `Work::is_cancelled`, or restart the process"
+                    "a cancelled handler has not stopped, and holds back the records that need its key, partition or \
+                     thread; make it check `Work::is_cancelled`, or restart the process"
                 );
             }
 

@@ -119,6 +119,10 @@ impl Claim for JobClaim {
         self.job.as_ref()?.time_limit()
     }
 
+    fn ends_with_requester(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.lease.shared.cancels_abandoned_requests)
+    }
+
     fn take_input(&mut self) -> Option<Input> {
         let mut job = self.job.take()?;
         self.credit = job.lease.credit.as_mut().map(CreditPermit::take);

@@ -84,7 +84,8 @@ pub struct Worker {
     topics: Vec<TopicName>,
     concurrency: Option<usize>,
     has_runner: bool,
-    is_responder: bool,
+    pub(super) is_responder: bool,
+    cancels_abandoned_requests: bool,
     bytes_max: usize,
     name: Option<String>,
     timeout: Option<Duration>,
@@ -113,6 +114,7 @@ impl Worker {
             concurrency: None,
             has_runner: false,
             is_responder: false,
+            cancels_abandoned_requests: false,
             bytes_max: BYTES_MAX_DEFAULT,
             name: None,
             timeout: None,
@@ -178,10 +180,12 @@ impl Worker {
     }
 
     /// Makes [requests](super::Client::request) whose requesters have timed out expire in the queue, for handlers that
-    /// call [`Client::reply`](super::Client::reply). [`respond`](Self::respond) does this by itself. Nodes before release
-    /// 0.1.4 deliver them nevertheless.
+    /// call [`Client::reply`](super::Client::reply). [`respond`](Self::respond) does this by itself. Nodes before
+    /// release 0.1.4 deliver them nevertheless. A handler is [cancelled](crate::Work#cancellation) when its requester
+    /// times out.
     pub fn skip_abandoned_requests(mut self) -> Self {
         self.is_responder = true;
+        self.cancels_abandoned_requests = true;
         self
     }
 
@@ -264,6 +268,7 @@ impl Worker {
             options,
             timeout: self.timeout,
             has_runner: self.has_runner,
+            cancels_abandoned_requests: self.cancels_abandoned_requests,
             credit: WorkerCredit::new(CreditAmount { records: concurrency, bytes: self.bytes_max }),
             leases: HeldLeases::default(),
             lease_ms: watch::Sender::new(LEASE_MS_DEFAULT),

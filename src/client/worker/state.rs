@@ -19,6 +19,7 @@ pub(super) struct WorkerState {
     pub(super) timeout: Option<Duration>,
     /// Whether a runner enforces the time limit and cancels jobs, instead of the application.
     pub(super) has_runner: bool,
+    pub(super) cancels_abandoned_requests: bool,
     pub(super) credit: WorkerCredit,
     pub(super) leases: HeldLeases,
     /// Length of the shortest lease that the worker has been granted, in milliseconds.

@@ -10,8 +10,8 @@ use highwater::{
 use std::{process::Command, time::Duration};
 use tokio::time::{sleep, timeout};
 
-/// Runs the calling test again in a process of its own, where `program` has the default subscriber, and returns its log.
-/// In that process, returns `None`.
+/// Runs the calling test again in a process of its own, where `program` has the default subscriber, and returns its
+/// log. In that process, returns `None`.
 fn log_of(program: impl FnOnce()) -> Option<Vec<String>> {
     const IS_CHILD: &str = "TEST_HAS_OWN_PROCESS";
     if std::env::var_os(IS_CHILD).is_some() {

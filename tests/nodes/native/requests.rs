@@ -247,7 +247,7 @@ fn clients_of_embedded_nodes_exchange_replies_with_all_their_fields() {
 /// Starts a handler in one of six ways. It takes 100 ms for each request.
 async fn start_slow_handler(client: &Client, way: u32) -> JoinHandle<Result<()>> {
     async fn slow(word: Delivery) -> Result<Reply, Failure> {
-        sleep(Duration::from_millis(100)).await;
+        sleep(if word.text()? == "hang" { Duration::MAX } else { Duration::from_millis(100) }).await;
         shout(word).await
     }
 
@@ -277,6 +277,16 @@ fn requests_whose_callers_have_timed_out_do_not_delay_a_new_one() {
 
             let _handler = start_slow_handler(&handler, way).await;
             assert_eq!(request(&client).await.unwrap().text().unwrap(), "A");
+
+            // Only `serve` lets a running handler finish.
+            if ![0, 2].contains(&way) {
+                client
+                    .request(Record::new(WORDS, "hang").partition(0))
+                    .timeout(Duration::from_secs(1))
+                    .await
+                    .unwrap_err();
+                assert_eq!(request(&client).await.unwrap().text().unwrap(), "A");
+            }
 
             // Readers that do not reply still get them.
             let audit = GroupName::from_static("audit");

@@ -52,10 +52,10 @@ impl GroupConsumer {
     /// ```
     ///
     /// `Ok` marks the record as done. An error, a panic or exceeding
-    /// [`process_time_max`](crate::consumer::Builder::process_time_max) is logged as a warning, and the record is retried
-    /// after a delay that grows to 30 s. Its partition waits, and the others continue. A consumer group has no dead
-    /// letters: to skip a record, return `Ok`, for example once its [`attempt`](Delivery::attempt) is high. [`Work`]
-    /// describes how a handler is cancelled.
+    /// [`process_time_max`](crate::consumer::Builder::process_time_max) is logged as a warning, and the record is
+    /// retried after a delay that grows to 30 s. Its partition waits, and the others continue. A consumer group has no
+    /// dead letters: to skip a record, return `Ok`, for example once its [`attempt`](Delivery::attempt) is high.
+    /// [`Work`] describes how a handler is cancelled.
     ///
     /// The handler has a thread of its own, which it may block. If this future is dropped, the running handler
     /// completes; then the consumer commits and leaves its group.
@@ -100,10 +100,9 @@ impl GroupConsumer {
     /// partition is lost or a shutdown can wait no longer, which drops the handler's future.
     ///
     /// # Errors
-    /// Runs until an error occurs: one of [`batch`](Self::batch), or [`Handler`](highwater_protocol::ErrorKind::Handler)
-    /// for any [`Failure`] of the
-    /// handler, whose own error [`Error::downcast_ref`] returns. That record is not done, and is the next to be
-    /// delivered.
+    /// Runs until an error occurs: one of [`batch`](Self::batch), or
+    /// [`Handler`](highwater_protocol::ErrorKind::Handler) for any [`Failure`] of the handler, whose own error
+    /// [`Error::downcast_ref`] returns. That record is not done, and is the next to be delivered.
     pub async fn handle<F, R>(&mut self, credit: Credit, mut handler: F) -> Result<()>
     where
         // With `AsyncFnMut`, the compiler could not prove that this future is `Send` for a closure that borrows.
@@ -136,11 +135,13 @@ impl GroupConsumer {
 
     /// Runs an [`Intake`] on this consumer, and then waits until it has left its group.
     pub(crate) async fn run_intake(
-        self,
+        mut self,
         on_failure: OnFailure,
         start_loops: impl FnOnce(&Arc<Intake>) -> Result<()> + Send,
     ) -> Result<()> {
         let shared = self.consumer.shared.clone();
+        // This future is the application's handle from now on; claims may keep the consumer for longer.
+        let _in_use = self.consumer.in_use.take();
         let consumer = Arc::new(SharedConsumer { consumer: Mutex::new(self), on_failure, failure: OnceLock::new() });
         // A shutdown closes the consumer itself, after the producers.
         let result = Intake::run(shared.inner.clone(), Box::new(consumer.clone()), start_loops).await;
@@ -253,6 +254,10 @@ impl Claim for RecordClaim {
 
     fn time_limit(&self) -> Option<Duration> {
         self.shared().membership.as_ref().filter(|_| self.retries()).map(|membership| membership.process_time_max)
+    }
+
+    fn ends_with_requester(&self) -> bool {
+        self.retries() && lock(&self.shared().cursors).responder_clock_ms.is_some()
     }
 
     fn take_input(&mut self) -> Option<Input> {

@@ -158,8 +158,9 @@ async fn dropped_node_with_ports_and_a_hanging_handler_can_be_opened_at_once() {
         pending().await
     };
     tokio::select! {
-        result = client.worker(QUEUE).process(hang) => panic!("{result:?}"),
-        _ = journal.wait_for(1) => drop(client),
+        result = client.worker(QUEUE).process(hang.clone()) => panic!("{result:?}"),
+        result = join(&client).await.process(Default::default(), hang) => panic!("{result:?}"),
+        _ = journal.wait_for(2) => drop(client),
     }
 
     open(1).await.stop().await.and(second.stop().await).unwrap();

@@ -1,5 +1,5 @@
-//! Every way of consuming, with every behaviour of a handler, on every runtime. Threads cannot block in virtual time, so
-//! the node is real.
+//! Every way of consuming, with every behaviour of a handler, on every runtime. Threads cannot block in virtual time,
+//! so the node is real.
 //!
 //! Each case checks the same guarantees:
 //! - every record is applied once and settled, in the order of its key;

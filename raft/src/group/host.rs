@@ -12,8 +12,9 @@ use crate::{
     openraft::RaftNode,
     transport::{
         Lane, Network, Peer,
+        delays::{Delays, Elapsed},
         detector::PeerLiveness,
-        rpc::{BROKER, CallError, ReplySender, Rpc, Service},
+        rpc::{BROKER, ReplySender, Rpc, Service},
     },
 };
 use futures_util::future::BoxFuture;
@@ -88,9 +89,9 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// Time after a follower's response during which the leader sends that follower no heartbeat.
     pub heartbeat_min: Duration,
-    /// Lower bound of the random part of Raft's own election timeout; also caps the delay between election attempts.
+    /// Upper bound of the delay between election attempts.
     pub election_min: Duration,
-    /// Upper bound of the random part of Raft's own election timeout; also the length of the leader lease.
+    /// Length of the leader lease.
     pub election_max: Duration,
     /// Time without a heartbeat from a node after which the failure detector suspects that node.
     pub suspicion: Duration,
@@ -99,7 +100,7 @@ pub struct Timing {
     pub rank_step: Duration,
     /// Initial delay between election attempts while no leader is known; it doubles with each attempt.
     pub retry: Duration,
-    /// Time without a leader after which Raft's own election timer is switched on for the group.
+    /// Time without a leader after which a warning is logged, and a voter no longer waits for other candidates.
     pub backstop: Duration,
     /// Time without proposals after which a group counts as idle and its leader stops sending heartbeats.
     pub idle: Duration,
@@ -112,6 +113,11 @@ impl Timing {
     /// overloaded.
     pub fn arbiter_age_max(&self) -> Duration {
         self.suspicion * 4
+    }
+
+    /// Returns how long one sync may take before its node is suspected: long enough to tell a hung disk from a slow one.
+    pub fn flush_age_max(&self) -> Duration {
+        self.suspicion * 10
     }
 }
 
@@ -277,6 +283,11 @@ impl RaftHost {
         self.node.liveness()
     }
 
+    /// Returns the measured delays of the cluster's disks and links.
+    pub fn delays(&self) -> &Delays {
+        &self.node.net.delays
+    }
+
     /// Registers the handler of [`RaftHost::request`]s from other nodes and from this one; called once.
     pub fn serve(&self, server: Arc<dyn Server>) {
         self.server.lock().get_or_insert_with(|| server.clone());
@@ -308,21 +319,20 @@ impl RaftHost {
         body: Payload,
         timeout: Duration,
     ) -> Result<Payload, RequestError> {
+        let timed_out = |Elapsed(after)| RequestError::TimedOut { node: to, after };
         if to == self.node.net.node {
             let server = self.server.lock().clone();
             let Some(server) = server else {
                 return Err(RequestError::Lost { node: to, why: "no request handler is registered".into() });
             };
-            let response = tokio::time::timeout(timeout, server.request(to, body));
-            return response.await.map_err(|_| RequestError::TimedOut { node: to, after: timeout });
+            let response = self.delays().timeout(timeout, server.request(to, body));
+            return response.await.map_err(timed_out);
         }
 
-        let response = self.node.net.rpc.call(to, lane, BROKER_STREAM_KEY, BROKER, body, timeout);
-        response.await.map_err(|error| match error {
-            CallError::NotSent(_) => RequestError::Unreachable { node: to },
-            CallError::TimedOut { after, .. } => RequestError::TimedOut { node: to, after },
-            error => RequestError::Lost { node: to, why: error.to_string() },
-        })
+        let response = self.node.net.rpc.start_call(to, lane, BROKER_STREAM_KEY, BROKER, body);
+        let response = response.map_err(|_| RequestError::Unreachable { node: to })?;
+        let response = self.delays().timeout(timeout, response).await.map_err(timed_out)?;
+        response.map_err(|error| RequestError::Lost { node: to, why: error.to_string() })
     }
 
     /// Closes all groups and stops serving.

@@ -191,6 +191,10 @@ impl Directory {
         self.inner.core.context.gauges.write_age()
     }
 
+    pub(crate) fn take_longest_flush(&self) -> Option<Duration> {
+        self.inner.core.context.gauges.take_longest_flush()
+    }
+
     /// Measures the free space now. Call it periodically: it also has the reserve for deletions created, and work that
     /// found no space repeated, both in the background.
     pub fn refresh_free_space(&self) {

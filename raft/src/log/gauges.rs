@@ -40,7 +40,10 @@ pub(super) struct Gauges {
     pub(super) sync_seq: AtomicU64,
     /// Time at which the flush in progress started, in microseconds since `created_at` plus one; 0 when there is none.
     flush_started_us: AtomicU64,
-    /// The same for the recycler's write in progress.
+    /// The longest flush since `take_longest_flush`, in microseconds plus one; 0 if there was none.
+    longest_flush_us: AtomicU64,
+    pub(super) was_last_flush_slow: AtomicBool,
+    /// Like `flush_started_us`, for the recycler's write in progress.
     background_write_started_us: AtomicU64,
     /// The same for the time since which the recycler has been neither idle nor able to retire a file.
     recycler_busy_since_us: AtomicU64,
@@ -62,6 +65,8 @@ struct FlushDurations {
     next: usize,
 }
 
+/// The time from which a sync counts as slow.
+pub(crate) const SLOW_SYNC: Duration = Duration::from_millis(100);
 const FLUSH_SAMPLES_MAX: usize = 1024;
 /// Age from which a write of the recycler counts like an unfinished flush. No request waits for such a write, so it
 /// may be slow, but the WAL cannot be emptied while it hangs.
@@ -73,6 +78,8 @@ impl Gauges {
             created_at: clock::now(),
             sync_seq: AtomicU64::new(0),
             flush_started_us: AtomicU64::new(0),
+            longest_flush_us: AtomicU64::new(0),
+            was_last_flush_slow: AtomicBool::new(false),
             background_write_started_us: AtomicU64::new(0),
             recycler_busy_since_us: AtomicU64::new(0),
             free_bytes: AtomicU64::new(u64::MAX),
@@ -95,9 +102,22 @@ impl Gauges {
         let _ = self.flush_started_us.compare_exchange(0, self.elapsed_us() + 1, Relaxed, Relaxed);
     }
 
+    /// Starts the timer again after a step with syncs of its own, which show that the disk does not hang.
+    pub(super) fn restart_flush_timer(&self) {
+        self.flush_started_us.store(self.elapsed_us() + 1, Relaxed);
+    }
+
+    /// Returns the longest flush since the previous call, finished or not; `None` if the disk was idle.
+    pub(super) fn take_longest_flush(&self) -> Option<Duration> {
+        let running = Some(self.write_age()).filter(|age| !age.is_zero());
+        self.longest_flush_us.swap(0, Relaxed).checked_sub(1).map(Duration::from_micros).max(running)
+    }
+
     pub(super) fn record_flush(&self, sync_seq: u64) {
         let duration_us = (self.elapsed_us() + 1).saturating_sub(self.flush_started_us.swap(0, Relaxed));
         self.sync_seq.store(sync_seq, Relaxed);
+        self.longest_flush_us.fetch_max(duration_us + 1, Relaxed);
+        self.was_last_flush_slow.store(Duration::from_micros(duration_us) >= SLOW_SYNC, Relaxed);
         if let Some(observer) = self.flush_observer.get() {
             observer(Duration::from_micros(duration_us));
         }

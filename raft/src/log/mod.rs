@@ -83,6 +83,7 @@ pub use context::{Options, StorageStats};
 pub use damage::{Damage, PeerCopies};
 pub use directory::{Directory, Health};
 pub use error::{CreateError, OpenError, ReadError};
+pub(crate) use gauges::SLOW_SYNC;
 pub use gauges::Stats;
 pub use group::Group;
 pub use scrub::ScrubPosition;

@@ -45,6 +45,8 @@ const FULL_FILES_RETAINED: usize = 1;
 const THROTTLE_DELAY_PER_FILE: Duration = Duration::from_millis(5);
 /// Interval at which an idle log records how far its groups have applied.
 const APPLIED_RECORD_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which an idle log writes to a slow disk.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of flushes between two measurements of free space.
 const FLUSHES_PER_FREE_SPACE_CHECK: u64 = 256;
 
@@ -150,9 +152,8 @@ impl WalWriter {
                     biased;
                     count = ops.recv_many(&mut received, FRAME_RECORDS_MAX) => count,
                     Some(()) = OptionFuture::from(seal_at.map(tokio::time::sleep_until)) => {
-                        self.seal(sealed).await?;
+                        seal_at = self.seal_or_probe(sealed).await?.map(|interval| clock::now() + interval);
                         sealed = true;
-                        seal_at = (!self.applying.is_empty()).then(|| clock::now() + APPLIED_RECORD_INTERVAL);
                         continue;
                     }
                 };
@@ -187,6 +188,20 @@ impl WalWriter {
                 }
             }
         }
+    }
+
+    /// Seals an idle log, and returns when to do so again. A slow disk gets a frame each time, or nothing would show
+    /// that it has recovered.
+    async fn seal_or_probe(&mut self, sealed: bool) -> io::Result<Option<Duration>> {
+        let needs_probe =
+            |context: &DirectoryContext| context.gauges.was_last_flush_slow.load(Relaxed) && !context.is_low_on_space();
+        let is_probe = sealed && needs_probe(&self.context);
+        // Probes count for recycling, or their files would never be retired.
+        self.bytes_since_retire += u64::from(is_probe);
+        self.seal(sealed && !is_probe).await?;
+
+        let applying = (!self.applying.is_empty()).then_some(APPLIED_RECORD_INTERVAL);
+        Ok(needs_probe(&self.context).then_some(PROBE_INTERVAL).or(applying))
     }
 
     /// Delays a flush while too many files wait for the recycler.
@@ -328,6 +343,7 @@ impl WalWriter {
     async fn rotate(&mut self) -> io::Result<Vec<EncodedRecord>> {
         let next = self.sequence + 1;
         let file = create_file(&self.context, next, &mut self.metadata).await?;
+        self.context.gauges.restart_flush_timer();
         let preamble = self.file_preamble();
         self.context.files.insert(next, file.clone(), 0);
         self.sequence = next;

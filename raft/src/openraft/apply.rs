@@ -15,6 +15,7 @@
 use super::{
     codec::{CheckpointMetadata, MEMBERSHIP, from_log_entry},
     replica::SharedReplicaState,
+    resumption::TermSplit,
     types::{
         EntryContent, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, from_openraft_log_id,
         to_openraft_log_id,
@@ -90,6 +91,16 @@ impl Applier {
         self.applied.as_ref().map(|applied| applied.index)
     }
 
+    /// Returns where to split `term` in order to resume it.
+    pub(super) async fn split_term(&self, term: u64) -> io::Result<TermSplit> {
+        let log = &self.shared.log;
+        let Some(last) = log.last() else { return Ok(TermSplit::default()) };
+        let snapshot = log.base_checkpoint().await?.map(|base| base.last).max(log.purged());
+        let membership = self.metadata.membership.log_id().as_ref().map(from_openraft_log_id);
+        let known = snapshot.max(membership).map_or(0, |known| known.index);
+        Ok(TermSplit::new(term, last, self.shared.applied.get(), known))
+    }
+
     async fn restore(&mut self, checkpoint: log::Checkpoint) -> io::Result<()> {
         let metadata = CheckpointMetadata::decode(checkpoint.membership).map_err(io::Error::other)?;
         let (done, restored) = oneshot::channel();
@@ -128,7 +139,7 @@ impl Applier {
         self.shared.unapplied.remove_applied(last.index);
         let previous = self.shared.applied.send_replace(Some(last));
         if previous.is_none_or(|previous| previous.term != last.term) {
-            self.shared.term_applied.notify_one();
+            self.shared.role_changed.notify_one();
         }
     }
 
@@ -282,14 +293,18 @@ async fn retry_with_peers<T, F: Future<Output = Option<T>>>(wanted: &str, reques
 }
 
 /// Returns the checkpoint at the start of the log's first retained segment, or a stand-in if that is damaged.
-async fn current_snapshot(log: &log::Group) -> io::Result<Option<Snapshot>> {
+async fn current_snapshot(shared: &SharedReplicaState) -> io::Result<Option<Snapshot>> {
+    let log = &shared.log;
     if let Some(base) = log.base_checkpoint().await? {
-        return to_snapshot(base).map(Some);
+        return to_snapshot(base, shared.term_split()).map(Some);
     }
     let Some(last) = log.purged().filter(|_| log.has_damaged_base()) else { return Ok(None) };
     let Some(newest) = log.newest_checkpoint().await? else { return Ok(None) };
-    to_snapshot(log::Checkpoint { last, offset: DAMAGED_SNAPSHOT_OFFSET, machine: Default::default(), ..newest })
-        .map(Some)
+    to_snapshot(
+        log::Checkpoint { last, offset: DAMAGED_SNAPSHOT_OFFSET, machine: Default::default(), ..newest },
+        shared.term_split(),
+    )
+    .map(Some)
 }
 
 impl RaftStateMachine<TypeConfig> for Applier {
@@ -297,7 +312,9 @@ impl RaftStateMachine<TypeConfig> for Applier {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        Ok((self.applied, self.metadata.membership.clone()))
+        let split = self.shared.term_split();
+        let applied = self.applied.map(|applied| split.visible_end(&self.shared.log, from_openraft_log_id(&applied)));
+        Ok((applied, split.translate_membership(&self.metadata.membership)))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -315,6 +332,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
 
         let Some((from, end)) = range else { return Ok(()) };
         let return_to = self.return_to.take();
+        // The first entry of a resumed term may be applied already.
+        let from = self.applied_index().map_or(from, |applied| from.max(applied + 1));
         self.apply_range(from, end).await?;
         self.return_to = return_to;
         responders.into_iter().for_each(|responder| responder.send(()));
@@ -326,7 +345,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, checkpoint: log::Checkpoint) -> io::Result<()> {
-        if meta.last_log_id != Some(to_openraft_log_id(checkpoint.last)) {
+        if meta.last_log_id.as_ref().map(from_openraft_log_id) != Some(checkpoint.last) {
             return Err(io::Error::other(format!(
                 "checkpoint ends at {:?}, but its snapshot metadata specifies {:?}",
                 checkpoint.last, meta.last_log_id
@@ -349,7 +368,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        current_snapshot(&self.shared.log).await
+        current_snapshot(&self.shared).await
     }
 }
 
@@ -361,15 +380,15 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = log::Checkpoint;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        current_snapshot(&self.0.log)
-            .await?
-            .ok_or_else(|| io::Error::other("purged log is missing its base checkpoint"))
+        current_snapshot(&self.0).await?.ok_or_else(|| io::Error::other("purged log is missing its base checkpoint"))
     }
 }
 
-pub(super) fn to_snapshot(checkpoint: log::Checkpoint) -> io::Result<Snapshot> {
+pub(super) fn to_snapshot(checkpoint: log::Checkpoint, split: TermSplit) -> io::Result<Snapshot> {
     let metadata = CheckpointMetadata::decode(checkpoint.membership.clone()).map_err(io::Error::other)?;
-    let meta =
-        SnapshotMeta { last_log_id: Some(to_openraft_log_id(checkpoint.last)), last_membership: metadata.membership };
+    let meta = SnapshotMeta {
+        last_log_id: Some(split.translate(checkpoint.last)),
+        last_membership: split.translate_membership(&metadata.membership),
+    };
     Ok(Snapshot { meta, snapshot: checkpoint })
 }

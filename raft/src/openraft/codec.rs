@@ -7,11 +7,11 @@
 //! Payloads are never copied: they become parts of an outgoing message, and are slices of an incoming one.
 
 use super::types::{
-    Entry, EntryContent, LogId, Membership, Proposal, StoredMembership, TypeConfig, Vote, to_openraft_log_id,
+    Entry, EntryContent, LogId, Membership, Proposal, StoredMembership, Term, TypeConfig, Vote, to_openraft_log_id,
 };
 use crate::{GroupId, NodeId, Payload, ReplicaId, log};
 use ::openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use smallvec::SmallVec;
@@ -90,7 +90,7 @@ pub(super) enum Reply {
     Stopped,
     /// The append stream was closed before this request; the sender must start a new one.
     StreamClosed,
-    Append(StreamAppendResult<TypeConfig>),
+    Append(AppendResult<TypeConfig>),
     Vote(VoteResponse<TypeConfig>),
     Snapshot(Vote),
     /// The reply to `Transfer` or `Elect`: whether the request was accepted.
@@ -128,7 +128,7 @@ impl Request {
             Request::Vote(vote) | Request::PreVote(vote) => {
                 put_vote(&mut header, &vote.vote);
                 put_log_id(&mut header, vote.last_log_id.as_ref());
-                header.put_u8(u8::from(vote.leadership_transfer));
+                header.put_u8(u8::from(vote.leadership_transfer_from.is_some()));
             }
             Request::Snapshot { vote, checkpoint } => {
                 put_vote(&mut header, vote);
@@ -210,11 +210,14 @@ impl Reply {
                 out.put_u8(3);
                 put_log_id(&mut out, matching.as_ref());
             }
-            Reply::Append(Err(StreamAppendError::Conflict(conflict))) => {
+            Reply::Append(Err(AppendError::Conflict { log_id, hint })) => {
                 out.put_u8(4);
-                put_log_id(&mut out, Some(conflict));
+                put_log_id(&mut out, Some(log_id));
+                if let Some(hint) = hint {
+                    hint.log_ids.iter().map(Some).chain([None]).for_each(|id| put_log_id(&mut out, id));
+                }
             }
-            Reply::Append(Err(StreamAppendError::HigherVote(vote))) => {
+            Reply::Append(Err(AppendError::HigherVote(vote))) => {
                 out.put_u8(5);
                 put_vote(&mut out, vote);
             }
@@ -244,10 +247,10 @@ impl Reply {
             2 => Reply::StreamClosed,
             3 => Reply::Append(Ok(take_log_id(&mut body)?)),
             4 => match take_log_id(&mut body)? {
-                Some(conflict) => Reply::Append(Err(StreamAppendError::Conflict(conflict))),
+                Some(log_id) => Reply::Append(Err(AppendError::Conflict { log_id, hint: take_hint(&mut body)? })),
                 None => return malformed("conflict reply has no log id"),
             },
-            5 => Reply::Append(Err(StreamAppendError::HigherVote(take_vote(&mut body)?))),
+            5 => Reply::Append(Err(AppendError::HigherVote(take_vote(&mut body)?))),
             6 => {
                 let vote = take_vote(&mut body)?;
                 let vote_granted = body.try_get_u8()? != 0;
@@ -307,7 +310,7 @@ impl CheckpointMetadata {
 /// Converts an openraft entry to a log entry.
 pub(super) fn to_log_entry(entry: Entry) -> log::Entry {
     let (kind, payload) = encode_content(&entry.payload);
-    log::Entry { index: entry.log_id.index, term: entry.log_id.leader_id.term, kind, payload }
+    log::Entry { index: entry.log_id.index, term: entry.log_id.leader_id.term.number(), kind, payload }
 }
 
 fn encode_content(content: &EntryContent) -> (u8, Payload) {
@@ -325,7 +328,7 @@ fn encode_content(content: &EntryContent) -> (u8, Payload) {
 /// Converts a log entry to an openraft entry.
 pub(super) fn from_log_entry(entry: log::Entry) -> Result<Entry, DecodeError> {
     let payload = decode_content(entry.kind, entry.payload)?;
-    Ok(Entry { log_id: LogId::new_term_index(entry.term, entry.index), payload })
+    Ok(Entry { log_id: LogId::new_term_index(Term::new(entry.term), entry.index), payload })
 }
 
 fn decode_content(kind: u8, payload: Payload) -> Result<EntryContent, DecodeError> {
@@ -347,7 +350,7 @@ fn encode_append(mut header: BytesMut, append: &AppendEntriesRequest<TypeConfig>
     let mut contents = SmallVec::<[Payload; 4]>::with_capacity(append.entries.len());
     for entry in &append.entries {
         let (kind, payload) = encode_content(&entry.payload);
-        header.put_u64_le(entry.log_id.leader_id.term);
+        header.put_u64_le(entry.log_id.leader_id.term.number());
         header.put_u8(kind);
         header.put_u32_le(len_as_u32(payload.len()));
         contents.push(payload);
@@ -386,12 +389,22 @@ fn take_append(body: &mut Bytes) -> Result<AppendEntriesRequest<TypeConfig>, Dec
 
 fn take_vote_request(body: &mut Bytes) -> Result<VoteRequest<TypeConfig>, DecodeError> {
     let mut request = VoteRequest::new(take_vote(body)?, take_log_id(body)?);
-    request.leadership_transfer = body.try_get_u8()? != 0;
+    // Only a flag is sent. The receiver puts in the leader that it knows for the preceding term.
+    request.leadership_transfer_from = (body.try_get_u8()? != 0).then_some(request.vote);
     Ok(request)
 }
 
+/// Takes the samples of a follower's log after a conflict. Releases up to 0.1.3 send none, and ignore them.
+fn take_hint(body: &mut Bytes) -> Result<Option<ConflictHint<TypeConfig>>, DecodeError> {
+    if body.is_empty() {
+        return Ok(None);
+    }
+    let log_ids = std::iter::from_fn(|| take_log_id(body).transpose()).collect::<Result<_, _>>()?;
+    Ok(Some(ConflictHint::new(log_ids)))
+}
+
 fn put_vote(out: &mut BytesMut, vote: &Vote) {
-    out.put_u64_le(vote.leader_id.term);
+    out.put_u64_le(vote.leader_id.term.number());
     out.put_u64_le(vote.leader_id.voted_for.0);
     out.put_u8(u8::from(vote.committed));
 }
@@ -400,8 +413,8 @@ fn take_vote(body: &mut Bytes) -> Result<Vote, DecodeError> {
     let term = take_term(body)?;
     let voted_for = ReplicaId(body.try_get_u64_le()?);
     Ok(match body.try_get_u8()? {
-        0 => Vote::new(term, voted_for),
-        _ => Vote::new_committed(term, voted_for),
+        0 => Vote::new(Term::new(term), voted_for),
+        _ => Vote::new_committed(Term::new(term), voted_for),
     })
 }
 
@@ -410,7 +423,7 @@ fn put_log_id(out: &mut BytesMut, id: Option<&LogId>) {
         None => out.put_u8(0),
         Some(id) => {
             out.put_u8(1);
-            out.put_u64_le(id.leader_id.term);
+            out.put_u64_le(id.leader_id.term.number());
             out.put_u64_le(id.index);
         }
     }
@@ -504,7 +517,7 @@ mod tests {
         assert_eq!(route, ROUTE);
         let Request::Append { stream_id: 6, append } = request else { panic!("{request:?}") };
         assert_eq!(append.entries, entries);
-        assert_eq!(append.prev_log_id, Some(LogId::new_term_index(2, 4)));
+        assert_eq!(append.prev_log_id, Some(LogId::new_term_index(Term::new(2), 4)));
         let EntryContent::Normal(proposal) = &append.entries[1].payload else { panic!("{append:?}") };
         let shared = proposal.payload.parts().iter().all(|part| bytes.as_ptr_range().contains(&part.as_ptr()));
         assert!(shared && !proposal.payload.is_empty(), "the payload was copied");
@@ -524,26 +537,33 @@ mod tests {
             Request::decode(&bytes.into()).map(drop).map_err(|DecodeError(reason)| reason)
         };
 
-        decode_modified(|decode_modified| decode_modified.prev_log_id = Some(LogId::new_term_index(2, INDEX_MAX)))
-            .unwrap();
-        let reason =
-            decode_modified(|decode_modified| decode_modified.prev_log_id = Some(LogId::new_term_index(2, u64::MAX)))
-                .unwrap_err();
+        decode_modified(|decode_modified| {
+            decode_modified.prev_log_id = Some(LogId::new_term_index(Term::new(2), INDEX_MAX))
+        })
+        .unwrap();
+        let reason = decode_modified(|decode_modified| {
+            decode_modified.prev_log_id = Some(LogId::new_term_index(Term::new(2), u64::MAX))
+        })
+        .unwrap_err();
         assert!(reason.starts_with("index of entry"), "{reason}");
         decode_modified(|decode_modified| {
-            decode_modified.leader_commit = Some(LogId::new_term_index(2, INDEX_MAX + 1))
+            decode_modified.leader_commit = Some(LogId::new_term_index(Term::new(2), INDEX_MAX + 1))
         })
         .unwrap_err();
 
-        decode_modified(|decode_modified| decode_modified.entries[0].log_id = LogId::new_term_index(TERM_MAX, 5))
-            .unwrap();
+        decode_modified(|decode_modified| {
+            decode_modified.entries[0].log_id = LogId::new_term_index(Term::new(TERM_MAX), 5)
+        })
+        .unwrap();
         let reason = decode_modified(|decode_modified| {
-            decode_modified.entries[0].log_id = LogId::new_term_index(TERM_MAX + 1, 5)
+            decode_modified.entries[0].log_id = LogId::new_term_index(Term::new(TERM_MAX + 1), 5)
         })
         .unwrap_err();
         assert!(reason.starts_with("term 2147483648 exceeds the maximum"), "{reason}");
-        decode_modified(|decode_modified| decode_modified.vote = Vote::new_committed(TERM_MAX + 1, ReplicaId(7)))
-            .unwrap_err();
+        decode_modified(|decode_modified| {
+            decode_modified.vote = Vote::new_committed(Term::new(TERM_MAX + 1), ReplicaId(7))
+        })
+        .unwrap_err();
     }
 
     /// Pins the wire and disk encoding of every kind of request, reply, entry and stored state.
@@ -600,7 +620,7 @@ mod tests {
         let nodes = BTreeMap::from([(ReplicaId(1), NodeId(1)), (ReplicaId(2), NodeId(2))]);
         let joint = vec![BTreeSet::from([ReplicaId(1)]), BTreeSet::from([ReplicaId(2)])];
         let membership =
-            StoredMembership::new(Some(LogId::new_term_index(1, 0)), Membership::new(joint, nodes).unwrap());
+            StoredMembership::new(Some(LogId::new_term_index(Term::new(1), 0)), Membership::new(joint, nodes).unwrap());
         for metadata in [CheckpointMetadata { bytes_since_boundary: 17, membership }, CheckpointMetadata::default()] {
             assert_eq!(CheckpointMetadata::decode(metadata.encode()).unwrap(), metadata);
         }

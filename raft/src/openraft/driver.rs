@@ -11,8 +11,9 @@
 //! one replica campaigns first; the others wait out a lease. A replica that has just started first asks for a leader,
 //! except that the former leader campaigns at once: any successor has a higher term, and rejects its pre-vote.
 //!
-//! **Invariant:** a group with a live quorum does not stay leaderless: after `Timing::backstop`, openraft's own
-//! election timer is on.
+//! **Invariant:** a campaign is not interrupted while its votes are being synced: the waits follow the measured delays.
+//! **Invariant:** a group with a live quorum does not stay leaderless: after `Timing::backstop`, a voter no longer
+//! yields to the pre-votes of others.
 //! **Invariant:** the heartbeat timers of all groups of a node are aligned, so that their heartbeats leave together.
 //!
 //! A lease is the time (`Timing::election_max`) after a message from a leader during which a follower rejects other
@@ -84,6 +85,9 @@ const ELECTION_REQUEST_RETRY_MAX: Duration = Duration::from_secs(60);
 /// all of them at once.
 const SIMULATED_WAKEUP_DELAY_FACTOR: u32 = 50;
 
+/// Number of consecutive syncs in an election: the candidate's vote, the voters' votes, and the first entry.
+pub(super) const COMMITS_PER_ELECTION: u32 = 3;
+
 type LivenessMap = BTreeMap<NodeId, PeerLiveness>;
 
 pub(super) struct ElectionDriver {
@@ -102,7 +106,6 @@ pub(super) struct ElectionDriver {
     backoff: ElectionBackoff,
     /// The term at the previous call of `step`.
     previous_term: Option<u64>,
-    fallback_timer_enabled: bool,
     /// The term for which this replica has already done the set-up of a new leader.
     leader_term: Option<u64>,
     /// The time at which the leader last started to send heartbeats, after being idle or paused; `None` while it is
@@ -129,6 +132,10 @@ struct ElectionState {
     /// The instant from which the rank delay counts; moved forward when another replica's campaign is seen.
     rank_delay_start: Instant,
     term: u64,
+    /// Whether another replica campaigns in this term, or is expected to.
+    has_rival: bool,
+    /// Whether `Timing::backstop` has passed.
+    is_overdue: bool,
     /// Earliest time of the next attempt.
     next_attempt: Option<Instant>,
     /// The term before the last election attempt.
@@ -150,7 +157,6 @@ impl ElectionDriver {
             election: None,
             backoff: ElectionBackoff::default(),
             previous_term: None,
-            fallback_timer_enabled: false,
             leader_term: None,
             active_since: None,
             warm_permit: None,
@@ -211,7 +217,6 @@ impl ElectionDriver {
     pub(super) fn suspend(&mut self) {
         self.led_term = None;
         self.election = None;
-        self.fallback_timer_enabled = false;
         self.warm_permit = None;
         self.heartbeats = HeartbeatHistory::default();
     }
@@ -262,7 +267,7 @@ impl ElectionDriver {
 
         let next = if role.leading {
             self.campaigns_first = false;
-            self.clear_election(instance);
+            self.election = None;
             self.step_leader(instance, now, role, &liveness).await
         } else {
             self.leader_term = None;
@@ -279,14 +284,6 @@ impl ElectionDriver {
         self.previous_liveness = liveness;
         self.restarted_replicas.clear();
         next
-    }
-
-    fn clear_election(&mut self, instance: &Instance) {
-        self.election = None;
-        if self.fallback_timer_enabled {
-            instance.raft.runtime_config().tick(false);
-            self.fallback_timer_enabled = false;
-        }
     }
 }
 

@@ -10,7 +10,7 @@
 
 use super::types::TypeConfig;
 use crate::{ReplicaId, clock};
-use ::openraft::raft::{StreamAppendError, StreamAppendResult};
+use ::openraft::raft::{AppendError, AppendResult};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -48,13 +48,13 @@ impl Followers {
 
     /// Records a follower's response to an append that this replica sent in `term`. Returns false if the follower now
     /// lacks entries that it acknowledged before, which never happens to a healthy replica.
-    pub(super) fn record(&self, follower: ReplicaId, term: u64, result: &StreamAppendResult<TypeConfig>) -> bool {
+    pub(super) fn record(&self, follower: ReplicaId, term: u64, result: &AppendResult<TypeConfig>) -> bool {
         let mut all = self.progress.lock();
         let known = all.get(&follower).filter(|progress| progress.term == term).map(|progress| progress.index);
         let index = match result {
             Ok(matching) => known.max(matching.map(|id| id.index)),
-            Err(StreamAppendError::Conflict(conflict)) => return known.is_none_or(|known| conflict.index > known),
-            Err(StreamAppendError::HigherVote(_)) => None,
+            Err(AppendError::Conflict { log_id, .. }) => return known.is_none_or(|known| log_id.index > known),
+            Err(AppendError::HigherVote(_)) => None,
         };
         let progress = |index| Progress { term, index, responded_at: clock::now(), has_local_heartbeat: false };
         all.extend(index.map(|index| (follower, progress(index))));

@@ -2,10 +2,10 @@
 
 use super::{
     codec::{self, BLANK, COMMAND, CheckpointMetadata, MEMBERSHIP, Reply, Request, Route},
-    types::{Entry, EntryContent, LogId, Membership, Proposal, StoredMembership, Vote},
+    types::{Entry, EntryContent, LogId, Membership, Proposal, StoredMembership, Term, Vote},
 };
 use crate::{GroupId, NodeId, Payload, ReplicaId, log};
-use ::openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest, VoteResponse};
+use ::openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,8 +73,8 @@ pub(super) fn samples() -> Samples {
     let nodes = BTreeMap::from([(ReplicaId(7), NodeId(1)), (ReplicaId(9), NodeId(2))]);
     let joint = vec![BTreeSet::from([ReplicaId(7)]), BTreeSet::from([ReplicaId(7), ReplicaId(9)])];
     let membership = Membership::new(joint, nodes).expect("every voter has a node");
-    let vote = Vote::new_committed(3, ReplicaId(7));
-    let log_id = LogId::new_term_index(2, 4);
+    let vote = Vote::new_committed(Term::new(3), ReplicaId(7));
+    let log_id = LogId::new_term_index(Term::new(2), 4);
 
     let payload = Payload::new(["ab", "cd"].map(|part| Bytes::from_static(part.as_bytes())));
     let contents = [
@@ -82,12 +82,16 @@ pub(super) fn samples() -> Samples {
         EntryContent::Normal(Proposal { payload, id: None }),
         EntryContent::Membership(membership.clone()),
     ];
-    let entry = |(index, payload)| Entry { log_id: LogId::new_term_index(3, index), payload };
+    let entry = |(index, payload)| Entry { log_id: LogId::new_term_index(Term::new(3), index), payload };
     let entries: Vec<_> = (5..).zip(contents).map(entry).collect();
 
-    let leader_commit = Some(LogId::new_term_index(1, 2));
+    let leader_commit = Some(LogId::new_term_index(Term::new(1), 2));
     let append = |entries| AppendEntriesRequest { vote, prev_log_id: Some(log_id), entries, leader_commit };
-    let vote_request = |leadership_transfer| VoteRequest { vote, last_log_id: Some(log_id), leadership_transfer };
+    let vote_request = |is_transfer: bool| VoteRequest {
+        vote,
+        last_log_id: Some(log_id),
+        leadership_transfer_from: is_transfer.then_some(vote),
+    };
     let checkpoint = log::Checkpoint {
         last: log::LogId { term: 2, index: 4 },
         offset: 40,
@@ -110,8 +114,8 @@ pub(super) fn samples() -> Samples {
         Reply::Stopped,
         Reply::StreamClosed,
         Reply::Append(Ok(Some(log_id))),
-        Reply::Append(Err(StreamAppendError::Conflict(log_id))),
-        Reply::Append(Err(StreamAppendError::HigherVote(vote))),
+        Reply::Append(Err(AppendError::Conflict { log_id, hint: None })),
+        Reply::Append(Err(AppendError::HigherVote(vote))),
         Reply::Vote(VoteResponse { vote, vote_granted: true, last_log_id: Some(log_id) }),
         Reply::Snapshot(vote),
         Reply::Transfer(true),

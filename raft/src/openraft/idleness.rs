@@ -129,7 +129,7 @@ impl Instance {
             return Some(if live.len() + 1 < members.len() { Followers::Absent } else { Followers::UpToDate });
         }
 
-        let is_stalled = since.elapsed() >= self.shared.options.timing.election_max * STALL_LEASES;
+        let is_stalled = since.elapsed() >= net.delays.extend(self.shared.options.timing.election_max * STALL_LEASES);
         if is_stalled && net.residency.is_exhausted(LoadReason::CatchUp) {
             return Some(Followers::Stalled);
         }

@@ -6,13 +6,14 @@ use super::{
     network::ClientFactory,
     proposer,
     replica::{Replica, State},
+    resumption::TermSplit,
     runtime, serve,
     store::LogStore,
     types::{Raft, StoredMembership, TypeConfig},
 };
 use crate::{
     NodeId, ReplicaId, clock,
-    group::{HostOptions, Member, Role, Timing},
+    group::{HostOptions, Member, Role},
 };
 use ::openraft::{Config, ServerState, SnapshotPolicy, alias, errors::Fatal, metrics::RaftServerMetrics};
 use highwater_util::Bug;
@@ -58,8 +59,8 @@ impl Deref for Instance {
 }
 
 impl Instance {
-    /// Starts openraft, which gets no requests until [`Instance::serve`]. With `resumes_leading`, the replica leads at
-    /// once if its saved vote says so; that is safe only if the applier has all that it ever applied in the term.
+    /// Starts openraft, which gets no requests until [`Instance::serve`]. With `resumes_leading`, the replica
+    /// [resumes](super::resumption) the term of its stored vote, if it has won that.
     pub(super) async fn start(
         replica: Arc<Replica>,
         mut applier: Applier,
@@ -69,12 +70,26 @@ impl Instance {
         debug_assert!(replica.current_instance().is_none(), "a replica has one instance at a time");
         debug_assert_eq!(shared.unflushed_appends.load(Relaxed), 0, "openraft takes the whole log as durable");
 
-        let config = openraft_config(&shared.options, resumes_leading).validate().map_err(io::Error::other)?;
+        let term = replica.role.borrow().term;
+        let is_voter = shared.voters.lock().contains(&shared.replica);
+        let has_won = is_voter && shared.stored_leader(term) == Some(shared.replica);
+        let resumes_leading = has_won && (resumes_leading || Bug::LeaderRestore.is_injected());
+        let split = if resumes_leading { applier.split_term(term).await? } else { TermSplit::default() };
+        *shared.term_split.lock() = split;
+
+        let config = openraft_config(&shared.options).validate().map_err(io::Error::other)?;
         let returned = applier.return_on_drop();
         let network = ClientFactory(shared.clone());
         let raft = Raft::new(shared.replica, Arc::new(config), network, LogStore(shared.clone()), applier);
         let scope = Arc::new(runtime::Scope { tasks: replica.tasks.clone(), panic_report: Default::default() });
         let raft = scope.enter(raft).await.map_err(io::Error::other)?;
+        // Until openraft's core has run, its metrics show no term and no members.
+        raft.with_raft_state(|_| ()).await.map_err(io::Error::other)?;
+        let mut metrics = raft.server_metrics();
+        metrics.wake_only_if(has_role_changed());
+        if split.is_resumed() {
+            metrics.wait_until(|metrics| metrics.state == ServerState::Leader).await.map_err(io::Error::other)?;
+        }
 
         let now = clock::now();
         // A leader that is loaded for something other than a proposal needs no heartbeats.
@@ -138,26 +153,29 @@ impl Instance {
     pub(super) fn current_role(&self) -> Role {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let term = metrics.vote.leader_id.term;
-        let leading = metrics.state == ServerState::Leader;
+        let synced_term = metrics.vote.leader_id.term.number();
+        let was_leading = metrics.state == ServerState::Leader;
+        // The metrics wait for the sync of a vote, but clients must leave a deposed leader at once.
+        let stored_term = self.shared.stored_vote().filter(|_| was_leading).map(|vote| vote.leader_id.term.number());
+        let term = synced_term.max(stored_term.unwrap_or(0)).max(self.role.borrow().term);
+        let leading = was_leading && self.shared.stored_leader(term) == Some(self.shared.replica);
         Role {
-            leader: self.current_leader(&metrics, leading),
+            leader: self.current_leader(&metrics.membership_config, term, leading),
             leading,
             ready: leading && self.shared.applied.get().is_some_and(|applied| applied.term == term),
             ..role_with(term, &metrics.membership_config)
         }
     }
 
-    fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>, leading: bool) -> Option<(ReplicaId, NodeId)> {
-        let leader = metrics.current_leader?;
+    fn current_leader(&self, members: &StoredMembership, term: u64, leading: bool) -> Option<(ReplicaId, NodeId)> {
+        let contact = self.shared.leader_contact().filter(|contact| contact.term == term);
+        let leader = self.shared.stored_leader(term).or(contact.map(|contact| contact.replica))?;
         if leader == self.shared.replica {
             // After a restart the saved vote may name this replica although it does not lead.
             return leading.then_some((leader, self.shared.net.node));
         }
-        let member_node = metrics.membership_config.membership().get_node(&leader).copied();
-        let contact_node =
-            self.shared.leader_contact().filter(|contact| contact.replica == leader).map(|contact| contact.node);
-        Some((leader, member_node.or(contact_node)?))
+        let member_node = members.membership().get_node(&leader).copied();
+        Some((leader, member_node.or(contact.map(|contact| contact.node))?))
     }
 }
 
@@ -177,52 +195,45 @@ pub(super) fn role_with(term: u64, membership: &StoredMembership) -> Role {
 /// Capacity, in commands, of the queue from openraft's core to the state machine. While the queue is full the core
 /// waits, so a replica that applies nothing for minutes stops taking appends.
 const STATE_MACHINE_QUEUE_CAPACITY: u64 = 1 << 16;
-/// Capacity, in notifications, of the queue from the state machine and replication to openraft's core. If this queue
-/// and that of `STATE_MACHINE_QUEUE_CAPACITY` were both full, core and state machine would deadlock. So the capacity
-/// exceeds the number of responses that followers can send while the core waits: they get only entries that the core
-/// appended before. Unused capacity costs nothing.
-const NOTIFICATION_QUEUE_CAPACITY: u64 = 1 << 20;
 
-/// Returns the timeouts for responses to heartbeats and to vote requests, which openraft gets as its heartbeat interval
-/// and minimum election timeout. openraft drops later responses, so with shorter timeouts a leader whose followers are
-/// slow, but respond within its lease, would never reach a quorum.
-fn response_timeouts(timing: &Timing) -> (Duration, Duration) {
-    let vote_timeout = timing.election_min.max(timing.election_max * 7 / 8);
-    // openraft requires `heartbeat_min`, the period and one tick (a fifth of the period) to fit into the election
-    // timeout.
-    let heartbeat_timeout = vote_timeout.saturating_sub(timing.heartbeat_min) * 4 / 5;
-    (timing.heartbeat.max(heartbeat_timeout), vote_timeout)
-}
-
-/// Returns openraft's settings: ticks are off, since the driver starts elections, and openraft never builds snapshots
-/// on its own.
-fn openraft_config(options: &HostOptions, resumes_leading: bool) -> Config {
+/// Returns openraft's settings: its timers are off, since the driver replaces them, and it never builds snapshots on
+/// its own.
+fn openraft_config(options: &HostOptions) -> Config {
     let timing = &options.timing;
-    let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let (heartbeat_timeout, vote_timeout) = response_timeouts(timing);
+    let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
 
     Config {
         cluster_name: "highwater".into(),
-        heartbeat_interval: ms(heartbeat_timeout),
+        heartbeat_interval: ms(timing.heartbeat),
         heartbeat_min_interval: Some(ms(timing.heartbeat_min)),
-        election_timeout_min: ms(vote_timeout),
+        election_timeout_min: ms(timing.election_min.max(timing.election_max * 7 / 8)),
         election_timeout_max: ms(timing.election_max),
         max_payload_entries: 1024,
         max_append_entries: Some(4096),
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         api_channel_size: Some(1024),
-        api_batch_capacity: 256,
-        notification_channel_size: Some(NOTIFICATION_QUEUE_CAPACITY),
+        api_batch_capacity: Some(256),
         state_machine_channel_size: Some(STATE_MACHINE_QUEUE_CAPACITY),
-        log_stage_capacity: Some(16),
         enable_tick: false,
-        enable_pre_vote: Some(true),
-        enable_leader_restore: Some(resumes_leading || Bug::LeaderRestore.is_injected()),
+        enable_elect: false,
+        // It applies only to a resumed term: other instances start with an uncommitted vote.
+        enable_leader_restore: Some(true),
         // openraft's probing after a quorum loss would also hold back the read-index that wakes an idle group; the
         // driver itself pauses the heartbeats of a leader without a quorum.
         quorum_loss_probe_interval: None,
         ..Config::default()
+    }
+}
+
+/// Returns a filter of server metrics that ignores the time of the leader's last message, which changes with each append.
+fn has_role_changed() -> impl FnMut(&RaftServerMetrics<TypeConfig>) -> bool {
+    let mut previous = None;
+    move |metrics| {
+        let memberships =
+            [&metrics.membership_config, &metrics.committed_membership_config].map(|stored| *stored.log_id());
+        let role = (metrics.vote, metrics.state, metrics.current_leader, memberships);
+        previous.replace(role) != Some(role)
     }
 }
 
@@ -236,8 +247,7 @@ async fn monitor_raft(replica: Arc<Instance>, mut panic_report: watch::Receiver<
             // openraft's core may outlive a task that panicked, and anything that waits for that task would hang.
             Ok(_) = panic_report.wait_for(Option::is_some) => false,
             changed = metrics.changed() => changed.is_ok(),
-            // The first entry of a term makes its leader ready.
-            () = replica.shared.term_applied.notified() => true,
+            () = replica.shared.role_changed.notified() => true,
         };
         if !changed {
             break;

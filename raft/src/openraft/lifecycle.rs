@@ -1,19 +1,20 @@
 //! The task that unloads the openraft instance of an idle replica, and loads a new one when there is work.
 //!
-//! openraft preallocates over 1 MB per instance. An unloaded replica keeps its role, its log and its owner's state
+//! An instance takes several times the memory of the rest of an idle replica.
+//! An unloaded replica keeps its role, its log and its owner's state
 //! machine; neither the owner nor the peers can tell it from an idle one. A replica is opened unloaded, so that a node
 //! answers for all of its replicas long before each has had its turn to find or elect a leader.
 //!
 //! **Invariant:** to Raft, a reload is a restart that loses nothing: the log is flushed and the applier is kept.
-//! **Invariant:** a leader is unloaded only with its whole log applied, so it may resume its term. It has no lease then,
-//! and confirms with a quorum that it still leads before it serves a write or a barrier.
+//! **Invariant:** a leader is unloaded only with its whole log applied, so it may [resume](super::resumption) its
+//! term. A quorum confirms that it still leads before a write or a barrier succeeds.
 //! **Invariant:** a leader that was unloaded while a follower lacked entries or the commit index is loaded again: when
 //! the follower's node returns, or after `Timing::idle` if it is alive.
 //! **Invariant:** a replica whose leader is lost is loaded for the election as soon as a majority is alive.
 
 use super::{
     apply::Applier,
-    driver::ElectionDriver,
+    driver::{COMMITS_PER_ELECTION, ElectionDriver},
     idleness::{self, Followers},
     instance::Instance,
     load_window::LoadOutcome,
@@ -103,9 +104,9 @@ async fn run_until_unloaded(driver: &mut ElectionDriver, loaded: Loaded) -> Resu
     }
 
     let applier = applier.await.map_err(|_| "the state machine failed while Raft was stopping".to_owned())?;
-    let deadline = clock::now() + FLUSH_TIMEOUT;
+    let stopped_at = clock::now();
     while shared.unflushed_appends.load(Relaxed) > 0 {
-        if clock::now() >= deadline {
+        if stopped_at.elapsed() >= shared.net.delays.extend(FLUSH_TIMEOUT) {
             return Err(format!("the log was not flushed within {FLUSH_TIMEOUT:?}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -114,8 +115,6 @@ async fn run_until_unloaded(driver: &mut ElectionDriver, loaded: Loaded) -> Resu
     instance.shrink_mailboxes();
     observe::reached("replica unloaded");
     let role = instance.current_role();
-    let replicated = last.filter(|_| role.leading && followers != Followers::Stalled);
-    shared.replicated_end.store(replicated.map_or(0, |last| last.index + 1), Relaxed);
     instance.is_leader_awaited.store(false, Relaxed);
 
     let is_outdated = role != *instance.role.borrow() || applied != shared.applied.get() || last != shared.log.last();
@@ -168,9 +167,10 @@ impl Instance {
 
             // A follower that is loaded to purge its log hears nothing from an idle leader.
             let is_local = reason == LoadReason::Operation && !self.role.borrow().leading;
-            if is_local || now >= deadline || self.has_settled() {
+            let delay = self.shared.net.commit_time(&self.role.borrow()) * COMMITS_PER_ELECTION;
+            if is_local || now >= deadline + delay || self.has_settled() {
                 return match () {
-                    () if has_run_late || now > self.loaded_at + expected => LoadOutcome::Late,
+                    () if has_run_late || now > self.loaded_at + expected + delay => LoadOutcome::Late,
                     () if self.shared.net.residency.is_exhausted(reason) => LoadOutcome::OutOfMemory,
                     () => LoadOutcome::InTime,
                 };
@@ -299,9 +299,6 @@ async fn load(
     }
     let loaded = Instance::start(replica.clone(), unloaded.applier, unloaded.was_leading).await;
     let loaded = loaded.map_err(|error| format!("failed to load Raft: {error}"))?;
-    // Until openraft's core has run, its metrics show no term and no members.
-    let started = loaded.instance.raft.with_raft_state(|_| ()).await;
-    started.map_err(|fatal| fatal.to_string())?;
     if unloaded.is_new {
         driver.start(!replica.messages.is_empty());
     }

@@ -82,7 +82,7 @@ impl Instance {
         let read = self.raft.with_raft_state(|state| {
             let members = &state.membership_state;
             let is_committed = members.committed().log_id() == members.effective().log_id();
-            (Members::new(state.vote_ref().leader_id.term, members.effective()), is_committed)
+            (Members::new(state.vote_ref().leader_id.term.number(), members.effective()), is_committed)
         });
         match read.await.map_err(|fatal| ChangeError::Gone { why: fatal.to_string() })? {
             (members, _) if members.term != term => Err(ChangeError::NotLeader { hint: None }),
@@ -101,7 +101,9 @@ impl Instance {
         let leader = to_openraft_log_id(LogId { term: current.term, index: 0 }).leader_id;
         let conditions: [Precondition<TypeConfig>; 2] = [
             Precondition::CommittedLeaderId { committed_leader_id: leader },
-            Precondition::LastMembershipLogId { last_membership_log_id: current.entry.map(to_openraft_log_id) },
+            Precondition::LastMembershipLogId {
+                last_membership_log_id: current.entry.map(|entry| self.shared.term_split().translate(entry)),
+            },
         ];
         self.run_membership_change(self.raft.change_membership_if(change, keep_former, conditions)).await
     }

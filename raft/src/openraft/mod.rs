@@ -9,9 +9,8 @@
 //!
 //! **Invariant:** openraft's node id is a [`ReplicaId`](crate::ReplicaId); its node is the [`NodeId`](crate::NodeId)
 //! where that replica lives. Nothing creates a replica because of a message.
-//! **Invariant:** `IOFlushed` fires only after `fdatasync`, and `save_vote` returns only after it.
-//! **Invariant:** openraft's timers (ticks) are off, except in a group that has had no leader for longer than
-//! `Timing::backstop`.
+//! **Invariant:** `IOFlushed` fires only after `fdatasync`, and so does the return of `save_vote` for a new candidate.
+//! **Invariant:** openraft's timers are off, and no read relies on a lease. So nodes may differ in their timing.
 //!
 //! An idle replica may be unloaded: it then has no openraft instance (`lifecycle.rs`).
 
@@ -30,7 +29,6 @@ mod idleness;
 mod instance;
 mod lifecycle;
 mod load_window;
-mod log_search;
 mod mailbox;
 mod members;
 mod mpsc;
@@ -42,6 +40,7 @@ mod rate_limiter;
 mod recovery;
 mod replica;
 mod residency;
+mod resumption;
 mod runtime;
 mod serve;
 mod store;

@@ -8,14 +8,15 @@
 use super::{
     apply::DAMAGED_SNAPSHOT_OFFSET,
     codec::{DecodeError, Reply, Request, Route},
-    log_search,
     replica::SharedReplicaState,
-    types::{Snapshot, TypeConfig, Vote},
+    stream::AppendPipeline,
+    types::{LogId, Snapshot, TypeConfig, Vote, to_openraft_log_id},
 };
 use crate::{
     NodeId, Payload, ReplicaId, log,
     transport::{
         Lane, SendError,
+        delays::Elapsed,
         rpc::{APPEND, CallError, ELECT, PendingCall, SNAPSHOT, VOTE},
     },
 };
@@ -24,26 +25,12 @@ use ::openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{Backoff, RPCOption, RaftNetworkFactory, v2::RaftNetworkV2},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-        TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use futures_util::{Stream, StreamExt};
-use std::{
-    future::Future,
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
-
-/// Timeout for sending and installing an empty checkpoint; `checkpoint_timeout` adds time in proportion to the size.
-const CHECKPOINT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
-/// Lowest transfer rate, in bytes per second, that a checkpoint's timeout allows for: a slower transfer would restart
-/// forever.
-const CHECKPOINT_BYTES_PER_S_MIN: usize = 64 << 10;
+use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
 /// Delay before retrying a checkpoint that was too large to send; it may be smaller by then.
 const OVERSIZED_CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -63,25 +50,17 @@ pub(super) struct ReplicaClient {
     pub(super) target: ReplicaId,
     pub(super) node: NodeId,
     heartbeats_only: bool,
-    /// Whether it has [searched](super::log_search) for the end of the follower's log.
-    pub(super) has_searched: AtomicBool,
 }
 
 impl RaftNetworkFactory<TypeConfig> for ClientFactory {
     type Network = ReplicaClient;
 
     async fn new_client(&mut self, target: ReplicaId, node: &NodeId) -> ReplicaClient {
-        ReplicaClient {
-            shared: self.0.clone(),
-            target,
-            node: *node,
-            heartbeats_only: false,
-            has_searched: false.into(),
-        }
+        ReplicaClient { shared: self.0.clone(), target, node: *node, heartbeats_only: false }
     }
 
     async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &NodeId) -> ReplicaClient {
-        ReplicaClient { shared: self.0.clone(), target, node: *node, heartbeats_only: true, has_searched: false.into() }
+        ReplicaClient { shared: self.0.clone(), target, node: *node, heartbeats_only: true }
     }
 }
 
@@ -130,27 +109,11 @@ impl ReplicaClient {
         self.shared.net.rpc.start_call(self.node, lane, self.shared.group.0, service, request.encode(self.route()))
     }
 
-    /// Sends a request whose response is of no interest, if the network takes it.
-    pub(super) fn notify(&self, lane: Lane, service: u8, request: &Request) {
-        let _ = self.shared.net.rpc.send_one_way(
-            self.node,
-            lane,
-            self.shared.group.0,
-            service,
-            request.encode(self.route()),
-        );
-    }
-
-    async fn call(
-        &self,
-        lane: Lane,
-        service: u8,
-        request: Request,
-        timeout: Duration,
-    ) -> Result<Reply, ReplicaCallError> {
-        let (key, message) = (self.shared.group.0, request.encode(self.route()));
-        let response = self.shared.net.rpc.call(self.node, lane, key, service, message, timeout);
-        self.decode_reply(&response.await?)
+    /// Sends a small request on the control lane. Its timeout follows the measured syncs and round trips.
+    async fn call(&self, service: u8, request: Request) -> Result<Reply, ReplicaCallError> {
+        let response = self.send(Lane::Control, service, &request).map_err(CallError::from)?;
+        let response = self.shared.net.delays.timeout(self.shared.options.timing.election_max, response).await;
+        self.decode_reply(&response.map_err(|Elapsed(after)| CallError::TimedOut { node: self.node, after })??)
     }
 
     pub(super) fn decode_reply(&self, response: &Payload) -> Result<Reply, ReplicaCallError> {
@@ -158,7 +121,10 @@ impl ReplicaClient {
             Reply::UnknownReplica => Err(ReplicaCallError::UnknownReplica { target: self.target, node: self.node }),
             Reply::Stopped => Err(ReplicaCallError::Stopped { target: self.target }),
             Reply::StreamClosed => Err(ReplicaCallError::StreamClosed { target: self.target }),
-            reply => Ok(reply),
+            mut reply => {
+                self.shared.term_split().translate_reply(&mut reply);
+                Ok(reply)
+            }
         }
     }
 
@@ -167,11 +133,8 @@ impl ReplicaClient {
     pub(super) fn validate_append_result(
         &self,
         term: u64,
-        response: StreamAppendResult<TypeConfig>,
-    ) -> Result<StreamAppendResult<TypeConfig>, ReplicaCallError> {
-        if matches!(response, Err(StreamAppendError::Conflict(_))) {
-            self.shared.replicated_end.store(0, Relaxed);
-        }
+        response: AppendResult<TypeConfig>,
+    ) -> Result<AppendResult<TypeConfig>, ReplicaCallError> {
         if self.shared.followers.record(self.target, term, &response) {
             return Ok(response);
         }
@@ -188,9 +151,8 @@ impl ReplicaClient {
     async fn heartbeat(
         &self,
         append: AppendEntriesRequest<TypeConfig>,
-        timeout: Duration,
-    ) -> Result<StreamAppendResult<TypeConfig>, ReplicaCallError> {
-        let (term, index) = (append.vote.leader_id.term, append.prev_log_id.map_or(0, |id| id.index));
+    ) -> Result<AppendResult<TypeConfig>, ReplicaCallError> {
+        let (term, index) = (append.vote.leader_id.term.number(), append.prev_log_id.map_or(0, |id| id.index));
         if append.entries.is_empty()
             && self.shared.net.is_alive(self.node)
             && self.shared.followers.answers_heartbeat(self.target, term, index)
@@ -198,28 +160,36 @@ impl ReplicaClient {
             crate::observe::reached("heartbeat answered locally");
             return Ok(Ok(append.prev_log_id));
         }
-        self.send_heartbeat(Lane::Control, append, timeout).await
-    }
-
-    pub(super) async fn send_heartbeat(
-        &self,
-        lane: Lane,
-        append: AppendEntriesRequest<TypeConfig>,
-        timeout: Duration,
-    ) -> Result<StreamAppendResult<TypeConfig>, ReplicaCallError> {
-        let term = append.vote.leader_id.term;
-        match self.call(lane, APPEND, Request::Heartbeat(append), timeout).await? {
+        match self.call(APPEND, Request::Heartbeat(append)).await? {
             Reply::Append(result) => self.validate_append_result(term, result),
             _ => Err(ReplicaCallError::UnexpectedReply),
         }
     }
 
-    async fn request_vote(
-        &self,
-        request: Request,
-        timeout: Duration,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.call(Lane::Control, VOTE, request, timeout).await? {
+    /// Answers the first append of a [resumed](super::resumption) term [locally](super::followers), if the follower has
+    /// acknowledged its entry before.
+    fn answer_first_append(&self, append: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+        let shared = &self.shared;
+        let id = append.entries.last().map(|entry| entry.log_id).filter(|id| shared.term_split().is_at(id))?;
+        shared
+            .followers
+            .acknowledged(self.target, append.vote.leader_id.term.number())
+            .filter(|index| *index >= id.index)?;
+
+        // No later append may tell the follower what is committed.
+        let leader_commit = shared.applied.get().map(to_openraft_log_id);
+        let commit =
+            AppendEntriesRequest { vote: append.vote, prev_log_id: Some(id), entries: Vec::new(), leader_commit };
+        let message = Request::Heartbeat(commit).encode(self.route());
+        let _ = shared.net.rpc.send_one_way(self.node, Lane::Data, shared.group.0, APPEND, message);
+
+        crate::observe::reached("append answered locally");
+        shared.followers.count_local_response();
+        Some(id)
+    }
+
+    async fn request_vote(&self, request: Request) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        match self.call(VOTE, request).await? {
             Reply::Vote(response) => Ok(response),
             _ => Err(ReplicaCallError::UnexpectedReply.into()),
         }
@@ -227,7 +197,7 @@ impl ReplicaClient {
 }
 
 type AppendResponses<'s> =
-    Pin<Box<dyn Stream<Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> + Send + 's>>;
+    Pin<Box<dyn Stream<Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>> + Send + 's>>;
 
 impl RaftNetworkV2<TypeConfig> for ReplicaClient {
     type SnapshotData = log::Checkpoint;
@@ -235,28 +205,30 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
     async fn append_entries(
         &mut self,
         append: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Ok(self.heartbeat(append, option.hard_ttl()).await?.into())
+        _option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(self.heartbeat(append).await?)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Pin<Box<dyn Future<Output = Result<AppendResponses<'s>, RPCError<TypeConfig>>> + Send + 's>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            if !self.heartbeats_only {
-                return Ok(Box::pin(log_search::replicate(self, input)) as AppendResponses<'s>);
-            }
-
             let Some(append) = input.next().await else {
                 return Ok(Box::pin(futures_util::stream::empty()) as AppendResponses<'s>);
             };
-            let response = self.heartbeat(append, option.hard_ttl()).await?;
+            let response = if self.heartbeats_only {
+                self.heartbeat(append).await?
+            } else if let Some(matching) = self.answer_first_append(&append) {
+                Ok(Some(matching))
+            } else {
+                return Ok(AppendPipeline::new(self, futures_util::stream::iter([append]).chain(input)).boxed());
+            };
             Ok(Box::pin(futures_util::stream::iter([Ok(response)])) as AppendResponses<'s>)
         })
     }
@@ -264,17 +236,20 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
     async fn vote(
         &mut self,
         vote: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(Request::Vote(vote), option.hard_ttl()).await
+        if self.shared.term_split().has_won(&vote.vote) {
+            return Ok(VoteResponse::new(vote.vote, None, true));
+        }
+        self.request_vote(Request::Vote(vote)).await
     }
 
     async fn pre_vote(
         &mut self,
         vote: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(Request::PreVote(vote), option.hard_ttl()).await
+        self.request_vote(Request::PreVote(vote)).await
     }
 
     async fn full_snapshot(
@@ -294,12 +269,10 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
                 return Err(ReplicaCallError::Unreadable { index: checkpoint.last.index });
             }
             let bytes = checkpoint.machine.len() + checkpoint.membership.len();
-            // A leader that resumes its term without any entry left sends its checkpoint also to followers that have
-            // everything, and its first write waits for that.
-            if self.shared.followers.acknowledged(self.target, vote.leader_id.term) < Some(checkpoint.last.index) {
-                net.catch_up_limiter.admit(bytes).await;
-            }
-            self.call(Lane::Bulk, SNAPSHOT, Request::Snapshot { vote, checkpoint }, checkpoint_timeout(bytes)).await
+            net.catch_up_limiter.admit(bytes).await;
+            // Like an append, it has no timeout.
+            let response = self.send(Lane::Bulk, SNAPSHOT, &Request::Snapshot { vote, checkpoint });
+            self.decode_reply(&response.map_err(CallError::from)?.await?)
         };
 
         let reply = async {
@@ -335,10 +308,10 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let from = *request.from_leader();
-        match self.call(Lane::Control, ELECT, Request::Transfer(request), option.hard_ttl()).await? {
+        match self.call(ELECT, Request::Transfer(request)).await? {
             Reply::Transfer(true) => Ok(Ok(())),
             Reply::Transfer(false) => Ok(Err(TransferLeaderError::VoteChanged { expected: from, actual: from })),
             _ => Err(ReplicaCallError::UnexpectedReply.into()),
@@ -355,24 +328,5 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
                 if shared.net.full_nodes.contains(node) { FULL_FOLLOWER_RETRY_DELAY } else { backoff.next_delay() };
             Some(if shared.net.is_suspected(node) { Duration::from_secs(30) } else { delay })
         })))
-    }
-}
-
-/// Returns the timeout for sending a checkpoint of `bytes` bytes. It can be long, since a call to an unreachable node
-/// fails much earlier.
-fn checkpoint_timeout(bytes: usize) -> Duration {
-    CHECKPOINT_TIMEOUT_MIN + Duration::from_secs(u64::try_from(bytes / CHECKPOINT_BYTES_PER_S_MIN).unwrap_or(u64::MAX))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn timeout_for_sending_a_checkpoint_is_long_enough_for_a_one_megabit_link() {
-        let megabit = 1_000_000 / 8;
-        for bytes in [0, 8 << 20, 1 << 30] {
-            assert!(checkpoint_timeout(bytes).as_secs() > (bytes / megabit) as u64, "{bytes} bytes");
-        }
     }
 }

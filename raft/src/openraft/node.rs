@@ -20,6 +20,7 @@ use crate::{
     log,
     transport::{
         Network, Peer,
+        delays::Delays,
         detector::{self, Detector, HealthReport, PeerLiveness, State, Suspicion},
         rpc::{self, Rpc},
     },
@@ -46,6 +47,7 @@ pub(crate) struct NodeNetwork {
     pub(crate) node: NodeId,
     pub(crate) rpc: Arc<Rpc>,
     pub(super) liveness: watch::Receiver<BTreeMap<NodeId, PeerLiveness>>,
+    pub(crate) delays: Delays,
     pub(crate) full_nodes: FullNodes,
     next_stream_id: AtomicU64,
     /// Rate limiter of the catch-up traffic (old entries and snapshots) that this node sends to followers.
@@ -108,9 +110,17 @@ impl NodeNetwork {
         let _ = self.liveness.clone().wait_for(not_suspected).await;
     }
 
-    /// Whether the heartbeats of `node` report that a flush of its disk is stalled.
-    pub(super) fn is_disk_stalled(&self, node: NodeId) -> bool {
-        self.liveness.borrow().get(&node).is_some_and(|peer| peer.state == State::Suspected(Suspicion::Disk))
+    /// Whether `node` may send heartbeats, but could not commit: its disk hangs, or its data lane is broken.
+    pub(super) fn is_unfit_to_lead(&self, node: NodeId) -> bool {
+        match self.liveness.borrow().get(&node).map(|peer| peer.state) {
+            Some(State::Suspected(reason)) => reason == Suspicion::Disk || self.delays.lacks_data_lane(node),
+            _ => false,
+        }
+    }
+
+    /// Returns the time in which the live voters can store something and say so; zero if it is negligible.
+    pub(super) fn commit_time(&self, role: &Role) -> Duration {
+        self.delays.commit_time(|node| role.members.values().any(|member| member.voter && member.node == node))
     }
 }
 
@@ -148,23 +158,24 @@ impl RaftNode {
         let suspicion = options.timing.suspicion;
         let timing = detector::Timing {
             suspicion,
-            flush_age_max: suspicion,
+            flush_age_max: options.timing.flush_age_max(),
             arbiter_age_max: options.timing.arbiter_age_max(),
             ..detector::Timing::default()
         };
         let health_reporter = {
             let directory = directory.clone();
             let arbiters = options.arbiters.clone();
-            Arc::new(move || {
-                let write_age = directory.write_age();
-                HealthReport {
-                    arbiters: arbiters.as_ref().map(|ages| ages()).unwrap_or_default(),
-                    flush: (write_age >= Duration::from_millis(1)).then_some(write_age),
-                }
+            Arc::new(move || HealthReport {
+                arbiters: arbiters.as_ref().map(|ages| ages()).unwrap_or_default(),
+                flush: directory.take_longest_flush(),
             })
         };
-        let detector =
-            Detector::start(detector::Options { boot: options.boot, timing, vouch: health_reporter }, &rpc, &env)?;
+        let detector = Detector::start_as(
+            Some(options.node),
+            detector::Options { boot: options.boot, timing, vouch: health_reporter },
+            &rpc,
+            &env,
+        )?;
 
         let demux = Arc::new(Demux::default());
         for service in [rpc::APPEND, rpc::VOTE, rpc::SNAPSHOT, rpc::ELECT] {
@@ -175,6 +186,7 @@ impl RaftNode {
             node: options.node,
             rpc,
             liveness: detector.liveness(),
+            delays: detector.delays(),
             full_nodes: FullNodes::default(),
             next_stream_id: AtomicU64::new(env.random_u64()),
             catch_up_limiter: RateLimiter::new(options.catch_up_bytes_per_s),

@@ -10,10 +10,12 @@ use crate::{
     NodeId, ReplicaId, clock,
     group::{BarrierError, ChangeError, TransferError},
     log, observe,
+    transport::delays::{Elapsed, timeout_with},
 };
 use ::openraft::{
     ReadPolicy,
     errors::{ChangeMembershipError, ClientWriteError, Fatal, LinearizableReadError, RaftError},
+    raft::linearizable_read::LinearizerOption,
     type_config::TypeConfigExt as _,
 };
 use openraft_rt::WatchReceiver;
@@ -87,10 +89,18 @@ impl Instance {
             return Err(BarrierError::NoQuorum { after: Duration::ZERO });
         }
 
+        let delays = &self.shared.net.delays;
         let confirmation = async {
             loop {
                 let local_responses = self.shared.followers.local_responses();
-                let result = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
+                let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(delays.extend(timeout));
+                let result = self.raft.get_read_linearizer(option).await;
+                // The delays may have grown meanwhile.
+                if matches!(result, Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))))
+                    && !self.are_heartbeats_paused()
+                {
+                    continue;
+                }
                 if result.is_err() || self.shared.followers.local_responses() == local_responses {
                     return result;
                 }
@@ -98,7 +108,7 @@ impl Instance {
             }
         };
         let no_quorum = BarrierError::NoQuorum { after: timeout };
-        let linearizer = match tokio::time::timeout(timeout, confirmation).await {
+        let linearizer = match delays.timeout(timeout, confirmation).await {
             Ok(Ok(linearizer)) => linearizer,
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 return Err(BarrierError::NotLeader { hint: leader_hint(&forward) });
@@ -110,7 +120,7 @@ impl Instance {
         let index = linearizer.read_log_id().index();
         let mut applied = self.shared.applied.subscribe();
         let caught_up = applied.wait_until(|applied| applied.is_some_and(|applied| applied.index >= index));
-        match tokio::time::timeout(timeout, caught_up).await {
+        match delays.timeout(timeout, caught_up).await {
             Ok(Ok(_)) => Ok(index),
             Ok(Err(_)) => Err(Stopped.into()),
             Err(_) => Err(no_quorum),
@@ -149,7 +159,7 @@ impl Instance {
         }
 
         self.last_activity.send_replace(clock::now());
-        match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, change).await {
+        match self.shared.net.delays.timeout(MEMBERSHIP_CHANGE_TIMEOUT, change).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(error))) => Err(to_change_error(error)),
             Ok(Err(RaftError::Fatal(fatal))) => Err(change_error_from_fatal(&fatal)),
@@ -213,14 +223,17 @@ impl Instance {
             }
         };
 
-        let timeout = self.transfer_timeout();
-        let late =
-            |_| TransferError::NotReady { to, why: format!("it did not respond and catch up within {timeout:?}") };
-        tokio::time::timeout(timeout, confirmed).await.map_err(late)?
+        let late = |Elapsed(timeout)| TransferError::NotReady {
+            to,
+            why: format!("it did not respond and catch up within {timeout:?}"),
+        };
+        timeout_with(|| self.transfer_timeout(), confirmed).await.map_err(late)?
     }
 
     fn transfer_timeout(&self) -> Duration {
-        self.shared.options.timing.transfer + TRANSFER_ROUND_TRIPS * self.shared.net.round_trip()
+        let net = &self.shared.net;
+        self.shared.options.timing.transfer
+            + TRANSFER_ROUND_TRIPS * net.round_trip().max(net.commit_time(&self.role.borrow()))
     }
 
     pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
@@ -245,15 +258,14 @@ impl Instance {
             .await
             .map_err(|fatal| TransferError::Gone { why: fatal.to_string() })?;
 
-        let timeout = self.transfer_timeout();
         let transferred = roles.wait_for(|current| current.term > role.term && current.leader.is_some());
-        let transferred = tokio::time::timeout(timeout, transferred).await;
+        let transferred = timeout_with(|| self.transfer_timeout(), transferred).await;
         guard.finished = transferred.is_ok();
 
         match transferred {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(Stopped.into()),
-            Err(_) => {
+            Err(Elapsed(timeout)) => {
                 observe::reached("transfer timed out");
                 Err(TransferError::TimedOut { to, after: timeout })
             }
@@ -266,9 +278,12 @@ impl Instance {
             observe::reached("trim past a follower");
         }
 
-        self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         let mut metrics = self.raft.data_metrics();
         let snapshot_taken = async {
+            // A leader that resumes its term has to commit its last entry again.
+            let applied = metrics.wait_until(|metrics| metrics.last_applied.is_some_and(|id| id.index >= upto.index));
+            applied.await.map_err(|_| Stopped)?;
+            self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
             while metrics.borrow_watched().snapshot.as_ref().is_none_or(|snapshot| snapshot.index < upto.index) {
                 if metrics.changed().await.is_err() {
                     return Err(io::Error::from(Stopped));
@@ -276,7 +291,7 @@ impl Instance {
             }
             Ok(())
         };
-        match tokio::time::timeout(COMPACTION_TIMEOUT, snapshot_taken).await {
+        match self.shared.net.delays.timeout(COMPACTION_TIMEOUT, snapshot_taken).await {
             Ok(snapshot_taken) => snapshot_taken?,
             Err(_) => {
                 return Err(io::Error::new(

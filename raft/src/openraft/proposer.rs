@@ -7,10 +7,11 @@
 use super::{
     instance::Instance,
     replica::UsageGuard,
-    types::{Proposal, ProposalResponder},
+    types::{Proposal, ProposalResponder, Term},
 };
 use crate::Payload;
 use crate::clock;
+use ::openraft::vote::leader_id_std::CommittedLeaderId;
 use openraft_rt::{Instant as _, WatchReceiver};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -42,7 +43,11 @@ pub(super) async fn run(replica: Arc<Instance>) {
         replica.last_activity.send_replace(now);
 
         let responder = ProposalResponder::new(usage, proposal);
-        let write = replica.raft.write(Proposal { payload, id: Some(proposal) }).with_leader(term).responder(responder);
+        let write = replica
+            .raft
+            .write(Proposal { payload, id: Some(proposal) })
+            .with_leader(CommittedLeaderId::new(Term::new(term)))
+            .responder(responder);
         // An error means that Raft has stopped: dropping the responder has already reported the outcome.
         let _ = write.await;
     }

@@ -8,7 +8,7 @@
 use super::{
     codec::{self, CheckpointMetadata, MEMBERSHIP, Request, from_log_entry, to_log_entry},
     node::append_and_flush,
-    types::{Entry, EntryContent, Membership, Proposal, Vote, to_openraft_log_id},
+    types::{Entry, EntryContent, Membership, Proposal, Term, Vote, to_openraft_log_id},
 };
 use crate::{GroupId, NodeId, Payload, ReplicaId, group::RaftHost, log};
 use futures_util::future::BoxFuture;
@@ -29,7 +29,7 @@ impl Request {
             Self::Snapshot { vote, .. } => vote,
             Self::Transfer(_) | Self::Elect { .. } | Self::FindLeader => return false,
         };
-        vote.leader_id.term / TERMS_PER_ERA < term / TERMS_PER_ERA
+        vote.leader_id.term.number() / TERMS_PER_ERA < term / TERMS_PER_ERA
     }
 }
 
@@ -42,7 +42,7 @@ impl RaftHost {
     /// Returns the highest term that a replica, open or closed, has seen.
     pub fn term(&self, log: &log::Group) -> u64 {
         let vote = log.vote().and_then(|vote| codec::decode_vote(vote).ok());
-        vote.map_or(0, |vote| vote.leader_id.term).max(log.last().map_or(0, |last| last.term))
+        vote.map_or(0, |vote| vote.leader_id.term.number()).max(log.last().map_or(0, |last| last.term))
     }
 
     /// Returns the voters of the newest membership of a replica, open or closed: two sets during a change, each of
@@ -103,7 +103,7 @@ impl RaftHost {
 
             // The vote comes first, since no entry may have a higher term. Writes become durable in order.
             if self.term(&log) < term {
-                log.save_vote(codec::encode_vote(&Vote::new(term, replica)), Box::new(drop));
+                log.save_vote(codec::encode_vote(&Vote::new(Term::new(term), replica)), Box::new(drop));
             }
             append_and_flush(&log, entries).await
         })

@@ -7,6 +7,7 @@
 
 use super::{
     apply::Applier,
+    codec,
     completions::CompletionSender,
     driver::{self, Command},
     followers::Followers,
@@ -15,10 +16,11 @@ use super::{
     mailbox::Mailbox,
     node::NodeNetwork,
     proposer::QueuedProposal,
+    resumption::TermSplit,
     runtime,
     serve::InboundRequest,
     store::{LogStore, UnappliedEntries},
-    types::StoredMembership,
+    types::{StoredMembership, Vote},
 };
 use crate::{
     BootId, GroupId, NodeId, Payload, ReplicaId,
@@ -62,14 +64,17 @@ pub(crate) struct SharedReplicaState {
     pub(super) unapplied: UnappliedEntries,
     /// Bytes that were appended to the log since the replica was opened, counted as replication counts them.
     pub(super) appended_bytes: AtomicU64,
-    /// The end of the log when this replica was last unloaded as leader; 0 once a follower turns out to lack entries.
-    /// Below it, replication only searches for the ends of the followers' logs, for which single entries suffice.
-    pub(super) replicated_end: AtomicU64,
+    /// Where the current instance's term is split, if it has resumed one.
+    pub(super) term_split: Mutex<TermSplit>,
+    /// Whether openraft's core waits for the sync of a vote. It does nothing else meanwhile.
+    pub(super) is_saving_vote: AtomicBool,
+    /// When this replica last granted a pre-vote. The candidate then syncs its own vote, before anyone sees its term.
+    pub(super) pre_vote_granted_at: Mutex<Option<Instant>>,
     /// Channel for the log's flush completions.
     pub(super) completions: CompletionSender,
     pub(super) applied: super::watch::Sender<Option<log::LogId>>,
-    /// Notified when the last applied entry is of a new term.
-    pub(super) term_applied: Notify,
+    /// Notified when the role may have changed although openraft's metrics have not.
+    pub(super) role_changed: Notify,
     pub(super) usage: Usage,
     /// The number of appends that the log has not flushed yet.
     pub(super) unflushed_appends: AtomicUsize,
@@ -90,9 +95,28 @@ pub(super) struct LeaderContact {
 }
 
 impl SharedReplicaState {
+    pub(super) fn term_split(&self) -> TermSplit {
+        *self.term_split.lock()
+    }
+
+    /// Returns the log's vote, which may not be synced yet.
+    pub(super) fn stored_vote(&self) -> Option<Vote> {
+        // The replica would not have started with a vote that does not decode.
+        codec::decode_vote(self.log.vote()?).ok()
+    }
+
+    /// Returns the leader of `term`, if the stored vote names it.
+    pub(super) fn stored_leader(&self, term: u64) -> Option<ReplicaId> {
+        let vote = self.stored_vote().filter(|vote| vote.committed && vote.leader_id.term.number() == term)?;
+        Some(vote.leader_id.voted_for)
+    }
+
     /// Records a message from a leader as the last contact, unless one from a later term is already recorded.
     pub(super) fn record_leader_contact(&self, contact: LeaderContact) {
         let mut last = self.leader_contact.lock();
+        if last.is_none_or(|last| last.term < contact.term) {
+            self.role_changed.notify_one();
+        }
         if last.is_none_or(|last| last.term <= contact.term) {
             *last = Some(contact);
         }
@@ -241,10 +265,12 @@ impl Replica {
             net,
             unapplied: UnappliedEntries::default(),
             appended_bytes: 0.into(),
-            replicated_end: 0.into(),
+            term_split: Mutex::default(),
+            is_saving_vote: AtomicBool::new(false),
+            pre_vote_granted_at: Mutex::default(),
             voters: Mutex::default(),
             completions,
-            term_applied: Notify::new(),
+            role_changed: Notify::new(),
             usage: Usage::default(),
             unflushed_appends: 0.into(),
             leader_contact: Mutex::default(),
@@ -258,8 +284,8 @@ impl Replica {
 
         let mut store = LogStore(shared.clone());
         let vote = store.read_vote().await?;
-        let term = vote.as_ref().map_or(0, |vote| vote.leader_id.term);
-        let led_term = vote.is_some_and(|vote| vote.committed && vote.leader_id.voted_for == replica).then_some(term);
+        let term = vote.as_ref().map_or(0, |vote| vote.leader_id.term.number());
+        let led_term = (shared.stored_leader(term) == Some(replica)).then_some(term);
         let memberships = StorageHelper::new(&mut store, &mut applier).get_membership().await;
         let membership = memberships.map_err(io::Error::other)?.effective().clone();
 
@@ -400,7 +426,7 @@ impl Replica {
         };
         let metrics = instance.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        (metrics.vote.leader_id.term, metrics.membership_config.clone())
+        (metrics.vote.leader_id.term.number(), metrics.membership_config.clone())
     }
 
     pub(super) fn save_summary(&self) {

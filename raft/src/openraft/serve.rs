@@ -5,9 +5,8 @@
 //!
 //! **Invariant:** appends of one sender are given to Raft in the order of arrival, and acknowledged in that order.
 //! **Invariant:** the queues here are bounded, because each sender limits its in-flight appends.
-//! **Invariant:** a leader whose node reports a hung disk is ignored. Otherwise its followers, a majority on their own,
-//! would keep acknowledging the entries that pile up for that disk, and its appends would renew the leases that block
-//! the next election.
+//! **Invariant:** a leader or candidate is ignored while its disk hangs or its data lane is broken. Its heartbeats would
+//! renew the leases that block the election of a leader that works.
 
 use super::{
     codec::{Reply, Request},
@@ -16,7 +15,7 @@ use super::{
     mailbox::Mailbox,
     mpsc::{self, Mpsc},
     replica::{LeaderContact, Replica, UsageGuard},
-    types::{Snapshot, TypeConfig},
+    types::{Snapshot, TypeConfig, Vote, from_openraft_log_id},
 };
 use crate::{
     GroupId, NodeId, Payload, ReplicaId, clock, log,
@@ -24,7 +23,8 @@ use crate::{
 };
 use ::openraft::{
     errors::Fatal,
-    raft::{AppendEntriesRequest, StreamAppendResult},
+    raft::{AppendEntriesRequest, AppendResult, TransferLeaderError},
+    vote::RaftTerm as _,
 };
 use futures_util::stream::{self, BoxStream, Fuse, StreamExt};
 use openraft_rt::Mpsc as _;
@@ -33,7 +33,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     future::poll_fn,
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
 
@@ -94,7 +94,7 @@ struct InboundStream {
     from: ReplicaId,
     id: u64,
     requests: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
-    acks: Fuse<BoxStream<'static, Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>>>,
+    acks: Fuse<BoxStream<'static, Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>>>,
     /// One for each request that has no reply yet.
     reply_senders: VecDeque<ReplySender>,
 }
@@ -160,7 +160,7 @@ pub(super) fn needs_instance(replica: &Replica) -> bool {
 pub(super) async fn serve(replica: Arc<Instance>) {
     let mut incoming = None;
     while let Some(InboundRequest { from, message, reply_sender }) = next_message(&replica, &mut incoming).await {
-        let (route, request) = match Request::decode(&message) {
+        let (route, mut request) = match Request::decode(&message) {
             Ok(decoded) => decoded,
             Err(error) => {
                 let raft_group = replica.shared.log.name();
@@ -185,18 +185,20 @@ pub(super) async fn serve(replica: Arc<Instance>) {
             continue;
         }
 
-        if let Request::Append { append, .. } | Request::Heartbeat(append) = &request {
-            if replica.shared.net.is_disk_stalled(from) {
-                end_stream(&replica, incoming.take());
-                reply_sender.send(Reply::Stopped.encode());
-                continue;
-            }
+        let needs_fit_sender = !matches!(request, Request::Transfer(_) | Request::Elect { .. } | Request::FindLeader);
+        if needs_fit_sender && replica.shared.net.is_unfit_to_lead(from) {
+            end_stream(&replica, incoming.take_if(|current| current.from == route.from));
+            reply_sender.send(Reply::Stopped.encode());
+            continue;
+        }
 
+        replica.shared.term_split().translate_request(&mut request);
+        if let Request::Append { append, .. } | Request::Heartbeat(append) = &request {
             // Use the boot id (id of the sender's process) of the message's connection, not the failure detector's
             // current one: messages of an earlier process may arrive late.
             let boot = reply_sender.boot();
             replica.shared.record_leader_contact(LeaderContact {
-                term: append.vote.leader_id.term,
+                term: append.vote.leader_id.term.number(),
                 replica: route.from,
                 node: from,
                 boot,
@@ -233,24 +235,36 @@ async fn handle_unary(replica: Arc<Instance>, request: Request, reply_sender: Re
     let _usage = UsageGuard::new(replica.shared.clone());
     let raft = &replica.raft;
     let reply = match request {
-        Request::Heartbeat(append) => {
-            let prev = append.prev_log_id;
-            let last = append.entries.last().map(|entry| entry.log_id).or(prev);
-            raft.append_entries(append)
-                .await
-                .ok()
-                .map(|response| Reply::Append(response.into_stream_result(prev, last)))
+        Request::Heartbeat(append) => raft.append_entries(append).await.ok().map(Reply::Append),
+        Request::Vote(mut request) => {
+            let precedes = |vote: &Vote| vote.committed && vote.leader_id.term.next() == request.vote.leader_id.term;
+            let former_leader = replica.shared.stored_vote().filter(precedes);
+            request.leadership_transfer_from = request.leadership_transfer_from.and(former_leader);
+            raft.vote(request).await.ok().map(Reply::Vote)
         }
-        Request::Vote(vote) => raft.vote(vote).await.ok().map(Reply::Vote),
-        Request::PreVote(vote) => raft.pre_vote(vote).await.ok().map(Reply::Vote),
-        Request::Snapshot { vote, checkpoint } => match decode_snapshot(checkpoint) {
+        Request::PreVote(request) => {
+            let response = raft.pre_vote(request).await.ok();
+            if response.as_ref().is_some_and(|response| response.vote_granted) {
+                *replica.shared.pre_vote_granted_at.lock() = Some(clock::now());
+            }
+            response.map(Reply::Vote)
+        }
+        Request::Snapshot { vote, checkpoint } => match decode_snapshot(&replica, checkpoint) {
             Some(snapshot) => {
                 raft.install_full_snapshot(vote, snapshot).await.ok().map(|response| Reply::Snapshot(response.vote))
             }
             None => return,
         },
         Request::Transfer(request) => {
-            raft.handle_transfer_leader(request).await.ok().map(|result| Reply::Transfer(result.is_ok()))
+            let mut result = raft.handle_transfer_leader(request.clone()).await;
+            // openraft waits only one election timeout for the sync of the last entries.
+            while matches!(result, Ok(Err(TransferLeaderError::LogNotFlushed { .. })))
+                && replica.shared.log.last() == request.last_log_id().map(from_openraft_log_id)
+                && replica.shared.unflushed_appends.load(Relaxed) > 0
+            {
+                result = raft.handle_transfer_leader(request.clone()).await;
+            }
+            result.ok().map(|result| Reply::Transfer(result.is_ok()))
         }
         Request::Append { .. } | Request::Elect { .. } | Request::FindLeader => {
             unreachable!("`Append`, `Elect` and `FindLeader` requests are handled by `serve`")
@@ -260,8 +274,8 @@ async fn handle_unary(replica: Arc<Instance>, request: Request, reply_sender: Re
     reply_sender.send(reply.unwrap_or(Reply::Stopped).encode());
 }
 
-fn decode_snapshot(checkpoint: log::Checkpoint) -> Option<Snapshot> {
-    super::apply::to_snapshot(checkpoint)
+fn decode_snapshot(replica: &Replica, checkpoint: log::Checkpoint) -> Option<Snapshot> {
+    super::apply::to_snapshot(checkpoint, replica.shared.term_split())
         .inspect_err(|error| tracing::warn!(%error, "failed to decode checkpoint"))
         .ok()
 }

@@ -9,7 +9,7 @@
 use super::{
     codec::{self, from_log_entry, to_log_entry},
     replica::SharedReplicaState,
-    types::{Entry, EntryContent, LogId, Proposal, TypeConfig, Vote, from_openraft_log_id, to_openraft_log_id},
+    types::{Entry, EntryContent, LogId, Proposal, Term, TypeConfig, Vote, from_openraft_log_id, to_openraft_log_id},
 };
 use crate::{group::Event, log, observe};
 use ::openraft::{
@@ -33,9 +33,6 @@ use tokio::sync::oneshot;
 const READ_ATTEMPTS_MAX: u32 = 10;
 /// Delay between read attempts: the system may be out of files or memory.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
-
-/// Number of entries below which openraft stops bisecting a follower's log, and sends the rest in order.
-const BISECTION_ENTRIES_MIN: u64 = 16;
 
 /// The log of one replica as openraft sees it. Clones refer to the same log.
 #[derive(Clone)]
@@ -137,6 +134,7 @@ impl LogStore {
     /// Returns the entries in `range` without the payloads of commands, and without reading the disk.
     fn entry_headers(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         let terms = self.0.log.terms();
+        let split = self.0.term_split();
         let mut headers = Vec::with_capacity(usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(0));
         let mut term_position = terms.partition_point(|first| first.index <= range.start);
         for index in range {
@@ -148,7 +146,7 @@ impl LogStore {
                 None => return Err(io::Error::other(format!("unknown term for entry {index}"))),
             };
             headers.push(Entry {
-                log_id: to_openraft_log_id(log::LogId { term, index }),
+                log_id: split.translate(log::LogId { term, index }),
                 payload: self.0.unapplied.content(index),
             });
         }
@@ -182,16 +180,23 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let vote = self.0.log.vote().map(codec::decode_vote).transpose().map_err(io::Error::other)?;
         // A replica without peers continues after the loss of its vote, and must not begin an earlier term.
         let last_term = self.0.log.last().map_or(0, |last| last.term);
-        let is_lost = last_term > vote.as_ref().map_or(0, |vote| vote.leader_id.term) && self.0.log.is_only_copy();
-        Ok(if is_lost { Some(Vote::new(last_term, self.0.log.replica())) } else { vote })
+        let is_lost =
+            last_term > vote.as_ref().map_or(0, |vote| vote.leader_id.term.number()) && self.0.log.is_only_copy();
+        if is_lost {
+            return Ok(Some(Vote::new(Term::new(last_term), self.0.log.replica())));
+        }
+
+        Ok(vote.map(|Vote { leader_id, .. }| match self.0.term_split().is_resumed() {
+            true => Vote::new_committed(Term::earlier_part(leader_id.term.number()), leader_id.voted_for),
+            // With a committed vote, openraft would reject candidates for a lease after each load.
+            false => Vote::new(leader_id.term, leader_id.voted_for),
+        }))
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         // openraft treats an error as fatal for this replica, although only one follower is waiting: transient errors
         // are retried.
         let mut attempts = 0;
-        let is_bisecting = start + BISECTION_ENTRIES_MIN < self.0.replicated_end.load(Relaxed);
-        let end = if is_bisecting { end.min(start + 1) } else { end };
         let entries = loop {
             let read = self.0.log.read(start, end, self.0.options.append_bytes).await;
             let error = match read {
@@ -205,7 +210,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             let is_needed = |(first, after): &(u64, u64)| *first < end && start < *after;
             if self.0.log.fault().is_none() && self.0.log.damaged().iter().any(is_needed) {
                 let term = self.0.log.terms().iter().rfind(|first| first.index <= start).map_or(0, |first| first.term);
-                return Ok(vec![damaged_entry(log::LogId { term, index: start })]);
+                return Ok(vec![damaged_entry(self.0.term_split().translate(log::LogId { term, index: start }))]);
             }
 
             attempts += 1;
@@ -216,15 +221,17 @@ impl RaftLogReader<TypeConfig> for LogStore {
             tokio::time::sleep(READ_RETRY_DELAY).await;
         };
 
-        entries.into_iter().map(|entry| from_log_entry(entry).map_err(io::Error::other)).collect()
+        let entries = entries.into_iter().map(from_log_entry).collect::<Result<Vec<_>, _>>();
+        let mut entries = entries.map_err(io::Error::other)?;
+        self.0.term_split().translate_all(entries.iter_mut().map(|entry| &mut entry.log_id));
+        Ok(entries)
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
-        Ok(last_log_id_of_each_term(
-            &self.0.log.terms(),
-            from_openraft_log_id(range.start()),
-            from_openraft_log_id(range.end()),
-        ))
+        let [first, last] = [range.start(), range.end()].map(from_openraft_log_id);
+        let mut ids = last_log_id_of_each_term(&self.0.log.terms(), first, last);
+        self.0.term_split().translate_all(&mut ids);
+        Ok(ids)
     }
 }
 
@@ -232,9 +239,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
 const DAMAGED_PAYLOAD: &[u8] = b"\xff\xff\xff\xffdamaged entry";
 
 /// Returns the stand-in for an entry that cannot be read. [Replication](super::stream) never sends it.
-fn damaged_entry(id: log::LogId) -> Entry {
+fn damaged_entry(log_id: LogId) -> Entry {
     let payload = bytes::Bytes::from_static(DAMAGED_PAYLOAD).into();
-    Entry { log_id: to_openraft_log_id(id), payload: EntryContent::Normal(Proposal { payload, id: None }) }
+    Entry { log_id, payload: EntryContent::Normal(Proposal { payload, id: None }) }
 }
 
 pub(super) fn is_damaged_entry(entry: &Entry) -> bool {
@@ -259,9 +266,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let log = &self.0.log;
+        let split = self.0.term_split();
         Ok(LogState {
-            last_purged_log_id: log.purged().map(to_openraft_log_id),
-            last_log_id: log.last().map(to_openraft_log_id),
+            last_purged_log_id: log.purged().map(|purged| split.translate(purged)),
+            last_log_id: log.last().map(|last| split.visible_end(log, last)),
         })
     }
 
@@ -270,10 +278,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let (done, saved) = oneshot::channel();
-        self.0.log.save_vote(codec::encode_vote(vote), self.0.completions.wrap(move |result| drop(done.send(result))));
+        let shared = &self.0;
+        if let Some(stored) = shared.stored_vote().filter(|stored| stored.leader_id == vote.leader_id) {
+            // Only the choice of a candidate must be durable. That it has won is synced with its first entry.
+            if vote.committed && !stored.committed {
+                shared.log.save_vote(codec::encode_vote(vote), Box::new(drop));
+            }
+            return Ok(());
+        }
 
+        let (done, saved) = oneshot::channel();
+        shared.log.save_vote(codec::encode_vote(vote), shared.completions.wrap(move |result| drop(done.send(result))));
+        shared.is_saving_vote.store(true, Relaxed);
+        shared.role_changed.notify_one();
         let saved = if Bug::VoteNotSynced.is_injected() { Ok(Ok(())) } else { saved.await };
+        shared.is_saving_vote.store(false, Relaxed);
         saved.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))
     }
 
@@ -285,7 +304,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let shared = &self.0;
         let mut append_events = SmallVec::<[Event; 2]>::new();
         let mut batch = Vec::new();
-        for entry in entries {
+        // The first entry of a resumed term may be one that the log has already.
+        let is_stored = |entry: &Entry| {
+            matches!(entry.payload, EntryContent::Blank)
+                && shared.log.last() == Some(from_openraft_log_id(&entry.log_id))
+        };
+        for entry in entries.into_iter().skip_while(is_stored) {
             shared.unapplied.record(&entry);
             shared.appended_bytes.fetch_add(super::stream::entry_bytes(&entry) as u64, Relaxed);
             self.observe_appended(&entry);
@@ -360,7 +384,7 @@ mod tests {
         let keys = |terms: &[log::LogId], first, last| {
             last_log_id_of_each_term(terms, first, last)
                 .iter()
-                .map(|id| (id.leader_id.term, id.index))
+                .map(|id| (id.leader_id.term.number(), id.index))
                 .collect::<Vec<_>>()
         };
         // Term 2 has entries 2–3 and term 5 has 4–5, as in openraft's own example.

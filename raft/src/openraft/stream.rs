@@ -11,8 +11,8 @@
 //! switches connections only with nothing in flight, which preserves order.
 //! **Invariant:** a voter that may be in sync is not throttled, since commits may wait for it.
 //!
-//! The timeout of an append is very long, because openraft reacts to an error by resending from an earlier entry.
-//! Instead, the failure detector ends the calls to a node that it suspects.
+//! An append has no timeout: openraft would send it again, behind the original. It fails when its lane's pings fail, or
+//! when the failure detector suspects the follower's node.
 
 use super::{
     codec::{Reply, Request},
@@ -32,7 +32,7 @@ use crate::{
 use ::openraft::{
     EntryPayload,
     errors::RPCError,
-    raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult},
+    raft::{AppendEntriesRequest, AppendError, AppendResult},
 };
 use futures_util::{Stream, StreamExt, future::BoxFuture};
 use std::{
@@ -45,9 +45,6 @@ use std::{
 };
 use tokio::time::{Instant, Sleep};
 
-/// Timeout of an append: far above the time after which the failure detector suspects a node, and above the time that
-/// a full send queue takes to drain over a slow network.
-pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between retries while a connection's send queue is full. Either the queue drains, or the connection and this
 /// stream end.
 const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
@@ -61,8 +58,6 @@ pub(super) struct AppendPipeline<'c, S> {
     input: Option<S>,
     in_flight: VecDeque<InFlightAppend>,
     in_flight_bytes: usize,
-    /// Fires no later than the timeout of the oldest append in flight.
-    timeout_timer: Pin<Box<Sleep>>,
     term: u64,
     /// The newest append without entries, held back until the timer `hold_timer` fires or a later append replaces it.
     held_commit: Option<(AppendEntriesRequest<TypeConfig>, CommitHold)>,
@@ -105,7 +100,6 @@ impl<'c, S> AppendPipeline<'c, S> {
             input: Some(input),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            timeout_timer: Box::pin(tokio::time::sleep(APPEND_TIMEOUT)),
             term: 0,
             held_commit: None,
             hold_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -152,7 +146,7 @@ impl<'c, S> AppendPipeline<'c, S> {
 
     fn send(&mut self, append: AppendEntriesRequest<TypeConfig>) {
         let bytes = append.entries.iter().map(entry_bytes).sum::<usize>();
-        self.term = append.vote.leader_id.term;
+        self.term = append.vote.leader_id.term.number();
         let is_throttled = self.lane == Lane::Bulk && !self.may_hold_up_commits(&append);
 
         // In place of a damaged entry, the follower is asked whether it has that entry already.
@@ -223,8 +217,8 @@ impl<'c, S> AppendPipeline<'c, S> {
         }
     }
 
-    /// Sends an append without its entries first. openraft looks for the end of a new learner's log by bisection, with
-    /// full appends that the learner rejects; they would use up the throttle, and for a small log exceed its size.
+    /// Sends an append without its entries first. openraft looks for the end of a new learner's log with full
+    /// appends that the learner rejects; they would use up the throttle, and for a small log exceed its size.
     fn send_after_probe(&mut self, append: AppendEntriesRequest<TypeConfig>) {
         let AppendEntriesRequest { vote, prev_log_id, leader_commit, .. } = append;
         self.is_probing = true;
@@ -250,19 +244,10 @@ impl<'c, S> AppendPipeline<'c, S> {
     /// Takes the oldest append in flight once it has a response, or has failed.
     fn poll_response(&mut self, cx: &mut Context<'_>) -> Option<(InFlightAppend, Result<Payload, CallError>)> {
         let first = self.in_flight.front_mut()?;
-        let mut response = match &mut first.response {
+        let response = match &mut first.response {
             Ok(call) => Pin::new(call).poll(cx),
             Err(error) => Poll::Ready(Err(error.clone().into())),
         };
-
-        let deadline = first.sent_at + APPEND_TIMEOUT;
-        while response.is_pending() && self.timeout_timer.as_mut().poll(cx).is_ready() {
-            if self.timeout_timer.deadline() >= deadline {
-                response = Poll::Ready(Err(CallError::TimedOut { node: self.client.node, after: APPEND_TIMEOUT }));
-            } else {
-                self.timeout_timer.as_mut().reset(deadline);
-            }
-        }
 
         let Poll::Ready(response) = response else { return None };
         Some((self.in_flight.pop_front()?, response))
@@ -272,11 +257,11 @@ impl<'c, S> AppendPipeline<'c, S> {
         &mut self,
         response: Result<Payload, CallError>,
         damaged_index: Option<u64>,
-    ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let reply = response.map_err(ReplicaCallError::from).and_then(|response| self.client.decode_reply(&response));
         let result = match (reply, damaged_index) {
             // An error makes openraft back off, and lets it purge the entries that it was sending.
-            (Ok(Reply::Append(Err(StreamAppendError::Conflict(_)))), Some(index)) => {
+            (Ok(Reply::Append(Err(AppendError::Conflict { .. }))), Some(index)) => {
                 Err(ReplicaCallError::Unreadable { index }.into())
             }
             (Ok(Reply::Append(result)), _) => {
@@ -294,7 +279,7 @@ impl<'c, S> AppendPipeline<'c, S> {
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for AppendPipeline<'_, S> {
-    type Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+    type Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;

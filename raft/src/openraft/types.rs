@@ -11,6 +11,7 @@ use ::openraft::{
     errors::{ClientWriteError, ForwardReason, ForwardToLeader},
     impls::{self, leader_id_std},
     raft::{ClientWriteResult, responder::Responder},
+    vote::RaftTerm,
 };
 use std::{any::Any, fmt};
 
@@ -23,10 +24,12 @@ impl RaftTypeConfig for TypeConfig {
     type R = ();
     type NodeId = ReplicaId;
     type Node = NodeId;
-    type Term = u64;
-    type LeaderId = leader_id_std::LeaderId<u64, ReplicaId>;
+    type Term = Term;
+    type LeaderId = leader_id_std::LeaderId<Term, ReplicaId>;
     type Vote = impls::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Proposal, ReplicaId, NodeId>;
+    type Membership = Membership;
+    type MembershipEdit = impls::ChangeMembers<ReplicaId, NodeId>;
+    type Payload = EntryPayload<Proposal, Membership>;
     type Entry = alias::DefaultEntryOf<TypeConfig>;
     type AsyncRuntime = Runtime;
     type Responder<T>
@@ -50,12 +53,48 @@ pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(super) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub(super) type Snapshot = alias::SnapshotOf<TypeConfig, log::Checkpoint>;
 
+/// A term as openraft sees it: a whole one, or the earlier part of a [resumed](super::resumption) one. It holds twice the
+/// term's number, less one for an earlier part.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Term(u64);
+
+impl Term {
+    pub(super) fn new(number: u64) -> Self {
+        Self(number.saturating_mul(2))
+    }
+
+    pub(super) fn earlier_part(number: u64) -> Self {
+        Self(Self::new(number).0 - 1)
+    }
+
+    pub(super) fn number(self) -> u64 {
+        self.0.div_ceil(2)
+    }
+}
+
+impl RaftTerm for Term {
+    fn next(&self) -> Self {
+        Self::new(self.0 / 2 + 1)
+    }
+
+    fn as_u64(&self) -> Option<u64> {
+        Some(self.number())
+    }
+}
+
+impl fmt::Display for Term {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.number().fmt(f)
+    }
+}
+
+/// Converts an id for encoding. An instance needs [`TermSplit::translate`](super::resumption::TermSplit::translate).
 pub(super) fn to_openraft_log_id(id: log::LogId) -> LogId {
-    LogId::new_term_index(id.term, id.index)
+    LogId::new_term_index(Term::new(id.term), id.index)
 }
 
 pub(super) fn from_openraft_log_id(id: &LogId) -> log::LogId {
-    log::LogId { term: id.leader_id.term, index: id.index }
+    log::LogId { term: id.leader_id.term.number(), index: id.index }
 }
 
 /// The application data of an openraft entry. It is empty in the entries that openraft reads back from the log for

@@ -25,7 +25,7 @@ use std::{
     future::poll_fn,
     mem,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{
             AtomicU64, AtomicUsize,
             Ordering::{Relaxed, SeqCst},
@@ -56,7 +56,11 @@ struct ChannelState<T> {
     senders: AtomicUsize,
     receivers: AtomicUsize,
     waiters: Waiters,
+    filter: OnceLock<Mutex<Filter<T>>>,
 }
+
+/// Decides whether a new value counts as a change.
+type Filter<T> = Box<dyn FnMut(&T) -> bool + Send>;
 
 /// The wakers of waiting receivers.
 #[derive(Default)]
@@ -93,6 +97,7 @@ impl<T: OptionalSend + OptionalSync> Sender<T> {
             senders: AtomicUsize::new(1),
             receivers: AtomicUsize::new(0),
             waiters: Waiters::default(),
+            filter: OnceLock::new(),
         }))
     }
 
@@ -130,6 +135,9 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
         let mut value = self.0.value.write();
         if !modify(&mut value) {
             return false;
+        }
+        if self.0.filter.get().is_some_and(|is_change| !is_change.lock()(&value)) {
+            return true;
         }
 
         self.0.version.fetch_add(1, SeqCst);
@@ -182,6 +190,11 @@ impl<T> Receiver<T> {
     fn new(shared: &Arc<ChannelState<T>>, seen_version: u64) -> Self {
         shared.receivers.fetch_add(1, Relaxed);
         Self { shared: shared.clone(), seen_version, waiter_key: None }
+    }
+
+    /// Makes the channel store the values that `is_change` rejects without waking any of its receivers.
+    pub(super) fn wake_only_if(&self, is_change: impl FnMut(&T) -> bool + Send + 'static) {
+        let _ = self.shared.filter.set(Mutex::new(Box::new(is_change)));
     }
 
     fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), RecvError>> {

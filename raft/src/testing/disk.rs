@@ -126,6 +126,7 @@ struct DiskState {
     /// A lower bound of the free bytes, so that not every write has to add up all files.
     free_bytes_min: u64,
     emfile_until: Option<tokio::time::Instant>,
+    sync_delay: Duration,
     stall_until: Option<tokio::time::Instant>,
     sync_slowdown: Option<(String, u32)>,
     lost_bytes: u64,
@@ -400,6 +401,11 @@ impl SimDisk {
         self.state().stall_until = Some(tokio::time::Instant::now() + duration);
     }
 
+    /// Adds `delay` to each sync from now on, also after a restart.
+    pub fn delay_syncs(&self, delay: Duration) {
+        self.state().sync_delay = delay;
+    }
+
     /// Slows syncs of files whose path contains `path_pattern` by `factor`, also in later boots.
     pub fn slow_down_syncs(&self, path_pattern: &str, factor: u32) {
         self.state().sync_slowdown = (factor > 1).then(|| (path_pattern.to_owned(), factor));
@@ -484,6 +490,10 @@ impl SimDisk {
             .sync_slowdown
             .as_ref()
             .map_or(1, |(path_pattern, factor)| if path.contains(path_pattern) { *factor } else { 1 });
+        let delay = self.state().sync_delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
         self.simulate_latency(self.limits.sync_max * spike * slowdown).await;
     }
 

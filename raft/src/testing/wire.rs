@@ -68,6 +68,8 @@ struct NetworkState {
     default_quality: LinkQuality,
     link_qualities: BTreeMap<(IpAddr, IpAddr), LinkQuality>,
     blocked: BTreeSet<(IpAddr, IpAddr)>,
+    blocked_ports: BTreeSet<SocketAddr>,
+    bottlenecks: BTreeMap<(IpAddr, IpAddr), Bottleneck>,
     dns_records: BTreeMap<String, Vec<SocketAddr>>,
     hosts: BTreeMap<IpAddr, IncarnationId>,
     sockets: BTreeMap<SocketAddr, BoundSocket>,
@@ -95,6 +97,26 @@ pub struct Counts {
     pub blocked: u64,
 }
 
+/// A link of limited rate, with a queue that drops what does not fit.
+struct Bottleneck {
+    bits_per_s: u32,
+    /// The time at which the queue will be empty.
+    idle_at: Instant,
+}
+
+impl Bottleneck {
+    const QUEUE_TIME_MAX: Duration = Duration::from_millis(400);
+
+    /// Returns when a datagram leaves the queue; `None` if it is dropped.
+    fn enqueue(&mut self, now: Instant, bytes: usize) -> Option<Instant> {
+        if self.idle_at > now + Self::QUEUE_TIME_MAX {
+            return None;
+        }
+        self.idle_at = self.idle_at.max(now) + Duration::from_secs(bytes as u64 * 8) / self.bits_per_s;
+        Some(self.idle_at)
+    }
+}
+
 struct BoundSocket {
     incarnation: IncarnationId,
     waker: Option<Waker>,
@@ -117,6 +139,8 @@ impl Wire {
             default_quality: quality,
             link_qualities: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            blocked_ports: BTreeSet::new(),
+            bottlenecks: BTreeMap::new(),
             dns_records: BTreeMap::new(),
             hosts: BTreeMap::new(),
             sockets: BTreeMap::new(),
@@ -171,10 +195,22 @@ impl Wire {
         self.state().blocked.remove(&(from, to));
     }
 
-    /// Removes all blocks and all per-link qualities.
+    /// Drops all datagrams to `address`, as a firewall would, until `heal` is called.
+    pub fn block_port(&self, address: SocketAddr) {
+        self.state().blocked_ports.insert(address);
+    }
+
+    /// Limits the rate of the link from `from` to `to`, until `heal` is called.
+    pub fn limit_rate(&self, from: IpAddr, to: IpAddr, bits_per_s: u32) {
+        self.state().bottlenecks.insert((from, to), Bottleneck { bits_per_s, idle_at: Instant::now() });
+    }
+
+    /// Removes all blocks, rate limits and per-link qualities.
     pub fn heal(&self) {
         let mut state = self.state();
         state.blocked.clear();
+        state.blocked_ports.clear();
+        state.bottlenecks.clear();
         state.link_qualities.clear();
     }
 
@@ -248,10 +284,16 @@ impl NetworkState {
             return;
         }
 
-        if self.blocked.contains(&(from.ip(), to.ip())) {
+        if self.blocked.contains(&(from.ip(), to.ip())) || self.blocked_ports.contains(&to) {
             self.counts.blocked += 1;
             return self.update_fingerprint(from, to, bytes.len(), None, now);
         }
+
+        let bottleneck = self.bottlenecks.get_mut(&(from.ip(), to.ip()));
+        let Some(departure) = bottleneck.map_or(Some(now), |bottleneck| bottleneck.enqueue(now, bytes.len())) else {
+            self.counts.lost += 1;
+            return self.update_fingerprint(from, to, bytes.len(), None, now);
+        };
 
         let quality = self.link_qualities.get(&(from.ip(), to.ip())).copied().unwrap_or(self.default_quality);
         let draw = |per_thousand: u16| per_thousand > 0 && self.rng.random_below(1_000) < u64::from(per_thousand);
@@ -264,7 +306,7 @@ impl NetworkState {
         }
 
         for _ in 0..1 + usize::from(duplicated) {
-            let arrival = now + self.sample_delay(&quality);
+            let arrival = departure + self.sample_delay(&quality);
             self.update_fingerprint(from, to, bytes.len(), Some(arrival), now);
             let sequence = self.next_id();
             let datagram = Datagram { from, incarnation, sequence, ecn, bytes: bytes.to_vec() };

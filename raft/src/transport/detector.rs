@@ -2,7 +2,8 @@
 //!
 //! The module has a pure state machine (time is an argument) and the task around it. Every 100 ms each node sends each
 //! peer a heartbeat with its [`BootId`] and the health of its arbiters and disk: a node whose network responds while an
-//! arbiter is stuck or a flush hangs is treated as dead.
+//! arbiter is stuck, a flush hangs or its data lane is broken is treated as dead. A slow node is not: its
+//! [delays](super::delays) are measured instead.
 //!
 //! **Invariant:** late heartbeats with a boot id that was replaced by another change nothing. The old boot id is
 //! accepted again only if its heartbeats go on while the new one is silent: then the new one was a second process with
@@ -13,25 +14,21 @@
 //! A boot id is the random id of one run of a node's process; that run is a boot. An arbiter is a thread that runs
 //! actors.
 
-use super::{
-    Lane,
-    rpc::{HEARTBEAT, ReplySender, Rpc, Service},
-};
-use crate::{
-    BootId, NodeId, Payload, clock,
-    env::{Env, supervisor::TaskResult},
-};
+mod sync_times;
+mod task;
+
+use super::{Lane, Network};
+use crate::{BootId, NodeId, Payload};
 use bytes::{BufMut, BytesMut};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt, io,
+    fmt,
     sync::Arc,
     time::Duration,
 };
-use tokio::{
-    sync::{mpsc, watch},
-    time::{Instant, MissedTickBehavior},
-};
+use tokio::time::Instant;
+
+pub use task::{Detector, Options};
 
 #[doc(hidden)]
 pub use crate::released::detector::*;
@@ -63,7 +60,7 @@ pub enum State {
 /// Why a peer is suspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suspicion {
-    /// No heartbeat came within `Timing::suspicion`.
+    /// No heartbeat came within `Timing::suspicion`, or the data lane is broken.
     Silent,
     /// The peer's arbiter (a thread that runs actors) with this number made no progress.
     Arbiter(u16),
@@ -106,7 +103,7 @@ impl Default for Timing {
 pub struct HealthReport {
     /// Time since each arbiter (a thread that runs actors) last made progress.
     pub arbiters: Vec<Duration>,
-    /// How long the flush in progress has taken so far; `None` when the disk is idle.
+    /// The longest flush since the previous report, finished or not; `None` if the disk was idle.
     pub flush: Option<Duration>,
 }
 
@@ -205,6 +202,12 @@ pub struct Machine {
 struct PeerState {
     liveness: PeerLiveness,
     last_heartbeat: Instant,
+    round_trip: Duration,
+    /// The count of received packets at the previous tick, if the heartbeat was late then.
+    packets: Option<u64>,
+    /// The number of heartbeats in a row that came while the data lane was broken.
+    heartbeats_without_data_lane: u32,
+    has_data_lane: bool,
     /// The peer's earlier boot ids, which a newer one replaced; the latest comes last.
     replaced_boots: Vec<BootId>,
     /// The replaced boot id that sent a heartbeat most recently, with the arrival times of the first and the last
@@ -212,7 +215,14 @@ struct PeerState {
     replaced_boot_series: Option<(BootId, Instant, Instant)>,
 }
 
+/// Number of heartbeats during which a broken data lane may connect again, before its peer is suspected.
+const HEARTBEATS_WITHOUT_DATA_LANE_MAX: u32 = 25;
+
 impl PeerState {
+    fn lacks_data_lane(&self) -> bool {
+        self.heartbeats_without_data_lane > HEARTBEATS_WITHOUT_DATA_LANE_MAX
+    }
+
     fn suspect(&mut self, reason: Suspicion) {
         let is_new = !matches!(self.liveness.state, State::Suspected(_));
         self.liveness.suspicions = self.liveness.suspicions.wrapping_add(u32::from(is_new));
@@ -253,6 +263,31 @@ impl Machine {
         }
     }
 
+    /// Takes what the network knows of each peer. On a congested link heartbeats are lost or queued, so any other
+    /// packet counts for a late one, as long as the control lane is connected.
+    fn observe_links(&mut self, now: Instant, network: &dyn Network, round_trips: &BTreeMap<NodeId, Duration>) {
+        for (node, peer) in &mut self.peers {
+            peer.round_trip = round_trips.get(node).copied().unwrap_or_default();
+            peer.has_data_lane = network.is_connected(*node, Lane::Data);
+
+            let is_late = peer.packets.is_some() || now - peer.last_heartbeat > self.timing.heartbeat * 3 / 2;
+            let is_excusable =
+                is_late && peer.liveness.state == State::Alive && network.is_connected(*node, Lane::Control);
+            let packets = is_excusable.then(|| network.packets_received(*node));
+            if std::mem::replace(&mut peer.packets, packets).is_some_and(|previous| packets > Some(previous)) {
+                peer.last_heartbeat = now;
+            }
+        }
+    }
+
+    fn is_live(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.liveness.state == State::Alive)
+    }
+
+    fn peers_without_data_lane(&self) -> BTreeSet<NodeId> {
+        self.peers.iter().filter(|(_, peer)| peer.lacks_data_lane()).map(|(node, _)| *node).collect()
+    }
+
     fn replace_peers(&mut self, now: Instant, peers: &BTreeSet<NodeId>) -> Vec<Output> {
         let previous_len = self.peers.len();
         self.peers.retain(|node, _| peers.contains(node));
@@ -261,7 +296,16 @@ impl Machine {
             self.peers.entry(*node).or_insert_with(|| {
                 changed = true;
                 let liveness = PeerLiveness { boot: None, state: State::Unknown, suspicions: 0 };
-                PeerState { liveness, last_heartbeat: now, replaced_boots: Vec::new(), replaced_boot_series: None }
+                PeerState {
+                    liveness,
+                    last_heartbeat: now,
+                    round_trip: Duration::ZERO,
+                    packets: None,
+                    heartbeats_without_data_lane: 0,
+                    has_data_lane: true,
+                    replaced_boots: Vec::new(),
+                    replaced_boot_series: None,
+                }
             });
         }
         changed.then_some(Output::Publish).into_iter().collect()
@@ -279,7 +323,10 @@ impl Machine {
         let previous = peer.liveness;
         peer.last_heartbeat = now;
         peer.liveness.boot = Some(heartbeat.boot);
-        match check_health(&self.timing, &heartbeat.vouched) {
+        peer.packets = None;
+        peer.heartbeats_without_data_lane =
+            if peer.has_data_lane { 0 } else { peer.heartbeats_without_data_lane.saturating_add(1) };
+        match check_health(&self.timing, &heartbeat.vouched).or(peer.lacks_data_lane().then_some(Suspicion::Silent)) {
             Some(reason) => peer.suspect(reason),
             None => peer.liveness.state = State::Alive,
         }
@@ -316,8 +363,9 @@ impl Machine {
         let mut changed = false;
         for (node, peer) in &mut self.peers {
             peer.last_heartbeat = (peer.last_heartbeat + stalled).min(now);
-            let silent = now - peer.last_heartbeat >= self.timing.suspicion;
-            if silent && !matches!(peer.liveness.state, State::Suspected(_)) {
+            // A lost heartbeat holds up the next ones until it is sent again.
+            let silent = now - peer.last_heartbeat >= self.timing.suspicion + peer.round_trip * 2;
+            if silent && peer.liveness.state != State::Suspected(Suspicion::Silent) {
                 peer.suspect(Suspicion::Silent);
                 outputs.push(Output::Forsake(*node, PeerLoss::Suspected(Suspicion::Silent)));
                 changed = true;
@@ -333,146 +381,6 @@ fn check_health(timing: &Timing, report: &HealthReport) -> Option<Suspicion> {
         return Some(Suspicion::Arbiter(u16::try_from(n).unwrap_or(u16::MAX)));
     }
     report.flush.is_some_and(|age| age > timing.flush_age_max).then_some(Suspicion::Disk)
-}
-
-/// Settings of a detector.
-#[derive(Clone)]
-pub struct Options {
-    /// This node's boot id.
-    pub boot: BootId,
-    /// The heartbeat interval and the thresholds for suspicion.
-    pub timing: Timing,
-    /// Source of this node's health report.
-    pub vouch: HealthReporter,
-}
-
-/// A running detector. It stops when the last clone is dropped.
-#[derive(Clone)]
-pub struct Detector {
-    peers: Arc<watch::Sender<BTreeSet<NodeId>>>,
-    liveness: watch::Receiver<BTreeMap<NodeId, PeerLiveness>>,
-}
-
-/// Maximum number of heartbeats queued for the detector's thread; further ones are dropped, as a network might drop
-/// them.
-const QUEUED_HEARTBEATS_MAX: usize = 1024;
-
-impl Detector {
-    /// Starts the detector's thread and serves heartbeats on `rpc`.
-    pub fn start(options: Options, rpc: &Rpc, env: &Env) -> io::Result<Detector> {
-        let (peers, peers_receiver) = watch::channel(BTreeSet::new());
-        let (publisher, liveness) = watch::channel(BTreeMap::new());
-        let (heartbeats, inputs) = mpsc::channel(QUEUED_HEARTBEATS_MAX);
-        rpc.serve(HEARTBEAT, Arc::new(HeartbeatService { heartbeats }));
-
-        let task = DetectorTask { machine: Machine::new(options.timing), options, rpc: rpc.clone(), publisher };
-        let supervisor = env.clone();
-        env.spawn_thread("highwater-detector", move || {
-            Box::pin(supervisor.supervise("failure detector", task.run(peers_receiver, inputs)))
-        })?;
-
-        Ok(Detector { peers: Arc::new(peers), liveness })
-    }
-
-    /// Sets the peers to monitor.
-    pub fn set_peers(&self, peers: BTreeSet<NodeId>) {
-        self.peers.send_replace(peers);
-    }
-
-    /// Subscribes to the liveness of all peers.
-    pub fn liveness(&self) -> watch::Receiver<BTreeMap<NodeId, PeerLiveness>> {
-        self.liveness.clone()
-    }
-}
-
-/// The service that passes heartbeats from the network's thread to the detector.
-struct HeartbeatService {
-    heartbeats: mpsc::Sender<(NodeId, Heartbeat)>,
-}
-
-impl Service for HeartbeatService {
-    fn call(&self, from: NodeId, body: Payload, _reply: ReplySender) {
-        if let Some(heartbeat) = Heartbeat::decode(&body) {
-            let _ = self.heartbeats.try_send((from, heartbeat));
-        }
-    }
-}
-
-struct DetectorTask {
-    options: Options,
-    machine: Machine,
-    rpc: Rpc,
-    publisher: watch::Sender<BTreeMap<NodeId, PeerLiveness>>,
-}
-
-impl DetectorTask {
-    /// Runs until the last `Detector` handle is dropped.
-    async fn run(
-        mut self,
-        mut peers: watch::Receiver<BTreeSet<NodeId>>,
-        mut heartbeats: mpsc::Receiver<(NodeId, Heartbeat)>,
-    ) -> TaskResult {
-        let mut ticks = tokio::time::interval(self.options.timing.heartbeat);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            // Queued heartbeats go before the tick, so that a peer whose heartbeat has arrived is not judged silent.
-            let input = tokio::select! {
-                biased;
-                changed = peers.changed() => match changed {
-                    Ok(()) => Input::Peers(peers.borrow_and_update().clone()),
-                    Err(_) => return Ok(()),
-                },
-                Some((from, heartbeat)) = heartbeats.recv() => Input::Heard { from, beat: heartbeat },
-                _ = ticks.tick() => Input::Tick,
-            };
-
-            for output in self.machine.step(clock::now(), input) {
-                self.execute(output);
-            }
-        }
-    }
-
-    fn publish(&self) {
-        let liveness = self.machine.liveness();
-        self.publisher.send_if_modified(|published| {
-            let changed = *published != liveness;
-            *published = liveness;
-            changed
-        });
-    }
-
-    fn execute(&self, output: Output) {
-        match output {
-            Output::Beat(to) => {
-                let heartbeat = Heartbeat { boot: self.options.boot, vouched: (self.options.vouch)() };
-                // An error needs no handling: a peer that is not connected is silent too, and will be suspected.
-                let _ = self.rpc.send_one_way(to, Lane::Control, 0, HEARTBEAT, heartbeat.encode());
-            }
-            Output::Publish => self.publish(),
-            Output::Forsake(node, loss) => {
-                match loss {
-                    PeerLoss::Suspected(reason) => tracing::warn!(%node, %reason, "peer suspected"),
-                    PeerLoss::Replaced(boot) => {
-                        if self.publisher.borrow().get(&node).is_some_and(|liveness| liveness.state == State::Alive) {
-                            crate::observe::reached("node back before it was suspected");
-                        }
-                        tracing::info!(%node, %boot, "peer restarted");
-                    }
-                }
-
-                // The verdict is published first: a caller whose call fails checks at once whether the node is
-                // suspected.
-                self.publish();
-                self.rpc.fail_pending(node);
-                // After a restart the new boot's HELLO ends the old connections; the current ones may already be the
-                // new boot's.
-                if matches!(loss, PeerLoss::Suspected(_)) {
-                    self.rpc.network().disconnect(node, Lane::Data);
-                    self.rpc.network().disconnect(node, Lane::Bulk);
-                }
-            }
-        }
-    }
 }
 
 /// Fuzzes heartbeats. Checks that a decoded one round-trips without growing, and that the machine learns the sender's
@@ -493,7 +401,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     assert_eq!(Heartbeat::decode(&encoded).as_ref(), Some(&heartbeat));
 
     let from = NodeId(2);
-    let now = clock::now();
+    let now = crate::clock::now();
     let boot = heartbeat.boot;
     let mut machine = Machine::new(Timing::default());
     machine.step(now, Input::Peers([from].into()));

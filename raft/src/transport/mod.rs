@@ -5,6 +5,7 @@
 //! A boot id is the random id of one run of a node's process. HELLO is the first message on a connection, in which a
 //! node identifies itself. A peer is suspected when the failure detector takes it for dead.
 
+pub mod delays;
 pub mod detector;
 pub mod quic;
 pub mod rpc;
@@ -54,6 +55,18 @@ pub trait Network: Send + Sync + 'static {
     /// Returns the statistics of the path to each connected peer, if the network has any.
     fn paths(&self) -> Vec<Path> {
         Vec::new()
+    }
+    /// Whether a lane to a peer is connected in both directions, and its pings are acknowledged.
+    fn is_connected(&self, _peer: NodeId, _lane: Lane) -> bool {
+        true
+    }
+    /// Lists the lanes that this node cannot connect, with reasons.
+    fn connection_problems(&self) -> Vec<quic::ConnectionProblem> {
+        Vec::new()
+    }
+    /// Returns a number that changes with each packet from a peer, on any lane.
+    fn packets_received(&self, _peer: NodeId) -> u64 {
+        0
     }
     /// Sets the peers' addresses. Called at start and when the cluster changes; a peer that is left out is
     /// disconnected.

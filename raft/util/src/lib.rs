@@ -6,6 +6,8 @@ mod bugs;
 #[cfg(feature = "quic")]
 mod congestion;
 #[cfg(feature = "quic")]
+pub mod ping;
+#[cfg(feature = "quic")]
 pub mod quic;
 
 pub use backoff::Backoff;

@@ -11,6 +11,7 @@ mod request_counts;
 mod restarts;
 mod restored_disk;
 mod round_trips;
+mod slow_disks;
 mod streams;
 mod unknown_peers;
 mod unloading;

@@ -1,6 +1,6 @@
 //! The election driver on a follower: whether its leader is alive, and when it campaigns.
 
-use super::{ElectionDriver, ElectionState, LivenessMap, find_leader, is_suspected};
+use super::{COMMITS_PER_ELECTION, ElectionDriver, ElectionState, LivenessMap, find_leader, is_suspected};
 use crate::{
     GroupId, NodeId, ReplicaId,
     group::{Member, Role},
@@ -11,7 +11,7 @@ use crate::{
 use ::openraft::ServerState;
 use highwater_util::Backoff;
 use openraft_rt::WatchReceiver;
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 use tokio::time::Instant;
 
 /// Number of election attempts after which the delays between attempts get random jitter.
@@ -26,18 +26,18 @@ impl ElectionDriver {
         liveness: &LivenessMap,
     ) -> Option<Instant> {
         if !self.may_campaign(instance, role) {
-            self.clear_election(instance);
+            self.election = None;
             return None;
         }
 
         let rank_delay = match self.leader_status(now, role, liveness) {
             LeaderStatus::Alive => {
                 self.campaigns_first = false;
-                self.clear_election(instance);
+                self.election = None;
                 return None;
             }
             LeaderStatus::Leaving { until } => {
-                self.clear_election(instance);
+                self.election = None;
                 return Some(until);
             }
             LeaderStatus::Unknown { until } => {
@@ -57,28 +57,40 @@ impl ElectionDriver {
         // A new term without a leader means that another replica campaigns, most likely the target of a leadership
         // transfer. It has passed a pre-vote, and campaigning against it now would end its term.
         let has_rival = !campaigning && self.previous_term.is_some_and(|seen| seen < role.term);
-        let request_timeout = self.backoff.scale(self.timing().heartbeat);
-        let head_start = if has_rival { request_timeout } else { Duration::ZERO };
-        let base = now.max(lease_end) + head_start;
+        let shared = &self.replica.shared;
+        let commit_time = shared.net.commit_time(role);
+        let request_timeout = self.backoff.scale(self.timing().heartbeat) + commit_time;
+        let backstop = self.backoff.scale(self.timing().backstop) + commit_time * COMMITS_PER_ELECTION;
 
-        let fallback_delay = self.backoff.scale(self.timing().backstop);
         let election = self.election.get_or_insert(ElectionState {
-            leaderless_since: base,
-            rank_delay_start: base,
+            leaderless_since: now.max(lease_end),
+            rank_delay_start: now.max(lease_end),
             term: role.term,
+            has_rival,
+            is_overdue: false,
             next_attempt: None,
             term_before_attempt: None,
             attempts: 0,
         });
         if election.term != role.term {
-            election.term = role.term;
-            election.rank_delay_start = now + head_start;
+            (election.term, election.has_rival, election.rank_delay_start) = (role.term, has_rival, now);
+        }
+        if now >= election.leaderless_since + backstop && !std::mem::replace(&mut election.is_overdue, true) {
+            tracing::warn!(raft_group = %shared.log.name(), term = role.term, "Raft group has no leader");
+        }
+        // The next role shows whom the vote was for. An attempt that was queued until then would end that term.
+        if shared.is_saving_vote.load(Relaxed)
+            || shared.stored_vote().is_some_and(|vote| vote.leader_id.term.number() > role.term)
+        {
+            return Some(now + shared.options.timing.heartbeat_min);
         }
 
         // A running campaign gets one request timeout before the next starts.
-        let mut due = election.rank_delay_start + if campaigning { request_timeout } else { rank_delay };
-        let fallback = election.leaderless_since + fallback_delay;
-        due = election.next_attempt.map_or(due, |next| due.max(next));
+        let head_start = if campaigning || election.has_rival { request_timeout } else { Duration::ZERO };
+        let granted_at = shared.pre_vote_granted_at.lock().filter(|_| !campaigning && !election.is_overdue);
+        let earliest = [election.next_attempt, granted_at.map(|granted_at| granted_at + request_timeout)];
+        let mut due =
+            earliest.into_iter().flatten().fold(election.rank_delay_start + head_start + rank_delay, Instant::max);
         if now >= due {
             // The term rises only after a majority has granted a pre-vote.
             if campaigning && election.term_before_attempt.is_some_and(|term| term < role.term) {
@@ -106,18 +118,8 @@ impl ElectionDriver {
             let _ = instance.raft.trigger().elect(true).await;
         }
 
-        if now >= fallback && !self.fallback_timer_enabled {
-            tracing::warn!(
-                raft_group = %self.replica.shared.log.name(),
-                term = role.term,
-                "Raft group has no leader; enabling the fallback election timer"
-            );
-            instance.raft.runtime_config().tick(true);
-            self.fallback_timer_enabled = true;
-        }
-
-        // Wake up in time to switch openraft's own timer on, even if this replica's next attempt is later.
-        Some(if self.fallback_timer_enabled { due } else { due.min(fallback) })
+        // The measured delays may shrink meanwhile.
+        Some(due.min(now + lease))
     }
 
     /// Asks the other voters for a leader, or for a pre-vote if this replica was the last leader that it knows. Returns
@@ -131,6 +133,7 @@ impl ElectionDriver {
         let campaigns = self.led_term == Some(role.term)
             && shared.net.has_live_majority(role)
             && !shared.log.is_low_on_space()
+            && !shared.is_saving_vote.load(Relaxed)
             && instance.raft.server_metrics().borrow_watched().state != ServerState::Candidate;
         if campaigns {
             let _ = instance.raft.trigger().elect(true).await;
@@ -193,14 +196,14 @@ impl ElectionDriver {
         let is_live = |node: NodeId| {
             node == shared.net.node || liveness.get(&node).is_some_and(|peer| peer.state == State::Alive)
         };
-        let is_full = |node: NodeId| shared.net.full_nodes.contains(node);
+        let is_impaired = |node: NodeId| shared.net.full_nodes.contains(node) || shared.net.delays.has_slow_disk(node);
 
-        // Voters with a full disk come after all others.
-        let is_peer_of_same_kind = |node: NodeId| is_live(node) && is_full(node) == is_full(shared.net.node);
+        // Voters with a full or slow disk come after all others.
+        let is_peer_of_same_kind = |node: NodeId| is_live(node) && is_impaired(node) == is_impaired(shared.net.node);
         let rank = campaign_rank(shared.group, shared.replica, &role.members, is_peer_of_same_kind);
-        let with_space =
-            role.members.values().filter(|member| member.voter && is_live(member.node) && !is_full(member.node));
-        let preferred = if is_full(shared.net.node) { with_space.count() } else { 0 };
+        let unimpaired =
+            role.members.values().filter(|member| member.voter && is_live(member.node) && !is_impaired(member.node));
+        let preferred = if is_impaired(shared.net.node) { unimpaired.count() } else { 0 };
         rank.saturating_add(u32::try_from(preferred).unwrap_or(u32::MAX))
     }
 }

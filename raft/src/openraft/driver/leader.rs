@@ -124,6 +124,8 @@ impl ElectionDriver {
             true => lease * CROWDED_QUORUM_TIMEOUT_LEASES,
             false => self.backoff.scale(lease),
         };
+        // A follower responds only after it has synced its vote for this term.
+        let delay = self.replica.shared.net.commit_time(role) * 2;
 
         let mut paused_until = instance.heartbeats_paused_until.lock();
         if let Some(until) = paused_until.filter(|until| now < *until) {
@@ -135,13 +137,15 @@ impl ElectionDriver {
         }
 
         let active_since = self.active_since?;
-        if role.members.values().filter(|member| member.voter).count() < 2 || now - active_since <= quorum_timeout {
+        if role.members.values().filter(|member| member.voter).count() < 2
+            || now - active_since <= quorum_timeout + delay
+        {
             return None;
         }
 
         // Time since the sending of the newest message that a quorum has acknowledged.
         let ack_age = instance.raft.data_metrics().borrow_watched().last_quorum_acked.map(|ack_age| ack_age.elapsed());
-        if ack_age.is_some_and(|ack_age| ack_age <= quorum_timeout) {
+        if ack_age.is_some_and(|ack_age| ack_age <= quorum_timeout + delay) {
             return None;
         }
 

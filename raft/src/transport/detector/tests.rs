@@ -1,8 +1,10 @@
 use super::*;
 use crate::{
+    env::Env,
     env::TaskSet,
     testing::network::{Hub, Timing as Link},
     transport::Peer,
+    transport::rpc::Rpc,
 };
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -184,7 +184,7 @@ async fn accept_hello(
     link.close_stale_connections(request.boot);
     let lane_link = link.lane(lane);
     let generation = lane_link.on_inbound_established(connection, request.boot, shared.inbox());
-    if lane != Lane::Bulk && !lane_link.has_outbound() {
+    if !lane_link.has_outbound() {
         lane_link.redial.notify_one();
     }
 

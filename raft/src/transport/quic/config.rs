@@ -26,7 +26,8 @@ const BURST_BYTES_MIN: usize = 512 << 10;
 const MTU_WITH_OFFLOAD_MAX: u16 = 6550;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Only the dialling side pings, so that whatever it receives proves both directions.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Packet size settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +76,7 @@ impl QuicProfile {
         Ok(QuicProfile { burst_bytes, mtu: options.mtu, mtu_loopback: options.mtu_loopback })
     }
 
-    fn transport_config(&self, lane: Lane, remote: SocketAddr) -> Arc<TransportConfig> {
+    fn transport_config(&self, lane: Lane, remote: SocketAddr) -> TransportConfig {
         let is_loopback = remote.ip().to_canonical().is_loopback();
         let mtu = if is_loopback { self.mtu_loopback } else { self.mtu };
         let send_window = if lane == Lane::Control { self.burst_bytes } else { STREAM_WINDOW.into() };
@@ -91,13 +92,12 @@ impl QuicProfile {
             // groups.
             .send_fairness(true)
             .max_idle_timeout(quinn::IdleTimeout::try_from(IDLE_TIMEOUT).ok())
-            .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
             .initial_mtu(mtu.initial)
             // Without discovery nothing raises the MTU again, so a few losses would leave packets small for good.
             .min_mtu(if mtu.discover { Mtu::INTERNET.initial } else { mtu.initial })
             .mtu_discovery_config(mtu.discover.then(quic::mtu_discovery))
             .enable_segmentation_offload(mtu.offload);
-        Arc::new(transport)
+        transport
     }
 
     pub(super) fn endpoint_config(&self) -> Result<EndpointConfig, StartError> {
@@ -116,7 +116,9 @@ impl QuicProfile {
         let crypto =
             QuicClientConfig::try_from(tls.client.clone()).map_err(|error| StartError::Tls(error.to_string()))?;
         let mut config = ClientConfig::new(Arc::new(crypto));
-        config.transport_config(self.transport_config(lane, remote));
+        let mut transport = self.transport_config(lane, remote);
+        transport.keep_alive_interval(Some(PING_INTERVAL));
+        config.transport_config(Arc::new(transport));
         Ok(config)
     }
 
@@ -127,7 +129,7 @@ impl QuicProfile {
             QuicServerConfig::try_from(tls.server.clone()).map_err(|error| StartError::Tls(error.to_string()))?;
         let mut config = ServerConfig::with_crypto(Arc::new(crypto));
         let lane = Lane::Control;
-        config.transport_config(self.transport_config(lane, local)).migration(false).max_incoming(1024);
+        config.transport_config(Arc::new(self.transport_config(lane, local))).migration(false).max_incoming(1024);
         Ok(config)
     }
 }

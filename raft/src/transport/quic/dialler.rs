@@ -15,7 +15,7 @@ use futures_util::{
     future::{join_all, select_ok},
     stream::{FuturesUnordered, StreamExt as _},
 };
-use highwater_util::Backoff;
+use highwater_util::{Backoff, ping};
 use quinn::{Connection, Endpoint, VarInt};
 use std::{
     net::{IpAddr, SocketAddr},
@@ -29,7 +29,9 @@ use std::{
 use tokio::time::{sleep, sleep_until, timeout};
 
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-/// Timeout of each of three steps: the DNS look-up, the handshake, and the response to HELLO.
+/// Time without an acknowledgement of any packet, pings included, after which a lane is dialled again.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of the DNS look-up, and of the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Age from which an unfinished connection attempt is abandoned for a new one, if the peer turns out to be reachable.
@@ -77,11 +79,6 @@ impl Dialler {
     async fn keep_connected(&self) {
         let mut backoff = RECONNECT_BACKOFF;
         loop {
-            if self.lane == Lane::Bulk && self.lane().outbox.queued_bytes() == 0 {
-                self.lane().outbox.message_queued.notified().await;
-                continue;
-            }
-
             let started = clock::now();
             let close_reason = self.run_connection().await;
             self.lane().on_outbound_lost(self.shared.inbox());
@@ -228,18 +225,16 @@ impl Dialler {
     async fn send_messages(&self, connection: &Connection) -> CloseReason {
         let hello_failed = CloseReason::Protocol { reason: "HELLO exchange failed" };
         let Ok((mut hello_stream, mut response_stream)) = connection.open_bi().await else { return hello_failed };
+        // On a narrow link, HELLO must not wait behind the messages that follow it.
+        let _ = hello_stream.set_priority(i32::MAX);
         if let Err(close) = hello::write(&mut hello_stream, &self.build_hello()).await {
             return close;
         }
         self.lane().on_hello_sent(connection);
 
         let response = async {
-            let response = timeout(CONNECT_TIMEOUT, hello::read::<HelloResponse>(&mut response_stream)).await;
-            match response
-                .map_err(|_| hello_failed)
-                .and_then(|read| read)
-                .and_then(|response| self.check_response(response))
-            {
+            let response = hello::read::<HelloResponse>(&mut response_stream).await;
+            match response.and_then(|response| self.check_response(response)) {
                 Ok(response) => {
                     self.lane().set_last_error(None);
                     tracing::info!(node = %self.link.node, lane = %self.lane, boot = %response.boot, "connected to peer");
@@ -256,6 +251,9 @@ impl Dialler {
             biased;
             close = self.shared.revoked(connection) => close,
             close = response => close,
+            () = ping::unanswered(connection, PING_TIMEOUT) => {
+                CloseReason::Unanswered { address: self.link.address(self.lane) }
+            }
             _ = writers => CloseReason::Protocol { reason: "stream write failed" },
         }
     }

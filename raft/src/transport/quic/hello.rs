@@ -107,6 +107,8 @@ pub(super) enum CloseReason {
     Replaced,
     #[error("peer suspected by the failure detector")]
     Suspected,
+    #[error("no response to pings from {address}")]
+    Unanswered { address: String },
     #[error("protocol error: {reason}")]
     Protocol { reason: &'static str },
     #[error(
@@ -148,6 +150,7 @@ impl CloseReason {
             CloseReason::OlderCopy { .. } => STALE_DATA_DIR_CLOSE_CODE,
             CloseReason::DivergedCopy { .. } => 12,
             CloseReason::DivergedHistories { .. } => 13,
+            CloseReason::Unanswered { .. } => 14,
         })
     }
 

@@ -94,7 +94,6 @@ impl PeerLink {
                 stream_count(lane),
                 shared.options.waiting_max,
                 shared.options.message_bytes_max(lane),
-                lane == Lane::Bulk,
             ),
             redial: Notify::new(),
             handles: Mutex::default(),
@@ -144,6 +143,15 @@ impl PeerLink {
     pub(super) fn stop(&self) {
         self.stop.send_replace(true);
         self.lanes.iter().for_each(|lane| lane.close(&CloseReason::Shutdown));
+    }
+
+    /// Returns the number of packets that the current connections have received.
+    pub(super) fn packets_received(&self) -> u64 {
+        let received = |lane: &LaneLink| -> u64 {
+            let handles = lock(&lane.handles);
+            handles.outbound.iter().chain(&handles.inbound).map(|connection| connection.stats().udp_rx.datagrams).sum()
+        };
+        self.lanes.iter().map(received).sum()
     }
 
     /// Whether any inbound connection is established.
@@ -203,6 +211,10 @@ impl LaneLink {
     fn close_outbound(&self, reason: &CloseReason) {
         let outbound = lock(&self.handles).outbound.take();
         outbound.iter().for_each(|connection| reason.close_connection(connection));
+    }
+
+    pub(super) fn is_up(&self) -> bool {
+        lock(&self.status).up
     }
 
     pub(super) fn has_outbound(&self) -> bool {

@@ -1,6 +1,6 @@
 //! The network over QUIC.
 //!
-//! Each node dials a control, a data and (on first use) a bulk connection to each peer, and sends only on the
+//! Each node dials a control, a data and a bulk connection to each peer, and sends only on the
 //! connections that it dialled. These three are the lanes; a link holds the lanes to one peer. There are two UDP
 //! sockets: control has a thread of its own, so that a busy actor thread never silences the failure detector; data and
 //! bulk run on the caller's runtime, or on those given to [`QuicNetwork::start_on`].
@@ -13,6 +13,7 @@
 //! every message's sender is the connection's identity.
 //! **Invariant:** the messages of a `(peer, lane, key)` go over one stream, in order; a lost connection is reported
 //! (`down`) on both sides before a later one delivers.
+//! **Invariant:** the dialling side pings each idle connection, and dials again when no acknowledgement arrives.
 //! A node that is not in the list of peers but has a certificate of the cluster may connect, in order to join. It is
 //! dialled back at the addresses in its HELLO for as long as it stays connected.
 //!
@@ -456,6 +457,18 @@ impl Network for QuicNetwork {
 
     fn paths(&self) -> Vec<Path> {
         self.shared.links.load().values().filter_map(|link| link.lane(Lane::Data).path()).collect()
+    }
+
+    fn is_connected(&self, peer: NodeId, lane: Lane) -> bool {
+        self.shared.links.load().get(&peer).is_some_and(|link| link.lane(lane).is_up())
+    }
+
+    fn connection_problems(&self) -> Vec<ConnectionProblem> {
+        QuicNetwork::connection_problems(self)
+    }
+
+    fn packets_received(&self, peer: NodeId) -> u64 {
+        self.shared.links.load().get(&peer).map_or(0, |link| link.packets_received())
     }
 
     fn set_peers(&self, peers: Vec<Peer>) {

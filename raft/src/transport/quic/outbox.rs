@@ -33,14 +33,10 @@ pub(super) struct Outbox {
     state: Mutex<OutboxState>,
     /// A signal per QUIC stream, which wakes that stream's writer when a message is queued.
     writer_wakeups: Vec<Notify>,
-    /// Signal that a message was queued. A lane that connects only on demand (bulk) waits for this signal before it
-    /// dials.
-    pub(super) message_queued: Notify,
 }
 
 struct OutboxState {
     is_open: bool,
-    on_demand: bool,
     queued_bytes: usize,
     queues: Vec<VecDeque<Payload>>,
     /// The messages that were written before the peer has accepted the connection; `None` once it has.
@@ -56,7 +52,7 @@ pub(super) struct Batch {
 }
 
 impl Outbox {
-    pub(super) fn new(node: NodeId, ordered_streams: usize, limit: usize, message_max: usize, on_demand: bool) -> Self {
+    pub(super) fn new(node: NodeId, ordered_streams: usize, limit: usize, message_max: usize) -> Self {
         let streams = ordered_streams + usize::from(ordered_streams > 1);
         let queues = (0..streams).map(|_| VecDeque::new()).collect();
         let unconfirmed = Some(Vec::new());
@@ -65,9 +61,8 @@ impl Outbox {
             limit,
             message_max,
             ordered_streams,
-            state: Mutex::new(OutboxState { is_open: on_demand, on_demand, queued_bytes: 0, queues, unconfirmed }),
+            state: Mutex::new(OutboxState { is_open: false, queued_bytes: 0, queues, unconfirmed }),
             writer_wakeups: (0..streams).map(|_| Notify::new()).collect(),
-            message_queued: Notify::new(),
         }
     }
 
@@ -113,7 +108,6 @@ impl Outbox {
         drop(state);
 
         self.writer_wakeups[stream].notify_one();
-        self.message_queued.notify_one();
         Ok(())
     }
 
@@ -127,20 +121,21 @@ impl Outbox {
         self.state().unconfirmed = None;
     }
 
-    /// Empties the queues, and stops accepting messages unless the lane connects on demand. Returns whether any bytes
+    /// Empties the queues, and stops accepting messages. Returns whether any bytes
     /// were unwritten (also in a batch that a writer had taken), and the messages whose loss the peer cannot notice:
     /// all of them, if it has not accepted the connection.
     pub(super) fn close(&self) -> (bool, Vec<Payload>) {
         let mut state = self.state();
         let had_unwritten = state.queued_bytes > 0;
-        state.is_open = state.on_demand;
+        state.is_open = false;
         state.queued_bytes = 0;
         let queued: Vec<_> = state.queues.iter_mut().flat_map(std::mem::take).collect();
         let written = state.unconfirmed.replace(Vec::new());
         (had_unwritten, written.map_or_else(Vec::new, |written| [written, queued].concat()))
     }
 
-    pub(super) fn queued_bytes(&self) -> usize {
+    #[cfg(test)]
+    fn queued_bytes(&self) -> usize {
         self.state().queued_bytes
     }
 
@@ -313,7 +308,7 @@ mod tests {
     fn outgoing_message_counts_against_send_queue_limit_until_written_to_quic_stream() {
         let message = |n: usize| Payload::from(Bytes::from(vec![0; n]));
         let full = |waiting| Err(SendError::Full { node: NodeId(2), waiting, limit: 100 });
-        let outbox = Outbox::new(NodeId(2), 4, 100, 1000, false);
+        let outbox = Outbox::new(NodeId(2), 4, 100, 1000);
         assert_eq!(outbox.push(1, message(1)), Err(SendError::NotConnected { node: NodeId(2) }));
 
         outbox.open();
@@ -340,7 +335,7 @@ mod tests {
     #[test]
     fn messages_written_to_a_connection_that_the_peer_never_accepted_are_reported_as_lost() {
         let message = |text: &'static str| Payload::from(Bytes::from(text));
-        let outbox = Outbox::new(NodeId(2), 1, 100, 1000, false);
+        let outbox = Outbox::new(NodeId(2), 1, 100, 1000);
         for is_accepted in [false, true, false] {
             outbox.open();
             outbox.push(1, message("written")).unwrap();

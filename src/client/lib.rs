@@ -89,10 +89,10 @@ pub use highwater_protocol::api::{
     AccessKeyInfo, BackgroundTask, Blocked, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember,
     ClusterStatusAnswer as ClusterStatus, Code, DamagedRange, ErrorCode, GroupKind, GroupRepair, GroupSummary,
     HealthReport, LostRecords, Membership, MoveList, NodeState, NodeStatus, OutOfSyncReason, OutOfSyncReplica,
-    PartitionMetadata, PartitionTarget, QueueDetails, QueuePartition, RaftGroupHealth, RaftGroupState, RecordDetails,
-    RecordState, Refused, RepairPlan, ReplicaMove, ReplicaState, ReplicaStatus, Risk, RiskCause, ScrubStatus,
-    SecurityDescription, Stage, StopVerdict, StorageReport, Survivor, TaskProgress, TokenInfo, TopicMetadata,
-    TransactionDescription, TransactionList, TransactionState, UserInfo, UserList, WorkerLeases,
+    PartitionMetadata, PartitionTarget, Problem, ProblemCause, QueueDetails, QueuePartition, RaftGroupHealth,
+    RaftGroupState, RecordDetails, RecordState, Refused, RepairPlan, ReplicaMove, ReplicaState, ReplicaStatus, Risk,
+    RiskCause, ScrubStatus, SecurityDescription, Stage, StopVerdict, StorageReport, Survivor, TaskProgress, TokenInfo,
+    TopicMetadata, TransactionDescription, TransactionList, TransactionState, UserInfo, UserList, WorkerLeases,
 };
 pub use highwater_protocol::error::RequestError;
 pub use host::{Host, TokioHost};

@@ -6,7 +6,7 @@
 
 use crate::config::Protocol;
 use highwater_protocol::{
-    api::{DamagedRange, NodeState, OutOfSyncReplica, StorageReport},
+    api::{DamagedRange, NodeState, OutOfSyncReplica, Problem, StorageReport},
     construct,
     types::NodeId,
 };
@@ -81,6 +81,8 @@ struct NodeReports {
     damage: BTreeMap<NodeId, Vec<DamagedRange>>,
     sole_seeds: BTreeSet<NodeId>,
     mirror_problems: BTreeMap<NodeId, Vec<String>>,
+    node_problems: BTreeMap<NodeId, Vec<Problem>>,
+    slow_disks: BTreeSet<NodeId>,
     /// The followers that are out of sync according to the last known leader of each Raft group; no list is empty.
     lagging: BTreeMap<GroupId, Vec<OutOfSyncReplica>>,
     racks: BTreeMap<NodeId, Option<String>>,
@@ -282,6 +284,38 @@ impl ReplicaHealth {
     /// Returns the damaged ranges that a node names, without their topics.
     pub fn damage_of(&self, node: NodeId) -> Vec<DamagedRange> {
         self.lock().damage.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Records a node's problems with its links, disk and background work. Returns whether they have changed.
+    pub fn set_node_problems(&self, node: NodeId, problems: Vec<Problem>) -> bool {
+        self.lock().node_problems.insert(node, problems.clone()) != Some(problems)
+    }
+
+    /// Returns a node's problems with its links, disk and background work; `None` if it has not reported any such list.
+    pub fn node_problems_of(&self, node: NodeId) -> Option<Vec<Problem>> {
+        self.lock().node_problems.get(&node).cloned()
+    }
+
+    /// Forgets the problems of a node that can no longer report them.
+    pub fn forget_node_problems(&self, node: NodeId) {
+        self.lock().node_problems.remove(&node);
+    }
+
+    /// Whether either node reports its link to the other as broken.
+    pub fn is_link_broken(&self, a: NodeId, b: NodeId) -> bool {
+        let all = &self.lock().node_problems;
+        let reports = |node, peer| all.get(&node).into_iter().flatten().any(|problem| problem.peer == Some(peer));
+        reports(a, b) || reports(b, a)
+    }
+
+    /// Records the nodes whose disks are much slower than the others.
+    pub fn set_slow_disks(&self, nodes: BTreeSet<NodeId>) {
+        self.lock().slow_disks = nodes;
+    }
+
+    /// Whether a node's disk is much slower than the others.
+    pub fn has_slow_disk(&self, node: NodeId) -> bool {
+        self.lock().slow_disks.contains(&node)
     }
 
     /// Records the first problems of mirrors that a node reports. Returns whether they differ from the previous ones.

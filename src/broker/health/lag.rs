@@ -18,9 +18,9 @@ use tokio::time::Instant;
 const LAG_MAX: Duration = Duration::from_secs(4);
 /// Lag up to which a follower rejoins the in-sync replicas.
 const REJOIN_LAG_MAX: Duration = Duration::from_secs(1);
-/// Shortest time between two samples of the log's end, and the number of samples kept. They must span `LAG_MAX`.
+/// Shortest time between two samples of the log's end, and the number of samples kept. They span twice `LAG_MAX`.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
-const SAMPLES_MAX: usize = 16;
+const SAMPLES_MAX: usize = 24;
 
 /// What a leader knows of a voting follower.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +32,8 @@ pub struct FollowerProgress {
     /// Whether the node has been unreachable for more than a moment. It is then out of sync until it is seen to have
     /// caught up.
     pub is_down: bool,
+    /// The time that the follower's disk and link need for any entry. Up to 4 s of it do not count as lag.
+    pub commit_time: Duration,
 }
 
 /// The lag of one Raft group's followers, during one term of its leader.
@@ -75,9 +77,10 @@ impl LagTracker {
             let lag = oldest_missing.map_or(Duration::ZERO, |(at, _)| now.saturating_duration_since(*at));
             let previous = self.lagging.iter().find(|previous| previous.node == follower.node).copied();
 
+            let excess = lag.saturating_sub(follower.commit_time.min(LAG_MAX));
             let keeps_up = match previous {
-                Some(_) => lag <= REJOIN_LAG_MAX && follower.matched >= Some(self.first_index),
-                None => lag <= LAG_MAX,
+                Some(_) => excess <= REJOIN_LAG_MAX && follower.matched >= Some(self.first_index),
+                None => excess <= LAG_MAX,
             };
             if (!follower.is_down && keeps_up) || Bug::LagUnreported.is_injected() {
                 continue;
@@ -112,7 +115,7 @@ impl LagTracker {
         let slowest = followers.iter().map(|follower| follower.matched).min().unwrap_or(Some(last_index));
         self.samples.retain(|(_, index)| slowest < Some(*index));
 
-        // The two oldest samples merge: both are older than `LAG_MAX`, so no verdict changes.
+        // The two oldest samples merge: both are beyond every limit, so no verdict changes.
         if self.samples.len() > SAMPLES_MAX
             && let Some((oldest_at, _)) = self.samples.pop_front()
         {

@@ -24,7 +24,10 @@ use crate::{
     runtime::PeerClient,
 };
 use highwater_protocol::{
-    api::{HealthReport, NodeState, OutOfSyncReason, OutOfSyncReplica, RaftGroupHealth, RaftGroupState, StopVerdict},
+    api::{
+        HealthReport, NodeState, OutOfSyncReason, OutOfSyncReplica, Problem, ProblemCause, RaftGroupHealth,
+        RaftGroupState, StopVerdict,
+    },
     construct,
     types::{NodeId, TopicName, TopicPartition, VERSION},
 };
@@ -147,8 +150,32 @@ impl ClusterHealth {
             damage,
             mirror_problems: if topic.is_none() { self.mirror_problems() } else { Vec::new() },
             storage: if topic.is_none() { self.storage() } else { Vec::new() },
+            problems: if topic.is_none() { self.problems() } else { Vec::new() },
             catch_up_throttle: Some(self.metadata.catch_up_throttle()),
         })
+    }
+
+    /// Returns the problems that the nodes report. Of the links to an unreachable node, only this node's is listed.
+    fn problems(&self) -> Vec<Problem> {
+        let reported = self.nodes.keys().filter_map(|node| self.controller.replica_health().node_problems_of(*node));
+        let is_listed = |problem: &Problem| match problem.peer.map(|peer| self.nodes.get(&peer)) {
+            Some(None) => false,
+            Some(Some(NodeState::Unreachable)) => problem.node == self.controller.node(),
+            _ => true,
+        };
+        reported.flatten().filter(is_listed).collect()
+    }
+
+    /// Removes in-sync replicas until those that remain without `stopping` all reach each other.
+    fn exclude_broken_links(&self, health: &mut RaftGroupHealth, stopping: NodeId) {
+        let reports = self.controller.replica_health();
+        loop {
+            let remaining = || health.in_sync.iter().copied().filter(|node| *node != stopping);
+            let broken = |node| (remaining().filter(|other| reports.is_link_broken(node, *other)).count(), node);
+            let Some((1.., node)) = remaining().map(broken).max() else { return };
+            health.in_sync.retain(|other| *other != node);
+            health.out_of_sync.push(construct!(OutOfSyncReplica { node, reason: OutOfSyncReason::BrokenLink }));
+        }
     }
 
     fn mirror_problems(&self) -> Vec<String> {
@@ -197,6 +224,7 @@ impl ClusterHealth {
                 }));
             }
 
+            self.exclude_broken_links(&mut health, node);
             let remaining = health.in_sync.iter().filter(|other| **other != node).count();
             // Without a leader, nothing measures the replicas' lag.
             let blocks_voters = votes && (remaining < placement.quorum() || health.leader.is_none());
@@ -222,6 +250,11 @@ impl ClusterHealth {
             reporter,
             may_be_stale: !self.node_state(reporter).can_serve() || !reports.has_started(reporter),
             blockers: self.metadata.groups.iter().filter_map(blocker).collect(),
+            problems: self
+                .problems()
+                .into_iter()
+                .filter(|problem| problem.cause != ProblemCause::BackgroundWork)
+                .collect(),
         })
     }
 

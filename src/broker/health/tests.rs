@@ -14,7 +14,12 @@ fn verdicts(ticks: u64, inherited: &[OutOfSyncReplica], matched: impl Fn(u64) ->
     let mut tracker = LagTracker::new(start, 100_000, inherited);
     let tick = |tick| {
         let ms = tick * TICK_MS;
-        let follower = FollowerProgress { node: NodeId(2), matched: Some(matched(100_000 + ms)), is_down: false };
+        let follower = FollowerProgress {
+            node: NodeId(2),
+            matched: Some(matched(100_000 + ms)),
+            is_down: false,
+            commit_time: Duration::ZERO,
+        };
         !tracker.update(start + Duration::from_millis(ms), 100_000 + ms, &[follower]).is_empty()
     };
     (0..ticks).map(tick).collect()
@@ -52,7 +57,8 @@ fn new_leader_keeps_follower_out_of_sync_that_its_predecessor_reported() {
 #[test]
 fn first_write_after_a_long_idle_time_does_not_count_as_lag() {
     let start = Instant::now();
-    let follower = [FollowerProgress { node: NodeId(2), matched: Some(7), is_down: false }];
+    let follower =
+        [FollowerProgress { node: NodeId(2), matched: Some(7), is_down: false, commit_time: Duration::ZERO }];
     let mut tracker = LagTracker::new(start, 7, &[]);
     assert_eq!(tracker.update(start, 7, &follower), []);
     assert_eq!(tracker.update(start + Duration::from_secs(60), 8, &follower), []);
@@ -64,7 +70,9 @@ fn first_write_after_a_long_idle_time_does_not_count_as_lag() {
 #[test]
 fn verdict_is_undecided_while_a_follower_lacks_entries_and_is_not_reported() {
     let start = Instant::now();
-    let follower = |matched| [FollowerProgress { node: NodeId(2), matched: Some(matched), is_down: false }];
+    let follower = |matched| {
+        [FollowerProgress { node: NodeId(2), matched: Some(matched), is_down: false, commit_time: Duration::ZERO }]
+    };
     let mut tracker = LagTracker::new(start, 10, &[]);
     assert!(!tracker.is_undecided(10, &follower(10)));
 

@@ -2,6 +2,7 @@
 //! a node: take the maximum over the nodes, not the sum.
 
 use super::SampledGauges;
+use highwater_protocol::api::{Problem, ProblemCause};
 use prometheus_client::{encoding::EncodeLabelSet, metrics::gauge::Gauge, registry::Registry};
 
 /// Metric label that names the node on which replicas are.
@@ -9,6 +10,12 @@ use prometheus_client::{encoding::EncodeLabelSet, metrics::gauge::Gauge, registr
 pub struct ReplicaNodeLabel {
     /// The node's id.
     pub replica_node: u32,
+}
+
+/// Metric label that names a kind of problem.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CauseLabel {
+    cause: &'static str,
 }
 
 /// The metric families of the health model.
@@ -44,9 +51,21 @@ pub struct HealthMetrics {
     pub disk_stalled: Gauge,
     /// 1 while this node has too little free space to accept records.
     pub disk_full: Gauge,
+    problems: SampledGauges<CauseLabel>,
 }
 
 impl HealthMetrics {
+    /// Counts the problems that this node reports, by their kind.
+    pub fn set_problems(&self, problems: &[Problem]) {
+        let count = |cause: ProblemCause| {
+            (
+                CauseLabel { cause: cause.name() },
+                problems.iter().filter(|problem| problem.cause == cause).count() as u64,
+            )
+        };
+        self.problems.replace([ProblemCause::Link, ProblemCause::SlowDisk, ProblemCause::BackgroundWork].map(count));
+    }
+
     pub(super) fn register(&self, registry: &mut Registry) {
         let mut gauge = |name: &str, help: &str, gauge: &Gauge| registry.register(name, help, gauge.clone());
         let help = "Partitions of the cluster that have a replica out of sync";
@@ -69,6 +88,8 @@ impl HealthMetrics {
         gauge("disk_stalled", "1 while a write to this node's disk does not finish", &self.disk_stalled);
         gauge("disk_full", "1 while this node has too little free space or inodes to accept records", &self.disk_full);
 
+        let help = "Problems of this node: broken links, a slow disk, and background work that keeps failing";
+        registry.register("problems", help, self.problems.clone());
         let help = "Replicas that are out of sync, by their node";
         registry.register("replicas_out_of_sync", help, self.replicas_out_of_sync.clone());
         let help = "Longest time by which an out-of-sync replica is behind its leader, by its node";

@@ -57,6 +57,7 @@ impl Broker {
             report.risks = health.risks();
         } else {
             report.mirror_problems.clear();
+            report.problems.clear();
             report.storage.iter_mut().for_each(|storage| storage.archive_problems.clear());
         }
         report

@@ -11,8 +11,8 @@ use crate::{
 };
 use bytes::Bytes;
 use highwater_protocol::{
-    api::{DamagedRange, OutOfSyncReplica, StorageReport},
-    limits,
+    api::{DamagedRange, OutOfSyncReplica, Problem, StorageReport},
+    clock, limits,
     types::{NodeId, VERSION, decode, encode},
 };
 use highwater_raft::{GroupId, group::TERMS_PER_ERA};
@@ -87,6 +87,9 @@ pub struct GossipMessage {
     /// them all, even one that has just failed.
     #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
     pub relayed_kafka_listeners: Vec<(NodeId, Vec<String>, Vec<String>)>,
+    /// The problems of the sender's links, disk and background work; releases before 0.1.4 send none.
+    #[serde(rename = "q", default, skip_serializing_if = "Option::is_none")]
+    pub problems: Option<Vec<Problem>>,
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
@@ -133,6 +136,7 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         is_sole_seed: controller.replica_health().is_sole_seed(controller.node()),
         mirror_problems: controller.replica_health().mirror_problems_of(controller.node()),
         relayed_kafka_listeners: kafka_listeners_of_peers(controller),
+        problems: controller.replica_health().node_problems_of(controller.node()),
     })
 }
 
@@ -174,6 +178,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         is_sole_seed,
         mirror_problems,
         relayed_kafka_listeners,
+        problems,
     }) = decode(message)
     else {
         return;
@@ -203,6 +208,10 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
     controller.replica_health().set_damage(from, damage);
     controller.replica_health().set_sole_seed(from, is_sole_seed);
     controller.replica_health().set_mirror_problems(from, mirror_problems);
+    match problems {
+        Some(problems) => drop(controller.replica_health().set_node_problems(from, problems)),
+        None => controller.replica_health().forget_node_problems(from),
+    }
 
     let metadata = controller.metadata();
     let mut lagging = BTreeMap::new();
@@ -238,11 +247,12 @@ pub async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, env: 
     let mut changed = controller.leaders().subscribe();
     let mut last_sent = Bytes::new();
     let mut last_recipients = Vec::new();
+    let mut resend_at = clock::now();
 
     loop {
         let others = peer_client.live_peers();
         let local_state = encode_local_state(&controller);
-        if local_state != last_sent || others != last_recipients {
+        if local_state != last_sent || others != last_recipients || clock::now() >= resend_at {
             for to in &others {
                 let controller = controller.clone();
                 let peer_client = peer_client.clone();
@@ -258,13 +268,14 @@ pub async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, env: 
             }
             last_sent = local_state;
             last_recipients = others;
+            resend_at = clock::now() + RESEND_INTERVAL;
         }
 
         tokio::time::sleep(controller.leaders().coalescing_delay(BATCH_DELAY)).await;
         tokio::select! {
             biased;
             result = changed.changed() => if result.is_err() { return },
-            () = tokio::time::sleep(RESEND_INTERVAL) => last_sent = Bytes::new(),
+            () = tokio::time::sleep_until(resend_at) => {}
         }
     }
 }

@@ -136,6 +136,11 @@ impl Leaders {
         self.lock().groups.remove(&group);
     }
 
+    /// Removes the Raft groups that `exists` rejects.
+    pub fn retain(&self, exists: impl Fn(GroupId) -> bool) {
+        self.lock().groups.retain(|group, _| exists(*group));
+    }
+
     /// Subscribes to a counter that rises when a leader changes or `notify_subscribers` is called.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.0.changed.subscribe()

@@ -5,7 +5,7 @@ use crate::{
     CommandContext, error_with_advice,
     output::{self, Row, or_dash},
 };
-use highwater_client::{AdminError, Code, HealthReport, OutOfSyncReason, RaftGroupHealth};
+use highwater_client::{AdminError, Code, HealthReport, OutOfSyncReason, Problem, RaftGroupHealth};
 use highwater_protocol::{limits, types::NodeId};
 use serde::Serialize;
 use std::process::ExitCode;
@@ -117,6 +117,28 @@ pub(crate) fn warn_if_stale(report: Option<&HealthReport>) {
     }
 }
 
+/// A problem of a node's links, disk or background work.
+#[derive(Serialize)]
+pub(super) struct ProblemRow {
+    node: u32,
+    cause: &'static str,
+    peer: Option<u32>,
+    message: String,
+}
+
+impl ProblemRow {
+    pub(super) fn new(problem: &Problem) -> Self {
+        let peer = problem.peer.map(|peer| peer.0);
+        Self { node: problem.node.0, cause: problem.cause.name(), peer, message: problem.message.clone() }
+    }
+
+    pub(super) fn paragraph(rows: &[Self]) -> String {
+        let lines =
+            rows.iter().map(|row| format!("\nnode {}: {}", row.node, row.message.replace(char::is_control, " ")));
+        if rows.is_empty() { String::new() } else { format!("\n{}", String::from_iter(lines)) }
+    }
+}
+
 #[derive(Serialize)]
 struct Verdict {
     node: u32,
@@ -124,6 +146,7 @@ struct Verdict {
     reporter: u32,
     may_be_stale: bool,
     blockers: Vec<RaftGroupRow>,
+    problems: Vec<ProblemRow>,
 }
 
 pub(super) async fn safe_to_stop(context: CommandContext, node: NodeId) -> anyhow::Result<ExitCode> {
@@ -136,6 +159,7 @@ pub(super) async fn safe_to_stop(context: CommandContext, node: NodeId) -> anyho
         reporter: verdict.reporter.0,
         may_be_stale: verdict.may_be_stale,
         blockers: RaftGroupRow::sorted(&verdict.blockers),
+        problems: verdict.problems.iter().map(ProblemRow::new).collect(),
     };
     context.output.print_value(&result, || match (result.safe, result.may_be_stale) {
         (true, _) => format!("node {node} is safe to stop"),
@@ -147,7 +171,7 @@ pub(super) async fn safe_to_stop(context: CommandContext, node: NodeId) -> anyho
         (false, false) => format!(
             "node {node} is not safe to stop: {} would have no quorum{}",
             output::pluralize(result.blockers.len() as u64, "Raft group"),
-            RaftGroupRow::table(&result.blockers)
+            RaftGroupRow::table(&result.blockers) + &ProblemRow::paragraph(&result.problems)
         ),
     })?;
 

@@ -135,6 +135,7 @@ struct ClusterSummary {
     storage: Vec<StorageRow>,
     moves: Vec<MoveRow>,
     mirror_problems: Vec<String>,
+    problems: Vec<health::ProblemRow>,
     /// They do not count against `healthy`: a cluster of one node is healthy too.
     warnings: Vec<WarningRow>,
 }
@@ -220,6 +221,7 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         leaderless: response.leaderless,
         offline: response.offline,
         under_repair,
+        problems: report.iter().flat_map(|report| &report.problems).map(health::ProblemRow::new).collect(),
         mirror_problems: report.as_ref().map(|report| report.mirror_problems.clone()).unwrap_or_default(),
         damage: DamageRow::all(report.as_ref()),
         storage: storage_reports.iter().map(Into::into).collect(),
@@ -249,6 +251,7 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         }
 
         text += &format!("\n\n{}", NodeRow::table(&status.nodes));
+        text += &health::ProblemRow::paragraph(&status.problems);
         text += &RaftGroupRow::table(&status.unhealthy);
         text += &ReplicaRow::table(&status.under_repair);
         text += &DamageRow::table(&status.damage);

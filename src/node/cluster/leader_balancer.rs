@@ -1,5 +1,5 @@
 //! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node
-//! shuts down, while its disk is full, and while it is drained or removed.
+//! shuts down, while its disk is full or slow, while one of its links is broken, and while it is drained or removed.
 
 use crate::{
     replicas::{HostedReplica, ReplicaManager},
@@ -15,7 +15,10 @@ use highwater_broker::{
     runtime::PeerClient,
 };
 use highwater_protocol::{clock, limits, types::NodeId};
-use highwater_raft::{GroupId, ReplicaId, group::TransferError};
+use highwater_raft::{
+    GroupId, ReplicaId,
+    group::{Member, TransferError},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -28,6 +31,8 @@ const LAG_ENTRIES_MAX: u64 = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which no node must have joined, left or restarted before leaders move back to their preferred nodes.
 const REBALANCE_DELAY: Duration = Duration::from_secs(5);
+/// The commit time above which leaders are not moved for balance: a transfer stops writes for three commits.
+const COMMIT_TIME_MAX: Duration = Duration::from_secs(1);
 /// A node with many replicas moves one leadership per poll for each this many, so that balancing takes no longer.
 const REPLICAS_PER_MOVE: usize = 500;
 
@@ -48,8 +53,52 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
             transfer_where_possible(manager, controller, &peer_client.live_peers()).await;
         } else if stable_since.elapsed() >= REBALANCE_DELAY {
             let moves_max = limits::TRANSFERS_AT_ONCE.max(manager.partitions().all().len() / REPLICAS_PER_MOVE);
-            balance(controller, &manager.sweep(&mut sweep, []), &peer_client.live_peers(), moves_max).await;
+            let (hosted, peers) = (manager.sweep(&mut sweep, []), peer_client.live_peers());
+            bypass_broken_links(controller, &hosted, &peers).await;
+            if manager.host().delays().commit_time(|node| may_lead(controller, node.into())) <= COMMIT_TIME_MAX {
+                balance(controller, &hosted, &peers, moves_max).await;
+            }
         }
+    }
+}
+
+/// Counts the members of a Raft group to which `node` has no working link.
+fn broken_links(controller: &Controller, hosted: &HostedReplica, node: NodeId) -> usize {
+    let role = hosted.raft.role();
+    let is_broken = |member: &&Member| controller.replica_health().is_link_broken(node, member.node.into());
+    role.borrow().members.values().filter(is_broken).count()
+}
+
+/// Transfers each leadership to a voter that reaches more members than this node does, if there is one.
+async fn bypass_broken_links(controller: &Controller, hosted: &BTreeMap<GroupId, HostedReplica>, peers: &[NodeId]) {
+    let reports = controller.replica_health();
+    if !controller.metadata().nodes.keys().any(|other| reports.is_link_broken(controller.node(), *other)) {
+        return;
+    }
+
+    let mut transfers = Vec::new();
+    for hosted in hosted.values().filter(|hosted| hosted.raft.role().borrow().ready) {
+        let own = broken_links(controller, hosted, controller.node());
+        let is_better = |id: &ReplicaId| {
+            let node = hosted.raft.role().borrow().members.get(id).map(|member| NodeId::from(member.node));
+            // An older release does not report its links.
+            node.is_some_and(|node| {
+                reports.node_problems_of(node).is_some() && broken_links(controller, hosted, node) < own
+            })
+        };
+        let target =
+            successors(hosted, controller, peers).into_iter().find(|id| is_better(id) && is_caught_up(hosted, *id));
+        transfers.extend(target.map(|target| (hosted.clone(), target)));
+    }
+    let transfer_one =
+        |(hosted, target): (HostedReplica, ReplicaId)| async move { try_transfer(&hosted, target).await };
+    stream::iter(transfers).for_each_concurrent(limits::TRANSFERS_AT_ONCE, transfer_one).await;
+}
+
+/// Tries a transfer that the next round repeats if it fails.
+async fn try_transfer(hosted: &HostedReplica, target: ReplicaId) {
+    if let Err(error) = transfer(hosted, target).await {
+        tracing::debug!(raft_group = %hosted.raft.log().name(), %error, "failed to transfer leadership");
     }
 }
 
@@ -68,7 +117,12 @@ async fn balance(
     let moves = placement::plan_leader_moves(&metadata, &leaders, &alive, usize::MAX);
     let is_settled = |group: GroupId| metadata.groups.get(&group).is_some_and(|it| it.reassignment.is_none());
     let is_allowed = |leader_move: &LeaderMove| {
-        leader_move.from == this_node && is_settled(leader_move.group) && may_lead(controller, leader_move.to)
+        leader_move.from == this_node
+            && is_settled(leader_move.group)
+            && may_lead(controller, leader_move.to)
+            && hosted.get(&leader_move.group).is_some_and(|hosted| {
+                broken_links(controller, hosted, leader_move.to) <= broken_links(controller, hosted, this_node)
+            })
     };
     let own_moves = moves.into_iter().filter(is_allowed).take(moves_max);
 
@@ -80,10 +134,8 @@ async fn balance(
         let is_voter = |replica: &&Replica| replica.node == leader_move.to && replica.state == ReplicaState::Voter;
         let target = placement.replicas.iter().find(is_voter);
 
-        if let Some(target) = target.filter(|target| is_caught_up(hosted, target.id))
-            && let Err(error) = transfer(hosted, target.id).await
-        {
-            tracing::debug!(group = leader_move.group.0, %error, "failed to transfer leadership");
+        if let Some(target) = target.filter(|target| is_caught_up(hosted, target.id)) {
+            try_transfer(hosted, target.id).await;
         }
     }
 }
@@ -123,10 +175,8 @@ pub(crate) async fn transfer_where_possible(manager: &ReplicaManager, controller
     let led = led_replicas(manager).into_iter().filter(|hosted| hosted.raft.role().borrow().ready);
     let transfer_one = |hosted: HostedReplica| async move {
         let target = successors(&hosted, controller, peers).into_iter().find(|id| is_caught_up(&hosted, *id));
-        if let Some(target) = target
-            && let Err(error) = transfer(&hosted, target).await
-        {
-            tracing::debug!(group = %hosted.raft.log().name(), %error, "failed to transfer leadership");
+        if let Some(target) = target {
+            try_transfer(&hosted, target).await;
         }
     };
     stream::iter(led).for_each_concurrent(limits::TRANSFERS_AT_ONCE, transfer_one).await;
@@ -144,7 +194,10 @@ fn led_replicas(manager: &ReplicaManager) -> Vec<HostedReplica> {
 /// Whether leaderships may be transferred to a node.
 pub(crate) fn may_lead(controller: &Controller, node: NodeId) -> bool {
     let health = controller.replica_health();
-    !health.is_shutting_down(node) && !health.is_disk_full(node) && controller.metadata().is_active(node)
+    !health.is_shutting_down(node)
+        && !health.is_disk_full(node)
+        && !health.has_slow_disk(node)
+        && controller.metadata().is_active(node)
 }
 
 /// Returns the other voters that may take over leadership. Their order differs between Raft groups, which spreads the

@@ -1,30 +1,29 @@
-//! The node's response to a disk that is full or hangs. The node keeps running in both cases.
+//! The node's response to a disk that is full, is slow or hangs. The node keeps running in all cases.
 //!
 //! | disk | leaderships | as a follower |
 //! |---|---|---|
 //! | full | transferred to voters with space, if there are any | rejects records; see `highwater_raft`'s `full_nodes` |
+//! | slow | transferred to voters with faster disks, if most nodes have one | acknowledges at its own pace |
 //! | hung | given up at once, unless the replica is the only voter | acknowledges nothing, and is suspected by its peers |
 
 use crate::{cluster::leader_balancer, replicas::HostedReplica, startup::Startup, sweep};
 use highwater_broker::{config::Config, controller::machine::ReplicaState};
 use highwater_protocol::{clock, limits};
+use highwater_raft::group::Timing;
 use std::{collections::BTreeSet, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The age of a write from which the disk counts as hung, in multiples of `raft.suspicion_ms`. The peers start their
-/// elections earlier; a disk that is only slow for a moment should not also fail the requests in flight.
-const HUNG_AFTER_SUSPICIONS: u64 = 4;
 
 /// Returns the age of a write from which the disk counts as hung.
 pub(crate) fn hung_after(config: &Config) -> Duration {
-    Duration::from_millis(config.raft.suspicion_ms.saturating_mul(HUNG_AFTER_SUSPICIONS))
+    Timing { suspicion: Duration::from_millis(config.raft.suspicion_ms), ..Timing::default() }.flush_age_max()
 }
 
 /// Watches the disk for as long as the node runs.
 pub(crate) async fn run(node: Startup) {
     tokio::join!(
         watch_free_space(&node),
-        transfer_while_full(&node),
+        transfer_while_full_or_slow(&node),
         watch_write_age(&node),
         allow_shared_files(&node)
     );
@@ -113,11 +112,11 @@ fn log_free_space(node: &Startup, is_full: bool) {
     }
 }
 
-async fn transfer_while_full(node: &Startup) {
+async fn transfer_while_full_or_slow(node: &Startup) {
     let mut visited = 0;
     loop {
         tokio::time::sleep(sweep::pause_after(std::mem::take(&mut visited), POLL_INTERVAL)).await;
-        if node.directory.is_low_on_space() {
+        if node.directory.is_low_on_space() || node.host.delays().has_slow_disk(node.controller.node().into()) {
             visited = node.manager.hosted_count();
             let peers = node.peer_client.live_peers();
             leader_balancer::transfer_where_possible(&node.manager, &node.controller, &peers).await;

@@ -41,6 +41,8 @@ pub(crate) fn sample(health: &ClusterHealth, controller: &Controller, metrics: &
     // A node has one state, but its disk can be full in any of them.
     metrics.disk_full.set(controller.replica_health().is_disk_full(controller.node()).into());
 
+    metrics.set_problems(&controller.replica_health().node_problems_of(controller.node()).unwrap_or_default());
+
     // Nodes without lag get a series too, so that a graph shows 0 instead of a gap.
     let mut lags = BTreeMap::<NodeId, ReplicaLag>::new();
     lags.extend(metadata.nodes.keys().map(|node| (*node, ReplicaLag::default())));

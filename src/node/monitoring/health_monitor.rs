@@ -1,11 +1,11 @@
 //! The task that feeds the [model of health](highwater_broker::health) with what only this node can measure: the lag of
 //! its followers, its own disk, its reach, and the progress of its start.
 
+use super::problems::{self, BrokenLinks};
 use crate::{
     replicas::{HostedReplica, ReplicaManager},
     sweep::{self, Sweep},
 };
-use bytes::Bytes;
 use highwater_broker::{
     controller::{
         Controller,
@@ -13,17 +13,20 @@ use highwater_broker::{
     },
     health::{FollowerProgress, LagTracker},
     peer::watermarks,
-    runtime::{PeerClient, PeerClientError, Phase, PhaseTracker, Service},
+    runtime::{PeerClient, Phase, PhaseTracker},
 };
 use highwater_protocol::{
     api::{HEALTH_REPORTS_SINCE, NodeState},
-    clock,
+    clock, limits,
     types::{NodeId, TopicPartition},
 };
 use highwater_raft::{
     BootId, GroupId,
     log::Directory,
-    transport::detector::{PeerLiveness, State, Suspicion},
+    transport::{
+        delays::Delays,
+        detector::{PeerLiveness, State, Suspicion},
+    },
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -60,6 +63,10 @@ struct History {
     boots: BTreeMap<NodeId, BootId>,
     unreachable_since: BTreeMap<NodeId, Instant>,
     minority_since: Option<Instant>,
+    broken_links: BrokenLinks,
+    has_slow_disk: bool,
+    /// The newest Raft group that the metadata has had.
+    newest_group: Option<GroupId>,
     /// The tracker of each Raft group that this node leads, with its term.
     trackers: BTreeMap<GroupId, (u64, LagTracker)>,
     /// The Raft groups whose verdict may change even while their replica is unloaded.
@@ -72,7 +79,7 @@ struct History {
 impl HealthMonitor {
     /// Runs for as long as the node does.
     pub(crate) async fn run(self) {
-        tokio::join!(self.poll(), self.watch_start(), self.watch_data_connections());
+        tokio::join!(self.poll(), self.watch_start());
     }
 
     async fn poll(&self) {
@@ -84,8 +91,9 @@ impl HealthMonitor {
             let peers_changed = self.check_peers(now, &peers, &mut history);
             let state_changed = self.check_this_node(now, &peers, &mut history);
             let lag_changed = self.check_followers(now, &mut history);
+            let problems_changed = self.check_problems(now, &peers, &mut history);
             self.check_kafka_listeners(&mut history);
-            if peers_changed || state_changed || lag_changed {
+            if problems_changed || peers_changed || state_changed || lag_changed {
                 self.controller.leaders().notify_subscribers();
             }
 
@@ -115,12 +123,33 @@ impl HealthMonitor {
                 any_returned |= history.unreachable_since.remove(node).is_some();
             } else {
                 history.unreachable_since.entry(*node).or_insert(now);
+                reports.forget_node_problems(*node);
             }
         }
 
         let expired = history.unreachable_since.iter().filter(|(_, since)| now >= **since + BROKER_SESSION_TIMEOUT);
         reports.set_expired_sessions(expired.map(|(node, _)| *node).collect());
         any_returned
+    }
+
+    /// Records the problems that this node reports. Returns whether they have changed.
+    fn check_problems(&self, now: Instant, peers: &BTreeMap<NodeId, PeerLiveness>, history: &mut History) -> bool {
+        let (this_node, host) = (self.controller.node(), self.manager.host());
+        let reports = self.controller.replica_health();
+        let nodes = peers.keys().copied().chain([this_node]);
+        reports.set_slow_disks(nodes.filter(|node| host.delays().has_slow_disk((*node).into())).collect());
+
+        let slow_disk = problems::slow_disk(this_node, host);
+        match (std::mem::replace(&mut history.has_slow_disk, slow_disk.is_some()), &slow_disk) {
+            (false, Some(problem)) => tracing::warn!("{}", problem.message),
+            (true, None) => tracing::info!("disk is no longer slow"),
+            _ => {}
+        }
+
+        let mut problems =
+            history.broken_links.update(now, this_node, peers, &host.rpc().network().connection_problems());
+        problems.extend(slow_disk);
+        reports.set_node_problems(this_node, problems)
     }
 
     /// Records whether this node can serve. Returns whether that has changed.
@@ -139,7 +168,17 @@ impl HealthMonitor {
             std::cmp::Ordering::Equal => heard > 0 && !self.controller.leader().is_some_and(|node| is_heard(&node)),
             std::cmp::Ordering::Greater => false,
         };
-        history.minority_since = is_minority.then(|| history.minority_since.unwrap_or(now));
+        // Quorums decide: with uneven racks, a minority of the nodes can have a majority of every Raft group.
+        let has_quorum =
+            |placement: &Placement| placement.nodes().into_iter().filter(is_heard).count() >= placement.quorum();
+        let is_isolated = match metadata.groups.get(&GroupId(limits::CONTROLLER_GROUP)) {
+            Some(controller) if heard < members().count() => {
+                let mut hosted = metadata.hosted_by(this_node).map(|(_, placement, _)| placement);
+                !has_quorum(controller) && (is_minority || !hosted.any(has_quorum))
+            }
+            _ => is_minority,
+        };
+        history.minority_since = is_isolated.then(|| history.minority_since.unwrap_or(now));
 
         let fault = if self.directory.write_age() > self.flush_age_max {
             Some(NodeState::DiskStalled)
@@ -173,7 +212,9 @@ impl HealthMonitor {
         urgent.append(&mut history.undecided);
         for (group, hosted) in self.manager.sweep(&mut history.sweep, urgent) {
             let previous_tracker = history.trackers.remove(&group);
-            let Some((term, followers)) = follower_progress(&hosted, is_down) else { continue };
+            let Some((term, followers)) = follower_progress(&hosted, self.manager.host().delays(), is_down) else {
+                continue;
+            };
             // A leader that is cut off may learn of its successor by gossip before it does by Raft.
             let is_replaced = self.controller.leaders().get(group).is_some_and(|leader| leader.epoch > term);
             let Some(last) = hosted.raft.log().last().filter(|_| !is_replaced) else { continue };
@@ -196,6 +237,9 @@ impl HealthMonitor {
         if reports.has_started(self.controller.node()) {
             let metadata = self.controller.metadata();
             reports.retain_lagging_followers(|group| metadata.groups.contains_key(&group));
+            history.newest_group = history.newest_group.max(metadata.groups.keys().max().copied());
+            let is_newer = |group| Some(group) > history.newest_group;
+            self.controller.leaders().retain(|group| metadata.groups.contains_key(&group) || is_newer(group));
         }
         changed
     }
@@ -220,54 +264,6 @@ impl HealthMonitor {
                 }
             }
         }
-    }
-
-    /// Gives up the leadership of each Raft group in which a majority lags because this node has no data connection to
-    /// it. The heartbeats take another port, so that majority would never elect another leader.
-    async fn watch_data_connections(&self) {
-        let reports = self.controller.replica_health();
-        loop {
-            tokio::time::sleep(OUTAGE_MIN).await;
-            let metadata = self.controller.metadata();
-            let mut is_disconnected = BTreeMap::new();
-            let mut blocked = Vec::new();
-
-            for (group, _) in self.controller.leaders().led_by(self.controller.node()) {
-                let lagging = reports.lagging_followers(group);
-                let Some(quorum) = metadata.groups.get(&group).map(Placement::quorum) else { continue };
-                if lagging.len() < quorum {
-                    continue;
-                }
-
-                let mut disconnected = 0;
-                for node in lagging.iter().map(|follower| follower.node) {
-                    let known = match is_disconnected.get(&node) {
-                        Some(known) => *known,
-                        None => self.lacks_data_connection(node).await,
-                    };
-                    is_disconnected.insert(node, known);
-                    disconnected += usize::from(known);
-                }
-                blocked.extend((disconnected >= quorum).then_some(group));
-            }
-
-            if !blocked.is_empty() {
-                tracing::warn!(
-                    raft_groups = blocked.len(),
-                    "no data connection to a majority of the replicas; giving up leaderships (check the peer ports)"
-                );
-                blocked.iter().filter_map(|group| self.manager.hosted_replica(*group)).for_each(|it| it.resign());
-            }
-        }
-    }
-
-    /// Whether a peer is alive, but a request cannot even be sent to it. A slow response does not count.
-    async fn lacks_data_connection(&self, peer: NodeId) -> bool {
-        self.peer_client.live_peers().contains(&peer)
-            && matches!(
-                self.peer_client.send_request(peer, Service::Clock, Bytes::new(), POLL_INTERVAL).await,
-                Err(PeerClientError::Unreachable { .. })
-            )
     }
 
     /// Marks this node as started once it can take the place of another.
@@ -333,7 +329,11 @@ impl HealthMonitor {
 }
 
 /// Returns the term and the voting followers of a replica, if it leads.
-fn follower_progress(hosted: &HostedReplica, is_down: impl Fn(NodeId) -> bool) -> Option<(u64, Vec<FollowerProgress>)> {
+fn follower_progress(
+    hosted: &HostedReplica,
+    delays: &Delays,
+    is_down: impl Fn(NodeId) -> bool,
+) -> Option<(u64, Vec<FollowerProgress>)> {
     let role = hosted.raft.role();
     let role = Some(role.borrow()).filter(|role| role.leading)?.clone();
     let progress = hosted.raft.progress()?;
@@ -345,7 +345,8 @@ fn follower_progress(hosted: &HostedReplica, is_down: impl Fn(NodeId) -> bool) -
         // While a replacement is swapped in, its node has two voters. The replacement has the higher id.
         followers.retain(|follower| follower.node != node);
         let matched = progress.get(replica).copied().flatten().map(|matched| matched.index);
-        followers.push(FollowerProgress { node, matched, is_down: is_down(node) });
+        let commit_time = delays.commit_time(|other| other == member.node);
+        followers.push(FollowerProgress { node, matched, is_down: is_down(node), commit_time });
     }
     Some((role.term, followers))
 }

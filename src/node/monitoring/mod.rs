@@ -6,6 +6,7 @@ pub(crate) mod disk_monitor;
 pub(crate) mod health_metrics;
 pub(crate) mod health_monitor;
 pub(crate) mod lag;
+mod problems;
 pub(crate) mod progress;
 pub(crate) mod queue_metrics;
 pub(crate) mod status;

@@ -13,7 +13,11 @@ use highwater_broker::{
     runtime::{Phase, PhaseTracker},
 };
 use highwater_gateway::{Gateway, Health};
-use highwater_protocol::{advice::Advice as _, api::NodeState, types::TopicName};
+use highwater_protocol::{
+    advice::Advice as _,
+    api::{NodeState, ProblemCause},
+    types::TopicName,
+};
 use highwater_raft::{
     group::{self, RaftHost},
     log::Directory,
@@ -58,7 +62,13 @@ impl NodeHealth {
             Some(NodeState::DiskStalled) => {
                 Err("the disk is stalled: a write to the data directory does not finish".into())
             }
-            Some(_) => Err("the node cannot reach a majority of the cluster's nodes".into()),
+            Some(_) => {
+                let problems = reports.node_problems_of(this_node).unwrap_or_default();
+                let links = problems.iter().filter(|problem| problem.cause == ProblemCause::Link);
+                let links =
+                    String::from_iter(links.take(STORAGE_WARNINGS_MAX).map(|link| format!("; {}", link.message)));
+                Err(format!("the node cannot reach a majority of the cluster's nodes{links}"))
+            }
             // A node with a full disk cannot catch up, and its clients may be the ones that free space.
             None if reports.is_disk_full(this_node) => Ok(()),
             None => self.check_caught_up(),
@@ -189,6 +199,12 @@ impl Health for NodeHealth {
             warnings.push(format!("{more} more problems of storage; run `highwater cluster status`"));
         }
 
+        // This page needs no authentication, and the errors of background work may name topics and paths.
+        warnings.extend(report.problems.iter().take(STORAGE_WARNINGS_MAX).map(|problem| match problem.cause {
+            ProblemCause::Link | ProblemCause::SlowDisk => problem.to_string(),
+            _ => format!("node {}: background work keeps failing; run `highwater cluster status`", problem.node),
+        }));
+        warnings.dedup();
         warnings.extend(report.mirror_problems.iter().take(STORAGE_WARNINGS_MAX).cloned());
 
         let (degraded, unavailable): (Vec<_>, Vec<_>) = report.groups.into_iter().partition(|it| it.state.can_commit());

@@ -48,6 +48,64 @@ pub struct HealthReport {
     /// Catch-up throttle in bytes per second and node; 0: no limit. Absent if the reporter is older than 0.1.3.
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
     pub catch_up_throttle: Option<u64>,
+    /// Broken links, slow disks and failing background work. A report on one topic has none.
+    #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
+}
+
+/// A problem that a node has found with one of its parts. Nodes report these from 0.1.4 on.
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Problem {
+    /// Node that reports the problem.
+    #[serde(rename = "n", default)]
+    pub node: NodeId,
+    /// Kind of the problem.
+    #[serde(rename = "c", default)]
+    pub cause: ProblemCause,
+    /// Node at the other end of a broken link.
+    #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<NodeId>,
+    /// Description, which names the disk, the port or the work.
+    #[serde(rename = "m", default)]
+    pub message: String,
+}
+
+impl std::fmt::Display for Problem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "node {}: {}", self.node, self.message)
+    }
+}
+
+/// Kind of a [`Problem`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ProblemCause {
+    /// A peer sends no heartbeats, or does not acknowledge the pings on one of its connections.
+    #[serde(rename = "l")]
+    Link,
+    /// Syncs take long, but finish. The cluster still counts as healthy.
+    #[serde(rename = "d")]
+    SlowDisk,
+    /// Background work keeps failing.
+    #[serde(rename = "b")]
+    BackgroundWork,
+    /// A kind that only later releases know.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+impl ProblemCause {
+    /// Returns the kind's name in metrics and in the output of the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Link => "link",
+            Self::SlowDisk => "slow_disk",
+            Self::BackgroundWork => "background_work",
+            Self::Other => "other",
+        }
+    }
 }
 
 /// Raft groups that commit now, but that the failure of one node or one rack would stop, for the same reason.
@@ -116,12 +174,13 @@ impl HealthReport {
     }
 
     /// Whether all nodes are alive, all described Raft groups have a leader and all their replicas in sync, no data is
-    /// damaged, no background task is behind, and no mirror has a problem.
+    /// damaged, no link is broken, no background task is behind or failing, and no mirror has a problem.
     pub fn is_healthy(&self) -> bool {
         self.groups.is_empty()
             && self.nodes.iter().all(|(_, state)| *state == NodeState::Alive)
             && self.storage_problems().next().is_none()
             && self.mirror_problems.is_empty()
+            && self.problems.iter().all(|problem| problem.cause == ProblemCause::SlowDisk)
     }
 
     /// Describes each shortage of inodes, each background task that is behind, each problem with the bucket, and each
@@ -334,6 +393,9 @@ pub enum OutOfSyncReason {
     /// A move is adding the replica, which does not vote yet. Only a [`StopVerdict`] gives this reason.
     #[serde(rename = "j")]
     Joining,
+    /// The link to another of the remaining replicas is broken. Only a [`StopVerdict`] gives this reason.
+    #[serde(rename = "b")]
+    BrokenLink,
     /// A reason that only later releases know.
     #[default]
     #[serde(other)]
@@ -352,6 +414,7 @@ impl OutOfSyncReason {
             Self::Failed => "failed",
             Self::Restarting => "restarting",
             Self::Joining => "joining",
+            Self::BrokenLink => "broken link",
             Self::Other => "other",
         }
     }
@@ -378,6 +441,9 @@ pub struct StopVerdict {
     /// Raft groups that would have no quorum without the node, as they are now.
     #[serde(rename = "g", default)]
     pub blockers: Vec<RaftGroupHealth>,
+    /// Broken links and slow disks, which may explain the blockers.
+    #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
 }
 
 impl StopVerdict {

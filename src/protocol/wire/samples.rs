@@ -338,6 +338,7 @@ pub fn samples() -> Vec<Message> {
         DescribeHealth { topic: "orders".parse().ok() }.into(),
         HealthReport {
             mirror_problems: Vec::new(),
+            problems: Vec::new(),
             reporter: NodeId(1),
             nodes: vec![(NodeId(1), NodeState::Alive), (NodeId(2), NodeState::DiskStalled)],
             groups: vec![under_replicated_partition()],
@@ -349,7 +350,13 @@ pub fn samples() -> Vec<Message> {
         }
         .into(),
         SafeToStop { node: NodeId(3) }.into(),
-        StopVerdict { reporter: NodeId(1), may_be_stale: false, blockers: vec![under_replicated_partition()] }.into(),
+        StopVerdict {
+            reporter: NodeId(1),
+            may_be_stale: false,
+            blockers: vec![under_replicated_partition()],
+            problems: Vec::new(),
+        }
+        .into(),
         PlanChange {
             change: ClusterChange::Move(vec![PartitionTarget { topic: TOPIC, partition: 2, nodes: vec![NodeId(4)] }]),
             allow_partial: true,

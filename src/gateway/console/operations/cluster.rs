@@ -136,6 +136,7 @@ fn reasons(health: &HealthReport) -> Vec<String> {
     let nodes = health.nodes.iter().filter(|(_, state)| *state != NodeState::Alive);
     let mut reasons: Vec<_> = nodes.map(|(node, state)| format!("node {node}: {}", state.name())).collect();
     reasons.extend(health.storage_problems());
+    reasons.extend(health.problems.iter().map(ToString::to_string));
     reasons.extend(health.mirror_problems.iter().cloned());
 
     let mut groups: Vec<_> = health.groups.iter().collect();

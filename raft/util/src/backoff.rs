@@ -1,4 +1,4 @@
-//! Exponential backoff. It computes delays only: the caller sleeps and adds jitter, with its own clock and randomness.
+//! Exponential backoff, and the loop that retries with it. Neither uses randomness, so a simulation stays deterministic.
 
 use std::time::Duration;
 
@@ -25,6 +25,11 @@ impl Backoff {
         Self { min, max, retries: 0 }
     }
 
+    /// Creates a backoff whose delay does not grow.
+    pub const fn constant(delay: Duration) -> Self {
+        Self::new(delay, delay)
+    }
+
     /// Returns the delay after `retries` earlier retries, for callers that keep the count themselves.
     pub fn delay(&self, retries: u32) -> Duration {
         let factor = 1_u32.checked_shl(retries).unwrap_or(u32::MAX);
@@ -46,6 +51,25 @@ impl Backoff {
     /// Starts again at the minimum, usually after a success.
     pub fn reset(&mut self) {
         self.retries = 0;
+    }
+}
+
+/// Repeats `attempt` for as long as it fails with an error that `is_retried` accepts. It never abandons an attempt: a
+/// deadline belongs in `is_retried`. Cancel safe if the attempts are.
+///
+/// # Errors
+/// Returns the first error that is not retried.
+pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
+    mut backoff: Backoff,
+    mut is_retried: impl FnMut(&E) -> bool,
+    mut attempt: impl FnMut() -> F,
+) -> Result<T, E> {
+    loop {
+        match attempt().await {
+            Err(error) if is_retried(&error) => {}
+            result => return result,
+        }
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

@@ -10,5 +10,5 @@ pub mod ping;
 #[cfg(feature = "quic")]
 pub mod quic;
 
-pub use backoff::Backoff;
+pub use backoff::{Backoff, retry};
 pub use bugs::{ArchiveBug, Bug, MirrorBug, StorageBug};

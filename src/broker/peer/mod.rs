@@ -17,7 +17,7 @@ pub mod watermarks;
 use crate::{
     controller::Controller,
     partition::Partitions,
-    runtime::{Env, PeerClient, PeerClientError, Service},
+    runtime::{Delays, Env, PeerClient, PeerClientError, Service},
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -42,6 +42,10 @@ impl Peers {
 }
 
 impl PeerClient for Peers {
+    fn delays(&self) -> Delays {
+        self.0.delays().clone()
+    }
+
     fn paths(&self) -> Vec<PeerPath> {
         let describe = |path: highwater_raft::transport::Path| PeerPath {
             node: path.node.into(),

@@ -1,5 +1,6 @@
 //! The client side of broker-to-broker requests: the [`PeerClient`] trait, which `peer/` implements.
 
+use super::Delays;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
@@ -77,8 +78,8 @@ impl Service {
 
 /// A client that sends broker-to-broker requests and knows which nodes are alive.
 pub trait PeerClient: Send + Sync + 'static {
-    /// Sends a request to node `to` and returns its response, waiting at most `timeout`. A request to this node itself
-    /// is served locally.
+    /// Sends a request to node `to` and returns its response, waiting at most `timeout` plus the time that slow disks
+    /// and links need. A request to this node itself is served locally.
     fn send_request(
         &self,
         to: NodeId,
@@ -89,6 +90,11 @@ pub trait PeerClient: Send + Sync + 'static {
 
     /// Returns the ids of the other nodes that this node considers alive, in ascending order.
     fn live_peers(&self) -> Vec<NodeId>;
+
+    /// Returns the measured delays of the cluster's disks and links.
+    fn delays(&self) -> Delays {
+        Delays::default()
+    }
 
     /// Describes the network paths to the connected nodes.
     fn paths(&self) -> Vec<highwater_protocol::api::PeerPath> {

@@ -3,7 +3,7 @@
 use super::workload::{open_stream, request};
 use highwater_checker::history::{HealthSample, UnhealthyPartitions};
 use highwater_protocol::{
-    api::{DescribeHealth, Message},
+    api::{DescribeHealth, HealthReport, Message},
     types::{NodeId, TopicName},
     wire::Connection,
 };
@@ -23,9 +23,7 @@ pub async fn sample(
     requested_at: u64,
     read_metrics: impl AsyncFnOnce() -> Option<String>,
 ) -> Option<HealthSample> {
-    let mut stream = open_stream(connection, node, "health observer").await.ok()?;
-    let response = request(&mut stream, DescribeHealth { topic }).await.ok()?;
-    let Message::HealthReport(report) = &response.message else { return None };
+    let report = request_report(connection, node, topic).await?;
 
     let partitions = || report.groups.iter().filter(|group| group.topic.is_some());
     let under_replicated = partitions().filter(|group| group.state.can_commit()).count();
@@ -33,6 +31,18 @@ pub async fn sample(
 
     let metrics = parse_metrics(&read_metrics().await?);
     Some(HealthSample { requested_at, may_be_stale: report.may_be_stale(), status, metrics })
+}
+
+/// Requests a node's health report; `None` if the node does not respond.
+pub(crate) async fn request_report(
+    connection: &dyn Connection,
+    node: NodeId,
+    topic: Option<TopicName>,
+) -> Option<HealthReport> {
+    let mut stream = open_stream(connection, node, "health observer").await.ok()?;
+    let response = request(&mut stream, DescribeHealth { topic }).await.ok()?;
+    let Message::HealthReport(report) = &response.message else { return None };
+    Some(HealthReport::clone(report))
 }
 
 /// Reads the counts from a metrics page. A missing gauge reports no problem.

@@ -1,7 +1,7 @@
 //! `highwater chaos`: injects faults into real nodes under load, and prints the checker's verdict.
 
 use super::{CommandContext, OutputFormat, output};
-use highwater_harness::real::{self, Report};
+use highwater_harness::real::{self, Recovery, Report};
 use std::process::ExitCode;
 
 pub(super) fn run(context: CommandContext, mut args: real::Args) -> anyhow::Result<ExitCode> {
@@ -48,6 +48,10 @@ fn usage_error(context: &CommandContext, args: &real::Args) -> Option<&'static s
 fn format_summary(report: &Report) -> String {
     let mut lines: Vec<_> =
         report.not_applied.iter().map(|fault| format!("skipped on this machine: {fault}")).collect();
+    if !report.recoveries.is_empty() {
+        let columns = ["FAULT", "NODES", "KILLED", "LASTED", "WRITES", "WRITE GAP", "WRITABLE AFTER", "HEALTHY AFTER"];
+        lines.push(output::format_table(&columns, report.recoveries.iter().map(recovery_cells)));
+    }
     lines.push(report.fault_summary());
     lines.extend(report.failures.iter().cloned());
     for anomaly in &report.evidence {
@@ -55,4 +59,28 @@ fn format_summary(report: &Report) -> String {
     }
     lines.push(report.summary_line());
     lines.join("\n")
+}
+
+fn recovery_cells(recovery: &Recovery) -> Vec<String> {
+    let seconds = |ms: u128| format!("{}.{} s", ms / 1_000, ms / 100 % 10);
+    let or_never = |ms: Option<u128>| ms.map_or_else(|| "never".into(), seconds);
+    let list =
+        |nodes: &[u32]| output::or_dash(nodes.iter().map(u32::to_string).reduce(|all, node| format!("{all} {node}")));
+
+    let impact = &recovery.impact;
+    let writes = match (impact.stalled.len(), impact.without_majority.len()) {
+        (0, 0) => "continued".into(),
+        (0, count) => format!("no majority in {count}"),
+        (count, _) => format!("stalled in {count}"),
+    };
+    vec![
+        recovery.fault.to_string(),
+        list(&recovery.nodes),
+        list(&impact.killed),
+        seconds(impact.lasted_ms),
+        writes,
+        output::or_dash(impact.write_gap_ms.map(seconds)),
+        or_never(recovery.writable_after_ms),
+        or_never(recovery.healthy_after_ms),
+    ]
 }

@@ -240,6 +240,7 @@ def real_nodes(options: Options) -> list[Part]:
         ("netns", 1, "netns"),
         ("power", 1.5, "power-loss,fsync-error,disk-full,clock"),
         ("outages", 1, "power-loss"),
+        ("slow", 8, "slow-sync"),
     ]
     upgrade = "scenarios/test_upgrade.py"
     languages = [*JAVA, GO, *NODE]

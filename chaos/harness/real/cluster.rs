@@ -1,7 +1,10 @@
 //! The target cluster of a run: one that is already running, as under `highwater dev`, or node processes that the run
 //! starts itself, on a network that can inject faults.
 
-use super::{Scenario, disks::Disks, namespaces, net::ClusterNetwork, node_events::NodeEventFiles, processes};
+use super::{
+    Capability, Port, Scenario, disks::Disks, namespaces, net::ClusterNetwork, node_events::NodeEventFiles, processes,
+    slow_syncs::SyncDelay,
+};
 use anyhow::{Context as _, anyhow, bail};
 use highwater_broker::config::{Address, Config};
 use highwater_client::{
@@ -13,7 +16,7 @@ use highwater_raft::env::Env;
 use rustix::process::{Pid, Signal};
 use std::{
     cell::RefCell,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     os::unix::process::ExitStatusExt as _,
     path::{Path, PathBuf},
@@ -141,6 +144,8 @@ pub(super) struct ManagedCluster {
     pub(super) disks: Option<Disks>,
     pub(super) node_events: Option<NodeEventFiles>,
     libfaketime: Option<PathBuf>,
+    /// By node; empty unless the scenario delays syncs.
+    sync_delays: BTreeMap<u32, SyncDelay>,
 }
 
 /// The exit of a node that was not killed.
@@ -174,7 +179,7 @@ impl ManagedCluster {
         (scenario, port): (&Scenario, u16),
         net: ClusterNetwork,
         disks: Option<Disks>,
-        fake_clocks: bool,
+        capabilities: &BTreeSet<Capability>,
         node_events: Option<NodeEventFiles>,
     ) -> anyhow::Result<Self> {
         let nodes = scenario.nodes;
@@ -190,6 +195,7 @@ impl ManagedCluster {
         for id in 1..=nodes {
             let mut config = Config::local(id, nodes);
             config.cluster.name = "chaos".into();
+            config.node.rack = scenario.racks.get(usize::from(id) - 1).cloned().unwrap_or_default();
 
             for (seed, id) in config.cluster.seeds.iter_mut().zip(1..) {
                 (seed.peer, seed.control) = (Address::from(address(id, peer)), Address::from(address(id, control)));
@@ -213,15 +219,18 @@ impl ManagedCluster {
             config.log.segment_bytes = 4 << 20;
 
             if let ClusterNetwork::Proxies(proxies) = &net {
-                let mut forwards = vec![(4, config.node.peer_bind), (5, config.node.control_bind)];
+                let mut forwards = vec![
+                    (4, Some(Port::Peer), config.node.peer_bind),
+                    (5, Some(Port::Control), config.node.control_bind),
+                ];
                 if scenario.cuts_off_clients() {
                     let native = &mut config.listeners.0[0];
                     native.advertised = Some(address(id, 6).into());
-                    forwards.push((6, native.bind));
+                    forwards.push((6, None, native.bind));
                 }
-                for (offset, upstream) in forwards {
+                for (offset, kind, upstream) in forwards {
                     proxies
-                        .open(id.into(), address(id, offset), upstream)
+                        .open(id.into(), kind, address(id, offset), upstream)
                         .await
                         .with_context(|| address_in_use_message(address(id, offset)))?;
                 }
@@ -231,9 +240,11 @@ impl ManagedCluster {
             configs.push(config);
         }
 
-        let libfaketime = if fake_clocks { find_libfaketime() } else { None };
+        let libfaketime = if capabilities.contains(&Capability::Clock) { find_libfaketime() } else { None };
+        let delayed = (1..=u32::from(nodes)).filter(|_| capabilities.contains(&Capability::SlowSync));
+        let sync_delays = delayed.map(|node| (node, SyncDelay::default())).collect();
         let children = RefCell::new((0..nodes).map(|_| None).collect());
-        Ok(Self { dir: dir.to_owned(), configs, children, net, disks, node_events, libfaketime })
+        Ok(Self { dir: dir.to_owned(), configs, children, net, disks, node_events, libfaketime, sync_delays })
     }
 
     /// Starts all nodes.
@@ -299,8 +310,17 @@ impl ManagedCluster {
         // Own process group, so that Ctrl-C in the terminal reaches only this process, not the nodes.
         command.process_group(0);
 
-        self.children.borrow_mut()[node as usize - 1] = Some(self.net.run_in_namespace(node, || command.spawn())??);
+        let spawn = || match self.sync_delays.get(&node) {
+            Some(delay) => delay.apply_to(|| command.spawn()),
+            None => command.spawn(),
+        };
+        self.children.borrow_mut()[node as usize - 1] = Some(self.net.run_in_namespace(node, spawn)??);
         Ok(())
+    }
+
+    /// Adds a delay to each sync of a node, also after a restart. The cluster must have [`Capability::SlowSync`].
+    pub(super) fn delay_syncs(&self, node: u32, delay: Duration) {
+        self.sync_delays[&node].set(delay);
     }
 
     fn clock_file(&self, node: u32) -> PathBuf {
@@ -517,7 +537,7 @@ mod tests {
         let net = ClusterNetwork::Proxies(Proxies::new());
         let scenario = Scenario { nodes: 1, ..Scenario::default() };
         let managed = local
-            .run_until(ManagedCluster::create(dir.path(), (&scenario, port), net, None, false, None))
+            .run_until(ManagedCluster::create(dir.path(), (&scenario, port), net, None, &BTreeSet::new(), None))
             .await
             .unwrap();
         assert!(!managed.is_up(1).unwrap());

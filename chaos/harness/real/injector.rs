@@ -1,11 +1,14 @@
 //! Injects a scenario's faults into a cluster, one after the other, until the time is up.
 
+mod hold;
+
 use super::{
     cluster::{NodeExit, TargetCluster},
     gaps::WriteGaps,
     load::Load,
     net::{self, CLIENTS_PSEUDO_NODE_ID, LinkRule, LinkRules},
-    scenario::{Capability, Fault, FaultTarget, Scenario},
+    recovery::{Impact, Recovery},
+    scenario::{Capability, Fault, FaultTarget, Scenario, Step},
 };
 use highwater_checker::history::Outages;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -19,6 +22,13 @@ use tokio::time::Instant;
 
 /// Interval of progress updates and node checks while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The packet loss up to which nodes count as able to talk.
+const WORKING_LOSS_PERCENT_MAX: u32 = 10;
+/// The time that is planned for a fault without a duration.
+const INSTANT_FAULT_TIME: Duration = Duration::from_secs(1);
+
+/// The leader of each partition that has one.
+type Leaders = BTreeMap<u32, u32>;
 
 /// The results of fault injection so far: times, counts and unexpected failures.
 pub(super) struct InjectionResults {
@@ -27,6 +37,7 @@ pub(super) struct InjectionResults {
     pub(super) faults: BTreeMap<&'static str, u64>,
     /// Descriptions of problems that the history's checker does not see, such as a node that exited unexpectedly.
     pub(super) failures: Vec<String>,
+    pub(super) recoveries: Vec<Recovery>,
 }
 
 pub(super) struct FaultInjector<'a> {
@@ -37,12 +48,11 @@ pub(super) struct FaultInjector<'a> {
     unavailable: BTreeSet<Capability>,
     pub(super) results: InjectionResults,
     round: u32,
+    /// With `measure_recovery`: the nodes of each partition before the current fault, and that fault's impact.
+    replicas: Vec<Vec<u32>>,
+    impact: Impact,
     clock_offsets_s: BTreeMap<u32, i64>,
     progress: ProgressBar,
-}
-
-fn secs(seconds: f64) -> Duration {
-    Duration::from_secs_f64(seconds.max(0.0))
 }
 
 impl<'a> FaultInjector<'a> {
@@ -54,33 +64,57 @@ impl<'a> FaultInjector<'a> {
     ) -> Self {
         let style = ProgressStyle::with_template("{spinner} {elapsed} {msg}");
         let progress = ProgressBar::no_length().with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
-        let results =
-            InjectionResults { gaps: WriteGaps::new(load.started_at()), faults: BTreeMap::new(), failures: Vec::new() };
-        Self { scenario, target, load, unavailable, results, round: 0, clock_offsets_s: BTreeMap::new(), progress }
+        let results = InjectionResults {
+            gaps: WriteGaps::new(load.started_at()),
+            faults: BTreeMap::new(),
+            failures: Vec::new(),
+            recoveries: Vec::new(),
+        };
+        Self {
+            scenario,
+            target,
+            load,
+            unavailable,
+            results,
+            round: 0,
+            replicas: Vec::new(),
+            impact: Impact::default(),
+            clock_offsets_s: BTreeMap::new(),
+            progress,
+        }
     }
 
-    /// Injects faults until `end`, leaving time to observe the last one's effect.
+    /// Injects faults until `end`, leaving time to observe the last one's effect. A scenario that measures
+    /// recovery injects each fault at least once.
     pub(super) async fn run(&mut self, end: Instant) -> anyhow::Result<()> {
-        let faults: Vec<&Fault> = {
-            let is_available =
-                |fault: &&Fault| fault.required_capability().is_none_or(|needed| !self.unavailable.contains(&needed));
-            self.scenario.faults.iter().filter(is_available).collect()
-        };
-        let mut schedule = faults.iter().cycle();
+        let is_available =
+            |step: &&Step| step.fault.required_capability().is_none_or(|needed| !self.unavailable.contains(&needed));
+        let steps: Vec<&Step> = self.scenario.faults.iter().filter(is_available).collect();
+        let pause = self.scenario.pause_between_faults();
+        let is_measured = self.scenario.measure_recovery;
 
         self.load.record_healthy_nodes(self.target.node_ids()?);
-        loop {
-            let until = Instant::now() + self.scenario.pause_between_faults();
-            let fault = schedule
-                .next()
-                .filter(|fault| until + self.scenario.pause_between_faults() / 2 + fault_duration(fault) < end);
-            let Some(fault) = fault else { break };
-            self.wait(until - Instant::now()).await?;
+        for step in steps.iter().cycle() {
+            let fits = Instant::now() + pause + pause / 2 + step.fault.duration().unwrap_or(INSTANT_FAULT_TIME) < end;
+            let is_required = is_measured && (self.round as usize) < steps.len();
+            if !fits && !is_required {
+                break;
+            }
+            self.wait(pause).await?;
+            if is_measured {
+                self.replicas = self.load.replicas().await?;
+            }
 
             self.results.gaps.record_fault_start(Instant::now());
             // The fault's targets are not known here, so no node counts as healthy meanwhile.
             self.load.record_healthy_nodes([]);
-            self.inject(fault).await?;
+            let (victims, leaders) = self.choose_victims(step.fault.target()).await?;
+            self.inject(step, &victims, &leaders).await?;
+            // The checker's time limits start after a measured recovery.
+            if is_measured && !self.measure_recovery(step, victims).await? {
+                self.progress.finish_and_clear();
+                return Ok(());
+            }
             self.load.record_healthy_nodes(self.target.node_ids()?);
             self.results.gaps.record_fault_end(Instant::now());
 
@@ -123,8 +157,8 @@ impl<'a> FaultInjector<'a> {
             self.load.record_healthy_nodes([]);
             self.load.record_healthy_nodes(nodes);
         }
-        self.record_stopped_nodes(&[*node]);
-        self.record_stopped_nodes(&[]);
+        self.load.record_outages(stopped_nodes(&[*node]));
+        self.load.record_outages(Outages::default());
 
         self.record_node_fault(*node, &format!("exited on its own ({status}) and was restarted"));
         let text = format!("node {node} exited unexpectedly ({status}): no injected fault explains it");
@@ -134,12 +168,13 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    async fn choose_victims(&self, who: FaultTarget) -> anyhow::Result<(Vec<u32>, BTreeMap<u32, u32>)> {
+    async fn choose_victims(&self, who: FaultTarget) -> anyhow::Result<(Vec<u32>, Leaders)> {
         let leaders = self.load.leaders().await.unwrap_or_default();
         let nodes = self.target.node_ids()?;
         let nth = nodes.get(self.round as usize % nodes.len().max(1)).copied();
         let chosen = match who {
             FaultTarget::All => nodes,
+            FaultTarget::LargestRack => self.scenario.largest_rack(),
             FaultTarget::Any => nth.into_iter().collect(),
             FaultTarget::Leader => {
                 leaders.get(&(self.round % self.scenario.partitions)).copied().or(nth).into_iter().collect()
@@ -156,49 +191,21 @@ impl<'a> FaultInjector<'a> {
         self.load.record_fault(format!("node {node} {text}"));
     }
 
-    /// Records that exactly these nodes are dead or frozen, and that no link is blocked.
-    fn record_stopped_nodes(&self, nodes: &[u32]) {
-        self.load.record_outages(Outages { stopped: nodes.iter().copied().collect(), ..Outages::default() });
-    }
-
-    /// Replaces the network's rules, and records the links that they block.
-    fn set_link_rules(&self, rules: LinkRules) -> anyhow::Result<()> {
-        let blocked_links = rules.iter().filter(|(_, rule)| rule.cut).map(|(link, _)| *link).collect();
-        self.target.managed()?.net.set_rules(rules)?;
-        self.load.record_outages(Outages { blocked_links, ..Outages::default() });
-        Ok(())
-    }
-
     /// Records that the node stops serving now, to measure write gaps in the partitions that it leads.
-    fn record_node_failure(&mut self, node: u32, leaders: &BTreeMap<u32, u32>) {
+    fn record_node_failure(&mut self, node: u32, leaders: &Leaders) {
         let led_partitions = leaders.iter().filter(|(_, leader)| **leader == node).map(|(partition, _)| *partition);
         self.results.gaps.record_node_failure(Instant::now(), led_partitions.collect());
     }
 
-    async fn inject(&mut self, fault: &Fault) -> anyhow::Result<()> {
-        match *fault {
-            Fault::Kill { who, down_s } => {
-                let (victims, leaders) = self.choose_victims(who).await?;
-                let mut killed = Vec::new();
-                for node in &victims {
-                    if self.target.signal(*node, Signal::KILL)? {
-                        self.record_node_failure(*node, &leaders);
-                        self.record_node_fault(*node, "was killed");
-                        killed.push(*node);
-                    }
-                }
-
-                let already_exited = self.reap_killed_nodes(&victims).await?;
-                killed.retain(|node| !already_exited.contains(node));
-                if let Some(kind) = kill_label(who, &victims, &killed, &leaders) {
-                    self.count_fault(kind);
-                }
-
-                self.restart(&victims, down_s).await
+    async fn inject(&mut self, step: &Step, victims: &[u32], leaders: &Leaders) -> anyhow::Result<()> {
+        match step.fault {
+            Fault::Kill { who, .. } => {
+                self.kill(who, victims, leaders).await?;
+                self.restart(step, victims).await
             }
-            Fault::Pause { who, for_s } => {
+            Fault::Pause { .. } => {
                 let mut stopped = Vec::new();
-                for node in self.choose_victims(who).await?.0 {
+                for &node in victims {
                     if self.target.signal(node, Signal::STOP)? {
                         self.record_node_fault(node, "was paused");
                         stopped.push(node);
@@ -208,12 +215,25 @@ impl<'a> FaultInjector<'a> {
                     self.count_fault("pause");
                 }
 
-                self.record_stopped_nodes(&stopped);
-                tokio::time::sleep(secs(for_s)).await;
-                self.record_stopped_nodes(&[]);
+                self.hold(step, &stopped, stopped_nodes(&stopped)).await?;
                 for node in &stopped {
                     self.target.signal(*node, Signal::CONT)?;
                     self.load.record_fault(format!("node {node} was resumed"));
+                }
+                Ok(())
+            }
+            Fault::SlowSync { sync_ms, .. } => {
+                let managed = self.target.managed()?;
+                for &node in victims {
+                    managed.delay_syncs(node, Duration::from_millis(sync_ms));
+                    self.record_node_fault(node, &format!("has syncs of {sync_ms} ms"));
+                }
+                self.count_fault("slow sync");
+
+                self.hold(step, &[], Outages::default()).await?;
+                for &node in victims {
+                    managed.delay_syncs(node, Duration::ZERO);
+                    self.record_node_fault(node, "has fast syncs again");
                 }
                 Ok(())
             }
@@ -221,12 +241,13 @@ impl<'a> FaultInjector<'a> {
             | Fault::DropOutbound { .. }
             | Fault::Bridge { .. }
             | Fault::CutClients { .. }
+            | Fault::BlockPort { .. }
+            | Fault::Narrow { .. }
             | Fault::Unplug { .. }
-            | Fault::DegradeNetwork { .. } => self.inject_network_fault(fault).await,
-            Fault::Clock { who, by_s } => {
+            | Fault::DegradeNetwork { .. } => self.inject_network_fault(step, victims, leaders).await,
+            Fault::Clock { by_s, .. } => {
                 let managed = self.target.managed()?;
-                let (victims, _) = self.choose_victims(who).await?;
-                for node in victims {
+                for &node in victims {
                     let offset_s = self.clock_offsets_s.entry(node).or_default();
                     *offset_s += by_s;
                     self.load.record_clock_offset(node, *offset_s);
@@ -234,109 +255,105 @@ impl<'a> FaultInjector<'a> {
                     self.record_node_fault(node, &format!("had its clock shifted by {by_s:+} s"));
                 }
                 self.count_fault("clock jump");
-                Ok(())
+                self.hold(step, &[], Outages::default()).await
             }
             Fault::PowerLoss { .. } | Fault::SyncError { .. } | Fault::DiskFull { .. } => {
-                self.inject_disk_fault(fault).await
+                self.inject_disk_fault(step, victims, leaders).await
             }
         }
     }
 
-    async fn inject_network_fault(&mut self, fault: &Fault) -> anyhow::Result<()> {
+    async fn kill(&mut self, who: FaultTarget, victims: &[u32], leaders: &Leaders) -> anyhow::Result<()> {
+        let mut killed = Vec::new();
+        for node in victims {
+            if self.target.signal(*node, Signal::KILL)? {
+                self.record_node_failure(*node, leaders);
+                self.record_node_fault(*node, "was killed");
+                killed.push(*node);
+            }
+        }
+
+        let already_exited = self.reap_killed_nodes(victims).await?;
+        killed.retain(|node| !already_exited.contains(node));
+        if let Some(kind) = kill_label(who, victims, &killed, leaders) {
+            self.count_fault(kind);
+        }
+        Ok(())
+    }
+
+    async fn inject_network_fault(&mut self, step: &Step, victims: &[u32], leaders: &Leaders) -> anyhow::Result<()> {
         let managed = self.target.managed()?;
         let all = self.target.node_ids()?;
-        let mut unplugged = Vec::new();
+        let others: Vec<u32> = all.iter().copied().filter(|node| !victims.contains(node)).collect();
+        let cut = LinkRule { cut: true, ..LinkRule::default() };
+        let with_peers = |rule| net::between(victims, &all, rule);
 
-        match *fault {
-            Fault::Isolate { who, .. } | Fault::DropOutbound { who, .. } => {
-                let both_directions = matches!(fault, Fault::Isolate { .. });
-                let (victims, _) = self.choose_victims(who).await?;
-                let mut rules = net::cut_links(&victims, &all);
-                if both_directions {
-                    rules.extend(net::cut_links(&all, &victims));
-                }
-                self.set_link_rules(rules)?;
-                let (kind, text) = if both_directions {
-                    ("alone", "was isolated from its peers")
-                } else {
-                    ("mute", "can receive from its peers, but not send to them")
-                };
-                self.count_fault(kind);
-                victims.iter().for_each(|node| self.record_node_fault(*node, text));
+        let (kind, text, rules, disabled): (_, String, _, &[u32]) = match step.fault {
+            Fault::Isolate { .. } => ("alone", "was isolated from its peers".into(), with_peers(cut), victims),
+            Fault::Unplug { .. } => ("unplug", "was unplugged".into(), with_peers(cut), victims),
+            Fault::DropOutbound { .. } => {
+                let text = "can receive from its peers, but not send to them";
+                ("mute", text.into(), net::cut_links(victims, &all), victims)
             }
-            Fault::Bridge { who, .. } => {
-                let (victims, _) = self.choose_victims(who).await?;
-                let others: Vec<u32> = all.into_iter().filter(|node| !victims.contains(node)).collect();
+            Fault::Bridge { .. } => {
                 let (left, right) = others.split_at(others.len() / 2);
-                self.set_link_rules(
-                    net::cut_links(left, right).into_iter().chain(net::cut_links(right, left)).collect(),
-                )?;
-                self.count_fault("middle");
-                victims.iter().for_each(|node| {
-                    self.record_node_fault(*node, "is the only bridge between two halves of the cluster")
-                });
+                let text = "is the only bridge between two halves of the cluster";
+                ("middle", text.into(), net::between(left, right, cut), left)
             }
-            Fault::CutClients { who, .. } => {
-                let (victims, _) = self.choose_victims(who).await?;
-                let inbound = net::cut_links(&[CLIENTS_PSEUDO_NODE_ID], &victims);
-                let outbound = net::cut_links(&victims, &[CLIENTS_PSEUDO_NODE_ID]);
-                managed.net.set_rules(inbound.into_iter().chain(outbound).collect())?;
-                self.count_fault("cut clients");
-                victims.iter().for_each(|node| self.record_node_fault(*node, "was cut off from clients"));
+            Fault::CutClients { .. } => {
+                let rules = net::between(&[CLIENTS_PSEUDO_NODE_ID], victims, cut);
+                // The node keeps its leaderships, so no majority helps the clients.
+                ("cut clients", "was cut off from clients".into(), rules, &all)
             }
-            Fault::Unplug { who, .. } => {
-                let (victims, leaders) = self.choose_victims(who).await?;
-                for node in victims {
-                    managed.net.set_interface_up(node, false)?;
-                    unplugged.push(node);
-                    self.record_node_failure(node, &leaders);
-                    self.record_node_fault(node, "was unplugged");
-                }
-                let links = [net::cut_links(&unplugged, &all), net::cut_links(&all, &unplugged)];
-                let blocked_links = links.into_iter().flat_map(LinkRules::into_keys).collect();
-                self.load.record_outages(Outages { blocked_links, ..Outages::default() });
-                self.count_fault("unplug");
+            Fault::BlockPort { port, .. } => {
+                let rules = with_peers(LinkRule { blocked_port: Some(port), ..LinkRule::default() });
+                ("blocked port", format!("has a blocked {port} port"), rules, victims)
+            }
+            Fault::Narrow { kbit, .. } => {
+                let rules = with_peers(LinkRule { kbit: Some(kbit), ..LinkRule::default() });
+                ("narrow", format!("has links of {kbit} kbit/s"), rules, &[])
             }
             Fault::DegradeNetwork { delay_ms, jitter_ms, loss_percent, duplicate_percent, .. } => {
                 let can_delay = !self.unavailable.contains(&Capability::Delay) || managed.net.is_proxied();
-                let ms = |ms: u64| Duration::from_millis(if can_delay { ms } else { 0 });
-                let rule = LinkRule {
-                    cut: false,
-                    delay: ms(delay_ms),
-                    jitter: ms(jitter_ms),
-                    loss_percent,
-                    duplicate_percent,
-                };
-                managed.net.set_rules(net::cut_links(&all, &all).into_keys().map(|link| (link, rule)).collect())?;
-                self.count_fault("rough");
-                let delay_text = format!("{} ms delay, {} ms jitter", rule.delay.as_millis(), rule.jitter.as_millis());
-                self.load.record_fault(format!("the network was degraded: {delay_text}, {loss_percent}% loss"));
+                let [delay, jitter] =
+                    [delay_ms, jitter_ms].map(|ms| Duration::from_millis(if can_delay { ms } else { 0 }));
+                let rule = LinkRule { delay, jitter, loss_percent, duplicate_percent, ..LinkRule::default() };
+                let text = format!("has degraded links: {delay:?} delay, {jitter:?} jitter, {loss_percent}% loss");
+                ("rough", text, with_peers(rule), if loss_percent > WORKING_LOSS_PERCENT_MAX { victims } else { &[] })
             }
-            _ => {}
-        }
+            _ => return Ok(()),
+        };
 
-        self.wait(fault_duration(fault)).await?;
-        // Recorded first, because the history must not claim an outage that is over.
-        self.load.record_outages(Outages::default());
+        let cut_links = rules.iter().filter(|(_, rule)| rule.cut).map(|(link, _)| *link);
+        let blocked_links = cut_links.filter(|(from, to)| all.contains(from) && all.contains(to)).collect();
+        let unplugged = if matches!(step.fault, Fault::Unplug { .. }) { victims } else { &[] };
+        for &node in unplugged {
+            managed.net.set_interface_up(node, false)?;
+            self.record_node_failure(node, leaders);
+        }
+        managed.net.set_rules(rules)?;
+        self.count_fault(kind);
+        victims.iter().for_each(|node| self.record_node_fault(*node, &text));
+
+        self.hold(step, disabled, Outages { blocked_links, ..Outages::default() }).await?;
         managed.net.set_rules(LinkRules::new())?;
-        for node in unplugged {
+        for &node in unplugged {
             managed.net.set_interface_up(node, true)?;
         }
         self.load.record_fault("the network was healed".into());
         Ok(())
     }
 
-    async fn inject_disk_fault(&mut self, fault: &Fault) -> anyhow::Result<()> {
+    async fn inject_disk_fault(&mut self, step: &Step, victims: &[u32], leaders: &Leaders) -> anyhow::Result<()> {
         let managed = self.target.managed()?;
         let disks = managed
             .disks
             .as_ref()
             .ok_or_else(|| anyhow::anyhow!("disk faults require a separate file system for each node"))?;
-        match *fault {
-            Fault::PowerLoss { who, down_s } => {
-                let (victims, leaders) = self.choose_victims(who).await?;
+        match step.fault {
+            Fault::PowerLoss { who, .. } => {
                 let mut up = Vec::new();
-                for node in &victims {
+                for node in victims {
                     if managed.is_up(*node)? {
                         up.push(*node);
                     }
@@ -350,10 +367,10 @@ impl<'a> FaultInjector<'a> {
 
                 // Cut all disks before any kill: from here on nothing is written anywhere.
                 victims.iter().try_for_each(|node| disks.cut_power(*node))?;
-                for node in &victims {
+                for node in victims {
                     let was_up = up.contains(node);
                     if was_up {
-                        self.record_node_failure(*node, &leaders);
+                        self.record_node_failure(*node, leaders);
                     }
                     self.record_node_fault(*node, "lost power");
                     // A node that was up may exit because of its disk before it is killed.
@@ -361,17 +378,17 @@ impl<'a> FaultInjector<'a> {
                         self.record_exit(&exit);
                     }
                 }
-                if let Some(kind) = power_loss_label(who, &victims, &up) {
+                if let Some(kind) = power_loss_label(who, victims, &up) {
                     self.count_fault(kind);
                 }
 
-                for node in &victims {
+                for node in victims {
                     disks.restore(*node).await?;
                 }
-                self.restart(&victims, down_s).await
+                self.restart(step, victims).await
             }
-            Fault::SyncError { who } => {
-                for node in self.choose_victims(who).await?.0 {
+            Fault::SyncError { .. } => {
+                for &node in victims {
                     disks.fail_io(node)?;
                     self.count_fault("sync error");
                     self.record_node_fault(node, "has a failed disk: syncs return errors");
@@ -380,20 +397,19 @@ impl<'a> FaultInjector<'a> {
                         managed.kill(node).await?;
                     }
                     disks.restore(node).await?;
-                    self.restart(&[node], 0.0).await?;
+                    self.restart(step, &[node]).await?;
                 }
                 Ok(())
             }
-            Fault::DiskFull { who, for_s } => {
-                let (victims, _) = self.choose_victims(who).await?;
-                for node in &victims {
+            Fault::DiskFull { .. } => {
+                for node in victims {
                     disks.fill(*node)?;
                     self.record_node_fault(*node, "has a full disk");
                 }
                 self.count_fault("disk full");
 
-                self.wait(secs(for_s)).await?;
-                for node in &victims {
+                self.hold(step, victims, Outages::default()).await?;
+                for node in victims {
                     disks.remove_filler(*node)?;
                     self.load.record_fault(format!("node {node} has free disk space again"));
                 }
@@ -416,15 +432,16 @@ impl<'a> FaultInjector<'a> {
         Ok(already_exited)
     }
 
-    /// Restarts the nodes after `down_s` seconds if this run owns them; otherwise waits for their supervisor to restart
-    /// them.
-    async fn restart(&self, nodes: &[u32], down_s: f64) -> anyhow::Result<()> {
-        let TargetCluster::Managed(managed) = self.target else { return self.target.wait_for_restart(nodes).await };
-        self.record_stopped_nodes(nodes);
-        tokio::time::sleep(secs(down_s)).await;
-        self.record_stopped_nodes(&[]);
+    /// Restarts the nodes at the end of the step if this run owns them; otherwise waits for their supervisor to do so.
+    async fn restart(&mut self, step: &Step, nodes: &[u32]) -> anyhow::Result<()> {
+        let TargetCluster::Managed(_) = self.target else { return self.target.wait_for_restart(nodes).await };
+        self.hold(step, nodes, stopped_nodes(nodes)).await?;
+        self.spawn(nodes)
+    }
+
+    fn spawn(&self, nodes: &[u32]) -> anyhow::Result<()> {
         for node in nodes {
-            managed.spawn(*node)?;
+            self.target.managed()?.spawn(*node)?;
             self.load.record_fault(format!("node {node} was restarted"));
         }
         Ok(())
@@ -433,7 +450,7 @@ impl<'a> FaultInjector<'a> {
 
 /// Returns the report's name for a kill, or `None` if no node was killed; it is a "kill of all" only if all nodes were
 /// alive.
-fn kill_label(who: FaultTarget, victims: &[u32], killed: &[u32], leaders: &BTreeMap<u32, u32>) -> Option<&'static str> {
+fn kill_label(who: FaultTarget, victims: &[u32], killed: &[u32], leaders: &Leaders) -> Option<&'static str> {
     let is_leader = |node: &u32| leaders.values().any(|leader| leader == node);
     match killed {
         [] => None,
@@ -453,20 +470,9 @@ fn power_loss_label(who: FaultTarget, victims: &[u32], up: &[u32]) -> Option<&'s
     }
 }
 
-/// Returns how long a fault lasts.
-fn fault_duration(fault: &Fault) -> Duration {
-    secs(match *fault {
-        Fault::Kill { down_s, .. } | Fault::PowerLoss { down_s, .. } => down_s,
-        Fault::Pause { for_s, .. }
-        | Fault::Isolate { for_s, .. }
-        | Fault::DropOutbound { for_s, .. }
-        | Fault::Bridge { for_s, .. }
-        | Fault::CutClients { for_s, .. }
-        | Fault::Unplug { for_s, .. }
-        | Fault::DegradeNetwork { for_s, .. }
-        | Fault::DiskFull { for_s, .. } => for_s,
-        Fault::SyncError { .. } | Fault::Clock { .. } => 1.0,
-    })
+/// Returns the outages in which exactly these nodes are dead or frozen.
+fn stopped_nodes(nodes: &[u32]) -> Outages {
+    Outages { stopped: nodes.iter().copied().collect(), ..Outages::default() }
 }
 
 #[cfg(test)]

@@ -75,7 +75,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The producers' delivery timeout.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of unacknowledged records per producer.
+/// Maximum number of unacknowledged records per producer. Each partition has an equal share.
 const IN_FLIGHT_MAX: usize = 2_000;
 /// The consumer group's id in the history.
 const GROUP: u32 = 1;
@@ -255,6 +255,12 @@ impl Load {
         Ok(leaders.collect())
     }
 
+    /// Returns the nodes of each partition's replicas.
+    pub(super) async fn replicas(&self) -> anyhow::Result<Vec<Vec<u32>>> {
+        let topic = self.client.admin().describe_topic(&self.topic).await?;
+        Ok(topic.partitions.iter().map(|partition| partition.replicas.iter().map(|node| node.0).collect()).collect())
+    }
+
     /// Sends `rate` records per second until stopped, then one more record to each partition, and waits for every
     /// outcome.
     pub(super) async fn produce(self: Rc<Self>, process: u32, rate: u32) -> anyhow::Result<()> {
@@ -265,29 +271,34 @@ impl Load {
             EventKind::Timeout { ms: u64::try_from(DELIVERY_TIMEOUT.as_millis()).unwrap_or(u64::MAX) },
         );
 
-        let mut pending: VecDeque<PendingSend> = VecDeque::new();
+        let mut pending: Vec<VecDeque<PendingSend>> = (0..self.partitions).map(|_| VecDeque::new()).collect();
+        let share = IN_FLIGHT_MAX.div_ceil(pending.len());
         let mut count = 0u64;
         let started = Instant::now();
         while self.stopped_at.get().is_none() {
             let due = started.elapsed().as_secs_f64() * f64::from(rate);
             #[allow(clippy::cast_precision_loss, reason = "the record count is far below 2^53")]
-            if (count as f64) >= due || pending.len() >= IN_FLIGHT_MAX {
-                self.record_outcomes(process, &mut pending);
+            if (count as f64) >= due || pending.iter().all(|sends| sends.len() >= share) {
+                pending.iter_mut().for_each(|sends| self.record_outcomes(process, sends));
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             count += 1;
-            pending.push_back(self.send(&producer, process, count).await?);
+            // A stalled partition is skipped, so that the others still get records.
+            let sends = &mut pending[self.partition_of(count) as usize];
+            if sends.len() < share {
+                sends.push_back(self.send(&producer, process, count).await?);
+            }
         }
 
         // The earlier records may all predate the last fault; one more per partition shows that each has recovered.
         for _ in 0..self.partitions {
             count += 1;
-            pending.push_back(self.send(&producer, process, count).await?);
+            pending[self.partition_of(count) as usize].push_back(self.send(&producer, process, count).await?);
         }
 
-        while !pending.is_empty() {
-            self.record_outcomes(process, &mut pending);
+        while !pending.iter().all(VecDeque::is_empty) {
+            pending.iter_mut().for_each(|sends| self.record_outcomes(process, sends));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
 
@@ -295,9 +306,13 @@ impl Load {
         Ok(())
     }
 
+    fn partition_of(&self, count: u64) -> u32 {
+        u32::try_from(count % u64::from(self.partitions)).unwrap_or(0)
+    }
+
     async fn send(&self, producer: &Producer, process: u32, count: u64) -> anyhow::Result<PendingSend> {
         let value = (u64::from(process) << 32) | count;
-        let partition = u32::try_from(count % u64::from(self.partitions)).unwrap_or(0);
+        let partition = self.partition_of(count);
         let record = Record::new(self.topic.clone(), encode(value)).partition(partition);
         let sent_at = Instant::now();
         let receipt = producer.send(record).await?;
@@ -307,7 +322,6 @@ impl Load {
 
     /// Records the outcomes of completed sends.
     fn record_outcomes(&self, process: u32, pending: &mut VecDeque<PendingSend>) {
-        // Partitions complete independently, so pending sends stay in the queue while later ones leave it.
         pending.retain_mut(|send| {
             let Some(outcome) = (&mut send.receipt).now_or_never() else { return true };
             let PendingSend { partition, value, sent_at, .. } = *send;

@@ -24,13 +24,16 @@ mod node_events;
 mod probe;
 mod processes;
 mod proxy;
+mod recovery;
 mod report;
 mod scenario;
+mod slow_syncs;
 
 pub use cluster::find_cluster_file;
 pub use interrupt::Interrupted;
+pub use recovery::{Impact, Recovery};
 pub use report::Report;
-pub use scenario::{Capability, Fault, FaultTarget, Network, Scenario};
+pub use scenario::{Capability, Fault, FaultTarget, Network, Port, Scenario, Step};
 
 use anyhow::Context as _;
 use cluster::{ManagedCluster, TargetCluster};
@@ -161,7 +164,7 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Interrupted>> {
             producers: args.producers,
             rate: args.rate,
             pause_s: args.every.as_secs_f64(),
-            faults: vec![Fault::Kill { who: args.kill, down_s: 0.0 }],
+            faults: vec![Fault::Kill { who: args.kill, down_s: 0.0 }.into()],
             ..Scenario::default()
         },
     };
@@ -255,13 +258,12 @@ async fn run_on_managed_cluster(
         true => Some(Disks::create(&dir, scenario.nodes).await?),
         false => None,
     };
-    let clocks = needed.contains(&Capability::Clock);
     let net = match needed.contains(&Capability::Netns) {
         true => ClusterNetwork::Namespaces(Namespaces::create(scenario.nodes)?),
         false => ClusterNetwork::Proxies(Proxies::new()),
     };
     let node_events = args.facts.then(|| NodeEventFiles::create(&dir)).transpose()?;
-    let managed = ManagedCluster::create(&dir, (scenario, args.port), net, disks, clocks, node_events).await?;
+    let managed = ManagedCluster::create(&dir, (scenario, args.port), net, disks, &needed, node_events).await?;
     let target = TargetCluster::Managed(Box::new(managed));
 
     let (mut report, timeline) = match start_load(args, scenario, &target).await {
@@ -319,7 +321,7 @@ async fn run_and_check(
     let mut injector = FaultInjector::new(scenario, target, &load, unavailable);
     let load_result = inject_under_load(scenario, target, &load, &mut injector, duration).await;
     let restart_result = injector.restart_exited_nodes();
-    let InjectionResults { gaps, faults, mut failures } = injector.results;
+    let InjectionResults { gaps, faults, mut failures, recoveries } = injector.results;
 
     let mut history = load.take_history();
     let merge_result = merge_node_events(target, &mut history, load.started_at_us()).await;
@@ -338,6 +340,7 @@ async fn run_and_check(
         transactions_committed: scenario.transactions.then(|| checker::count_committed_transactions(&history.events)),
         datagrams_lost: target.managed().map_or(0, |managed| managed.net.dropped_packet_count()),
         failures,
+        recoveries,
         failovers: gaps.failover_count(),
         gap_p50_ms,
         gap_max_ms,

@@ -1,7 +1,7 @@
 //! The network between a scenario's nodes: proxies, which need no privileges, or namespaces.
 
-use super::{namespaces, namespaces::Namespaces, proxy::Proxies};
-use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
+use super::{namespaces, namespaces::Namespaces, proxy::Proxies, scenario::Port};
+use std::{collections::BTreeMap, io, net::SocketAddr, num::NonZeroU32, time::Duration};
 
 /// The faults applied to datagrams in one direction between two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -13,6 +13,10 @@ pub(super) struct LinkRule {
     pub(super) loss_percent: u32,
     /// Percent of datagrams duplicated.
     pub(super) duplicate_percent: u32,
+    /// The port whose datagrams are dropped. Only proxies apply it.
+    pub(super) blocked_port: Option<Port>,
+    /// The rate in kilobits per second, for all ports together. Only proxies apply it.
+    pub(super) kbit: Option<NonZeroU32>,
 }
 
 /// Rules by `(from, to)`; a direction without a rule passes everything.
@@ -31,6 +35,11 @@ pub(super) enum ClusterNetwork {
 pub(super) fn cut_links(from: &[u32], to: &[u32]) -> LinkRules {
     let links = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
     links.filter(|(from, to)| from != to).map(|link| (link, LinkRule { cut: true, ..LinkRule::default() })).collect()
+}
+
+/// Applies a rule to both directions of the links between two sets of nodes.
+pub(super) fn between(left: &[u32], right: &[u32], rule: LinkRule) -> LinkRules {
+    cut_links(left, right).into_keys().flat_map(|(from, to)| [((from, to), rule), ((to, from), rule)]).collect()
 }
 
 impl ClusterNetwork {

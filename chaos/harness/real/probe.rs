@@ -1,7 +1,7 @@
 //! Probes for the capabilities of this machine: the features that some faults need, such as loop devices, namespaces or
 //! libfaketime.
 
-use super::{cluster, disks::Disks, namespaces, scenario::Capability, scenario::Scenario};
+use super::{cluster, disks::Disks, namespaces, scenario::Capability, scenario::Scenario, slow_syncs::SyncDelay};
 use anyhow::Context as _;
 use highwater_raft::env::Env;
 use std::{collections::BTreeMap, os::unix::fs::FileExt as _, path::Path};
@@ -40,6 +40,7 @@ pub(super) async fn unavailable_reason(capability: Capability, dir: &Path) -> Op
     let result = match capability {
         Capability::Netns => return namespaces::unavailable_reason(),
         Capability::Delay => return namespaces::delay_unavailable_reason(),
+        Capability::SlowSync => SyncDelay::default().apply_to(|| Ok(())).context("failed to install a seccomp filter"),
         Capability::Clock => match cluster::find_libfaketime() {
             Some(library) => probe_clock(&library, &dir.join("clock")).await,
             None => Err(anyhow::anyhow!("libfaketime is not installed (package faketime)")),

@@ -4,7 +4,7 @@
 //! that led a partition; its write gap is the longest time without an acknowledgement in any partition that the node
 //! led.
 
-use super::{Capability, Scenario};
+use super::{Capability, Recovery, Scenario};
 use highwater_checker::{Anomaly, Verdict};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -55,6 +55,9 @@ pub struct Report {
     pub gap_p50_ms: u64,
     /// Longest write gap of any failover, in milliseconds.
     pub gap_max_ms: u64,
+    /// The measurements of each fault, if the scenario has `measure_recovery`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub recoveries: Vec<Recovery>,
     /// The first ten anomalies at most, with their evidence.
     pub evidence: Vec<Anomaly>,
 }
@@ -189,7 +192,10 @@ mod tests {
     fn chaos_test_that_injected_no_fault_fails_unless_its_scenario_has_none() {
         let passes = |listed: &[Fault], injected: &[(&'static str, u64)]| {
             let mut report = Report { acked: 1, faults: injected.iter().copied().collect(), ..Report::default() };
-            report.check_faults_injected(&Scenario { faults: listed.to_vec(), ..Scenario::default() });
+            report.check_faults_injected(&Scenario {
+                faults: listed.iter().cloned().map(Into::into).collect(),
+                ..Scenario::default()
+            });
             report.passed()
         };
         let kill = [Fault::Kill { who: FaultTarget::Any, down_s: 0.0 }];

@@ -11,7 +11,7 @@
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{collections::BTreeSet, fmt, num::NonZeroU32, path::Path, time::Duration};
 
 /// A scenario: the size of the cluster, the load on it, and the faults to inject.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -21,6 +21,8 @@ pub struct Scenario {
     pub about: String,
     /// Number of nodes in the cluster.
     pub nodes: u16,
+    /// The rack of each node; empty for a cluster without racks.
+    pub racks: Vec<String>,
     /// Number of partitions of the load's topic.
     pub partitions: u32,
     /// Number of producers.
@@ -39,9 +41,11 @@ pub struct Scenario {
     /// Whether clients with transactions run alongside the load's topic.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub transactions: bool,
+    /// Whether the run waits for writes during each fault and for the recovery after it, and reports their times.
+    pub measure_recovery: bool,
     /// The faults, in their order.
     #[serde(rename = "fault")]
-    pub faults: Vec<Fault>,
+    pub faults: Vec<Step>,
 }
 
 impl Default for Scenario {
@@ -49,6 +53,7 @@ impl Default for Scenario {
         Self {
             about: String::new(),
             nodes: 3,
+            racks: Vec::new(),
             partitions: 6,
             producers: 4,
             rate: 2_000,
@@ -57,6 +62,7 @@ impl Default for Scenario {
             network: Network::Proxies,
             queue: None,
             transactions: false,
+            measure_recovery: false,
             faults: Vec::new(),
         }
     }
@@ -82,6 +88,58 @@ pub enum FaultTarget {
     Any,
     /// All nodes at once
     All,
+    /// All nodes of the rack that has the most
+    #[value(skip)]
+    LargestRack,
+}
+
+/// A port on which nodes talk to each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Port {
+    /// The port of `node.peer_bind`.
+    Peer,
+    /// The port of `node.control_bind`.
+    Control,
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// One `[[fault]]` table.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Step {
+    /// The fault.
+    #[serde(flatten)]
+    pub fault: Fault,
+    /// Nodes that are killed after a third of the fault, and restarted at its end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub and_kill: Option<FaultTarget>,
+}
+
+impl From<Fault> for Step {
+    fn from(fault: Fault) -> Self {
+        Self { fault, and_kill: None }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let table = serde_json::to_value(&self.fault).map_err(|_| fmt::Error)?;
+        f.write_str(table["do"].as_str().unwrap_or_default())?;
+        match self.fault {
+            Fault::SlowSync { sync_ms, .. } => write!(f, " {sync_ms} ms")?,
+            Fault::Narrow { kbit, .. } => write!(f, " {kbit} kbit/s")?,
+            Fault::BlockPort { port, .. } => write!(f, " {port}")?,
+            _ => {}
+        }
+        f.write_str(if self.and_kill.is_some() { " + kill" } else { "" })
+    }
 }
 
 /// A fault on real nodes.
@@ -161,6 +219,33 @@ pub enum Fault {
         /// Duration in seconds.
         for_s: f64,
     },
+    /// No datagram goes to or from one port of the node.
+    BlockPort {
+        /// The target of the fault.
+        who: FaultTarget,
+        /// The port.
+        port: Port,
+        /// Duration in seconds.
+        for_s: f64,
+    },
+    /// The links between the node and the other nodes have a low rate.
+    Narrow {
+        /// The target of the fault.
+        who: FaultTarget,
+        /// Kilobits per second of each link, in each direction.
+        kbit: NonZeroU32,
+        /// Duration in seconds.
+        for_s: f64,
+    },
+    /// The node's syncs are slow.
+    SlowSync {
+        /// The target of the fault.
+        who: FaultTarget,
+        /// Milliseconds that are added to each sync.
+        sync_ms: u64,
+        /// Duration in seconds.
+        for_s: f64,
+    },
     /// The node's file system loses everything that was not synced.
     PowerLoss {
         /// The target of the fault.
@@ -210,6 +295,8 @@ pub enum Capability {
     Netns,
     /// Delay of packets between namespaces (a kernel with netem)
     Delay,
+    /// Delay of syncs (Linux 5.8 or later, with seccomp)
+    SlowSync,
 }
 
 impl Capability {
@@ -228,11 +315,52 @@ impl Capability {
             // If namespaces are required, proxies are not used, so each of these faults used namespaces.
             Self::Netns => &["alone", "mute", "middle", "unplug", "rough"],
             Self::Delay => &["rough"],
+            Self::SlowSync => &["slow sync"],
         }
     }
 }
 
 impl Fault {
+    pub(super) fn target(&self) -> FaultTarget {
+        match *self {
+            Self::Pause { who, .. }
+            | Self::Isolate { who, .. }
+            | Self::DropOutbound { who, .. }
+            | Self::Bridge { who, .. }
+            | Self::CutClients { who, .. }
+            | Self::BlockPort { who, .. }
+            | Self::Narrow { who, .. }
+            | Self::SlowSync { who, .. }
+            | Self::Unplug { who, .. }
+            | Self::DiskFull { who, .. }
+            | Self::Kill { who, .. }
+            | Self::PowerLoss { who, .. }
+            | Self::Clock { who, .. }
+            | Self::SyncError { who } => who,
+            Self::DegradeNetwork { .. } => FaultTarget::All,
+        }
+    }
+
+    /// Returns how long the fault lasts, unless it is a single event.
+    pub(super) fn duration(&self) -> Option<Duration> {
+        let seconds = match *self {
+            Self::Kill { down_s, .. } | Self::PowerLoss { down_s, .. } => down_s,
+            Self::Pause { for_s, .. }
+            | Self::Isolate { for_s, .. }
+            | Self::DropOutbound { for_s, .. }
+            | Self::Bridge { for_s, .. }
+            | Self::CutClients { for_s, .. }
+            | Self::BlockPort { for_s, .. }
+            | Self::Narrow { for_s, .. }
+            | Self::SlowSync { for_s, .. }
+            | Self::Unplug { for_s, .. }
+            | Self::DiskFull { for_s, .. }
+            | Self::DegradeNetwork { for_s, .. } => for_s,
+            Self::SyncError { .. } | Self::Clock { .. } => return None,
+        };
+        Some(Duration::from_secs_f64(seconds.max(0.0)))
+    }
+
     /// Returns the capability that this fault needs, if any.
     pub fn required_capability(&self) -> Option<Capability> {
         match self {
@@ -240,6 +368,7 @@ impl Fault {
             Self::SyncError { .. } => Some(Capability::FsyncError),
             Self::DiskFull { .. } => Some(Capability::DiskFull),
             Self::Clock { .. } => Some(Capability::Clock),
+            Self::SlowSync { .. } => Some(Capability::SlowSync),
             Self::Unplug { .. } => Some(Capability::Netns),
             _ => None,
         }
@@ -268,15 +397,25 @@ impl Scenario {
             scenario.nodes
         );
 
-        let has_unplug = scenario.faults.iter().any(|fault| matches!(fault, Fault::Unplug { .. }));
         anyhow::ensure!(
-            !has_unplug || scenario.network == Network::Namespaces,
-            "the `unplug` fault requires network = \"namespaces\""
+            scenario.racks.is_empty() || scenario.racks.len() == usize::from(scenario.nodes),
+            "invalid racks: expected one for each of the {} nodes",
+            scenario.nodes
         );
-        anyhow::ensure!(
-            !scenario.cuts_off_clients() || scenario.network == Network::Proxies,
-            "the `cut_clients` fault requires network = \"proxies\""
-        );
+
+        for step in &scenario.faults {
+            let targets_rack = [Some(step.fault.target()), step.and_kill].contains(&Some(FaultTarget::LargestRack));
+            anyhow::ensure!(!targets_rack || !scenario.racks.is_empty(), "the target `largest_rack` requires `racks`");
+
+            let needed = match (&step.fault, scenario.network) {
+                (Fault::Unplug { .. }, Network::Proxies) => "namespaces",
+                (Fault::CutClients { .. } | Fault::BlockPort { .. } | Fault::Narrow { .. }, Network::Namespaces) => {
+                    "proxies"
+                }
+                _ => continue,
+            };
+            anyhow::bail!("the `{step}` fault requires network = {needed:?}");
+        }
 
         anyhow::ensure!(
             scenario.pause_s > 0.0,
@@ -288,10 +427,10 @@ impl Scenario {
 
     /// Returns the capabilities that the scenario needs beyond signals and proxies.
     pub fn required_capabilities(&self) -> BTreeSet<Capability> {
-        let mut needs: BTreeSet<_> = self.faults.iter().filter_map(Fault::required_capability).collect();
+        let mut needs: BTreeSet<_> = self.faults.iter().filter_map(|step| step.fault.required_capability()).collect();
         if self.network == Network::Namespaces {
             needs.insert(Capability::Netns);
-            let has_delay = |fault: &Fault| matches!(fault, Fault::DegradeNetwork { delay_ms, jitter_ms, .. } if delay_ms + jitter_ms > 0);
+            let has_delay = |step: &Step| matches!(step.fault, Fault::DegradeNetwork { delay_ms, jitter_ms, .. } if delay_ms + jitter_ms > 0);
             needs.extend(self.faults.iter().any(has_delay).then_some(Capability::Delay));
         }
         needs
@@ -299,7 +438,14 @@ impl Scenario {
 
     /// Whether a fault cuts clients off, so that their traffic must be intercepted too.
     pub(super) fn cuts_off_clients(&self) -> bool {
-        self.faults.iter().any(|fault| matches!(fault, Fault::CutClients { .. }))
+        self.faults.iter().any(|step| matches!(step.fault, Fault::CutClients { .. }))
+    }
+
+    /// Returns the nodes of the rack that has the most.
+    pub(super) fn largest_rack(&self) -> Vec<u32> {
+        let nodes_of =
+            |rack: &String| (1..).zip(&self.racks).filter(|(_, other)| *other == rack).map(|(node, _)| node).collect();
+        self.racks.iter().map(nodes_of).max_by_key(Vec::len).unwrap_or_default()
     }
 
     /// Returns the pause between faults.
@@ -331,6 +477,14 @@ mod tests {
             ("", "no [[fault]]"),
             ("[[fault]]\ndo = \"kil\"\nwho = \"any\"", "unknown variant `kil`"),
             ("[[fault]]\ndo = \"kill\"\nwho = \"nobody\"", "unknown variant `nobody`"),
+            ("fault = [{ do = 'kill', who = 'any', and_kil = 'any' }]", "unknown field `and_kil`"),
+            ("fault = [{ do = 'kill', who = 'largest_rack' }]", "requires `racks`"),
+            ("fault = [{ do = 'narrow', who = 'any', kbit = 0, for_s = 1 }]", "nonzero"),
+            ("racks = ['a']\nfault = []", "one for each of the 3 nodes"),
+            (
+                "network = 'namespaces'\nfault = [{ do = 'block_port', who = 'any', port = 'peer', for_s = 1 }]",
+                "the `block_port peer` fault requires",
+            ),
             ("nodez = 3", "unknown field `nodez`"),
             ("[[fault]]\ndo = \"unplug\"\nwho = \"any\"\nfor_s = 1", "the `unplug` fault requires"),
             (

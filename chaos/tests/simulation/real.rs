@@ -11,7 +11,7 @@ use highwater::{
 };
 use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::{
     collections::BTreeSet,
     io::{ErrorKind, Write as _},
@@ -76,6 +76,37 @@ fn chaos_tool_shows_progress_when_attached_to_a_terminal() {
     let (stdout, stderr) = stdout_and_stderr(&output);
     assert!(output.status.success() && stdout.contains(" · lost 0 · "), "{stdout}{stderr}");
     assert!(progress_counts(&stdout).len() > 3, "{stdout}");
+}
+
+// ---- recovery
+
+#[test]
+fn chaos_tool_reports_writes_during_each_fault_and_the_recovery_from_it() {
+    let _guard = run_exclusively();
+    let dir = tempfile::tempdir().unwrap();
+    let scenario = r#"
+        measure_recovery = true
+        pause_s = 0.1
+        partitions = 2
+        producers = 1
+        rate = 20
+        fault = [
+            { do = "slow_sync", who = "all", sync_ms = 50, for_s = 1, and_kill = "any" },
+            { do = "block_port", who = "all", port = "peer", for_s = 1 },
+        ]"#;
+    std::fs::write(dir.path().join("slow.toml"), scenario).unwrap();
+    let args = format!("run slow.toml --minutes 0 --json --dir nodes --port {}", free_ports());
+    let output = chaos_command(&args.split(' ').collect::<Vec<_>>(), dir.path()).output().unwrap();
+    let (stdout, stderr) = stdout_and_stderr(&output);
+    assert!(output.status.success(), "{stdout}{stderr}");
+
+    let report: Value = serde_json::from_str(&stdout).unwrap();
+    let [slow, blocked] = &report["recoveries"].as_array().unwrap()[..] else { panic!("{report}") };
+    assert!(slow["writes_continued"] == true && slow["killed"] == json!([1]), "{slow}");
+    assert!(blocked["writes_continued"] == false && blocked["without_majority"] == json!([0, 1]), "{blocked}");
+    for recovery in [slow, blocked] {
+        assert!(recovery["writable_after_ms"].is_u64() && recovery["healthy_after_ms"].is_u64(), "{recovery}");
+    }
 }
 
 // ---- signals

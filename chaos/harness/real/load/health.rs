@@ -1,9 +1,10 @@
-//! The observer that samples each node's status and metrics for the checker's health rule.
+//! The observer that samples each node's status and metrics for the checker's health rule and for recoveries.
 
 use super::Load;
-use crate::health::{SAMPLE_INTERVAL, SAMPLE_TIMEOUT, sample};
+use crate::health::{SAMPLE_INTERVAL, SAMPLE_TIMEOUT, request_report, sample};
+use anyhow::{Context as _, ensure};
 use highwater_checker::history::{EventKind, HealthSample, Outages};
-use highwater_client::locator::ClusterNode;
+use highwater_client::locator::{self, ClusterNode};
 use highwater_protocol::types::NodeId;
 use std::rc::Rc;
 use tokio::{
@@ -30,6 +31,26 @@ impl Load {
         let sample = sample(&*connection, id, None, self.now_us(), async || read_metrics(&node.http).await.ok()).await;
         connection.close("done");
         sample
+    }
+
+    /// Checks that each node is ready and reports a healthy cluster.
+    pub(in crate::real) async fn ensure_healthy(&self, nodes: &[ClusterNode]) -> anyhow::Result<()> {
+        for ClusterNode { id, native, http, .. } in nodes {
+            let check = async {
+                ensure!(locator::is_ready(http).await, "node {id} is not ready");
+                let connection = self.dialer.dial(Some(NodeId(*id)), native).await?;
+                let report = request_report(&*connection, NodeId(*id), None).await;
+                connection.close("done");
+
+                let report = report.with_context(|| format!("node {id} sends no health report"))?;
+                let problems: String = report.problems.iter().map(|problem| format!("; {problem}")).collect();
+                let count = report.groups.len();
+                ensure!(report.is_healthy(), "node {id} reports an unhealthy cluster ({count} Raft groups){problems}");
+                Ok(())
+            };
+            timeout(SAMPLE_TIMEOUT, check).await.with_context(|| format!("node {id} does not respond"))??;
+        }
+        Ok(())
     }
 
     /// Records the faults that are certainly in effect from here on.

@@ -58,7 +58,8 @@ class Site(KafkaNodes):
         source = read_files(Path(__file__).parent, "slow_disk.c")
         library = install("slow-disk", source, "cc -Wall -Werror -shared -fPIC -o slow.so slow_disk.c") / "slow.so"
         for node in nodes or self.nodes:
-            self.node_env[node] |= {"LD_PRELOAD": str(library), "SLOW_DISK": f"{self.directory}/disk-{node}"}
+            self.node_env[node].setdefault("LD_PRELOAD", str(library))
+            self.node_env[node]["SLOW_DISK"] = f"{self.directory}/disk-{node}"
         super().start(*nodes, **how)
 
     def slow_disks(self, *nodes: int, sync_ms: float = 0, megabytes_per_second: float = 0) -> None:

@@ -2,7 +2,7 @@ import pytest
 
 from harness import wait_until
 from harness.flow import Flow
-from harness.scenario import expect, known_fault, records
+from harness.scenario import records
 
 
 @pytest.mark.parametrize("slowness", [{"sync_ms": 600_000}, {"megabytes_per_second": 0.001}], ids=["latency", "rate"])
@@ -18,7 +18,7 @@ def test_node_with_a_stalled_disk_is_not_ready_and_the_others_serve(new_cluster,
     assert len(cluster.read("orders")) == 1000
 
 
-@pytest.mark.parametrize("sync_ms", [20, pytest.param(450, marks=known_fault("slow syncs prevent elections"))])
+@pytest.mark.parametrize("sync_ms", [20, 450, 2000])
 def test_survivors_with_slow_syncs_elect_leaders(new_cluster, sync_ms):
     cluster = new_cluster()
     cluster.cli("topic create orders --partitions 12")
@@ -28,4 +28,4 @@ def test_survivors_with_slow_syncs_elect_leaders(new_cluster, sync_ms):
     leader = cluster.leader("orders")
     cluster.slow_disks(sync_ms=sync_ms)
     cluster.kill(leader)
-    expect(flow.advances(timeout=45), "records are no longer delivered")
+    assert flow.advances(timeout=45)

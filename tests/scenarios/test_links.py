@@ -1,6 +1,6 @@
 from harness import wait_until
 from harness.flow import Flow
-from harness.scenario import expect, known_fault, records
+from harness.scenario import records
 from harness.waiting import eventually
 
 
@@ -33,7 +33,6 @@ def test_consumer_on_a_slow_link_finishes_when_the_link_recovers(new_cluster, ne
     assert consumer.finish() == records(10_000, 1000)
 
 
-@known_fault("safe-to-stop misses a blocked replication port in a quiet cluster")
 def test_node_is_not_safe_to_stop_while_another_cannot_replicate(new_cluster, network):
     cluster = new_cluster()
     cluster.cli("topic create orders --partitions 6")
@@ -42,4 +41,4 @@ def test_node_is_not_safe_to_stop_while_another_cannot_replicate(new_cluster, ne
     wait_until("a quiet cluster", lambda: not eventually(is_unsafe, timeout=3))
 
     network.drop(cluster.hosts[3], f"udp dport {cluster.port(3, 'peer')}")
-    expect(eventually(is_unsafe, timeout=20), "node 1 is still safe to stop")
+    wait_until("node 1 to be unsafe to stop", is_unsafe, timeout=20)

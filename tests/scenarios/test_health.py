@@ -1,0 +1,153 @@
+"""Status, readiness and leaderships with slow disks, broken links, long pauses and uneven racks."""
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+from harness import wait_until
+from harness.flow import Flow
+from harness.scenario import Site, records
+from harness.tools import install, read_files
+from harness.waiting import eventually
+
+PARTITIONS = 6
+
+
+def report(cluster, command):
+    """Returns the result of a `cluster` command, whatever its exit code."""
+    return json.loads(cluster.attempt("-o", "json", "cluster", *command.split()).stdout or "{}")
+
+
+def problems(cluster, cause, command="status"):
+    return [problem for problem in report(cluster, command).get("problems", []) if problem["cause"] == cause]
+
+
+def leaderships(cluster, *nodes):
+    return sum(cluster.metric(node, "partitions_led") for node in nodes)
+
+
+def wait_until_settled(cluster):
+    def has_no_problems():
+        status = report(cluster, "status")
+        return status.get("healthy") and not status.get("problems")
+
+    wait_until("a status without problems", has_no_problems)
+    wait_until("a leader on each node", lambda: all(leaderships(cluster, node) for node in cluster.nodes))
+
+
+@pytest.fixture
+def cluster(new_cluster):
+    cluster = new_cluster()
+    cluster.cli(f"topic create orders --partitions {PARTITIONS}")
+    wait_until_settled(cluster)
+    return cluster
+
+
+def test_single_slow_disk_is_named_and_loses_its_leaderships(cluster):
+    flow = Flow(cluster, "orders")
+    cluster.slow_disks(3, sync_ms=2000)
+    for command in "status", "safe-to-stop 1":
+        slow_nodes = lambda: [problem["node"] for problem in problems(cluster, "slow_disk", command)]
+        wait_until(f"{command} to name the disk", lambda: slow_nodes() == [3])
+    wait_until("the other nodes to lead", lambda: leaderships(cluster, 1, 2) == PARTITIONS)
+    assert flow.advances()
+
+    cluster.slow_disks(3)
+    wait_until_settled(cluster)
+
+
+def test_equally_slow_disks_are_named_and_their_nodes_serve(cluster):
+    flow = Flow(cluster, "orders")
+    cluster.slow_disks(sync_ms=2000)
+    wait_until("status to name all disks", lambda: len(problems(cluster, "slow_disk")) == 3)
+    assert flow.advances()
+    cluster.wait_until_healthy()
+
+
+@pytest.mark.parametrize("kind", ["peer", "control"])
+def test_blocked_port_is_named_in_a_quiet_cluster(network, cluster, kind):
+    network.block(cluster.hosts[3], cluster.port(3, kind))
+    for command in "status", "safe-to-stop 1":
+        messages = lambda: " ".join(problem["message"] for problem in problems(cluster, "link", command))
+        wait_until(f"{command} to name the port", lambda: cluster.address(3, kind) in messages())
+    wait_until("node 3 to be unready", lambda: not cluster.is_ready(3))
+    assert not cluster.succeeds("cluster status")
+    assert not cluster.succeeds("cluster safe-to-stop 1")
+    assert Flow(cluster, "orders").advances()
+
+    network.heal()
+    wait_until_settled(cluster)
+    wait_until("node 1 to be safe to stop", lambda: cluster.succeeds("cluster safe-to-stop 1"))
+
+
+def test_cut_link_is_named_and_both_ends_lose_their_leaderships(network, cluster):
+    flow = Flow(cluster, "orders")
+    network.cut([cluster.hosts[1]], [cluster.hosts[2]])
+    links = lambda: {frozenset([problem["node"], problem["peer"]]) for problem in problems(cluster, "link")}
+    wait_until("status to name the link", lambda: links() == {frozenset([1, 2])})
+    wait_until("node 3 to lead", lambda: leaderships(cluster, 3) == PARTITIONS)
+    assert flow.advances()
+    assert not cluster.succeeds("cluster safe-to-stop 3")
+
+    cluster.cli("topic create later")
+    cluster.cli("produce later", records(10))
+    for node in 1, 2:
+        # A node creates its replicas only if it follows the controller.
+        wait_until(f"node {node} to host the new topic", lambda: cluster.metric(node, "topic_stored_bytes", "later"))
+        wait_until(f"node {node} to know all leaders", lambda: not cluster.metric(node, "partitions_leaderless"))
+        assert "repair" not in cluster.attempt("cluster", "status", via=cluster.locator(node)).stdout
+
+    network.heal()
+    wait_until_settled(cluster)
+
+
+def test_resumed_node_rejoins_without_waiting_as_long_as_it_was_paused(new_cluster, network):
+    pause_seconds = 60
+    source = read_files(Path(__file__).parent, "busy_threads.c")
+    library = install("busy-threads", source, "cc -Wall -Werror -shared -fPIC -o busy.so busy_threads.c") / "busy.so"
+    cluster = new_cluster()
+    cluster.stop(3)
+    cluster.node_env[3]["LD_PRELOAD"] = str(library)
+    cluster.start(3)
+    # The heartbeats of this many partitions fill the congestion window of a dead connection.
+    cluster.cli("topic create orders --partitions 200")
+    wait_until_settled(cluster)
+
+    # Acknowledgements wait in node 3's socket, and later appear as a round trip as long as the pause.
+    cluster.pause(1, 2)
+    time.sleep(0.3)
+    cluster.pause(3)
+    time.sleep(0.1)
+    cluster.resume(1, 2)
+    time.sleep(pause_seconds)
+
+    network.isolate(cluster.hosts[3])
+    cluster.resume(3)
+    time.sleep(15)
+    assert not cluster.is_ready(3)
+
+    network.heal()
+    has_rejoined = lambda: all(cluster.metric(node, "peers", 'state="alive"') == 2 for node in cluster.nodes)
+    wait_until("node 3 to rejoin", has_rejoined, timeout=pause_seconds / 2)
+    cluster.wait_until_healthy()
+
+
+def test_survivors_of_the_largest_rack_stay_ready(tmp_path):
+    cluster = Site(5, secrets=tmp_path)
+    for node, rack in zip(cluster.nodes, "abccc", strict=True):
+        cluster.configure({"node": {"rack": rack}}, node)
+
+    with cluster:
+        racks = lambda: [node["rack"] for node in report(cluster, "status").get("nodes", [])]
+        wait_until("all racks", lambda: racks() == list("abccc"))
+        cluster.cli(f"topic create orders --partitions {PARTITIONS}")
+        cluster.wait_until_healthy()
+
+        cluster.kill(3, 4, 5)
+        cluster.cli("produce orders --key-separator :", records(100))
+        is_unready = lambda: not (cluster.is_ready(1) and cluster.is_ready(2))
+        wait_until("survivors that stay ready", lambda: not eventually(is_unready, timeout=10))
+        assert [node["state"] for node in report(cluster, "status")["nodes"]] == ["alive"] * 2 + ["unreachable"] * 3
+        assert not cluster.succeeds("cluster safe-to-stop 1")

@@ -88,8 +88,8 @@ impl BucketError {
 pub struct Bucket(Arc<Shared>);
 
 struct Shared {
-    store: Arc<dyn Store>,
-    keys: Keys,
+    store: Mutex<Arc<dyn Store>>,
+    keys: Mutex<Keys>,
     config: config::Archive,
     env: Env,
     metrics: Metrics,
@@ -112,6 +112,12 @@ impl Drop for UploadGuard {
     }
 }
 
+fn read_keys(config: &config::Archive) -> Result<Keys, String> {
+    let Some(path) = &config.key_file else { return Ok(Keys::default()) };
+    let text = store::read_text(path, "archive.key_file")?;
+    Keys::parse(&text).map_err(|problem| format!("invalid archive.key_file {}: {problem}", path.display()))
+}
+
 impl Bucket {
     /// Opens the bucket of a config, without contacting it; `None` if the config has none. `store` replaces the store
     /// that the config names.
@@ -124,11 +130,7 @@ impl Bucket {
         env: &Env,
         metrics: Metrics,
     ) -> Result<Option<Self>, String> {
-        let read_keys = |path: &std::path::PathBuf| {
-            let text = store::read_text(path, "archive.key_file")?;
-            Keys::parse(&text).map_err(|problem| format!("invalid archive.key_file {}: {problem}", path.display()))
-        };
-        let keys = config.key_file.as_ref().map(read_keys).transpose()?.unwrap_or_default();
+        let keys = read_keys(config)?;
         let store = match store {
             Some(store) => config.url.as_ref().map(|_| store),
             None => store::open(config, env)?,
@@ -136,8 +138,8 @@ impl Bucket {
 
         Ok(store.map(|store| {
             Self(Arc::new(Shared {
-                store,
-                keys,
+                store: Mutex::new(store),
+                keys: Mutex::new(keys),
                 config: config.clone(),
                 env: env.clone(),
                 metrics,
@@ -148,6 +150,38 @@ impl Bucket {
                 rounds: AtomicU64::new(0),
             }))
         }))
+    }
+
+    /// Checks the files that a config names, as [`open`](Self::open) reads them.
+    ///
+    /// # Errors
+    /// Describes the first file that is unusable.
+    pub fn check_files(config: &config::Archive, env: &Env) -> Result<(), String> {
+        read_keys(config)?;
+        config.credentials_file.as_ref().map(|_| store::open(config, env)).transpose().map(drop)
+    }
+
+    /// Reads the keys, the credentials and the CA again. Requests in flight finish with the previous ones.
+    ///
+    /// # Errors
+    /// Describes the first file that is unusable. Nothing has changed then.
+    pub fn reload(&self) -> Result<(), String> {
+        let config = self.config();
+        let keys = read_keys(config)?;
+        let is_directory = matches!(config.location(), Ok(Some(config::BucketLocation::Directory(_))));
+        if !is_directory
+            && !self.env().is_simulated()
+            && let Some(store) = store::open(config, self.env())?
+        {
+            *self.0.store.lock() = store;
+        }
+        *self.0.keys.lock() = keys;
+        Ok(())
+    }
+
+    /// Returns the current store, which must be kept until its request has finished.
+    fn store(&self) -> Arc<dyn Store> {
+        self.0.store.lock().clone()
     }
 
     /// Writes, lists, reads and deletes an object of its own.
@@ -233,11 +267,11 @@ impl Bucket {
         if self.config().key_file.is_some() {
             SystemRandom::new().fill(&mut salt).expect("the operating system should provide random bytes");
         }
-        Writer::new(name, &self.0.keys, salt)
+        Writer::new(name, &self.0.keys.lock(), salt)
     }
 
     pub(crate) async fn put(&self, Written { name, parts, bytes }: Written) -> Result<(), BucketError> {
-        self.request(("put", &name), timeout_for(bytes), self.0.store.put(&name, parts)).await?;
+        self.request(("put", &name), timeout_for(bytes), self.store().put(&name, parts)).await?;
         self.metrics().archive.uploaded_bytes.inc_by(bytes);
         Ok(())
     }
@@ -274,7 +308,7 @@ impl Bucket {
 
     pub(crate) async fn get(&self, name: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
         let timeout = timeout_for(range.end - range.start);
-        let bytes = self.request(("get", name), timeout, self.0.store.get(name, range)).await?;
+        let bytes = self.request(("get", name), timeout, self.store().get(name, range)).await?;
         self.metrics().archive.downloaded_bytes.inc_by(bytes.len() as u64);
         Ok(bytes)
     }
@@ -284,7 +318,7 @@ impl Bucket {
         let read_from = size.saturating_sub(FOOTER_BYTES_ESTIMATE);
         let last = if size == 0 { Bytes::new() } else { self.get(name, read_from..size).await? };
         let unreadable = |error| BucketError::unreadable(name, error);
-        let (seal, footer) = container::read_trailer(name, size, &last, &self.0.keys).map_err(unreadable)?;
+        let (seal, footer) = container::read_trailer(name, size, &last, &self.0.keys.lock()).map_err(unreadable)?;
 
         let index = |position: u64| usize::try_from(position - read_from).unwrap_or(0);
         let sealed = match footer.start >= read_from {
@@ -305,7 +339,8 @@ impl Bucket {
 
     /// Passes each object below a folder to `visit`, without keeping the listing in memory.
     pub(crate) async fn for_each(&self, folder: &str, mut visit: impl FnMut(Listed)) -> Result<(), BucketError> {
-        let mut pages = self.0.store.list(folder);
+        let store = self.store();
+        let mut pages = store.list(folder);
         let mut is_first = true;
         loop {
             let page = tokio::time::timeout(PAGE_TIMEOUT, pages.next()).await;
@@ -329,16 +364,16 @@ impl Bucket {
 
     /// Lists the ids of the clusters that have objects.
     pub(crate) async fn clusters(&self) -> Result<Vec<u64>, BucketError> {
-        let folders = self.request(("list", "the clusters"), PAGE_TIMEOUT, self.0.store.folders()).await?;
+        let folders = self.request(("list", "the clusters"), PAGE_TIMEOUT, self.store().folders()).await?;
         Ok(folders.iter().filter_map(|folder| names::parse_hex(folder)).collect())
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), BucketError> {
-        self.request(("delete", name), REQUEST_TIMEOUT, self.0.store.delete(name)).await
+        self.request(("delete", name), REQUEST_TIMEOUT, self.store().delete(name)).await
     }
 
     pub(crate) async fn delete_partial_writes(&self, cluster: u64, before_ms: u64) {
-        let _ = self.0.store.delete_partial_writes(&format!("{cluster:016x}"), before_ms).await;
+        let _ = self.store().delete_partial_writes(&format!("{cluster:016x}"), before_ms).await;
     }
 }
 

@@ -1,6 +1,6 @@
 //! `highwater serve`: runs one node from its config file. SIGTERM drains it (leaderships move to other nodes, requests
 //! in flight complete), SIGINT stops it at once; both close the log cleanly and give exit code 0. A failure of the
-//! node, even during shutdown, gives exit code 1.
+//! node, even during shutdown, gives exit code 1. SIGHUP reloads certificates and credential files.
 
 use super::{
     audit_file::AuditFile,
@@ -83,6 +83,11 @@ pub(super) fn run(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode>
 }
 
 fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    // The node has threads of its own; this one waits for signals.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // A SIGHUP that arrives while the node starts takes effect afterwards.
+    let mut reload = runtime.block_on(async { signal(SignalKind::hangup()) })?;
+
     let config = super::config::load_with_environment(args.config.as_deref())?;
     match &args.facts {
         Some(path) => highwater_harness::recorder::install(path, LOG_FILTER_DEFAULT)?,
@@ -115,8 +120,6 @@ fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
     }
 
     highwater_raft::disk::raise_files_limit();
-    // The node has threads of its own; this one waits for signals.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut drain = signal(SignalKind::terminate())?;
         let mut stop = signal(SignalKind::interrupt())?;
@@ -128,18 +131,14 @@ fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
             .listen_before_founding(!args.supervised)
             .start()
             .await
-            .map_err(|error| {
-                // The node has only the contents of the files.
-                let is_identity = matches!(error, highwater_node::NodeError::Identity(_));
-                let problem = is_identity.then(|| super::doctor::unusable_files(&config).into_iter().next()).flatten();
-                problem.into_iter().fold(super::error_with_advice(error), |error, problem| {
-                    match error.to_string().contains(&problem) {
-                        true => error,
-                        false => error.context(problem),
-                    }
-                })
-            })?;
+            .map_err(super::error_with_advice)?;
 
+        let reload_on_signal = async {
+            while reload.recv().await.is_some() {
+                node.reload_credentials();
+            }
+            std::future::pending().await
+        };
         let result = tokio::select! {
             biased;
             _ = drain.recv() => {
@@ -158,6 +157,7 @@ fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
                 node.stop().await
             }
             result = node.run() => result,
+            never = reload_on_signal => never,
         };
 
         result.map(|()| ExitCode::SUCCESS).map_err(super::error_with_advice)

@@ -92,7 +92,8 @@ pub use highwater_protocol::api::{
     PartitionMetadata, PartitionTarget, Problem, ProblemCause, QueueDetails, QueuePartition, RaftGroupHealth,
     RaftGroupState, RecordDetails, RecordState, Refused, RepairPlan, ReplicaMove, ReplicaState, ReplicaStatus, Risk,
     RiskCause, ScrubStatus, SecurityDescription, Stage, StopVerdict, StorageReport, Survivor, TaskProgress, TokenInfo,
-    TopicMetadata, TransactionDescription, TransactionList, TransactionState, UserInfo, UserList, WorkerLeases,
+    TopicMetadata, TransactionDescription, TransactionList, TransactionState, UpgradeStatus, UserInfo, UserList,
+    WorkerLeases,
 };
 pub use highwater_protocol::error::RequestError;
 pub use host::{Host, TokioHost};

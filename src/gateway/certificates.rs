@@ -51,6 +51,16 @@ impl Certificates {
         }
     }
 
+    /// Checks the files without which a listener cannot be opened.
+    #[doc(hidden)]
+    pub fn check(&self, listener: &Listener) -> Result<(), TlsError> {
+        if needs_certificate(listener) {
+            listener.client_ca.as_deref().map(Roots::read).transpose()?;
+            self.server_config(&self.identity_of(listener)?, listener)?;
+        }
+        Ok(())
+    }
+
     /// Loads the certificate and key that a listener presents: its own, or else the node's.
     pub(super) fn identity_of(&self, listener: &Listener) -> Result<Identity, TlsError> {
         match &listener.certificate {
@@ -142,9 +152,7 @@ impl Gateway {
                 let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), trust, install);
                 env.spawn(highwater_broker::runtime::run_critical(env.clone(), "the certificate reload task", reload));
             }
-            Err(error) if listener.client_certificates || listener.tls.is_some() || listener.certificate.is_some() => {
-                return Err(error);
-            }
+            Err(error) if needs_certificate(listener) => return Err(error),
             Err(error) => tracing::debug!(%error, "no usable certificate: the listener accepts plaintext only"),
         }
         Ok(tls)
@@ -177,7 +185,9 @@ impl Gateway {
     ) -> impl Future<Output = ()> {
         // No files are watched in a simulation: virtual time does not advance while another thread reads them.
         let files = if self.0.env.is_simulated() { Vec::new() } else { certificates.watched_files(&listener) };
-        let watch = FileWatcher::new(files).with_revocations(listener.client_certificates);
+        let watch = FileWatcher::new(files)
+            .with_revocations(listener.client_certificates)
+            .with_reloads(self.0.broker.watch_reloads());
         self.run_certificate_reload(watch, certificates, listener, trust, install)
     }
 
@@ -260,6 +270,15 @@ impl Gateway {
             ),
         }
         true
+    }
+}
+
+/// Whether a listener must offer TLS. One that offers it only by default may accept plaintext alone.
+fn needs_certificate(listener: &Listener) -> bool {
+    match listener.tls_mode() {
+        TlsMode::Off => false,
+        TlsMode::Optional => listener.tls.is_some() || listener.certificate.is_some(),
+        _ => true,
     }
 }
 

@@ -9,7 +9,9 @@ use crate::{
     directory_lock,
     log_filter::LogFilter,
     monitoring::{lag, status::NodeHealth},
+    preflight,
     recovery::{entries_service, rollback_detection},
+    reload, upgrade,
 };
 use highwater_broker::{
     Broker,
@@ -38,10 +40,10 @@ use highwater_raft::{
     transport::{
         Network,
         quic::{self, QuicNetwork},
-        tls::{CLUSTER_NAME_BYTES_MAX, NodeIdentity},
+        tls::CLUSTER_NAME_BYTES_MAX,
     },
 };
-use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 const _: () = assert!(
     limits::CERTIFIED_NAME_BYTES_MAX == CLUSTER_NAME_BYTES_MAX,
@@ -219,12 +221,24 @@ impl Builder {
             quota::fit_to_memory(&mut config);
         }
 
-        let certificates = CertificateSource { config: config.tls.clone(), supplied: certificates };
-        let certificate_watch =
-            tls::FileWatcher::new(if env.is_simulated() { Vec::new() } else { certificates.files() })
-                .with_revocations(config.tls.revoked.is_some());
+        let peer_files =
+            if env.is_simulated() { Vec::new() } else { reload::peer_files(&config, certificates.as_ref()) };
+        let certificate_watch = tls::FileWatcher::new(peer_files).with_revocations(config.tls.revoked.is_some());
         let node = config.node.id;
         let boot = boot.unwrap_or_else(|| BootId(env.random_u64()));
+
+        // The previous node of a directory may still hold the ports. A new directory is created only after the checks.
+        let lock = async || {
+            let locked = directory_lock::lock(&config.node.data_dir, &arbiters).await;
+            locked.map_err(|error| NodeError::Directory(error.to_string()))
+        };
+        let was_used = disk.is_none() && config.node.data_dir.join("lock").exists();
+        let mut locked_disk = if was_used { Some(lock().await?) } else { None };
+        let is_alone = network.is_none() && config.listeners.0.is_empty() && config.cluster.is_only(node);
+        if network.is_none() && !is_alone && !env.is_simulated() {
+            directory_lock::wait_for_control_port(&config.node).await;
+            preflight::check(&config, certificates.as_ref(), &env)?;
+        }
 
         let metrics = Metrics::new(node);
         #[cfg(feature = "archive")]
@@ -238,13 +252,10 @@ impl Builder {
             ));
         }
 
-        let (disk, locked_disk) = match disk {
-            Some(disk) => (disk, None),
-            None => {
-                let real = directory_lock::lock(&config.node.data_dir, &arbiters).await;
-                let real = real.map_err(|error| NodeError::Directory(error.to_string()))?;
-                (real.clone() as Arc<dyn Disk>, Some(real))
-            }
+        let disk: Arc<dyn Disk> = match (disk, locked_disk.clone()) {
+            (Some(disk), _) => disk,
+            (None, Some(locked)) => locked,
+            (None, None) => locked_disk.insert(lock().await?).clone(),
         };
         let directory = Directory::open(disk, log_options(&config), env.clone()).await.map_err(NodeError::Log)?;
         if directory.groups().is_empty() {
@@ -254,16 +265,23 @@ impl Builder {
             );
         }
 
+        let baseline = upgrade::load_baseline(&directory).await?;
         super::recovery::check_not_fenced(&directory, accept_older_copies).await?;
 
-        let is_alone = network.is_none() && config.listeners.0.is_empty() && config.cluster.is_only(node);
         let (network, quic) = match network {
             Some(network) => (network, None),
             None if is_alone => (Arc::new(NoNetwork) as Arc<dyn Network>, None),
             None => {
-                let quic =
-                    start_quic_network(&config, &directory, &certificates, boot, accept_older_copies, &env, &arbiters)
-                        .await?;
+                let quic = start_quic_network(
+                    &config,
+                    &directory,
+                    certificates.as_ref(),
+                    boot,
+                    accept_older_copies,
+                    &env,
+                    &arbiters,
+                )
+                .await?;
                 (quic.clone() as Arc<dyn Network>, Some(quic))
             }
         };
@@ -281,6 +299,7 @@ impl Builder {
 
         let peer_client: Arc<dyn PeerClient> = Arc::new(Peers::new(host.clone()));
         let controller = Controller::new(node, Leaders::default(), peer_client.clone());
+        controller.set_baseline_level(baseline);
         if !env.is_simulated() {
             controller.replica_health().set_replica_capacity(node, quota::replicas_max(&config));
         }
@@ -293,7 +312,7 @@ impl Builder {
         let partitions = Partitions::with_queue_cache(quota::queue_cache_bytes(&config));
         let tail_budget = TailBudget::new(config.log.tail_bytes);
         #[cfg(feature = "archive")]
-        let block_cache = bucket.map(|bucket| highwater_archive::BlockCache::new(bucket, controller.clone()));
+        let block_cache = bucket.clone().map(|bucket| highwater_archive::BlockCache::new(bucket, controller.clone()));
         let context = PartitionContext {
             env: env.clone(),
             directory: directory.clone(),
@@ -383,7 +402,7 @@ impl Builder {
             metrics: metrics.clone(),
         });
 
-        let listeners = open_listeners(&config, &certificates, &gateway, &health, &phases, &env).await?;
+        let listeners = open_listeners(&config, certificates.as_ref(), &gateway, &health, &phases, &env).await?;
         let addresses = advertised_addresses(&config, &listeners, native_address);
 
         #[cfg(feature = "mirror")]
@@ -417,6 +436,7 @@ impl Builder {
             config: config.clone(),
             env: env.clone(),
             router,
+            broker: broker.clone(),
             _node_client: node_client,
             clients,
             client_thread: std::sync::OnceLock::new(),
@@ -463,9 +483,16 @@ impl Builder {
 
         if let Some(quic) = startup.quic.clone().filter(|_| !certificate_watch.is_empty()) {
             let config = startup.config.clone();
+            let watch = certificate_watch.with_reloads(broker.watch_reloads());
             startup.spawn_restarting("certificate reloader", move || {
-                certificates.clone().reload_on_change(certificate_watch.clone(), config.clone(), quic.clone())
+                reload::peer_certificates(watch.clone(), config.clone(), certificates.clone(), quic.clone())
             });
+        }
+        #[cfg(feature = "archive")]
+        if let Some(bucket) = bucket {
+            let reloads = broker.watch_reloads();
+            startup
+                .spawn_restarting("archive reloader", move || reload::archive_files(reloads.clone(), bucket.clone()));
         }
         let data_dir = (!env.is_simulated()).then(|| startup.config.node.data_dir.clone());
         let queue_monitor = {
@@ -541,66 +568,16 @@ fn raft_timing(config: &Config) -> Timing {
     }
 }
 
-/// The node's certificates: PEM texts, or the files that the config names, which are read when needed.
-#[derive(Clone)]
-struct CertificateSource {
-    config: highwater_broker::config::Tls,
-    supplied: Option<tls::Pem>,
-}
-
-impl CertificateSource {
-    /// The files that [`load_peer_identity`](Self::load_peer_identity) reads.
-    fn files(&self) -> Vec<std::path::PathBuf> {
-        let identity_files = [&self.config.ca, &self.config.certificate, &self.config.key];
-        identity_files.into_iter().filter(|_| self.supplied.is_none()).chain(&self.config.revoked).cloned().collect()
-    }
-
-    /// Gives the network new certificates whenever the files change. If the new certificates are unusable, the previous
-    /// ones stay in use.
-    async fn reload_on_change(self, mut watch: tls::FileWatcher, config: Config, quic: Arc<QuicNetwork>) {
-        loop {
-            watch.changed().await;
-            let identity = self.load_peer_identity(&config).map_err(|error| error.to_string());
-            match identity.and_then(|identity| quic.replace_identity(&identity).map_err(|error| error.to_string())) {
-                Ok(()) => tracing::info!("reloaded the [tls] files for peer connections"),
-                Err(error) => tracing::warn!(
-                    error,
-                    "failed to reload the [tls] files for peer connections; keeping the previous certificates"
-                ),
-            }
-        }
-    }
-
-    fn load_peer_identity(&self, config: &Config) -> Result<NodeIdentity, NodeError> {
-        let (mut ca_pem, cert_pem, key_pem) = match self.supplied.clone() {
-            Some(pem) => (pem.ca.into(), pem.certificate.into(), pem.key.into()),
-            None => (
-                read_pem_file(&self.config.ca)?,
-                read_pem_file(&self.config.certificate)?,
-                read_pem_file(&self.config.key)?,
-            ),
-        };
-        if let Some(revoked) = &self.config.revoked {
-            ca_pem.push(b'\n');
-            ca_pem.extend(read_pem_file(revoked)?);
-        }
-        let [ca_pem, cert_pem, key_pem] = [ca_pem, cert_pem, key_pem].map(|text: Vec<u8>| tls::pem::plain(&text));
-        let cluster_name = config.cluster.name.clone();
-        let node = config.node.id.into();
-        Ok(NodeIdentity { cluster_name, node, ca_pem, cert_pem, key_pem })
-    }
-}
-
 async fn start_quic_network(
     config: &Config,
     directory: &Directory,
-    certificates: &CertificateSource,
+    certificates: Option<&tls::Pem>,
     boot: BootId,
     accept_older_copies: bool,
     env: &Env,
     arbiters: &Arbiters,
 ) -> Result<Arc<QuicNetwork>, NodeError> {
-    let identity = certificates.load_peer_identity(config)?;
+    let identity = preflight::peer_identity(config, certificates)?;
     let (peer, control) = config.advertised_to_peers();
     let mut options = quic::Options::new(identity, boot, config.node.peer_bind, config.node.control_bind);
     options.message_max = limits::PEER_MESSAGE_BYTES_MAX as usize;
@@ -611,30 +588,18 @@ async fn start_quic_network(
     }
     rollback_detection::prepare_transport(directory, &mut options).await?;
     let runtimes = arbiters.network_runtimes(env).await.map_err(|error| NodeError::Threads(error.to_string()))?;
-    if !env.is_simulated() {
-        directory_lock::wait_for_control_port(&config.node).await;
-    }
     QuicNetwork::start_on(options, env.clone(), runtimes).await.map_err(NodeError::Network)
-}
-
-fn read_pem_file(path: &Path) -> Result<Vec<u8>, NodeError> {
-    // A relative path depends on the working directory, so the error shows the absolute one.
-    let read_error = |error| {
-        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        NodeError::Identity(format!("failed to read {}: {error}", path.display()))
-    };
-    std::fs::read(path).map_err(read_error)
 }
 
 async fn open_listeners(
     config: &Config,
-    certificates: &CertificateSource,
+    certificates: Option<&tls::Pem>,
     gateway: &Gateway,
     health: &Arc<NodeHealth>,
     phases: &PhaseTracker,
     env: &Env,
 ) -> Result<Vec<SocketAddr>, NodeError> {
-    let certificates = gateway::Certificates::new(config, certificates.supplied.clone());
+    let certificates = gateway::Certificates::new(config, certificates.cloned());
     let mut opened = Vec::new();
     let mut kafka_addresses = Vec::new();
     let mut announced = Vec::new();
@@ -643,8 +608,7 @@ async fn open_listeners(
         let protocol = listener.protocol();
         #[cfg(any(feature = "kafka", feature = "rocketmq"))]
         let index = config.listeners.0[..opened.len()].iter().filter(|other| other.protocol() == protocol).count();
-        let listen_error =
-            |reason: String| NodeError::Listen { what: format!("listener {}", listener.bind), why: reason };
+        let listen_error = |reason: String| NodeError::listen(listener.bind, &reason);
         let convert_error = |error| match error {
             ListenError::Tls(error) => NodeError::Identity(error.to_string()),
             error => listen_error(error.to_string()),
@@ -678,7 +642,7 @@ async fn open_listeners(
             }
             #[cfg(feature = "amqp")]
             Protocol::Amqp => gateway.listen_amqp(listener, &certificates).await.map_err(convert_error)?,
-            _ => return Err(listen_error(missing_gateway(protocol))),
+            _ => return Err(listen_error(preflight::missing_gateway(protocol))),
         };
         opened.push(address);
 
@@ -696,13 +660,6 @@ async fn open_listeners(
 
     health.controller.replica_health().set_kafka_addresses(config.node.id, kafka_addresses);
     Ok(opened)
-}
-
-fn missing_gateway(protocol: Protocol) -> String {
-    let feature = if protocol == Protocol::RocketmqGrpc { Protocol::Rocketmq } else { protocol }.kind_name();
-    format!(
-        "this build has no {feature} gateway; enable the Cargo feature `{feature}` of highwater, or remove the listener"
-    )
 }
 
 /// Returns the addresses advertised to other nodes and clients.

@@ -164,8 +164,7 @@ async fn compact(
     settings: &CompactionSettings,
     now_ms: Option<u64>,
 ) -> bool {
-    let allows_gaps =
-        async { controller.ensure_feature_level(limits::BATCH_GAPS_SINCE, FEATURE_LEVEL_TIMEOUT).await.is_ok() };
+    let allows_gaps = async { controller.has_feature_level(limits::BATCH_GAPS_SINCE, FEATURE_LEVEL_TIMEOUT).await };
     let destination = match controller.with_metadata(|metadata| metadata.tiering_of(handle.partition().topic)) {
         Some(_) => Destination::Bucket,
         None => Destination::Log,

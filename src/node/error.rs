@@ -72,6 +72,10 @@ impl NodeError {
         Self::Threads(CauseTag::ClientShutdown.attach(error.to_string()))
     }
 
+    pub(crate) fn listen(address: std::net::SocketAddr, reason: &dyn std::fmt::Display) -> Self {
+        Self::Listen { what: format!("listener {address}"), why: reason.to_string() }
+    }
+
     /// Creates the error for an `[archive]` section that cannot be used. The released enum can get no variant for it.
     pub(crate) fn archive(reason: String) -> Self {
         Self::Listen { what: ARCHIVE.into(), why: reason }

@@ -7,7 +7,7 @@
 //! **May use:** `highwater-raft`, and every crate of `src/` except the command line.
 //!
 //! ```text
-//!  start:  disk → log → network → Raft host → peers → controller, groups, partitions → gateways
+//!  start:  checks → disk → log → network → Raft host → peers → controller, groups, partitions → gateways
 //!          → find the cluster → open the controller's replica → register → host the replicas in the metadata
 //!  stop:   shut down its clients → stop accepting → transfer leaderships → finish in-flight requests → close Raft
 //!          → seal log → stop threads
@@ -35,9 +35,12 @@ mod log_filter;
 mod monitoring;
 mod no_network;
 mod node_client;
+#[doc(hidden)]
+pub mod preflight;
 mod queues;
 mod recovery;
 mod released;
+mod reload;
 mod replicas;
 mod restart_backoff;
 mod retention;
@@ -49,6 +52,7 @@ mod sweep;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 pub use builder::Builder;
 #[cfg(any(test, feature = "testing"))]
@@ -62,6 +66,7 @@ pub(crate) use recovery::entries_service::{EntriesPage, EntriesRequest, PageEntr
 
 use failure::FirstFailure;
 use highwater_broker::{
+    Broker,
     config::Config,
     consumer_group::Groups,
     controller::Controller,
@@ -99,6 +104,7 @@ struct NodeState {
     manager: ReplicaManager,
     peer_client: Arc<dyn PeerClient>,
     gateway: Gateway,
+    broker: Broker,
     router: Router,
     /// The broker holds this client only weakly.
     _node_client: Arc<dyn highwater_broker::operations::NodeClient>,

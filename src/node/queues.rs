@@ -10,7 +10,7 @@ use highwater_broker::{
     controller::{Controller, machine::Settings},
     partition::{Role, Watermarks},
 };
-use highwater_protocol::{clock, limits, types::TopicPartition};
+use highwater_protocol::{clock, types::TopicPartition};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
@@ -21,8 +21,6 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
 /// maximum while nothing changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 const RESYNC_INTERVAL_MAX: Duration = Duration::from_secs(80);
-/// The timeout of an attempt to raise the cluster's feature level.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a leader was last sent.
 struct Sent {
@@ -37,6 +35,7 @@ struct Sent {
 pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
     let mut metadata = controller.watch_metadata_version();
     let mut leaders = controller.leaders().subscribe();
+    let mut level = controller.watch_feature_level();
     let mut sent = BTreeMap::<TopicPartition, Sent>::new();
     loop {
         tokio::time::sleep(controller.leaders().coalescing_delay(DEBOUNCE_DELAY)).await;
@@ -64,22 +63,10 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
         }
         drop(hosted);
 
-        // Queues from an older release get the current rules once all nodes are upgraded. Until then this fails at once.
-        if feature_level < limits::QUEUE_UPGRADE_SINCE
-            && snapshot.topics.values().any(|topic| topic.settings.queue_count() > 0)
-            && controller.ensure_feature_level(limits::QUEUE_UPGRADE_SINCE, FEATURE_LEVEL_TIMEOUT).await.is_ok()
-        {
-            continue;
-        }
-
-        // A raise needs every node, and a queue that a protocol creates before it would hold records back for good.
-        if (limits::QUEUE_UPGRADE_SINCE..limits::QUEUE_HOLD_SINCE).contains(&feature_level) {
-            let _ = controller.ensure_feature_level(limits::QUEUE_HOLD_SINCE, FEATURE_LEVEL_TIMEOUT).await;
-        }
-
         tokio::select! {
             biased;
             result = metadata.changed() => if result.is_err() { return },
+            result = level.changed() => if result.is_err() { return },
             result = leaders.changed() => if result.is_err() { return },
             () = tokio::time::sleep(RESYNC_INTERVAL) => {}
         }

@@ -4,7 +4,7 @@
 use super::{
     FirstFailure, NodeError, queues,
     replicas::{FailedReplica, ReplicaManager},
-    retention,
+    retention, upgrade,
 };
 use crate::{
     cluster::{
@@ -120,6 +120,13 @@ impl Startup {
 
         let startup = self.clone();
         self.spawn_critical("address book", async move { startup.failure.report(address_book::run(&startup).await) });
+
+        let startup = self.clone();
+        self.spawn_critical("upgrade monitor", async move {
+            if let Err(error) = upgrade::run(&startup).await {
+                startup.failure.report(error);
+            }
+        });
 
         let env = self.env.clone();
         let failure = self.failure.clone();
@@ -245,6 +252,7 @@ impl Startup {
     /// Joins the cluster and serves; ends only with an error.
     async fn serve(&self, raft: &Group, registration: RegisterNode) -> Result<(), NodeError> {
         if let Some(founding) = self.discovery.founding_record_if_not_joined() {
+            upgrade::set_baseline(&self.directory, &self.controller, highwater_protocol::limits::FEATURE_LEVEL).await?;
             self.bootstrap(&founding).await?;
         }
         if !self.discovery.has_joined() {

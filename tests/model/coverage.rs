@@ -36,6 +36,7 @@ const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Http, "GET /mirrors, PUT /mirrors/{mirror}, PATCH /mirrors/{mirror}, DELETE /mirrors/{mirror}", MIRRORS),
     (Http, "POST /mirrors/{mirror}/pause, POST /mirrors/{mirror}/resume", MIRRORS),
     (Http, "POST /mirrors/{mirror}/promote, POST /mirrors/{mirror}/resync", MIRRORS),
+    (Native, "FinalizeUpgrade", UNMODELLED),
     (Native, "DescribeArchive, RestoreCluster", ARCHIVE),
     (Native, "OpenReplyDestination, ReceiveReplies, SendReply, CloseReplyDestination", REPLIES),
     (Native, "RegisterMember, ReadGroup, ConfigureGroup, CommitUnfenced", FOR_GATEWAYS),

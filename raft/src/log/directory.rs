@@ -212,6 +212,21 @@ impl Directory {
         self.inner.core.context.sharing.is_allowed.store(true, Relaxed);
     }
 
+    /// Returns the directory's format version. A release that does not know it rejects the directory, and leaves it
+    /// unchanged.
+    pub fn version(&self) -> u16 {
+        self.inner.core.context.format_version.load(Relaxed)
+    }
+
+    /// Raises the [version](Self::version), because older releases could not apply the directory's entries. Has no
+    /// effect while the disk is full.
+    pub async fn raise_version(&self, version: u16) {
+        let (done, attempted) = oneshot::channel();
+        self.submit_job(RecyclerJob::RaiseVersion(version));
+        self.submit_job(RecyclerJob::Barrier(done));
+        let _ = attempted.await;
+    }
+
     /// Returns the bytes on disk of the former WAL files that segments refer to. After a start the figure grows until
     /// all of them are measured.
     pub fn shared_file_bytes(&self) -> u64 {

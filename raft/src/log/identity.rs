@@ -21,6 +21,9 @@ pub(super) const FIRST_VERSION: u16 = 1;
 pub(super) const VERSION_WITH_SHARED_FILES: u16 = 2;
 /// Version of such a directory in which each segment has a [reference table](super::reference_table).
 pub(super) const VERSION_WITH_REFERENCE_TABLES: u16 = 3;
+/// Highest version of a data directory that this release opens. A version may also stand for the content of entries;
+/// see [`Directory::raise_version`](super::Directory::raise_version).
+pub const DIRECTORY_VERSION: u16 = 3;
 
 /// Reads the id and the version; `None` if there is no such file.
 pub(super) async fn read(disk: &dyn Disk) -> Result<Option<(DirectoryId, u16)>, OpenError> {
@@ -43,8 +46,8 @@ pub(super) fn decode(bytes: &Bytes) -> Result<(DirectoryId, u16), OpenError> {
     if reader.get_u32_le() != crc32c::crc32c(&bytes[..18]) || magic != MAGIC {
         return Err(damaged("checksum mismatch"));
     }
-    if !(FIRST_VERSION..=VERSION_WITH_REFERENCE_TABLES).contains(&version) {
-        return Err(OpenError::Version { file: PATH.into(), found: version, known: VERSION_WITH_REFERENCE_TABLES });
+    if !(FIRST_VERSION..=DIRECTORY_VERSION).contains(&version) {
+        return Err(OpenError::Version { file: PATH.into(), found: version, known: DIRECTORY_VERSION });
     }
     Ok((DirectoryId(id), version))
 }

@@ -39,6 +39,8 @@ pub(super) enum RecyclerJob {
     ReplaceWal,
     /// Writes the file `directory` again.
     RestoreIdentity,
+    /// Raises the version in the file `directory` to this one.
+    RaiseVersion(u16),
     /// Signals when all earlier jobs are done.
     Barrier(oneshot::Sender<()>),
 }

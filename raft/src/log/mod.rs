@@ -86,6 +86,7 @@ pub use error::{CreateError, OpenError, ReadError};
 pub(crate) use gauges::SLOW_SYNC;
 pub use gauges::Stats;
 pub use group::Group;
+pub use identity::DIRECTORY_VERSION;
 pub use scrub::ScrubPosition;
 pub use segment_cursor::Pacer;
 

@@ -35,8 +35,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
+
+/// Longest wait of a start for the files of earlier starts to be retired. The recycler continues in the background.
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opened data directory with its faulty groups and metadata.
 pub(super) struct OpenedDirectory {
@@ -47,14 +51,16 @@ pub(super) struct OpenedDirectory {
 
 pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Result<OpenedDirectory, OpenError> {
     let disk: Arc<dyn Disk> = Arc::new(FdRetryDisk(disk));
-    disk.create_directory(wal_files::WAL_DIR).await?;
-    disk.create_directory(GROUPS_DIR).await?;
-    disk.sync_directory("").await?;
-
+    // This comes first, so that the directory of a later release stays unchanged.
     let stored_id = match identity::read(&*disk).await {
         Err(OpenError::Damaged { .. }) if wal_files::read_newest_file_marker(&*disk).await?.is_some() => None,
         other => other?,
     };
+
+    disk.create_directory(wal_files::WAL_DIR).await?;
+    disk.create_directory(GROUPS_DIR).await?;
+    disk.sync_directory("").await?;
+
     let existing_id = match stored_id {
         Some(stored) => Some(stored),
         None => recover_identity(&*disk).await?,
@@ -101,7 +107,22 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
         let work = move || async move { verify::verify_segment(&context, &shared, range, Cause::Suspicion).await };
         drop(core.readers.run(ReadPurpose::Scrub, work));
     }
+    retire_files_of_short_runs(&context).await;
     Ok(OpenedDirectory { core, faulty, metadata })
+}
+
+/// Each start adds a WAL file. If earlier processes ended before they could retire theirs, this one may too, so it
+/// retires them first.
+async fn retire_files_of_short_runs(context: &DirectoryContext) {
+    let mut files = context.files.end_positions();
+    files.pop();
+    files.retain(|(_, end)| *end < context.options.wal_file_bytes / 2);
+    let Some((newest, _)) = files.last().filter(|_| files.len() > context.options.wal_files_max) else { return };
+
+    let (done, retired) = oneshot::channel();
+    context.submit_job(RecyclerJob::Retire(*newest));
+    context.submit_job(RecyclerJob::Barrier(done));
+    let _ = tokio::time::timeout(RETIRE_TIMEOUT, retired).await;
 }
 
 /// Finds the id and version of a directory without a valid identity file. Returns `None` after an interrupted first
@@ -165,7 +186,9 @@ async fn create_first_wal_file(
         context.files.insert(sequence, file, end);
     }
     let sequence = recovered.next_sequence;
-    if context.spares.count() == 0 && !context.is_short_of_space() {
+    // Files without a first frame must stay until a later one has it. Starts that keep failing there leave small ones.
+    let unused_files = recovered.obsolete_files.iter().filter(|file| **file > recovered.tail_file).count();
+    if context.spares.count() == 0 && !context.is_short_of_space() && unused_files < context.options.wal_files_max {
         wal_files::create_spare(&*context.disk, &context.spares, sequence, context.options.wal_file_bytes).await?;
     }
     let file = create_file(context, sequence, &mut recovered.replay.metadata).await?;
@@ -197,6 +220,11 @@ async fn create_first_wal_file(
     let (old_locations, records) = recovered.take_tail_as_records();
     let positions = wal.write_first_frame(&records).await?;
     recovered.update_entry_locations(&old_locations, tail_file, sequence, &positions);
+
+    // The previous start wrote only the frame that has now been copied. This one may fail as early.
+    if let Some(position) = recovered.obsolete_files.iter().position(|file| *file == tail_file) {
+        context.disk.remove(&wal_files::path(recovered.obsolete_files.remove(position))).await?;
+    }
     Ok((wal, recovered, jobs_rx))
 }
 

@@ -193,8 +193,25 @@ impl WalRecycler {
             RecyclerJob::RestoreIdentity => {
                 identity::store(&*context.disk, context.id, context.format_version.load(Relaxed)).await
             }
+            RecyclerJob::RaiseVersion(version) => self.raise_version(*version).await,
             RecyclerJob::Reclaim | RecyclerJob::Barrier(_) => Ok(()),
         }
+    }
+
+    async fn raise_version(&self, version: u16) -> io::Result<()> {
+        let context = &self.context;
+        // The reserve is for deletions.
+        if context.is_short_of_space() {
+            return Ok(());
+        }
+        if version >= identity::VERSION_WITH_REFERENCE_TABLES {
+            context.upgrade_format().await?;
+        }
+        if context.format_version.load(Relaxed) < version {
+            identity::store(&*context.disk, context.id, version).await?;
+            context.format_version.store(version, Relaxed);
+        }
+        Ok(())
     }
 
     /// Makes the WAL continue in a new file, and has all others retired.

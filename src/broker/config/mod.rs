@@ -2,7 +2,7 @@
 //!
 //! ```toml
 //! [cluster]      # the same on all nodes: name, seeds
-//! [raft]         # the same on all nodes: timings
+//! [raft]         # timings of failure detection and elections
 //! [node]         # this node: id, data directory, where its peers reach it
 //! [[listener]]   # where clients reach it
 //! [tls] [oauth] [log] [pools] [topics] [retention] [archive] [groups]
@@ -195,19 +195,17 @@ pub struct Pools {
     pub connections: u32,
 }
 
-/// `[raft]`: timings of failure detection and elections. They must be the same on all nodes, because a leader's lease
-/// relies on how long the other nodes wait before they elect; so they are part of [`Config::digest`].
+/// `[raft]`: timings of failure detection and elections. They may differ between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Raft {
-    /// Interval between heartbeats of two nodes, in milliseconds.
+    /// Interval between the heartbeats of an active partition's leader, in milliseconds.
     pub heartbeat_ms: u64,
     /// Time without heartbeats after which a node is suspected to be dead, in milliseconds.
     pub suspicion_ms: u64,
-    /// Shortest election timeout, in milliseconds.
+    /// Longest delay between a voter's election attempts, in milliseconds.
     pub election_ms_min: u64,
-    /// Longest election timeout, in milliseconds. It is also the leader's lease, during which no other leader is
-    /// elected.
+    /// The leader's lease, in milliseconds: a voter elects no other leader for this long after its last contact.
     pub election_ms_max: u64,
     /// Stagger of elections, in milliseconds: each voter becomes a candidate this much later than the voter ranked
     /// before it.
@@ -456,21 +454,20 @@ impl Config {
         )
     }
 
-    /// Returns a hash of the sections that must be the same on all nodes: `[cluster]` in the upper 32 bits, `[raft]` in
-    /// the lower 32.
+    /// Returns a hash of the sections that nodes compare: `[cluster]` in the upper 32 bits, `[raft]` in the lower 32.
     pub fn digest(&self) -> u64 {
         (self.cluster.digest() & !RAFT_DIGEST_MASK) | (self.raft.digest() & RAFT_DIGEST_MASK)
     }
 
-    /// Whether two nodes differ in `[raft]`, by their [digests](Self::digest).
+    /// Whether two nodes differ in `[cluster]`, by their [digests](Self::digest).
     #[doc(hidden)]
-    pub fn raft_section_differs(left: u64, right: u64) -> bool {
-        (left ^ right) & RAFT_DIGEST_MASK != 0
+    pub fn cluster_section_differs(left: u64, right: u64) -> bool {
+        (left ^ right) & !RAFT_DIGEST_MASK != 0
     }
 
     /// Names the sections in which two nodes differ, by their [digests](Self::digest); `None` when they agree.
     pub fn sections_that_differ(left: u64, right: u64) -> Option<&'static str> {
-        match ((left ^ right) & !RAFT_DIGEST_MASK != 0, Self::raft_section_differs(left, right)) {
+        match (Self::cluster_section_differs(left, right), (left ^ right) & RAFT_DIGEST_MASK != 0) {
             (false, false) => None,
             (true, false) => Some("[cluster]"),
             (false, true) => Some("[raft]"),

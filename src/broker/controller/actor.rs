@@ -86,7 +86,7 @@ impl ControllerLogic {
             }
             Some(rejection) => slot.respond(Err(ExecuteError::Rejected(rejection_to_api_error(&rejection)))),
             None => {
-                let raise = latest.feature_level_command_for(&command, level_of);
+                let raise = latest.feature_level_command_for(&command);
                 self.record_deletion(machine, &command);
                 if status.ready {
                     self.projected.get_or_insert_with(|| machine.clone());
@@ -191,10 +191,10 @@ impl ReplicaLogic for ControllerLogic {
 
     fn publish(&mut self, machine: &ControllerMachine, _: &RaftStatus) {
         // The assertion fails a replica of too old a release before its state is used: it would reject commands that
-        // others apply.
+        // others apply. The node stops when it sees the level.
         let level = machine.feature_level();
-        assert!(level <= limits::FEATURE_LEVEL, "unsupported cluster feature level {level}: upgrade this node");
         self.state.publish_feature_level(level);
+        assert!(level <= limits::FEATURE_LEVEL, "unsupported cluster feature level {level}: upgrade this node");
         self.state.publish_metadata(machine.metadata());
     }
 

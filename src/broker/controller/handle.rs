@@ -57,6 +57,8 @@ pub(super) struct ControllerView {
     /// The topics that are too far over a quota to take dead letters.
     overfull_topics: ArcSwap<BTreeSet<TopicId>>,
     feature_level: AtomicU32,
+    feature_level_raised: watch::Sender<()>,
+    baseline_level: AtomicU32,
     address: ActorAddress<Request>,
     leaders: Leaders,
     pub(super) replica_health: ReplicaHealth,
@@ -67,7 +69,9 @@ pub(super) struct ControllerView {
 impl ControllerView {
     /// Records the cluster's committed feature level; a level lower than the known one is ignored.
     pub(super) fn publish_feature_level(&self, level: u32) {
-        self.feature_level.fetch_max(level, Relaxed);
+        if self.feature_level.fetch_max(level, Relaxed) < level {
+            self.feature_level_raised.send_replace(());
+        }
     }
 
     pub(super) fn publish_metadata(&self, metadata: Arc<Metadata>) {
@@ -94,6 +98,8 @@ impl Controller {
             has_stale_security: AtomicBool::new(false),
             overfull_topics: Default::default(),
             feature_level: AtomicU32::new(0),
+            feature_level_raised: watch::Sender::new(()),
+            baseline_level: AtomicU32::new(limits::FEATURE_LEVEL),
             address: ActorAddress::default(),
             leaders,
             replica_health: ReplicaHealth::default(),
@@ -166,8 +172,36 @@ impl Controller {
         self.0.feature_level.load(Relaxed)
     }
 
+    /// Subscribes to changes of [`Controller::feature_level`].
+    pub fn watch_feature_level(&self) -> watch::Receiver<()> {
+        self.0.feature_level_raised.subscribe()
+    }
+
+    /// Returns the feature level to which the cluster may rise by itself, because that prevents no rollback.
+    pub fn baseline_level(&self) -> u32 {
+        self.0.baseline_level.load(Relaxed)
+    }
+
+    /// Sets [`Controller::baseline_level`].
+    pub fn set_baseline_level(&self, level: u32) {
+        self.0.baseline_level.store(level, Relaxed);
+    }
+
+    /// Returns the highest feature level whose use prevents no rollback that is still possible.
+    pub fn finalized_level(&self) -> u32 {
+        self.feature_level().max(self.baseline_level())
+    }
+
+    /// Whether the features of `level` are available without finalizing an upgrade. This is the check for background
+    /// work, and for requests that the previous release serves too.
+    pub async fn has_feature_level(&self, level: u32, timeout: Duration) -> bool {
+        level <= self.finalized_level() && self.ensure_feature_level(level, timeout).await.is_ok()
+    }
+
     /// Raises the cluster's feature level to `level` if it is lower. A raise is rejected unless all nodes have reported
     /// that they know `level`; if no raise is needed, their reports do not matter.
+    ///
+    /// A raise prevents a rollback, so call this only for a request that cannot be served without `level`.
     pub async fn ensure_feature_level(&self, level: u32, timeout: Duration) -> Result<(), Refused> {
         if self.feature_level() >= level {
             return Ok(());

@@ -26,7 +26,7 @@ use crate::{
 use highwater_protocol::{
     api::{
         HealthReport, NodeState, OutOfSyncReason, OutOfSyncReplica, Problem, ProblemCause, RaftGroupHealth,
-        RaftGroupState, StopVerdict,
+        RaftGroupState, StopVerdict, UpgradeStatus,
     },
     construct,
     types::{NodeId, TopicName, TopicPartition, VERSION},
@@ -152,6 +152,10 @@ impl ClusterHealth {
             storage: if topic.is_none() { self.storage() } else { Vec::new() },
             problems: if topic.is_none() { self.problems() } else { Vec::new() },
             catch_up_throttle: Some(self.metadata.catch_up_throttle()),
+            upgrade: self
+                .controller
+                .has_caught_up(&self.metadata)
+                .then(|| UpgradeStatus::at(self.controller.finalized_level())),
         })
     }
 

@@ -166,16 +166,17 @@ impl Broker {
     }
 
     /// Stores what a Kafka client has requested for its consumer group, unless the group behaves so anyway. Fails until
-    /// all nodes are upgraded.
+    /// the upgrade from 0.1.1 is finalized.
     pub async fn set_kafka_options(&self, group: GroupName, options: classic::KafkaOptions) -> Result<(), Refused> {
         self.check(Operation::Read, (&group).into())?;
         let is_kept_long_enough = self.config.groups.retention_ms.0.is_none_or(|ms| ms >= options.retention_ms);
         if options.id.is_none() && is_kept_long_enough {
             return Ok(());
         }
-        self.controller
-            .ensure_feature_level(classic::KafkaOptions::FEATURE_LEVEL, FEATURE_LEVEL_UPGRADE_TIMEOUT)
-            .await?;
+        if !self.controller.has_feature_level(classic::KafkaOptions::FEATURE_LEVEL, FEATURE_LEVEL_UPGRADE_TIMEOUT).await
+        {
+            return Err(Refused::new(api::Code::Unsupported, "the cluster's upgrade is not finalized"));
+        }
         self.groups.set_kafka_options(group, options).await
     }
 

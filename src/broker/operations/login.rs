@@ -17,6 +17,16 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 const IGNORED_LOGIN_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Broker {
+    /// Has the node's certificates and credential files read again, in the background. Each reader logs its result.
+    pub fn reload_credentials(&self) {
+        self.logins.reload();
+    }
+
+    /// Subscribes to the calls of [`reload_credentials`](Self::reload_credentials).
+    pub fn watch_reloads(&self) -> tokio::sync::watch::Receiver<()> {
+        self.logins.reloads.subscribe()
+    }
+
     /// Returns the node's authenticator.
     pub fn authenticator(&self) -> Authenticator {
         let controller = self.controller.clone();

@@ -41,6 +41,7 @@ mod storage;
 mod storage_quotas;
 mod topics;
 mod transactions;
+mod upgrade;
 
 pub use crate::consumer_group::{CommittedOffset, GroupOffsets, classic, kafka};
 #[cfg(feature = "kafka")]
@@ -419,6 +420,7 @@ impl Broker {
             Message::SafeToStop(request) => self.safe_to_stop(request.node)?.into(),
             Message::DescribeStorage(_) => self.describe_storage().into(),
             Message::StartScrub(start) => self.start_scrub(&start).into(),
+            Message::FinalizeUpgrade(_) => self.finalize_upgrade().await?.into(),
             Message::SetThrottle(set) => self.set_throttle(set).await?.into(),
             Message::PlanChange(plan) => self.plan_change(plan).await?.into(),
             Message::ApplyChange(apply) => self.apply_change(apply).await?.into(),

@@ -44,9 +44,8 @@ impl Broker {
         let after = before.with_changes(&request.changes).map_err(|rejection| rejection_to_api_error(&rejection))?;
         self.check_no_lockout(&before, &after)?;
         self.check_all_nodes_can_enforce(&before, &after)?;
-        // The newest level narrows the rights on copies, so it is raised first if all nodes support it.
         if !request.changes.is_empty()
-            && self.controller.ensure_feature_level(limits::COPY_SOURCES_SINCE, COMMAND_TIMEOUT).await.is_err()
+            && !self.controller.has_feature_level(limits::STORAGE_QUOTAS_SINCE, COMMAND_TIMEOUT).await
         {
             // No quota of storage exists yet that could be removed.
             request

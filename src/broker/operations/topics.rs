@@ -294,7 +294,7 @@ impl Broker {
         let name = create.name.clone();
         if self.caller().login.is_some() {
             // Without this level, the topic has no creator.
-            let _ = self.controller.ensure_feature_level(limits::STORAGE_QUOTAS_SINCE, COMMAND_TIMEOUT).await;
+            self.controller.has_feature_level(limits::STORAGE_QUOTAS_SINCE, COMMAND_TIMEOUT).await;
         }
         let created =
             to_topic_created(self.execute_command(Command::CreateTopic(self.creation_command(create)?)).await?)?;

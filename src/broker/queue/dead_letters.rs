@@ -112,8 +112,8 @@ pub(super) async fn create_topic(
     protocol: QueueProtocol,
     env: &Env,
 ) -> Result<(), ExecuteError> {
-    // This fails during an upgrade, and the topic then gets the settings of the earlier release.
-    let is_upgraded = controller.ensure_feature_level(limits::COPY_SOURCES_SINCE, CREATE_TIMEOUT).await.is_ok();
+    // Until an upgrade is finalized, the topic gets the settings of the earlier release.
+    let is_upgraded = controller.has_feature_level(limits::COPY_SOURCES_SINCE, CREATE_TIMEOUT).await;
     let mut settings = topic_settings(protocol, controller.feature_level());
     settings.extend(is_upgraded.then(|| Setting::CopyOf(source_name).entry()));
     let create = CreateTopic {

@@ -8,6 +8,7 @@ mod progress;
 mod scrub;
 mod status;
 pub(super) mod storage;
+mod upgrade;
 
 use super::CommandContext;
 use change::ChangeOptions;
@@ -67,6 +68,9 @@ pub(super) enum Command {
     /// Verify all stored data now, and repair damage from other replicas; exits with 1 if damage remains or a node did
     /// not finish
     Scrub(scrub::Args),
+    /// Enable the features and formats of the release that all nodes now run; the upgrade can then no longer be rolled
+    /// back
+    FinalizeUpgrade,
     /// Print all topics with their settings and work queues as TOML
     Export,
     /// Show how the cluster differs from a file in the format of `cluster export`, then create and change topics to
@@ -78,6 +82,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
     let (change, options) = match command {
         Command::Status => return status::run(context).await,
         Command::SafeToStop { node } => return health::safe_to_stop(context, NodeId(node)).await,
+        Command::FinalizeUpgrade => return upgrade::finalize(context).await,
         Command::Export => return export::export(&context).await,
         Command::Apply(args) => return export::apply(&context, args).await,
         Command::Moves(args) => return moves::run(context, args).await,

@@ -5,6 +5,7 @@ use super::{
     health::{self, RaftGroupRow},
     moves::MoveRow,
     storage::{self, DamageRow, StorageRow},
+    upgrade::UpgradeRow,
 };
 use crate::{
     CommandContext, error_with_advice,
@@ -135,6 +136,8 @@ struct ClusterSummary {
     storage: Vec<StorageRow>,
     moves: Vec<MoveRow>,
     mirror_problems: Vec<String>,
+    /// Absent if the responding node is older than 0.1.4, or is still starting.
+    upgrade: Option<UpgradeRow>,
     problems: Vec<health::ProblemRow>,
     /// They do not count against `healthy`: a cluster of one node is healthy too.
     warnings: Vec<WarningRow>,
@@ -204,8 +207,10 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
     let under_replicated = unhealthy.iter().filter(|group| group.topic.is_some() && !group.out_of_sync.is_empty());
     let storage_reports = report.as_ref().map_or(&[][..], |report| &report.storage);
     let risks = report.iter().flat_map(|report| &report.risks);
+    let upgrade = report.as_ref().and_then(|report| report.upgrade.as_ref());
 
     let status = ClusterSummary {
+        upgrade: upgrade.map(Into::into),
         healthy: response.leaderless + response.offline == 0
             && response.replicas.is_empty()
             && report.as_ref().is_none_or(HealthReport::is_healthy)
@@ -258,6 +263,7 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         text += &MoveRow::table(&status.moves);
         text += &report.as_ref().map(storage::describe_nodes).unwrap_or_default();
         text.extend(status.mirror_problems.iter().map(|problem| format!("\n\n{problem}")));
+        text.extend(upgrade.map(|upgrade| format!("\n\n{upgrade}")));
         text
     })?;
 

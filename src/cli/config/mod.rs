@@ -103,11 +103,9 @@ fn find_conflicts(config: &Config, earlier: &[(PathBuf, Config)]) -> Vec<String>
         let is_seed = |config: &Config| config.cluster.seeds.iter().any(|seed| seed.id == config.node.id);
         let seeds = if is_seed(config) && is_seed(other) { &other.cluster.seeds } else { &config.cluster.seeds };
         let other_cluster = Cluster { seeds: seeds.clone(), ..other.cluster.clone() };
-        let sections = [("cluster", other_cluster != config.cluster), ("raft", other.raft != config.raft)];
-        let differing = sections.iter().filter(|(_, differs)| *differs);
-        conflicts.extend(
-            differing.map(|(name, _)| format!("[{name}] differs from {file}; it must be the same on all nodes")),
-        );
+        if other_cluster != config.cluster {
+            conflicts.push(format!("[cluster] differs from {file}; it must be the same on all nodes"));
+        }
 
         for name in kafka_listener_names(config).symmetric_difference(&kafka_listener_names(other)) {
             conflicts.push(format!(
@@ -236,18 +234,6 @@ pub(super) fn dev_node(config: &Config) -> ClusterNode {
     }
 }
 
-/// Returns all addresses that a node listens on: UDP, then TCP.
-pub(super) fn listen_addresses(config: &Config) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
-    let bind_addresses = |tcp: bool| {
-        let listeners = config.listeners.0.iter().filter(move |one| one.protocol().uses_udp() != tcp);
-        listeners.map(|listener| listener.bind)
-    };
-    (
-        bind_addresses(false).chain([config.node.peer_bind, config.node.control_bind]).collect(),
-        bind_addresses(true).collect(),
-    )
-}
-
 /// Renders the config file of a `dev` node; paths are relative to the data directory of `dev`.
 pub(super) fn render_dev_config(config: &Config) -> String {
     format!("# Written by `highwater dev`. Every key is explained in config/highwater.toml.\n{}", config.to_toml())
@@ -303,7 +289,6 @@ mod tests {
         insta::assert_snapshot!(find_conflicts(&duplicate, &earlier).join("\n"), @r"
         node id 1 is also used by one.toml; give each node a unique id
         [cluster] differs from one.toml; it must be the same on all nodes
-        [raft] differs from one.toml; it must be the same on all nodes
         ");
         duplicate.cluster.name = "another".into();
         assert_eq!(find_conflicts(&duplicate, &earlier), Vec::<String>::new());

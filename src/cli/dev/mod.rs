@@ -21,11 +21,11 @@ use exposure::Exposure;
 use gateways::GatewayPorts;
 use highwater_broker::config::{Config, Variables};
 use highwater_client::locator::{DevProfile, Environment};
+use highwater_node::preflight::{PortError, check_ports};
 use highwater_protocol::{clock, limits};
 use rustix::process::{Pid, Signal};
 use std::{
     io::ErrorKind,
-    net::{TcpListener, UdpSocket},
     os::unix::{
         fs::OpenOptionsExt as _,
         process::{CommandExt, ExitStatusExt as _},
@@ -320,21 +320,11 @@ fn is_node_process(pid: u32, node: &ClusterNode) -> bool {
 
 /// Checks that all ports of the nodes are free.
 fn check_ports_free(configs: &[Config], advice: &str) -> anyhow::Result<()> {
-    for config in configs {
-        let (udp, tcp) = super::config::listen_addresses(config);
-        let udp = udp.into_iter().map(|address| (address, "UDP", UdpSocket::bind(address).err()));
-        let tcp = tcp.into_iter().map(|address| (address, "TCP", TcpListener::bind(address).err()));
-        for (address, protocol, bind_error) in udp.chain(tcp) {
-            match bind_error {
-                Some(error) if error.kind() == ErrorKind::AddrInUse => {
-                    bail!("{address} ({protocol}) is in use: is another cluster running? ({advice})")
-                }
-                Some(error) => bail!("failed to listen on {address} ({protocol}): {error} ({advice})"),
-                None => {}
-            }
-        }
+    let Err(PortError { address, transport, error }) = configs.iter().try_for_each(check_ports) else { return Ok(()) };
+    if error.kind() == ErrorKind::AddrInUse {
+        bail!("{address} ({transport}) is in use: is another cluster running? ({advice})");
     }
-    Ok(())
+    bail!("failed to listen on {address} ({transport}): {error} ({advice})")
 }
 
 fn spawn_node(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
@@ -526,6 +516,7 @@ Press Ctrl-C to stop; the data is kept in {}.",
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::net::{TcpListener, UdpSocket};
     use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
     fn dev_args(dir: &Path, port: Option<u16>) -> Args {

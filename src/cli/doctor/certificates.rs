@@ -2,13 +2,11 @@
 
 use super::{Check, Finding, Status};
 use crate::time::format_duration;
-use anyhow::Context as _;
-use highwater_broker::config::{Config, Listener, Tls, TlsMode};
-use highwater_protocol::tls::{Certificate, Identity, Revoked, Roots, TlsError};
-use highwater_raft::{
-    env::Env,
-    transport::tls::{Credentials, NodeIdentity},
-};
+use highwater_broker::config::{Config, Listener, TlsMode};
+use highwater_gateway::Certificates;
+use highwater_node::preflight::{self, FileError};
+use highwater_protocol::tls::{Certificate, Revoked};
+use highwater_raft::{env::Env, transport::tls::Credentials};
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
 const DAY_S: u64 = 24 * 3_600;
@@ -17,32 +15,12 @@ const VALID_DAYS_MIN: u64 = 30;
 
 /// Loads the `[tls]` files, and verifies the node's certificate as its peers would.
 pub(super) fn load_credentials(config: &Config, env: &Env) -> anyhow::Result<Credentials> {
-    // These errors name their files.
-    Identity::read(&config.tls.certificate, &config.tls.key)?;
-    Roots::read(&config.tls.ca)?;
+    let identity = preflight::peer_identity(config, None)?;
     config.tls.revoked.as_deref().map(Revoked::read).transpose()?;
-
-    let read = |path: &Path| {
-        std::fs::read(path)
-            .map(|text| highwater_protocol::tls::pem::plain(&text))
-            .with_context(|| format!("failed to read {}", path.display()))
-    };
-    let revoked = config.tls.revoked.as_deref().map(read).transpose()?.unwrap_or_default();
-    let identity = NodeIdentity {
-        cluster_name: config.cluster.name.clone(),
-        node: config.node.id.into(),
-        ca_pem: [read(&config.tls.ca)?, revoked].join(&b'\n'),
-        cert_pem: read(&config.tls.certificate)?,
-        key_pem: read(&config.tls.key)?,
-    };
-    let Tls { ca, certificate, .. } = &config.tls;
     let has_peers = config.cluster.seeds.iter().any(|seed| seed.id != config.node.id);
     let check =
         |credentials| if has_peers { identity.check_as_client(env).map(|()| credentials) } else { Ok(credentials) };
-    identity
-        .credentials(env)
-        .and_then(check)
-        .with_context(|| format!("{} is unusable with the CA in {}", certificate.display(), ca.display()))
+    Ok(identity.credentials(env).and_then(check).map_err(|error| FileError::identity(config, error))?)
 }
 
 /// `problem` is the error of [`load_credentials`].
@@ -93,21 +71,14 @@ fn key_permissions(key: &Path) -> Option<Finding> {
     ))
 }
 
-/// Returns the problem of a listener's own files that would keep the node from starting.
-fn listener_problem(listener: &Listener) -> Option<TlsError> {
-    let own = listener.certificate.as_ref().zip(listener.key.as_ref());
-    let problem = own.and_then(|(certificate, key)| Identity::read(certificate, key).err());
-    problem.or_else(|| Roots::read(listener.client_ca.as_ref()?).err())
-}
-
 /// Describes the keys and chains on which a node would fail. Missing files do not count: they may be on its machine.
 pub(crate) fn unusable_files(config: &Config) -> Vec<String> {
-    let is_missing = |error: &TlsError| matches!(error, TlsError::Read { file, .. } if !Path::new(file).exists());
-    let of_node =
-        load_credentials(config, &Env::real()).err().filter(|error| !error.downcast_ref().is_some_and(is_missing));
-    let of_listeners = config.listeners.0.iter().filter_map(listener_problem);
-    let of_listeners = of_listeners.filter(|error| !is_missing(error)).map(|error| error.to_string());
-    of_node.map(|error| format!("{error:#}")).into_iter().chain(of_listeners).collect()
+    let env = Env::real();
+    let errors = preflight::unusable_files(config, None, &env);
+    // A node starts with a certificate that its peers accept only from a server, but cannot dial them.
+    let as_client = errors.is_empty().then(|| load_credentials(config, &env).err()).flatten();
+    let problems = errors.iter().filter(|error| !error.is_missing()).map(ToString::to_string);
+    problems.chain(as_client.map(|error| error.to_string())).collect()
 }
 
 /// Checks the certificate of a listener that uses TLS against its advertised host.
@@ -120,7 +91,8 @@ fn listener_certificate(name: &str, listener: &Listener, config: &Config) -> Opt
     let check = Check::new(name, format!("valid for {}", listener.advertised().host()));
     // A problem with the node's certificate has its own finding.
     let file = listener.certificate.as_ref().unwrap_or(&config.tls.certificate);
-    let certificate = match listener_problem(listener) {
+    let has_own_files = listener.certificate.is_some() || listener.client_ca.is_some();
+    let certificate = match Certificates::new(config, None).check(listener).err().filter(|_| has_own_files) {
         Some(problem) => Err(problem),
         None => Ok(Certificate::read(file).ok()?),
     };

@@ -4,7 +4,6 @@
 //! takes it for the node.
 
 use super::{Check, Finding, Status};
-use crate::config::listen_addresses;
 use futures_util::future::{join_all, select_ok};
 use highwater_broker::config::{Address, Config};
 use highwater_protocol::{types::NodeId, wire::quic};
@@ -89,11 +88,7 @@ pub(super) fn seeds(config: &Config, members: Option<&[NodeId]>) -> Option<Findi
 
 /// Checks that the node can bind all of its addresses.
 fn free_ports(config: &Config) -> Finding {
-    let (udp, tcp) = listen_addresses(config);
-    let udp = udp.into_iter().map(|address| (address, "UDP", UdpSocket::bind(address).err()));
-    let tcp = tcp.into_iter().map(|address| (address, "TCP", TcpListener::bind(address).err()));
-    let problem =
-        udp.chain(tcp).find_map(|(address, protocol, error)| Some(format!("{address}/{protocol}: {}", error?)));
+    let problem = highwater_node::preflight::check_ports(config).err().map(|error| error.to_string());
 
     // A node starts without these.
     let mut native = config.listeners.0.iter().filter(|listener| listener.protocol().uses_udp() && listener.tcp);

@@ -1,9 +1,10 @@
-//! Administration: the release that each node runs.
+//! Administration: the release that each node runs, and the end of an upgrade.
 
-use super::Admin;
+use super::{Admin, AdminError, unexpected_response_error};
+use crate::RequestError;
 use futures_util::future::join_all;
 use highwater_protocol::{
-    api::{ClusterStatusAnswer, Code, DescribeHealth, HealthReport, Message},
+    api::{ClusterStatusAnswer, Code, DescribeHealth, FinalizeUpgrade, HealthReport, Message, Refused, UpgradeStatus},
     types::NodeId,
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -58,6 +59,27 @@ impl Admin {
         let mut versions = BTreeMap::new();
         versions.extend(reported);
         NodeVersions(versions)
+    }
+
+    /// Finalizes an upgrade: the cluster uses all features and formats of its nodes' release, and can no longer be
+    /// rolled back. Repeating it changes nothing. [`cluster_health`](Self::cluster_health) reports the current state.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if a node is down or the request is rejected: with
+    /// [`UNSUPPORTED`](crate::ErrorCode::UNSUPPORTED) if a node runs an older release.
+    pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus, AdminError> {
+        // A node that does not know the request would close the connection.
+        let HealthReport { reporter, upgrade, .. } = self.cluster_health().await?;
+        if upgrade.is_none() {
+            let reason = format!("node {reporter} runs an older release or is still starting; upgrade all nodes first");
+            return Err(RequestError::Refused { refused: Refused::new(Code::Unsupported, reason) }.into());
+        }
+
+        let frame = self.client.cluster.call(reporter, FinalizeUpgrade {}, self.client.request_timeout).await?;
+        let Message::UpgradeStatus(status) = frame.message else {
+            return Err(unexpected_response_error("FinalizeUpgrade", &frame));
+        };
+        Ok(status)
     }
 
     /// Asks a node for the versions that it knows; empty if it does not respond in time.

@@ -41,7 +41,7 @@ pub(crate) async fn run(node: &Node) {
             .map(|(name, link)| (name.clone(), link.since, highwater_protocol::types::encode(&link.config)))
             .collect();
         node.findings.forget(|mirror| !keys.iter().any(|(name, ..)| name == mirror));
-        tasks.set(keys, |(name, ..)| coordinate(node, name));
+        tasks.set(keys, |(name, ..)| crate::source::reload::until_reloaded(node, name.clone(), coordinate(node, name)));
         tasks.run_during(tokio::time::sleep(POLL_INTERVAL)).await;
     }
 }

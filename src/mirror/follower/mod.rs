@@ -94,7 +94,7 @@ pub(crate) async fn run(node: &Node) {
 
         let sources = metadata.mirrors.links.iter().filter(|(name, _)| active.contains(*name));
         links.set(sources.map(|(name, link)| (name.clone(), link.config.source.clone())).collect(), |(name, url)| {
-            follow(node, name, url)
+            crate::source::reload::until_reloaded(node, name.clone(), follow(node, name, url))
         });
         links.run_during(tokio::time::sleep(POLL_INTERVAL)).await;
     }

@@ -2,6 +2,7 @@
 
 mod highwater;
 mod kafka;
+pub(crate) mod reload;
 mod url;
 
 pub(crate) use url::{Protocol, Url};

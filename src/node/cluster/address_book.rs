@@ -150,15 +150,8 @@ async fn exchange_with_peers(node: &Startup) -> std::convert::Infallible {
         let due =
             liveness.iter().filter(|(id, peer)| peer.state != State::Alive || exchanged.get(*id) != Some(&peer.boot));
 
-        for (id, status) in node.discovery.exchange(due.map(|(id, _)| *id).collect()).await {
-            let boot = liveness.get(&id).and_then(|peer| peer.boot);
-            if exchanged.insert(id, boot) != Some(boot) && node.discovery.has_other_raft_timing(&status) {
-                tracing::warn!(
-                    node = id.0,
-                    "the [raft] section differs from that of another node, which can cause needless elections; \
-                     make it identical on all nodes"
-                );
-            }
+        for id in node.discovery.exchange(due.map(|(id, _)| *id).collect()).await.into_keys() {
+            exchanged.insert(id, liveness.get(&id).and_then(|peer| peer.boot));
         }
     }
 }

@@ -82,7 +82,7 @@ pub(crate) struct SeedStatus {
 pub(crate) struct ClusterDiscovery {
     node: NodeId,
     cluster: config::Cluster,
-    /// A digest of the config sections that must match on all nodes.
+    /// A digest of the config sections that nodes compare.
     config_digest: u64,
     directory: Directory,
     peer_client: Arc<dyn PeerClient>,
@@ -334,23 +334,15 @@ impl ClusterDiscovery {
     /// Returns the statuses of the contacts that respond. Fails if the config of one of them does not match.
     async fn query_seeds(&self) -> Result<BTreeMap<NodeId, SeedStatus>, NodeError> {
         let responses = self.exchange(self.contacts()).await;
-        let find_mismatch = |(node, status): (&NodeId, &SeedStatus)| {
+        let is_mismatch = |status: &SeedStatus| {
             // `[cluster]` says how to found a cluster, so it does not matter to a node that joins one.
-            let sections = match status.cluster.as_ref().is_some_and(|cluster| !self.is_founder(cluster)) {
-                true => self.has_other_raft_timing(status).then_some("[raft]"),
-                false => config::Config::sections_that_differ(self.config_digest, status.digest),
-            };
-            Some((*node, sections?))
+            status.cluster.as_ref().is_none_or(|cluster| self.is_founder(cluster))
+                && config::Config::cluster_section_differs(self.config_digest, status.digest)
         };
-        match responses.iter().find_map(find_mismatch) {
-            Some((node, sections)) => Err(NodeError::OtherConfig { node, sections }),
+        match responses.iter().find(|(_, status)| is_mismatch(status)) {
+            Some((node, _)) => Err(NodeError::OtherConfig { node: *node, sections: "[cluster]" }),
             None => Ok(responses),
         }
-    }
-
-    /// Whether another node's `[raft]` section differs from this node's.
-    pub(crate) fn has_other_raft_timing(&self, status: &SeedStatus) -> bool {
-        config::Config::raft_section_differs(self.config_digest, status.digest)
     }
 
     async fn register(&self, registration: machine::RegisterNode) -> Result<ReplicaId, NodeError> {

@@ -29,7 +29,9 @@ pub(crate) async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>
     let mut next_replan = clock::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if controller.leader() != Some(controller.node()) {
+        // Below their feature level, these commands would raise it.
+        if controller.leader() != Some(controller.node()) || controller.finalized_level() < limits::REASSIGNMENTS_SINCE
+        {
             continue;
         }
 

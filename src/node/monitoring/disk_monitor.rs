@@ -8,7 +8,7 @@
 
 use crate::{cluster::leader_balancer, replicas::HostedReplica, startup::Startup, sweep};
 use highwater_broker::{config::Config, controller::machine::ReplicaState};
-use highwater_protocol::{clock, limits};
+use highwater_protocol::clock;
 use highwater_raft::group::Timing;
 use std::{collections::BTreeSet, time::Duration};
 
@@ -21,31 +21,7 @@ pub(crate) fn hung_after(config: &Config) -> Duration {
 
 /// Watches the disk for as long as the node runs.
 pub(crate) async fn run(node: Startup) {
-    tokio::join!(
-        watch_free_space(&node),
-        transfer_while_full_or_slow(&node),
-        watch_write_age(&node),
-        allow_shared_files(&node)
-    );
-}
-
-/// Lets the log write large batches only once, as soon as no node runs an older release. Until then the data directory
-/// keeps its format, so that an upgrade can be rolled back.
-async fn allow_shared_files(node: &Startup) {
-    if !node.config.log.shared_files {
-        return;
-    }
-    let controller = &node.controller;
-    let is_upgraded = || {
-        let metadata = controller.metadata();
-        let mut others = metadata.nodes.keys().filter(|id| **id != controller.node());
-        !metadata.nodes.is_empty()
-            && others.all(|id| controller.replica_health().feature_level_of(*id) >= Some(limits::SHARED_FILES_SINCE))
-    };
-    while controller.feature_level() < limits::SHARED_FILES_SINCE && !is_upgraded() {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    node.directory.allow_shared_files();
+    tokio::join!(watch_free_space(&node), transfer_while_full_or_slow(&node), watch_write_age(&node));
 }
 
 /// Measures free space even while nothing is written, so that records are accepted again once there is space. Tells the

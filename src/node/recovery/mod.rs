@@ -146,6 +146,11 @@ async fn repair(node: &Startup, confirmation: Option<api::Repair>, forwards: u8)
             if !recover.restarts.is_empty() || description.lost_records.is_empty() {
                 execute(node, recover).await?;
             }
+            if !description.lost_records.is_empty() && node.controller.feature_level() < LOST_RECORDS_SINCE {
+                // Older releases cannot read the placeholders.
+                let raise = Command::RaiseFeatureLevel(RaiseFeatureLevel { level: LOST_RECORDS_SINCE });
+                node.controller.execute(raise, DROP_TIMEOUT).await.map_err(|error| error.to_api_error())?;
+            }
         }
         // A repeated request finds its work done, unless it also asks for the groups that the first one skipped.
         Some(api::Repair { plan: id, allow_empty })

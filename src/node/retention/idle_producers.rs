@@ -7,12 +7,9 @@ use highwater_broker::{
     partition::{Role, machine::forget_producers},
 };
 use highwater_protocol::limits;
-use std::time::Duration;
 
 /// The interval between two passes by the wall clock, in milliseconds. A pass asks each leader's actor.
 const INTERVAL_MS: u64 = 3_600_000;
-/// The timeout of an attempt to raise the cluster's feature level.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct IdleProducers {
@@ -22,7 +19,9 @@ pub(super) struct IdleProducers {
 impl IdleProducers {
     /// Runs a pass over the partitions and coordinators that this node leads, if one is due.
     pub(super) async fn forget(&mut self, manager: &ReplicaManager, controller: &Controller, now_ms: u64) {
-        if now_ms.abs_diff(self.last_pass_ms) < INTERVAL_MS {
+        if now_ms.abs_diff(self.last_pass_ms) < INTERVAL_MS
+            || controller.feature_level() < limits::FORGET_PRODUCERS_SINCE
+        {
             return;
         }
         self.last_pass_ms = now_ms;
@@ -31,10 +30,6 @@ impl IdleProducers {
         for handle in manager.partitions().all().values().filter(|handle| handle.watermarks().role == Role::Leader) {
             if !handle.inspect(move |machine| machine.has_idle_producers(before_ms)).await.unwrap_or(false) {
                 continue;
-            }
-            // This fails at once while a node runs an older release.
-            if controller.ensure_feature_level(limits::FORGET_PRODUCERS_SINCE, FEATURE_LEVEL_TIMEOUT).await.is_err() {
-                return;
             }
             handle.propose(forget_producers(before_ms));
         }

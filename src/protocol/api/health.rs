@@ -1,6 +1,6 @@
 //! Messages about the health of nodes and Raft groups.
 
-use super::{DamagedRange, StorageReport};
+use super::{DamagedRange, StorageReport, UpgradeStatus};
 use crate::types::{NodeId, TopicName};
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +48,9 @@ pub struct HealthReport {
     /// Catch-up throttle in bytes per second and node; 0: no limit. Absent if the reporter is older than 0.1.3.
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
     pub catch_up_throttle: Option<u64>,
+    /// Whether an upgrade can be rolled back. Absent if the reporter is older than 0.1.4, or is still starting.
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    pub upgrade: Option<UpgradeStatus>,
     /// Broken links, slow disks and failing background work. A report on one topic has none.
     #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,

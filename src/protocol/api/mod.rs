@@ -27,6 +27,7 @@ mod storage;
 mod times;
 mod topics;
 mod transactions;
+mod upgrade;
 
 pub use crate::types::mirror::{Binary, Divergence, HandOver, MirrorConfig, MirrorState};
 pub use archive::*;
@@ -51,6 +52,7 @@ pub use statistics::*;
 pub use storage::*;
 pub use topics::*;
 pub use transactions::*;
+pub use upgrade::*;
 
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
@@ -284,6 +286,10 @@ messages! {
     StartScrub = 92,
     /// Sets the cluster's catch-up throttle.
     SetThrottle = 93,
+    /// Finalizes the cluster's upgrade.
+    FinalizeUpgrade = 94,
+    /// Response to `FinalizeUpgrade`.
+    UpgradeStatus = 95,
     /// Requests the Raft groups without a reachable majority, and their surviving replicas.
     PlanRepair = 100,
     /// Response to `PlanRepair`.

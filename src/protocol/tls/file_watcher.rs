@@ -1,6 +1,7 @@
 //! Detection of changes to certificate files, so that client listeners and connections between nodes can reload them.
 
 use std::{path::PathBuf, time::Duration};
+use tokio::sync::watch;
 
 /// The interval between checks of the files.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -14,6 +15,7 @@ pub struct FileWatcher {
     files: Vec<PathBuf>,
     contents_in_use: Vec<Vec<u8>>,
     interval: Duration,
+    reloads: watch::Receiver<()>,
 }
 
 impl FileWatcher {
@@ -21,7 +23,13 @@ impl FileWatcher {
     /// would be mistaken for the contents in use.
     pub fn new(files: Vec<PathBuf>) -> Self {
         let contents_in_use = files.iter().map(|file| std::fs::read(file).unwrap_or_default()).collect();
-        Self { files, contents_in_use, interval: POLL_INTERVAL }
+        Self { files, contents_in_use, interval: POLL_INTERVAL, reloads: watch::channel(()).1 }
+    }
+
+    /// Also reports a change for each request to reload the files, at once and whatever they contain.
+    #[must_use]
+    pub fn with_reloads(self, reloads: watch::Receiver<()>) -> Self {
+        Self { reloads, ..self }
     }
 
     /// Checks more often if the files can revoke a certificate.
@@ -43,11 +51,15 @@ impl FileWatcher {
         }
         let mut previous = self.contents_in_use.clone();
         loop {
-            tokio::time::sleep(self.interval).await;
+            let is_requested = tokio::select! {
+                biased;
+                Ok(()) = self.reloads.changed() => true,
+                () = tokio::time::sleep(self.interval) => false,
+            };
             let current = read_files(&self.files).await;
             // Certificate and key are written one after the other, so a change counts only once two consecutive reads
             // agree.
-            if current == previous && current != self.contents_in_use {
+            if is_requested || (current == previous && current != self.contents_in_use) {
                 self.contents_in_use = current;
                 return;
             }

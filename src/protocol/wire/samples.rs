@@ -347,6 +347,7 @@ pub fn samples() -> Vec<Message> {
             damage: Vec::new(),
             storage: Vec::new(),
             catch_up_throttle: None,
+            upgrade: None,
         }
         .into(),
         SafeToStop { node: NodeId(3) }.into(),
@@ -401,6 +402,8 @@ pub fn samples() -> Vec<Message> {
         .into(),
         StartScrub { rate: Some(1 << 20) }.into(),
         SetThrottle { rate: Some(1 << 20) }.into(),
+        FinalizeUpgrade {}.into(),
+        UpgradeStatus { feature_level: 3, feature_level_max: 4, oldest_release: "0.1.2".into() }.into(),
         PlanRepair {}.into(),
         RepairPlan {
             id: 0x5f3a_09c1,

@@ -111,3 +111,19 @@ async fn entry_whose_wal_file_is_missing_is_damaged() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn processes_that_end_soon_after_their_start_do_not_accumulate_wal_files() {
+    run_local(async {
+        let mut node = TestNode::new(6);
+        let entries: Vec<_> = (0..30).map(|index| entry(index, 1, 100)).collect();
+        for entry in &entries {
+            let directory = node.open().await;
+            append(&create_group(&directory, GROUP_A).await, vec![entry.clone()]).await.unwrap();
+            node.kill();
+            assert!(count_wal_files(&node.disk) <= small_options().wal_files_max + 3, "{:?}", node.wal_files());
+        }
+        assert_eq!(node.open().await.group(GROUP_A).unwrap().read(0, 99, usize::MAX).await.unwrap(), entries);
+    })
+    .await;
+}

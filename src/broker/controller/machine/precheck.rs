@@ -27,10 +27,7 @@ const MANY_REPLICAS: &str = "partitions for more than 4,000 replicas per node";
 impl ControllerMachine {
     /// Returns the command that raises the feature level for `raw`, if any. If `raw` passes
     /// [`precheck`](Self::precheck), the leader proposes the returned command first.
-    ///
-    /// A command that sets a queue also enables the upgrade of queues, provided that all nodes support it; `level_of`
-    /// gives the feature level of a node's release.
-    pub fn feature_level_command_for(&self, raw: &RawCommand, level_of: impl Fn(NodeId) -> u32) -> Option<RawCommand> {
+    pub fn feature_level_command_for(&self, raw: &RawCommand) -> Option<RawCommand> {
         if CLUSTER_COMMANDS.contains(&raw.kind) {
             return self.raise_to(limits::REASSIGNMENTS_SINCE);
         }
@@ -41,10 +38,12 @@ impl ControllerMachine {
         }
 
         let settings = settings_of(&command);
+        let many_queues = || {
+            let (name, after) = self.try_topic_command(&command)?;
+            feature_level_for_queue_count(after.metadata.topics.get(name)?)
+        };
         let (_, mut level) = required_feature_level(&settings)?;
-        if settings.iter().any(|(name, value)| is_queue_setting(name) && value.is_some())
-            && self.node_below(limits::QUEUE_UPGRADE_SINCE, level_of).is_none()
-        {
+        if self.feature_level < limits::QUEUE_UPGRADE_SINCE && many_queues().is_some() {
             level = level.max(limits::QUEUE_UPGRADE_SINCE);
         }
         self.raise_to(level)
@@ -52,16 +51,24 @@ impl ControllerMachine {
 
     /// Whether a command would place more replicas on a node than earlier releases allow.
     fn needs_many_replicas(&self, command: &Command) -> bool {
-        let mut after = match command {
-            Command::CreateTopic(create) => self.scratch_copy(&create.name),
-            Command::AlterTopic(alter) => self.scratch_copy(&alter.name),
-            _ => return false,
-        };
         let is_near_limit =
             self.replicas_on_fullest_node() + limits::PARTITIONS_PER_TOPIC_MAX > limits::LOADED_REPLICAS_MAX;
         is_near_limit
-            && after.execute(command.clone()).is_ok()
-            && after.replicas_on_fullest_node() > limits::LOADED_REPLICAS_MAX
+            && self
+                .try_topic_command(command)
+                .is_some_and(|(_, after)| after.replicas_on_fullest_node() > limits::LOADED_REPLICAS_MAX)
+    }
+
+    /// Applies a command that creates or alters a topic to a scratch copy; `None` for other or rejected commands.
+    fn try_topic_command<'a>(&self, command: &'a Command) -> Option<(&'a TopicName, Self)> {
+        let name = match command {
+            Command::CreateTopic(create) => &create.name,
+            Command::AlterTopic(alter) => &alter.name,
+            _ => return None,
+        };
+        let mut after = self.scratch_copy(name);
+        after.execute(command.clone()).ok()?;
+        Some((name, after))
     }
 
     fn replicas_on_fullest_node(&self) -> u32 {
@@ -296,7 +303,7 @@ mod tests {
         };
         let mut machine = machine();
         for n in 1..=3 {
-            assert_eq!(machine.feature_level_command_for(&create(n).encode(), current_level), None);
+            assert_eq!(machine.feature_level_command_for(&create(n).encode()), None);
             machine.execute(create(n)).unwrap();
         }
 
@@ -305,7 +312,7 @@ mod tests {
         assert!(matches!(machine.execute(create(4)), Err(Rejection::NodeReplicaLimit { .. })));
 
         assert_eq!(machine.precheck(&create(4).encode(), |_| None, current_level), None);
-        let raise = machine.feature_level_command_for(&create(4).encode(), current_level).unwrap();
+        let raise = machine.feature_level_command_for(&create(4).encode()).unwrap();
         machine.execute(Command::decode(&raise).unwrap().unwrap()).unwrap();
         machine.execute(create(4)).unwrap();
     }
@@ -345,7 +352,7 @@ mod tests {
             assert!(matches!(machine.apply_command(&create), Err(Rejection::InvalidSetting(_))), "{name}");
 
             assert_eq!(machine.precheck(&create, |_| None, current_level), None);
-            machine.apply_command(&machine.feature_level_command_for(&create, current_level).unwrap()).unwrap();
+            machine.apply_command(&machine.feature_level_command_for(&create).unwrap()).unwrap();
             assert!(matches!(machine.apply_command(&create), Ok(Reply::TopicCreated { .. })), "{name}");
         }
     }
@@ -395,7 +402,7 @@ mod tests {
         ));
         assert!(machine.metadata().topics.is_empty());
 
-        let raise = machine.feature_level_command_for(&with_setting, current_level).unwrap();
+        let raise = machine.feature_level_command_for(&with_setting).unwrap();
         machine.apply(at, &raise, &mut Vec::new());
         machine.restore(&machine.checkpoint()).unwrap();
         assert_eq!(machine.feature_level(), 1);

@@ -167,8 +167,8 @@ impl Broker {
         Ok(listed.into_iter().chain(with_queue).filter(|topic| !is_own(topic)).collect())
     }
 
-    /// Whether topics can name their sources. Raises the cluster's feature level if all nodes support that.
+    /// Whether topics can name their sources.
     async fn records_sources(&self) -> bool {
-        self.controller.ensure_feature_level(limits::COPY_SOURCES_SINCE, COMMAND_TIMEOUT).await.is_ok()
+        self.controller.has_feature_level(limits::COPY_SOURCES_SINCE, COMMAND_TIMEOUT).await
     }
 }

@@ -36,9 +36,9 @@ impl Broker {
         self.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())
     }
 
-    /// Whether queues can have the option `hold`. Raises the cluster's feature level if all nodes support that.
+    /// Whether queues can have the option `hold`.
     pub(super) async fn supports_hold_option(&self) -> bool {
-        self.controller.ensure_feature_level(limits::QUEUE_HOLD_SINCE, COMMAND_TIMEOUT).await.is_ok()
+        self.controller.has_feature_level(limits::QUEUE_HOLD_SINCE, COMMAND_TIMEOUT).await
     }
 
     /// Returns a topic from this node's metadata, whatever the caller's rights.

@@ -73,9 +73,9 @@ impl Broker {
         self.enable_transactions().await?;
 
         let spare = self.allocate_producer_id().await?;
-        let level = self.controller.ensure_feature_level(limits::MANY_TRANSACTIONAL_IDS_SINCE, FEATURE_LEVEL_TIMEOUT);
+        let level = self.controller.has_feature_level(limits::MANY_TRANSACTIONAL_IDS_SINCE, FEATURE_LEVEL_TIMEOUT);
         let coordinators = usize::try_from(self.controller.with_metadata(|it| it.coordinators)).unwrap_or(1).max(1);
-        let ids_max = level.await.is_ok().then(|| limits::TRANSACTIONAL_IDS_MAX / coordinators);
+        let ids_max = level.await.then(|| limits::TRANSACTIONAL_IDS_MAX / coordinators);
         match self.coordinate(Command::Init(Init { id, timeout_ms, current, spare, ids_max }), false).await?.reply {
             Reply::Ready(producer, epoch) => Ok(api::ProducerReady { producer, epoch: epoch.cast_signed() }),
             other => Err(unexpected_reply(&other)),

@@ -89,6 +89,7 @@ impl Broker {
                     fields.into_iter().filter_map(|(name, value)| Some(format!("{name} {:.255}", value.as_ref()?)));
                 format!("close connections: {}", given.collect::<Vec<_>>().join(", "))
             }
+            Message::FinalizeUpgrade(_) => "finalize the upgrade".into(),
             Message::StartScrub(_) => "start a scrub".into(),
             Message::SetThrottle(it) => match it.rate {
                 Some(rate) => format!("set the catch-up throttle to {rate} bytes per second"),

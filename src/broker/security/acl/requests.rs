@@ -160,7 +160,7 @@ impl Broker {
             M::ReadTopicSizes(_) => self.check_login(),
             M::InspectTopic(it) => self.check(O::Describe, (&it.topic).into()),
             M::CloseConnections(_) => cluster(O::Alter),
-            M::StartScrub(_) | M::SetThrottle(_) => cluster(O::Alter),
+            M::StartScrub(_) | M::SetThrottle(_) | M::FinalizeUpgrade(_) => cluster(O::Alter),
             M::ListQuotas(_) | M::ListStorageQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
             M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),
             M::AlterMirror(_) | M::MirrorOffsets(_) | M::RestoreCluster(_) => cluster(O::Alter),
@@ -249,7 +249,7 @@ impl Broker {
 fn changes_metadata(kind: Kind) -> bool {
     use Kind as K;
     matches!(kind, K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::ApplyChange | K::AlterMoves | K::AlterSecurity)
-        || matches!(kind, K::SetThrottle | K::AlterMirror)
+        || matches!(kind, K::SetThrottle | K::AlterMirror | K::FinalizeUpgrade)
 }
 
 /// Returns the name, the dead-letter or destination topic and the mode of the queue that a setting configures. `None`

@@ -199,6 +199,7 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
         }
         K::DescribeStorage => (api::DescribeStorage {}.into(), &[(Describe, Cluster)]),
         K::StartScrub => (api::StartScrub { rate: None }.into(), &[(Alter, Cluster)]),
+        K::FinalizeUpgrade => (api::FinalizeUpgrade {}.into(), &[(Alter, Cluster)]),
         K::SetThrottle => (api::SetThrottle { rate: None }.into(), &[(Alter, Cluster)]),
         K::ReadClocks => (api::ReadClocks {}.into(), &[(Describe, Cluster)]),
         K::SafeToStop => (api::SafeToStop { node: NODE_1 }.into(), &[(Describe, Cluster)]),

@@ -36,7 +36,7 @@ fn each_of_a_thousand_queues_on_one_topic_gets_the_records() {
 }
 
 #[test]
-fn queue_options_of_the_library_are_stored_and_raise_the_feature_level() {
+fn queue_options_of_the_library_are_stored_in_a_new_cluster() {
     TestCluster::builder().nodes(1).seed(62).run(|cluster| async move {
         let admin = cluster.client().await.admin();
         admin.create_topic(NewTopic::new(jobs_topic())).await.unwrap();
@@ -47,7 +47,7 @@ fn queue_options_of_the_library_are_stored_and_raise_the_feature_level() {
         assert!(text.ends_with(" timeout=90s priorities=on filter=region IN ('eu', 'us')"), "{text}");
         assert_eq!(admin.queues_of(&workers_group()).await.unwrap()[&jobs_topic()].attempts_max, 2);
         let node = cluster.node(cluster.nodes().next().unwrap()).unwrap();
-        assert_eq!(node.controller().feature_level(), limits::QUEUE_UPGRADE_SINCE);
+        assert_eq!(node.controller().feature_level(), limits::FEATURE_LEVEL);
     });
 }
 

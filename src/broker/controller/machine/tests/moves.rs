@@ -317,6 +317,6 @@ fn cluster_changes_need_all_nodes_upgraded_except_that_a_removal_ignores_nodes_t
     assert_eq!(machine.precheck_cluster_change(&removal, level_of, |node| node == NodeId(6)), None);
 
     assert_eq!(machine.apply_command(&removal), Err(Rejection::UnknownCommand { kind: SET_ADMIN_STATE }));
-    machine.apply_command(&machine.feature_level_command_for(&removal, level_of).unwrap()).unwrap();
+    machine.apply_command(&machine.feature_level_command_for(&removal).unwrap()).unwrap();
     assert_eq!(machine.apply_command(&removal), Ok(Reply::Recorded));
 }

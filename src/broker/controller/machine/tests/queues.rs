@@ -61,7 +61,7 @@ impl Leader {
         if let Some(rejection) = self.machine.precheck(&command, |_| None, level_of) {
             return Err(rejection.to_string());
         }
-        if let Some(raise) = self.machine.feature_level_command_for(&command, level_of) {
+        if let Some(raise) = self.machine.feature_level_command_for(&command) {
             self.apply(&raise)?;
         }
         self.apply(&command)
@@ -87,7 +87,7 @@ fn numbered(numbers: std::ops::Range<usize>, text: &str) -> Vec<(String, &str)> 
 }
 
 #[test]
-fn setting_a_queue_raises_the_feature_level_as_far_as_all_nodes_support() {
+fn setting_a_queue_raises_the_feature_level_only_as_far_as_its_options_need() {
     let mut leader = Leader::new(2);
     leader.set("jobs", &[("a", ""), ("b", "")]).unwrap();
     assert_eq!(leader.machine.feature_level(), 2);
@@ -102,6 +102,8 @@ fn setting_a_queue_raises_the_feature_level_as_far_as_all_nodes_support() {
     leader.set("jobs", &[("b", "-")]).unwrap();
     assert_eq!(leader.machine.feature_level(), 2, "removing a queue keeps a downgrade possible");
     leader.set("jobs", &[("a", "attempts=2")]).unwrap();
+    assert_eq!(leader.machine.feature_level(), 2, "so does an option that the older release knows");
+    leader.set("jobs", &[("a", "timeout=1m")]).unwrap();
     assert_eq!(leader.machine.feature_level(), 3);
 
     leader.second_node_level = 0;

@@ -80,6 +80,20 @@ impl Jwks {
         })
     }
 
+    /// Loads the keys again, however recent they are.
+    pub(super) fn reload(self: &Arc<Self>) {
+        let jwks = self.clone();
+        self.env.spawn(async move {
+            // A running load may have read the previous keys.
+            let _ = jwks.is_loading.subscribe().wait_for(|is_loading| !is_loading).await;
+            let mut state = jwks.state.lock();
+            if !*jwks.is_loading.borrow() {
+                (state.attempted_at, state.loaded_at) = (None, None);
+                jwks.load_if_due(&mut state);
+            }
+        });
+    }
+
     fn load_if_due(self: &Arc<Self>, state: &mut State) {
         let now = clock::now();
         if state.attempted_at.is_some_and(|at| now < at + LOAD_INTERVAL_MIN) {
@@ -116,7 +130,7 @@ impl Jwks {
         state.has_failed = loaded.is_err();
         match loaded {
             Ok(keys) => {
-                if state.keys.as_deref() != Some(&keys) {
+                if state.loaded_at.is_none() || state.keys.as_deref() != Some(&keys) {
                     tracing::info!(source, keys = keys.key_count(), "loaded the OAuth provider's keys");
                 }
                 state.keys = Some(Arc::new(keys));

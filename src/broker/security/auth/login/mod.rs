@@ -68,6 +68,8 @@ pub struct Logins {
     providers: Vec<Arc<Jwks>>,
     throttle: Mutex<Throttle>,
     hash_slots: Arc<Semaphore>,
+    /// Signals each request to reload the node's credential files.
+    pub(crate) reloads: tokio::sync::watch::Sender<()>,
 }
 
 impl Logins {
@@ -80,7 +82,13 @@ impl Logins {
             providers: config.oauth.all().map(|provider| Jwks::start(env, provider)).collect(),
             throttle: Mutex::default(),
             hash_slots: Arc::new(Semaphore::new(HASHES_MAX)),
+            reloads: Default::default(),
         })
+    }
+
+    pub(crate) fn reload(&self) {
+        self.providers.iter().for_each(Jwks::reload);
+        self.reloads.send_replace(());
     }
 }
 

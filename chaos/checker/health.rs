@@ -32,6 +32,9 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
         }
         truth.handle_event(event);
 
+        if let EventKind::WrongHealth { report } = &event.kind {
+            anomalies.push(anomaly("wrong health", 0, format!("node {} at {} µs: {report}", event.process, event.at)));
+        }
         if let EventKind::HealthReported(sample) = &event.kind {
             let reporter = reporters.entry(event.process).or_default();
             let hidden = reporter.check_omissions(&truth, sample).map(|text| ("problem not reported", text));
@@ -114,6 +117,7 @@ struct Truth {
     known_nodes: BTreeSet<u32>,
     healthy_nodes: BTreeSet<u32>,
     has_cut_links: bool,
+    is_slowed: bool,
     /// Time of the last fault, step of a recovery, or lag. It is in the future while a replica waits to be reopened.
     unsettled_until: u64,
 }
@@ -136,6 +140,10 @@ impl Truth {
             }
             EventKind::NodeRetired => {
                 self.known_nodes.remove(&event.process);
+                self.mark_unsettled(now);
+            }
+            EventKind::Slowed { commit_ms } => {
+                self.is_slowed = *commit_ms > 0;
                 self.mark_unsettled(now);
             }
             EventKind::Tampered | EventKind::DiskWiped => self.mark_unsettled(now),
@@ -201,7 +209,7 @@ impl Truth {
     /// Returns since when the whole cluster has certainly been healthy. Without nodes' events, that is never known.
     fn healthy_since(&self) -> Option<u64> {
         let is_known = self.partitions().next().is_some() && !self.known_nodes.is_empty();
-        let is_fault_free = self.healthy_nodes == self.known_nodes && !self.has_cut_links;
+        let is_fault_free = self.healthy_nodes == self.known_nodes && !self.has_cut_links && !self.is_slowed;
         (is_known && is_fault_free && self.outages == Outages::default()).then_some(self.unsettled_until)
     }
 }

@@ -25,6 +25,8 @@ const DELIVERY_TIMEOUT_GRACE_US: u64 = 1_000_000;
 /// Failures of sends that are at most this far apart count as those of one batch, whose timeout runs from its first
 /// record.
 const SAME_BATCH_WINDOW_US: u64 = 10_000;
+/// Number of slow commits by which a wait may exceed its limit: three for an election, and those before and after it.
+const SLOW_COMMITS_PER_WAIT: u64 = 5;
 /// Time after a fault during which sends may fail.
 const POST_FAULT_GRACE_US: u64 = 5_000_000;
 /// Time after a leader change during which sends may fail.
@@ -111,6 +113,12 @@ impl LivenessChecker {
                 self.reachability.changed_at = now;
                 self.available_since_cache.clear();
             }
+            EventKind::Slowed { commit_ms } => {
+                self.check_waits(now, anomalies);
+                self.reachability.set_commit_time(now, commit_ms * 1_000);
+                self.available_since_cache.clear();
+            }
+            EventKind::StopApproved => self.check_stop(process, anomalies),
             EventKind::RaftGroups { groups } => self.membership.raft_groups.clone_from(groups),
             EventKind::TopicCreated { retention } => self.retention = *retention,
             // Records that retention removes before a consumer group reaches them are never delivered.
@@ -203,6 +211,18 @@ impl LivenessChecker {
         }
     }
 
+    /// Reports each partition that has no connected majority without `node`.
+    fn check_stop(&self, node: u32, anomalies: &mut Vec<Anomaly>) {
+        for partition in (0..).take(self.membership.raft_groups.len()) {
+            let Some((sets, mut locations)) = self.membership.partition_voters(partition) else { continue };
+            let votes = locations.extract_if(.., |location| location.node == node).count() > 0;
+            if votes && self.reachability.majority_connected_since(&sets, &locations).is_none() {
+                let text = format!("node {node} was called safe to stop, but the other voters have no quorum");
+                anomalies.push(anomaly("unsafe stop approved", partition, text));
+            }
+        }
+    }
+
     /// Records an election, and reports frequent ones that no fault explains.
     fn record_election(&mut self, now: u64, group: u64, anomalies: &mut Vec<Anomaly>) {
         let fault_free_since = self.reachability.fault_free_since();
@@ -272,7 +292,11 @@ impl LivenessChecker {
             .and_then(|group| self.elections.get(group)?.back().copied());
         let stable_since =
             (self.reachability.last_fault_at() + POST_FAULT_GRACE_US).max(elected_at.unwrap_or(0) + ELECTION_GRACE_US);
-        if !is_acked && stable_since <= oldest && self.available_since(key).is_some() {
+        if !is_acked
+            && self.reachability.commit_us == 0
+            && stable_since <= oldest
+            && self.available_since(key).is_some()
+        {
             let text = format!(
                 "process {process}: a send failed after {} while no fault was active",
                 format_seconds(now - sent_at)
@@ -338,7 +362,7 @@ impl LivenessChecker {
         let gap = self
             .available_since(key)
             .map(|since| now.saturating_sub(since.max(from)))
-            .filter(|gap| *gap > WRITE_GAP_MAX_US);
+            .filter(|gap| *gap > WRITE_GAP_MAX_US + SLOW_COMMITS_PER_WAIT * self.reachability.commit_us);
         let gap = gap.map(|gap| {
             let text = format!(
                 "process {process}: {pending_count} records waited {} for an acknowledgement",
@@ -363,7 +387,9 @@ impl LivenessChecker {
         let Some(ReaderState { next_offset, last_delivery_at }) = self.readers.get(&key) else { return };
 
         let wait_max = if is_consumer_group_process(process) { GROUP_READ_WAIT_MAX_US } else { READ_WAIT_MAX_US };
-        let wait_max = wait_max + self.timeouts.get(&process).copied().unwrap_or(0);
+        let wait_max = wait_max
+            + SLOW_COMMITS_PER_WAIT * self.reachability.commit_us
+            + self.timeouts.get(&process).copied().unwrap_or(0);
         if now - last_delivery_at <= wait_max {
             return;
         }
@@ -414,7 +440,11 @@ impl LivenessChecker {
                     .membership
                     .partition_voters(partition)
                     .unwrap_or_else(|| self.reachability.all_nodes_as_voters());
-                Some(connected_at.max(self.reachability.majority_connected_since(&sets, &locations)?))
+                Some(
+                    connected_at
+                        .max(self.reachability.sped_up_at)
+                        .max(self.reachability.majority_connected_since(&sets, &locations)?),
+                )
             }),
         };
 
@@ -458,6 +488,10 @@ struct Reachability {
     /// Per node, the time by which all its failed replicas are due to be reopened. It may be in the future.
     replicas_reopened_at: BTreeMap<u32, u64>,
     changed_at: u64,
+    /// The time that a commit may take while disks or links are slow; else 0.
+    commit_us: u64,
+    /// When that time last became shorter, plus the time of the commit that was then running.
+    sped_up_at: u64,
 }
 
 impl Reachability {
@@ -480,6 +514,13 @@ impl Reachability {
             (cut_links.clone(), unreachable_nodes.clone(), isolated_clients.clone());
     }
 
+    fn set_commit_time(&mut self, now: u64, commit_us: u64) {
+        if commit_us < self.commit_us {
+            self.sped_up_at = now + self.commit_us;
+        }
+        (self.commit_us, self.changed_at) = (commit_us, now.max(self.sped_up_at));
+    }
+
     /// Counts a node as impaired until its failed replica is due to be reopened, however long the back-off is.
     fn record_replica_failure(&mut self, node: u32, reopen_at: u64) {
         let reopened_at = self.replicas_reopened_at.entry(node).or_default();
@@ -495,7 +536,8 @@ impl Reachability {
     fn fault_free_since(&self) -> Option<u64> {
         let is_connected =
             self.cut_links.is_empty() && self.unreachable_nodes.is_empty() && self.isolated_clients.is_empty();
-        (is_connected && self.healthy_since.len() == self.known_nodes.len()).then(|| self.last_fault_at())
+        (is_connected && self.commit_us == 0 && self.healthy_since.len() == self.known_nodes.len())
+            .then(|| self.last_fault_at())
     }
 
     /// Returns since when a client has been able to reach nodes.

@@ -39,10 +39,16 @@ pub(crate) async fn request_report(
     node: NodeId,
     topic: Option<TopicName>,
 ) -> Option<HealthReport> {
+    match call(connection, node, DescribeHealth { topic }.into()).await? {
+        Message::HealthReport(report) => Some(report),
+        _ => None,
+    }
+}
+
+/// Sends one request to a node. Returns `None` if the node does not respond.
+pub async fn call(connection: &dyn Connection, node: NodeId, message: Message) -> Option<Message> {
     let mut stream = open_stream(connection, node, "health observer").await.ok()?;
-    let response = request(&mut stream, DescribeHealth { topic }).await.ok()?;
-    let Message::HealthReport(report) = &response.message else { return None };
-    Some(HealthReport::clone(report))
+    Some(request(&mut stream, message).await.ok()?.message)
 }
 
 /// Reads the counts from a metrics page. A missing gauge reports no problem.

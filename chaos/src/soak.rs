@@ -69,6 +69,9 @@ pub struct SeedArgs {
     /// Run QUIC in all seeds, with round trips of 2 to 100 ms and 0.5% loss between the nodes
     #[arg(long)]
     pub distant: bool,
+    /// Inject slow syncs, long pauses, narrow links, blocked ports and lost racks in all seeds, not only in every tenth
+    #[arg(long)]
+    pub degraded: bool,
     /// Run every N-th seed with QUIC and TLS over simulated UDP; 1: all, 0: none
     #[arg(long, default_value_t = sim::FULL_MODE_SEED_INTERVAL, value_name = "N")]
     pub full_every: u64,
@@ -85,6 +88,8 @@ impl SeedArgs {
         let options = if self.transactions { options.with_transactions() } else { options };
         let options = if self.unloading || seed % 5 == 3 { options.with_unloading() } else { options };
         let options = if self.damage || seed % 15 == 11 && !self.brief { options.with_damage() } else { options };
+        let is_degraded = self.degraded || seed % 10 == 9 && !self.brief && !self.membership && !self.damage;
+        let options = if is_degraded { options.with_degradations() } else { options };
         let options = if self.distant { options.with_distant_nodes() } else { options };
         let options = if self.amqp { options.with_amqp() } else { options };
         let options = if self.subscriptions { options.with_subscriptions() } else { options };
@@ -103,6 +108,7 @@ impl SeedArgs {
         command.args(self.membership.then_some("--membership")).args(self.compaction.then_some("--compaction"));
         command.args(self.transactions.then_some("--transactions")).args(self.amqp.then_some("--amqp"));
         command.args(self.subscriptions.then_some("--subscriptions")).args(self.distant.then_some("--distant"));
+        command.args(self.degraded.then_some("--degraded"));
         command.args(self.unloading.then_some("--unloading")).args(self.damage.then_some("--damage"));
         for (name, number) in ["--seed", "--runs", "--jobs", "--seconds", "--full-every"].into_iter().zip(&numbers) {
             command.args([name, number]);

@@ -173,7 +173,7 @@ def searches(effort: int) -> list[Part]:
         cargo = f"HIGHWATER_EFFORT={effort} {OPTIMIZED_TEST} --test simulation"
         return libtest(cargo, f"{module}::", flags="--include-ignored")
 
-    kinds = ["membership", "subscriptions", "transactions", "compaction", "amqp --queue any", "distant"]
+    kinds = ["membership", "subscriptions", "transactions", "compaction", "amqp --queue any", "distant", "degraded"]
     workloads = [
         *(simulate(f"--brief --{kind}", 5) for kind in kinds),
         simulate("--uneven", 2),

@@ -427,6 +427,18 @@ pub enum EventKind {
     DiskWiped,
     /// A node was removed from the cluster and shut down: its absence is no fault. `process` is the node.
     NodeRetired,
+    /// Disks or links became slow, or fast again. Their nodes count as healthy, and must make progress.
+    Slowed {
+        /// The time that a commit may take now, in milliseconds; 0: nothing is slow.
+        commit_ms: u64,
+    },
+    /// Some node said that a node is safe to stop. `process` is the latter.
+    StopApproved,
+    /// Ten seconds after a fault began or ended, a node's health was not what it should be. `process` is the node.
+    WrongHealth {
+        /// What the node reported.
+        report: String,
+    },
     /// At the end: the nodes and replicas, once all membership changes have had time to finish.
     FinalLayout(ClusterLayout),
     /// The last fault is over and all nodes run: from here on every request must be served.

@@ -3,7 +3,10 @@
 //! In frames mode the simulated network carries whole messages in memory; in full mode it carries datagrams, with QUIC
 //! and TLS on top.
 
-use super::storage::{DamageKind, FileKind};
+use super::{
+    degradations::{Degradation, Stop},
+    storage::{DamageKind, FileKind},
+};
 use highwater::types::TopicName;
 use serde::{Deserialize, Serialize};
 
@@ -142,6 +145,15 @@ pub enum Fault {
     Pause {
         /// The node.
         node: u32,
+        /// Duration of the fault in milliseconds.
+        ms: u64,
+    },
+    /// A long fault during which the cluster must make progress. Ten seconds after its end, all nodes must report health.
+    Degrade {
+        /// What is degraded.
+        how: Degradation,
+        /// A node that is stopped meanwhile.
+        stop: Stop,
         /// Duration of the fault in milliseconds.
         ms: u64,
     },
@@ -439,6 +451,7 @@ impl Fault {
             Fault::SlowNetwork { .. } => "slow",
             Fault::LinkQuality { .. } => "link_quality",
             Fault::Pause { .. } => "pause",
+            Fault::Degrade { how, .. } => how.name(),
             Fault::Concurrent { .. } => "together",
             Fault::DiskStall { .. } => "stall",
             Fault::DiskFull { .. } => "full",

@@ -191,6 +191,7 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
             world.set_impaired(node, false);
             true
         }
+        Fault::Degrade { how, stop, ms } => Box::pin(super::degradations::inject(world, how, stop, ms)).await,
         Fault::Concurrent { faults } => {
             // Each fault gets its own role assignment.
             let inject_one =

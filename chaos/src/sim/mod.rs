@@ -22,6 +22,7 @@ mod compaction;
 #[cfg(test)]
 mod cost;
 mod coverage;
+mod degradations;
 mod faults;
 mod final_checks;
 mod health;
@@ -203,6 +204,18 @@ impl Options {
     /// Returns these options with replicas that are unloaded as soon as they are idle.
     pub fn with_unloading(self) -> Self {
         Self { schedule: Arc::new(FaultSchedule { unloading: true, ..FaultSchedule::clone(&self.schedule) }), ..self }
+    }
+
+    /// Replaces the faults with long ones that leave a working majority. Five nodes get uneven racks.
+    pub fn with_degradations(self) -> Self {
+        let racks = if self.seed.is_multiple_of(3) { &["a", "b", "c", "c", "c"][..] } else { &[] };
+        let schedule = FaultSchedule {
+            weights: [(schedule::FaultKind::Degrade, 1)].into(),
+            racks: racks.iter().map(ToString::to_string).collect(),
+            ..FaultSchedule::clone(&self.schedule)
+        };
+        let nodes = if racks.is_empty() { 3 } else { 5 };
+        Self { nodes, schedule: Arc::new(schedule), full_mode: true, pattern: FaultPattern::Standard, ..self }
     }
 
     /// Runs QUIC between nodes that have long, unequal round trips, and lose datagrams.

@@ -84,7 +84,7 @@ async fn inject_random_faults(world: &Rc<World>, roles: &mut RoleAssignment) {
 /// Returns the extra kinds of fault for a simulation with perturbations; none if the schedule has fault sequences,
 /// since it then targets a single weakness.
 fn perturbation_kinds(schedule: &FaultSchedule) -> &'static [FaultKind] {
-    let has_more = !schedule.perturbations.is_disabled() && schedule.sequences.is_empty();
+    let has_more = !schedule.perturbations.is_disabled() && schedule.sequences.is_empty() && !schedule.is_degraded();
     if has_more {
         &[
             FaultKind::CpuThrottle,
@@ -213,7 +213,7 @@ fn underrepresented_fault_kind(world: &World) -> Option<FaultKind> {
     let due = |min: u64| min * world.now_us() / total;
     let coverage = world.coverage.borrow();
     match () {
-        () if world.options.seconds < 60 => None,
+        () if world.options.seconds < 60 || world.options.schedule.is_degraded() => None,
         () if coverage.lossy_crashes < due(DATA_LOSS_CRASHES_MIN + 2) => Some(FaultKind::CrashLeader),
         () if coverage.partitions < due(NETWORK_PARTITIONS_MIN + 1) => Some(FaultKind::Isolate),
         () => None,
@@ -255,6 +255,7 @@ fn draw_fault(world: &World, kind: FaultKind) -> Fault {
             2 => draw_bit_flip(world, ".shared"),
             _ => draw_bit_flip(world, ".wal"),
         },
+        FaultKind::Degrade => super::degradations::draw(world),
         FaultKind::Damage => draw_damage(world),
         FaultKind::Wipe => match world.pick_node_to_damage() {
             Some(node) => Fault::Wipe { node, down_ms: random_between(world, 100, 2_000) },

@@ -164,6 +164,14 @@ impl Net {
         }
     }
 
+    /// Returns the datagram network; `None` in frames mode.
+    pub(super) fn wire(&self) -> Option<&Wire> {
+        match self {
+            Net::Frames(_) => None,
+            Net::Full(lan) => Some(&lan.wire),
+        }
+    }
+
     /// Removes the blocks between two nodes.
     pub(super) fn heal_between(&self, a: u32, b: u32) {
         match self {

@@ -66,6 +66,8 @@ pub enum FaultKind {
     /// One of the schedule's [sequences](FaultSchedule::sequences).
     #[serde(rename = "group")]
     Sequence,
+    /// A long fault that leaves a working majority: slow syncs, a pause, narrow links, a blocked port or a lost rack.
+    Degrade,
 }
 
 /// The fault mix of a run, and the settings of its simulated world.
@@ -128,6 +130,9 @@ pub struct FaultSchedule {
     /// In full mode: whether the links between nodes have long, unequal round trips, and lose datagrams.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub distant: bool,
+    /// The rack of each node, starting with node 1.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub racks: Vec<String>,
 }
 
 impl Default for FaultSchedule {
@@ -166,6 +171,7 @@ impl Default for FaultSchedule {
             transactions: false,
             unloading: false,
             distant: false,
+            racks: Vec::new(),
         }
     }
 }
@@ -210,6 +216,10 @@ impl FaultSchedule {
             detection_skew_ms: self.perturbations.detection_skew_ms,
             ..NetworkQuality::default()
         }
+    }
+
+    pub(super) fn is_degraded(&self) -> bool {
+        self.weights.contains_key(&FaultKind::Degrade)
     }
 
     pub(super) fn is_default(&self) -> bool {

@@ -343,7 +343,6 @@ impl WalWriter {
     async fn rotate(&mut self) -> io::Result<Vec<EncodedRecord>> {
         let next = self.sequence + 1;
         let file = create_file(&self.context, next, &mut self.metadata).await?;
-        self.context.gauges.restart_flush_timer();
         let preamble = self.file_preamble();
         self.context.files.insert(next, file.clone(), 0);
         self.sequence = next;
@@ -468,7 +467,11 @@ pub(super) async fn create_file(
     sequence: u64,
     metadata: &mut BTreeMap<String, Bytes>,
 ) -> io::Result<Arc<dyn File>> {
-    let create = || wal_files::create(&*context.disk, context.id, &context.spares, sequence);
+    let create = || {
+        wal_files::create(&*context.disk, context.id, &context.spares, sequence, || {
+            context.gauges.restart_flush_timer()
+        })
+    };
     let file = context.retry_while_full(create).await?;
     wal_files::note_initial_len(metadata, sequence, file.len().await?);
     Ok(file)

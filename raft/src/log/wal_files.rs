@@ -187,11 +187,13 @@ pub(super) async fn read_newest_file_marker(disk: &dyn Disk) -> io::Result<Optio
 }
 
 /// Creates the file of a new sequence, from a spare if there is one. Its name and `wal/newest` are durable on return.
+/// Calls `on_progress` after each of the two.
 pub(super) async fn create(
     disk: &dyn Disk,
     id: DirectoryId,
     spares: &SpareFiles,
     sequence: u64,
+    on_progress: impl Fn(),
 ) -> io::Result<Arc<dyn File>> {
     let path = path(sequence);
     if let Some(spare) = spares.take() {
@@ -199,7 +201,9 @@ pub(super) async fn create(
     }
     let file = disk.open(&path, true).await?;
     disk.sync_directory(WAL_DIR).await?;
+    on_progress();
     write_newest_file_marker(disk, encode_newest_file_marker(id, sequence)).await?;
+    on_progress();
     Ok(file)
 }
 

@@ -154,7 +154,10 @@ impl Instance {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let synced_term = metrics.vote.leader_id.term.number();
-        let was_leading = metrics.state == ServerState::Leader;
+        let was_leading = match metrics.state {
+            ServerState::Shutdown => self.role.borrow().leading,
+            state => state == ServerState::Leader,
+        };
         // The metrics wait for the sync of a vote, but clients must leave a deposed leader at once.
         let stored_term = self.shared.stored_vote().filter(|_| was_leading).map(|vote| vote.leader_id.term.number());
         let term = synced_term.max(stored_term.unwrap_or(0)).max(self.role.borrow().term);

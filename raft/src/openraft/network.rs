@@ -160,6 +160,10 @@ impl ReplicaClient {
             crate::observe::reached("heartbeat answered locally");
             return Ok(Ok(append.prev_log_id));
         }
+        // A follower of an older release would go on responding, and so keep a leader that cannot commit.
+        if self.shared.net.delays.lacks_data_lane(self.node) {
+            return Err(ReplicaCallError::Suspected { node: self.node });
+        }
         match self.call(APPEND, Request::Heartbeat(append)).await? {
             Reply::Append(result) => self.validate_append_result(term, result),
             _ => Err(ReplicaCallError::UnexpectedReply),

@@ -13,8 +13,15 @@ use crate::Payload;
 use crate::clock;
 use ::openraft::vote::leader_id_std::CommittedLeaderId;
 use openraft_rt::{Instant as _, WatchReceiver};
-use std::sync::Arc;
-use tokio::time::Instant;
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+/// The most bytes that a node's leaders may have appended and not flushed. Followers can commit without their leader's
+/// disk, so nothing else bounds what a slow one keeps in memory.
+const UNFLUSHED_BYTES_MAX: usize = 128 << 20;
+const UNFLUSHED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A queued proposal.
 pub(crate) struct QueuedProposal {
@@ -27,19 +34,24 @@ pub(crate) struct QueuedProposal {
 }
 
 pub(super) async fn run(replica: Arc<Instance>) {
-    // `None` at first: a lease may have expired before the first proposal.
-    let mut last_proposal_at: Option<Instant> = None;
+    let lease = replica.shared.options.timing.election_max;
+    let mut check_lease_at = clock::now();
     while let Some(QueuedProposal { id: proposal, term, payload }) = replica.proposals.recv().await {
         let usage = UsageGuard::new(replica.shared.clone());
-        let now = clock::now();
-        if last_proposal_at
-            .is_none_or(|last_proposal_at| now - last_proposal_at > replica.shared.options.timing.heartbeat)
-            && is_lease_expiring(&replica)
+        while replica.shared.net.unflushed_proposal_bytes.load(Relaxed) > UNFLUSHED_BYTES_MAX
+            && replica.role.borrow().leading
         {
-            // It is tried once; if that fails, Raft rejects the proposal.
-            replica.renew_lease().await;
+            tokio::time::sleep(UNFLUSHED_POLL_INTERVAL).await;
         }
-        last_proposal_at = Some(now);
+
+        let now = clock::now();
+        if now >= check_lease_at {
+            if is_lease_expiring(&replica, now - replica.last_activity.get()) {
+                // It is tried once; if that fails, Raft rejects the proposal.
+                replica.renew_lease().await;
+            }
+            check_lease_at = clock::now() + lease / 16;
+        }
         replica.last_activity.send_replace(now);
 
         let responder = ProposalResponder::new(usage, proposal);
@@ -53,15 +65,17 @@ pub(super) async fn run(replica: Arc<Instance>) {
     }
 }
 
-/// Whether this replica leads and its leader lease has expired or is about to, as happens when the group was idle.
-fn is_lease_expiring(replica: &Instance) -> bool {
+/// Whether this replica leads and its leader lease has expired or is about to, as happens when the group was idle
+/// or its followers are slow. `quiet_time` is the time since the previous proposal.
+fn is_lease_expiring(replica: &Instance, quiet_time: Duration) -> bool {
     if !replica.role.borrow().leading {
         return false;
     }
 
-    // On a crowded node, a renewal for each slow proposal costs more than the few proposals that Raft rejects.
+    // Under load, a renewal for each slow proposal costs more than the few proposals that Raft rejects.
     let lease = replica.shared.options.timing.election_max;
-    let age_max = if replica.shared.net.is_crowded() { lease * 7 / 8 } else { lease / 2 };
+    let is_busy = replica.shared.net.is_crowded() || quiet_time <= replica.shared.options.timing.heartbeat;
+    let age_max = if is_busy { lease * 7 / 8 } else { lease / 2 };
     let metrics = replica.raft.data_metrics();
     let acked = metrics.borrow_watched().last_quorum_acked;
     acked.is_none_or(|acked| acked.elapsed() > age_max)

@@ -304,6 +304,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let shared = &self.0;
         let mut append_events = SmallVec::<[Event; 2]>::new();
         let mut batch = Vec::new();
+        let mut proposal_bytes = 0;
         // The first entry of a resumed term may be one that the log has already.
         let is_stored = |entry: &Entry| {
             matches!(entry.payload, EntryContent::Blank)
@@ -313,7 +314,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             shared.unapplied.record(&entry);
             shared.appended_bytes.fetch_add(super::stream::entry_bytes(&entry) as u64, Relaxed);
             self.observe_appended(&entry);
-            if let EntryContent::Normal(Proposal { id: Some(proposal), .. }) = entry.payload {
+            if let EntryContent::Normal(Proposal { id: Some(proposal), ref payload }) = entry.payload {
+                proposal_bytes += payload.len();
                 append_events.push(Event::HandedOver { proposal, index: entry.log_id.index });
             }
             batch.push(to_log_entry(entry));
@@ -326,7 +328,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
         let store = self.clone();
         shared.unflushed_appends.fetch_add(1, Relaxed);
+        shared.net.unflushed_proposal_bytes.fetch_add(proposal_bytes, Relaxed);
         let mut done = shared.completions.wrap(move |result| {
+            store.0.net.unflushed_proposal_bytes.fetch_sub(proposal_bytes, Relaxed);
             let succeeded = result.is_ok();
             // Notify Raft before the owner: a commit may be waiting for this flush.
             flushed.io_completed(result);

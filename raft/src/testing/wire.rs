@@ -200,6 +200,16 @@ impl Wire {
         self.state().blocked_ports.insert(address);
     }
 
+    /// Removes the block of `address`.
+    pub fn unblock_port(&self, address: SocketAddr) {
+        self.state().blocked_ports.remove(&address);
+    }
+
+    /// Removes all rate limits.
+    pub fn remove_rate_limits(&self) {
+        self.state().bottlenecks.clear();
+    }
+
     /// Limits the rate of the link from `from` to `to`, until `heal` is called.
     pub fn limit_rate(&self, from: IpAddr, to: IpAddr, bits_per_s: u32) {
         self.state().bottlenecks.insert((from, to), Bottleneck { bits_per_s, idle_at: Instant::now() });

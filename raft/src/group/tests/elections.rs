@@ -156,7 +156,7 @@ fn most_raft_groups_need_only_one_election_after_leader_node_crashes() {
 /// win, and the second would wait an hour. Only openraft's own election timer, switched on after `Timing::backstop`,
 /// can then produce a leader.
 #[test]
-fn fallback_election_timer_elects_a_leader_when_first_candidate_has_an_outdated_log() {
+fn second_candidate_campaigns_after_the_backstop_when_first_candidate_has_an_outdated_log() {
     simulate(56, async {
         let log_options = log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() };
         let never = Duration::from_secs(3_600);

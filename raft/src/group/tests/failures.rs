@@ -113,7 +113,9 @@ fn raft_proposals_complete_in_order_even_when_some_are_rejected() {
 
         for step in 0..1_000 {
             if step == 100 {
-                followers.iter().for_each(|id| world.node(*id).disk.stall(Duration::from_millis(1_100)));
+                followers.iter().for_each(|id| world.hub.isolate(NodeId(*id)));
+            } else if step == 600 {
+                world.hub.heal();
             }
             world.node(leader).group().propose(step, term, super::world::payload(step));
             world.sleep_ms(3).await;

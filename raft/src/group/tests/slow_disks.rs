@@ -84,3 +84,18 @@ fn one_slow_disk_delays_no_commit_and_is_known_until_it_recovers() {
         });
     }
 }
+
+#[test]
+fn leader_with_a_hung_disk_stops_appending_at_its_limit_of_unflushed_bytes() {
+    simulate(3, async {
+        let world = World::start(3, 1).await;
+        let leader = world.node(world.wait_for_leader().await);
+        leader.disk.stall(Duration::from_secs(60));
+        let mebibyte = bytes::Bytes::from(vec![0; 1 << 20]);
+        for number in 0..200 {
+            leader.group().propose(number, leader.owner.role().term, mebibyte.clone().into());
+            world.sleep_ms(1).await;
+        }
+        assert_eq!(leader.owner.outcomes().len(), 129);
+    });
+}

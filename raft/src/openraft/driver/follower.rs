@@ -85,6 +85,7 @@ impl ElectionDriver {
             return Some(now + shared.options.timing.heartbeat_min);
         }
 
+        let rank_delay = rank_delay.min(backstop);
         // A running campaign gets one request timeout before the next starts.
         let head_start = if campaigning || election.has_rival { request_timeout } else { Duration::ZERO };
         let granted_at = shared.pre_vote_granted_at.lock().filter(|_| !campaigning && !election.is_overdue);

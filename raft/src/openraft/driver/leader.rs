@@ -106,7 +106,14 @@ impl ElectionDriver {
         // The other leaders take turns, and each sends one heartbeat per lease.
         let periods_per_lease = (lease.as_nanos() / self.timing().heartbeat.as_nanos().max(1)).max(1);
         let turn = u128::from(self.heartbeat_period(now)) + u128::from(self.replica.shared.group.0);
-        ack_age >= lease && turn.is_multiple_of(periods_per_lease)
+        // openraft does not count the responses to commit notifications.
+        let shared = &self.replica.shared;
+        let has_responded = |id: &ReplicaId| {
+            now.checked_sub(lease).is_some_and(|since| shared.followers.has_responded_since(*id, since))
+        };
+        ack_age >= lease
+            && turn.is_multiple_of(periods_per_lease)
+            && !role.members.keys().all(|id| *id == shared.replica || has_responded(id))
     }
 
     /// Pauses the heartbeats of a leader that gets no responses from a quorum, and returns when the pause ends.

@@ -44,8 +44,9 @@ pub(super) async fn run(shared: Arc<NetworkState>, endpoint: Endpoint, is_contro
             // This fails only when `may_retry` is false.
             let _ = incoming.retry();
         } else {
+            let remote = incoming.remote_address();
             let connection = serve_connection(shared.clone(), incoming, is_control, handshakes.clone());
-            runtimes.for_inbound(|| shared.env.spawn(connection));
+            runtimes.for_inbound(remote, || shared.env.spawn(connection));
         }
     }
 }

@@ -3,9 +3,14 @@
 //! quinn runs a connection's driver, which encrypts, sends and decrypts its packets, on the runtime that dials or
 //! accepts the connection. Only the socket's receive loop is shared by all connections.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering::Relaxed},
+use parking_lot::Mutex;
+use std::{
+    collections::VecDeque,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 use tokio::runtime::Handle;
 
@@ -15,7 +20,8 @@ use tokio::runtime::Handle;
 pub(super) struct Runtimes {
     handles: Arc<[Handle]>,
     dialled: Arc<AtomicUsize>,
-    accepted: Arc<AtomicUsize>,
+    /// The latest remote addresses of inbound connections, each with its turn.
+    accepted: Arc<Mutex<VecDeque<(SocketAddr, usize)>>>,
 }
 
 impl Runtimes {
@@ -36,12 +42,25 @@ impl Runtimes {
         spawn();
     }
 
-    /// Calls `spawn` in the context of the runtime for the next inbound connection. These start at the other end of
+    /// Calls `spawn` in the context of the runtime for a peer's inbound connections. These start at the other end of
     /// the list, so that they share no runtime with outbound ones while there are enough.
-    pub(super) fn for_inbound(&self, spawn: impl FnOnce()) {
-        let turn = self.accepted.fetch_add(1, Relaxed);
+    pub(super) fn for_inbound(&self, remote: SocketAddr, spawn: impl FnOnce()) {
+        let turn = self.inbound_turn(remote);
         let _context = self.for_connections().rev().nth(turn % self.connection_runtimes()).map(Handle::enter);
         spawn();
+    }
+
+    /// Gives a peer's data and bulk connections one turn, or the idle bulk connections would take every second runtime.
+    fn inbound_turn(&self, remote: SocketAddr) -> usize {
+        const REMEMBERED_MAX: usize = 256;
+        let mut accepted = self.accepted.lock();
+        if let Some((_, turn)) = accepted.iter().find(|(address, _)| *address == remote) {
+            return *turn;
+        }
+        let turn = accepted.front().map_or(0, |(_, turn)| turn.wrapping_add(1));
+        accepted.truncate(REMEMBERED_MAX);
+        accepted.push_front((remote, turn));
+        turn
     }
 
     fn for_connections(&self) -> impl DoubleEndedIterator<Item = &Handle> + ExactSizeIterator {

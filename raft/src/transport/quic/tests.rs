@@ -261,8 +261,16 @@ async fn rpc_over_quic_fails_as_dropped_once_server_that_could_not_respond_recon
     a.set_peers(vec![b.shared.advertised.clone()]);
 
     let b = TestNode { network: b, events: mpsc::unbounded_channel().1 };
-    let call = client.call(NodeId(2), Lane::Bulk, 1, 9, Bytes::from_static(b"?").into(), Duration::from_secs(10));
+    let call = loop {
+        match client.try_call(NodeId(2), Lane::Bulk, 1, 9, Bytes::from_static(b"?").into(), Duration::from_secs(10)) {
+            Ok(call) => break call,
+            Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
+        }
+    };
     let fix_address = async {
+        while server.stats().answers_lost == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
         b.wait_for_problem(Lane::Bulk, "signed by another CA").await;
         b.network.set_peers(vec![peer]);
     };

@@ -1,10 +1,12 @@
-//! Congestion control: Cubic, which does not take random loss for congestion.
+//! Congestion control: CUBIC, which does not take random loss for congestion.
 //!
-//! All partitions of two nodes share one window. At 0.5% loss, Cubic alone keeps it at about 17 packets, which carry
+//! All partitions of two nodes share one window. At 0.5% loss, CUBIC alone keeps it at about 17 packets, which carry
 //! 1.2 MB/s over a round trip of 20 ms. A bottleneck that overflows shows in one of two ways, and only then does a loss
-//! reach Cubic: its queue lengthens the round trip, or, if that queue is short, it drops many packets.
+//! reach CUBIC: its queue lengthens the round trip ([`RoundTrips`]), or it drops packets often or in bursts
+//! ([`Losses`]).
+//!
+//! The window never exceeds CUBIC's. A higher floor would add up over the connections that share a link.
 
-use crate::quic::PACKETS_PER_ACK;
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 use std::{
@@ -13,17 +15,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A loss means congestion if one of so many bytes is lost.
+/// Random loss takes less than one of so many bytes.
 const RANDOM_LOSS_DIVISOR: u64 = 50;
-/// The bytes over which the rate of loss is measured: between half of this and all of it.
-const LOSS_HISTORY_BYTES: u64 = 2 << 20;
-/// A loss means congestion if the round trip exceeds its minimum by this fraction, and by `QUEUE_DELAY_MIN`.
+/// Random loss runs ahead of that rate by at most so many packets, plus a fraction of the window.
+const LOSS_BURST_PACKETS: u64 = 4;
+const LOSS_BURST_WINDOW_DIVISOR: u64 = 32;
+/// After congestion, the window grows by at most this fraction of the acknowledged bytes.
+const REGROWTH_DIVISOR: u64 = 8;
+/// The minimum window of RFC 9002.
+const WINDOW_PACKETS_MIN: u64 = 2;
+/// A round trip that exceeds the base by this fraction, within the two limits, shows a queue.
 const QUEUE_DELAY_DIVISOR: u32 = 4;
 const QUEUE_DELAY_MIN: Duration = Duration::from_millis(1);
+/// The delay at which CoDel keeps a queue.
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(5);
+/// The shortest period of the base round trip. BBR drains its queue at this interval.
+const PERIOD_MIN: Duration = Duration::from_secs(10);
+/// The fewest rounds in a period, so that neither a pause nor an idle time ends it.
+const PERIOD_ROUNDS_MIN: u32 = 100;
 /// The rate for which the window may grow with the round trip. A larger window only adds queueing.
 const BYTES_PER_MICROSECOND_MAX: u64 = 250;
-/// A window below this, or below `PACKETS_PER_ACK`, would wait for a delayed acknowledgement in each round trip.
-const WINDOW_BYTES_MIN: u64 = 32 * 1200;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
@@ -34,62 +45,92 @@ pub(crate) struct Settings {
 
 impl ControllerFactory for Settings {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        let mut config = CubicConfig::default();
-        config.initial_window(self.initial_window);
-        let cubic = Cubic::new(Arc::new(config), now, mtu);
-        Box::new(LossTolerantCubic { cubic, mtu, burst_bytes: self.burst_bytes, path: Path::new(now) })
+        Box::new(LossTolerantCubic::new(*self, now, mtu))
     }
 }
 
-/// What acknowledgements and losses have shown of a path.
+/// The shortest round trip of the current and of the previous interval.
 #[derive(Clone, Copy, Debug)]
-struct Path {
-    round_trip_min: Option<Duration>,
-    /// The shortest round trips of the previous and of the current round. Unlike an average, they leave out delayed
-    /// acknowledgements and a receiver that was not scheduled.
-    recent_round_trips: [Duration; 2],
-    /// A round ends when a packet that was sent after its start is acknowledged.
-    round_started_at: Instant,
-    sent_bytes: u64,
-    lost_bytes: u64,
+struct WindowedMin {
+    previous: Option<Duration>,
+    current: Option<Duration>,
+    started_at: Instant,
 }
 
-impl Path {
+impl WindowedMin {
     fn new(now: Instant) -> Self {
-        Self {
-            round_trip_min: None,
-            recent_round_trips: [Duration::MAX; 2],
-            round_started_at: now,
-            // One early loss is no rate yet.
-            sent_bytes: LOSS_HISTORY_BYTES / 8,
-            lost_bytes: 0,
-        }
+        Self { previous: None, current: None, started_at: now }
     }
 
-    fn on_ack(&mut self, now: Instant, sent_at: Instant, bytes: u64) {
-        let (round_trip, [_, current]) = (now.saturating_duration_since(sent_at), self.recent_round_trips);
-        self.round_trip_min = Some(self.round_trip_min.map_or(round_trip, |min| min.min(round_trip)));
-        if sent_at > self.round_started_at {
-            (self.recent_round_trips, self.round_started_at) = ([current, round_trip], now);
-        } else {
-            self.recent_round_trips[1] = current.min(round_trip);
-        }
-        self.count(bytes, 0);
+    fn start_interval(&mut self, now: Instant) {
+        *self = Self { previous: self.current, ..Self::new(now) };
     }
 
-    fn count(&mut self, acknowledged_bytes: u64, lost_bytes: u64) {
-        self.sent_bytes += acknowledged_bytes + lost_bytes;
-        self.lost_bytes += lost_bytes;
-        if self.sent_bytes > LOSS_HISTORY_BYTES {
-            (self.sent_bytes, self.lost_bytes) = (self.sent_bytes / 2, self.lost_bytes / 2);
-        }
+    fn record(&mut self, sample: Duration) {
+        self.current = Some(self.current.map_or(sample, |min| min.min(sample)));
     }
 
-    fn is_congested(&self) -> bool {
-        let Some(min) = self.round_trip_min else { return true };
-        let queue_delay = self.recent_round_trips[0].min(self.recent_round_trips[1]).saturating_sub(min);
-        queue_delay > (min / QUEUE_DELAY_DIVISOR).max(QUEUE_DELAY_MIN)
-            || self.lost_bytes * RANDOM_LOSS_DIVISOR > self.sent_bytes
+    fn get(&self) -> Option<Duration> {
+        self.previous.into_iter().chain(self.current).min()
+    }
+}
+
+/// Detects a standing queue. Unlike averages, minimums leave out a process that was paused or not scheduled.
+#[derive(Clone, Copy, Debug)]
+struct RoundTrips {
+    /// Over two rounds. A round ends when a packet that was sent after its start is acknowledged.
+    recent: WindowedMin,
+    /// Over two periods. It expires because a route can become longer.
+    base: WindowedMin,
+    rounds_in_period: u32,
+}
+
+impl RoundTrips {
+    fn new(now: Instant) -> Self {
+        Self { recent: WindowedMin::new(now), base: WindowedMin::new(now), rounds_in_period: 0 }
+    }
+
+    fn on_ack(&mut self, now: Instant, sent_at: Instant, smoothed: Duration) {
+        if sent_at >= self.recent.started_at {
+            self.recent.start_interval(now);
+            self.rounds_in_period = self.rounds_in_period.saturating_add(1);
+        }
+        if self.rounds_in_period >= PERIOD_ROUNDS_MIN && now >= self.base.started_at + PERIOD_MIN {
+            self.base.start_interval(now);
+            self.rounds_in_period = 0;
+        }
+
+        let sample = now.saturating_duration_since(sent_at);
+        self.base.record(sample);
+        // With few packets in flight, the receiver delays every acknowledgement. Only quinn's estimate excludes that.
+        self.recent.record(sample.min(smoothed));
+    }
+
+    fn has_queue(&self) -> bool {
+        let (Some(base), Some(recent)) = (self.base.get(), self.recent.get()) else { return false };
+        recent > base + (base / QUEUE_DELAY_DIVISOR).clamp(QUEUE_DELAY_MIN, QUEUE_DELAY_MAX)
+    }
+}
+
+/// Detects a bottleneck without a long queue, such as a policer. It is a leaky bucket, which losses fill and
+/// acknowledgements drain, so a long time without loss does not excuse a later burst.
+#[derive(Clone, Copy, Debug, Default)]
+struct Losses {
+    excess_bytes: u64,
+}
+
+impl Losses {
+    fn on_ack(&mut self, bytes: u64) {
+        self.excess_bytes = self.excess_bytes.saturating_sub(bytes / RANDOM_LOSS_DIVISOR);
+    }
+
+    /// Returns whether the recent losses are too many to be random.
+    fn on_loss(&mut self, bytes: u64, window: u64, mtu: u16) -> bool {
+        let burst_bytes = LOSS_BURST_PACKETS * u64::from(mtu);
+        let limit = burst_bytes + window / LOSS_BURST_WINDOW_DIVISOR;
+        // The bound lets the bucket drain soon after an outage.
+        self.excess_bytes = (self.excess_bytes + bytes).min(limit + burst_bytes);
+        self.excess_bytes > limit
     }
 }
 
@@ -98,40 +139,70 @@ struct LossTolerantCubic {
     cubic: Cubic,
     mtu: u16,
     burst_bytes: u64,
-    path: Path,
+    round_trips: RoundTrips,
+    losses: Losses,
+    /// A limit of the window that shrinks by each byte lost to congestion. CUBIC alone gives up 30% per round trip
+    /// however much was lost, so it would flood a narrow link for ten round trips after the initial window.
+    recovery_window: u64,
 }
 
 impl LossTolerantCubic {
+    fn new(settings: Settings, now: Instant, mtu: u16) -> Self {
+        let mut config = CubicConfig::default();
+        config.initial_window(settings.initial_window);
+        Self {
+            cubic: Cubic::new(Arc::new(config), now, mtu),
+            mtu,
+            burst_bytes: settings.burst_bytes,
+            round_trips: RoundTrips::new(now),
+            losses: Losses::default(),
+            recovery_window: u64::MAX,
+        }
+    }
+
+    fn record_ack(&mut self, now: Instant, sent_at: Instant, bytes: u64, smoothed_round_trip: Duration) {
+        self.round_trips.on_ack(now, sent_at, smoothed_round_trip);
+        self.losses.on_ack(bytes);
+        self.recovery_window = self.recovery_window.saturating_add(bytes / REGROWTH_DIVISOR);
+    }
+
+    fn window_min(&self) -> u64 {
+        WINDOW_PACKETS_MIN * u64::from(self.mtu)
+    }
+
     fn window_max(&self) -> u64 {
-        let micros = u64::try_from(self.path.round_trip_min.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
-        self.burst_bytes.max(micros.saturating_mul(BYTES_PER_MICROSECOND_MAX))
+        let micros = u64::try_from(self.round_trips.base.get().unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
+        self.burst_bytes.max(micros.saturating_mul(BYTES_PER_MICROSECOND_MAX)).min(self.recovery_window)
     }
 }
 
 impl Controller for LossTolerantCubic {
     fn on_ack(&mut self, now: Instant, sent_at: Instant, bytes: u64, is_app_limited: bool, rtt: &RttEstimator) {
-        self.path.on_ack(now, sent_at, bytes);
+        self.record_ack(now, sent_at, bytes, rtt.get());
         // A window that grew beyond its limit would not shrink at the next congestion.
         let is_limited = is_app_limited || self.cubic.window() >= self.window_max();
         self.cubic.on_ack(now, sent_at, bytes, is_limited, rtt);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent_at: Instant, is_persistent: bool, lost_bytes: u64) {
-        self.path.count(0, lost_bytes);
-        // Without a loss, a router has marked a packet (ECN).
-        if is_persistent || lost_bytes == 0 || self.path.is_congested() {
+        let window = self.window();
+        let is_excessive = self.losses.on_loss(lost_bytes, window, self.mtu);
+        let is_ecn_mark = lost_bytes == 0;
+
+        if is_persistent || is_ecn_mark || is_excessive || self.round_trips.has_queue() {
+            self.recovery_window = window.saturating_sub(lost_bytes).max(self.window_min());
             self.cubic.on_congestion_event(now, sent_at, is_persistent, lost_bytes);
         }
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {
         self.mtu = mtu;
+        self.recovery_window = self.recovery_window.max(self.window_min());
         self.cubic.on_mtu_update(mtu);
     }
 
     fn window(&self) -> u64 {
-        let min = WINDOW_BYTES_MIN.max(u64::from(PACKETS_PER_ACK + 2) * u64::from(self.mtu));
-        self.cubic.window().min(self.window_max()).max(min)
+        self.cubic.window().min(self.window_max())
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -151,26 +222,129 @@ impl Controller for LossTolerantCubic {
 mod tests {
     use super::*;
 
-    /// Returns whether a path counts as congested after 2,000 packets, which are sent at intervals of 1 ms.
-    fn is_congested(round_trip_ms: impl Fn(u64) -> u64, loses_one_of: u64) -> bool {
-        #[allow(clippy::disallowed_methods, reason = "any instant will do")]
-        let start = Instant::now();
-        let mut path = Path::new(start);
-        for packet in 1..=2_000 {
-            let sent_at = start + Duration::from_millis(packet);
-            match packet % loses_one_of {
-                0 => path.count(0, 1_400),
-                _ => path.on_ack(sent_at + Duration::from_millis(round_trip_ms(packet)), sent_at, 1_400),
+    const MTU: u16 = 1_400;
+    const PACKET: u64 = MTU as u64;
+    const SETTINGS: Settings = Settings { initial_window: 100 * PACKET, burst_bytes: 2 << 20 };
+
+    /// CUBIC's own window does not grow here: that takes an `RttEstimator`, which only quinn can create.
+    struct Sender {
+        controller: LossTolerantCubic,
+        now: Instant,
+    }
+
+    impl Sender {
+        /// Returns a sender that has seen the round trip of an empty path.
+        fn new(round_trip_ms: u64) -> Self {
+            #[allow(clippy::disallowed_methods, reason = "any instant will do")]
+            let now = Instant::now();
+            let mut sender = Self { controller: LossTolerantCubic::new(SETTINGS, now, MTU), now };
+            sender.deliver(200, round_trip_ms);
+            sender
+        }
+
+        /// Delivers ten packets in each round.
+        fn deliver(&mut self, rounds: u32, round_trip_ms: u64) {
+            self.deliver_with_ack_delay(rounds, round_trip_ms, 0);
+        }
+
+        fn deliver_with_ack_delay(&mut self, rounds: u32, round_trip_ms: u64, ack_delay_ms: u64) {
+            for _ in 0..rounds {
+                let sent_at = self.now + Duration::from_micros(1);
+                self.now = sent_at + Duration::from_millis(round_trip_ms + ack_delay_ms);
+                self.controller.record_ack(self.now, sent_at, 10 * PACKET, Duration::from_millis(round_trip_ms));
             }
         }
-        path.is_congested()
+
+        /// Returns whether the window shrinks.
+        fn lose(&mut self, packets: u64) -> bool {
+            let before = self.controller.window();
+            self.controller.on_congestion_event(self.now, self.now, false, packets * PACKET);
+            self.controller.window() < before
+        }
     }
 
     #[test]
-    fn loss_means_congestion_only_with_a_standing_queue_or_at_a_high_rate() {
-        assert!(!is_congested(|_| 20, 200), "random loss");
-        assert!(!is_congested(|packet| 20 + packet % 9, 200), "delayed acknowledgements");
-        assert!(is_congested(|packet| 20 + packet / 200, 200), "a queue that has filled");
-        assert!(is_congested(|_| 20, 30), "a short queue that overflows");
+    fn window_with_random_loss_does_not_shrink() {
+        let mut sender = Sender::new(20);
+        for packets in [1, 1, 2, 1, 4].repeat(20) {
+            assert!(!sender.lose(packets));
+            sender.deliver(36, 20);
+        }
+    }
+
+    #[test]
+    fn window_with_lasting_congestion_shrinks_to_two_packets() {
+        for (cause, rounds, round_trip_ms, lost) in [("queue", 20, 40, 1), ("policer", 3, 20, 1), ("ECN", 20, 20, 0)] {
+            let mut sender = Sender::new(20);
+            for _ in 0..40 {
+                sender.deliver(rounds, round_trip_ms);
+                sender.lose(lost);
+            }
+            assert_eq!(sender.controller.window(), 2 * PACKET, "{cause}");
+        }
+    }
+
+    #[test]
+    fn window_after_persistent_congestion_holds_two_packets_of_any_size() {
+        let Sender { mut controller, now } = Sender::new(20);
+        controller.on_congestion_event(now, now, true, 100 * PACKET);
+        assert_eq!(controller.window(), 2 * PACKET);
+
+        controller.on_mtu_update(6_500);
+        assert_eq!(controller.window(), 13_000);
+    }
+
+    #[test]
+    fn window_after_heavy_loss_shrinks_to_what_arrived_and_recovers() {
+        let mut sender = Sender::new(20);
+        sender.lose(95);
+        assert_eq!(sender.controller.window(), 5 * PACKET);
+
+        sender.deliver(60, 20);
+        assert_eq!(sender.controller.window(), sender.controller.cubic.window());
+        assert!(!sender.lose(1));
+    }
+
+    #[test]
+    fn burst_of_losses_without_a_queue_is_congestion() {
+        assert!(Sender::new(20).lose(8));
+    }
+
+    #[test]
+    fn loss_is_congestion_if_the_queue_was_almost_full_from_the_start() {
+        let mut sender = Sender::new(200);
+        sender.deliver(2, 210);
+        assert!(sender.lose(1));
+    }
+
+    #[test]
+    fn delayed_acknowledgements_are_no_queue() {
+        let mut sender = Sender::new(2);
+        sender.deliver_with_ack_delay(10, 2, 5);
+        assert!(!sender.lose(1));
+    }
+
+    #[test]
+    fn longer_route_is_no_queue_after_two_periods() {
+        let mut sender = Sender::new(20);
+        sender.deliver(100, 80);
+        assert!(sender.lose(1));
+
+        sender.deliver(150, 80);
+        assert!(!sender.lose(1));
+    }
+
+    #[test]
+    fn pause_is_neither_a_queue_nor_a_longer_route() {
+        let mut sender = Sender::new(20);
+        for _ in 0..3 {
+            sender.deliver(1, 20);
+            sender.deliver(1, 60_000);
+            assert!(!sender.lose(1));
+        }
+
+        sender.deliver(3, 60_000);
+        sender.deliver(2, 40);
+        assert!(sender.lose(1));
     }
 }

@@ -17,6 +17,16 @@ clusterName: highwater
 # Existing Secret with ca.pem, and with node-ID.pem and node-ID.key of each node.
 tlsSecret: highwater-tls
 
+# Placement of the pods: `required` leaves a pod pending rather than break the rule, and `preferred` does not.
+spread:
+  # One pod per host. Use `preferred` with fewer hosts than pods, as in kind or minikube.
+  # Empty: `required` at the installation; an upgrade keeps the release's rule.
+  hosts: ""
+  # The zones' numbers of pods differ by at most one. `required` excludes hosts without a zone label.
+  zones: preferred
+# Sets `node.rack` to the host's zone, unless `config` or `env` sets it. Has no effect before Kubernetes 1.35.
+rackFromZone: true
+
 # Listeners for clients inside Kubernetes, at RELEASE-ID.RELEASE.NAMESPACE.svc. Each value selects the accepted clients:
 #   certificate  those with a certificate from `highwater cert client`, over TLS
 #   login        those with a password, a token or an access key, over TLS
@@ -87,10 +97,16 @@ env: []
 safeToStopTimeoutSeconds: 600
 # RollingUpdate, or OnDelete to restart each pod yourself.
 updateStrategy: RollingUpdate
+# Number of pods, from the lowest id, that keep their image and config in a rolling update.
+updatePartition: 0
+# Time for which a new pod must be ready before the next one is replaced. Updates ignore it before Kubernetes 1.34.
+minReadySeconds: 10
+# Refuses `helm upgrade` while a node is not ready. To skip the check once, pass --no-hooks.
+checkBeforeUpdate: true
 # Longest time that a node may take to recover its log before it is restarted.
 startupTimeoutSeconds: 600
 
-# Each node's volume. Kubernetes rejects changes of these values after the installation.
+# Each node's volume. Kubernetes rejects changes of these values after the installation; see "Enlarging volumes".
 storage:
   # At least 2G, because a node accepts no records with less than `log.free_bytes_min` (1 GiB) free.
   size: 20Gi
@@ -103,5 +119,5 @@ resources:
 # Annotations of the pods. Metrics are at /metrics on port 7423.
 podAnnotations: {}
 # Further fields of the pods' spec, such as `nodeSelector`, `tolerations`, `imagePullSecrets` or `serviceAccountName`.
-# `affinity` and `securityContext` replace the chart's.
+# `affinity.podAntiAffinity`, `topologySpreadConstraints` and `securityContext` replace the chart's.
 podSpec: {}

@@ -118,6 +118,18 @@ listeners:
 {{- if eq (int .Values.replicas) 2 }}
 {{- fail "replicas is 2, which tolerates no failure; use 1, or at least 3" }}
 {{- end }}
+{{- if gt (int .Values.updatePartition) (int .Values.replicas) }}
+{{- fail "updatePartition exceeds replicas; it is the number of pods that an update leaves out, not a node id" }}
+{{- end }}
+{{- if and .Values.updatePartition (eq .Values.updateStrategy "OnDelete") }}
+{{- fail "updatePartition needs updateStrategy RollingUpdate; with OnDelete, set it to 0" }}
+{{- end }}
+{{- if and (eq (.Values.spread).hosts "required") (eq (include "highwater.hostSpread" .) "custom") }}
+{{- fail "podSpec.affinity.podAntiAffinity replaces spread.hosts; remove one of them" }}
+{{- end }}
+{{- if and (eq (.Values.spread).zones "required") (hasKey (.Values.podSpec | default dict) "topologySpreadConstraints") }}
+{{- fail "podSpec.topologySpreadConstraints replaces spread.zones; remove one of them" }}
+{{- end }}
 {{- if and (not .Values.archive.url) (or .Values.archive.endpoint .Values.archive.region) }}
 {{- fail "archive.endpoint and archive.region need archive.url" }}
 {{- end }}
@@ -147,4 +159,9 @@ listeners:
 {{- end }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* The release's ConfigMap from before this update, as YAML. It is empty at the installation and in `helm template`. */}}
+{{- define "highwater.installedConfigMap" -}}
+{{- lookup "v1" "ConfigMap" .Release.Namespace .Release.Name | toYaml }}
 {{- end }}

@@ -6,6 +6,9 @@
 {{- /* `node.drain_ms`, and a margin for the hook's last requests and for the exit. */}}
 {{- $stopSeconds := div (dig "node" "drain_ms" 10000 (fromToml $config)) 1000 | add 20 }}
 {{- $hasArchiveSecret := and .Values.archive.url (or .Values.archive.encrypt (eq .Values.archive.credentials "file")) }}
+{{- /* The variable overrides the config file, even if it is empty. */}}
+{{- $hasOwnRack := hasKey (fromToml $config).node "rack" }}
+{{- range .Values.env }}{{ if eq .name "HIGHWATER__NODE__RACK" }}{{ $hasOwnRack = true }}{{ end }}{{ end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -20,8 +23,14 @@ spec:
     start: {{ int .Values.firstId }}
   # All seeds must run before any of them is ready.
   podManagementPolicy: Parallel
+  minReadySeconds: {{ kindIs "invalid" .Values.minReadySeconds | ternary 10 (int .Values.minReadySeconds) }}
   updateStrategy:
     type: {{ .Values.updateStrategy }}
+    {{- if eq .Values.updateStrategy "RollingUpdate" }}
+    # Counts from the first ordinal. Even 0 is needed: without it, a pod that is deleted before its turn is not updated.
+    rollingUpdate:
+      partition: {{ int .Values.updatePartition }}
+    {{- end }}
   selector:
     matchLabels: {{- include "highwater.selector" . | nindent 6 }}
   template:
@@ -30,9 +39,7 @@ spec:
       {{- $annotations := .Values.podAnnotations | default dict }}
       annotations: {{- merge (dict "checksum/config" (sha256sum $config)) $annotations | toYaml | nindent 8 }}
     spec:
-      {{- $defaults := include "highwater.podDefaults" . | fromYaml }}
-      {{- range $key, $value := .Values.podSpec }}{{ $_ := set $defaults $key $value }}{{ end }}
-      {{- toYaml $defaults | nindent 6 }}
+      {{- include "highwater.podSpec" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ add $waitSeconds $stopSeconds }}
       containers:
         - name: highwater
@@ -42,6 +49,11 @@ spec:
           env:
             - name: NODE_ID
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
+            {{- if and (ne .Values.rackFromZone false) (not $hasOwnRack) }}
+            # Kubernetes 1.35 and later copy this label from the host. Without it, the node has no rack.
+            - name: HIGHWATER__NODE__RACK
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+            {{- end }}
             # For commands that run in the pod.
             - { name: HIGHWATER_SERVER, value: localhost }
             - { name: HIGHWATER_CA, value: /etc/highwater/tls/ca.pem }
@@ -136,24 +148,3 @@ spec:
         resources:
           requests:
             storage: {{ .Values.storage.size }}
-
-{{- define "highwater.podDefaults" }}
-automountServiceAccountToken: false
-enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile:
-    type: RuntimeDefault
-affinity:
-  podAntiAffinity:
-    preferredDuringSchedulingIgnoredDuringExecution:
-      - weight: 100
-        podAffinityTerm:
-          topologyKey: kubernetes.io/hostname
-          labelSelector:
-            matchLabels: {{- include "highwater.selector" . | nindent 14 }}
-{{- end }}

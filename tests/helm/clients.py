@@ -1,7 +1,6 @@
 """A user's machine: it runs the manual's commands, and native and Kafka clients."""
 
 import itertools
-import re
 import shlex
 import subprocess
 import sys
@@ -11,7 +10,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from harness import ROOT, wait_until
+from harness import wait_until
+from helm.chart import manual_commands
 from helm.kubernetes import Cluster
 from helm.network import EXTERNAL_NETWORK, TIMEOUT_SECONDS, Host
 
@@ -49,8 +49,7 @@ class Client:
 
     def follow_manual(self, heading: str) -> None:
         """Runs the first shell block below a heading of the deployment page."""
-        section = (ROOT / "docs/operations/deployment.md").read_text().split(f"# {heading}\n")[1]
-        for line in re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[0].replace(" \\\n ", "").splitlines():
+        for line in manual_commands(heading):
             if not line.startswith(("kubectl", "helm")):
                 self.host.run(line)
                 continue
@@ -60,9 +59,12 @@ class Client:
                 case ["kubectl", "create", "secret", "generic", name, *files]:
                     assert (name in self.cluster.secrets) == line.endswith(REPLACE), line
                     self.cluster.write_secret(name, [self.files / file.removeprefix("--from-file=") for file in files])
-                case ["helm", "install", self.cluster.release, "config/helm", *options, "--wait"] | [
-                    "helm", "upgrade", self.cluster.release, "config/helm", "--reuse-values", *options, "--wait"
-                ]:
+                case ["helm", "install", self.cluster.release, "config/helm", *options, "--wait"]:
+                    self.cluster.apply(*options)
+                    self.cluster.reconcile()
+                case ["helm", "upgrade", self.cluster.release, "config/helm", "--reuse-values", *options, "--wait"]:
+                    check = self.cluster.check_update(*options)
+                    assert check.returncode == 0, check.stderr
                     self.cluster.apply(*options)
                     self.cluster.reconcile()
                 case ["kubectl", "exec", name, "--", *words] | ["kubectl", "exec", "-i", name, "--", *words]:

@@ -26,6 +26,7 @@ config: |
 secrets: [console]
 env:
   - { name: HIGHWATER__TOPICS__PARTITIONS, value: "2" }
+spread: { hosts: required, zones: required }
 storage: { size: 1Ti, className: fast }
 podAnnotations: { prometheus.io/port: "7423" }
 podSpec:

@@ -5,6 +5,7 @@ Commands, users, variables, volumes, probes, hooks and ports all come from the r
 
 import json
 import re
+import shlex
 import subprocess
 import tempfile
 import threading
@@ -13,7 +14,7 @@ from pathlib import Path
 
 from harness import ROOT, wait_until
 from harness.programs import Process
-from helm.chart import Object, find, render
+from helm.chart import ZONE, Object, find, render
 from helm.network import TIMEOUT_SECONDS, Host, forward, shell
 
 # The address of a machine of the cluster, for Services of type NodePort. Load balancers have the addresses below it.
@@ -48,6 +49,8 @@ class Pod:
             "apps.kubernetes.io/pod-index": str(ordinal),
             "statefulset.kubernetes.io/pod-name": self.name,
         }
+        if ordinal in cluster.zones:
+            self.labels[ZONE] = cluster.zones[ordinal]
         [self.container] = self.template["spec"]["containers"]
         self.is_terminating = False
         self.may_fail = False
@@ -60,7 +63,8 @@ class Pod:
         if self.container["securityContext"]["readOnlyRootFilesystem"]:
             self.host.configure("mount -n -o remount,bind,ro /")
 
-        fields = {f"metadata.labels['{name}']": value for name, value in self.labels.items()}
+        # The downward API gives an empty value for a missing label.
+        fields = {f"metadata.labels['{name}']": value for name, value in ({ZONE: ""} | self.labels).items()}
         for variable in self.container["env"]:
             source = variable.get("valueFrom")
             value = fields[source["fieldRef"]["fieldPath"]] if source else self._expand(variable["value"])
@@ -127,6 +131,8 @@ class Cluster:
         self.inside_names = directory / "inside-hosts"
         self.outside_names = directory / "outside-hosts"
         self.is_ipv6 = False
+        # By ordinal, the zone that Kubernetes 1.35 copies from a pod's host to its labels.
+        self.zones: dict[int, str] = {}
         self.secrets: dict[str, dict[str, bytes]] = {}
         self.options: list[str] = []
         self.objects: list[Object] = []
@@ -151,6 +157,31 @@ class Cluster:
         self.objects = render(f"--namespace={self.namespace}", *self.options, release=self.release)
         self.publish()
 
+    def check_update(self, *options: str) -> subprocess.CompletedProcess[str]:
+        """Runs the pre-upgrade Job of an update with these options. It sees the objects from before the update."""
+        job = find(render(f"--namespace={self.namespace}", *self.options, *options, release=self.release), "Job")
+        spec = job["spec"]["template"]["spec"]
+        [container] = spec["containers"]
+        [mount] = container["volumeMounts"]
+        [volume] = spec["volumes"]
+
+        host = Host(self.binary, self.inside_names, ipv6=self.is_ipv6)
+        host.user = spec["securityContext"]["runAsUser"]
+        if self.objects:
+            config_map = find(self.objects, "ConfigMap")
+            assert config_map["metadata"]["name"] == volume["configMap"]["name"]
+            path = Path(tempfile.mkdtemp(dir=self.directory))
+            project({file: text.encode() for file, text in config_map["data"].items()}, path, host.user, 0o644)
+            host.mount(path, mount["mountPath"])
+        else:
+            assert volume["configMap"]["optional"]
+        host.configure("mount -n -o remount,bind,ro /")
+
+        try:
+            return host.try_run(shlex.join(container["command"]))
+        finally:
+            host.remove()
+
     def reconcile(self) -> None:
         """Deletes surplus pods, starts missing ones, and replaces outdated ones from the highest ordinal down."""
         spec = find(self.objects, "StatefulSet")["spec"]
@@ -166,7 +197,8 @@ class Cluster:
                 self.start(ordinal)
 
         for ordinal in reversed(ordinals):
-            if self.pods[ordinal].template != spec["template"]:
+            is_held = ordinal in ordinals[: spec["updateStrategy"]["rollingUpdate"]["partition"]]
+            if not is_held and self.pods[ordinal].template != spec["template"]:
                 hook = self.delete(ordinal)
                 assert hook.returncode == 0, hook.stderr
                 self.start(ordinal)

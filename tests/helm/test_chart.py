@@ -60,6 +60,42 @@ class ChartTest(unittest.TestCase):
             with self.subTest(key):
                 self.assertEqual(render(IMAGE, f"--set={key}=null"), render(IMAGE))
 
+    def test_values_that_the_old_chart_lacks_have_defaults_in_the_templates(self) -> None:
+        """`helm upgrade --reuse-values` takes the defaults of the installed chart."""
+        keys = ["spread", "rackFromZone", "updatePartition", "minReadySeconds", "checkBeforeUpdate"]
+        self.assertEqual(render(IMAGE, *(f"--set={key}=null" for key in keys)), render(IMAGE))
+
+    def test_settings_of_updates_restart_no_pod(self) -> None:
+        objects = render(IMAGE, "--set=updatePartition=1,minReadySeconds=0,checkBeforeUpdate=false")
+        self.assertEqual(find(objects, "StatefulSet")["spec"]["template"], pod_template())
+        self.assertEqual(find(objects, "StatefulSet")["spec"]["minReadySeconds"], 0)
+        self.assertNotIn("Job", [item["kind"] for item in objects])
+
+    def test_zone_does_not_replace_a_configured_rack(self) -> None:
+        def racks(*options: str) -> list[str]:
+            variables = pod_template(*options)["spec"]["containers"][0]["env"]
+            return [item.get("value", "zone") for item in variables if item["name"] == "HIGHWATER__NODE__RACK"]
+
+        self.assertEqual(racks(), ["zone"])
+        self.assertEqual(racks("--set=rackFromZone=false"), [])
+        self.assertEqual(racks('--set-literal=config=node.rack = "a"'), [])
+        self.assertEqual(racks("--set=env[0].name=HIGHWATER__NODE__RACK,env[0].value=a"), ["a"])
+
+    def test_pod_spec_replaces_only_the_kind_of_affinity_that_it_sets(self) -> None:
+        default = pod_template()["spec"]["affinity"]
+        for kind in ["nodeAffinity", "podAntiAffinity"]:
+            affinity = pod_template(f"--set-json=podSpec.affinity.{kind}={{}}")["spec"]["affinity"]
+            self.assertEqual(affinity, default | {kind: {}})
+
+    def test_update_check_runs_beside_the_nodes_without_counting_as_one(self) -> None:
+        objects = render(EVERYTHING, "--set=podSpec.imagePullSecrets[0].name=pull,podSpec.initContainers[0].name=init")
+        nodes = find(objects, "StatefulSet")["spec"]
+        check = find(objects, "Job")["spec"]["template"]
+        self.assertFalse(nodes["selector"]["matchLabels"].items() <= check["metadata"]["labels"].items())
+        self.assertFalse({"affinity", "topologySpreadConstraints", "initContainers"} & check["spec"].keys())
+        for key in ["imagePullSecrets", "nodeSelector", "securityContext"]:
+            self.assertEqual(check["spec"][key], nodes["template"]["spec"][key])
+
     def test_condition_of_a_parent_chart_is_accepted(self) -> None:
         self.assertEqual(render(IMAGE, "--set=enabled=true"), render(IMAGE))
 
@@ -95,6 +131,11 @@ class ChartTest(unittest.TestCase):
             (["--set=replicas=2"], "use 1, or at least 3"),
             (["--set=replicas=0"], "replicas"),
             (["--set=replica=3"], "replica"),
+            (["--set=spread.hosts=always"], "hosts"),
+            ([EVERYTHING, "--set-json=podSpec.affinity.podAntiAffinity={}"], "replaces spread.hosts"),
+            ([EVERYTHING, "--set-json=podSpec.topologySpreadConstraints=[]"], "replaces spread.zones"),
+            (["--set=updatePartition=4"], "updatePartition exceeds replicas"),
+            (["--set=updatePartition=1,updateStrategy=OnDelete"], "updatePartition needs"),
             (["--set=clusterName=Shop"], "clusterName"),
             (["--set=listeners.native=disabled"], "native"),
             (["--set=external.listeners.kafka=anonymous"], "kafka"),

@@ -3,6 +3,7 @@
 import json
 import shlex
 import shutil
+import signal
 import socket
 import tomllib
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ import pytest
 
 from harness import require_programs, wait_until
 from harness.network import Network
-from helm.chart import EVERYTHING, render
+from helm.chart import EVERYTHING, Object, render
 from helm.clients import TOPIC, Client, run_when_settled
 from helm.kubernetes import Cluster
 from helm.network import TIMEOUT_SECONDS, shell
@@ -104,6 +105,7 @@ def test_external(cluster: Cluster) -> None:
     client.host.variables |= {"HIGHWATER_USER": "shop", "HIGHWATER_PASSWORD_FILE": "shop.password"}
     client.host.run("highwater acl add shop --role admin; highwater security enforce")
     wait_until("enforcement", lambda: cluster.pods[3].host.try_run("highwater cluster safe-to-stop 3").returncode == 1)
+    assert cluster.check_update().returncode == 0
     password = (client.files / "shop.password").read_text().strip()
     client.kafka_login = ["security.protocol=SASL_SSL", "sasl.mechanism=SCRAM-SHA-256"]
     client.kafka_login += ["sasl.username=shop", f"sasl.password={password}"]
@@ -134,6 +136,7 @@ def test_everything(cluster: Cluster) -> None:
     """A node with every option serves through node ports, uses the archive's Secret, and grows to three nodes."""
     cluster.release = "broker"
     cluster.namespace = "shop"
+    cluster.zones = {1: "overridden"}
     client = Client(cluster, "machine.example.org:30010", "machine.example.org:30011", outside=True)
     client.host.run("""
         highwater cert ca --cluster-name shop
@@ -234,5 +237,65 @@ def test_ipv6(cluster: Cluster) -> None:
         cluster.reconcile()
     client.verify_records()
 
+    assert cluster.check_update().returncode == 0
+
     # The hook also passes if its connection is refused.
     cluster.pods[3].host.run("curl --fail http://127.0.0.1:7423/health/live")
+
+
+def test_update_is_refused_while_a_node_is_down(cluster: Cluster) -> None:
+    def refused_for(*options: str) -> list[int]:
+        check = cluster.check_update(*options)
+        print(check.stderr)
+        assert check.returncode == 1 and "--no-hooks" in check.stderr, check
+        return [id for id in range(1, 6) if f"node {id} is not ready" in check.stderr]
+
+    # Some deployment tools also run the hook before the installation.
+    assert cluster.check_update("--set=image=highwater").returncode == 0
+    client = inside_client(cluster)
+    client.follow_manual("Kubernetes")
+
+    # The node of this partition is never safe to stop, which must not prevent all updates.
+    client.host.run("highwater topic create scratch --partitions 1 --replication-factor 1")
+    assert cluster.check_update().returncode == 0
+
+    cluster.pods[2].process.send_signal(signal.SIGSTOP)
+    assert refused_for() == [2]
+    cluster.kill(2)
+    assert refused_for("--set=replicas=5") == [2]
+
+    cluster.kill(1)
+    wait_until("node 3 to be isolated", lambda: not cluster.pods[3].probe("readinessProbe"))
+    assert refused_for() == [1, 2, 3]
+
+    cluster.reconcile()
+    assert cluster.check_update().returncode == 0
+
+
+def test_running_cluster_gains_racks_in_a_staged_update(cluster: Cluster) -> None:
+    def status() -> Object:
+        return dict(json.loads(client.host.try_run("highwater cluster status -o json").stdout))
+
+    def wait_for_racks(*racks: str | None) -> None:
+        wait_until(f"racks {racks}", lambda: tuple(node.get("rack") for node in status()["nodes"]) == racks)
+
+    cluster.options.append("--set=replicas=4")
+    client = inside_client(cluster)
+    client.follow_manual("Kubernetes")
+    client.host.run(CREATE_TOPIC)
+    wait_for_racks(None, None, None, None)
+
+    cluster.zones = {1: "a", 2: "a", 3: "b", 4: "c"}
+    with client.producing():
+        cluster.apply("--set=image=new,updatePartition=2")
+        cluster.reconcile()
+        wait_for_racks(None, None, "b", "c")
+
+        cluster.apply("--set=updatePartition=0")
+        cluster.reconcile()
+        wait_for_racks("a", "a", "b", "c")
+
+        wait_until("a warning", lambda: "same rack" in [warning["cause"] for warning in status()["warnings"]])
+        client.follow_manual("Racks")
+        wait_until("no warning", lambda: not status()["warnings"], TIMEOUT_SECONDS)
+    client.verify_records()

@@ -116,6 +116,14 @@ groups:
 
   - name: highwater-resources
     rules:
+      - alert: HighwaterNodeProblem
+        expr: highwater_problems > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} reports a problem of the kind {{ $labels.cause }}"
+          description: "`highwater cluster status` names the link, the disk or the background work."
+
       - alert: HighwaterDiskStalled
         expr: highwater_disk_stalled == 1
         for: 1m

@@ -148,7 +148,11 @@ impl Coverage {
         let reached = [self.acked, self.lossy_crashes, self.partitions];
         let names = ["acknowledged records", "crashes that lose bytes", "network partitions"];
         let min = COVERAGE_MIN.map(|min| min * options.seconds / 60);
-        let checked = if options.pattern == FaultPattern::Brief { 1 } else { COVERAGE_MIN.len() };
+        let checked = if options.pattern == FaultPattern::Brief || options.schedule.is_degraded() {
+            1
+        } else {
+            COVERAGE_MIN.len()
+        };
         let first = (0..checked).find(|i| reached[*i] < min[*i])?;
         Some(format!("{} {}, expected at least {}", reached[first], names[first], min[first]))
     }

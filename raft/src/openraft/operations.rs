@@ -227,7 +227,7 @@ impl Instance {
             to,
             why: format!("it did not respond and catch up within {timeout:?}"),
         };
-        timeout_with(|| self.transfer_timeout(), confirmed).await.map_err(late)?
+        timeout_with(self.shared.options.timing.transfer, || self.transfer_timeout(), confirmed).await.map_err(late)?
     }
 
     fn transfer_timeout(&self) -> Duration {
@@ -259,7 +259,8 @@ impl Instance {
             .map_err(|fatal| TransferError::Gone { why: fatal.to_string() })?;
 
         let transferred = roles.wait_for(|current| current.term > role.term && current.leader.is_some());
-        let transferred = timeout_with(|| self.transfer_timeout(), transferred).await;
+        let transferred =
+            timeout_with(self.shared.options.timing.transfer, || self.transfer_timeout(), transferred).await;
         guard.finished = transferred.is_ok();
 
         match transferred {

@@ -9,7 +9,7 @@ use std::{
     pin::pin,
     time::Duration,
 };
-use tokio::{sync::watch, time::timeout_at};
+use tokio::{sync::watch, time::timeout};
 
 /// Syncs and round trips below this time change no timeout.
 pub(super) const NEGLIGIBLE_DELAY: Duration = Duration::from_millis(20);
@@ -80,25 +80,27 @@ impl Delays {
     /// # Errors
     /// Fails when that time has passed.
     pub async fn timeout<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> Result<T, Elapsed> {
-        timeout_with(|| self.extend(timeout), future).await
+        timeout_with(timeout, || self.extend(timeout), future).await
     }
 }
 
-/// Waits for `future` until more time has passed than `limit` returns, whose result may change meanwhile.
+/// Waits for `future` until more time has passed than `limit` returns, whose result may change meanwhile, but is at
+/// least `shortest`.
 pub(crate) async fn timeout_with<T>(
+    shortest: Duration,
     limit: impl Fn() -> Duration,
     future: impl Future<Output = T>,
 ) -> Result<T, Elapsed> {
     let started = clock::now();
     let mut future = pin!(future);
-    let mut remaining = limit();
+    let mut wait = shortest;
     loop {
-        if let Ok(output) = timeout_at(clock::now() + remaining.min(RECHECK_INTERVAL), &mut future).await {
+        if let Ok(output) = timeout(wait, &mut future).await {
             return Ok(output);
         }
         let limit = limit();
-        remaining = limit.saturating_sub(clock::now() - started);
-        if remaining.is_zero() {
+        wait = limit.saturating_sub(clock::now() - started).min(RECHECK_INTERVAL);
+        if wait.is_zero() {
             return Err(Elapsed(limit));
         }
     }

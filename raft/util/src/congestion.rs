@@ -149,7 +149,8 @@ struct LossTolerantCubic {
 impl LossTolerantCubic {
     fn new(settings: Settings, now: Instant, mtu: u16) -> Self {
         let mut config = CubicConfig::default();
-        config.initial_window(settings.initial_window);
+        // With room for fewer packets, a connection hangs silently.
+        config.initial_window(settings.initial_window.max(4 * u64::from(mtu)));
         Self {
             cubic: Cubic::new(Arc::new(config), now, mtu),
             mtu,

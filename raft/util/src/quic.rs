@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 pub const PACKET_BYTES_MAX: u16 = 6500;
 /// Initial congestion window to other machines, in bytes. It is small because the path may be narrow, and doubles with
 /// each round trip.
-pub const INITIAL_WINDOW: u64 = 128 << 10;
+const INITIAL_WINDOW: u64 = 32 << 10;
 const INITIAL_WINDOW_LOOPBACK: u64 = 1 << 20;
 /// Initial estimate of the round trip to other machines; QUIC resends the first packet after three times this. It is a
 /// compromise: sites are some 10 to 100 ms apart, but within a site a lost first packet costs that whole wait.

@@ -454,3 +454,56 @@ fn node_reports_fatal_error_when_its_quic_endpoint_stops_unexpectedly() {
         drop(network);
     });
 }
+
+fn has_all_lanes(node: &TestNode) -> bool {
+    Lane::ALL.into_iter().all(|lane| node.network.is_connected(NodeId(3 - node_id_of(node)), lane))
+}
+
+async fn start_connected(wire: &Wire) -> [TestNode; 2] {
+    let [first, second] = identities();
+    let nodes = [start(wire, &first, 1).await, start(wire, &second, 2).await];
+    wait_until(|| nodes.iter().all(has_all_lanes)).await;
+    nodes
+}
+
+#[test]
+fn pings_find_a_blocked_port_of_idle_lanes_and_name_it() {
+    simulate(async {
+        let wire = Wire::new(1, LinkQuality::HEALTHY);
+        let nodes = start_connected(&wire).await;
+        let port = nodes[1].network.local_addresses().0;
+        wire.block_port(port);
+        tokio::time::sleep(Duration::from_millis(4_500)).await;
+
+        let problems = nodes[0].network.connection_problems();
+        assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.lane)), [Lane::Data, Lane::Bulk]);
+        assert!(problems.iter().all(|problem| problem.why.contains(&port.to_string())), "{problems:?}");
+
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        wire.unblock_port(port);
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert!(nodes.iter().all(has_all_lanes));
+    });
+}
+
+#[test]
+fn node_that_measures_a_long_pause_as_its_round_trip_connects_again_within_seconds() {
+    simulate(async {
+        let wire = Wire::new(1, LinkQuality { delay: Duration::from_millis(20), ..LinkQuality::HEALTHY });
+        let nodes = start_connected(&wire).await;
+        // The acknowledgement of this message waits in the socket.
+        send(&nodes[0], Lane::Control, 1).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        nodes[0].tasks.pause();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        wire.block(host(2), host(1));
+        tokio::time::sleep(Duration::from_secs(180)).await;
+
+        nodes[0].tasks.resume();
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        assert_eq!(nodes[0].network.connection_problems().len(), Lane::ALL.len());
+        wire.heal();
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert!(nodes.iter().all(has_all_lanes));
+    });
+}

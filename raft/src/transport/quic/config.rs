@@ -2,7 +2,7 @@
 
 use super::{Options, StartError};
 use crate::transport::{Lane, tls::Credentials};
-use highwater_util::quic::{self, INITIAL_WINDOW, PACKET_BYTES_MAX};
+use highwater_util::quic::{self, PACKET_BYTES_MAX};
 use quinn::{
     ClientConfig, EndpointConfig, ServerConfig, TransportConfig, VarInt,
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
@@ -53,9 +53,6 @@ impl Mtu {
         }
         if self.offload && self.initial > MTU_WITH_OFFLOAD_MAX {
             return invalid("the limit with segmentation offload is 6550 bytes, larger packets are lost silently");
-        }
-        if 4 * u64::from(self.initial) > INITIAL_WINDOW {
-            return invalid("the initial congestion window must hold four packets, or the connection hangs silently");
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Tests of the command line against a listener that requires client certificates.
+//! Tests of client certificates on the command line, and of reloading a node's certificates.
 
 use crate::support::{self, Cluster};
 use std::fs;
@@ -37,4 +37,33 @@ fn cli_presents_client_certificate_when_listener_requires_one() {
         .output()
         .unwrap();
     assert!(String::from_utf8_lossy(&by_environment.stdout).contains("orders"), "{by_environment:?}");
+}
+
+#[test]
+fn sighup_reloads_all_credential_files_and_keeps_the_previous_ones_if_they_are_unusable() {
+    let _guard = support::run_exclusively();
+    let bucket = tempfile::tempdir().unwrap();
+    let config = format!(
+        "\n[archive]\nurl = 'file://{}'\nkey_file = 'archive.key'\n\
+         [oauth]\njwks_file = 'jwks.json'\nissuer = 'test'\naudience = 'test'\n",
+        bucket.path().display()
+    );
+    let mut cluster = Cluster::prepare(1, &config);
+    let files = ["archive.key", "jwks.json", "highwater-certs/node-1.key"].map(|name| cluster.dir.path().join(name));
+    fs::write(&files[0], "ab".repeat(32)).unwrap();
+    fs::write(&files[1], r#"{"keys": []}"#).unwrap();
+    cluster.start(1);
+    cluster.wait_until_ready();
+
+    let reload = |expected: &[&str]| {
+        let start = cluster.read_log(1).len();
+        cluster.node(1).signal(rustix::process::Signal::HUP);
+        for line in expected {
+            support::wait_until(line, || cluster.read_log(1)[start..].contains(line).then_some(()));
+        }
+        cluster.run(&["topic", "list"]);
+    };
+    reload(&["reloaded TLS", "reloaded the [tls]", "reloaded the [archive]", "loaded the OAuth"]);
+    files.iter().for_each(|file| fs::write(file, "broken").unwrap());
+    reload(&["failed to reload the [tls]", "failed to reload the [archive]", "failed to load the OAuth"]);
 }

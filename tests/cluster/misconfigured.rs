@@ -78,6 +78,11 @@ fn misconfigured_node_fails_to_start_and_reports_the_cause() {
     assert!(stderr.contains(&port(3)) && stderr.contains("in use"), "{stderr}");
     drop(taken);
 
+    let archive =
+        format!("\n[archive]\nurl = \"file://{}/bucket\"\nkey_file = \"none.key\"\n", cluster.dir.path().display());
+    assert!(serve_expecting_failure(&cluster, "no-archive-key", &(other.clone() + &archive)).contains("none.key"));
+    assert!(!cluster.dir.path().join("other-data").exists(), "a node that fails its checks must write nothing");
+
     // Data directories: below a file, in use by another node, and not writable.
     fs::write(cluster.dir.path().join("file"), "").unwrap();
     let stderr = serve_expecting_failure(&cluster, "no-directory", &other.replace("other-data", "file/data"));

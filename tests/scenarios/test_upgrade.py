@@ -1,6 +1,8 @@
 """The rolling upgrade of docs/operations/upgrades.md, from `--old-binary`, with clients of both releases."""
 
 import filecmp
+import json
+import subprocess
 
 from harness import Cluster, wait_until
 from harness.flow import KEYS, Flow, numbers
@@ -76,4 +78,50 @@ def test_rolling_upgrade_with_kills_loses_nothing(binary, old_binary):
             stored = cluster.run("consume", topic, "--from", "earliest").split()
             assert by_key(stored) == by_key(numbers(flow.readers[0])) == by_key(range(flow.sent))
         wait_until("a status without faults", lambda: cluster.attempt("cluster", "status").returncode == 0)
+        assert not [node for node in cluster.nodes if "panicked" in cluster.log(node)]
+
+
+def test_upgrade_can_be_rolled_back_until_it_is_finalized(binary, old_binary):
+    with Cluster(config="log.wal_file_bytes = 4194304", binary=old_binary, listeners=["native", "http"]) as cluster:
+        cluster.node_binary = dict.fromkeys(cluster.nodes, old_binary)
+        cluster.wait_until_healthy()
+        cluster.binary = binary
+
+        def roll(release):
+            for node in cluster.nodes:
+                cluster.stop(node)
+                cluster.node_binary[node] = release
+                cluster.start(node)
+                cluster.wait_until_healthy()
+
+        upgrade = lambda: json.loads(cluster.attempt("cluster", "status", "-o", "json").stdout)["upgrade"]
+        assert "older release" in cluster.attempt("cluster", "finalize-upgrade").stderr
+        roll(binary)
+        before = upgrade()
+
+        # Queues, dead letters and large batches are no new features.
+        cluster.run("topic", "create", "tasks", "--queue", "jobs", "--attempts", 1)
+        cluster.run("produce", "tasks", stdin="job\n")
+        cluster.attempt("work", "tasks", "-g", "jobs", "--drain", "--", "false")
+        wait_until("a dead-letter topic", lambda: len(json.loads(cluster.run("topic", "list", "-o", "json"))) == 2)
+        cluster.run("topic", "create", "large")
+        cluster.run("produce", "large", stdin=records(1000, 20_000))
+        assert upgrade() == before
+        roll(old_binary)
+        assert cluster.run("consume", "large", "--from", "earliest") == records(1000, 20_000)
+
+        roll(binary)
+        assert upgrade() == before
+        assert json.loads(cluster.run("cluster", "finalize-upgrade", "-o", "json"))["finalized"]
+        wait_until("the log to say so", lambda: ", finalized" in cluster.log(3))
+        if before["finalized"]:
+            # Both releases have the same feature level.
+            roll(old_binary)
+        else:
+            cluster.stop(3)
+            serve = [old_binary, "serve", "--config", cluster.config_file(3)]
+            refused = subprocess.run(
+                serve, cwd=cluster.directory, capture_output=True, text=True, timeout=60, check=False
+            )
+            assert refused.returncode == 1 and "run the release that wrote" in refused.stderr
         assert not [node for node in cluster.nodes if "panicked" in cluster.log(node)]

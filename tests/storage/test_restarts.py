@@ -56,10 +56,16 @@ def restart_within(cluster: Cluster, partitions: int, limit_seconds: float) -> t
     return seconds + (partitions - leaders) / rate, note
 
 
-def test_this_and_an_older_binary_elect_all_leaders_on_the_same_data(scale: float, old_binary: Path) -> None:
+def test_this_and_an_older_binary_elect_all_leaders_on_the_same_data(
+    scale: float, binary: Path, old_binary: Path
+) -> None:
     partitions = round(50_000 * scale)
-    # Without shared files, the cluster stays at a feature level that the baseline knows.
-    with Cluster(3, f"topics.replicas_max = {partitions + 1_000}\nlog.shared_files = false") as cluster:
+    # The baseline founds the cluster, which then stays at a feature level that it knows.
+    with Cluster(3, f"topics.replicas_max = {partitions + 1_000}", binary=old_binary) as cluster:
+        cluster.wait_until_healthy()
+        cluster.stop()
+        cluster.binary = binary
+        cluster.start()
         started = time.monotonic()
         cluster.create_topics("idle", partitions)
         cluster.wait_for_leaders(partitions)

@@ -193,19 +193,3 @@ async fn delayed_duplicate_of_create_topic_request_does_not_recreate_deleted_top
     })
     .await;
 }
-
-#[tokio::test(start_paused = true)]
-async fn command_to_raise_cluster_feature_level_beyond_supported_maximum_fails() {
-    run_local(async {
-        let world = World::new(1, 91).await;
-        let raise = |level| {
-            let command =
-                Command::RaiseFeatureLevel(highwater_broker::controller::machine::RaiseFeatureLevel { level });
-            world.node(0).controller().execute(command, secs(5))
-        };
-        raise(highwater_protocol::limits::FEATURE_LEVEL).await.unwrap();
-        raise(highwater_protocol::limits::FEATURE_LEVEL + 1).await.unwrap_err();
-        raise(0).await.unwrap_err();
-    })
-    .await;
-}

@@ -50,6 +50,7 @@ mod segment_files;
 mod storage;
 mod storage_reports;
 mod task_failures;
+mod upgrades;
 
 const EPOCH_MS: u64 = 1_700_000_000_000;
 /// The longest allowed time from a leader's death to the next acknowledgement: failure detection, an election, and a

@@ -55,31 +55,6 @@ async fn seed_nodes_stop_with_error_when_their_cluster_settings_differ() {
     .await;
 }
 
-/// The `[raft]` section must match, because a leader's lease relies on the other nodes' election timeouts.
-#[tokio::test(start_paused = true)]
-async fn seed_nodes_stop_with_error_when_their_raft_settings_differ() {
-    run_local(async {
-        let mut world = World::stopped(3, 59, |_| ());
-        world.servers[2].config.raft.election_ms_max = 1_000;
-        for n in 0..3 {
-            world.start(n).await;
-        }
-
-        // A node keeps responding to its peers until its program has seen the failure.
-        tokio::time::sleep(secs(5)).await;
-        for n in 0..3 {
-            let error = within_secs(30, world.node(n).run()).await.unwrap_err();
-            let message = error.to_string();
-            assert!(
-                message.starts_with("config mismatch") && message.ends_with("in [raft]"),
-                "node {}: {message}",
-                n + 1
-            );
-        }
-    })
-    .await;
-}
-
 #[tokio::test(start_paused = true)]
 async fn node_refuses_to_start_with_data_directory_of_another_node_and_names_that_node() {
     run_local(async {

@@ -146,8 +146,6 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of one offset lookup at one node. After it the partition's leader is looked up again, as the leader may
 /// have changed.
 const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Default time in which a connection must be established.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Upper limit (one year) of the client's timeouts and other durations; longer settings are reduced to it.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_millis(limits::CLIENT_TIMEOUT_MS_MAX);
 /// Longest wait for nodes to be notified of closed connections. A node that misses the notification finds out when the
@@ -194,8 +192,7 @@ pub struct Builder {
     credentials: Option<Credentials>,
     host: Option<Arc<dyn Host>>,
     name: String,
-    request_timeout: Duration,
-    dial_timeout: Duration,
+    timeouts: connection::deadline::FixedTimeouts,
     cluster_wait: Duration,
 }
 
@@ -256,15 +253,17 @@ impl Builder {
         self
     }
 
-    /// Limits the time that a request waits for its response, retries included. Default: 10 s.
+    /// Limits the time that a request waits for its response, retries included. Default: 10 s, or up to 40 s
+    /// while the node shows that it is working.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.request_timeout = timeout.min(TIMEOUT_MAX);
+        self.timeouts.request = Some(timeout.min(TIMEOUT_MAX));
         self
     }
 
-    /// Limits the time in which a connection must be established. Default: 2 s.
+    /// Limits the time in which a connection must be established. Default: 2 s, or 10 s on a link that is
+    /// known to be slow.
     pub fn dial_timeout(mut self, timeout: Duration) -> Self {
-        self.dial_timeout = timeout.min(TIMEOUT_MAX);
+        self.timeouts.dial = Some(timeout.min(TIMEOUT_MAX));
         self
     }
 
@@ -340,18 +339,19 @@ impl Builder {
         host: &Arc<dyn Host>,
         counters: &Arc<stats::Counters>,
     ) -> ConnectionPool {
-        ConnectionPool::new(dialer, host.clone(), self.name.clone(), self.dial_timeout, counters.clone())
+        ConnectionPool::new(dialer, host.clone(), self.name.clone(), self.timeouts, counters.clone())
             .with_credentials(self.credentials.clone().map(|credentials| credentials.off_client_thread(host)))
     }
 
     fn create_client(self, pool: ConnectionPool, host: Arc<dyn Host>, counters: Arc<stats::Counters>) -> Client {
-        let (cluster, refresher) = Cluster::new(pool, self.bootstrap, self.request_timeout, counters.clone());
+        let request_timeout = self.timeouts.request.unwrap_or(REQUEST_TIMEOUT);
+        let (cluster, refresher) = Cluster::new(pool, self.bootstrap, request_timeout, counters.clone());
         host.spawn(Box::pin(refresher));
         let inner = ClientState {
             cluster,
             host,
             counters,
-            request_timeout: self.request_timeout,
+            request_timeout,
             components: Default::default(),
             handler_threads: Default::default(),
             inbox: Default::default(),
@@ -395,8 +395,7 @@ impl Client {
             credentials: None,
             host: None,
             name: concat!("highwater-rust/", env!("CARGO_PKG_VERSION")).into(),
-            request_timeout: REQUEST_TIMEOUT,
-            dial_timeout: DIAL_TIMEOUT,
+            timeouts: Default::default(),
             cluster_wait: Duration::ZERO,
         }
     }

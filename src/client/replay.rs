@@ -174,7 +174,7 @@ impl Client {
 
         let consumer = self.consumer().out_of_range(OutOfRange::Error).poll_records_max(1);
         let mut consumer = consumer.assign([(topic, partition, Position::Offset(offset))]).await?;
-        Ok(consumer.poll(SOURCE_READ_TIMEOUT).await?.into_iter().find(|record| record.offset == offset))
+        Ok(consumer.poll_existing(SOURCE_READ_TIMEOUT).await?.into_iter().find(|record| record.offset == offset))
     }
 }
 

@@ -23,6 +23,7 @@ use highwater_protocol::{
     filter::Filter,
     limits,
     types::TopicPartition,
+    wire::pace::INITIAL_RESPONSE_BYTES,
 };
 use highwater_util::Bug;
 use std::collections::{BTreeSet, VecDeque};
@@ -376,8 +377,14 @@ impl SessionMachine {
             let (wake_at, epoch) = match classify_position(&entry.request, view.snapshot(&entry.request)) {
                 ReaderPosition::Behind(_) => {
                     let available = subscription.credit.available();
+                    // Deliveries start small, so that the first records arrive soon on a slow link.
+                    let read_bytes = subscription
+                        .credit
+                        .delivered
+                        .bytes
+                        .clamp(INITIAL_RESPONSE_BYTES as u64, limits::FETCH_PARTITION_BYTES_MAX.into());
                     // A batch may be larger than the limit of a read.
-                    let bytes = available.bytes.min(entry.bytes_needed.max(limits::FETCH_PARTITION_BYTES_MAX.into()));
+                    let bytes = available.bytes.min(entry.bytes_needed.max(read_bytes));
                     let busy = subscription.reading.is_some() || subscription.unwritten_bytes >= UNWRITTEN_BYTES_MAX;
                     let lacks_bytes = bytes < entry.bytes_needed;
                     saving_credit |= !busy && lacks_bytes && entry.bytes_needed <= subscription.credit.bytes_free_max;

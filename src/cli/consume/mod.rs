@@ -150,13 +150,12 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
     let close_result = async {
         let notice = || Some("waiting for the offset commit".to_owned());
         let close_result = with_wait_notice(notice, consumer.close());
-        let close_timeout = if was_interrupted { SHUTDOWN_STEP_TIMEOUT } else { Duration::MAX };
         let commit_error = || anyhow::anyhow!("offset commit not confirmed: the last records may be delivered again");
         tokio::select! {
             biased;
             _ = signals.recv() => Err(commit_error()),
             close_result = close_result => close_result.map_err(super::error_with_advice),
-            () = tokio::time::sleep(close_timeout) => Err(commit_error()),
+            () = client.grace_period(SHUTDOWN_STEP_TIMEOUT), if was_interrupted => Err(commit_error()),
         }
     };
     let close_result = close_result.await;

@@ -230,7 +230,7 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     let abort_signal = tokio::select! {
         biased;
         code = signals.recv() => Some(code),
-        is_complete = with_wait_notice_above_progress_bar(&bar, stall_notice, state.await_all_receipts(first_signal.map(|_| SHUTDOWN_ACK_TIMEOUT))) => {
+        is_complete = with_wait_notice_above_progress_bar(&bar, stall_notice, state.await_all_receipts(&client, first_signal.map(|_| SHUTDOWN_ACK_TIMEOUT))) => {
             if is_complete { None } else { first_signal }
         }
         // Lingering batches go out now; each failure shows in its receipt.
@@ -483,15 +483,13 @@ impl ProduceState {
         }
     }
 
-    /// Waits for all pending receipts. Returns false as soon as one of them takes longer than `timeout`.
-    async fn await_all_receipts(&mut self, timeout: Option<Duration>) -> bool {
+    /// Waits for all pending receipts. Returns false as soon as one of them outlasts a grace period of `timeout`.
+    async fn await_all_receipts(&mut self, client: &highwater_client::Client, timeout: Option<Duration>) -> bool {
         while !self.pending.is_empty() {
-            match timeout {
-                Some(timeout) if tokio::time::timeout(timeout, self.await_oldest_receipt()).await.is_err() => {
-                    return false;
-                }
-                Some(_) => {}
-                None => self.await_oldest_receipt().await,
+            tokio::select! {
+                biased;
+                () = self.await_oldest_receipt() => {}
+                () = client.grace_period(timeout.unwrap_or_default()), if timeout.is_some() => return false,
             }
         }
         true

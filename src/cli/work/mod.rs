@@ -181,7 +181,7 @@ async fn connect_and_work(context: CommandContext, args: Args) -> anyhow::Result
     };
     let mut reporter = Reporter::new(&monitor, console.clone());
     let working = async {
-        let result = run_jobs(&args, jobs, &runner, &mut reporter, &mut signals).await;
+        let result = run_jobs(&client, &args, jobs, &runner, &mut reporter, &mut signals).await;
         supervisor.terminate_all().await;
         result
     };
@@ -216,6 +216,7 @@ async fn connect_and_work(context: CommandContext, args: Args) -> anyhow::Result
 
 /// Runs jobs until the queue is drained, a signal comes, or an error affects more than one record.
 async fn run_jobs(
+    client: &Client,
     args: &Args,
     mut jobs: Jobs,
     runner: &JobRunner<'_>,
@@ -273,7 +274,7 @@ async fn run_jobs(
             shutdown.handle(signals.recv().await);
             shutdown.terminate();
         }
-        tokio::time::sleep(RELEASE_TIMEOUT).await;
+        client.grace_period(RELEASE_TIMEOUT).await;
     };
     tokio::select! {
         biased;

@@ -29,7 +29,7 @@ impl Admin {
     pub async fn mirrors(&self) -> Result<Vec<MirrorStatus>, AdminError> {
         self.learn_nodes().await?;
         let describe =
-            async |node| tokio::time::timeout(DESCRIBE_TIMEOUT, self.describe_mirrors_at(node)).await.ok()?.ok();
+            async |node| self.client.cluster.timeout(DESCRIBE_TIMEOUT, self.describe_mirrors_at(node)).await.ok()?.ok();
         let mut lists: Vec<_> =
             join_all(self.client.cluster.nodes().into_keys().map(describe)).await.into_iter().flatten().collect();
         lists.sort_by_key(|list| list.version);

@@ -132,7 +132,9 @@ impl Admin {
                     position: *at,
                 };
                 let request = ListOffsets { partitions: queries.iter().map(to_query).collect() };
-                let response = cluster.call(node, request, self.client.request_timeout.min(LIST_OFFSETS_TIMEOUT)).await;
+                let call = cluster.call(node, request, self.client.request_timeout.min(LIST_OFFSETS_TIMEOUT));
+                let partitions = queries.iter().map(|(partition, ..)| *partition).collect();
+                let response = cluster.await_while_leader(node, partitions, Box::pin(call)).await;
                 let listed = match response {
                     Ok(Frame { message: Message::ListedOffsets(listed), .. }) => listed.partitions,
                     Ok(frame) => {

@@ -44,7 +44,7 @@ impl Admin {
             // A new client knows only the node that it has connected to.
             let cluster = &self.client().cluster;
             if cluster.nodes().is_empty() {
-                let _ = tokio::time::timeout(VERSION_TIMEOUT, cluster.refresh()).await;
+                let _ = cluster.timeout(VERSION_TIMEOUT, cluster.refresh()).await;
             }
 
             let mut requests = Vec::new();
@@ -85,7 +85,7 @@ impl Admin {
     /// Asks a node for the versions that it knows; empty if it does not respond in time.
     async fn versions_known_to(&self, node: NodeId) -> Vec<(NodeId, Option<String>)> {
         let request = self.client().cluster.call(node, DescribeHealth { topic: None }, VERSION_TIMEOUT);
-        let Ok(response) = tokio::time::timeout(VERSION_TIMEOUT, request).await else { return Vec::new() };
+        let Ok(response) = self.client().cluster.timeout(VERSION_TIMEOUT, request).await else { return Vec::new() };
 
         match response.map(|frame| frame.message) {
             // Release 0.1.2 reports no versions, and earlier ones do not know the request.

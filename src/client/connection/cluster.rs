@@ -11,6 +11,7 @@
 //!   waits for a refresh gets one that started after its call.
 
 use super::{
+    deadline::SLOW_LINK_ALLOWANCE,
     pool::{ConnectionPool, NodeConnection, lock},
     refresher::{METADATA_LONG_POLL_TIMEOUT, refresh_task},
 };
@@ -37,12 +38,13 @@ use std::{
 };
 use tokio::{
     sync::{Notify, mpsc, watch},
-    time::Instant,
+    time::{Instant, error::Elapsed},
 };
 
 /// Time without a response after which a request without side effects, such as one for metadata, is also sent to the
 /// next node.
 pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(200);
+const SLOW_LINK_HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// Time without a response after which a request that changes something is also sent to the next node. It is long
 /// because such a request may take seconds, and not every node should carry it out.
 const MUTATION_HEDGE_DELAY: Duration = Duration::from_secs(2);
@@ -530,6 +532,9 @@ impl Cluster {
             }
         };
 
+        // On a slow link, further requests would only delay the first response.
+        let is_slow = hedge_delay == HEDGE_DELAY && self.pool.link.is_slow();
+        let hedge_delay = if is_slow { SLOW_LINK_HEDGE_DELAY } else { hedge_delay };
         let mut targets = targets.into_iter();
         let mut in_flight = FuturesUnordered::new();
         let mut last_error = None;
@@ -722,6 +727,11 @@ impl Cluster {
             }
             self.request_refresh();
         }
+    }
+
+    /// Like [`tokio::time::timeout`] for a few small requests, but waits longer on a slow link.
+    pub(crate) async fn timeout<T>(&self, base: Duration, requests: impl Future<Output = T>) -> Result<T, Elapsed> {
+        self.pool.link.timeout(base, SLOW_LINK_ALLOWANCE, Box::pin(requests)).await
     }
 
     /// Returns the connection to a node, and dials it when there is none.

@@ -2,6 +2,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod cluster;
+pub(crate) mod deadline;
 pub(crate) mod dial;
 pub(crate) mod events;
 pub(crate) mod login;

@@ -5,14 +5,17 @@
 //! - each request completes exactly once: with the broker's response, or with [`ResponseLost`] if the pipeline stops
 //!   first;
 //! - a pipeline that gets no response times out, but not because the network is slow: the time counts from its last
-//!   response, and is extended by the time needed to transmit the bytes in flight on the connection.
+//!   response, and while the node is [working](super::deadline), the connection's bytes in flight extend it.
 
-use super::pool::lock;
+use super::{
+    deadline::{Deadline, Liveness},
+    pool::lock,
+};
 use bytes::Bytes;
 use highwater_protocol::{
     api::Message,
     clock,
-    wire::{Connection, Frame, FrameReceiver, FrameSender, FrameStream, StreamClosed},
+    wire::{Frame, FrameReceiver, FrameSender, FrameStream, StreamClosed, pace::transfer_time_max},
 };
 use parking_lot::Mutex;
 use std::{
@@ -30,11 +33,6 @@ use tokio::{
 
 /// Maximum number of requests that are sent in one write.
 const REQUESTS_PER_WRITE_MAX: usize = 32;
-/// Bandwidth of the slowest expected network path, in bytes per millisecond (half a megabit per second).
-const SLOWEST_NETWORK_BYTES_PER_MS: usize = 64;
-/// Upper limit of the transmission time that is added to a pipeline's timeout for the bytes in flight. After a longer
-/// wait a record could not be sent again within the producer's default delivery timeout.
-const TRANSMISSION_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Failure of a request whose connection ended before the response came: its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,11 +56,11 @@ pub(crate) struct Pipeline {
 }
 
 impl Pipeline {
-    /// Creates a pipeline over a stream of `connection`, and the task that drives it. `response_timeout` is the time
+    /// Creates a pipeline over a stream of a connection, and the task that drives it. `response_timeout` is the time
     /// that a node has to respond, not counting transmission; `in_flight_bytes` counts the bytes in flight on the
     /// connection; `on_close` is called with the reason when the pipeline stops.
     pub(crate) fn new(
-        connection: Arc<dyn Connection>,
+        liveness: Arc<Liveness>,
         response_timeout: Duration,
         in_flight_bytes: Arc<AtomicUsize>,
         on_close: impl FnOnce(&str) + Send + 'static,
@@ -71,7 +69,7 @@ impl Pipeline {
         let driver_in_flight_bytes = in_flight_bytes.clone();
 
         let driver = async move {
-            let reason = match timeout(response_timeout, connection.open()).await {
+            let reason = match timeout(response_timeout, liveness.connection.open()).await {
                 Err(_) => "timed out waiting for a free stream".into(),
                 Ok(Err(StreamClosed(reason))) => reason,
                 Ok(Ok(FrameStream { sender, receiver })) => {
@@ -79,9 +77,9 @@ impl Pipeline {
                     let request_sent = Notify::new();
                     let reason = tokio::select! {
                         biased;
-                        reason = read_responses(receiver, &state, &driver_in_flight_bytes) => reason,
+                        reason = read_responses(receiver, &liveness, &state, &driver_in_flight_bytes) => reason,
                         reason = write_requests(sender, requests, &state, &request_sent, &driver_in_flight_bytes) => reason,
-                        reason = wait_for_timeout(&state, &request_sent, response_timeout, &driver_in_flight_bytes) => reason,
+                        reason = wait_for_timeout(&liveness, &state, &request_sent, response_timeout, &driver_in_flight_bytes) => reason,
                     };
                     lock(&state).fail_all(&reason);
                     reason
@@ -178,6 +176,7 @@ async fn write_requests(
 
 async fn read_responses(
     mut receiver: Box<dyn FrameReceiver>,
+    liveness: &Liveness,
     state: &Mutex<PipelineState>,
     in_flight_bytes: &AtomicUsize,
 ) -> String {
@@ -186,6 +185,7 @@ async fn read_responses(
             Ok(frame) => frame,
             Err(StreamClosed(reason)) => return reason,
         };
+        liveness.record_response(&frame.message);
 
         let mut state = lock(state);
         state.last_progress = Some((clock::now(), in_flight_bytes.load(Relaxed)));
@@ -208,33 +208,34 @@ async fn read_responses(
     }
 }
 
-/// Waits until requests have gone unanswered for longer than `response_timeout` plus the time to transmit the bytes in
-/// flight; returns the reason for ending the pipeline.
+/// Waits until the next response has missed its deadline; returns the reason for ending the pipeline.
 async fn wait_for_timeout(
+    liveness: &Arc<Liveness>,
     state: &Mutex<PipelineState>,
     request_sent: &Notify,
     response_timeout: Duration,
     in_flight_bytes: &AtomicUsize,
 ) -> String {
+    let current_wait = || {
+        let state = lock(state);
+        state.last_progress.filter(|_| !state.in_flight.is_empty())
+    };
     loop {
-        let since = {
-            let state = lock(state);
-            state.last_progress.filter(|_| !state.in_flight.is_empty())
-        };
-        let Some((since, initial_bytes)) = since else {
+        let wait @ Some((since, mut bytes)) = current_wait() else {
             request_sent.notified().await;
             continue;
         };
 
-        let bytes = initial_bytes.max(in_flight_bytes.load(Relaxed));
-        let transmission_ms = u64::try_from(bytes / SLOWEST_NETWORK_BYTES_PER_MS).unwrap_or(u64::MAX);
-        let deadline = since + response_timeout + Duration::from_millis(transmission_ms).min(TRANSMISSION_TIME_MAX);
-        if clock::now() >= deadline {
-            return "produce request timed out".into();
+        let limit = since + response_timeout.max(liveness.link.response_time_max());
+        let mut deadline = Deadline::new(liveness, since, response_timeout, limit);
+        sleep_until(deadline.check_at).await;
+        while current_wait() == wait {
+            bytes = bytes.max(in_flight_bytes.load(Relaxed));
+            deadline.limit = limit + transfer_time_max(bytes);
+            if deadline.check().is_err() {
+                return "produce request timed out".into();
+            }
+            sleep_until(deadline.check_at).await;
         }
-
-        // Bytes in flight on other pipelines may complete meanwhile, which shortens the deadline, so it is computed
-        // again.
-        sleep_until(deadline.min(clock::now() + response_timeout)).await;
     }
 }

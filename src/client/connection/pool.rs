@@ -12,6 +12,7 @@
 //! - a connection on which anything broke is never used again.
 
 use super::{
+    deadline::{Deadline, Expired, FixedTimeouts, Link, Liveness, SLOW_LINK_ALLOWANCE, long_poll_time},
     dial::Dialer,
     events::Connectivity,
     login::{Authentication, LOGIN_TIMEOUT, LoginStream, login_rejection},
@@ -27,7 +28,7 @@ use highwater_protocol::{
     api::{Code, ErrorCode, Hello, Message, Refused, Welcome},
     clock,
     types::NodeId,
-    wire::{Connection, Frame, FrameStream, StreamClosed},
+    wire::{Connection, Frame, FrameReceiver, FrameStream, StreamClosed},
 };
 use highwater_util::{Backoff, Bug};
 use parking_lot::{Mutex, MutexGuard};
@@ -54,6 +55,8 @@ const IDLE_STREAMS_MAX: usize = 8;
 /// Maximum number of pipelines per connection. Partitions are spread over them, so that a slow partition holds up few
 /// others.
 const PIPELINES_MAX: usize = 16;
+/// Default time in which a connection must be established.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backoff after a failed attempt to connect to a node.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Backoff after a node has rejected the password. Nodes limit wrong passwords by user and address, so faster retries
@@ -74,7 +77,7 @@ pub(crate) struct ConnectionPool {
     authentication: Option<Authentication>,
     /// The rejections of the password, by address; `None` if the client has no password.
     password_rejections: Option<Mutex<BTreeMap<String, PasswordRejection>>>,
-    dial_timeout: Duration,
+    pub(crate) link: Arc<Link>,
     counters: Arc<Counters>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     /// Id of the cluster, set by the first node that reports one in its handshake.
@@ -112,7 +115,7 @@ impl ConnectionPool {
         dialer: Arc<dyn Dialer>,
         host: Arc<dyn Host>,
         client_name: String,
-        dial_timeout: Duration,
+        timeouts: FixedTimeouts,
         counters: Arc<Counters>,
     ) -> Self {
         let peers = Mutex::default();
@@ -124,7 +127,7 @@ impl ConnectionPool {
             client_name,
             authentication: None,
             password_rejections: None,
-            dial_timeout,
+            link: Arc::new(Link::new(timeouts)),
             counters,
             peers,
             cluster_id,
@@ -299,12 +302,29 @@ impl ConnectionPool {
         }
 
         let label = node.map_or_else(|| address.to_owned(), |node| format!("node {node} ({address})"));
-        let waited = self.dial_timeout + self.authentication.as_ref().map_or(Duration::ZERO, |_| LOGIN_TIMEOUT);
-        let result = tokio::time::timeout(waited, self.handshake(node, address, &label)).await;
-        let result = result.unwrap_or_else(|_| Err(RequestError::TimedOut { node: label, waited }));
+        let login_time = self.authentication.as_ref().map_or(Duration::ZERO, |_| LOGIN_TIMEOUT);
+        let result = self
+            .within_dial_timeout(&label, login_time, Box::pin(self.handshake(node, address, &label)))
+            .await
+            .unwrap_or_else(Err);
         Counters::increment(if result.is_ok() { &self.counters.connections } else { &self.counters.dials_failed });
         self.record_login(address, result.as_ref().err());
         result
+    }
+
+    async fn within_dial_timeout<T>(
+        &self,
+        label: &str,
+        extra: Duration,
+        step: impl Future<Output = T>,
+    ) -> Result<T, RequestError> {
+        let (timeout, allowance) =
+            self.link.fixed.dial.map_or((DIAL_TIMEOUT, SLOW_LINK_ALLOWANCE), |fixed| (fixed, Duration::ZERO));
+        let waited = timeout + extra;
+        self.link
+            .timeout(waited, allowance, step)
+            .await
+            .map_err(|_| RequestError::TimedOut { node: label.to_owned(), waited })
     }
 
     fn recent_password_rejection(&self, address: &str) -> Option<RequestError> {
@@ -332,9 +352,13 @@ impl ConnectionPool {
         label: &str,
     ) -> Result<Arc<NodeConnection>, RequestError> {
         let to_error = |StreamClosed(reason)| RequestError::Unreachable { node: label.to_owned(), why: reason };
-        let timed_out = |_| RequestError::TimedOut { node: label.to_owned(), waited: self.dial_timeout };
-        let dialled = tokio::time::timeout(self.dial_timeout, self.dialer.dial(node, address)).await;
-        let connection = dialled.map_err(timed_out)?.map_err(to_error)?;
+        let started = clock::now();
+        let connection = self
+            .within_dial_timeout(label, Duration::ZERO, self.dialer.dial(node, address))
+            .await?
+            .map_err(to_error)?;
+        // A handshake takes about two round trips.
+        self.link.record_round_trip(started.elapsed() / 2);
         let mut stream = connection.open().await.map_err(to_error)?;
 
         let login = LoginStream { stream: &mut stream, label, client_name: &self.client_name };
@@ -369,6 +393,7 @@ impl ConnectionPool {
             welcome,
             welcomed_at: clock::now(),
             connectivity: self.connectivity.clone(),
+            liveness: Liveness::new(connection.clone(), self.link.clone(), self.host.clone()),
             connection,
             host: self.host.clone(),
             counters: self.counters.clone(),
@@ -394,12 +419,15 @@ impl Peer {
     }
 }
 
+type ArrivalObserver<'a> = dyn FnMut(&dyn FrameReceiver) + Send + 'a;
+
 /// Connection whose handshake is done.
 pub(crate) struct NodeConnection {
     pub(crate) welcome: Welcome,
     welcomed_at: Instant,
     connectivity: Arc<Connectivity>,
     pub(crate) connection: Arc<dyn Connection>,
+    pub(crate) liveness: Arc<Liveness>,
     host: Arc<dyn Host>,
     counters: Arc<Counters>,
     idle_streams: Mutex<Vec<FrameStream>>,
@@ -452,34 +480,52 @@ impl NodeConnection {
         if self.closed_by_client.load(Relaxed) { RequestError::Closed } else { unreachable_error(&self.node(), reason) }
     }
 
-    /// Sends a request on a stream of its own and waits for the response. `timeout` limits the time until the
-    /// response's first byte; the rest may take longer, as long as bytes keep coming. The future may be dropped at any
-    /// point.
+    /// Sends a request on a stream of its own and waits for the response. `timeout` includes the wait of a long poll,
+    /// and is [extended](super::deadline) while the node makes progress. The future may be dropped at any point.
     pub(crate) async fn call(&self, message: impl Into<Message>, timeout: Duration) -> Result<Frame, RequestError> {
-        let message = message.into();
+        self.call_observed(message.into(), timeout, &mut |_| ()).await
+    }
+
+    /// Like [`call`](Self::call), but calls `observe` repeatedly while an overdue response is arriving.
+    pub(crate) async fn call_observed(
+        &self,
+        message: Message,
+        timeout: Duration,
+        observe: &mut ArrivalObserver<'_>,
+    ) -> Result<Frame, RequestError> {
         if self.welcome.feature_level < message.kind().feature_level() {
             let (node, kind) = (self.node(), message.kind());
             let reason = format!("node {node} runs an older release, which has no {kind:?} request; upgrade all nodes");
             return Err(RequestError::Refused { refused: Refused::new(Code::Unsupported, reason) });
         }
 
-        let deadline = clock::now() + timeout;
-        let timed_out = || RequestError::TimedOut { node: format!("node {}", self.node()), waited: timeout };
+        let started = clock::now();
+        let wait = long_poll_time(&message).min(timeout);
+        let limit = if Bug::FetchCutShort.is_injected() {
+            timeout
+        } else {
+            timeout.max(self.liveness.link.response_time_max())
+        };
+        let mut deadline = Deadline::new(&self.liveness, started + wait, timeout - wait, started + limit);
+        let timed_out = || {
+            let waited = Duration::from_secs(started.elapsed().as_secs()).clamp(timeout, limit);
+            RequestError::TimedOut { node: format!("node {}", self.node()), waited }
+        };
 
         // A timeout while all streams are in use by other requests does not count against the node.
-        let stream = timeout_at(deadline, self.acquire_stream()).await.map_err(|_| timed_out())?;
+        let stream = deadline.run(self.acquire_stream()).await.map_err(|_| timed_out())?;
         let mut stream = stream.map_err(|closed| self.handle_stream_closed(&closed))?;
         // Nor does a timeout while the request is still being sent.
-        let sent =
-            timeout_at(deadline, stream.sender.send(vec![Frame::new(0, message)])).await.map_err(|_| timed_out())?;
+        let sent = deadline.run(stream.sender.send(vec![Frame::new(0, message)])).await.map_err(|_| timed_out())?;
         let response = match sent {
-            Ok(()) => self.receive_response(stream, deadline).await,
+            Ok(()) => self.receive_response(stream, deadline, observe).await,
             Err(closed) => Err(closed),
         };
 
         match response {
             Ok(Some(frame)) => {
                 self.consecutive_timeouts.store(0, Relaxed);
+                self.liveness.record_response(&frame.message);
                 self.counters.record_throttling(&frame.message);
                 match frame.message {
                     Message::Refused(rejection) => Err(RequestError::Refused { refused: rejection }),
@@ -509,14 +555,19 @@ impl NodeConnection {
     async fn receive_response(
         &self,
         mut stream: FrameStream,
-        deadline: Instant,
+        mut deadline: Deadline<'_>,
+        observe: &mut ArrivalObserver<'_>,
     ) -> Result<Option<Frame>, StreamClosed> {
-        let response = match timeout_at(deadline, stream.receiver.receive()).await {
-            Ok(response) => response?,
-            Err(_) if stream.receiver.is_arriving() && !Bug::FetchCutShort.is_injected() => {
-                stream.receiver.receive().await?
+        let response = loop {
+            if let Ok(response) = timeout_at(deadline.check_at, stream.receiver.receive()).await {
+                break response?;
             }
-            Err(_) => return Ok(None),
+            if stream.receiver.is_arriving() && !Bug::FetchCutShort.is_injected() {
+                deadline.record_arrival();
+                observe(&*stream.receiver);
+            } else if let Err(Expired) = deadline.check() {
+                return Ok(None);
+            }
         };
         let mut idle = lock(&self.idle_streams);
         if idle.len() < IDLE_STREAMS_MAX {
@@ -545,7 +596,7 @@ impl NodeConnection {
             }
         };
         let (pipeline, driver) =
-            Pipeline::new(self.connection.clone(), response_timeout, self.in_flight_bytes.clone(), on_close);
+            Pipeline::new(self.liveness.clone(), response_timeout, self.in_flight_bytes.clone(), on_close);
         self.host.spawn(Box::pin(driver));
         pipelines.insert(key % PIPELINES_MAX, pipeline.clone());
         pipeline
@@ -604,7 +655,7 @@ mod tests {
     async fn client_with_an_outdated_password_stays_below_the_limit_of_wrong_passwords() {
         let node = Arc::new(RejectingNode::default());
         let host = Arc::new(TestHost::new(1));
-        let pool = ConnectionPool::new(node.clone(), host, String::new(), Duration::from_secs(1), Arc::default())
+        let pool = ConnectionPool::new(node.clone(), host, String::new(), FixedTimeouts::default(), Arc::default())
             .with_credentials(Some(Credentials::password("ada", "outdated")));
 
         for _ in 0..120 {
@@ -624,6 +675,7 @@ mod tests {
             welcomed_at: clock::now(),
             connectivity: Arc::default(),
             connection: Arc::new(SaturatedConnection),
+            liveness: Liveness::new(Arc::new(SaturatedConnection), Arc::default(), Arc::new(TestHost::new(1))),
             host: Arc::new(TestHost::new(1)),
             counters: Arc::default(),
             idle_streams: Mutex::default(),

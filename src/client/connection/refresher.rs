@@ -78,7 +78,7 @@ impl Cluster {
             // Unanswered requests are left to time out by themselves, which is how a broken connection is detected.
             RefreshMode::Immediate => request.await?,
             RefreshMode::LongPoll { node: preferred } => {
-                let request = timeout(wait + HEDGE_DELAY, request).await;
+                let request = self.timeout(wait + HEDGE_DELAY, request).await;
                 request
                     .map_err(|_| unreachable_error(&preferred, "no metadata response from this or any other node"))??
             }

@@ -72,7 +72,8 @@ impl Builder {
         self
     }
 
-    /// Limits the bytes of records in the response to one fetch. Default: 4 MiB.
+    /// Limits the bytes of records in the response to one fetch. Default: 4 MiB. Below that, fetches start at 64 KiB
+    /// and follow the rate of the link.
     pub fn fetch_bytes_max(mut self, bytes: usize) -> Self {
         self.options.fetch_bytes_max = bytes.clamp(1, limits::FETCH_BYTES_MAX as usize);
         self

@@ -49,10 +49,16 @@ impl Coordinator {
         let message = message.into();
         let started = clock::now();
         let mut backoff = RETRY_BACKOFF;
+        let waited = inner.cluster.pool.link.response_time_max();
+        let timed_out = |_| {
+            *lock(&self.node) = None;
+            RequestError::TimedOut { node: format!("the coordinator of consumer group {}", self.group), waited }
+        };
 
         loop {
             let sent_at = clock::now();
-            let error = match self.request_once(inner, message.clone(), Duration::ZERO, ATTEMPT_TIMEOUT).await {
+            let attempt = self.request_once(inner, message.clone(), Duration::ZERO, ATTEMPT_TIMEOUT);
+            let error = match tokio::time::timeout_at(started + waited, attempt).await.map_err(timed_out)? {
                 Ok(frame) => return Ok((frame, sent_at)),
                 Err(error) => error,
             };
@@ -106,7 +112,7 @@ impl Coordinator {
     ) -> NodeId {
         tokio::time::sleep(initial_delay).await;
         loop {
-            let found = tokio::time::timeout(COORDINATOR_CHECK_INTERVAL, self.find_coordinator(inner)).await;
+            let found = inner.cluster.timeout(COORDINATOR_CHECK_INTERVAL, self.find_coordinator(inner)).await;
             if let Ok(Ok(new_coordinator)) = found
                 && new_coordinator != coordinator
             {

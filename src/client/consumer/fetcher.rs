@@ -36,7 +36,7 @@ use highwater_protocol::{
     },
     clock,
     types::{NodeId, Position, TopicPartition},
-    wire::Frame,
+    wire::{Frame, pace::ResponseSize},
 };
 use highwater_util::Bug;
 use std::{
@@ -89,6 +89,7 @@ struct InFlightFetch {
     targets: BTreeMap<TopicPartition, FetchTarget>,
     route_epochs: BTreeMap<TopicPartition, u64>,
     reserved_bytes: usize,
+    sent_at: Instant,
     abort: AbortHandle,
 }
 
@@ -100,6 +101,7 @@ pub(super) struct Fetcher {
     fetches: BTreeMap<u64, InFlightFetch>,
     /// Node that received the last fetch; the next round of fetches starts with the node after it.
     last_fetched_node: Option<NodeId>,
+    response_size: ResponseSize,
     /// Latest offset lookup for each partition and cursor version; only its response counts.
     lookups: BTreeMap<(TopicPartition, u64), InFlightLookup>,
     last_discovery_at: Option<Instant>,
@@ -118,6 +120,7 @@ impl Fetcher {
             pending_requests: FuturesUnordered::new(),
             fetches: BTreeMap::new(),
             last_fetched_node: None,
+            response_size: ResponseSize::default(),
             lookups: BTreeMap::new(),
             last_discovery_at: None,
             node_retry_at: BTreeMap::new(),
@@ -352,6 +355,7 @@ impl Fetcher {
 
         let options = &self.shared.options;
         let wait = options.fetch_wait;
+        let capacity = capacity.min(self.response_size.bytes().max(options.fetch_bytes_min as usize));
         let fetch = Fetch {
             wait_ms_max: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
             bytes_min: options.fetch_bytes_min,
@@ -364,7 +368,17 @@ impl Fetcher {
 
         let inner = self.shared.inner.clone();
         let (abort, registration) = AbortHandle::new_pair();
-        let request = async move { inner.cluster.call(node, fetch, wait + RESPONSE_TIMEOUT_MARGIN).await };
+        let request = async move {
+            let timeout = wait + RESPONSE_TIMEOUT_MARGIN;
+            let mut call = std::pin::pin!(inner.cluster.call(node, fetch, timeout));
+            loop {
+                match tokio::time::timeout(timeout, &mut call).await {
+                    Ok(response) => return response,
+                    // The fetch continues, but its partitions may have new leaders.
+                    Err(_) => inner.cluster.request_refresh(),
+                }
+            }
+        };
         let completed = Abortable::new(request, registration).map(move |response| match response {
             Ok(response) => CompletedRequest::Fetch(id, response),
             Err(_) => CompletedRequest::Aborted,
@@ -374,7 +388,10 @@ impl Fetcher {
         targets.iter().for_each(|(target, route)| self.shared.count_partition_request(target.partition, *route));
         let route_epochs = targets.iter().map(|(target, route)| (target.partition, route.epoch)).collect();
         let targets = targets.into_iter().map(|(target, _)| (target.partition, target)).collect();
-        self.fetches.insert(id, InFlightFetch { node, targets, route_epochs, reserved_bytes: capacity, abort });
+        self.fetches.insert(
+            id,
+            InFlightFetch { node, targets, route_epochs, reserved_bytes: capacity, sent_at: clock::now(), abort },
+        );
     }
 
     fn send_offset_lookups(&mut self, node: NodeId, lookups: Vec<OffsetLookup>) {
@@ -410,6 +427,11 @@ impl Fetcher {
                 match response {
                     Ok(frame) => {
                         let body = frame.body();
+                        self.response_size.record(
+                            body.len(),
+                            in_flight.sent_at.elapsed(),
+                            self.shared.options.fetch_wait,
+                        );
                         match frame.message {
                             Message::Fetched(fetched) => self.handle_fetch_response(node, &in_flight, fetched, body),
                             other => self.handle_node_failure(node, &unexpected_response("the node", "Fetch", &other)),

@@ -400,6 +400,12 @@ impl Consumer {
         }
     }
 
+    /// Like [`poll`](Self::poll), for records that exist: on a slow link, it also waits for their transfer.
+    pub(crate) async fn poll_existing(&mut self, max_wait: Duration) -> Result<Vec<Delivery>, ConsumeError> {
+        let link = self.shared.inner.cluster.pool.link.clone();
+        link.timeout(max_wait, link.batch_allowance(), self.poll(crate::TIMEOUT_MAX)).await.unwrap_or(Ok(Vec::new()))
+    }
+
     fn poll_records(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Vec<Delivery>, ConsumeError>> {
         let polled = self.shared.poll_deliveries(cx, |cursors| match cursors.is_draining {
             true => (Vec::new(), None),

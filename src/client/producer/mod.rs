@@ -71,6 +71,7 @@ impl Builder {
             recompress: false,
             in_flight_max: IN_FLIGHT_MAX,
             delivery_timeout: Duration::from_secs(120),
+            is_timeout_fixed: false,
             idempotent: true,
             has_remote_senders: false,
         };
@@ -134,9 +135,11 @@ impl Builder {
         self
     }
 
-    /// Limits the time from [`Producer::send`] to a record's acknowledgement, retries included. Default: 2 min.
+    /// Limits the time from [`Producer::send`] to a record's acknowledgement, retries included. By default, a record
+    /// fails only after 2 min in which its partition has made no progress.
     pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
         self.settings.delivery_timeout = timeout.min(TIMEOUT_MAX);
+        self.settings.is_timeout_fixed = true;
         self
     }
 

@@ -60,6 +60,8 @@ pub(super) struct BatchSettings {
     pub(super) recompress: bool,
     pub(super) in_flight_max: usize,
     pub(super) delivery_timeout: Duration,
+    /// Whether the application has set the delivery timeout. Otherwise progress restarts it.
+    pub(super) is_timeout_fixed: bool,
     pub(super) idempotent: bool,
     /// Whether the records come from senders at the other end of a connection.
     pub(super) has_remote_senders: bool,
@@ -168,6 +170,8 @@ pub(super) struct SendWindow {
     out_of_order_errors: u32,
     /// Number of holds since the last acknowledgement; the delay before a retry grows with it.
     consecutive_holds: u32,
+    /// The last time at which a batch was acknowledged, or was still being transferred.
+    progress_at: Option<Instant>,
     /// The signal that wakes the partition's sender.
     wake: Arc<Notify>,
     /// The tasks that the last acknowledgement has woken and that have not resumed yet.
@@ -198,6 +202,7 @@ impl SendWindow {
             hold: None,
             out_of_order_errors: 0,
             consecutive_holds: 0,
+            progress_at: None,
             wake: Arc::default(),
             resuming: Weak::new(),
             expected: None,

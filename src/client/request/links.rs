@@ -124,7 +124,7 @@ impl ReplyLinks {
         {
             return Ok(pipeline.clone());
         }
-        let (pipeline, driver) = Pipeline::new(connection.connection.clone(), CONFIRM_TIMEOUT, Arc::default(), |_| ());
+        let (pipeline, driver) = Pipeline::new(connection.liveness.clone(), CONFIRM_TIMEOUT, Arc::default(), |_| ());
         client.host.spawn(Box::pin(driver));
         links.insert(node, Link::Open(pipeline.clone()));
         Ok(pipeline)

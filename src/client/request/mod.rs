@@ -24,6 +24,7 @@ use highwater_protocol::{
     api::{EXPIRY_HEADER, REPLY_DEADLINE_HEADER, REPLY_ERROR_HEADER, REPLY_ID_HEADER, REPLY_TO_HEADER},
     clock,
     types::GroupName,
+    wire::pace::transfer_time_max,
 };
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ use std::time::Duration;
 pub struct Request {
     client: Client,
     record: Record,
-    timeout: Duration,
+    timeout: Option<Duration>,
     responder: Option<GroupName>,
 }
 
@@ -63,15 +64,16 @@ impl Client {
     ///   ends. [`Error::maybe_done`] then tells whether the request may have been sent.
     /// - Those of [`publish`](Self::publish).
     pub fn request(&self, record: Record) -> Request {
-        Request { client: self.clone(), record, timeout: self.inner.request_timeout, responder: None }
+        Request { client: self.clone(), record, timeout: self.inner.cluster.pool.link.fixed.request, responder: None }
     }
 }
 
 impl Request {
     /// Limits the time until the reply arrives. Default: the client's
-    /// [request timeout](super::Builder::request_timeout).
+    /// [request timeout](super::Builder::request_timeout) if one is set. Otherwise it is 10 s, and longer for a large
+    /// request or on a slow link.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout.min(TIMEOUT_MAX);
+        self.timeout = Some(timeout.min(TIMEOUT_MAX));
         self
     }
 
@@ -90,6 +92,14 @@ impl Request {
         let started = clock::now();
         let topic = record.topic.clone();
         let mut is_sent = false;
+
+        // The record carries its deadline, so its own transfer must be allowed for in advance.
+        let link = &client.inner.cluster.pool.link;
+        let transfer_time = Duration::from_secs(transfer_time_max(record.estimated_size()).as_secs());
+        let (timeout, allowance) = match timeout {
+            Some(timeout) => (timeout, Duration::ZERO),
+            None => (client.inner.request_timeout + transfer_time, link.batch_allowance()),
+        };
 
         let exchange = async {
             if let Some(group) = responder {
@@ -112,7 +122,7 @@ impl Request {
             let acked = client.publish(record).await?;
             Ok::<_, Error>((acked, ticket.reply().await?))
         };
-        let (acked, mut reply) = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
+        let (acked, mut reply) = link.timeout(timeout, allowance, Box::pin(exchange)).await.unwrap_or_else(|_| {
             let error = Error::new(ErrorKind::TimedOut, format!("no reply from topic {topic} within {timeout:?}"));
             let error = error.with_advice("check that a handler serves the topic, or raise the timeout");
             Err(if is_sent { error.maybe_stored() } else { error })

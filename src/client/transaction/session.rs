@@ -1,7 +1,12 @@
 //! Sessions: transactional ids that the client has generated. A session runs one transaction at a time, and then waits
 //! for the next, so a client has about as many as it has concurrent commits.
 
-use crate::{ClientState, RequestError, connection::pool::unexpected_response, consumer::is_transient};
+use crate::{
+    ClientState, RequestError,
+    connection::{cluster::RequestTarget, pool::unexpected_response},
+    consumer::is_transient,
+};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use highwater_protocol::{
     Error, ErrorKind, Result,
     api::{EndTransaction, InitTransactions, Message, TransactionEnded},
@@ -15,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Time for which a session is used again, or asked for an outcome: half of that for which the cluster remembers it.
 const REMEMBERED_TIME: Duration = Duration::from_secs(300);
-/// Time after which another node is asked to begin a session.
-const INIT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which another node is also asked to begin a session.
+const INIT_HEDGE_DELAY: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// A client's sessions without a transaction, the longest idle first.
@@ -149,34 +154,48 @@ pub(super) fn timed_out_error(timeout: Duration) -> Error {
         .with_advice("check the cluster with `highwater cluster status`, or raise `Transaction::timeout`")
 }
 
-/// Begins a session. Each attempt has an id of its own, since a late repeat of the request would fence the session.
+/// Begins a session, at the first node that succeeds.
 async fn init(client: &ClientState, transaction_timeout: Duration) -> Result<TransactionalProducer> {
-    let timeout_ms = u32::try_from(transaction_timeout.as_millis()).unwrap_or(u32::MAX);
     let started = clock::now();
     let mut targets = Vec::new().into_iter();
+    let mut attempts = FuturesUnordered::new();
     let mut backoff = RETRY_BACKOFF;
 
     loop {
         if targets.len() == 0 {
             targets = client.cluster.targets().into_iter();
         }
-        let (high, low) = (client.host.random_u64(), client.host.random_u64());
-        let id = format!("{}{high:016x}{low:016x}", TransactionalId::GENERATED_PREFIX);
-        let id: TransactionalId = id.parse().expect("a generated id is valid");
-        let request = Message::from(InitTransactions { id: id.clone(), timeout_ms, current: None });
-
-        let call = client.cluster.call_hedged(Vec::from_iter(targets.next()), Duration::ZERO, |_| request.clone());
-        let timed_out =
-            RequestError::TimedOut { node: "the transaction coordinator".into(), waited: INIT_ATTEMPT_TIMEOUT };
-        match timeout(INIT_ATTEMPT_TIMEOUT, call).await.unwrap_or(Err(timed_out)).map(|(_, frame)| frame.message) {
-            Ok(Message::ProducerReady(ready)) => {
-                return Ok(TransactionalProducer { id, producer: ready.producer, epoch: ready.epoch.unsigned_abs() });
-            }
-            Ok(other) => return Err(unexpected_response("the node", "InitTransactions", &other).into()),
-            Err(error) if !is_transient(&error) || started.elapsed() >= client.request_timeout => {
-                return Err(error.into());
-            }
-            Err(_) => sleep(backoff.next_delay()).await,
+        if attempts.is_empty() || started.elapsed() < client.request_timeout {
+            attempts.push(init_at(client, targets.next(), transaction_timeout));
         }
+
+        match timeout(INIT_HEDGE_DELAY, attempts.next()).await {
+            Ok(Some(Err(error))) if is_transient(&error) && started.elapsed() < client.request_timeout => {
+                sleep(backoff.next_delay()).await
+            }
+            Ok(Some(result)) => return Ok(result?),
+            Ok(None) | Err(_) => {}
+        }
+    }
+}
+
+/// Makes one attempt. Each has an id of its own, since a late repeat of the request would fence the session.
+async fn init_at(
+    client: &ClientState,
+    target: Option<RequestTarget>,
+    transaction_timeout: Duration,
+) -> Result<TransactionalProducer, RequestError> {
+    let timeout_ms = u32::try_from(transaction_timeout.as_millis()).unwrap_or(u32::MAX);
+    let (high, low) = (client.host.random_u64(), client.host.random_u64());
+    let id = format!("{}{high:016x}{low:016x}", TransactionalId::GENERATED_PREFIX);
+    let id: TransactionalId = id.parse().expect("a generated id is valid");
+    let request = Message::from(InitTransactions { id: id.clone(), timeout_ms, current: None });
+
+    let (_, response) = client.cluster.call_hedged(Vec::from_iter(target), Duration::ZERO, |_| request.clone()).await?;
+    match response.message {
+        Message::ProducerReady(ready) => {
+            Ok(TransactionalProducer { id, producer: ready.producer, epoch: ready.epoch.unsigned_abs() })
+        }
+        other => Err(unexpected_response("the node", "InitTransactions", &other)),
     }
 }

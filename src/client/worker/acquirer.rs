@@ -5,7 +5,8 @@
 use super::{
     Job, WorkError, WorkerState,
     abandon::{Abandoner, undecided_partitions},
-    credit::CreditAmount,
+    arrival,
+    credit::{CreditAmount, CreditPermit},
     grant::{Grant, GrantedJobs, partition_of},
     isolation::{self, IsolatedJob},
     rotation::{Rotation, RoutedPartition, ShardId, Turn},
@@ -23,7 +24,7 @@ use highwater_protocol::{
     api::{Acquire, AcquireOptions, Code, Message},
     clock,
     types::{NodeId, TopicPartition, settings::TopicSettings as _},
-    wire::Frame,
+    wire::{Frame, pace::ResponseSize},
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
@@ -52,6 +53,7 @@ pub(super) struct Acquirer {
     settlements: mpsc::UnboundedSender<Settlement>,
     abandoner: Arc<Abandoner>,
     rotation: Rotation,
+    response_size: ResponseSize,
     /// Time at which the routes are read again even if the metadata has not changed: bans on leaders end silently.
     routes_expire_at: Instant,
     /// Time at which the metadata is next refreshed to find added partitions.
@@ -75,6 +77,7 @@ impl Acquirer {
         Self {
             abandoner: Arc::new(Abandoner::new(shared.clone())),
             rotation: Rotation::new(shared.credit.limit.records),
+            response_size: ResponseSize::default(),
             shared,
             jobs,
             settlements,
@@ -190,7 +193,8 @@ impl Acquirer {
 
     /// Acquires records and hands them out as jobs; starts long polls on the shards that have none.
     async fn acquire(&mut self, turn: &Turn, bytes_max: usize) -> Result<(), WorkError> {
-        let grant = match self.request_records(turn, bytes_max).await {
+        let started = clock::now();
+        let grant = match self.request_records(turn, bytes_max.min(self.response_size.bytes())).await {
             Ok(grant) => grant,
             Err(error) => return self.handle_request_error(turn.node, &error),
         };
@@ -208,6 +212,8 @@ impl Acquirer {
 
         match granted {
             GrantedJobs::Concurrent(jobs) => {
+                let bytes = jobs.iter().filter_map(|job| job.lease.credit.as_ref()).map(CreditPermit::bytes).sum();
+                self.response_size.record(bytes, started.elapsed(), LEASING_WAIT);
                 if let Some(isolated) = self.isolated.take_if(|_| !jobs.is_empty()) {
                     isolated.end_isolation(&self.shared);
                 }
@@ -235,9 +241,9 @@ impl Acquirer {
         let settlements = self.settlements.clone();
         let abandoner = self.abandoner.clone();
         let requested = partitions();
-        let sent_at = clock::now();
+        let mut sent_at = clock::now();
         self.shared.inner.host.spawn(Box::pin(async move {
-            let response = connection.call(request, wait + RESPONSE_TIMEOUT_MARGIN).await;
+            let response = arrival::acquire(&connection, request, wait + RESPONSE_TIMEOUT_MARGIN, &mut sent_at).await;
             abandoner.abandon(id, undecided_partitions(requested, &response));
             drop(response_tx.send(response.map(|frame| Grant::new(frame, sent_at, settlements))));
         }));

@@ -80,6 +80,10 @@ impl WorkerCredit {
 }
 
 impl CreditPermit {
+    pub(super) fn bytes(&self) -> usize {
+        self.share.bytes
+    }
+
     /// Moves the credit to a new permit, and leaves this one empty.
     pub(super) fn take(&mut self) -> Self {
         Self { used: self.used.clone(), share: std::mem::take(&mut self.share) }

@@ -25,7 +25,7 @@ const UNDECODABLE_REASON: &str = "failed to decode record: its batch is corrupt 
 /// unprocessed.
 pub(super) struct Grant {
     pub(super) frame: Frame,
-    /// Time at which the request was sent.
+    /// Time at which the request, or the last confirmed renewal of its leases, was sent.
     sent_at: Instant,
     settlements: mpsc::UnboundedSender<Settlement>,
     is_accepted: bool,
@@ -162,7 +162,7 @@ impl Grant {
             }
         }
 
-        if term.is_some() && self.sent_at + renew_interval(length) <= now {
+        if self.sent_at + renew_interval(length) <= now {
             shared.renewal_needed.notify_one();
         }
     }

@@ -20,6 +20,7 @@
 
 mod abandon;
 mod acquirer;
+mod arrival;
 mod closer;
 mod credit;
 mod detached;

@@ -155,7 +155,7 @@ impl Context {
     /// Waits briefly until the messages that the client has sent so far, outside transactions, are stored or rejected.
     /// Applications expect that order even of sends that their library does not wait for. Cancel safe.
     pub(super) async fn sends_stored(&self) {
-        let _ = timeout(SENDS_WAIT_TIMEOUT, self.sends_finished()).await;
+        let _ = timeout(self.broker().extend_timeout(SENDS_WAIT_TIMEOUT), self.sends_finished()).await;
     }
 
     /// Like [`sends_stored`](Self::sends_stored), for as long as those sends take.

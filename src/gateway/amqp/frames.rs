@@ -31,7 +31,7 @@ const TRANSFER: u8 = 0x14;
 const SMALL_FRAME_BYTES_MAX: usize = 2 << 10;
 /// Number of frames after which the reader lets the links, the writer and other connections run.
 const FRAMES_PER_TURN: u32 = 256;
-/// Longest time for a message of several frames.
+/// Longest time for a message of several frames to end, or to grow by the size of a full frame.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads a frame of the handshake, without its length prefix. It counts against no pool.
@@ -89,6 +89,10 @@ impl Reader<'_> {
             // Interleaved messages may never all be complete, but small ones must not keep a large one in memory.
             if progress.completed_bytes >= partial_bytes {
                 progress = Progress::new();
+            }
+
+            if partial_bytes >= progress.partial_bytes + u64::from(AMQP_FRAME_BYTES_MAX) {
+                (progress.partial_bytes, progress.deadline) = (partial_bytes, clock::now() + MESSAGE_TIMEOUT);
             }
 
             let deadline = progress.deadline;
@@ -160,6 +164,8 @@ impl Reader<'_> {
 /// A client's progress with its incomplete messages.
 struct Progress {
     deadline: Instant,
+    /// The size of the incomplete messages when the deadline was last extended.
+    partial_bytes: u64,
     /// The time spent waiting for the client, and not for memory.
     reading_time: Duration,
     /// The bytes that have left the incomplete messages.
@@ -168,7 +174,12 @@ struct Progress {
 
 impl Progress {
     fn new() -> Self {
-        Self { deadline: clock::now() + MESSAGE_TIMEOUT, reading_time: Duration::ZERO, completed_bytes: 0 }
+        Self {
+            deadline: clock::now() + MESSAGE_TIMEOUT,
+            partial_bytes: 0,
+            reading_time: Duration::ZERO,
+            completed_bytes: 0,
+        }
     }
 }
 

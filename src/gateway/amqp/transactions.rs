@@ -173,7 +173,7 @@ impl Transaction {
 impl Sends {
     fn new(context: &Context) -> Box<Self> {
         Box::new(Self {
-            records: context.client().transaction().timeout(COMMIT_TIMEOUT),
+            records: context.client().transaction().timeout(context.broker().extend_timeout(COMMIT_TIMEOUT)),
             record_bytes: 0,
             replies: Vec::new(),
             reply_bytes: 0,

@@ -34,12 +34,18 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-store"),
 ];
 
+fn announced_bytes(headers: &HeaderMap) -> Option<usize> {
+    header_text(headers, "content-length")?.parse().ok()
+}
+
 /// Checks a request's host and origin, bounds its time, and adds the security headers to its response.
 pub(super) async fn protect(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let is_change = !request.method().is_safe();
     let checked = check_host(&console.hosts, request.headers()).and_then(|()| check_origin(&request));
     let timeout = if is_live_update(request.headers()) { LIVE_UPDATE_TIMEOUT } else { HANDLER_TIMEOUT };
+    let body_bytes = announced_bytes(request.headers()).unwrap_or(0).min(BODY_BYTES_MAX);
+    let timeout = timeout + highwater_protocol::wire::pace::transfer_time_max(body_bytes);
     let result = match checked {
         Ok(()) => tokio::time::timeout(timeout, next.run(request)).await.map_err(|_| {
             let message = format!("the request did not finish within {} s", timeout.as_secs());
@@ -142,7 +148,7 @@ pub(super) async fn read_body(headers: &HeaderMap, body: Body, bytes_max: usize)
         let message = format!("the request's body exceeds {bytes_max} bytes");
         Error::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", message, "send less data in each request")
     };
-    let announced = header_text(headers, "content-length").and_then(|length| length.parse::<usize>().ok());
+    let announced = announced_bytes(headers);
     let will_not_be_read = headers.contains_key(header::EXPECT) || announced > Some(4 * BODY_BYTES_MAX);
     if announced > Some(bytes_max) && will_not_be_read {
         return Err(too_large());

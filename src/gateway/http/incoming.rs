@@ -30,7 +30,7 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 
-/// The timeout for a complete request, from its first byte.
+/// The timeout for a complete request, from its first byte. Larger requests than those of monitors get more time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle timeout before a request: longer than usual scrape intervals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
@@ -272,6 +272,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
         }
 
         self.request_bytes += received.len();
+        if self.request_bytes > REQUEST_BYTES_MAX {
+            let deadline = self.deadline.deadline() + highwater_protocol::wire::pace::transfer_time_max(received.len());
+            self.deadline.as_mut().reset(deadline);
+        }
         if self.request_bytes > self.limits.bytes_max {
             self.fault = Some("request is too large");
             buffer.set_filled(filled_before);

@@ -13,10 +13,12 @@ use tokio::{
 /// Bytes of a frame that must arrive before more pool memory is reserved, so that a length prefix alone holds almost
 /// none.
 pub(crate) const INITIAL_RESERVE_BYTES: usize = 4 << 10;
-/// Largest part of a frame that is read with one timeout, and after which the client's pace is measured, in bytes.
+/// Largest part of a frame after which the client's pace is measured, in bytes.
 const READ_STEP_BYTES: usize = 256 << 10;
 /// Longest idle time before a request: the default of Kafka's `connections.max.idle.ms`.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Bytes of a partly received frame that must arrive within [`PARTIAL_FRAME_TIMEOUT`].
+const PROGRESS_BYTES_MIN: usize = 16 << 10;
 /// Longest wait for the next part of a partly received frame.
 pub(crate) const PARTIAL_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest wait for capacity in a frame's pool. Meanwhile the socket's buffers fill up, which slows the client.
@@ -153,23 +155,25 @@ impl<R: AsyncRead + Unpin> FrameSource<R> {
     /// Reads from the socket until `bytes` is `end` bytes long.
     pub(crate) async fn fill(&mut self, bytes: &mut BytesMut, end: usize) -> Result<(), StreamEnded> {
         self.take_buffered(bytes, end);
-        if bytes.len() >= end {
-            return Ok(());
-        }
-
-        let read = async {
-            while bytes.len() < end {
-                let remaining = end - bytes.len();
-                match self.reader.read_buf(&mut (&mut *bytes).limit(remaining)).await {
-                    Ok(0) => return Err(StreamEnded::ordinary("connection closed by client in the middle of a frame")),
-                    Ok(_) => {}
-                    Err(error) => return Err(read_error(&error)),
+        while bytes.len() < end {
+            let step_end = end.min(bytes.len() + PROGRESS_BYTES_MIN);
+            let read = async {
+                while bytes.len() < step_end {
+                    let remaining = end - bytes.len();
+                    match self.reader.read_buf(&mut (&mut *bytes).limit(remaining)).await {
+                        Ok(0) => {
+                            return Err(StreamEnded::ordinary("connection closed by client in the middle of a frame"));
+                        }
+                        Ok(_) => {}
+                        Err(error) => return Err(read_error(&error)),
+                    }
                 }
-            }
-            Ok(())
-        };
-        let result = timeout(PARTIAL_FRAME_TIMEOUT, read).await;
-        result.map_err(|_| StreamEnded::rejected("timed out reading the rest of a frame"))?
+                Ok(())
+            };
+            let result = timeout(PARTIAL_FRAME_TIMEOUT, read).await;
+            result.map_err(|_| StreamEnded::rejected("timed out reading the rest of a frame"))??;
+        }
+        Ok(())
     }
 
     /// Moves bytes that have arrived to `bytes`, until it is `end` bytes long.

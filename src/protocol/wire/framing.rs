@@ -12,18 +12,18 @@
 
 use super::{
     AdmissionCheck, BadFrame, Frame, FrameError, FrameReceiver, FrameSender, FrameStream, HEADER_LEN, Header,
-    StreamClosed,
+    StreamClosed, Traffic,
     quic::READ_STALL_TIMEOUT,
     stream::{WRITE_STALL_TIMEOUT, write_timeout_error},
 };
 use crate::{
-    api::{Done, Kind},
+    api::{Done, Kind, Message},
     clock, limits,
 };
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use std::{ops::Range, time::Duration};
+use tokio::time::{Instant, timeout_at};
 
 /// Size in bytes below which buffers are copied together before they are written.
 const COALESCE_THRESHOLD_BYTES: usize = 16 << 10;
@@ -34,10 +34,12 @@ const CLIENT_INITIAL_BUFFER_BYTES: usize = limits::FETCH_BYTES_MAX as usize + (1
 
 /// The sending half of a byte stream. Dropping it ends the stream.
 pub(super) trait ByteSender: Send + 'static {
-    /// Writes at least one byte from the front of `chunks`, and returns how many of them are complete.
+    /// Writes at least one byte from the front of `chunks`, and returns how many of them are complete. It is
+    /// cancel safe.
     fn write(&mut self, chunks: &mut [Bytes]) -> impl Future<Output = Result<usize, StreamClosed>> + Send;
     /// Ends the stream with an error.
     fn reset(&mut self);
+    fn traffic(&self) -> Traffic;
     fn close_connection(&self, reason: &str);
 }
 
@@ -45,6 +47,7 @@ pub(super) trait ByteSender: Send + 'static {
 pub(super) trait ByteReceiver: Send + 'static {
     /// Returns the next bytes, or `None` at the end of the stream. It is cancel safe.
     fn read(&mut self) -> impl Future<Output = Result<Option<Bytes>, StreamClosed>> + Send;
+    fn traffic(&self) -> Traffic;
     fn close_connection(&self, reason: &str);
 }
 
@@ -58,6 +61,31 @@ pub(super) enum Side {
 impl Side {
     pub(super) fn frame_stream(self, (sender, receiver): (impl ByteSender, impl ByteReceiver)) -> FrameStream {
         FrameStream { sender: Box::new(Sender::new(sender)), receiver: Box::new(Receiver::new(self, receiver)) }
+    }
+}
+
+/// The timer of a stream that makes no progress. It does not expire while other streams keep a slow link busy.
+struct StallTimer {
+    timeout: Duration,
+    check_at: Instant,
+    /// The connection's bytes at the previous check.
+    bytes: Option<u64>,
+}
+
+impl StallTimer {
+    /// Rates above that of keep-alives, and below those at which every stream soon gets its turn.
+    const SLOW_BYTES_PER_S: Range<u64> = 256..1 << 20;
+
+    fn new(since: Instant, timeout: Duration) -> Self {
+        Self { timeout, check_at: since + timeout / 4, bytes: None }
+    }
+
+    /// Called at `check_at`, with the bytes that the connection has carried in the stream's direction.
+    fn has_expired(&mut self, bytes: u64) -> bool {
+        let interval = self.timeout * 3 / 4;
+        self.check_at = clock::now() + interval;
+        let rate = self.bytes.replace(bytes).and_then(|previous| (bytes - previous).checked_div(interval.as_secs()));
+        interval.as_secs() == 0 || rate.is_some_and(|rate| !Self::SLOW_BYTES_PER_S.contains(&rate))
     }
 }
 
@@ -80,13 +108,19 @@ impl<S: ByteSender> Sender<S> {
         let mut remaining = &mut chunks[..];
         self.is_writing = true;
         while !remaining.is_empty() {
-            let Ok(written) = timeout(self.stall_timeout, self.stream.write(remaining)).await else {
-                self.has_timed_out = true;
-                let error = write_timeout_error(self.stall_timeout);
-                self.stream.close_connection(&error.0);
-                return Err(error);
+            let mut stall = StallTimer::new(clock::now(), self.stall_timeout);
+            let written = loop {
+                if let Ok(written) = timeout_at(stall.check_at, self.stream.write(remaining)).await {
+                    break written?;
+                }
+                if stall.has_expired(self.stream.traffic().sent) {
+                    self.has_timed_out = true;
+                    let error = write_timeout_error(self.stall_timeout);
+                    self.stream.close_connection(&error.0);
+                    return Err(error);
+                }
             };
-            remaining = &mut remaining[written?..];
+            remaining = &mut remaining[written..];
         }
         self.is_writing = false;
         Ok(())
@@ -156,6 +190,8 @@ struct Receiver<R> {
     skipped: usize,
     /// Time at which bytes last arrived.
     last_received_at: Instant,
+    /// The timer since then, which outlives a cancelled `receive`.
+    stall: Option<StallTimer>,
     /// Longest wait for more bytes of a partly received frame.
     stall_timeout: Duration,
     bad_frame: Option<BadFrame>,
@@ -180,6 +216,7 @@ impl<R: ByteReceiver> Receiver<R> {
             buffer: Vec::new(),
             skipped: 0,
             last_received_at: clock::now(),
+            stall: None,
             stall_timeout: READ_STALL_TIMEOUT,
             bad_frame: None,
         }
@@ -267,14 +304,20 @@ impl<R: ByteReceiver> Receiver<R> {
         }
 
         let is_mid_frame = self.header_len > 0;
-        let read = self.stream.read();
-        let read = if is_mid_frame {
-            timeout_at(self.last_received_at + self.stall_timeout, read).await
-        } else {
-            Ok(read.await)
+        let read = loop {
+            if !is_mid_frame {
+                break self.stream.read().await;
+            }
+            let stall = self.stall.get_or_insert_with(|| StallTimer::new(self.last_received_at, self.stall_timeout));
+            if let Ok(read) = timeout_at(stall.check_at, self.stream.read()).await {
+                break read;
+            }
+            if stall.has_expired(self.stream.traffic().received) {
+                return Err(self.close_stalled());
+            }
         };
-        let Ok(read) = read else { return Err(self.close_stalled()) };
 
+        self.stall = None;
         self.chunk = read?.ok_or_else(|| self.handle_eof())?;
         self.last_received_at = clock::now();
         Ok(())
@@ -322,6 +365,11 @@ impl<R: ByteReceiver> FrameReceiver for Receiver<R> {
 
     fn is_arriving(&self) -> bool {
         self.header_len > 0
+    }
+
+    fn arriving_message(&self) -> Option<Message> {
+        let (header, _) = self.current_frame?;
+        Message::decode(header.kind, self.buffer.get(..header.message_len as usize)?).ok()
     }
 
     fn bad_frame(&self) -> Option<BadFrame> {

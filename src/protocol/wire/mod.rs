@@ -20,10 +20,13 @@
 mod frame;
 #[cfg(feature = "net")]
 mod framing;
+pub mod pace;
 #[cfg(feature = "net")]
 pub mod quic;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
+#[cfg(feature = "net")]
+mod socket;
 mod stream;
 #[cfg(feature = "net")]
 pub mod tcp;
@@ -33,5 +36,5 @@ mod tests;
 pub use frame::{BODY_BYTES_MAX, Frame, FrameError, HEADER_LEN, Header, MESSAGE_BYTES_MAX, VERSION};
 pub use stream::{
     AdmissionCheck, BadFrame, Connection, FrameReceiver, FrameSender, FrameStream, MemoryConnection, StreamClosed,
-    memory_connection,
+    Traffic, memory_connection,
 };

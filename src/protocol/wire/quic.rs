@@ -3,7 +3,7 @@
 //! Not here: certificates (`tls`), and the admission of clients (`gateway`).
 
 use super::{
-    Connection, FrameStream, StreamClosed,
+    Connection, FrameStream, StreamClosed, Traffic,
     framing::{ByteReceiver, ByteSender, Side},
 };
 use crate::{tls::ALPN_NATIVE, types::CauseTag};
@@ -22,6 +22,7 @@ use std::{
     },
     time::Duration,
 };
+use tokio::sync::oneshot;
 
 /// Idle timeout: a connection on which nothing arrives for this long is dead.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -154,7 +155,27 @@ pub async fn connect(
     let connection = connecting
         .await
         .map_err(|e| StreamClosed(format!("failed to connect to {address}: {}", map_connection_error(e).0)))?;
-    Ok(QuicConnection { side: Side::Client, ..QuicConnection::new(connection) })
+
+    let (watchdog, dropped) = oneshot::channel();
+    tokio::spawn(close_when_unanswered(connection.clone(), dropped));
+    Ok(QuicConnection { side: Side::Client, _watchdog: Some(Arc::new(watchdog)), ..QuicConnection::new(connection) })
+}
+
+/// Closes a dead connection whose idle timeout has grown, because QUIC took a pause of this process for a round trip.
+async fn close_when_unanswered(connection: quinn::Connection, dropped: oneshot::Receiver<()>) {
+    tokio::select! {
+        biased;
+        _ = dropped => {}
+        _ = connection.closed() => {}
+        () = highwater_util::ping::unanswered(&connection, IDLE_TIMEOUT + KEEP_ALIVE_INTERVAL * 2) => {
+            connection.close(CLOSE_CODE_NORMAL, b"idle timeout");
+        }
+    }
+}
+
+fn traffic_of(connection: &quinn::Connection) -> Traffic {
+    let stats = connection.stats();
+    Traffic { sent: stats.udp_tx.bytes, received: stats.udp_rx.bytes }
 }
 
 /// A connection over QUIC.
@@ -164,12 +185,19 @@ pub struct QuicConnection {
     side: Side,
     /// The connection's receive window, in bytes.
     receive_window: Arc<AtomicU32>,
+    /// Ends a client's [`close_when_unanswered`], by being dropped.
+    _watchdog: Option<Arc<oneshot::Sender<()>>>,
 }
 
 impl QuicConnection {
     /// Wraps an established connection on the accepting side.
     pub fn new(connection: quinn::Connection) -> Self {
-        Self { connection, side: Side::Node, receive_window: Arc::new(AtomicU32::new(CONNECTION_WINDOW)) }
+        Self {
+            connection,
+            side: Side::Node,
+            receive_window: Arc::new(AtomicU32::new(CONNECTION_WINDOW)),
+            _watchdog: None,
+        }
     }
 
     /// Sets the connection's flow-control window for each direction, in bytes.
@@ -225,6 +253,10 @@ impl Connection for QuicConnection {
 
     fn close(&self, reason: &str) {
         self.connection.close(CLOSE_CODE_NORMAL, reason.as_bytes());
+    }
+
+    fn traffic(&self) -> Traffic {
+        traffic_of(&self.connection)
     }
 
     fn widen_receive_window(&self) -> bool {
@@ -288,6 +320,10 @@ impl ByteSender for Half<quinn::SendStream> {
         })
     }
 
+    fn traffic(&self) -> Traffic {
+        traffic_of(&self.0)
+    }
+
     fn reset(&mut self) {
         let _ = self.1.reset(CLOSE_CODE_NORMAL);
     }
@@ -298,6 +334,10 @@ impl ByteSender for Half<quinn::SendStream> {
 }
 
 impl ByteReceiver for Half<quinn::RecvStream> {
+    fn traffic(&self) -> Traffic {
+        traffic_of(&self.0)
+    }
+
     async fn read(&mut self) -> Result<Option<Bytes>, StreamClosed> {
         match self.1.read_chunk(READ_CHUNK_BYTES, true).await {
             Ok(chunk) => Ok(chunk.map(|chunk| chunk.bytes)),

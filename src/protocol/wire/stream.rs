@@ -4,7 +4,7 @@
 use super::{Frame, Header};
 use crate::{
     advice::{Advice, Reaction},
-    api::{Done, Kind},
+    api::{Done, Kind, Message},
 };
 use futures_util::future::BoxFuture;
 use std::{ops::Range, time::Duration};
@@ -25,6 +25,16 @@ impl Advice for StreamClosed {
     }
 }
 
+/// The bytes that a connection has carried so far, including the transport's own.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Traffic {
+    /// Bytes to the peer.
+    pub sent: u64,
+    /// Bytes from the peer.
+    pub received: u64,
+}
+
 /// A connection between a client and a node, which carries many streams.
 pub trait Connection: Send + Sync + 'static {
     /// Opens a stream (client side).
@@ -33,6 +43,10 @@ pub trait Connection: Send + Sync + 'static {
     fn accept(&self) -> BoxFuture<'_, Result<FrameStream, StreamClosed>>;
     /// Closes the connection, and sends `reason` to the peer.
     fn close(&self, reason: &str);
+    /// Returns the traffic so far; zero on transports that do not count it.
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
     /// Lets the peer send one stream's window more, for good, so that a stream that is not read does not hold up the
     /// others. Returns false on transports whose streams share no window.
     fn widen_receive_window(&self) -> bool {
@@ -75,6 +89,10 @@ pub trait FrameReceiver: Send + 'static {
     /// complete frames.
     fn is_arriving(&self) -> bool {
         false
+    }
+    /// Returns the message of the frame whose body is still arriving, if the transport can tell.
+    fn arriving_message(&self) -> Option<Message> {
+        None
     }
     /// Returns the frame for which `receive` has closed the connection, if it did.
     fn bad_frame(&self) -> Option<BadFrame> {

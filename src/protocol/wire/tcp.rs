@@ -5,12 +5,13 @@
 //! pings.
 
 use super::{
-    Connection, FrameStream, StreamClosed,
+    Connection, FrameStream, StreamClosed, Traffic,
     framing::{ByteReceiver, ByteSender, Side},
     quic::{
         CERTIFICATE_REQUIRED_ALERT, CERTIFICATE_REQUIRED_MESSAGE, CLIENT_CONNECTION_WINDOW, CLIENT_STREAM_WINDOW,
         IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL, STREAM_WINDOW, STREAMS_MAX, UNTRUSTED_CERTIFICATE_ALERTS,
     },
+    socket::{Meter, Socket},
 };
 use crate::types::CauseTag;
 use bytes::Bytes;
@@ -38,7 +39,7 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// Size limit of an HTTP/2 frame, in bytes. Streams take turns at this size.
+/// Size limit of an HTTP/2 frame, in bytes.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 /// The most bytes that a node buffers for sending on one stream.
 const NODE_SEND_BUFFER_BYTES: usize = 128 << 10;
@@ -80,6 +81,7 @@ type ByteStream = (Sender, Receiver);
 
 /// A connection over TCP. It is closed when it and all its streams are dropped.
 pub struct TcpConnection {
+    meter: Arc<Meter>,
     closing: Arc<Closing>,
     role: Role,
 }
@@ -106,6 +108,7 @@ pub async fn connect(
         Ok::<_, io::Error>(stream)
     };
     let stream = handshake.await.map_err(|error| failed(describe(&error)))?;
+    let (stream, meter) = Socket::new(stream.into());
 
     let mut settings = h2::client::Builder::new();
     settings.initial_window_size(CLIENT_STREAM_WINDOW).initial_connection_window_size(CLIENT_CONNECTION_WINDOW);
@@ -113,8 +116,8 @@ pub async fn connect(
     let (requests, mut connection) = settings.handshake(stream).await.map_err(|error| failed(error.to_string()))?;
     let control = open(requests.clone()).await.map_err(|error| failed(error.to_string()))?;
 
-    let pings = connection.ping_pong();
-    Ok(TcpConnection { closing: spawn_driver(connection, pings, control), role: Role::Client(requests) })
+    let silence = until_silent(connection.ping_pong(), meter.clone());
+    Ok(TcpConnection { closing: spawn_driver(connection, silence, control), meter, role: Role::Client(requests) })
 }
 
 /// Runs a node's side of the handshake, and also returns the client's certificates. The client may send `window` bytes
@@ -127,6 +130,7 @@ pub async fn accept(
     socket.set_nodelay(true)?;
     let stream = TlsAcceptor::from(tls).accept(socket).await?;
     let chain = stream.get_ref().1.peer_certificates().map(<[_]>::to_vec);
+    let (stream, meter) = Socket::new(stream.into());
 
     let mut settings = h2::server::Builder::new();
     settings.initial_window_size(STREAM_WINDOW).initial_connection_window_size(window);
@@ -137,7 +141,7 @@ pub async fn accept(
     let first = connection.accept().await.ok_or(io::ErrorKind::UnexpectedEof)?;
     let control = first.and_then(respond).map_err(io::Error::other)?;
 
-    let pings = connection.ping_pong();
+    let silence = until_silent(connection.ping_pong(), meter.clone());
     let (accepted, streams) = mpsc::channel(STREAMS_MAX as usize);
     let (window, mut widened) = watch::channel(window);
     let serve = async move {
@@ -154,7 +158,7 @@ pub async fn accept(
         }
     };
     let role = Role::Node { streams: Mutex::new(streams), window };
-    Ok((TcpConnection { closing: spawn_driver(serve, pings, control), role }, chain))
+    Ok((TcpConnection { closing: spawn_driver(serve, silence, control), meter, role }, chain))
 }
 
 async fn open(requests: SendRequest<Bytes>) -> Result<(SendStream<Bytes>, Body), h2::Error> {
@@ -187,7 +191,7 @@ fn describe(error: &io::Error) -> String {
 /// Runs a connection on the current runtime until either side closes it, or the peer is silent.
 fn spawn_driver(
     connection: impl Future<Output = Result<(), h2::Error>> + Send + 'static,
-    pings: Option<PingPong>,
+    silence: impl Future<Output = ()> + Send + 'static,
     (mut control, mut peer_control): (SendStream<Bytes>, Body),
 ) -> Arc<Closing> {
     let closing = Closing(watch::Sender::new(None));
@@ -211,7 +215,7 @@ fn spawn_driver(
                 let failure = result.err().map_or("peer disconnected".into(), |error| error.to_string());
                 closing.close(&peer_reason.now_or_never().unwrap_or(failure));
             }
-            () = until_silent(pings) => {
+            () = silence => {
                 closing.close(&format!("idle timeout: nothing received from peer for {} s", IDLE_TIMEOUT.as_secs()));
             }
         }
@@ -224,13 +228,24 @@ fn trailers_with(reason: &str) -> HeaderMap {
     HeaderMap::from_iter(value.map(|value| (HeaderName::from_static(REASON_HEADER), value)))
 }
 
-/// Sends pings until one is not answered in time.
-async fn until_silent(pings: Option<PingPong>) {
+/// Sends pings until the peer has neither sent nor accepted a byte for the idle timeout. On a slow link, the response
+/// to a ping may itself take longer.
+async fn until_silent(pings: Option<PingPong>, meter: Arc<Meter>) {
+    const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
     let Some(mut pings) = pings else { return pending().await };
     loop {
         sleep(KEEP_ALIVE_INTERVAL).await;
-        if timeout(IDLE_TIMEOUT - KEEP_ALIVE_INTERVAL, pings.ping(Ping::opaque())).await.is_err() {
-            return;
+        let mut pong = pin!(pings.ping(Ping::opaque()));
+        let mut activity = meter.peer_activity();
+        // Checks are counted, so that a pause of this process is not taken for the peer's silence.
+        let mut silence = KEEP_ALIVE_INTERVAL;
+        while timeout(CHECK_INTERVAL, &mut pong).await.is_err() {
+            let previous = std::mem::replace(&mut activity, meter.peer_activity());
+            silence = if activity == previous { silence + CHECK_INTERVAL } else { Duration::ZERO };
+            if silence >= IDLE_TIMEOUT {
+                return;
+            }
         }
     }
 }
@@ -264,7 +279,8 @@ impl TcpConnection {
             self.closing.close("peer disconnected");
             return Err(self.closed().await);
         };
-        Ok((Sender { stream, closing: self.closing.clone() }, Receiver { body, closing: self.closing.clone() }))
+        let sender = Sender { stream, closing: self.closing.clone(), meter: self.meter.clone() };
+        Ok((sender, Receiver { body, closing: self.closing.clone(), meter: self.meter.clone() }))
     }
 }
 
@@ -281,6 +297,10 @@ impl Connection for TcpConnection {
         self.closing.close(reason);
     }
 
+    fn traffic(&self) -> Traffic {
+        self.meter.traffic()
+    }
+
     fn widen_receive_window(&self) -> bool {
         let Role::Node { window, .. } = &self.role else { return false };
         window.send_modify(|bytes| *bytes = bytes.saturating_add(STREAM_WINDOW).min(i32::MAX.cast_unsigned()));
@@ -289,6 +309,7 @@ impl Connection for TcpConnection {
 }
 
 pub(super) struct Sender {
+    meter: Arc<Meter>,
     stream: SendStream<Bytes>,
     closing: Arc<Closing>,
 }
@@ -307,10 +328,15 @@ impl ByteSender for Sender {
                 failed => return Err(self.closing.explain(failed.and_then(Result::err)).await),
             }
         }
-        match self.stream.send_data(chunk.split_to(self.stream.capacity().min(chunk.len())), false) {
+        let piece = chunk.split_to(self.stream.capacity().min(chunk.len()).min(self.meter.piece_bytes()));
+        match self.stream.send_data(piece, false) {
             Ok(()) => Ok(usize::from(chunk.is_empty())),
             Err(error) => Err(self.closing.explain(Some(error)).await),
         }
+    }
+
+    fn traffic(&self) -> Traffic {
+        self.meter.traffic()
     }
 
     fn reset(&mut self) {
@@ -353,11 +379,16 @@ impl Body {
 }
 
 pub(super) struct Receiver {
+    meter: Arc<Meter>,
     body: Body,
     closing: Arc<Closing>,
 }
 
 impl ByteReceiver for Receiver {
+    fn traffic(&self) -> Traffic {
+        self.meter.traffic()
+    }
+
     async fn read(&mut self) -> Result<Option<Bytes>, StreamClosed> {
         match self.body.read().await {
             Ok(chunk) => Ok(chunk),

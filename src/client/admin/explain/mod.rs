@@ -233,7 +233,7 @@ enum NoRecord {
 async fn read_record(client: &Client, location: &RecordLocation) -> std::result::Result<Delivery, NoRecord> {
     let start = (location.topic.clone(), location.partition, Position::Offset(location.offset));
     let mut consumer = client.consumer().assign([start]).await.map_err(|_| NoRecord::NotRead)?;
-    let records = consumer.poll(READ_TIMEOUT).await.map_err(|_| NoRecord::NotRead)?;
+    let records = consumer.poll_existing(READ_TIMEOUT).await.map_err(|_| NoRecord::NotRead)?;
 
     let has_passed = consumer.position(&location.topic, location.partition) > Some(location.offset);
     let record = records.into_iter().find(|record| record.offset == location.offset);

@@ -38,8 +38,9 @@ impl SendWindow {
                 self.out_of_order_errors = 0;
                 self.consecutive_holds = 0;
                 let duplicate = produced.duplicate;
+                let now = highwater_protocol::clock::now();
+                self.progress_at = Some(now);
                 if self.settings.has_remote_senders {
-                    let now = highwater_protocol::clock::now();
                     self.expect_records(now - self.entries[index].sent_at, now);
                 }
                 if let Some(entry) = self.entries.remove(index) {

@@ -27,6 +27,7 @@ fn new_window(idempotent: bool) -> SendWindow {
         recompress: false,
         in_flight_max: 5,
         delivery_timeout: Duration::from_secs(120),
+        is_timeout_fixed: true,
         idempotent,
         has_remote_senders: false,
     };

@@ -5,7 +5,17 @@ use crate::ProduceError;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Age from which a request counts as a slow transfer: one to a silent node has failed by then.
+const SLOW_TRANSFER_AGE: Duration = Duration::from_secs(20);
+/// Number of a batch's attempts whose transfer counts as progress.
+const SLOW_TRANSFERS_MAX: u32 = 3;
+
 impl SendWindow {
+    fn deadline_of(&self, entry: &PendingBatch) -> Instant {
+        let progress_at = self.progress_at.filter(|_| !self.settings.is_timeout_fixed);
+        progress_at.map_or(entry.created_at, |at| at.max(entry.created_at)) + self.settings.delivery_timeout
+    }
+
     /// Records why sending is not possible now, as the last failure of the oldest batch.
     pub(in crate::producer) fn set_last_error(&mut self, reason: &str) {
         if let Some(entry) = self.entries.front_mut() {
@@ -35,7 +45,12 @@ impl SendWindow {
     /// Fails batches whose delivery timeout has expired. If such a batch has a sequence number, numbering restarts,
     /// and all other batches of unknown outcome fail too: sent again under new numbers, they could be in the log twice.
     pub(in crate::producer) fn expire(&mut self, now: Instant) {
-        let is_expired = |entry: &PendingBatch| now >= entry.created_at + self.settings.delivery_timeout;
+        let in_flight = self.entries.front().filter(|entry| entry.in_flight && entry.attempts <= SLOW_TRANSFERS_MAX);
+        if in_flight.is_some_and(|entry| now >= entry.sent_at + SLOW_TRANSFER_AGE) {
+            self.progress_at = Some(now);
+        }
+
+        let is_expired = |entry: &PendingBatch| now >= self.deadline_of(entry);
         let expired = self.entries.iter().take_while(|entry| is_expired(entry)).count();
         let has_sequence_gap = self.entries.iter().take(expired).any(|entry| entry.sequence.is_some());
         if expired == 0 {
@@ -68,6 +83,6 @@ impl SendWindow {
 
     /// Returns when the delivery timeout of the oldest batch ends; `None` in an empty window.
     pub(in crate::producer) fn expires_at(&self) -> Option<Instant> {
-        self.entries.front().map(|entry| entry.created_at + self.settings.delivery_timeout)
+        self.entries.front().map(|entry| self.deadline_of(entry))
     }
 }

@@ -104,7 +104,9 @@ impl Opener<'_> {
             return self.consume(&JMS_QUEUE, &topic.name, filter).await;
         }
 
-        let _ = timeout(VERDICTS_TIMEOUT, self.context.consumers.verdicts.stored()).await;
+        let _ =
+            timeout(self.context.broker().extend_timeout(VERDICTS_TIMEOUT), self.context.consumers.verdicts.stored())
+                .await;
         Ok(Feed::Browser(Box::new(Browser::open(self.client, &topic.name, filter).await?)))
     }
 
@@ -174,7 +176,7 @@ impl Opener<'_> {
     }
 
     async fn consume(&self, queue: &GroupName, topic: &TopicName, filter: Option<Filter>) -> Result<Feed, Error> {
-        let deadline = clock::now() + NEW_QUEUE_TIMEOUT;
+        let deadline = clock::now() + self.context.broker().extend_timeout(NEW_QUEUE_TIMEOUT);
         loop {
             let mut worker = self.client.worker(queue.clone()).topics([topic.clone()]).name(self.context.client_id());
             if let Some(filter) = &filter {

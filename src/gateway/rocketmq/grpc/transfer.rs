@@ -6,6 +6,7 @@ use super::{
 };
 use bytes::Bytes;
 use highwater_broker::runtime::{BytePermit, BytePool, Claim};
+use highwater_protocol::wire::pace::transfer_time_max;
 use hyper::body::{Body, Frame, Incoming};
 use std::{
     future::poll_fn,
@@ -19,10 +20,14 @@ use tonic::Streaming;
 
 /// The size of what precedes a message: a flag for compression, and its length.
 const PREFIX_BYTES: usize = 5;
-/// Longest wait for a request or a response to be transferred.
+/// Longest wait for a small request or response to be transferred.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest wait for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn transfer_timeout(bytes: u64) -> Duration {
+    TRANSFER_TIMEOUT.max(transfer_time_max(usize::try_from(bytes).unwrap_or(usize::MAX)))
+}
 
 /// Waits for memory.
 pub(super) async fn reserve(pool: &BytePool, bytes: usize) -> Result<BytePermit, Failure> {
@@ -55,7 +60,7 @@ impl RequestBody {
                 self.start = if self.start.is_empty() { chunk } else { [&self.start[..], &chunk[..]].concat().into() };
             }
         };
-        timeout(TRANSFER_TIMEOUT, read).await.map_err(|_| timed_out())?
+        timeout(TRANSFER_TIMEOUT, read).await.map_err(|_| timed_out(TRANSFER_TIMEOUT))?
     }
 }
 
@@ -82,8 +87,8 @@ pub(super) async fn read_message(mut messages: Streaming<Bytes>, pool: &BytePool
         }
     };
 
-    match pool.watch_receive(|| held, timeout(TRANSFER_TIMEOUT, read)).await {
-        Ok(result) => result.map_err(|_| timed_out())?,
+    match pool.watch_receive(|| held, timeout(transfer_timeout(held), read)).await {
+        Ok(result) => result.map_err(|_| timed_out(transfer_timeout(held)))?,
         Err(evicted) => Err(Failure::new(Code::RequestTimeout, evicted.to_string())),
     }
 }
@@ -92,8 +97,8 @@ fn no_message() -> Failure {
     Failure::new(Code::BadRequest, "the request ends before its message")
 }
 
-fn timed_out() -> Failure {
-    Failure::new(Code::RequestTimeout, format!("the request did not arrive within {} s", TRANSFER_TIMEOUT.as_secs()))
+fn timed_out(waited: Duration) -> Failure {
+    Failure::new(Code::RequestTimeout, format!("the request did not arrive within {} s", waited.as_secs()))
 }
 
 /// The memory of a response. Each of its chunks holds a clone until it is written to the socket.
@@ -106,9 +111,10 @@ impl Unsent {
     /// Holds `permits`, and closes the connection if its client is too slow to read the response.
     pub(super) fn watch(connection: Arc<Connection>, permits: Vec<BytePermit>) -> Self {
         let (sender, sent) = oneshot::channel();
+        let limit = transfer_timeout(permits.iter().map(BytePermit::bytes).sum());
         connection.gateway.0.env.clone().spawn_local(async move {
             let shares = [&connection.pools.response, &connection.pools.produce];
-            let watched = BytePool::watch_send(&shares, timeout(TRANSFER_TIMEOUT, sent)).await;
+            let watched = BytePool::watch_send(&shares, timeout(limit, sent)).await;
             if !matches!(watched, Ok(Ok(_))) {
                 connection.stalled.notify_one();
             }

@@ -86,7 +86,7 @@ async fn receiving_a_partial_frame_times_out_only_when_data_stops_arriving() {
         let _ = tokio::time::timeout(Duration::from_millis(1), server.receive()).await;
     }
 
-    server.stall_timeout = Duration::ZERO;
+    (server.stall_timeout, server.stall) = (Duration::ZERO, None);
     let reason = format!("read timed out: no data for 0 s after 40 of {} bytes of a frame", bytes.len());
     let result = tokio::time::timeout(Duration::from_secs(30), server.receive()).await;
     assert_eq!(result.expect("receive should fail once the frame stalls").unwrap_err().0, reason);

@@ -46,6 +46,15 @@ async fn write_all(stream: &mut impl ByteSender, bytes: &[u8]) {
     while stream.write(&mut chunks).await.unwrap() == 0 {}
 }
 
+#[test]
+fn stream_without_progress_expires_unless_other_streams_occupy_a_slow_link() {
+    for (bytes, has_expired) in [(300, true), (100_000, false), (100_000_000, true)] {
+        let mut stall = StallTimer::new(clock::now(), READ_STALL_TIMEOUT);
+        assert!(!stall.has_expired(0));
+        assert_eq!(stall.has_expired(bytes), has_expired, "{bytes}");
+    }
+}
+
 #[path = "."]
 mod quic {
     use super::*;

@@ -1,0 +1,154 @@
+//! The TLS socket beneath a connection over TCP. It counts the traffic, and keeps little unsent data.
+//!
+//! All streams share one ordered byte stream, so a heartbeat waits for everything that was written before it. The
+//! pieces in which streams take turns, and the kernel's unsent bytes, therefore follow the measured rate.
+
+use super::Traffic;
+use crate::clock;
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+    time::Instant,
+};
+use tokio_rustls::TlsStream;
+
+/// The period over which the rate is measured, and the least number of pieces that fit into it.
+const PERIOD: Duration = Duration::from_secs(1);
+const PIECES_PER_PERIOD: usize = 32;
+const PIECE_BYTES_MIN: usize = 2 << 10;
+const PIECE_BYTES_MAX: usize = 512 << 10;
+
+/// The measurements of a socket.
+#[derive(Default)]
+pub(super) struct Meter {
+    sent: AtomicU64,
+    received: AtomicU64,
+    /// The number of writes that succeeded after waiting for the peer's acknowledgements.
+    resumed_writes: AtomicU64,
+    piece_bytes: AtomicUsize,
+}
+
+impl Meter {
+    pub(super) fn traffic(&self) -> Traffic {
+        Traffic { sent: self.sent.load(Relaxed), received: self.received.load(Relaxed) }
+    }
+
+    /// Returns a number that rises whenever the peer sends or accepts bytes.
+    pub(super) fn peer_activity(&self) -> u64 {
+        self.received.load(Relaxed) + self.resumed_writes.load(Relaxed)
+    }
+
+    /// Returns the most bytes that a stream sends before the others get their turn.
+    pub(super) fn piece_bytes(&self) -> usize {
+        self.piece_bytes.load(Relaxed)
+    }
+}
+
+pub(super) struct Socket {
+    stream: TlsStream<TcpStream>,
+    meter: Arc<Meter>,
+    is_blocked: bool,
+    period_start: Instant,
+    period_bytes: usize,
+    was_blocked_in_period: bool,
+}
+
+impl Socket {
+    pub(super) fn new(stream: TlsStream<TcpStream>) -> (Self, Arc<Meter>) {
+        let meter = Arc::<Meter>::default();
+        let socket = Self {
+            stream,
+            meter: meter.clone(),
+            is_blocked: false,
+            period_start: clock::now(),
+            period_bytes: 0,
+            was_blocked_in_period: false,
+        };
+        socket.set_piece_bytes(PIECE_BYTES_MIN);
+        (socket, meter)
+    }
+
+    fn set_piece_bytes(&self, bytes: usize) {
+        self.meter.piece_bytes.store(bytes, Relaxed);
+        #[cfg(target_os = "linux")]
+        {
+            const UNSENT_PIECES_MAX: usize = 8;
+            let unsent_bytes = u32::try_from(bytes * UNSENT_PIECES_MAX).unwrap_or(u32::MAX);
+            // Without this option, small frames only wait longer.
+            let _ = socket2::SockRef::from(self.stream.get_ref().0).set_tcp_notsent_lowat(unsent_bytes);
+        }
+    }
+
+    /// Pieces grow at once, and shrink only after a period in which the link was the limit.
+    fn record_write(&mut self, bytes: usize) {
+        self.meter.sent.fetch_add(bytes as u64, Relaxed);
+        self.period_bytes = self.period_bytes.saturating_add(bytes);
+
+        let fitting = 1 << (self.period_bytes / PIECES_PER_PERIOD).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX).ilog2();
+        let is_period_over = self.period_start.elapsed() >= PERIOD;
+        if fitting > self.meter.piece_bytes() || is_period_over && self.was_blocked_in_period {
+            self.set_piece_bytes(fitting);
+        }
+        if is_period_over {
+            (self.period_start, self.period_bytes, self.was_blocked_in_period) = (clock::now(), 0, false);
+        }
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let filled = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        self.meter.received.fetch_add((buffer.filled().len() - filled) as u64, Relaxed);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        // Otherwise TLS would buffer what the kernel does not.
+        ready!(self.as_mut().poll_flush(context))?;
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices))?;
+        self.record_write(written);
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.stream).poll_flush(context);
+        if std::mem::replace(&mut self.is_blocked, flushed.is_pending()) && flushed.is_ready() {
+            self.meter.resumed_writes.fetch_add(1, Relaxed);
+            self.was_blocked_in_period = true;
+        }
+        flushed
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

@@ -8,7 +8,7 @@ use crate::{
         names, records,
     },
     health::Findings,
-    store::{self, Listed, Store, StoreError},
+    store::{self, Listed, Store, StoreError, StoreFuture, progress::Link},
 };
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -38,7 +38,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// A request may take this long, and the time of its bytes at the lowest rate.
+/// A request may be without progress for this long, and for the time in which a store writes or reads its bytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_S_MIN: u64 = 512 << 10;
 /// A page of a directory's listing may have to wait for a busy disk.
@@ -94,6 +94,7 @@ struct Shared {
     env: Env,
     metrics: Metrics,
     findings: Findings,
+    link: Link,
     /// The cluster's id, once most of its nodes are known to use this bucket.
     registered: watch::Sender<Option<u64>>,
     /// The objects whose uploads are not committed or given up yet.
@@ -144,6 +145,7 @@ impl Bucket {
                 env: env.clone(),
                 metrics,
                 findings: Findings::default(),
+                link: Link::default(),
                 registered: watch::Sender::new(None),
                 uploading: Mutex::default(),
                 writer: env.random_u64(),
@@ -212,6 +214,10 @@ impl Bucket {
         &self.0.metrics
     }
 
+    pub(crate) fn link(&self) -> &Link {
+        &self.0.link
+    }
+
     pub(crate) fn findings(&self) -> &Findings {
         &self.0.findings
     }
@@ -243,10 +249,19 @@ impl Bucket {
         &self,
         (operation, name): (&'static str, &str),
         timeout: Duration,
-        request: impl Future<Output = Result<T, StoreError>>,
+        start: impl FnOnce(&dyn Store) -> StoreFuture<T>,
     ) -> Result<T, BucketError> {
-        let timed_out = || Err(StoreError::Failed(format!("no response within {} s", timeout.as_secs())));
-        let result = tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out());
+        let progress = self.link().begin();
+        let store = self.store();
+        let result = progress.timeout(timeout, progress.track(|| start(&*store))).await;
+        self.record((operation, name), result.unwrap_or_else(|silence| Err(timed_out(silence))))
+    }
+
+    fn record<T>(
+        &self,
+        (operation, name): (&'static str, &str),
+        result: Result<T, StoreError>,
+    ) -> Result<T, BucketError> {
         let labels = StoreRequestLabels { operation, result: if result.is_ok() { "ok" } else { "error" } };
         self.metrics().archive.requests.get_or_create(&labels).inc();
 
@@ -257,7 +272,7 @@ impl Bucket {
             }
             StoreError::Failed(reason) => BucketError::Unavailable(format!("failed to {operation} {name}: {reason}")),
         });
-        self.findings().record_request(operation, result.as_ref().err());
+        self.findings().record_request(operation, name, result.as_ref().err());
         result
     }
 
@@ -271,7 +286,7 @@ impl Bucket {
     }
 
     pub(crate) async fn put(&self, Written { name, parts, bytes }: Written) -> Result<(), BucketError> {
-        self.request(("put", &name), timeout_for(bytes), self.store().put(&name, parts)).await?;
+        self.request(("put", &name), timeout_for(bytes), |store| store.put(&name, parts)).await?;
         self.metrics().archive.uploaded_bytes.inc_by(bytes);
         Ok(())
     }
@@ -308,7 +323,7 @@ impl Bucket {
 
     pub(crate) async fn get(&self, name: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
         let timeout = timeout_for(range.end - range.start);
-        let bytes = self.request(("get", name), timeout, self.store().get(name, range)).await?;
+        let bytes = self.request(("get", name), timeout, |store| store.get(name, range)).await?;
         self.metrics().archive.downloaded_bytes.inc_by(bytes.len() as u64);
         Ok(bytes)
     }
@@ -340,17 +355,18 @@ impl Bucket {
     /// Passes each object below a folder to `visit`, without keeping the listing in memory.
     pub(crate) async fn for_each(&self, folder: &str, mut visit: impl FnMut(Listed)) -> Result<(), BucketError> {
         let store = self.store();
-        let mut pages = store.list(folder);
+        let progress = self.link().begin();
+        let mut pages = progress.track(|| store.list(folder));
         let mut is_first = true;
         loop {
-            let page = tokio::time::timeout(PAGE_TIMEOUT, pages.next()).await;
-            let page = match page.unwrap_or_else(|_| Some(Err(StoreError::Failed("no response".into())))) {
+            let page = progress.timeout(PAGE_TIMEOUT, pages.next()).await;
+            let page = match page.unwrap_or_else(|silence| Some(Err(timed_out(silence)))) {
                 None => return Ok(()),
                 Some(Ok(page)) if page.is_empty() && !is_first => continue,
                 Some(page) => page,
             };
             is_first = false;
-            self.request(("list", folder), PAGE_TIMEOUT, async { page }).await?.into_iter().for_each(&mut visit);
+            self.record(("list", folder), page)?.into_iter().for_each(&mut visit);
         }
     }
 
@@ -364,17 +380,21 @@ impl Bucket {
 
     /// Lists the ids of the clusters that have objects.
     pub(crate) async fn clusters(&self) -> Result<Vec<u64>, BucketError> {
-        let folders = self.request(("list", "the clusters"), PAGE_TIMEOUT, self.store().folders()).await?;
+        let folders = self.request(("list", "the clusters"), PAGE_TIMEOUT, |store| store.folders()).await?;
         Ok(folders.iter().filter_map(|folder| names::parse_hex(folder)).collect())
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), BucketError> {
-        self.request(("delete", name), REQUEST_TIMEOUT, self.store().delete(name)).await
+        self.request(("delete", name), REQUEST_TIMEOUT, |store| store.delete(name)).await
     }
 
     pub(crate) async fn delete_partial_writes(&self, cluster: u64, before_ms: u64) {
         let _ = self.store().delete_partial_writes(&format!("{cluster:016x}"), before_ms).await;
     }
+}
+
+fn timed_out(silence: Duration) -> StoreError {
+    StoreError::Failed(format!("no response within {} s", silence.as_secs()))
 }
 
 fn timeout_for(bytes: u64) -> Duration {

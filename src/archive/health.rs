@@ -15,6 +15,8 @@ const DAMAGED_MAX: usize = 1_000;
 const DAMAGED_NAMED_MAX: usize = 3;
 /// The interval at which those are read again, since an operator may have put them back.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval at which a failed read is repeated. Its reader may be gone, and nothing else would end the report.
+const REREAD_INTERVAL: Duration = Duration::from_secs(3);
 /// The most objects that one scrub samples.
 const SAMPLES_MAX: u64 = 1_000;
 
@@ -35,6 +37,8 @@ struct State {
     problems: BTreeMap<Reporter, String>,
     /// The failures since the last success of each operation: their number, and the last one with its time.
     failures: BTreeMap<&'static str, (u32, String, Instant)>,
+    /// The object of the last read, if that has failed.
+    failed_read: Option<String>,
     damaged: BTreeMap<(TopicPartition, ObjectId), Damage>,
 }
 
@@ -55,8 +59,11 @@ impl Findings {
         }
     }
 
-    pub(crate) fn record_request(&self, operation: &'static str, error: Option<&BucketError>) {
-        let failures = &mut self.0.lock().failures;
+    pub(crate) fn record_request(&self, operation: &'static str, name: &str, error: Option<&BucketError>) {
+        let State { failures, failed_read, .. } = &mut *self.0.lock();
+        if operation == "get" {
+            *failed_read = matches!(error, Some(BucketError::Unavailable(_))).then(|| name.into());
+        }
         let earlier = failures.remove(operation).map_or(0, |(count, ..)| count);
         match error {
             Some(BucketError::Unavailable(reason)) => {
@@ -86,19 +93,14 @@ impl Findings {
 
 /// Keeps the node's report and metrics current, for as long as the node runs.
 pub(crate) async fn publish(service: &Service) {
-    let publish = async {
-        loop {
-            service.publish_problems();
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    };
-    let recheck = async {
-        loop {
-            tokio::time::sleep(RECHECK_INTERVAL).await;
-            service.recheck_damage().await;
-        }
-    };
-    futures_util::future::join(publish, recheck).await;
+    let background = service.controller.background();
+    futures_util::future::join3(
+        background
+            .periodic_from_now("publish the bucket's problems", POLL_INTERVAL, async || service.publish_problems()),
+        background.periodic("check damaged objects", RECHECK_INTERVAL, async || service.recheck_damage().await),
+        background.periodic("repeat a failed read", REREAD_INTERVAL, async || service.repeat_failed_read().await),
+    )
+    .await;
 }
 
 impl Service {
@@ -145,6 +147,11 @@ impl Service {
         };
         let result = read.await;
         result.inspect_err(|error| self.bucket().findings().record_damage(partition, object, block, error))
+    }
+
+    async fn repeat_failed_read(&self) {
+        let Some(name) = self.bucket().findings().0.lock().failed_read.clone() else { return };
+        let _ = self.bucket().get(&name, 0..1).await;
     }
 
     async fn recheck_damage(&self) {

@@ -42,15 +42,13 @@ use futures_util::future::{join, join4};
 use highwater_broker::{
     Broker,
     consumer_group::Groups,
-    controller::{Controller, machine::Metadata},
+    controller::{COMMAND_TIMEOUT, Controller, machine::Metadata},
     partition::{Handle, Partitions, Role},
     runtime::PeerClient,
 };
 use highwater_client::Client;
 use std::{sync::Arc, time::Duration};
 
-/// Longest time that a command of the controller may take.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which tasks compare what they do with the metadata and the leaderships.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -10,10 +10,11 @@ use crate::{
 };
 use highwater_broker::{controller::machine::GroupPurpose, partition::Role};
 use highwater_protocol::{clock, types::NodeId};
+use highwater_util::{Backoff, retry};
 use std::{collections::BTreeSet, time::Duration};
 
-const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The time after which a missing marker is a problem, and the interval at which it is then looked for.
+const RETRY_BACKOFF: Backoff = Backoff::constant(Duration::from_secs(5));
+/// The time after which a missing marker is a problem.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest time for which the first node to register waits for its replicas.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,12 +38,12 @@ pub(crate) async fn wait_until_used(service: &Service) -> u64 {
     };
     // The objects of deleted topics may be left. This request also shows a wrong config before it matters.
     let has_markers = async {
-        loop {
-            match service.bucket().list(&Folder::Nodes.of(cluster)).await {
-                Ok(markers) if markers.is_empty() => std::future::pending().await,
-                Ok(_) => return,
-                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
-            }
+        let folder = Folder::Nodes.of(cluster);
+        if retry(RETRY_BACKOFF, |_| true, || service.bucket().list(&folder))
+            .await
+            .is_ok_and(|markers| markers.is_empty())
+        {
+            std::future::pending::<()>().await;
         }
     };
     tokio::select! {
@@ -55,14 +56,13 @@ pub(crate) async fn wait_until_used(service: &Service) -> u64 {
 /// Registers this node, and then watches for nodes that have not, for as long as the node runs.
 pub(crate) async fn run(service: &Service, cluster: u64) {
     let bucket = service.bucket();
-    loop {
-        match write_marker(service, cluster).await {
-            Ok(None) => break,
-            Ok(problem) => bucket.findings().set(Reporter::Registration, problem),
-            Err(_) => {}
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+    let register = || async {
+        // The bucket reports failed requests itself.
+        let Some(problem) = write_marker(service, cluster).await.map_err(drop)? else { return Ok(()) };
+        bucket.findings().set(Reporter::Registration, Some(problem));
+        Err(())
+    };
+    let _ = retry(RETRY_BACKOFF, |()| true, register).await;
 
     let mut registered = BTreeSet::from([service.controller.node()]);
     let mut complete_at = clock::now();
@@ -93,7 +93,7 @@ pub(crate) async fn run(service: &Service, cluster: u64) {
             )
         });
         bucket.findings().set(Reporter::Registration, problem);
-        tokio::time::sleep(if is_overdue { MARKER_TIMEOUT } else { POLL_INTERVAL }).await;
+        tokio::time::sleep(if is_overdue { RETRY_BACKOFF.peek() } else { POLL_INTERVAL }).await;
     }
 }
 
@@ -137,7 +137,7 @@ async fn has_stored_objects(service: &Service, cluster: u64) -> bool {
         let watermarks = service.partitions.find(partition).map(|handle| handle.watermarks());
         watermarks.is_some_and(|it| it.ready || (it.role != Role::Leader && it.leader.is_some()))
     };
-    let (metadata, deadline) = (service.metadata(), clock::now() + REPLAY_TIMEOUT);
+    let (metadata, deadline) = (service.metadata(), clock::now() + service.controller.delays().extend(REPLAY_TIMEOUT));
     for (_, placement, _) in metadata.hosted_by(service.controller.node()) {
         let GroupPurpose::Partition(partition) = placement.purpose else { continue };
         while !has_replayed(partition) && clock::now() < deadline {

@@ -58,20 +58,15 @@ pub(crate) async fn run(service: &Service, cluster: u64, saved: &SavedRevisions)
     let interval = Duration::from_millis(config.recovery_interval_ms).min(delay);
     let mut sweeper = Sweeper { service, cluster, saved, marked: Marked::new(), since_repair: Default::default() };
     let mut sweep_at = clock::now();
-    loop {
-        tokio::time::sleep(interval).await;
+    let round = async || {
         sweeper.note_topics();
-        if clock::now() < sweep_at {
-            continue;
+        if clock::now() >= sweep_at {
+            service.bucket().findings().set(Reporter::Sweeper, sweeper.sweep().await?);
+            sweep_at = clock::now() + delay;
         }
-        match sweeper.sweep().await {
-            Ok(problem) => {
-                service.bucket().findings().set(Reporter::Sweeper, problem);
-                sweep_at = clock::now() + delay;
-            }
-            Err(error) => tracing::debug!(%error, "the sweep of the bucket failed; will retry"),
-        }
-    }
+        Ok::<_, BucketError>(())
+    };
+    service.controller.background().periodic("delete unused objects", interval, round).await;
 }
 
 impl Sweeper<'_> {

@@ -32,19 +32,17 @@ use futures_util::future::{join, join4};
 use highwater_broker::{
     Broker,
     controller::{
-        Controller,
+        COMMAND_TIMEOUT, Controller,
         machine::{Command, EditMirror, MirrorEdit},
     },
     partition::{Handle, Partitions, Role},
-    runtime::{Env, PeerClient},
+    runtime::{Background, Env, PeerClient},
 };
 use highwater_client::{Client, Dialer};
 use highwater_protocol::types::TopicPartition;
 use std::{cell::LazyCell, io, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{io::DuplexStream, sync::Semaphore};
 
-/// Longest time that a command of the controller may take.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which tasks compare what they do with the metadata and the leaderships.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -116,6 +114,10 @@ struct Node {
 impl Node {
     fn metadata(&self) -> Arc<highwater_broker::controller::machine::Metadata> {
         self.service.controller.metadata()
+    }
+
+    fn background(&self) -> &Background {
+        self.service.controller.background()
     }
 
     /// Returns the partitions that this node is the ready leader of.

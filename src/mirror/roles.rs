@@ -13,7 +13,7 @@ use highwater_broker::{
     },
 };
 use highwater_protocol::types::TopicPartition;
-use highwater_util::MirrorBug;
+use highwater_util::{Backoff, MirrorBug};
 use std::{collections::BTreeSet, time::Duration};
 
 /// Interval of the checks once all mirrors are deleted. A partition that had no leader then may still have its old role.
@@ -31,10 +31,12 @@ pub(crate) async fn run(node: &Node) {
         };
         let wanted = led.filter(is_wanted).map(|(partition, _)| partition).collect();
         steps.set(wanted, |partition| async move {
-            let Some(handle) = node.service.partitions.find(partition) else { return };
-            if let Err(error) = change_role(node, &handle).await {
-                tracing::debug!(partition = %handle.name(), %error, "failed to change the role of a mirrored partition");
-            }
+            let attempt = || async {
+                let Some(handle) = node.service.partitions.find(partition) else { return Ok(()) };
+                change_role(node, &handle).await.map_err(|error| format!("{}: {error}", handle.name()))
+            };
+            let work = node.background().work("change the role of mirrored partitions");
+            let _ = work.retry(Backoff::constant(POLL_INTERVAL), |_| true, attempt).await;
         });
 
         let interval = if metadata.mirrors.links.is_empty() { IDLE_INTERVAL } else { POLL_INTERVAL };

@@ -140,8 +140,7 @@ fn list(
 pub(crate) async fn publish(node: &Node) {
     let (controller, metrics) = (&node.service.controller, &node.service.broker.metrics().mirrors);
     let mut published = BTreeSet::new();
-    loop {
-        tokio::time::sleep(PUBLISH_INTERVAL).await;
+    let round = async || {
         let mirrors = list(node, &node.metadata(), BTreeMap::new()).mirrors;
         let followers = node.followers.all();
 
@@ -177,7 +176,8 @@ pub(crate) async fn publish(node: &Node) {
         if controller.replica_health().set_mirror_problems(controller.node(), problems) {
             controller.leaders().notify_subscribers();
         }
-    }
+    };
+    controller.background().periodic("publish the status of mirrors", PUBLISH_INTERVAL, round).await;
 }
 
 /// Returns the state of a mirror in the whole cluster.

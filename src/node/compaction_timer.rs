@@ -23,6 +23,8 @@ use highwater_protocol::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
+/// The longest delay before a failed round is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The interval at which compacted replicas check their files.
 const SEAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest wait for the feature level of batches with gaps.
@@ -98,6 +100,7 @@ async fn compact_leaders(
     // The settings with which each partition was last checked, unless it has work left.
     let mut checked = BTreeMap::new();
     let mut has_backlog = false;
+    let mut work = controller.background().work("compact topics");
     let mut metadata = controller.metadata();
 
     loop {
@@ -122,6 +125,7 @@ async fn compact_leaders(
 
         // Read only if a partition needs it. A time that is out of date delays removals, which is safe.
         let mut reading = None;
+        let mut result = Ok(());
         for (partition, handle) in partitions.all().iter() {
             let watermarks = handle.watermarks();
             if watermarks.role != Role::Leader || !watermarks.ready {
@@ -134,11 +138,17 @@ async fn compact_leaders(
                 Some(now_ms) => now_ms,
                 None => *reading.insert(trusted_clock.read().await),
             };
-            if compact(&mut compactor, (&controller, handle), &settings, now_ms).await {
-                checked.remove(partition);
-                has_backlog = true;
+            match compact(&mut compactor, (&controller, handle), &settings, now_ms).await {
+                Ok(false) => continue,
+                Ok(true) => has_backlog = true,
+                Err(error) => {
+                    result = Err(format!("{}: {error}", handle.name()));
+                    next_check = next_check.min(clock::now() + RETRY_DELAY);
+                }
             }
+            checked.remove(partition);
         }
+        work.record(&result);
         if !has_backlog {
             busy.set_busy(false);
             tokio::time::sleep(controller.leaders().coalescing_delay(Duration::ZERO)).await;
@@ -163,20 +173,19 @@ async fn compact(
     (controller, handle): (&Controller, &Handle),
     settings: &CompactionSettings,
     now_ms: Option<u64>,
-) -> bool {
+) -> Result<bool, RoundError> {
     let allows_gaps = async { controller.has_feature_level(limits::BATCH_GAPS_SINCE, FEATURE_LEVEL_TIMEOUT).await };
     let destination = match controller.with_metadata(|metadata| metadata.tiering_of(handle.partition().topic)) {
         Some(_) => Destination::Bucket,
         None => Destination::Log,
     };
     match compactor.compact(handle, (settings, destination), now_ms, allows_gaps).await {
-        Ok(is_incomplete) => return is_incomplete,
         Err(
             RoundError::Interrupted | RoundError::Read(FetchError::NotReady { .. } | FetchError::OutOfRange { .. }),
         ) => {
             tracing::debug!(partition = %handle.name(), "compaction interrupted");
+            Ok(false)
         }
-        Err(error) => tracing::warn!(partition = %handle.name(), %error, "compaction failed; will retry"),
+        result => result,
     }
-    false
 }

@@ -19,7 +19,7 @@ use futures_util::{
 use highwater_broker::{
     consumer_group::Groups,
     controller::{
-        self, Controller,
+        self, COMMAND_TIMEOUT, Controller,
         machine::{Command, GroupPurpose, Metadata, ReplicaFaulty},
         reconcile::{self, InitialMembership, ReconcileStep},
     },
@@ -53,7 +53,6 @@ const SEEN_METADATA_VERSION_KEY: &str = "metadata-seen";
 /// Key whose presence says that the cluster has users, ACLs or quotas. After a start, the controller's replica has only
 /// its last checkpoint, which may be older than all of them.
 const SECURITY_SEEN_KEY: &str = "security-seen";
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The interval at which replicas are compared with the metadata even without a known change.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(60);

@@ -39,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Intervals at which a requested and a scheduled pass store their position. Each time costs a flush.
 const REQUESTED_SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const SCHEDULED_SAVE_INTERVAL: Duration = Duration::from_secs(5 * 60);
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Lowest average rate of a scheduled pass, so that a node with little data finishes early and is idle again.
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 /// Size that a smaller read counts as, so that the limit bounds the number of reads too.
@@ -139,7 +139,7 @@ impl Scrubber {
                     Pass { requested_rate, ..Pass::default() }
                 }
                 _ => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
+                    tokio::time::sleep_until(self.node.controller.background().tick_after(POLL_INTERVAL)).await;
                     continue;
                 }
             };
@@ -159,6 +159,7 @@ impl Scrubber {
         let rate = pass.requested_rate.unwrap_or(self.node.config.log.scrub_bytes_per_s);
         let (pacer, bytes_read) = self.pacer(rate, pass.bytes_done);
         let directory = self.node.directory.clone();
+        let mut work = self.node.controller.background().work("scrub stored data");
         loop {
             let started = clock::now();
             let position = ScrubPosition { group: pass.position.0, index: pass.position.1 };
@@ -166,6 +167,7 @@ impl Scrubber {
             let Some(result) = self.drive(pass, &bytes_read, unit).await else { return };
             self.edit_status(|status| status.is_failing = result.is_err());
 
+            work.record(&result);
             let resume_at = match result {
                 Ok(None) => {
                     #[cfg(feature = "archive")]
@@ -181,8 +183,7 @@ impl Scrubber {
                     self.record_position(pass).await;
                     started + self.time_for(pass, unit_bytes)
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "scrub failed; retrying");
+                Err(_) => {
                     bytes_read.store(pass.bytes_done, Relaxed);
                     clock::now() + RETRY_DELAY
                 }

@@ -18,7 +18,7 @@ use crate::{
 use highwater_broker::{
     config::{Config, Protocol},
     controller::{
-        self, CommandOutput, Controller, ExecuteError,
+        self, COMMAND_TIMEOUT, CommandOutput, Controller, ExecuteError,
         machine::{Addresses, Bootstrap, Command, GroupPurpose, Metadata, RegisterNode, Seed},
     },
     partition::Partitions,
@@ -32,11 +32,12 @@ use highwater_raft::{
     log::Directory,
     transport::quic::QuicNetwork,
 };
+use highwater_util::Backoff;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
-/// The timeout of one attempt at a start-up command, which is retried until it succeeds.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delays between attempts at a start-up command.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 #[derive(Clone)]
 pub(super) struct Startup {
@@ -114,7 +115,13 @@ impl Startup {
         if let Some(quic) = self.quic.clone() {
             self.spawn_critical(
                 "rollback detector",
-                rollback_detection::run(quic, self.directory.clone(), self.phases.clone(), self.failure.clone()),
+                rollback_detection::run(
+                    quic,
+                    self.directory.clone(),
+                    self.phases.clone(),
+                    self.failure.clone(),
+                    self.host.delays().clone(),
+                ),
             );
         }
 
@@ -253,7 +260,7 @@ impl Startup {
     async fn serve(&self, raft: &Group, registration: RegisterNode) -> Result<(), NodeError> {
         if let Some(founding) = self.discovery.founding_record_if_not_joined() {
             upgrade::set_baseline(&self.directory, &self.controller, highwater_protocol::limits::FEATURE_LEVEL).await?;
-            self.bootstrap(&founding).await?;
+            self.bootstrap(&founding).await;
         }
         if !self.discovery.has_joined() {
             let cluster_id = self.wait_for_cluster_id().await;
@@ -368,7 +375,7 @@ impl Startup {
         }
     }
 
-    async fn bootstrap(&self, founding: &FoundingRecord) -> Result<(), NodeError> {
+    async fn bootstrap(&self, founding: &FoundingRecord) {
         let seed = |seed: &highwater_broker::config::Seed| Seed {
             node: seed.id,
             directory: founding.founders.get(&seed.id).copied(),
@@ -384,30 +391,27 @@ impl Startup {
             coordinators: self.config.cluster.home_groups,
         });
 
-        while self.controller.metadata().cluster_id.is_none() {
-            match self.controller.execute(command.clone(), COMMAND_TIMEOUT).await {
-                Ok(_) => return Ok(()),
-                // An earlier attempt succeeded, or the cluster was bootstrapped long ago and this node is catching up.
-                Err(ExecuteError::Rejected(_)) if self.controller.leader().is_some() => return Ok(()),
-                Err(error) => tracing::debug!(%error, "failed to bootstrap the cluster; retrying"),
-            }
+        let is_needed = || self.controller.metadata().cluster_id.is_none();
+        // A rejection says that an earlier attempt succeeded, or that this node is catching up with an older cluster.
+        let is_retried = |error: &ExecuteError| {
+            is_needed() && !(matches!(error, ExecuteError::Rejected(_)) && self.controller.leader().is_some())
+        };
+        if is_needed() {
+            let work = self.controller.background().work("bootstrap the cluster");
+            let _ = work
+                .retry(RETRY_BACKOFF, is_retried, || self.controller.execute(command.clone(), COMMAND_TIMEOUT))
+                .await;
         }
-        Ok(())
     }
 
     /// Registers this node and returns the id of its replica of the controller group.
     async fn register(&self, registration: RegisterNode) -> Result<ReplicaId, NodeError> {
-        loop {
-            match self.controller.execute(Command::RegisterNode(registration.clone()), COMMAND_TIMEOUT).await {
-                Ok(CommandOutput::Registered { controller, .. }) => return Ok(controller),
-                Ok(other) => {
-                    return Err(NodeError::Refused { why: format!("unexpected response to registration: {other:?}") });
-                }
-                Err(ExecuteError::Rejected(rejection)) if !rejection.code.is_retriable() => {
-                    return Err(NodeError::Refused { why: rejection.message });
-                }
-                Err(error) => tracing::debug!(%error, "failed to register the node; retrying"),
-            }
+        let attempt = || self.controller.execute(Command::RegisterNode(registration.clone()), COMMAND_TIMEOUT);
+        let work = self.controller.background().work("register with the controller");
+        match work.retry(RETRY_BACKOFF, ExecuteError::is_transient, attempt).await {
+            Ok(CommandOutput::Registered { controller, .. }) => Ok(controller),
+            Ok(other) => Err(NodeError::Refused { why: format!("unexpected response to registration: {other:?}") }),
+            Err(error) => Err(NodeError::Refused { why: error.to_api_error().message }),
         }
     }
 

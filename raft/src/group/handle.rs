@@ -22,6 +22,11 @@ pub struct Group {
 }
 
 impl Group {
+    /// Returns the measured delays of the cluster's disks and links.
+    pub fn delays(&self) -> &crate::transport::delays::Delays {
+        &self.node.net.delays
+    }
+
     /// Returns the group's id.
     pub fn id(&self) -> GroupId {
         self.replica.shared.group

@@ -12,3 +12,8 @@ pub mod quic;
 
 pub use backoff::{Backoff, retry};
 pub use bugs::{ArchiveBug, Bug, MirrorBug, StorageBug};
+
+/// Returns the time that `bytes` take at 256 kbit/s, the lowest rate that timeouts allow for.
+pub const fn slowest_transfer(bytes: u64) -> std::time::Duration {
+    std::time::Duration::from_millis(bytes / 32)
+}

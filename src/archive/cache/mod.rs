@@ -27,7 +27,7 @@ const READ_AHEAD_BLOCKS_MAX: usize = 8;
 /// The bytes of the downloads that run at a time, and the least that one counts as.
 const DOWNLOAD_BYTES_MAX: u32 = 48 << 20;
 const DOWNLOAD_BYTES_MIN: u32 = 512 << 10;
-/// The longest time for which a read waits for its downloads.
+/// The longest time for which a read waits for its downloads while nothing arrives from the bucket.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -82,10 +82,8 @@ impl BlockCache {
             let archive = partitions.find(partition).and_then(|handle| handle.archive());
             archive.is_some_and(|archive| archive.contains(object))
         };
-        loop {
-            tokio::time::sleep(EXPIRY_INTERVAL).await;
-            self.0.entries.lock().expire(is_in_use);
-        }
+        let expire = async || self.0.entries.lock().expire(is_in_use);
+        self.0.controller.background().periodic("expire cached blocks", EXPIRY_INTERVAL, expire).await;
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -257,10 +255,22 @@ async fn wait(mut outcome: watch::Receiver<Outcome>) -> Result<Value, BucketErro
     outcome.borrow().clone().unwrap_or_else(|| Err(BucketError::Unavailable("the node is stopping".into())))
 }
 
-async fn for_reader<T>(object: Object, read: impl Future<Output = Result<T, BucketError>>) -> Result<T, FetchError> {
-    match tokio::time::timeout(READ_TIMEOUT, read).await {
-        Ok(result) => result.map_err(|error| error.for_reader(&object)),
-        Err(_) => Err(FetchError::archive_unavailable(format_args!("no response within {} s", READ_TIMEOUT.as_secs()))),
+async fn for_reader<T>(
+    bucket: &Bucket,
+    object: Object,
+    read: impl Future<Output = Result<T, BucketError>>,
+) -> Result<T, FetchError> {
+    let mut read = std::pin::pin!(read);
+    loop {
+        if let Ok(result) = tokio::time::timeout(READ_TIMEOUT, &mut read).await {
+            return result.map_err(|error| error.for_reader(&object));
+        }
+        if !bucket.link().has_received_within(READ_TIMEOUT) {
+            return Err(FetchError::archive_unavailable(format_args!(
+                "no response within {} s",
+                READ_TIMEOUT.as_secs()
+            )));
+        }
     }
 }
 
@@ -285,12 +295,12 @@ impl partition::archive::Bucket for BlockCache {
 
     fn read(&self, at: ArchivedOffset, bytes_max: usize) -> BucketFuture<(Vec<TimedBatch>, u64)> {
         let cache = self.clone();
-        async move { for_reader(at.object, cache.read_block(&at, bytes_max)).await }.boxed()
+        async move { for_reader(cache.bucket(), at.object, cache.read_block(&at, bytes_max)).await }.boxed()
     }
 
     fn index(&self, partition: TopicPartition, object: Object) -> BucketFuture<Arc<ObjectIndex>> {
         let cache = self.clone();
-        async move { Ok(for_reader(object, cache.open(partition, object)).await?.index) }.boxed()
+        async move { Ok(for_reader(cache.bucket(), object, cache.open(partition, object)).await?.index) }.boxed()
     }
 
     fn upload(&self, partition: TopicPartition, term: u64, contents: ObjectContents) -> BucketFuture<Upload> {

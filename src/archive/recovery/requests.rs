@@ -145,7 +145,7 @@ async fn take_over(service: &Service, cluster: u64, source: u64) -> Result<Clust
              into a new cluster"
         )));
     }
-    if tokio::time::timeout(REGISTRATION_TIMEOUT, bucket.wait_until_registered()).await.is_err() {
+    if service.controller.delays().timeout(REGISTRATION_TIMEOUT, bucket.wait_until_registered()).await.is_err() {
         return Err(match service.metadata().has_tiered_topic() {
             true => Refused::new(Code::NotReady, "the nodes have not registered in the bucket yet: try again"),
             false => refusal("this cluster has no tiered topic, so it does not use the bucket; tier a topic first"),

@@ -31,7 +31,7 @@ use serde::Serialize;
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
 /// The longest wait before a failed round is repeated.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The number of rounds for which an open transaction may hold back a recovery point before that is a problem.
 const HELD_ROUNDS_MAX: u32 = 3;
 

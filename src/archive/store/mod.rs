@@ -2,6 +2,7 @@
 
 mod credentials;
 mod http;
+pub(crate) mod progress;
 mod remote;
 
 pub(crate) use credentials::read_text;

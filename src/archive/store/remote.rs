@@ -1,7 +1,7 @@
 //! The [`Store`] of a real node: a client of the `object_store` crate. It has a thread of its own, so that signatures and
 //! TLS never hold up an arbiter.
 
-use super::{Listed, Store, StoreError, StoreFuture, credentials, http::Http};
+use super::{Listed, Store, StoreError, StoreFuture, credentials, http::Http, progress::Progress};
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
@@ -120,6 +120,7 @@ impl Remote {
         &self,
         request: impl Future<Output = Result<T, StoreError>> + Send + 'static,
     ) -> StoreFuture<T> {
+        let request = Progress::current().scope(request);
         let (mut sender, response) = oneshot::channel();
         let _ = self.jobs.send(Box::pin(async move {
             tokio::select! {

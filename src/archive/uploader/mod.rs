@@ -22,6 +22,7 @@ use highwater_broker::{
         FetchError, Handle, Unavailable,
         machine::archive::{Archive, ArchiveStep},
     },
+    runtime::Work,
 };
 use highwater_protocol::{
     clock,
@@ -88,6 +89,8 @@ struct Progress {
     oldest: Cell<Option<(u64, u64)>>,
     due_since: Cell<Option<Instant>>,
     error: RefCell<Option<UploadError>>,
+    /// Present while steps fail.
+    failing: Cell<Option<Work>>,
 }
 
 impl Progress {
@@ -112,7 +115,8 @@ pub(crate) async fn run(service: &Service) {
             report(service, &led);
         }
 
-        let mut pause = std::pin::pin!(tokio::time::sleep(POLL_INTERVAL));
+        let mut pause =
+            std::pin::pin!(tokio::time::sleep_until(service.controller.background().tick_after(POLL_INTERVAL)));
         loop {
             tokio::select! {
                 biased;
@@ -219,11 +223,15 @@ impl Step<'_> {
         progress.wake_ms.set(u64::MAX);
         let result = self.work(memory).await;
         if let Err(error) = &result {
-            tracing::debug!(partition = %self.handle.name(), %error, "archiving failed; will retry");
+            let mut work =
+                progress.failing.take().unwrap_or_else(|| self.service.controller.background().work("archive records"));
+            work.fail(format_args!("{}: {error}", self.handle.name()));
+            progress.failing.set(Some(work));
             progress.wake_ms.set(0);
             progress.due_since.set(progress.due_since.get().or(Some(clock::now())));
         } else {
             progress.due_since.set(None);
+            progress.failing.take();
         }
         progress.retry_at.set(result.is_err().then(|| clock::now() + RETRY_DELAY));
         progress.error.replace(result.err());
@@ -264,6 +272,7 @@ impl Step<'_> {
             let _permit = memory.acquire_many(if is_small { 1 } else { PARTS_PER_OBJECT }).await;
             self.upload(policy, if is_small { part_bytes } else { policy.object_bytes }).await?;
             progress.error.take();
+            progress.failing.take();
         }
     }
 

@@ -70,7 +70,8 @@ impl<'a> Output<'a> {
 
     async fn propose(&self, chunk: Command) -> Result<(), RoundError> {
         observe::reached("compaction: chunk proposed");
-        match tokio::time::timeout(CHUNK_TIMEOUT, self.handle.call(|slot| Request::Execute(chunk, slot))).await {
+        match self.handle.delays().timeout(CHUNK_TIMEOUT, self.handle.call(|slot| Request::Execute(chunk, slot))).await
+        {
             Ok(Ok(Reply::Applied)) => {
                 observe::reached("compaction: chunk applied");
                 Ok(())

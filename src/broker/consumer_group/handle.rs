@@ -15,7 +15,7 @@ use super::{
 use crate::{
     metrics::Metrics,
     replica::{self, ActorAddress, Leaders, ReplicaHandle, ReplicaIdentity},
-    runtime::{Env, LostResponse, ReplySlot},
+    runtime::{Delays, Env, LostResponse, ReplySlot},
 };
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
@@ -58,6 +58,10 @@ pub trait ClusterView: Send + Sync + 'static {
     fn coordinator_count(&self) -> u64;
     /// Returns the known leader of each Raft group.
     fn leaders(&self) -> &Leaders;
+    /// Returns the measured delays of the cluster's disks and links.
+    fn delays(&self) -> Delays {
+        Delays::default()
+    }
     /// Returns the cluster's feature level, which says which log commands all nodes understand.
     fn feature_level(&self) -> u32;
     /// Returns the metadata version of the topics that [`ClusterView::topics`] would return now.
@@ -250,6 +254,10 @@ impl Groups {
         (coordinator, self.registry.view.leaders().get(coordinator).and_then(|leader| leader.node))
     }
 
+    pub(super) fn delays(&self) -> Delays {
+        self.registry.view.delays()
+    }
+
     pub(super) fn marker_deliveries(&self) -> &tokio::sync::Mutex<mpsc::UnboundedReceiver<MarkerDelivery>> {
         &self.registry.deliveries
     }
@@ -294,7 +302,7 @@ impl Groups {
             None => request,
         });
 
-        match tokio::time::timeout(max_wait + REQUEST_TIMEOUT, response).await {
+        match self.delays().timeout(max_wait + REQUEST_TIMEOUT, response).await {
             Ok(CoordinatorResponse(response)) => response.map_err(|error| match error.code {
                 Code::NotCoordinator => not_coordinator(),
                 _ => error,
@@ -596,7 +604,7 @@ impl Groups {
         let send = |address: &ActorAddress<Request>| {
             let (slot, response) = ReplySlot::channel();
             address.send(request(ResponseSlot(slot)));
-            tokio::time::timeout(REQUEST_TIMEOUT, response)
+            async move { self.delays().timeout(REQUEST_TIMEOUT, response).await }
         };
 
         let responses = join_all(coordinators.values().map(send)).await;

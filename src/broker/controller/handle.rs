@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     replica::{self, ActorAddress, Leader, Leaders, ReplicaHandle, ReplicaIdentity},
-    runtime::{Env, PeerClient, ReplySlot, Service},
+    runtime::{Background, Delays, Env, PeerClient, ReplySlot, Service},
 };
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use highwater_protocol::{
     types::{NodeId, ProducerId, TopicId, TopicName, TopicPartition, decode, encode},
 };
 use highwater_raft::{GroupId, machine::Command as RawCommand};
+use highwater_util::{Backoff, retry};
 use std::{
     collections::BTreeSet,
     sync::{
@@ -34,8 +35,11 @@ use tokio::sync::{Mutex, watch};
 /// The Raft group of the controller.
 pub const CONTROLLER_GROUP: GroupId = GroupId(limits::CONTROLLER_GROUP);
 
+/// Timeout for a controller command, including the wait for its effects. It is shorter than the clients' request
+/// timeout, so that they do not give up on a command that succeeds.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
 /// Delay between attempts to find the leader.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(50));
 /// Timeout of one request to the leader, after which the leader is looked up again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -63,6 +67,8 @@ pub(super) struct ControllerView {
     leaders: Leaders,
     pub(super) replica_health: ReplicaHealth,
     pub(super) peer_client: Arc<dyn PeerClient>,
+    delays: Delays,
+    background: Background,
     producer_id_block: Mutex<(i64, u64)>,
 }
 
@@ -103,6 +109,8 @@ impl Controller {
             address: ActorAddress::default(),
             leaders,
             replica_health: ReplicaHealth::default(),
+            delays: peer_client.delays(),
+            background: Background::default(),
             peer_client,
             producer_id_block: Mutex::new((0, 0)),
         }))
@@ -235,6 +243,16 @@ impl Controller {
         self.0.version.subscribe()
     }
 
+    /// Returns the measured delays of the cluster. They extend each timeout that this handle is given.
+    pub fn delays(&self) -> &Delays {
+        &self.0.delays
+    }
+
+    /// Returns this node's background work.
+    pub fn background(&self) -> &Background {
+        &self.0.background
+    }
+
     /// Returns the known leader of each Raft group.
     pub fn leaders(&self) -> &Leaders {
         &self.0.leaders
@@ -271,38 +289,26 @@ impl Controller {
     }
 
     async fn execute_and_wait(&self, command: Command, timeout: Duration) -> Result<ExecuteResponse, ExecuteError> {
-        let until = clock::now() + timeout;
+        let started = clock::now();
         let raw = command.encode();
-        loop {
-            let remaining = until.saturating_duration_since(clock::now()).min(ATTEMPT_TIMEOUT);
-            let attempt = match self.leader() {
-                Some(leader) if leader == self.0.node => self.execute_local(raw.clone(), remaining).await,
-                Some(leader) => self.forward(leader, &raw, remaining).await,
+        let attempt = || async {
+            match self.leader() {
+                Some(leader) if leader == self.0.node => self.execute_local(raw.clone(), ATTEMPT_TIMEOUT).await,
+                Some(leader) => self.forward(leader, &raw, ATTEMPT_TIMEOUT).await,
                 None => Err(ExecuteError::NotLeader { leader: None }),
-            };
-
-            match attempt {
-                Ok(ExecuteResponse { output, version }) => {
-                    self.0.first_leader_version.fetch_min(version, Relaxed);
-                    let mut applied_version = self.watch_metadata_version();
-                    // If this node's metadata lags past the deadline, the result is still valid: the command's effect
-                    // is just not visible here yet.
-                    let _ = tokio::time::timeout_at(
-                        until,
-                        applied_version.wait_for(|applied_version| *applied_version >= version),
-                    )
-                    .await;
-                    return Ok(ExecuteResponse { output, version });
-                }
-                Err(ExecuteError::Rejected(error)) => return Err(ExecuteError::Rejected(error)),
-                Err(ExecuteError::NotLeader { .. } | ExecuteError::NoQuorum | ExecuteError::TimedOut) => {}
             }
+        };
+        let attempts = retry(RETRY_BACKOFF, |error| !matches!(error, ExecuteError::Rejected(_)), attempt);
+        let response =
+            self.delays().timeout(timeout, Box::pin(attempts)).await.map_err(|_| ExecuteError::TimedOut)??;
+        self.0.first_leader_version.fetch_min(response.version, Relaxed);
 
-            if clock::now() + RETRY_DELAY >= until {
-                return Err(ExecuteError::TimedOut);
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+        // If this node's metadata lags past the deadline, the result is still valid: the command's effect is just not
+        // visible here yet.
+        let mut versions = self.watch_metadata_version();
+        let applied = async { versions.wait_for(|version| *version >= response.version).await.is_ok() };
+        let _ = self.delays().timeout(timeout.saturating_sub(started.elapsed()), applied).await;
+        Ok(response)
     }
 
     /// Returns the outcome that a command which creates or alters the topic `name` would have, judged by this node's
@@ -317,7 +323,7 @@ impl Controller {
     pub async fn execute_local(&self, command: RawCommand, timeout: Duration) -> Result<ExecuteResponse, ExecuteError> {
         let (slot, response) = ReplySlot::channel();
         self.0.address.send(Request::Execute(command, slot));
-        tokio::time::timeout(timeout, response).await.unwrap_or(Err(ExecuteError::TimedOut))
+        self.delays().timeout(timeout, response).await.unwrap_or(Err(ExecuteError::TimedOut))
     }
 
     async fn forward(
@@ -363,8 +369,11 @@ impl Controller {
     /// Allocates a producer id that was never issued before.
     pub async fn allocate_producer_id(&self, timeout: Duration) -> Result<ProducerId, ExecuteError> {
         // The lock is held across the request, so that concurrent callers share the new block.
-        let mut block =
-            tokio::time::timeout(timeout, self.0.producer_id_block.lock()).await.map_err(|_| ExecuteError::TimedOut)?;
+        let mut block = self
+            .delays()
+            .timeout(timeout, self.0.producer_id_block.lock())
+            .await
+            .map_err(|_| ExecuteError::TimedOut)?;
         if block.1 == 0 {
             let command = Command::AllocateProducerIds(AllocateProducerIds { node: self.0.node });
             match self.execute(command, timeout).await? {
@@ -396,7 +405,7 @@ impl Controller {
                 }
             }
         };
-        tokio::time::timeout(timeout, all_have_leaders).await.is_ok()
+        self.delays().timeout(timeout, all_have_leaders).await.is_ok()
     }
 }
 

@@ -14,7 +14,7 @@ pub mod reconcile;
 mod replica_health;
 mod response;
 
-pub use handle::{CONTROLLER_GROUP, Controller};
+pub use handle::{COMMAND_TIMEOUT, CONTROLLER_GROUP, Controller};
 pub use replica_health::{ListenerAddress, ReplicaHealth, ReplicaProblem};
 pub(crate) use response::rejection_to_api_error;
 pub use response::{CommandOutput, ExecuteError, ExecuteResponse};

@@ -119,6 +119,11 @@ impl LostResponse for Result<ExecuteResponse, ExecuteError> {
 }
 
 impl ExecuteError {
+    /// Whether the same command may succeed later.
+    pub fn is_transient(&self) -> bool {
+        !matches!(self, Self::Rejected(rejection) if !rejection.code.is_retriable())
+    }
+
     /// Converts the error to an error response of the native protocol.
     pub fn to_api_error(&self) -> Refused {
         match self {

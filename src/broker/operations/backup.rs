@@ -83,8 +83,9 @@ impl Broker {
             .and_then(|()| self.find_replica(partition));
         let pending = handle.map(|handle| handle.restore(step, permit));
 
+        let delays = self.controller.delays().clone();
         async move {
-            match tokio::time::timeout(COMMAND_TIMEOUT, pending?).await {
+            match delays.timeout(COMMAND_TIMEOUT, pending?).await {
                 Ok(Ok(high_watermark)) => Ok(api::RecordsRestored { high_watermark }),
                 Ok(Err(error)) => Err(error.to_error_response()),
                 Err(_) => Err(Refused::new(Code::TimedOut, "timed out waiting for the records to commit: try again")),

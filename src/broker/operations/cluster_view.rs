@@ -5,6 +5,7 @@ use crate::{
     consumer_group::{ClusterView, OFFSETS_TOPIC, OFFSETS_TOPIC_ID, machine::TopicInfo},
     controller::Controller,
     replica::Leaders,
+    runtime::Delays,
 };
 use highwater_protocol::types::{NodeId, TopicId, TopicName};
 use std::collections::BTreeMap;
@@ -21,6 +22,10 @@ impl ClusterView for Controller {
 
     fn leaders(&self) -> &Leaders {
         Controller::leaders(self)
+    }
+
+    fn delays(&self) -> Delays {
+        Controller::delays(self).clone()
     }
 
     fn feature_level(&self) -> u32 {

@@ -13,7 +13,6 @@ use highwater_protocol::{
     types::{NodeId, TopicPartition, security::Operation},
 };
 use std::{collections::BTreeMap, time::Duration};
-use tokio::time::timeout_at;
 
 /// Longest wait for the new leaders to become known on this node.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,7 +48,7 @@ impl Broker {
         // The client's next request for metadata must show the new leaders.
         let mut changed = self.controller.leaders().subscribe();
         let all_known = changed.wait_for(|_| transferred.iter().all(|it| self.has_preferred_leader(*it)));
-        let _ = timeout_at(clock::now() + GOSSIP_TIMEOUT, all_known).await;
+        let _ = self.controller.delays().timeout(GOSSIP_TIMEOUT, async { all_known.await.is_ok() }).await;
 
         let failed = by_leader.into_values().flatten().filter(|(partition, _)| !self.has_preferred_leader(*partition));
         let error = Refused::new(Code::TimedOut, "the preferred leader did not take over in time: try again");

@@ -196,7 +196,7 @@ impl Broker {
     /// Lists the groups whose coordinators are led by this node. Waits for coordinators that are electing a leader: an
     /// empty list means that there are no groups here, which is certain only once every coordinator's leader is known.
     pub(super) async fn list_groups(&self) -> Result<api::GroupList, Refused> {
-        let deadline = clock::now() + COORDINATOR_ELECTION_TIMEOUT;
+        let deadline = clock::now() + self.controller.delays().extend(COORDINATOR_ELECTION_TIMEOUT);
         let is_remote_and_alive =
             |leader: Option<NodeId>| leader.is_some_and(|node| node != self.node() && self.is_alive(node));
 

@@ -147,6 +147,7 @@ impl Broker {
         let of_group = equals(PRODUCER_GROUP_HEADER, producer_group);
         let of_sender = format!("{of_group} AND {}", equals(SENDER_HEADER, &principal));
 
+        let mut work = self.controller.background().work("check half messages");
         loop {
             let _turn = turns.lock().await;
             let mut permitted = self.half_message_topics(only.as_ref());
@@ -155,6 +156,7 @@ impl Broker {
                 permitted.into_iter().partition(|(name, ..)| self.may(Operation::Read, name.into()));
 
             let mut has_more = false;
+            let mut result = Ok(());
             for (topics, filter) in [(readable, &of_group), (write_only, &of_sender)] {
                 match self.lease_half_messages(producer_group, &topics, filter).await {
                     Ok(leased) => {
@@ -164,9 +166,10 @@ impl Broker {
                             return due;
                         }
                     }
-                    Err(error) => tracing::debug!(producer_group, %error, "failed to poll for half messages"),
+                    Err(error) => result = Err(format!("producer group {producer_group:?}: {error}")),
                 }
             }
+            work.record(&result);
             if !has_more {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }

@@ -91,17 +91,12 @@ use highwater_protocol::{
     api::{self, Code, Done, Message, Refused},
     types::{NodeId, TopicPartition, security::Operation},
 };
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU32, AtomicU64},
-    },
-    time::Duration,
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, AtomicU64},
 };
 
-/// Timeout for a controller command, including the wait for its effects. It is shorter than the clients' request
-/// timeout, so that they do not give up on a command that succeeds.
-pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
+pub use crate::controller::COMMAND_TIMEOUT;
 
 /// Handle through which clients' requests reach a node. Clones share all state; each connection has a clone that names
 /// its [`Caller`].

@@ -326,7 +326,7 @@ impl Broker {
         }
 
         let handle = self.find_partition(Operation::Delete, partition)?;
-        match tokio::time::timeout(COMMAND_TIMEOUT, handle.trim(delete.offset)).await {
+        match self.controller.delays().timeout(COMMAND_TIMEOUT, handle.trim(delete.offset)).await {
             Ok(trimmed) => trimmed.map(|()| Done {}).map_err(|unavailable| unavailable.to_error_response()),
             Err(_) => Err(Refused::new(Code::TimedOut, "timed out waiting for the records to be deleted: try again")),
         }

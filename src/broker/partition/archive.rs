@@ -231,7 +231,7 @@ impl Handle {
 
     /// Commits a step, and returns whether it was accepted. After an error it may still take effect.
     pub async fn change_archive(&self, step: &ArchiveStep) -> Result<bool, Unavailable> {
-        let reply = tokio::time::timeout(STEP_TIMEOUT, self.call(|slot| Request::Execute(step.command(), slot))).await;
+        let reply = self.delays().timeout(STEP_TIMEOUT, self.call(|slot| Request::Execute(step.command(), slot))).await;
         Ok(reply.unwrap_or(Err(Unavailable::NoQuorum))? == Reply::Applied)
     }
 

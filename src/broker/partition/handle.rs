@@ -22,7 +22,7 @@ use crate::{
     partition::{Waiter, WakeAt},
     queue,
     replica::{self, ActorAddress, ReplicaHandle, ReplicaIdentity},
-    runtime::{BytePermit, Env, ReplySlot},
+    runtime::{BytePermit, Delays, Env, ReplySlot},
     transaction::machine::{AbortedIndex, OpenTransaction},
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -545,6 +545,10 @@ impl Handle {
         // This replica may still lead even after a success: it may have been the target.
         self.resume_queues();
         result
+    }
+
+    pub(crate) fn delays(&self) -> Delays {
+        self.0.raft.get().map(|raft| raft.delays().clone()).unwrap_or_default()
     }
 
     /// Notifies a leader whether it has lost its quorum: most replicas are damaged, and no majority responds. Such a

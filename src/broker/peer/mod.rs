@@ -28,7 +28,11 @@ use highwater_raft::{
     group::{RaftHost, RequestError, Server},
     transport::{Lane, detector::State},
 };
+use highwater_util::slowest_transfer;
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
+
+/// The timeout for reading the response to [`Service::Entries`] from the disk.
+pub const ENTRIES_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client side of broker-to-broker requests. Clones share the same connections.
 #[derive(Clone)]
@@ -66,6 +70,8 @@ impl PeerClient for Peers {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerClientError>> {
         let host = self.0.clone();
+        // A dead lane or a silent peer fails the request earlier.
+        let timeout = timeout.saturating_add(slowest_transfer(request.len() as u64));
         Box::pin(async move {
             let mut header = BytesMut::with_capacity(1);
             header.put_u8(service as u8);
@@ -154,7 +160,11 @@ impl Server for PeerServer {
             }
             Some(Service::Entries) => {
                 let response = (self.entries)(request);
-                return Box::pin(async move { response.await.into() });
+                let delays = self.controller.delays().clone();
+                // The requester cannot tell a hung read from a slow link. After an empty response it asks another node.
+                return Box::pin(async move {
+                    delays.timeout(ENTRIES_READ_TIMEOUT, response).await.unwrap_or_default().into()
+                });
             }
             Some(Service::Append) => {
                 let response = (self.append)(request);

@@ -20,6 +20,7 @@ use highwater_protocol::{
         settings::{ANY_JMS_ADDRESS, Setting},
     },
 };
+use highwater_util::Backoff;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -137,15 +138,19 @@ pub(super) async fn add_sources_after_upgrade(controller: &Controller) {
     while !is_upgraded() {
         let metadata = controller.metadata();
         is_due |= controller.has_caught_up(&metadata) && !metadata.topics.is_empty();
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep_until(controller.background().tick_after(POLL_INTERVAL)).await;
     }
 
-    while is_due {
-        is_due = false;
+    let attempt = || async {
+        let mut result = Ok(());
         for command in missing_sources(&controller.metadata()).collect::<Vec<_>>() {
-            is_due |= controller.execute(command, CREATE_TIMEOUT).await.is_err();
+            result = result.and(controller.execute(command, CREATE_TIMEOUT).await.map(drop));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        result
+    };
+    if is_due {
+        let work = controller.background().work("record the sources of dead-letter topics");
+        let _ = work.retry(Backoff::constant(POLL_INTERVAL), |_| true, attempt).await;
     }
 }
 
@@ -171,8 +176,7 @@ pub(super) fn add_source(name: TopicName, source: &TopicName) -> Command {
 /// each log start to the first record that one of the topic's queues has not settled.
 pub(super) async fn delete_removed_letters(partitions: &Partitions, controller: &Controller) {
     let mut previous = BTreeMap::new();
-    loop {
-        tokio::time::sleep(DELETE_INTERVAL).await;
+    let round = async || {
         let metadata = controller.metadata();
         let mut explicit_targets = None;
 
@@ -195,7 +199,8 @@ pub(super) async fn delete_removed_letters(partitions: &Partitions, controller: 
             current.insert(*partition, offset);
         }
         previous = current;
-    }
+    };
+    controller.background().periodic("delete removed dead letters", DELETE_INTERVAL, round).await;
 }
 
 /// Returns the first offset that a queue of the partition needs, if this node leads the partition, letters were purged

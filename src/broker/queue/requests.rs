@@ -340,7 +340,7 @@ impl Handle {
     pub async fn hand_over_queues(&self) {
         if self.first_unsettled_offset().is_some() {
             // If this fails, the change of leader is like an unplanned one.
-            let _ = tokio::time::timeout(HAND_OVER_WAIT_MAX, self.call_queues(Request::HandOver)).await;
+            let _ = self.delays().timeout(HAND_OVER_WAIT_MAX, self.call_queues(Request::HandOver)).await;
         }
     }
 

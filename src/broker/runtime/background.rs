@@ -37,6 +37,8 @@ struct Report {
     /// The number of reported [`Work`]s with this name.
     count: usize,
     error: String,
+    /// The time from which `error` may be replaced. Each change is sent to all nodes.
+    replace_at: Instant,
 }
 
 /// Background work that keeps failing.
@@ -47,7 +49,7 @@ pub struct FailingWork {
     pub name: &'static str,
     /// The time since its first failure.
     pub duration: Duration,
-    /// Its last error.
+    /// A recent error. It changes at most every ten seconds.
     pub error: String,
 }
 
@@ -190,10 +192,13 @@ impl Work {
         let mut failing = self.background.0.failing.lock();
         let report = failing.entry(self.name).or_insert_with(|| {
             tracing::warn!(work = self.name, %error, "background work keeps failing; retrying");
-            Report { since, count: 0, error: String::new() }
+            Report { since, count: 0, error: String::new(), replace_at: since }
         });
         report.count += usize::from(!std::mem::replace(&mut self.is_reported, true));
-        report.error = error.to_string();
+        if clock::now() >= report.replace_at {
+            report.error = error.to_string();
+            report.replace_at = clock::now() + REPORTED_AFTER;
+        }
     }
 
     /// Records a successful attempt.

@@ -333,7 +333,7 @@ impl Broker {
                 tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(timeout, caught_up).await.map_err(|_| not_caught_up_error())
+        self.controller.delays().timeout(timeout, caught_up).await.map_err(|_| not_caught_up_error())
     }
 }
 

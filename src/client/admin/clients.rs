@@ -10,6 +10,7 @@ use highwater_protocol::{
     error::RequestError,
     types::NodeId,
 };
+use highwater_util::retry;
 
 /// The result of [`Admin::clients`].
 #[derive(Clone, Debug, Default)]
@@ -95,13 +96,10 @@ impl Admin {
     async fn current_nodes(&self) -> Result<Vec<NodeId>> {
         let client = self.client();
         let started = clock::now();
-        let mut backoff = RETRY_BACKOFF;
-        while let Err(error) = client.cluster.refresh().await {
-            if !error.code().is_some_and(Code::is_retriable) || started.elapsed() >= client.request_timeout {
-                return Err(error.into());
-            }
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
+        let is_retried = |error: &crate::RequestError| {
+            error.code().is_some_and(Code::is_retriable) && started.elapsed() < client.request_timeout
+        };
+        retry(RETRY_BACKOFF, is_retried, || client.cluster.refresh()).await?;
         Ok(client.cluster.nodes().into_keys().collect())
     }
 }

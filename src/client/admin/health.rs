@@ -14,6 +14,7 @@ use highwater_protocol::{
     clock,
     types::{NodeId, TopicName},
 };
+use highwater_util::retry;
 use std::time::Duration;
 
 /// Longest wait for a better response, once a node that cannot follow the cluster has responded.
@@ -87,19 +88,15 @@ impl Admin {
     /// Like [`call_all_nodes`](Self::call_all_nodes), but retries transient failures until the request timeout.
     async fn call_informed_node(&self, request: Message) -> Result<Message, RequestError> {
         let started = clock::now();
-        let mut backoff = RETRY_BACKOFF;
-        loop {
-            let result = self.call_all_nodes(&request).await;
-            let is_transient = match &result {
-                Err(RequestError::Refused { refused }) => refused.code.is_retriable(),
-                Err(RequestError::Unreachable { .. } | RequestError::TimedOut { .. }) => true,
-                Ok(_) | Err(RequestError::Unexpected { .. } | RequestError::Closed) => false,
+        let is_retried = |error: &RequestError| {
+            let is_transient = match error {
+                RequestError::Refused { refused } => refused.code.is_retriable(),
+                RequestError::Unreachable { .. } | RequestError::TimedOut { .. } => true,
+                RequestError::Unexpected { .. } | RequestError::Closed => false,
             };
-            if !is_transient || started.elapsed() >= self.client().request_timeout {
-                return result;
-            }
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
+            is_transient && started.elapsed() < self.client().request_timeout
+        };
+        retry(RETRY_BACKOFF, is_retried, || self.call_all_nodes(&request)).await
     }
 
     /// Sends a request to all nodes, and returns the first response that is not stale, or else a stale one.

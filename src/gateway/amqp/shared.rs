@@ -48,13 +48,13 @@ impl Gateway {
     /// Starts the node's task that removes abandoned subscriptions, unless it runs.
     pub(super) fn start_amqp_sweeper(&self) {
         self.0.amqp.sweeper.call_once(|| {
-            let sweeping = self.0.broker.clone().sweep_subscriptions();
+            let broker = self.0.broker.clone();
             let phases = self.0.phases.clone();
-            self.0.env.spawn(async move {
+            self.0.arbiters.spawn_background(&self.0.env, move || async move {
                 tokio::select! {
                     biased;
                     () = phases.wait_for(Phase::Draining) => {}
-                    _ = sweeping => {}
+                    () = broker.sweep_subscriptions() => {}
                 }
             });
         });

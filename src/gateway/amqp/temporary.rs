@@ -23,7 +23,7 @@ use highwater_protocol::{
     batch::Builder,
     clock,
 };
-use highwater_util::Backoff;
+use highwater_util::{Backoff, retry};
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
@@ -126,14 +126,8 @@ impl Reply {
                 if !delay.is_zero() {
                     sleep(delay).await;
                 }
-                let mut backoff = LATE_BACKOFF;
-                loop {
-                    match broker.send_reply(self.address, self.batch.clone(), BytePermit::for_internal_request()).await
-                    {
-                        Err(error) if error.code == Code::Overloaded => sleep(backoff.next_delay()).await,
-                        _ => break,
-                    }
-                }
+                let send = || broker.send_reply(self.address, self.batch.clone(), BytePermit::for_internal_request());
+                let _ = retry(LATE_BACKOFF, |error: &Refused| error.code == Code::Overloaded, send).await;
             };
             tokio::select! {
                 biased;
@@ -160,15 +154,13 @@ impl Reply {
 /// Sends a batch, whose memory the caller accounts for, and waits while the destination is full.
 async fn send_batch(context: &Context, address: ReplyAddress, batch: Bytes) -> Result<(), Error> {
     let deadline = clock::now() + FULL_TIMEOUT;
-    loop {
-        match context.broker().send_reply(address, batch.clone(), BytePermit::for_internal_request()).await {
-            Ok(()) => return Ok(()),
-            Err(error) if error.code == Code::Overloaded && clock::now() < deadline => sleep(FULL_RETRY_DELAY).await,
-            // No other node would reach the destination's either.
-            Err(error) if error.code == Code::TimedOut => return Err(Error::new(condition::NOT_FOUND, error.message)),
-            Err(error) => return Err(error.into()),
-        }
-    }
+    let is_retried = |error: &Refused| error.code == Code::Overloaded && clock::now() < deadline;
+    let send = || context.broker().send_reply(address, batch.clone(), BytePermit::for_internal_request());
+    retry(Backoff::constant(FULL_RETRY_DELAY), is_retried, send).await.map_err(|error| match error.code {
+        // No other node would reach the destination's either.
+        Code::TimedOut => Error::new(condition::NOT_FOUND, error.message),
+        _ => error.into(),
+    })
 }
 
 /// Checks that the destinations of a transaction's messages exist.

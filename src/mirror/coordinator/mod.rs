@@ -6,11 +6,18 @@ pub(crate) mod security;
 pub(crate) mod side_topics;
 pub(crate) mod topics;
 
-use crate::{Node, POLL_INTERVAL, error::Result, source::Source, status::Outcome, tasks::Tasks};
+use crate::{
+    Node, POLL_INTERVAL,
+    error::{Error, Result},
+    source::Source,
+    status::Outcome,
+    tasks::Tasks,
+};
 use futures_util::future::join5;
 use highwater_broker::controller::machine::{Link, LinkState};
 use highwater_protocol::{api::MirrorState, clock};
-use std::{collections::BTreeSet, time::Duration};
+use highwater_util::{Backoff, retry};
+use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 const TOPICS_INTERVAL: Duration = Duration::from_secs(5);
 const GROUPS_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,14 +66,14 @@ async fn coordinate(node: &Node, name: String) {
     node.findings.forget(|mirror| mirror == name);
     let Some(link) = node.metadata().mirrors.links.get(&name).cloned() else { return };
     let is_watching = MirrorState::from(link.state) == MirrorState::Promoted && link.config.reverse.is_none();
-    let source = loop {
-        match Source::connect(node, &link.config.source).await {
-            Ok(source) => break source,
-            Err(_) if is_watching => tokio::time::sleep(WATCH_INTERVAL).await,
-            Err(error) => node.findings.record(&name, CONNECT, Err(error)),
+    let backoff = Backoff::constant(if is_watching { WATCH_INTERVAL } else { GROUPS_INTERVAL });
+    let report = |error: &Error| {
+        if !is_watching {
+            node.findings.record(&name, CONNECT, Err(error.clone()));
         }
-        tokio::time::sleep(GROUPS_INTERVAL).await;
+        true
     };
+    let Ok(source) = retry(backoff, report, || Source::connect(node, &link.config.source)).await else { return };
     node.findings.record(&name, CONNECT, Ok(Outcome::default()));
 
     let mirror = Mirror { node, name: &name, link: &link, source: &source };
@@ -93,14 +100,15 @@ async fn coordinate(node: &Node, name: String) {
 impl Mirror<'_> {
     async fn repeat(&self, job: &'static str, interval: Duration, mut round: impl AsyncFnMut() -> Result<Outcome>) {
         let mut previous = Duration::ZERO;
-        loop {
+        let pause = Cell::new(interval);
+        let timed_round = async || {
             let started = clock::now();
             self.node.findings.record(self.name, job, round().await);
-
             // A single slow round is a delay in the network, after which the copy is outdated.
             let elapsed = clock::now() - started;
-            tokio::time::sleep(interval.max((elapsed.min(previous) * PAUSE_FACTOR).min(PAUSE_MAX))).await;
+            pause.set(interval.max((elapsed.min(previous) * PAUSE_FACTOR).min(PAUSE_MAX)));
             previous = elapsed;
-        }
+        };
+        self.node.background().periodic_from_now(job, || pause.get(), timed_round).await;
     }
 }

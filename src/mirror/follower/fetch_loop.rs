@@ -22,6 +22,10 @@ const LINGER: Duration = Duration::from_millis(25);
 /// Longest time that the other partitions wait for one that is slow to append.
 pub(super) const APPEND_WAIT_MAX: Duration = Duration::from_secs(1);
 const FETCH_BYTES_MIN: u32 = 64 << 10;
+/// The size of a fetch over a link whose rate is unknown.
+const FETCH_BYTES_FIRST: u32 = 256 << 10;
+/// The time in which a response should arrive. Nothing of it is appended before its last byte.
+const FETCH_TIME: Duration = Duration::from_secs(5);
 /// The memory that converting one response may take beyond the response itself, in bytes.
 const CONVERSION_BYTES_MAX: usize = 16 << 20;
 
@@ -36,10 +40,11 @@ pub(super) async fn run(link: &Link<'_>, leader: u32) {
     let mut appends = FuturesUnordered::new();
     let mut backoff = RETRY_BACKOFF;
     let mut next = clock::now();
+    let mut link_bytes_max = FETCH_BYTES_FIRST;
     loop {
         run_during(&mut appends, link.wait_until(leader, next), drop).await;
         let started = clock::now();
-        let bytes_max = link.fetch_bytes_max();
+        let bytes_max = link.fetch_bytes_max().min(link_bytes_max);
         let (followers, wanted) = link.due_partitions(leader, bytes_max, started);
         if wanted.is_empty() {
             next = started + POLL_INTERVAL;
@@ -47,6 +52,9 @@ pub(super) async fn run(link: &Link<'_>, leader: u32) {
         }
 
         let response = run_during(&mut appends, link.fetch(leader, &followers, &wanted, bytes_max), drop).await;
+        link_bytes_max = response
+            .as_ref()
+            .map_or(FETCH_BYTES_FIRST, |response| fit_to_link(link_bytes_max, response.bytes, started.elapsed()));
         let _ = tokio::time::timeout(APPEND_WAIT_MAX, appends.by_ref().count()).await;
         let response = match response {
             Ok(response) => response,
@@ -76,6 +84,14 @@ pub(super) async fn run(link: &Link<'_>, leader: u32) {
             }
         }
     }
+}
+
+/// Returns the size of a fetch that takes [`FETCH_TIME`], after a response of `bytes` has taken `elapsed`.
+fn fit_to_link(bytes_max: u32, bytes: usize, elapsed: Duration) -> u32 {
+    let fitting =
+        u32::try_from(bytes as u128 * FETCH_TIME.as_millis() / elapsed.as_millis().max(1)).unwrap_or(u32::MAX);
+    // A prompt response may be small only because the source has no more records.
+    fitting.max(if elapsed <= FETCH_TIME { bytes_max } else { FETCH_BYTES_MIN })
 }
 
 impl Link<'_> {
@@ -167,5 +183,17 @@ impl Link<'_> {
             }
         }
         Ok(Response { partitions, bytes, permit: Rc::new(permit) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fetch_size_follows_the_rate_of_the_link_but_not_an_idle_source() {
+        assert_eq!(fit_to_link(8 << 20, 3_200_000, Duration::from_secs(100)), 160_000);
+        assert_eq!(fit_to_link(160_000, 160_000, Duration::from_millis(10)), 80_000_000);
+        assert_eq!(fit_to_link(8 << 20, 0, LONG_POLL), 8 << 20);
     }
 }

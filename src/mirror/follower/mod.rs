@@ -27,7 +27,7 @@ use highwater_protocol::{
     clock,
     types::{TopicId, TopicPartition},
 };
-use highwater_util::Backoff;
+use highwater_util::{Backoff, retry};
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
@@ -119,14 +119,11 @@ struct Link<'a> {
 }
 
 async fn follow(node: &Node, name: String, url: String) {
-    let mut backoff = RETRY_BACKOFF;
-    let source = loop {
-        match Source::connect(node, &url).await {
-            Ok(source) => break source,
-            Err(error) => node.followers.active(&node.metadata(), &name).iter().for_each(|it| it.fail(error.clone())),
-        }
-        tokio::time::sleep(backoff.next_delay()).await;
+    let report = |error: &Error| {
+        node.followers.active(&node.metadata(), &name).iter().for_each(|follower| follower.fail(error.clone()));
+        true
     };
+    let Ok(source) = retry(RETRY_BACKOFF, report, || Source::connect(node, &url)).await else { return };
 
     let link = &Link {
         node,

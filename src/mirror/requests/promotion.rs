@@ -128,7 +128,7 @@ async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan
                 .filter(|it| it.state.is_mirror())
                 .filter_map(|it| find_blocker(it, elapsed))
                 .collect();
-            if plan.blockers.is_empty() || elapsed >= CHECK_TIMEOUT {
+            if plan.blockers.is_empty() || elapsed >= mirror.node.service.controller.delays().extend(CHECK_TIMEOUT) {
                 break;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -231,6 +231,6 @@ async fn wait_until_writable(node: &Node, name: &str, topics: &[TopicName]) -> O
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let timed_out = tokio::time::timeout(WRITABLE_TIMEOUT, wait).await.is_err();
+    let timed_out = node.service.controller.delays().timeout(WRITABLE_TIMEOUT, wait).await.is_err();
     timed_out.then(|| "some partitions have no leader; they take writes as soon as they have one".into())
 }

@@ -145,7 +145,7 @@ async fn follow_metadata(node: &Startup) -> std::convert::Infallible {
 async fn exchange_with_peers(node: &Startup) -> std::convert::Infallible {
     let mut exchanged = BTreeMap::new();
     loop {
-        tokio::time::sleep(EXCHANGE_INTERVAL).await;
+        tokio::time::sleep_until(node.controller.background().tick_after(EXCHANGE_INTERVAL)).await;
         let liveness = node.manager.liveness_snapshot();
         let due =
             liveness.iter().filter(|(id, peer)| peer.state != State::Alive || exchanged.get(*id) != Some(&peer.boot));

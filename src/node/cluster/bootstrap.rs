@@ -27,7 +27,7 @@ use bytes::Bytes;
 use highwater_broker::{
     config,
     controller::{CommandOutput, ExecuteError, ExecuteResponse, machine},
-    runtime::{Env, PeerClient, Service},
+    runtime::{Background, Env, PeerClient, Service},
 };
 use highwater_protocol::{
     clock,
@@ -39,6 +39,7 @@ use highwater_raft::{
     machine::Command as Raw,
     transport::quic::{ClusterClaim, QuicNetwork},
 };
+use highwater_util::Backoff;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -361,7 +362,7 @@ impl ClusterDiscovery {
         let Raw { kind, body } = command.encode();
         let request: Bytes = [&[kind], &body[..]].concat().into();
 
-        loop {
+        let attempt = || async {
             let mut candidates = self.contacts();
             candidates.reverse();
             let mut redirects = 0;
@@ -373,9 +374,7 @@ impl ClusterDiscovery {
                 };
                 match decode::<Result<ExecuteResponse, ExecuteError>>(&response) {
                     Ok(Ok(executed)) => return Ok(executed.output),
-                    Ok(Err(ExecuteError::Rejected(rejection))) if !rejection.code.is_retriable() => {
-                        return Err(NodeError::Refused { why: rejection.message });
-                    }
+                    Ok(Err(error)) if !error.is_transient() => return Err(error),
                     Ok(Err(ExecuteError::NotLeader { leader: Some(leader) })) if redirects < 3 => {
                         redirects += 1;
                         candidates.push(leader);
@@ -386,8 +385,12 @@ impl ClusterDiscovery {
 
             // The leader may be a node whose address this node has yet to learn.
             self.exchange(self.contacts()).await;
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+            Err(ExecuteError::TimedOut)
+        };
+        // Only the log shows this work: a node without a controller replica is not ready anyway.
+        let work = Background::default().work("join the cluster");
+        let result = work.retry(Backoff::constant(RETRY_DELAY), ExecuteError::is_transient, attempt).await;
+        result.map_err(|error| NodeError::Refused { why: error.to_api_error().message })
     }
 }
 

@@ -6,7 +6,7 @@
 
 use highwater_broker::{
     controller::{
-        Controller,
+        COMMAND_TIMEOUT, Controller, ExecuteError,
         machine::{
             AdminState, Command, FinishRemoval, GroupMove, GroupPurpose, Metadata, Placement, Reassign, SetNodeRack,
         },
@@ -15,49 +15,50 @@ use highwater_broker::{
     peer::usage::{Scope, fetch_facts},
     runtime::PeerClient,
 };
-use highwater_protocol::{clock, limits, types::NodeId};
+use highwater_protocol::{api::Code, clock, limits, types::NodeId};
 use highwater_raft::GroupId;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval of looking for partitions that the plan of a removal has missed.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(5);
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maintains the cluster whenever this node leads the controller. `voters` is the configured number of voters.
 pub(crate) async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, voters: usize) {
     let mut next_replan = clock::now();
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    let mut replanned = Ok(());
+    let round = async || {
         // Below their feature level, these commands would raise it.
         if controller.leader() != Some(controller.node()) || controller.finalized_level() < limits::REASSIGNMENTS_SINCE
         {
-            continue;
+            return Ok(());
         }
-
-        record_racks(&controller).await;
-        maintain_voters(&controller, &peer_client.live_peers(), voters).await;
-        finish_removals(&controller).await;
+        let racks = record_racks(&controller).await;
+        let voters = maintain_voters(&controller, &peer_client.live_peers(), voters).await;
+        let removals = finish_removals(&controller).await;
         if clock::now() >= next_replan {
-            move_remaining_partitions(&controller, &*peer_client).await;
+            replanned = move_remaining_partitions(&controller, &*peer_client).await;
             next_replan = clock::now() + REPLAN_INTERVAL;
         }
-    }
+        racks.and(voters).and(removals).and(replanned.clone())
+    };
+    controller.background().periodic("maintain the cluster", POLL_INTERVAL, round).await;
 }
 
 /// Copies the racks that nodes have reported into the metadata. A registration cannot carry the rack, because nodes of
 /// older releases apply it too.
-async fn record_racks(controller: &Controller) {
+async fn record_racks(controller: &Controller) -> Result<(), String> {
     let reports = controller.replica_health();
     for (node, known) in &controller.metadata().nodes {
         let rack = reports.rack_of(*node);
         if rack != known.rack && reports.have_all_reported(controller.node(), [*node].into_iter()) {
-            execute(controller, Command::SetNodeRack(SetNodeRack { node: *node, rack })).await;
+            execute(controller, Command::SetNodeRack(SetNodeRack { node: *node, rack })).await?;
         }
     }
+    Ok(())
 }
 
-async fn maintain_voters(controller: &Controller, live_peers: &[NodeId], voters: usize) {
+async fn maintain_voters(controller: &Controller, live_peers: &[NodeId], voters: usize) -> Result<(), String> {
     let metadata = controller.metadata();
     let facts = Facts::from_reports(controller, live_peers);
     let is_alive = |node: NodeId| node == controller.node() || live_peers.contains(&node);
@@ -80,9 +81,10 @@ async fn maintain_voters(controller: &Controller, live_peers: &[NodeId], voters:
 
     // These Raft groups are small, and the cluster is at risk until they have moved.
     let raft_groups = moves.len();
-    if raft_groups > 0 && execute(controller, Command::Reassign(Reassign { moves, throttle: Some(0) })).await {
+    if raft_groups > 0 && execute(controller, Command::Reassign(Reassign { moves, throttle: Some(0) })).await? {
         tracing::info!(raft_groups, "changing the voters of the controller or of coordinators");
     }
+    Ok(())
 }
 
 /// Returns the nodes that should vote in the controller or a coordinator. The group grows only to odd sizes, since an
@@ -138,7 +140,7 @@ fn spread_over_racks(metadata: &Metadata, voters: &mut [NodeId], spare: &[NodeId
 
 /// Moves the partitions off a node that is being removed if its plan has missed them, as it does those of a topic that
 /// was created between planning and starting the removal.
-async fn move_remaining_partitions(controller: &Controller, peer_client: &dyn PeerClient) {
+async fn move_remaining_partitions(controller: &Controller, peer_client: &dyn PeerClient) -> Result<(), String> {
     let metadata = controller.metadata();
     let keeps_partition = |node: &NodeId| {
         let mut partitions = metadata.groups.range(GroupId(limits::PARTITION_GROUP_MIN)..);
@@ -146,34 +148,40 @@ async fn move_remaining_partitions(controller: &Controller, peer_client: &dyn Pe
     };
     let removing = metadata.nodes.iter().filter(|(_, node)| node.state == AdminState::Removing).map(|(id, _)| *id);
 
+    let mut result = Ok(());
     for node in removing.filter(keeps_partition) {
         let facts = fetch_facts(controller, peer_client, Scope::All).await;
         if controller.metadata().version != metadata.version {
-            return;
+            break;
         }
         match Planner::new(&metadata, &facts).remove_node(node) {
             Ok(plan) => {
                 let moves = plan.moves.into_iter().map(|it| GroupMove { group: it.group, from: it.from, to: it.to });
-                execute(controller, Command::Reassign(Reassign { moves: moves.collect(), throttle: None })).await;
+                execute(controller, Command::Reassign(Reassign { moves: moves.collect(), throttle: None })).await?;
             }
-            Err(reason) => tracing::warn!(node = node.0, %reason, "cannot finish removing a node"),
+            Err(reason) => result = Err(format!("the removal of node {node} is blocked: {reason}")),
         }
     }
+    result
 }
 
-async fn finish_removals(controller: &Controller) {
+async fn finish_removals(controller: &Controller) -> Result<(), String> {
     let metadata = controller.metadata();
     for node in metadata.nodes.keys().copied().filter(|node| metadata.is_ready_for_removal(*node)) {
-        execute(controller, Command::FinishRemoval(FinishRemoval { node })).await;
+        execute(controller, Command::FinishRemoval(FinishRemoval { node })).await?;
         if controller.metadata().removed_nodes.contains(&node) {
             highwater_raft::observe::reached("node removed");
             tracing::info!(node = node.0, "removed node from the cluster");
         }
     }
+    Ok(())
 }
 
 /// Returns whether the command succeeded. It is rejected as long as some node runs an older release.
-async fn execute(controller: &Controller, command: Command) -> bool {
-    let result = controller.execute(command, COMMAND_TIMEOUT).await;
-    result.inspect_err(|error| tracing::debug!(%error, "failed to maintain the cluster; retrying")).is_ok()
+async fn execute(controller: &Controller, command: Command) -> Result<bool, String> {
+    match controller.execute(command, COMMAND_TIMEOUT).await {
+        Ok(_) => Ok(true),
+        Err(ExecuteError::Rejected(rejection)) if rejection.code == Code::Unsupported => Ok(false),
+        Err(error) => Err(error.to_string()),
+    }
 }

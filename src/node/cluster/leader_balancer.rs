@@ -41,8 +41,7 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
     let mut liveness = BTreeMap::new();
     let mut stable_since = clock::now();
     let mut sweep = Sweep::default();
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    let round = async || {
         let current_liveness = manager.liveness_snapshot();
         if current_liveness != liveness {
             liveness = current_liveness;
@@ -50,16 +49,20 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
         }
 
         if !controller.metadata().is_active(controller.node()) {
-            transfer_where_possible(manager, controller, &peer_client.live_peers()).await;
-        } else if stable_since.elapsed() >= REBALANCE_DELAY {
-            let moves_max = limits::TRANSFERS_AT_ONCE.max(manager.partitions().all().len() / REPLICAS_PER_MOVE);
-            let (hosted, peers) = (manager.sweep(&mut sweep, []), peer_client.live_peers());
-            bypass_broken_links(controller, &hosted, &peers).await;
-            if manager.host().delays().commit_time(|node| may_lead(controller, node.into())) <= COMMIT_TIME_MAX {
-                balance(controller, &hosted, &peers, moves_max).await;
-            }
+            return transfer_where_possible(manager, controller, &peer_client.live_peers()).await;
         }
-    }
+        if stable_since.elapsed() < REBALANCE_DELAY {
+            return Ok(());
+        }
+        let moves_max = limits::TRANSFERS_AT_ONCE.max(manager.partitions().all().len() / REPLICAS_PER_MOVE);
+        let (hosted, peers) = (manager.sweep(&mut sweep, []), peer_client.live_peers());
+        let bypassed = bypass_broken_links(controller, &hosted, &peers).await;
+        if manager.host().delays().commit_time(|node| may_lead(controller, node.into())) <= COMMIT_TIME_MAX {
+            balance(controller, &hosted, &peers, moves_max).await?;
+        }
+        bypassed
+    };
+    controller.background().periodic("transfer leaderships", POLL_INTERVAL, round).await;
 }
 
 /// Counts the members of a Raft group to which `node` has no working link.
@@ -70,10 +73,14 @@ fn broken_links(controller: &Controller, hosted: &HostedReplica, node: NodeId) -
 }
 
 /// Transfers each leadership to a voter that reaches more members than this node does, if there is one.
-async fn bypass_broken_links(controller: &Controller, hosted: &BTreeMap<GroupId, HostedReplica>, peers: &[NodeId]) {
+async fn bypass_broken_links(
+    controller: &Controller,
+    hosted: &BTreeMap<GroupId, HostedReplica>,
+    peers: &[NodeId],
+) -> Result<(), String> {
     let reports = controller.replica_health();
     if !controller.metadata().nodes.keys().any(|other| reports.is_link_broken(controller.node(), *other)) {
-        return;
+        return Ok(());
     }
 
     let mut transfers = Vec::new();
@@ -90,16 +97,22 @@ async fn bypass_broken_links(controller: &Controller, hosted: &BTreeMap<GroupId,
             successors(hosted, controller, peers).into_iter().find(|id| is_better(id) && is_caught_up(hosted, *id));
         transfers.extend(target.map(|target| (hosted.clone(), target)));
     }
-    let transfer_one =
-        |(hosted, target): (HostedReplica, ReplicaId)| async move { try_transfer(&hosted, target).await };
-    stream::iter(transfers).for_each_concurrent(limits::TRANSFERS_AT_ONCE, transfer_one).await;
+    transfer_each(transfers, limits::TRANSFERS_AT_ONCE).await
 }
 
-/// Tries a transfer that the next round repeats if it fails.
-async fn try_transfer(hosted: &HostedReplica, target: ReplicaId) {
-    if let Err(error) = transfer(hosted, target).await {
-        tracing::debug!(raft_group = %hosted.raft.log().name(), %error, "failed to transfer leadership");
-    }
+/// Tries all transfers, `at_once` at a time, and returns the first error.
+async fn transfer_each(
+    transfers: impl IntoIterator<Item = (HostedReplica, ReplicaId)>,
+    at_once: usize,
+) -> Result<(), String> {
+    let transfer_one = async |(hosted, target): (HostedReplica, ReplicaId)| {
+        transfer(&hosted, target).await.map_err(|error| format!("{}: {error}", hosted.raft.log().name()))
+    };
+    stream::iter(transfers)
+        .map(transfer_one)
+        .buffer_unordered(at_once)
+        .fold(Ok(()), async |all, one| all.and(one))
+        .await
 }
 
 /// Transfers leaderships of this node to their Raft groups' preferred leaders, except in groups that are moving.
@@ -108,7 +121,7 @@ async fn balance(
     hosted: &BTreeMap<GroupId, HostedReplica>,
     peers: &[NodeId],
     moves_max: usize,
-) {
+) -> Result<(), String> {
     let this_node = controller.node();
     let alive: BTreeSet<NodeId> = peers.iter().copied().chain([this_node]).collect();
     let leaders = hosted.keys().filter_map(|group| Some((*group, controller.leaders().get(*group)?.node?))).collect();
@@ -126,18 +139,13 @@ async fn balance(
     };
     let own_moves = moves.into_iter().filter(is_allowed).take(moves_max);
 
-    for leader_move in own_moves {
-        let Some((hosted, placement)) = hosted.get(&leader_move.group).zip(metadata.groups.get(&leader_move.group))
-        else {
-            continue;
-        };
+    let transfers = own_moves.filter_map(|leader_move| {
+        let (hosted, placement) = hosted.get(&leader_move.group).zip(metadata.groups.get(&leader_move.group))?;
         let is_voter = |replica: &&Replica| replica.node == leader_move.to && replica.state == ReplicaState::Voter;
-        let target = placement.replicas.iter().find(is_voter);
-
-        if let Some(target) = target.filter(|target| is_caught_up(hosted, target.id)) {
-            try_transfer(hosted, target.id).await;
-        }
-    }
+        let target = placement.replicas.iter().find(is_voter)?;
+        is_caught_up(hosted, target.id).then(|| (hosted.clone(), target.id))
+    });
+    transfer_each(transfers, 1).await
 }
 
 /// Transfers all leaderships of this node to other voters, `limits::TRANSFERS_AT_ONCE` at a time, until `deadline`.
@@ -171,15 +179,17 @@ pub(crate) async fn transfer_all(
 }
 
 /// Transfers each leadership of this node for which a voter that may lead has caught up. The others stay.
-pub(crate) async fn transfer_where_possible(manager: &ReplicaManager, controller: &Controller, peers: &[NodeId]) {
+pub(crate) async fn transfer_where_possible(
+    manager: &ReplicaManager,
+    controller: &Controller,
+    peers: &[NodeId],
+) -> Result<(), String> {
     let led = led_replicas(manager).into_iter().filter(|hosted| hosted.raft.role().borrow().ready);
-    let transfer_one = |hosted: HostedReplica| async move {
-        let target = successors(&hosted, controller, peers).into_iter().find(|id| is_caught_up(&hosted, *id));
-        if let Some(target) = target {
-            try_transfer(&hosted, target).await;
-        }
-    };
-    stream::iter(led).for_each_concurrent(limits::TRANSFERS_AT_ONCE, transfer_one).await;
+    let transfers = led.filter_map(|hosted| {
+        let target = successors(&hosted, controller, peers).into_iter().find(|id| is_caught_up(&hosted, *id))?;
+        Some((hosted, target))
+    });
+    transfer_each(transfers, limits::TRANSFERS_AT_ONCE).await
 }
 
 /// Returns the replicas that lead, the loaded ones first: clients use those, and time may not suffice for all.

@@ -15,11 +15,11 @@ use crate::{
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use highwater_broker::{
     controller::{
-        Controller,
+        COMMAND_TIMEOUT, Controller, ExecuteError,
         machine::{Command, MembersReport, Placement, ReplicaCaughtUp, ReplicaState, ReportMembers, VotersChanged},
         member_steps::{LeaderView, MemberStep, caught_up_learners, next_step},
     },
-    runtime::PeerClient,
+    runtime::{PeerClient, Work},
 };
 use highwater_protocol::{clock, limits, types::NodeId};
 use highwater_raft::{
@@ -27,10 +27,11 @@ use highwater_raft::{
     group::{ChangeError, MemberChange, Members},
     observe::reached,
 };
-use highwater_util::Bug;
+use highwater_util::{Backoff, Bug};
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
+    error::Error,
     rc::Rc,
     time::Duration,
 };
@@ -45,7 +46,6 @@ const ACTIVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(1);
 /// The delay during which reports are collected into one command.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that the new voters get to store the entry that precedes a switch, and the interval of checking for that.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -59,6 +59,7 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
         controller,
         peer_client,
         busy: RefCell::default(),
+        failed: RefCell::default(),
         synced_terms: RefCell::default(),
         reports: RefCell::default(),
         report_added: Notify::new(),
@@ -74,6 +75,8 @@ struct MemberChanger<'a> {
     peer_client: &'a dyn PeerClient,
     /// The Raft groups with a step in progress.
     busy: RefCell<BTreeSet<GroupId>>,
+    /// The Raft groups whose step has failed since the last poll.
+    failed: RefCell<BTreeMap<GroupId, Work>>,
     /// For each Raft group, the last term in which this node caught up with the controller.
     synced_terms: RefCell<BTreeMap<GroupId, u64>>,
     /// The reports that the controller has not responded to. Their Raft groups take no step meanwhile.
@@ -82,6 +85,8 @@ struct MemberChanger<'a> {
     transfers: Semaphore,
     active_until: Cell<Instant>,
 }
+
+type StepResult = Result<(), Box<dyn Error>>;
 
 /// The state that the steps of one poll share.
 struct Round {
@@ -119,14 +124,16 @@ impl MemberChanger<'_> {
         loop {
             let is_active = clock::now() < self.active_until.get();
             let interval = if is_active { ACTIVE_POLL_INTERVAL } else { POLL_INTERVAL };
-            let next_poll = clock::now() + sweep::pause_after(changing_count, interval).min(POLL_INTERVAL * 2);
+            let pause = sweep::pause_after(changing_count, interval).min(POLL_INTERVAL * 2);
+            let next_poll = self.controller.background().tick_after(pause);
             while let Ok(Some(())) = tokio::time::timeout_at(next_poll, steps.next()).await {}
             tokio::time::sleep_until(next_poll).await;
 
             let metadata = self.controller.metadata();
             let changing = changing.update(&metadata);
             changing_count = changing.len();
-            let hosted = self.manager.sweep(&mut sweep, changing.iter().copied());
+            let mut failed = self.failed.take();
+            let hosted = self.manager.sweep(&mut sweep, changing.iter().chain(failed.keys()).copied());
             let queued = moves::regulate(self.manager, self.controller, &metadata, changing, &hosted).await;
             let unfit = metadata.nodes.keys().copied().filter(|id| !leader_balancer::may_lead(self.controller, *id));
             let round = Rc::new(Round { queued, unfit: unfit.collect(), synced: OnceCell::new() });
@@ -144,7 +151,9 @@ impl MemberChanger<'_> {
                 if !caught_up.is_empty() || next_step(placement, &view).is_some() {
                     self.busy.borrow_mut().insert(id);
                     let group = LedGroup { id, term, hosted, placement: placement.clone() };
-                    steps.push(self.advance(group, caught_up, round.clone()));
+                    let work =
+                        failed.remove(&id).unwrap_or_else(|| self.controller.background().work("change Raft members"));
+                    steps.push(self.advance(group, caught_up, round.clone(), work));
                 }
             }
         }
@@ -158,14 +167,17 @@ impl MemberChanger<'_> {
         self.controller.metadata().groups.get(&group).cloned()
     }
 
-    async fn advance(&self, group: LedGroup, caught_up: Vec<ReplicaId>, round: Rc<Round>) {
-        if !caught_up.is_empty() {
-            self.report_caught_up(group.id, &group.placement, caught_up).await;
-        } else if self.sync(&group, &round).await
-            && let Err(error) = self.take_step(&group, &round).await
-        {
-            let raft_group = self.manager.name_of(group.id);
-            tracing::debug!(%raft_group, %error, "failed to change Raft membership; retrying");
+    async fn advance(&self, group: LedGroup, caught_up: Vec<ReplicaId>, round: Rc<Round>, mut work: Work) {
+        let result = if !caught_up.is_empty() {
+            self.report_caught_up(group.id, &group.placement, caught_up).await
+        } else if self.sync(&group, &round).await {
+            self.take_step(&group, &round).await
+        } else {
+            Err("this node cannot catch up with the controller".into())
+        };
+        if let Err(error) = result {
+            work.fail(format_args!("{}: {error}", self.manager.name_of(group.id)));
+            self.failed.borrow_mut().insert(group.id, work);
         }
         self.busy.borrow_mut().remove(&group.id);
     }
@@ -182,7 +194,7 @@ impl MemberChanger<'_> {
         synced
     }
 
-    async fn take_step(&self, group: &LedGroup, round: &Round) -> Result<(), ChangeError> {
+    async fn take_step(&self, group: &LedGroup, round: &Round) -> StepResult {
         // Catching up with the controller may have shown that the poll saw an outdated placement.
         let Some(placement) = self.placement(group.id).filter(|it| *it == group.placement) else { return Ok(()) };
         // A report says that the members were confirmed after the placement was read.
@@ -201,8 +213,8 @@ impl MemberChanger<'_> {
                 }
             }
             Some(MemberStep::Switch(voters)) => self.switch(group, &members, voters, round).await?,
-            Some(MemberStep::HandOver(successors)) => self.hand_over(group, &placement, &successors).await,
-            Some(MemberStep::ReportVoters) => self.report_voters(group.id, &placement, members.voters).await,
+            Some(MemberStep::HandOver(successors)) => self.hand_over(group, &placement, &successors).await?,
+            Some(MemberStep::ReportVoters) => self.report_voters(group.id, &placement, members.voters).await?,
         }
 
         if placement.reassignment.is_some() {
@@ -229,54 +241,55 @@ impl MemberChanger<'_> {
         raft.change_members(members, MemberChange::AddLearners(BTreeMap::new())).await?;
         let members = raft.confirm_members(group.term).await?;
 
-        let deadline = clock::now() + PROBE_TIMEOUT;
         let expected = Some(MemberStep::Switch(voters.clone()));
-        while self.step_for(group, &members, round) != expected {
-            if clock::now() >= deadline {
-                return Err(ChangeError::TimedOut { after: PROBE_TIMEOUT });
+        let in_sync = async {
+            while self.step_for(group, &members, round) != expected {
+                tokio::time::sleep(PROBE_POLL_INTERVAL).await;
             }
-            tokio::time::sleep(PROBE_POLL_INTERVAL).await;
-        }
+        };
+        raft.delays()
+            .timeout(PROBE_TIMEOUT, in_sync)
+            .await
+            .map_err(|elapsed| ChangeError::TimedOut { after: elapsed.0 })?;
         raft.change_members(&members, MemberChange::SetVoters { voters, keep_former: true }).await
     }
 
-    async fn hand_over(&self, group: &LedGroup, placement: &Placement, successors: &[ReplicaId]) {
+    async fn hand_over(&self, group: &LedGroup, placement: &Placement, successors: &[ReplicaId]) -> StepResult {
         let _permit = self.transfers.acquire().await;
         let may_lead = |id: &&ReplicaId| {
             placement.replica(**id).is_some_and(|replica| leader_balancer::may_lead(self.controller, replica.node))
         };
-        let Some(successor) = successors.iter().find(may_lead).or(successors.first()) else { return };
-
-        match leader_balancer::transfer(&group.hosted, *successor).await {
-            Ok(()) => reached_in_move(placement, "move: leadership handed over"),
-            Err(error) => {
-                tracing::debug!(raft_group = %self.manager.name_of(group.id), %error, "failed to transfer leadership");
-            }
-        }
+        let Some(successor) = successors.iter().find(may_lead).or(successors.first()) else { return Ok(()) };
+        leader_balancer::transfer(&group.hosted, *successor).await?;
+        reached_in_move(placement, "move: leadership handed over");
+        Ok(())
     }
 
-    async fn report_caught_up(&self, group: GroupId, placement: &Placement, caught_up: Vec<ReplicaId>) {
+    async fn report_caught_up(&self, group: GroupId, placement: &Placement, caught_up: Vec<ReplicaId>) -> StepResult {
         reached_in_move(placement, "move: learner caught up");
         if placement.epoch > 0 {
-            return self.queue_report(MembersReport { group, caught_up, ..MembersReport::default() });
+            self.queue_report(MembersReport { group, caught_up, ..MembersReport::default() });
+            return Ok(());
         }
 
         // Groups that were never reassigned use the commands that all releases know.
         for replica in caught_up {
-            self.notify_controller(Command::ReplicaCaughtUp(ReplicaCaughtUp { group, replica })).await;
+            self.notify_controller(Command::ReplicaCaughtUp(ReplicaCaughtUp { group, replica })).await?;
         }
+        Ok(())
     }
 
-    async fn report_voters(&self, group: GroupId, placement: &Placement, voters: BTreeSet<ReplicaId>) {
+    async fn report_voters(&self, group: GroupId, placement: &Placement, voters: BTreeSet<ReplicaId>) -> StepResult {
         reached(if placement.reassignment.is_some() { "move: voters changed" } else { "learner swap committed" });
         if placement.is_offline() {
             reached("group that seemed lost has a quorum");
         }
 
         match placement.epoch {
-            0 => self.notify_controller(Command::VotersChanged(VotersChanged { group, voters })).await,
+            0 => self.notify_controller(Command::VotersChanged(VotersChanged { group, voters })).await?,
             epoch => self.queue_report(MembersReport { group, epoch, voters, caught_up: Vec::new() }),
         }
+        Ok(())
     }
 
     fn queue_report(&self, report: MembersReport) {
@@ -285,6 +298,7 @@ impl MemberChanger<'_> {
     }
 
     async fn send_reports(&self) {
+        const RETRY_BACKOFF: Backoff = Backoff::constant(POLL_INTERVAL);
         loop {
             self.report_added.notified().await;
             tokio::time::sleep(BATCH_DELAY).await;
@@ -295,7 +309,11 @@ impl MemberChanger<'_> {
 
             let is_moving = |group| self.placement(group).is_some_and(|placement| placement.reassignment.is_some());
             let groups: Vec<_> = reports.iter().map(|report| (report.group, is_moving(report.group))).collect();
-            self.notify_controller(Command::ReportMembers(ReportMembers { reports })).await;
+            let command = Command::ReportMembers(ReportMembers { reports });
+            let work = self.controller.background().work("report Raft members to the controller");
+            // After a rejection, the next poll creates new reports.
+            let _ =
+                work.retry(RETRY_BACKOFF, ExecuteError::is_transient, || self.notify_controller(command.clone())).await;
             self.active_until.set(clock::now() + ACTIVE_PERIOD);
 
             for (group, was_moving) in groups {
@@ -309,10 +327,8 @@ impl MemberChanger<'_> {
         }
     }
 
-    async fn notify_controller(&self, command: Command) {
-        if let Err(error) = self.controller.execute(command, COMMAND_TIMEOUT).await {
-            tracing::debug!(%error, "failed to notify the controller; retrying");
-        }
+    async fn notify_controller(&self, command: Command) -> Result<(), ExecuteError> {
+        self.controller.execute(command, COMMAND_TIMEOUT).await.map(drop)
     }
 }
 

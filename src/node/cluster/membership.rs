@@ -51,7 +51,9 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
     let mut previous_view = None;
     loop {
         // The timeout catches changes of roles and members, which send no notification here.
-        if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, liveness.changed()).await {
+        if let Ok(Err(_)) =
+            tokio::time::timeout_at(controller.background().tick_after(POLL_INTERVAL), liveness.changed()).await
+        {
             return;
         }
 
@@ -105,8 +107,7 @@ async fn watch_offline_partitions(manager: &ReplicaManager, controller: &Control
     // This task may have been restarted, so any leader may already be marked as having lost its quorum.
     let mut checked: BTreeSet<_> = manager.hosted_replicas().into_keys().collect();
     let mut offline_groups = MatchingGroups::new(Placement::is_offline);
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    let round = async || {
         let metadata = controller.metadata();
         let offline = offline_groups.update(&metadata).clone();
         let led_partition = |group: &GroupId| {
@@ -125,5 +126,6 @@ async fn watch_offline_partitions(manager: &ReplicaManager, controller: &Control
         let checks = checks.map(|(handle, raft)| async move { handle.set_quorum_lost(raft.barrier().await.is_err()) });
         futures_util::future::join_all(checks).await;
         checked = offline;
-    }
+    };
+    controller.background().periodic("check offline partitions", POLL_INTERVAL, round).await;
 }

@@ -75,7 +75,11 @@ async fn await_replicas(node: &Startup) {
     let controller = &node.controller;
     let this_node = controller.node();
     let reports = controller.replica_health();
-    let pause = || tokio::time::sleep(sweep::pause_after(node.manager.hosted_count() / 4, POLL_INTERVAL));
+    let pause = || {
+        tokio::time::sleep_until(
+            node.controller.background().tick_after(sweep::pause_after(node.manager.hosted_count() / 4, POLL_INTERVAL)),
+        )
+    };
 
     let reports_due = clock::now() + PEER_REPORT_TIMEOUT;
     let is_informed = || {
@@ -160,7 +164,10 @@ async fn measure_rebuilds(node: &Startup) {
                 controller.leaders().notify_subscribers();
             }
         }
-        tokio::time::sleep(sweep::pause_after(node.manager.hosted_count(), SAMPLE_INTERVAL)).await;
+        tokio::time::sleep_until(
+            node.controller.background().tick_after(sweep::pause_after(node.manager.hosted_count(), SAMPLE_INTERVAL)),
+        )
+        .await;
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{cluster::leader_balancer, replicas::HostedReplica, startup::Startup,
 use highwater_broker::{config::Config, controller::machine::ReplicaState};
 use highwater_protocol::clock;
 use highwater_raft::group::Timing;
-use std::{collections::BTreeSet, time::Duration};
+use std::{cell::Cell, collections::BTreeSet, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -31,7 +31,7 @@ async fn watch_free_space(node: &Startup) {
     let this_node = node.controller.node();
     let mut was_full = health.is_disk_full(this_node);
     let mut next_publication = clock::now();
-    loop {
+    let round = async || {
         node.directory.refresh_free_space();
         let free_bytes = node.directory.stats().free_bytes.saturating_sub(node.config.log.free_bytes_min);
         health.set_free_bytes(this_node, Some(free_bytes));
@@ -52,8 +52,8 @@ async fn watch_free_space(node: &Startup) {
             next_publication = clock::now() + sweep::pause_after(node.manager.hosted_count(), Duration::ZERO);
         }
         node.host.set_full_nodes(full_nodes);
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    };
+    node.controller.background().periodic_from_now("measure free space", POLL_INTERVAL, round).await;
 }
 
 /// Tells Raft which replicas cannot store records although their node has space.
@@ -89,15 +89,16 @@ fn log_free_space(node: &Startup, is_full: bool) {
 }
 
 async fn transfer_while_full_or_slow(node: &Startup) {
-    let mut visited = 0;
-    loop {
-        tokio::time::sleep(sweep::pause_after(std::mem::take(&mut visited), POLL_INTERVAL)).await;
-        if node.directory.is_low_on_space() || node.host.delays().has_slow_disk(node.controller.node().into()) {
-            visited = node.manager.hosted_count();
-            let peers = node.peer_client.live_peers();
-            leader_balancer::transfer_where_possible(&node.manager, &node.controller, &peers).await;
+    let visited = Cell::new(0);
+    let round = async || {
+        if !node.directory.is_low_on_space() && !node.host.delays().has_slow_disk(node.controller.node().into()) {
+            return Ok(());
         }
-    }
+        visited.set(node.manager.hosted_count());
+        leader_balancer::transfer_where_possible(&node.manager, &node.controller, &node.peer_client.live_peers()).await
+    };
+    let pause = || sweep::pause_after(visited.take(), POLL_INTERVAL);
+    node.controller.background().periodic("transfer leaderships", pause, round).await;
 }
 
 /// Gives up this node's leaderships while its disk hangs. Raft cannot report a new leader then, since it first has to
@@ -106,8 +107,7 @@ async fn watch_write_age(node: &Startup) {
     let data_dir = node.config.node.data_dir.display();
     let age_max = hung_after(&node.config);
     let mut was_hung = false;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    let round = async || {
         let age = node.directory.write_age();
         let is_hung = age > age_max;
         match (std::mem::replace(&mut was_hung, is_hung), is_hung) {
@@ -121,5 +121,6 @@ async fn watch_write_age(node: &Startup) {
         if is_hung {
             node.manager.hosted_replicas().values().for_each(HostedReplica::resign);
         }
-    }
+    };
+    node.controller.background().periodic("check for a hung disk", POLL_INTERVAL, round).await;
 }

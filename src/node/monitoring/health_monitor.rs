@@ -97,7 +97,10 @@ impl HealthMonitor {
                 self.controller.leaders().notify_subscribers();
             }
 
-            if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, liveness.changed()).await {
+            if let Ok(Err(_)) =
+                tokio::time::timeout_at(self.controller.background().tick_after(POLL_INTERVAL), liveness.changed())
+                    .await
+            {
                 return;
             }
         }
@@ -149,6 +152,7 @@ impl HealthMonitor {
         let mut problems =
             history.broken_links.update(now, this_node, peers, &host.rpc().network().connection_problems());
         problems.extend(slow_disk);
+        problems.extend(problems::failing_work(this_node, self.controller.background()));
         reports.set_node_problems(this_node, problems)
     }
 

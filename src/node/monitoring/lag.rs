@@ -39,7 +39,8 @@ pub(crate) async fn run(
     peer_client: Arc<dyn PeerClient>,
     metrics: Metrics,
 ) {
-    loop {
+    let pause = || sweep::pause_after(partitions.all().len(), SAMPLE_INTERVAL);
+    let round = async || {
         let (progress, coordinators) = groups.progress().await;
         let mut topics = BTreeMap::new();
         topics.extend(progress.iter().map(|it| (it.topic, it.partitions)));
@@ -63,12 +64,11 @@ pub(crate) async fn run(
 
         let is_needed = |partition| consumed.contains(&partition) || hosted.contains_key(&partition);
         groups.lag_tracker().record(clock::now(), samples, is_needed);
-        let pause = sweep::pause_after(hosted.len(), SAMPLE_INTERVAL);
         drop(hosted);
 
         publish(&progress, coordinators, &groups, &metrics).await;
-        tokio::time::sleep(pause).await;
-    }
+    };
+    controller.background().periodic_from_now("measure consumer lag", pause, round).await;
 }
 
 /// Finds the offsets of the times at which groups start, in the local replicas of their uncommitted partitions.

@@ -1,5 +1,6 @@
 //! The [`Problem`]s that this node reports about its links and its disk.
 
+use highwater_broker::runtime::Background;
 use highwater_protocol::{
     api::{Problem, ProblemCause},
     construct,
@@ -73,4 +74,13 @@ pub(super) fn slow_disk(node: NodeId, host: &RaftHost) -> Option<Problem> {
     let message =
         format!("disk is slow: syncs of the data directory take up to {:.1} s; {consequence}", sync.as_secs_f32());
     Some(construct!(Problem { node, cause: ProblemCause::SlowDisk, message }))
+}
+
+/// Describes the background work that keeps failing.
+pub(super) fn failing_work(node: NodeId, background: &Background) -> impl Iterator<Item = Problem> {
+    const LISTED_MAX: usize = 10;
+    background.failing().into_iter().take(LISTED_MAX).map(move |work| {
+        let message = format!("cannot {}: {:.400}", work.name, work.error);
+        construct!(Problem { node, cause: ProblemCause::BackgroundWork, message })
+    })
 }

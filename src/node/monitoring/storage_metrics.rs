@@ -14,9 +14,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Samples the topics' sizes for as long as the node runs. `data_dir` is absent in a simulation.
 pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics: Metrics, data_dir: Option<PathBuf>) {
-    loop {
+    let pause = || sweep::pause_after(partitions.all().len(), SAMPLE_INTERVAL);
+    let round = async || {
         let hosted: Vec<_> = partitions.all().keys().copied().collect();
-        let pause = sweep::pause_after(hosted.len(), SAMPLE_INTERVAL);
         let mut sizes = BTreeMap::<TopicId, u64>::new();
         for handle in hosted.into_iter().filter_map(|partition| partitions.find(partition)) {
             let bytes = handle.bytes_on_disk().await;
@@ -29,7 +29,6 @@ pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics:
         metrics.topic_stored_bytes.replace(label_largest(named.collect()));
         drop(metadata);
         metrics.activity.publish_storage(sizes, data_dir.as_deref());
-
-        tokio::time::sleep(pause).await;
-    }
+    };
+    controller.background().periodic_from_now("measure topic sizes", pause, round).await;
 }

@@ -50,7 +50,7 @@ pub(crate) async fn run(node: Startup, backlogs: Backlogs) {
     let wal_excess = BusyTime::default();
     let retention_delay_max = RETENTION_DELAY_MAX.max(Duration::from_millis(node.config.retention.check_ms));
     let mut log = BehindLog::default();
-    loop {
+    let round = async || {
         publish_damage(&node);
         if node.config.archive.url.is_none() {
             publish_missing_bucket(&node);
@@ -80,8 +80,8 @@ pub(crate) async fn run(node: Startup, backlogs: Backlogs) {
         if has_changed {
             node.controller.leaders().notify_subscribers();
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    };
+    node.controller.background().periodic_from_now("check the storage", POLL_INTERVAL, round).await;
 }
 
 /// Reports that this node needs a bucket, if it has archived records.

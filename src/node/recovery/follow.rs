@@ -109,6 +109,7 @@ async fn ask_peer(node: &Startup, peer: NodeId) -> Result<bool, NodeError> {
 async fn follow_metadata(node: &Startup) -> Result<(), NodeError> {
     let mut versions = node.controller.watch_metadata_version();
     let mut finished_plan = None;
+    let mut work = node.controller.background().work("restart Raft groups after a repair");
     loop {
         let metadata = node.controller.metadata();
         if metadata.recoveries.plan == finished_plan {
@@ -117,7 +118,9 @@ async fn follow_metadata(node: &Startup) -> Result<(), NodeError> {
         }
 
         record_fenced(&node.directory, &metadata.recoveries.fenced).await?;
-        if restart_groups(node, &metadata).await {
+        let is_finished = restart_groups(node, &metadata).await;
+        work.record(&is_finished);
+        if is_finished.unwrap_or(false) {
             warn_of_orphans(node, &metadata);
             finished_plan = metadata.recoveries.plan;
         } else {
@@ -127,7 +130,7 @@ async fn follow_metadata(node: &Startup) -> Result<(), NodeError> {
 }
 
 /// Carries out the restarts that name this node. Returns whether none remains.
-async fn restart_groups(node: &Startup, metadata: &Metadata) -> bool {
+async fn restart_groups(node: &Startup, metadata: &Metadata) -> io::Result<bool> {
     let mut is_finished = true;
     let mut due = Vec::new();
     let _guard = node.manager.lock_changes().await;
@@ -149,11 +152,7 @@ async fn restart_groups(node: &Startup, metadata: &Metadata) -> bool {
 
     let restarts = stream::iter(due).map(|restart| restart_replica(node, restart, None));
     let results: Vec<_> = restarts.buffered(CONCURRENT_RESTARTS_MAX).collect().await;
-    for error in results.into_iter().filter_map(Result::err) {
-        tracing::warn!(%error, "failed to restart a Raft group; retrying");
-        is_finished = false;
-    }
-    is_finished
+    results.into_iter().collect::<io::Result<()>>().map(|()| is_finished)
 }
 
 /// Makes a local replica the only voter of its group. The caller holds the manager's lock, and the reconciler opens the
@@ -180,15 +179,18 @@ fn warn_of_orphans(node: &Startup, metadata: &Metadata) {
 /// Replaces this node's controller replica when the controller has restarted from another one: only the survivor's is
 /// still a member. Gossip tells of the leader in the new era, and registration returns the id of the new replica.
 async fn rejoin_restarted_controller(node: &Startup) -> Result<(), NodeError> {
+    let mut work = node.controller.background().work("rejoin the repaired controller");
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep_until(node.controller.background().tick_after(POLL_INTERVAL)).await;
         let era = node.controller.leaders().get(CONTROLLER_GROUP).map_or(0, |leader| leader.epoch / TERMS_PER_ERA);
         let Some(raft) = node.host.group(CONTROLLER_GROUP) else { continue };
         if era <= node.host.term(&raft.log()) / TERMS_PER_ERA {
+            work.succeed();
             continue;
         }
 
         let registered = node.controller.execute(Command::RegisterNode(node.registration()), REQUEST_TIMEOUT).await;
+        work.record(&registered);
         if let Ok(CommandOutput::Registered { controller, .. }) = registered
             && raft.replica() < controller
         {

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use highwater_broker::{
     controller::{
-        CONTROLLER_GROUP,
+        COMMAND_TIMEOUT, CONTROLLER_GROUP,
         machine::{Command, Metadata, RaiseFeatureLevel, Recover},
     },
     peer::{
@@ -53,7 +53,6 @@ const CONCURRENT_REQUESTS_MAX: usize = 64;
 const FORWARDS_MAX: u8 = 2;
 /// Time for a node to write its segments again without the lost entries. It goes on after that.
 const DROP_TIMEOUT: Duration = Duration::from_secs(12);
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The requests that wait for [`spawn`].
 pub(super) struct Inbox(mpsc::Receiver<(Bytes, oneshot::Sender<Bytes>)>);
@@ -229,7 +228,7 @@ async fn execute(node: &Startup, recover: Recover) -> Result<(), Refused> {
 
     let mut versions = node.controller.watch_metadata_version();
     let applied = versions.wait_for(|_| node.controller.metadata().recoveries.plan == Some(plan));
-    match tokio::time::timeout(COMMAND_TIMEOUT, applied).await {
+    match node.controller.delays().timeout(COMMAND_TIMEOUT, applied).await {
         Ok(_) => Ok(()),
         Err(_) => Err(Refused::new(Code::NotReady, "the repair is not applied yet; try again")),
     }

@@ -4,18 +4,24 @@ use super::entries_service::{EntriesPage, EntriesRequest, PAGE_BYTES_MAX};
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use highwater_broker::{
     controller::Controller,
+    peer::ENTRIES_READ_TIMEOUT,
     runtime::{PeerClient, Service},
 };
-use highwater_protocol::types::{NodeId, decode, encode};
+use highwater_protocol::{
+    limits,
+    types::{NodeId, decode, encode},
+};
 use highwater_raft::{
     GroupId,
     log::{Applied, Checkpoint, PeerCopies},
 };
-use highwater_util::StorageBug;
+use highwater_util::{StorageBug, slowest_transfer};
 use std::{ops::Range, sync::Arc, time::Duration};
 
-/// The timeout for fetching one page from a peer.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for fetching one page, which may hold the largest entry. A request fails much earlier if the peer falls
+/// silent or its read hangs.
+const FETCH_TIMEOUT: Duration =
+    ENTRIES_READ_TIMEOUT.saturating_add(slowest_transfer(limits::PEER_MESSAGE_BYTES_MAX as u64));
 /// Number of pages that a repair requests at once.
 const PAGES_IN_FLIGHT: usize = 4;
 

@@ -18,7 +18,7 @@
 
 use crate::{FirstFailure, NodeError};
 use bytes::Bytes;
-use highwater_broker::runtime::{Phase, PhaseTracker};
+use highwater_broker::runtime::{Delays, Phase, PhaseTracker};
 use highwater_protocol::{clock, types::decode};
 use highwater_raft::{
     BootId,
@@ -76,14 +76,20 @@ async fn store_boot_id(directory: &Directory, boot: BootId) -> io::Result<Boots>
 
 /// Stores peers' starts and handles rejections while the node runs. Storage errors are left to the storage monitor,
 /// which stops the node.
-pub(crate) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: PhaseTracker, failure: FirstFailure) {
+pub(crate) async fn run(
+    quic: Arc<QuicNetwork>,
+    directory: Directory,
+    phases: PhaseTracker,
+    failure: FirstFailure,
+    delays: Delays,
+) {
     let persist_peer_starts = async {
         while store_peer_boot_history(&directory, &quic.changed_starts().await, &quic.lineages()).await.is_ok() {}
     };
 
     let watch_rollback = async {
         quic.rejected_as_older_copy().await;
-        if tokio::time::timeout(JOIN_TIMEOUT, phases.wait_for(Phase::Serving)).await.is_ok() {
+        if delays.timeout(JOIN_TIMEOUT, phases.wait_for(Phase::Serving)).await.is_ok() {
             tracing::error!(
                 "a peer knows another copy of this node's data directory and may have records that this node lacks; \
                  see \"Restoring from backups\" in docs/operations/troubleshooting.md"

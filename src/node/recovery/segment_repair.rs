@@ -46,8 +46,8 @@ pub(super) async fn run(manager: ReplicaManager, directory: Directory, peers: Ar
 }
 
 async fn report_problems(manager: &ReplicaManager, directory: &Directory, controller: &Controller) {
-    loop {
-        tokio::time::sleep(sweep::pause_after(manager.hosted_count(), POLL_INTERVAL)).await;
+    let pause = || sweep::pause_after(manager.hosted_count(), POLL_INTERVAL);
+    let round = async || {
         for (group, log) in manager.logs() {
             tokio::task::coop::consume_budget().await;
             if let Some(reason) = log.fault() {
@@ -62,14 +62,14 @@ async fn report_problems(manager: &ReplicaManager, directory: &Directory, contro
         if controller.replica_health().set_problems(controller.node(), problems) {
             controller.leaders().notify_subscribers();
         }
-    }
+    };
+    controller.background().periodic("report damaged replicas", pause, round).await;
 }
 
 async fn repair_replicas(manager: &ReplicaManager, directory: &Directory, peers: &PeerReader) {
     // The backoff of each replica that had damage lately, and the time of its next attempt.
     let mut attempts = BTreeMap::<GroupId, (Backoff, Instant)>::new();
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    let round = async || {
         attempts.retain(|_, (_, next)| clock::now() < *next + BACKOFF_RESET_PERIOD);
         for log in directory.damaged_groups() {
             let (backoff, next) = attempts.entry(log.id()).or_insert((RETRY_BACKOFF, clock::now()));
@@ -78,7 +78,8 @@ async fn repair_replicas(manager: &ReplicaManager, directory: &Directory, peers:
                 *next = clock::now() + backoff.next_delay();
             }
         }
-    }
+    };
+    peers.controller.background().periodic("repair replicas", POLL_INTERVAL, round).await;
 }
 
 async fn repair_replica(manager: &ReplicaManager, peers: &PeerReader, log: &log::Group) {

@@ -36,7 +36,12 @@ use highwater_broker::{
 use highwater_protocol::{clock, limits, types::TopicPartition};
 use highwater_raft::GroupId;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
 
 /// Number of replicas that retention works on at a time, so that they share syncs, and a slow one holds up no others.
 const CONCURRENT_REPLICAS_MAX: usize = 128;
@@ -75,10 +80,13 @@ pub(super) async fn run(
     clock: TrustedClock,
     retention: config::Retention,
 ) {
+    let interval = Duration::from_millis(retention.check_ms);
+    // A round that follows a failure early covers only the replicas that have failed.
+    let mut failed = BTreeSet::new();
+    let mut all_due_at = clock::now();
     let mut future_stamp = None;
     let mut idle_producers = idle_producers::IdleProducers::default();
-    loop {
-        tokio::time::sleep(Duration::from_millis(retention.check_ms)).await;
+    let round = async || {
         let now_ms = clock.read().await;
         let started = clock::now();
         manager.set_retention_started(Some(started));
@@ -92,14 +100,26 @@ pub(super) async fn run(
         let reader = (manager.partitions(), &clock.env);
         let apply = |hosted: HostedReplica| async move {
             let advanced = advance_log_start(&hosted, reader, metadata, retention, now_ms).await;
-            if let Err(error) = advanced.and(delete_segments(&hosted, leader_starts).await) {
-                let raft_group = hosted.raft.log().name();
-                tracing::warn!(%raft_group, %error, "failed to apply retention; old records are kept for now");
-            }
+            let result = advanced.and(delete_segments(&hosted, leader_starts).await);
             tokio::task::coop::consume_budget().await;
+            result.err().map(|error| (hosted.raft.id(), error))
         };
-        stream::iter(manager.hosted_replicas().into_values()).for_each_concurrent(CONCURRENT_REPLICAS_MAX, apply).await;
+        let is_retry = !failed.is_empty() && started < all_due_at;
+        let due: Vec<_> = match is_retry {
+            true => failed.iter().filter_map(|group| manager.hosted_replica(*group)).collect(),
+            false => manager.hosted_replicas().into_values().collect(),
+        };
+        let outcomes = stream::iter(due).map(apply).buffer_unordered(CONCURRENT_REPLICAS_MAX);
+        let errors: Vec<_> = outcomes.filter_map(std::future::ready).collect().await;
         manager.set_retention_started(None);
+
+        failed = errors.iter().map(|(group, _)| *group).collect();
+        let result =
+            errors.first().map_or(Ok(()), |(group, error)| Err(format!("{}: {error}", manager.name_of(*group))));
+        if is_retry {
+            return result;
+        }
+        all_due_at = clock::now() + interval;
 
         let partitions = manager.partitions();
         partitions.record_tables().prune(|partition| Some(partitions.find(partition)?.watermarks().log_start));
@@ -124,7 +144,9 @@ pub(super) async fn run(
                 );
             }
         }
-    }
+        result
+    };
+    controller.background().periodic("apply retention", interval, round).await;
 }
 
 /// Gossip also names the leaders of partitions that this node does not host, and may arrive after their deletion.

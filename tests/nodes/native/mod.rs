@@ -21,6 +21,7 @@ mod requests;
 mod retention;
 mod round_trip;
 mod slow_clients;
+mod slow_disks;
 mod slowness;
 mod topic_files;
 mod transactions;

@@ -57,17 +57,13 @@ impl From<BucketError> for Refused {
 }
 
 /// Repeats a step while it fails in a way that may pass.
-async fn retry<T, E: Into<Refused>>(mut step: impl AsyncFnMut() -> Result<T, E>) -> Result<T, Refused> {
-    let started = clock::now();
-    let mut backoff = RETRY_BACKOFF;
-    loop {
-        match step().await.map_err(Into::into) {
-            Err(error) if error.code.is_retriable() && started.elapsed() < STALL_TIMEOUT => {
-                tokio::time::sleep(backoff.next_delay()).await;
-            }
-            result => return result,
-        }
-    }
+async fn retry<T, E: Into<Refused>>(step: impl AsyncFn() -> Result<T, E>) -> Result<T, Refused> {
+    // A slow download may take longer than the timeout before it fails for the first time.
+    let mut failing_since = None;
+    let is_retried = |error: &Refused| {
+        error.code.is_retriable() && failing_since.get_or_insert_with(clock::now).elapsed() < STALL_TIMEOUT
+    };
+    highwater_util::retry(RETRY_BACKOFF, is_retried, || async { step().await.map_err(Into::into) }).await
 }
 
 /// Returns the report of the finished restore from `source`, if there is one.

@@ -21,7 +21,10 @@ use highwater_protocol::{
     api::{RecoveryPoint, Refused},
     types::{TopicName, TopicPartition},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 /// The size of the packed records that are in memory at a time.
 const TAIL_BYTES_MAX: u64 = 128 << 20;
@@ -71,10 +74,16 @@ impl Restore<'_> {
             let plans;
             (plans, rest) = rest.split_at(rest.iter().take_while(fits).count().max(1));
 
-            let mut tails: BTreeMap<_, _> =
-                plans.iter().filter_map(|plan| Some((plan.partition, self.wanted_tail(plan)?))).collect();
-            unreadable
-                .extend(retry(async || packs.fill(bucket, &mut tails).await).await?.iter().map(ToString::to_string));
+            let tails: Cell<BTreeMap<_, _>> =
+                Cell::new(plans.iter().filter_map(|plan| Some((plan.partition, self.wanted_tail(plan)?))).collect());
+            let fill = async || {
+                let mut filled = tails.take();
+                let result = packs.fill(bucket, &mut filled).await;
+                tails.set(filled);
+                result
+            };
+            unreadable.extend(retry(fill).await?.iter().map(ToString::to_string));
+            let mut tails = tails.into_inner();
             for plan in plans {
                 let end = tails.get(&plan.partition).map_or(plan.objects_end(), |tail| tail.contents.offsets.end);
                 incomplete.extend((end < plan.tail.end).then(|| format!("{}/{}", plan.name, plan.partition.partition)));

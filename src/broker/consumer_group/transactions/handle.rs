@@ -50,7 +50,7 @@ impl Groups {
     pub async fn execute_transaction_command(&self, command: Command, wait: bool) -> Result<Executed, Refused> {
         let id = command.id();
         let needs_completion = matches!(command, Command::Init(_) | Command::Enlist(_));
-        let deadline = clock::now() + MARKER_WAIT;
+        let deadline = clock::now() + self.delays().extend(MARKER_WAIT);
         loop {
             let request = |slot| Request::Execute(command.clone(), slot);
             let Execution { result, is_delivered } =

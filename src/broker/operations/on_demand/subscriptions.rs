@@ -19,9 +19,9 @@ use highwater_protocol::{
     filter::Filter,
     types::{GroupName, TopicName, security::Operation},
 };
+use highwater_util::{Backoff, retry};
 use ring::digest::{SHA256, digest};
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// Longest wait for a subscription's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -243,13 +243,9 @@ async fn claim_within(
     sharing: Sharing,
     timeout: Duration,
 ) -> Result<NameClaim, ClaimError> {
-    let deadline = clock::now() + timeout;
-    loop {
-        match broker.claim_name(name, sharing).await {
-            Err(ClaimError::Held) if clock::now() < deadline => sleep(CLAIM_RETRY_DELAY).await,
-            result => return result,
-        }
-    }
+    let deadline = clock::now() + broker.controller.delays().extend(timeout);
+    let is_retried = |error: &ClaimError| matches!(error, ClaimError::Held) && clock::now() < deadline;
+    retry(Backoff::constant(CLAIM_RETRY_DELAY), is_retried, || broker.claim_name(name, sharing)).await
 }
 
 async fn lock(broker: &Broker, key: &GroupName) -> Result<NameClaim, SubscriptionError> {
@@ -308,19 +304,17 @@ impl Broker {
                 queue.as_str().strip_prefix(SubscriptionKind::Shared.prefix()).and_then(|it| it.rsplit('.').next());
             hash.is_some_and(|hash| hash.len() == HASH_DIGITS && hash.bytes().all(|digit| digit.is_ascii_hexdigit()))
         };
-        loop {
-            sleep(SWEEP_INTERVAL).await;
+        let round = async || {
             let shared: Vec<_> = self.controller.with_metadata(|metadata| {
                 let queues = metadata.topics.values().flat_map(|topic| topic.settings.queue_configs());
                 queues.map(|(name, _)| name).filter(is_shared).cloned().collect()
             });
             for queue in shared {
-                if let Err(error) = remove_unused(&node, &queue, &queue).await {
-                    tracing::debug!(%queue, %error, "failed to check a shared subscription for consumers");
-                    break;
-                }
+                remove_unused(&node, &queue, &queue).await.map_err(|error| format!("{queue}: {error}"))?;
             }
-        }
+            Ok::<_, String>(())
+        };
+        self.controller.background().periodic("remove unused shared subscriptions", SWEEP_INTERVAL, round).await;
     }
 }
 

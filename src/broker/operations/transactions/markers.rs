@@ -21,7 +21,7 @@ use highwater_protocol::{
 };
 use highwater_raft::{GroupId, observe::reached};
 use highwater_util::Backoff;
-use std::{collections::BTreeMap, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
 /// Delays between attempts to send a marker.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
@@ -45,14 +45,19 @@ impl Broker {
         };
         let abort_orphans = async {
             let mut earlier = OpenHere::new();
-            loop {
-                tokio::time::sleep(ORPHAN_SEARCH_INTERVAL).await;
+            let round = async || {
                 let open = self.find_open_transactions().await;
                 let lasting = open.iter().filter(|(key, _)| earlier.contains_key(key)).map(|(_, it)| it.clone());
-                let check = async |(ticket, recipients)| drop(self.abort_if_orphan(ticket, recipients).await);
-                stream::iter(lasting).for_each_concurrent(CONCURRENT_CHECKS_MAX, check).await;
+                let check = async |(ticket, recipients)| self.abort_if_orphan(ticket, recipients).await;
+                let results: Vec<_> =
+                    stream::iter(lasting).map(check).buffer_unordered(CONCURRENT_CHECKS_MAX).collect().await;
                 earlier = open;
-            }
+                results.into_iter().try_for_each(|result| result.map(drop).map_err(|error| error.message))
+            };
+            self.controller
+                .background()
+                .periodic("check for orphaned transactions", ORPHAN_SEARCH_INTERVAL, round)
+                .await;
         };
         tokio::join!(send_markers, abort_orphans);
     }
@@ -80,10 +85,11 @@ impl Broker {
         self.groups.complete_marker_delivery(delivery);
     }
 
-    async fn send_until_applied(&self, marker: Marker, mut recipients: Vec<Recipient>) {
-        for retries in 0.. {
+    async fn send_until_applied(&self, marker: Marker, recipients: Vec<Recipient>) {
+        let unmarked = RefCell::new(recipients);
+        let attempt = || async {
             let mut by_leader = BTreeMap::<Option<NodeId>, Vec<_>>::new();
-            for recipient in recipients {
+            for recipient in unmarked.take() {
                 by_leader.entry(self.leader_of_recipient(recipient)).or_default().push(recipient);
             }
 
@@ -94,18 +100,22 @@ impl Broker {
                 Ok(TransactionResponse::Unmarked(unmarked)) => unmarked,
                 Ok(_) | Err(_) => recipients,
             };
-            recipients = join_all(by_leader.into_iter().map(send)).await.concat();
+            let mut recipients = join_all(by_leader.into_iter().map(send)).await.concat();
 
             // Outdated metadata may lack a new topic, whose records would then be aborted as an orphan's.
             let is_unknown = |recipient: &Recipient| self.raft_group_of(*recipient).is_none();
             if recipients.iter().any(is_unknown) && self.controller.sync(COMMAND_TIMEOUT).await.is_ok() {
                 recipients.retain(|recipient| !is_unknown(recipient));
             }
-            if recipients.is_empty() {
-                return;
+            let count = recipients.len();
+            unmarked.replace(recipients);
+            if count == 0 {
+                Ok(())
+            } else {
+                Err(format!("{count} partitions or coordinators have not stored the outcome"))
             }
-            tokio::time::sleep(RETRY_BACKOFF.delay(retries)).await;
-        }
+        };
+        let _ = self.controller.background().work("end transactions").retry(RETRY_BACKOFF, |_| true, attempt).await;
     }
 
     fn raft_group_of(&self, recipient: Recipient) -> Option<GroupId> {
@@ -132,7 +142,7 @@ impl Broker {
                     }
                 }
             };
-            if tokio::time::timeout(MARKER_TIMEOUT, applied).await != Ok(true) {
+            if self.controller.delays().timeout(MARKER_TIMEOUT, applied).await != Ok(true) {
                 return Some(recipient);
             }
             reached("transaction: marker applied");

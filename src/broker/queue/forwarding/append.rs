@@ -146,7 +146,7 @@ async fn append_locally(
 
     let (slot, response) = ReplySlot::channel();
     handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::for_internal_request(), slot });
-    match tokio::time::timeout(APPEND_TIMEOUT, response).await {
+    match controller.delays().timeout(APPEND_TIMEOUT, response).await {
         Ok(Ok(_)) => AppendResponse::default(),
         Ok(Err(error)) => {
             let expected_sequence = match error {

@@ -14,16 +14,14 @@ use super::{
 };
 use crate::{
     partition::{Handle, Unavailable},
-    runtime::BytePool,
+    runtime::{BytePool, Work},
 };
 use futures_util::future::BoxFuture;
-use highwater_util::Bug;
+use highwater_util::{Backoff, Bug};
 use std::{collections::BTreeMap, time::Duration};
 
-/// The first delay before a failed pass is repeated; it doubles with each further failure.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
-/// The longest delay before a failed pass is repeated.
-const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
+/// The delays before a failed pass is repeated.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 /// The retry delay from which a failure is reported. A new target has no leader for a moment.
 const REPORTED_RETRY_DELAY_MIN: Duration = Duration::from_millis(160);
 
@@ -32,7 +30,8 @@ pub(super) struct Pipeline<'a> {
     source: Source<'a>,
     pool: &'a BytePool,
     chunk_size: ChunkSize,
-    retry_delay: Duration,
+    backoff: Backoff,
+    work: Work,
     /// Whether the partition's queues were upgraded during the last pass.
     was_upgraded: bool,
     /// The reasons why records cannot be copied, by offset. Finding that out can take seconds.
@@ -46,7 +45,8 @@ impl<'a> Pipeline<'a> {
             source: Source::new(node, handle, queue),
             pool: &node.pool,
             chunk_size: CHUNK_FIRST,
-            retry_delay: RETRY_DELAY_MIN,
+            backoff: RETRY_BACKOFF,
+            work: node.controller.background().work("forward dead letters or scheduled records"),
             was_upgraded: false,
             uncopyable: BTreeMap::new(),
             reported: None,
@@ -67,13 +67,14 @@ impl<'a> Pipeline<'a> {
             match result {
                 Ok(()) => {}
                 Err(PassError::Blocked(reason)) => {
-                    if self.retry_delay >= REPORTED_RETRY_DELAY_MIN {
+                    self.work.fail(format_args!("{}: {reason}", self.source.handle.name()));
+                    if self.backoff.peek() >= REPORTED_RETRY_DELAY_MIN {
                         self.report(Some(reason));
                     }
-                    tokio::time::sleep(self.retry_delay).await;
-                    self.retry_delay = RETRY_DELAY_MAX.min(2 * self.retry_delay);
+                    tokio::time::sleep(self.backoff.next_delay()).await;
                 }
                 Err(error @ PassError::Uncopyable { offset, .. }) => {
+                    tracing::warn!(partition = %self.source.handle.name(), %error, "cannot forward a record");
                     self.uncopyable.insert(offset, error.to_string());
                     self.report(Some(error.to_string()));
                 }
@@ -182,7 +183,8 @@ impl<'a> Pipeline<'a> {
     fn record_success(&mut self) {
         self.pool = &self.source.node.pool;
         self.chunk_size.bytes = CHUNK_MAX.bytes;
-        self.retry_delay = RETRY_DELAY_MIN;
+        self.backoff.reset();
+        self.work.succeed();
         self.report(self.uncopyable.values().next().cloned());
     }
 
@@ -192,15 +194,7 @@ impl<'a> Pipeline<'a> {
             return;
         }
 
-        let Source { handle, queue, .. } = self.source;
-        if let Some(reason) = &reason {
-            tracing::warn!(
-                partition = %handle.name(),
-                reason,
-                "forwarding of dead letters or scheduled records is blocked"
-            );
-        }
-        handle.report_forwarding_error(queue, reason.clone());
+        self.source.handle.report_forwarding_error(self.source.queue, reason.clone());
         self.reported = reason;
     }
 }

@@ -7,6 +7,7 @@ use super::{
     chunk::{Chunk, CopyError, Encoder, SEQUENCE_MODULUS, Selection},
 };
 use crate::{
+    controller::COMMAND_TIMEOUT,
     partition::{Handle, Unavailable},
     queue::{
         dead_letters,
@@ -23,7 +24,6 @@ use highwater_protocol::{
     types::{QueueMode, TopicName, TopicPartition},
 };
 use highwater_util::Bug;
-use std::time::Duration;
 
 /// The size of a chunk that follows a successful append.
 pub(super) const CHUNK_MAX: ChunkSize = ChunkSize { records: 16_384, bytes: 1 << 20 };
@@ -36,8 +36,6 @@ const CHUNK_RESERVED_BYTES: u64 = 4 << 20;
 const UNSETTLED_RECORDS_MAX: u32 = 1 << 20;
 /// Maximum number of records that were set aside for which a leader tries again to build a copy.
 const SET_ASIDE_RETRIED_MAX: usize = 1_024;
-/// The timeout of a command of the controller.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error that ends a pass.
 #[derive(Debug, thiserror::Error)]

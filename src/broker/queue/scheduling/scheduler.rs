@@ -10,20 +10,22 @@ use crate::{
     controller::Controller,
     partition::{FetchError, Handle, Role, Unavailable},
     queue::machine::{Queues, RangeUpdate, RecordChange, ScheduleIndex, UpdateRecords, schedule::rewrite_scheduled},
-    runtime::Env,
+    runtime::{Env, Work},
 };
 use futures_util::future::try_join_all;
 use highwater_protocol::{clock, limits, types::settings::TopicSettings as _};
+use highwater_raft::machine::Command;
+use highwater_util::Backoff;
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::Instant};
 
 /// The interval at which new records are indexed, and at which a jump of the wall clock is noticed.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The first delay while too many records are pending. It doubles up to [`POLL_INTERVAL`].
-const BACKLOG_DELAY: Duration = Duration::from_millis(4);
+/// The delays while too many records are pending.
+const BACKLOG_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), POLL_INTERVAL);
 /// The delay after a failed pass.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The time that a pass may take to write its commands.
+/// The timeout of each command that a pass writes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest interval between two checks for records that hold back retention.
 const RETENTION_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
@@ -65,7 +67,8 @@ pub(super) struct Scheduler {
     large_passes: Arc<Semaphore>,
     /// The index until the partition's queues are upgraded: replicas of an older release cannot store one.
     local_index: Arc<ScheduleIndex>,
-    backlog_delay: Duration,
+    backlog_backoff: Backoff,
+    work: Work,
     /// `None` if the next step is to check.
     last_retention_check: Option<Instant>,
 }
@@ -80,32 +83,28 @@ impl Scheduler {
     ) -> Self {
         Self {
             epoch: handle.watermarks().epoch,
+            work: controller.background().work("deliver scheduled records"),
             handle,
             queue,
             controller,
             env,
             large_passes,
             local_index: Arc::default(),
-            backlog_delay: BACKLOG_DELAY,
+            backlog_backoff: BACKLOG_BACKOFF,
             last_retention_check: Some(clock::now()),
         }
     }
 
     /// Runs until the epoch ends or the topic no longer has the queue.
     pub(super) async fn run(mut self) {
-        let mut is_read_failing = false;
         while self.is_current() {
-            let Err(error) = self.step().await else {
-                is_read_failing = false;
-                continue;
-            };
-
-            let is_damaged = matches!(error, PassError::Read(FetchError::Io { .. } | FetchError::Corrupt { .. }));
-            if is_damaged && !is_read_failing {
-                tracing::warn!(partition = %self.handle.name(), %error, "failed to read scheduled records");
+            match self.step().await {
+                Ok(()) => self.work.succeed(),
+                Err(error) => {
+                    self.work.fail(format_args!("{}: {error}", self.handle.name()));
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
             }
-            is_read_failing = is_damaged;
-            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -129,7 +128,7 @@ impl Scheduler {
         let high_watermark = self.handle.watermarks().high_watermark;
         let snapshot = self.snapshot(|view| view.select_due()).await?;
         if !snapshot.is_backlogged {
-            self.backlog_delay = BACKLOG_DELAY;
+            self.backlog_backoff.reset();
         }
 
         if !snapshot.selection.sources.is_empty() {
@@ -137,9 +136,9 @@ impl Scheduler {
                 tokio::time::sleep_until(next_pass).await;
             }
         } else if snapshot.is_backlogged {
-            tokio::time::sleep(self.backlog_delay).await;
-            self.backlog_delay = (2 * self.backlog_delay).min(POLL_INTERVAL);
+            tokio::time::sleep(self.backlog_backoff.next_delay()).await;
         } else if self.last_retention_check.is_some() || self.retention_to_check().is_none() {
+            self.work.succeed();
             self.wait_for_work(high_watermark, snapshot.next_due_ms).await;
         }
         Ok(())
@@ -219,34 +218,39 @@ impl Scheduler {
         let _permit = permit.filter(|_| !plan.copies.is_empty());
 
         let is_partial = plan.is_partial;
-        let written = tokio::time::timeout_at(clock::now() + WRITE_TIMEOUT, self.write(plan, is_upgraded)).await;
-        written.map_err(|_| PassError::TimedOut)??;
+        self.write(plan, is_upgraded).await?;
         Ok(is_partial)
     }
 
-    async fn write(&mut self, plan: Plan, is_upgraded: bool) -> Result<(), Unavailable> {
+    async fn commit(&self, command: Command) -> Result<(), PassError> {
+        let committed = self.controller.delays().timeout(WRITE_TIMEOUT, self.handle.propose_and_wait(command)).await;
+        committed.map_err(|_| PassError::TimedOut)??;
+        Ok(())
+    }
+
+    async fn write(&mut self, plan: Plan, is_upgraded: bool) -> Result<(), PassError> {
         let Plan { unreadable, absent, updates, copies, .. } = plan;
         if let Some((offset, _)) = unreadable.first() {
             tracing::warn!(partition = %self.handle.name(), offset, "dropping unreadable scheduled records");
             let purge = |(first, end)| RangeUpdate { first, end, change: RecordChange::Purge };
             let purge = UpdateRecords { queue: self.queue, updates: unreadable.into_iter().map(purge).collect() };
-            self.handle.propose_and_wait(purge.command()).await?;
+            self.commit(purge.command()).await?;
         }
 
         if !absent.is_empty() {
             let change = if is_upgraded { RecordChange::Skip } else { RecordChange::Expire };
             let updates = absent.into_iter().map(|(first, end)| RangeUpdate { first, end, change: change.clone() });
             let skip = UpdateRecords { queue: self.queue, updates: updates.collect() };
-            self.handle.propose_and_wait(skip.command()).await?;
+            self.commit(skip.command()).await?;
         }
 
         for update in updates {
             if is_upgraded {
-                self.handle.propose_and_wait(update.command()).await?;
+                self.commit(update.command()).await?;
                 continue;
             }
             if !update.due.is_empty() {
-                self.handle.propose_and_wait(plan::to_rejections(&update).command()).await?;
+                self.commit(plan::to_rejections(&update).command()).await?;
             }
             if let Some(change) = &update.zones {
                 Arc::make_mut(&mut self.local_index).change_zones(change);
@@ -256,7 +260,7 @@ impl Scheduler {
         for copies in copies.chunks(COPIES_IN_FLIGHT_MAX) {
             let mut proposals = Vec::new();
             for batch in copies {
-                proposals.push(self.handle.propose_and_wait(rewrite_scheduled(batch.clone())));
+                proposals.push(self.commit(rewrite_scheduled(batch.clone())));
             }
             try_join_all(proposals).await?;
         }

@@ -20,8 +20,9 @@ use highwater_protocol::{
         security::{Operation, SecurityMode},
     },
 };
+use highwater_util::Backoff;
 use std::time::Duration;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout_at};
 
 /// Time after a confirmation for which the state is used.
 const AGE_MAX: Duration = Duration::from_millis(PERMISSIONS_AGE_MS_MAX);
@@ -80,13 +81,13 @@ impl Broker {
     /// Waits for `delay`, and then tries until the state is confirmed. Returns when that attempt began.
     async fn next_confirmation(&self, delay: Duration) -> tokio::time::Instant {
         sleep(delay).await;
-        loop {
+        let attempt = || async {
             let started = clock::now();
-            if timeout(ATTEMPT_TIMEOUT, self.confirm()).await == Ok(true) {
-                return started;
-            }
-            sleep(ATTEMPT_TIMEOUT).await;
-        }
+            let is_confirmed = self.controller.delays().timeout(ATTEMPT_TIMEOUT, self.confirm()).await == Ok(true);
+            is_confirmed.then_some(started).ok_or("most voters of the controller are unreachable or ahead of this node")
+        };
+        let work = self.controller.background().work("confirm users and ACLs");
+        work.retry(Backoff::constant(ATTEMPT_TIMEOUT), |_| true, attempt).await.expect("every error is retried")
     }
 
     async fn confirm(&self) -> bool {

@@ -27,7 +27,7 @@ use tokio::{
     time::Instant,
 };
 
-/// Longest time for connecting and logging in.
+/// Longest time for connecting, and then for the first response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time that a response may wait for room in the node's pool.
 const POOL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,8 +37,8 @@ const FETCH_RESPONSE_BYTES_MAX: u32 = limits::LARGE_BATCH_BYTES_MAX + limits::FE
 const RESPONSE_BYTES_MAX: u32 = 8 * limits::MIB;
 /// The most elements of an array in a response.
 const ARRAY_ELEMENTS_MAX: usize = 100_000;
-/// The bytes that must arrive within [`REQUEST_TIMEOUT`] once a response has begun.
-const READ_STEP_BYTES: usize = 256 << 10;
+/// The bytes of a request or a response that must pass within [`REQUEST_TIMEOUT`]. Many connections may share a link.
+const STEP_BYTES: usize = 16 << 10;
 
 trait Stream: AsyncRead + AsyncWrite + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Unpin> Stream for S {}
@@ -60,16 +60,16 @@ impl Connection {
         network: Option<&dyn Network>,
         pool: Arc<Semaphore>,
     ) -> Result<Self> {
-        let open = async {
-            let stream = connect(address, url, network).await?;
-            let mut connection = Self { stream, address: address.into(), pool, correlation_id: 0, expires_at: None };
-            connection.check_version().await?;
-            if let Some(((user, password), mechanism)) = url.read_login()?.zip(url.mechanism) {
-                connection.log_in(mechanism, user, &password).await?;
-            }
-            Ok(connection)
-        };
-        tokio::time::timeout(CONNECT_TIMEOUT, open).await.unwrap_or_else(|_| Err(unreachable(address, "timed out")))
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect(address, url, network)).await;
+        let stream = connected.map_err(|_| unreachable(address, "timed out"))??;
+        let mut connection = Self { stream, address: address.into(), pool, correlation_id: 0, expires_at: None };
+        let checked = tokio::time::timeout(CONNECT_TIMEOUT, connection.check_version()).await;
+        checked.map_err(|_| unreachable(address, "timed out"))??;
+
+        if let Some(((user, password), mechanism)) = url.read_login()?.zip(url.mechanism) {
+            connection.log_in(mechanism, user, &password).await?;
+        }
+        Ok(connection)
     }
 
     pub(super) fn has_expired(&self) -> bool {
@@ -109,8 +109,10 @@ impl Connection {
 
     async fn exchange(&mut self, request: &[u8], bytes_max: u32) -> Result<(Bytes, OwnedSemaphorePermit)> {
         let stream = &mut self.stream;
+        for part in request.chunks(STEP_BYTES) {
+            within(&self.address, stream.write_all(part)).await?;
+        }
         let read_length = async {
-            stream.write_all(request).await?;
             stream.flush().await?;
             stream.read_u32().await
         };
@@ -130,7 +132,7 @@ impl Connection {
         let permit =
             permit.ok().and_then(Result::ok).ok_or_else(|| Error::local("the node's memory for mirrors is in use"))?;
         let mut response = vec![0; length as usize];
-        for part in response.chunks_mut(READ_STEP_BYTES) {
+        for part in response.chunks_mut(STEP_BYTES) {
             within(&self.address, self.stream.read_exact(part)).await?;
         }
         Ok((response.into(), permit))

@@ -318,3 +318,44 @@ fn replay_to_the_failed_queue_reaches_no_other_queue() {
         assert!(drain_jobs(&mut client.worker("other".parse().unwrap()).jobs().await.unwrap()).await.is_empty());
     });
 }
+
+#[test]
+fn blocked_forwarding_shows_in_health_until_its_target_is_back() {
+    TestCluster::builder().run(async |cluster| {
+        let client = setup(&cluster, 1, "", 1).await;
+        let admin = client.admin();
+        admin.create_topic(NewTopic::new(DEAD).replication_factor(1)).await.unwrap();
+        upgraded_queues(&cluster).await;
+        let target = cluster.leader(&DEAD, 0).await;
+        cluster.kill(target);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+
+        update(&cluster, &[reject(0..1)]).await;
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let problems = admin.cluster_health().await.unwrap().problems;
+        assert!(problems.iter().any(|problem| problem.message.contains("cannot forward dead letters")), "{problems:?}");
+
+        cluster.start(target).await;
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let health = admin.cluster_health().await.unwrap();
+        assert!(health.is_healthy() && health.problems.is_empty(), "{health:?}");
+        assert_eq!(letter_numbers(&client).await, [0]);
+    });
+}
+
+#[test]
+fn dead_letters_and_scheduled_records_are_forwarded_with_slow_syncs() {
+    TestCluster::builder().run(async |cluster| {
+        let client = setup(&cluster, 1, "", 3).await;
+        upgraded_queues(&cluster).await;
+        crate::native::slow_disks::delay_syncs(&cluster);
+
+        let schedule = client.admin().ensure_schedule(&jobs_topic()).await.unwrap();
+        client.publish(Record::new(jobs_topic(), "3").deliver_at(&schedule, cluster.now_ms() + 10_000)).await.unwrap();
+        update(&cluster, &[reject(0..3)]).await;
+
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        assert_eq!(letter_numbers(&client).await, [0, 1, 2]);
+        assert_eq!(leader_handle(&cluster, &jobs_topic()).await.watermarks().high_watermark, 4);
+    });
+}

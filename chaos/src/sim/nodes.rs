@@ -388,7 +388,7 @@ pub(super) fn node_config(options: &Options, net: &Net, id: u32, seeds: &[u32]) 
     config.cluster.seeds.retain(|seed| seeds.contains(&seed.id.0));
     config.cluster.name = "sim".into();
     config.cluster.home_groups = 2;
-    config.node.rack = options.schedule.racks.get(id as usize - 1).cloned();
+    config.node.rack = options.schedule.racks.get(id as usize - 1).cloned().unwrap_or_default();
     config.log.wal_file_bytes = options.schedule.wal_file_bytes;
     config.log.segment_bytes = options.schedule.segment_bytes;
     config.log.free_bytes_min = 1 << 20;

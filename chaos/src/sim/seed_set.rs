@@ -372,7 +372,7 @@ mod tests {
                 unloading: false,
                 damage: false,
                 distant: false,
-                racks: Vec::new(),
+                degraded: false,
                 full_every: super::super::FULL_MODE_SEED_INTERVAL,
             };
             let mut full = (0, 0);

@@ -267,3 +267,20 @@ fn wait_after_healing_counts_from_the_end_of_a_restart_backoff() {
     assert_eq!(anomalies_until(served(62.9), 70.0), NO_ANOMALIES);
     assert_eq!(anomalies_until(served(63.1), 70.0), ["served late"]);
 }
+
+#[test]
+fn slow_disks_lengthen_the_allowed_write_gap_until_they_recover() {
+    let slowed = vec![pause_reader(0.0), (1.0, 0, EventKind::Slowed { commit_ms: 2_000 }), send(2.0, 1)];
+    assert_eq!(anomalies_until(slowed.clone(), 21.9), NO_ANOMALIES);
+    assert_eq!(anomalies_until(slowed.clone(), 22.1), ["write gap"]);
+
+    let recovered = [slowed, vec![(3.0, 0, EventKind::Slowed { commit_ms: 0 })]].concat();
+    assert_eq!(anomalies_until(recovered, 15.1), ["write gap"]);
+}
+
+#[test]
+fn approved_stop_must_leave_a_connected_majority() {
+    let stop = |node| vec![(1.0, 0, reachability(&[1, 2, 3], &[(2, 3)])), (2.0, node, EventKind::StopApproved)];
+    assert_eq!(anomalies_until(stop(3), 3.0), NO_ANOMALIES);
+    assert_eq!(anomalies_until(stop(1), 3.0), ["unsafe stop approved"]);
+}

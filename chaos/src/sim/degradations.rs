@@ -83,6 +83,11 @@ pub(super) fn draw(world: &World) -> Fault {
 }
 
 pub(super) async fn inject(world: &Rc<World>, how: Degradation, stop: Stop, ms: u64) -> bool {
+    let _permit = world.degradation.acquire().await;
+    if world.faults_stopped() {
+        return false;
+    }
+
     let stopping = async {
         sleep_ms(DETECTION_MS).await;
         // One fault leaves a quorum everywhere, so each node that it has not hit must serve.

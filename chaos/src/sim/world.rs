@@ -57,6 +57,8 @@ pub(super) struct World {
     history: Rc<RefCell<History>>,
     started_at: Instant,
     faults_stopped: Cell<bool>,
+    /// Held during a degradation, so that the workload outlasts it.
+    pub(super) degradation: tokio::sync::Semaphore,
     finished: Cell<bool>,
     /// Whether the work queue is empty and will get no more jobs.
     drained: Cell<bool>,
@@ -108,6 +110,7 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
         history,
         started_at: Instant::now(),
         faults_stopped: Cell::new(false),
+        degradation: tokio::sync::Semaphore::new(1),
         finished: Cell::new(false),
         drained: Cell::new(false),
         wait_reason: RefCell::default(),
@@ -274,6 +277,7 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
 
     let injector = tokio::task::spawn_local(nemesis::run(world.clone()));
     tokio::time::sleep(Duration::from_secs(world.options.seconds)).await;
+    drop(world.degradation.acquire().await);
     world.faults_stopped.set(true);
     with_timeout("fault injection to end", async {
         drop(injector.await);

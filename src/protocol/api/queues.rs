@@ -80,8 +80,8 @@ pub struct AcquireOptions {
     /// Whether the push consumer has ended, so that its keys go to others.
     #[serde(rename = "e", default, skip_serializing_if = "is_default")]
     pub is_leaving: bool,
-    /// Whether the worker replies to requests, so that those past their `reply-deadline-ms` expire in its queue. Leaders
-    /// before release 0.1.4 ignore it.
+    /// Whether the worker replies to requests, so that those past their `reply-deadline-ms` expire in its queue.
+    /// Leaders before release 0.1.4 ignore it.
     #[serde(rename = "rp", default, skip_serializing_if = "is_default")]
     pub is_responder: bool,
 }

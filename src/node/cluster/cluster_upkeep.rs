@@ -114,6 +114,15 @@ fn choose_voters(
         spread_over_racks(metadata, &mut voters, &spare);
     }
 
+    // A working voter is kept until it has a replacement, even if the only candidates are down for now.
+    let original = placement.reassignment.as_ref().map_or(&current, |reassignment| &reassignment.original);
+    let working = original.iter().filter(|node| is_alive(**node) || voters.contains(node)).count();
+    for node in placement.target_nodes().iter().chain(metadata.nodes.keys()) {
+        if voters.len() < working && metadata.is_active(*node) && !voters.contains(node) {
+            voters.push(*node);
+        }
+    }
+
     if voters.len() > size && voters.len().is_multiple_of(2) {
         let added = voters.iter().rposition(|node| !current.contains(node));
         voters.remove(added.unwrap_or(voters.len() - 1));

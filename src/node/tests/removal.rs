@@ -91,6 +91,25 @@ async fn voters_grow_to_the_configured_five_and_do_not_shrink_with_the_setting()
 }
 
 #[tokio::test(start_paused = true)]
+async fn removed_voter_stays_while_its_only_replacement_is_down() {
+    run_local(async {
+        let mut world = cluster(4, 3, 1);
+        start_nodes(&mut world, &[1, 2, 3, 4]).await;
+        wait_for_voters(&world, &[1, 2, 3]).await;
+        world.crash(3);
+        tokio::time::sleep(secs(2)).await;
+
+        set_state(&world, 1, AdminState::Removing).await;
+        tokio::time::sleep(secs(10)).await;
+        assert!(world.node(1).controller().metadata().groups.values().all(|placement| placement.voter_count() == 3));
+
+        start_nodes(&mut world, &[4]).await;
+        wait_for_voters(&world, &[2, 3, 4]).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn voters_spread_to_a_new_rack() {
     run_local(async {
         let mut world = cluster(4, 3, 3);

@@ -36,6 +36,8 @@ struct ReplicaLog {
 struct NodeDamage {
     /// The entries whose copy on the node was destroyed.
     entries: BTreeMap<EntryKey, EntryId>,
+    /// Those of them that were in a segment. The WAL may still have another copy, which hides the damage.
+    in_segments: Vec<EntryKey>,
     /// Whether the node counts as impaired, because one of those entries has a single copy left.
     is_impaired: bool,
 }
@@ -143,11 +145,18 @@ impl World {
 
     /// Records that a fault has damaged a node's files, and destroyed `entries` there. If one has a single copy left,
     /// the node counts as impaired: a majority without that copy cannot serve it.
-    pub(super) fn add_damage(&self, node: u32, entries: BTreeMap<EntryKey, EntryId>, has_single_copy: bool) {
+    pub(super) fn add_damage(
+        &self,
+        node: u32,
+        before: &Inventory,
+        entries: BTreeMap<EntryKey, EntryId>,
+        has_single_copy: bool,
+    ) {
         let becomes_impaired = {
             let mut atlas = self.atlas.borrow_mut();
             atlas.is_used = true;
             let damage = atlas.damaged.entry(node).or_default();
+            damage.in_segments.extend(entries.keys().filter(|key| before.in_segments.contains_key(key)));
             damage.entries.extend(entries);
             has_single_copy && !std::mem::replace(&mut damage.is_impaired, true)
         };
@@ -187,7 +196,9 @@ impl World {
             }
 
             let inventory = self.inventory(node);
-            if !inventory.has_damaged_wal_record && self.describe_damage(node, &inventory).is_empty() {
+            let is_only_in_wal = |key| inventory.in_wal.contains_key(&key) && !inventory.in_segments.contains_key(&key);
+            let is_hidden = self.atlas.borrow().damaged[&node].in_segments.iter().copied().any(is_only_in_wal);
+            if !is_hidden && !inventory.has_damaged_wal_record && self.describe_damage(node, &inventory).is_empty() {
                 self.clear_damage(node);
             }
         }

@@ -165,7 +165,7 @@ impl World {
             if is_vital {
                 self.note_vital_damage(node);
             }
-            self.add_damage(node, destroyed, copies == Some(1));
+            self.add_damage(node, &before, destroyed, copies == Some(1));
             if let Content::Entry(key) = extent.content {
                 self.atlas.borrow_mut().last_target = Some(key);
             }

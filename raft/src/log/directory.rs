@@ -205,6 +205,11 @@ impl Directory {
         }
     }
 
+    /// Makes an idle log sync a block every few seconds, so that [`write_age`](Self::write_age) shows a hung disk.
+    pub fn probe_when_idle(&self) {
+        self.inner.core.context.gauges.probes_when_idle.store(true, Relaxed);
+    }
+
     /// Lets segments refer to large payloads in WAL files instead of copying them, so that they are written only once.
     /// The first such reference raises the directory's format version, after which release 0.1.2 cannot open it.
     /// Lasts until the directory is closed; has no effect on a file system other than ext4, XFS, tmpfs and overlayfs.

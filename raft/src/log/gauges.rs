@@ -43,6 +43,7 @@ pub(super) struct Gauges {
     /// The longest flush since `take_longest_flush`, in microseconds plus one; 0 if there was none.
     longest_flush_us: AtomicU64,
     pub(super) was_last_flush_slow: AtomicBool,
+    pub(super) probes_when_idle: AtomicBool,
     /// Like `flush_started_us`, for the recycler's write in progress.
     background_write_started_us: AtomicU64,
     /// The same for the time since which the recycler has been neither idle nor able to retire a file.
@@ -80,6 +81,7 @@ impl Gauges {
             flush_started_us: AtomicU64::new(0),
             longest_flush_us: AtomicU64::new(0),
             was_last_flush_slow: AtomicBool::new(false),
+            probes_when_idle: AtomicBool::new(false),
             background_write_started_us: AtomicU64::new(0),
             recycler_busy_since_us: AtomicU64::new(0),
             free_bytes: AtomicU64::new(u64::MAX),

@@ -24,7 +24,10 @@ use super::{
     state::{EntrySlot, SharedGroupState},
     wal_files,
 };
-use crate::{GroupId, clock, disk::File};
+use crate::{
+    GroupId, clock,
+    disk::{BLOCK, File},
+};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use std::{
@@ -46,7 +49,10 @@ const THROTTLE_DELAY_PER_FILE: Duration = Duration::from_millis(5);
 /// Interval at which an idle log records how far its groups have applied.
 const APPLIED_RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which an idle log writes to a slow disk.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for any other disk. A hang takes 5 s more to count, and must be reported within 10 s.
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(4);
+static ZERO_BLOCK: [u8; 4096] = [0; 4096];
 /// Number of flushes between two measurements of free space.
 const FLUSHES_PER_FREE_SPACE_CHECK: u64 = 256;
 
@@ -190,18 +196,40 @@ impl WalWriter {
         }
     }
 
-    /// Seals an idle log, and returns when to do so again. A slow disk gets a frame each time, or nothing would show
-    /// that it has recovered.
+    /// Seals an idle log or probes its disk, and returns when to do so again. Without probes, nothing would show that an
+    /// idle disk has hung, or that a slow one has recovered.
     async fn seal_or_probe(&mut self, sealed: bool) -> io::Result<Option<Duration>> {
-        let needs_probe =
-            |context: &DirectoryContext| context.gauges.was_last_flush_slow.load(Relaxed) && !context.is_low_on_space();
-        let is_probe = sealed && needs_probe(&self.context);
-        // Probes count for recycling, or their files would never be retired.
-        self.bytes_since_retire += u64::from(is_probe);
-        self.seal(sealed && !is_probe).await?;
+        let sync_seq = self.sync_seq;
+        self.seal(sealed).await?;
+        if self.sync_seq == sync_seq && self.probe_interval().is_some() && !self.context.is_low_on_space() {
+            self.probe().await?;
+        }
+        Ok((!self.applying.is_empty()).then_some(APPLIED_RECORD_INTERVAL).or(self.probe_interval()))
+    }
 
-        let applying = (!self.applying.is_empty()).then_some(APPLIED_RECORD_INTERVAL);
-        Ok(needs_probe(&self.context).then_some(PROBE_INTERVAL).or(applying))
+    fn probe_interval(&self) -> Option<Duration> {
+        let gauges = &self.context.gauges;
+        let slow = gauges.was_last_flush_slow.load(Relaxed).then_some(SLOW_PROBE_INTERVAL);
+        slow.or(gauges.probes_when_idle.load(Relaxed).then_some(IDLE_PROBE_INTERVAL))
+    }
+
+    /// Times a write to the unused block after the last frame, so that the log does not grow.
+    async fn probe(&mut self) -> io::Result<()> {
+        if self.position + BLOCK > self.context.options.wal_file_bytes {
+            return self.seal(false).await;
+        }
+        self.context.gauges.start_flush_timer();
+        self.write_and_sync(&[Bytes::from_static(&ZERO_BLOCK)]).await?;
+        self.context.gauges.record_flush(self.sync_seq);
+        Ok(())
+    }
+
+    async fn write_and_sync(&self, parts: &[Bytes]) -> io::Result<()> {
+        let write = || async {
+            self.file.write_blocks(self.position, parts).await?;
+            self.file.sync().await
+        };
+        self.context.retry_while_full(write).await
     }
 
     /// Delays a flush while too many files wait for the recycler.
@@ -254,12 +282,7 @@ impl WalWriter {
         self.context.gauges.start_flush_timer();
         let seed = CrcSeed::new(self.context.id, self.sequence);
         let frame = frame::encode(seed, self.sync_seq + 1, self.digest, frame_records);
-        let (file, position, parts) = (&*self.file, self.position, &frame.parts[..]);
-        let write = move || async move {
-            file.write_blocks(position, parts).await?;
-            file.sync().await
-        };
-        self.context.retry_while_full(write).await?;
+        self.write_and_sync(&frame.parts).await?;
 
         self.sync_seq += 1;
         self.digest = frame.digest;

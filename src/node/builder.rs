@@ -258,6 +258,9 @@ impl Builder {
             (None, None) => locked_disk.insert(lock().await?).clone(),
         };
         let directory = Directory::open(disk, log_options(&config), env.clone()).await.map_err(NodeError::Log)?;
+        if !is_alone {
+            directory.probe_when_idle();
+        }
         if directory.groups().is_empty() {
             tracing::info!(
                 path = %config.node.data_dir.display(),
@@ -370,7 +373,7 @@ impl Builder {
             controller: controller.clone(),
             partitions: partitions.clone(),
             seed: Arc::new(move |request| responder.handle_seed_request(request)),
-            entries: entries_service::handler(directory.clone()),
+            entries: entries_service::handler(directory.clone(), manager.clone()),
             usage: crate::cluster::moves::usage_handler(manager.clone(), controller.clone()),
             append: highwater_broker::queue::forwarding::append_handler(partitions.clone(), controller.clone()),
             env: env.clone(),

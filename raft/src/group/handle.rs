@@ -79,6 +79,11 @@ impl Group {
         self.replica.prioritize_election();
     }
 
+    /// Reports an entry that another replica has applied. This one then applies it too, even without a leader.
+    pub fn report_committed(&self, entry: LogId) {
+        self.replica.report_committed(entry);
+    }
+
     /// Adds a replica that gets the log but does not vote.
     pub async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> Result<(), ChangeError> {
         self.replica.load().await?.add_learner(replica, node).await

@@ -96,6 +96,11 @@ impl Group {
         self.shared.state().terms.clone()
     }
 
+    /// Returns the term of an entry, even if that is damaged.
+    pub fn term_of(&self, index: u64) -> Option<u64> {
+        self.shared.state().term_of(index)
+    }
+
     /// Appends entries, which are readable on return. Their indexes must continue the log; `done` is called when they
     /// are durable.
     pub fn append(&self, entries: Vec<Entry>, done: Done) {

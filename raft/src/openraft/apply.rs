@@ -144,7 +144,7 @@ impl Applier {
     }
 
     /// Applies entries `from..end`, in chunks bounded by bytes and cut at segment boundaries.
-    async fn apply_range(&mut self, mut from: u64, end: u64) -> io::Result<()> {
+    pub(super) async fn apply_range(&mut self, mut from: u64, end: u64) -> io::Result<()> {
         while from < end {
             let mut entries = self.shared.log.read(from, end, self.shared.options.apply_bytes).await?;
             if entries.first().is_none_or(|entry| entry.index != from) {

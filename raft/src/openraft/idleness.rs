@@ -36,7 +36,8 @@ struct Progress {
     since: InstantOf<TypeConfig>,
 }
 
-/// Waits until the instance is idle, and takes it out of service. Returns the replica's transition lock.
+/// Waits until the instance is idle, or must be loaded again to apply entries without a leader, and takes it out of
+/// service. Returns the replica's transition lock.
 pub(super) async fn detach_when_idle(instance: &Instance) -> (MutexGuard<'_, ()>, Followers) {
     let residency = &instance.shared.net.residency;
     let timing = &instance.shared.options.timing;
@@ -48,6 +49,14 @@ pub(super) async fn detach_when_idle(instance: &Instance) -> (MutexGuard<'_, ()>
         let interval = residency.check_interval(timing);
         tokio::time::sleep(interval).await;
         let activity = instance.activity();
+        if activity.is_some()
+            && instance.unapplied_reported_commits().is_some()
+            && instance.shared.leader_contact().is_none_or(|contact| contact.received_at.elapsed() > timing.idle)
+            && let Ok(transition) = instance.transition.try_lock()
+            && instance.detach_unless_used_since(activity)
+        {
+            return (transition, Followers::UpToDate);
+        }
         if activity.is_none() || activity != seen_activity {
             seen_activity = activity;
             quiet_since = clock::now();

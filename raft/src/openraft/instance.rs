@@ -204,12 +204,15 @@ const STATE_MACHINE_QUEUE_CAPACITY: u64 = 1 << 16;
 fn openraft_config(options: &HostOptions) -> Config {
     let timing = &options.timing;
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let election_min = ms(timing.election_min.max(timing.election_max * 7 / 8));
+    // openraft requires both intervals together to be shorter than that.
+    let heartbeat_min = ms(timing.heartbeat_min).min(election_min.saturating_sub(ms(timing.heartbeat) + 1));
 
     Config {
         cluster_name: "highwater".into(),
         heartbeat_interval: ms(timing.heartbeat),
-        heartbeat_min_interval: Some(ms(timing.heartbeat_min)),
-        election_timeout_min: ms(timing.election_min.max(timing.election_max * 7 / 8)),
+        heartbeat_min_interval: Some(heartbeat_min),
+        election_timeout_min: election_min,
         election_timeout_max: ms(timing.election_max),
         max_payload_entries: 1024,
         max_append_entries: Some(4096),

@@ -218,7 +218,8 @@ async fn wait_for_work(replica: &Replica, driver: &mut ElectionDriver, unloaded:
     };
 
     loop {
-        if unloaded.is_outdated || replica.keeps_loaded.load(Relaxed) || serve::needs_instance(replica) {
+        let is_outdated = unloaded.is_outdated || replica.unapplied_reported_commits().is_some();
+        if is_outdated || replica.keeps_loaded.load(Relaxed) || serve::needs_instance(replica) {
             return None;
         }
         while let Some(command) = replica.commands.try_recv() {
@@ -284,7 +285,7 @@ fn can_find_leader(replica: &Replica) -> bool {
 async fn load(
     replica: &Arc<Replica>,
     driver: &mut ElectionDriver,
-    unloaded: Unloaded,
+    mut unloaded: Unloaded,
     permit: Option<LoadPermit>,
 ) -> Result<Loaded, String> {
     let transition = replica.transition.lock().await;
@@ -294,6 +295,10 @@ async fn load(
         return std::future::pending().await;
     }
 
+    // openraft learns of commits only from a leader, or from the state machine when it starts.
+    if let Some(indexes) = replica.unapplied_reported_commits().filter(|_| !unloaded.was_leading) {
+        unloaded.applier.apply_range(indexes.start, indexes.end).await.map_err(|error| error.to_string())?;
+    }
     if unloaded.was_leading {
         observe::reached("unloaded leader resumed its term");
     }

@@ -111,6 +111,10 @@ impl ReplicaClient {
 
     /// Sends a small request on the control lane. Its timeout follows the measured syncs and round trips.
     async fn call(&self, service: u8, request: Request) -> Result<Reply, ReplicaCallError> {
+        // A peer of an older release would respond, and so elect or keep a leader that cannot replicate to it.
+        if self.shared.net.delays.lacks_data_lane(self.node) {
+            return Err(ReplicaCallError::Suspected { node: self.node });
+        }
         let response = self.send(Lane::Control, service, &request).map_err(CallError::from)?;
         let response = self.shared.net.delays.timeout(self.shared.options.timing.election_max, response).await;
         self.decode_reply(&response.map_err(|Elapsed(after)| CallError::TimedOut { node: self.node, after })??)
@@ -159,10 +163,6 @@ impl ReplicaClient {
         {
             crate::observe::reached("heartbeat answered locally");
             return Ok(Ok(append.prev_log_id));
-        }
-        // A follower of an older release would go on responding, and so keep a leader that cannot commit.
-        if self.shared.net.delays.lacks_data_lane(self.node) {
-            return Err(ReplicaCallError::Suspected { node: self.node });
         }
         match self.call(APPEND, Request::Heartbeat(append)).await? {
             Reply::Append(result) => self.validate_append_result(term, result),

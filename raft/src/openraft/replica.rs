@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use std::{
     future::Future,
     io,
-    ops::Deref,
+    ops::{Deref, Range},
     sync::{
         Arc, OnceLock,
         atomic::{
@@ -70,6 +70,8 @@ pub(crate) struct SharedReplicaState {
     pub(super) is_saving_vote: AtomicBool,
     /// When this replica last granted a pre-vote. The candidate then syncs its own vote, before anyone sees its term.
     pub(super) pre_vote_granted_at: Mutex<Option<Instant>>,
+    /// An entry that a peer knows to be committed, although no leader has said so.
+    reported_commit: Mutex<Option<log::LogId>>,
     /// Channel for the log's flush completions.
     pub(super) completions: CompletionSender,
     pub(super) applied: super::watch::Sender<Option<log::LogId>>,
@@ -268,6 +270,7 @@ impl Replica {
             term_split: Mutex::default(),
             is_saving_vote: AtomicBool::new(false),
             pre_vote_granted_at: Mutex::default(),
+            reported_commit: Mutex::default(),
             voters: Mutex::default(),
             completions,
             role_changed: Notify::new(),
@@ -444,6 +447,21 @@ impl Replica {
 
     pub(crate) fn round_trip(&self) -> Option<Duration> {
         Some(self.shared.net.round_trip()).filter(|round_trip| !round_trip.is_zero())
+    }
+
+    pub(crate) fn report_committed(&self, entry: log::LogId) {
+        *self.shared.reported_commit.lock() = Some(entry);
+        self.load_requested.notify_one();
+    }
+
+    /// Returns the indexes that this replica has not applied, although a peer has reported them as committed.
+    pub(super) fn unapplied_reported_commits(&self) -> Option<Range<u64>> {
+        let reported = (*self.shared.reported_commit.lock())?;
+        // An earlier entry of the same term is committed too.
+        let index = reported.index.min(self.shared.log.last()?.index);
+        let indexes = self.shared.applied.get().map_or(0, |applied| applied.index + 1)..index + 1;
+        let is_in_log = self.shared.log.term_of(index) == Some(reported.term);
+        (is_in_log && !indexes.is_empty() && !self.role.borrow().leading).then_some(indexes)
     }
 
     pub(crate) fn keep_loaded(&self) {

@@ -1,6 +1,7 @@
 //! The service with which a node gets entries and checkpoints from the other replicas of a Raft group, in place of its
 //! own damaged ones. It serves closed replicas too, so that two that wait for a repair can repair each other.
 
+use crate::replicas::ReplicaManager;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use highwater_protocol::types::{decode, encode};
@@ -33,6 +34,10 @@ pub(crate) struct EntriesRequest {
     /// Whether the request is for the first checkpoint that includes the entry `from`.
     #[serde(rename = "c", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) wants_checkpoint: bool,
+    /// The term of the last entry, if the requester has applied it. After a restart, the responder may not know that it
+    /// is committed, and cannot elect a leader while the requester waits for the entries' offsets.
+    #[serde(rename = "m", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) committed_term: Option<u64>,
 }
 
 /// The response to a request for entries: a prefix of them, or none if the responding node cannot supply the first.
@@ -154,11 +159,16 @@ impl From<PageEntry> for Applied {
 }
 
 /// Returns the handler of `Service::Entries`, which responds to a peer's request with one page.
-pub(crate) fn handler(directory: Directory) -> highwater_broker::peer::ServiceHandler {
+pub(crate) fn handler(directory: Directory, manager: ReplicaManager) -> highwater_broker::peer::ServiceHandler {
     Arc::new(move |request| -> BoxFuture<'static, Bytes> {
-        let directory = directory.clone();
+        let (directory, manager) = (directory.clone(), manager.clone());
         async move {
             let Ok(request) = decode::<EntriesRequest>(&request) else { return encode(&EntriesPage::default()) };
+            if let Some((term, index)) = request.committed_term.zip(request.to.checked_sub(1))
+                && let Some(hosted) = manager.hosted_replica(GroupId(request.group))
+            {
+                hosted.raft.report_committed(LogId { term, index });
+            }
             encode(&match directory.group(GroupId(request.group)) {
                 Some(log) => read_page(&log, &request).await.unwrap_or_default(),
                 None => EntriesPage { lacks_until: Some(u64::MAX), ..EntriesPage::default() },
@@ -230,6 +240,7 @@ mod tests {
             offset: Some(41),
             accepts_unapplied: true,
             wants_checkpoint: true,
+            committed_term: None,
         };
         let (membership, machine) = (Bytes::from_static(b"members"), Bytes::from_static(b"machine"));
         let checkpoint = Some(PageCheckpoint { index: 7, term: 2, offset: 50, membership, machine });

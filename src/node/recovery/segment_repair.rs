@@ -124,8 +124,16 @@ async fn repair_entries(peers: &PeerReader, log: &log::Group, raft_group: &str) 
     for damage in log.damage() {
         let Range { start: from, end: to } = damage.entries;
         let accepts_unapplied = damage.offsets.is_none();
-        let mut request =
-            EntriesRequest { group: log.id().0, from, to, accepts_unapplied, ..EntriesRequest::default() };
+        let is_applied = log.applied().is_some_and(|applied| to <= applied.index + 1);
+        let committed_term = log.term_of(to - 1).filter(|_| is_applied);
+        let mut request = EntriesRequest {
+            group: log.id().0,
+            from,
+            to,
+            accepts_unapplied,
+            committed_term,
+            ..EntriesRequest::default()
+        };
         // The average size of the entries in the previous response.
         let mut entry_bytes = None;
         while request.from < to {

@@ -102,3 +102,26 @@ fn former_leader_that_restarts_does_not_disturb_its_idle_successors() {
         assert_eq!(terms(&groups), before);
     });
 }
+
+/// A damaged peer needs the offsets of these entries before it can open and vote.
+#[test]
+fn restarted_replica_without_a_leader_applies_the_entries_that_a_peer_reports_as_committed() {
+    simulate(1, async {
+        let mut world = World::start(1, 3).await;
+        let leader = world.wait_for_leader().await;
+        world.propose(leader, 0..10);
+        world.wait_all_applied(10).await;
+        world.sleep_ms(50).await;
+        (1..=3).for_each(|node| world.crash(node));
+        world.restart(1).await;
+
+        let group = world.node(1).group();
+        let last = group.log().last().unwrap();
+        group.report_committed(crate::log::LogId { term: last.term + 1, ..last });
+        world.sleep_ms(20_000).await;
+        assert_eq!(world.node(1).owner.applied_count(), 0);
+
+        group.report_committed(crate::log::LogId { index: last.index + 5, ..last });
+        world.wait_applied(1, 10).await;
+    });
+}

@@ -170,6 +170,10 @@ impl Bucket {
     pub fn reload(&self) -> Result<(), String> {
         let config = self.config();
         let keys = read_keys(config)?;
+        if !keys.contains_all(&self.0.keys.lock()) {
+            return Err("archive.key_file lacks a loaded key; put it back, or restart if no object needs it".into());
+        }
+
         let is_directory = matches!(config.location(), Ok(Some(config::BucketLocation::Directory(_))));
         if !is_directory
             && !self.env().is_simulated()

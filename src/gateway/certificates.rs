@@ -4,7 +4,7 @@
 //! **Invariants**
 //! - A new certificate is used from the next handshake on; existing connections stay open, unless the
 //!   listener no longer accepts their client certificates (`revocation`).
-//! - Unusable files change nothing: the node keeps its current certificates and logs a warning.
+//! - An unusable certificate replaces none, and delays no revocation. The failure shows in the log and in health.
 //! - A certificate that is not valid for its listener's advertised host is logged when it is loaded, but still used:
 //!   clients may be configured to expect another name.
 //! - From 30 days before a certificate expires, a warning is logged once a day; a metric has the expiry time.
@@ -15,9 +15,13 @@ use super::{Gateway, revocation::ClientTrust};
 use highwater_broker::{
     config::{self, Listener, Protocol, TlsMode},
     metrics::ListenerLabel,
-    runtime::Phase,
+    runtime::{Env, Phase},
 };
-use highwater_protocol::tls::{self, ClientVerifier, Clients, FileWatcher, Identity, Pem, Revoked, Roots, TlsError};
+use highwater_protocol::{
+    clock,
+    tls::{self, ClientVerifier, Clients, FileWatcher, Identity, Pem, Revoked, Roots, TlsError},
+};
+use highwater_raft::{NodeId, transport::tls::NodeIdentity};
 use rustls::ServerConfig;
 use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
@@ -33,6 +37,7 @@ const DAY_S: u64 = 24 * 3_600;
 #[derive(Clone, Debug)]
 pub struct Certificates {
     cluster: String,
+    node: NodeId,
     files: config::Tls,
     pem: Option<Pem>,
 }
@@ -40,7 +45,7 @@ pub struct Certificates {
 impl Certificates {
     /// Uses `pem` if it is given, and otherwise the files that the config names.
     pub fn new(config: &config::Config, pem: Option<Pem>) -> Self {
-        Self { cluster: config.cluster.name.clone(), files: config.tls.clone(), pem }
+        Self { cluster: config.cluster.name.clone(), node: config.node.id.into(), files: config.tls.clone(), pem }
     }
 
     /// Loads the node's own certificate and key.
@@ -67,6 +72,25 @@ impl Certificates {
             Some(certificate) => Identity::read(certificate, listener.key.as_ref().unwrap_or(certificate)),
             None => self.identity(),
         }
+    }
+
+    /// Like [`identity_of`](Self::identity_of), but fails for a certificate that must not replace a working one.
+    fn renewed_identity_of(&self, listener: &Listener, env: &Env) -> Result<Identity, TlsError> {
+        let identity = self.identity_of(listener)?;
+        self.server_config(&identity, listener)?;
+
+        let file = listener.certificate.as_ref().unwrap_or(&self.files.certificate);
+        let invalid = |why: String| TlsError::Pem { file: file.display().to_string(), what: "certificate", why };
+        if identity.expires_at_s().is_some_and(|expires_at_s| expires_at_s <= env.now_ms() / 1_000) {
+            return Err(invalid("it has expired".into()));
+        }
+        if listener.certificate.is_none() && self.pem.is_none() {
+            let [ca_pem, cert_pem, key_pem] = [&self.files.ca, file, &self.files.key]
+                .map(|file| tls::pem::plain(&std::fs::read(file).unwrap_or_default()));
+            let node = NodeIdentity { cluster_name: self.cluster.clone(), node: self.node, ca_pem, cert_pem, key_pem };
+            node.credentials(env).map_err(|error| invalid(error.to_string()))?;
+        }
+        Ok(identity)
     }
 
     /// Builds a listener's TLS config, which accepts all clients unless the listener requires client certificates.
@@ -200,41 +224,39 @@ impl Gateway {
         install: impl Fn(ServerConfig),
     ) {
         let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
-        let mut expires_at_s = certificates.identity_of(&listener).ok().and_then(|it| it.expires_at_s());
+        let mut reload = self.0.broker.begin_reload("reload the TLS files of a listener");
+        let mut in_use = certificates.identity_of(&listener).ok();
+        let mut next_check = clock::now();
         loop {
-            let has_warned = match listener.certificate {
-                Some(_) => self.warn_if_listener_certificate_expiring(&listener, expires_at_s),
-                None => self.warn_if_certificate_expiring(),
-            };
-            let interval = if has_warned || watch.is_empty() { EXPIRY_WARN_INTERVAL } else { EXPIRY_CHECK_INTERVAL };
             tokio::select! {
                 biased;
                 () = &mut draining => return,
-                () = watch.changed() => {}
-                () = tokio::time::sleep(interval) => continue,
+                () = tokio::time::sleep_until(next_check) => {
+                    let expires_at_s = in_use.as_ref().and_then(Identity::expires_at_s);
+                    let has_warned = match listener.certificate {
+                        Some(_) => self.warn_if_listener_certificate_expiring(&listener, expires_at_s),
+                        None => self.warn_if_certificate_expiring(),
+                    };
+                    let is_daily = has_warned || watch.is_empty();
+                    next_check = clock::now() + if is_daily { EXPIRY_WARN_INTERVAL } else { EXPIRY_CHECK_INTERVAL };
+                    continue;
+                }
+                () = reload.due(watch.changed()) => {}
             }
 
-            let identity = certificates.identity_of(&listener);
-            let load = |it| {
-                Ok::<_, TlsError>((
-                    certificates.server_config(&it, &listener)?,
-                    certificates.client_verifier(&listener)?,
-                    it,
-                ))
-            };
-            match identity.and_then(load) {
-                Ok((config, verifier, identity)) => {
-                    install(config);
-                    trust.install(verifier);
-                    expires_at_s = identity.expires_at_s();
-                    self.record_certificate_expiry(&listener, &identity);
-                    tracing::info!(listener = %listener.bind, "reloaded TLS certificates");
-                }
-                Err(error) => tracing::warn!(
-                    listener = %listener.bind,
-                    %error,
-                    "failed to reload the changed [tls] files; keeping the current certificates"
-                ),
+            let renewed = certificates.renewed_identity_of(&listener, &self.0.env).map(|identity| {
+                self.record_certificate_expiry(&listener, &identity);
+                in_use = Some(identity);
+            });
+            let installed = in_use.as_ref().map_or(Ok::<(), TlsError>(()), |identity| {
+                let verifier = certificates.client_verifier(&listener)?;
+                install(certificates.server_config(identity, &listener)?);
+                trust.install(verifier);
+                Ok(())
+            });
+            if reload.record(&renewed.and(installed)) {
+                next_check = clock::now();
+                tracing::info!(listener = %listener.bind, "reloaded TLS certificates");
             }
         }
     }

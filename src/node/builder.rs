@@ -487,15 +487,26 @@ impl Builder {
         if let Some(quic) = startup.quic.clone().filter(|_| !certificate_watch.is_empty()) {
             let config = startup.config.clone();
             let watch = certificate_watch.with_reloads(broker.watch_reloads());
+            let env = env.clone();
+            let background = controller.background().clone();
             startup.spawn_restarting("certificate reloader", move || {
-                reload::peer_certificates(watch.clone(), config.clone(), certificates.clone(), quic.clone())
+                reload::peer_certificates(
+                    watch.clone(),
+                    config.clone(),
+                    certificates.clone(),
+                    quic.clone(),
+                    env.clone(),
+                    background.clone(),
+                )
             });
         }
         #[cfg(feature = "archive")]
         if let Some(bucket) = bucket {
+            let background = controller.background().clone();
             let reloads = broker.watch_reloads();
-            startup
-                .spawn_restarting("archive reloader", move || reload::archive_files(reloads.clone(), bucket.clone()));
+            startup.spawn_restarting("archive reloader", move || {
+                reload::archive_files(reloads.clone(), bucket.clone(), background.clone())
+            });
         }
         let data_dir = (!env.is_simulated()).then(|| startup.config.node.data_dir.clone());
         let queue_monitor = {

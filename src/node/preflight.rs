@@ -8,10 +8,10 @@ use highwater_broker::{
     security::auth::admission_policy,
 };
 use highwater_gateway::Certificates;
-use highwater_protocol::tls::{self, Identity, Pem, Roots, TlsError};
+use highwater_protocol::tls::{self, Identity, Pem, Revoked, Roots, TlsError};
 use highwater_raft::transport::{
     quic::StartError,
-    tls::{IdentityError, NodeIdentity},
+    tls::{Credentials, IdentityError, NodeIdentity},
 };
 use std::{
     io,
@@ -76,6 +76,7 @@ pub fn peer_identity(config: &Config, supplied: Option<&Pem>) -> Result<NodeIden
         }
     };
     if let Some(revoked) = &files.revoked {
+        Revoked::read(revoked)?;
         ca.push(b'\n');
         ca.extend(read(revoked)?);
     }
@@ -90,10 +91,23 @@ pub fn peer_identity(config: &Config, supplied: Option<&Pem>) -> Result<NodeIden
     })
 }
 
+/// Loads the node's identity, and verifies it as its peers would.
+pub fn verified_identity(
+    config: &Config,
+    supplied: Option<&Pem>,
+    env: &Env,
+) -> Result<(NodeIdentity, Credentials), FileError> {
+    let identity = peer_identity(config, supplied)?;
+    let credentials = identity.credentials(env).map_err(|error| FileError::identity(config, error))?;
+    if config.cluster.seeds.iter().any(|seed| seed.id != config.node.id) {
+        identity.check_as_client(env).map_err(|error| FileError::identity(config, error))?;
+    }
+    Ok((identity, credentials))
+}
+
 /// Returns the problems of the files of a node that has a peer network.
 pub fn unusable_files(config: &Config, supplied: Option<&Pem>, env: &Env) -> Vec<FileError> {
-    let verify = |identity: NodeIdentity| identity.credentials(env).map_err(|error| FileError::identity(config, error));
-    let mut errors = Vec::from_iter(peer_identity(config, supplied).and_then(verify).err());
+    let mut errors = Vec::from_iter(verified_identity(config, supplied, env).err());
 
     let certificates = Certificates::new(config, supplied.cloned());
     for error in config.listeners.0.iter().filter_map(|listener| certificates.check(listener).err()) {

@@ -2,7 +2,10 @@
 //! reload their own. If new files are unusable, the previous ones stay in use.
 
 use crate::{Node, preflight};
-use highwater_broker::config::Config;
+use highwater_broker::{
+    config::Config,
+    runtime::{Background, Env, Reload},
+};
 use highwater_protocol::tls::{FileWatcher, Pem};
 use highwater_raft::transport::quic::QuicNetwork;
 use std::{path::PathBuf, sync::Arc};
@@ -29,26 +32,32 @@ pub(crate) async fn peer_certificates(
     config: Config,
     supplied: Option<Pem>,
     quic: Arc<QuicNetwork>,
+    env: Env,
+    background: Background,
 ) {
+    let mut reload = Reload::new(&background, "reload the [tls] files for peer connections");
     loop {
-        watch.changed().await;
-        let identity = preflight::peer_identity(&config, supplied.as_ref()).map_err(|error| error.to_string());
-        match identity.and_then(|identity| quic.replace_identity(&identity).map_err(|error| error.to_string())) {
-            Ok(()) => tracing::info!("reloaded the [tls] files for peer connections"),
-            Err(error) => tracing::warn!(
-                error,
-                "failed to reload the [tls] files for peer connections; keeping the previous certificates"
-            ),
+        reload.due(watch.changed()).await;
+        let replaced = preflight::verified_identity(&config, supplied.as_ref(), &env).and_then(|(identity, _)| {
+            quic.replace_identity(&identity).map_err(|error| preflight::FileError::identity(&config, error))
+        });
+        if reload.record(&replaced) {
+            tracing::info!("reloaded the [tls] files for peer connections");
         }
     }
 }
 
 #[cfg(feature = "archive")]
-pub(crate) async fn archive_files(mut reloads: tokio::sync::watch::Receiver<()>, bucket: highwater_archive::Bucket) {
-    while reloads.changed().await.is_ok() {
-        match bucket.reload() {
-            Ok(()) => tracing::info!("reloaded the [archive] files"),
-            Err(error) => tracing::warn!(error, "failed to reload the [archive] files; keeping the previous ones"),
+pub(crate) async fn archive_files(
+    mut requests: tokio::sync::watch::Receiver<()>,
+    bucket: highwater_archive::Bucket,
+    background: Background,
+) {
+    let mut reload = Reload::new(&background, "reload the [archive] files");
+    while requests.has_changed().is_ok() {
+        reload.due(requests.changed()).await;
+        if reload.record(&bucket.reload()) {
+            tracing::info!("reloaded the [archive] files");
         }
     }
 }

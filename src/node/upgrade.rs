@@ -1,7 +1,8 @@
 //! A node's part in upgrades: it follows the cluster's feature level, and keeps older releases away from its data.
 //!
 //! The *baseline* is the feature level of the release that founded the cluster, or from which this node was upgraded to
-//! 0.1.4 or later. Earlier releases raised the level only on demand, so their clusters may be below it.
+//! 0.1.4 or later. Earlier releases raised the level only on demand, so their clusters may be below it. A node adopts
+//! a lower baseline that a peer reports.
 //!
 //! **Invariants**
 //! - By itself, the level rises only to the baseline. Only an operator or the use of a new feature raises it further.
@@ -48,7 +49,7 @@ pub(crate) async fn set_baseline(directory: &Directory, controller: &Controller,
     store_baseline(directory, level).await
 }
 
-async fn store_baseline(directory: &Directory, level: u32) -> Result<(), NodeError> {
+pub(crate) async fn store_baseline(directory: &Directory, level: u32) -> Result<(), NodeError> {
     if directory.metadata(BASELINE_KEY) != Some(encode(&level)) {
         directory.set_metadata(BASELINE_KEY, encode(&level)).await.map_err(NodeError::Storage)?;
     }
@@ -96,8 +97,9 @@ pub(crate) async fn run(node: &Startup) -> Result<(), NodeError> {
 async fn raise_to_baseline(directory: &Directory, controller: &Controller) -> Result<(), NodeError> {
     let metadata = controller.metadata();
     let reported = metadata.nodes.keys().filter_map(|node| controller.replica_health().feature_level_of(*node));
-    let baseline = reported.fold(controller.baseline_level(), u32::min);
-    set_baseline(directory, controller, baseline).await?;
+    reported.for_each(|level| controller.lower_baseline_level(level));
+    let baseline = controller.baseline_level();
+    store_baseline(directory, baseline).await?;
     controller.has_feature_level(baseline, COMMAND_TIMEOUT).await;
     Ok(())
 }

@@ -64,6 +64,16 @@ fn sighup_reloads_all_credential_files_and_keeps_the_previous_ones_if_they_are_u
         cluster.run(&["topic", "list"]);
     };
     reload(&["reloaded TLS", "reloaded the [tls]", "reloaded the [archive]", "loaded the OAuth"]);
+
+    // These files are well-formed, but would lock out clients and make objects unreadable.
+    cluster.run(&["cert", "ca", "--out", "other"]);
+    cluster.run(&["cert", "node", "--out", "other", "--node", "1", "--host", "127.0.0.1"]);
+    for name in ["node-1.pem", "node-1.key"] {
+        fs::copy(cluster.dir.path().join("other").join(name), files[2].with_file_name(name)).unwrap();
+    }
+    fs::write(&files[0], "cd".repeat(32)).unwrap();
+    reload(&["failed to reload the TLS files of a listener", "lacks a loaded key"]);
+
     files.iter().for_each(|file| fs::write(file, "broken").unwrap());
     reload(&["failed to reload the [tls]", "failed to reload the [archive]", "failed to load the OAuth"]);
 }

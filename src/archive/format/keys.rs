@@ -31,6 +31,10 @@ impl Keys {
         if keys.is_empty() { Err(format!("it has no key; {ADVICE}")) } else { Ok(Self(keys)) }
     }
 
+    pub(crate) fn contains_all(&self, other: &Self) -> bool {
+        other.0.iter().all(|key| self.find(key.id).is_some())
+    }
+
     pub(super) fn current(&self) -> Option<&Key> {
         self.0.first()
     }

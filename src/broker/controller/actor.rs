@@ -3,7 +3,9 @@
 
 use super::{
     handle::ControllerView,
-    machine::{ALTER_TOPIC, CREATE_TOPIC, Command, ControllerMachine, CreateTopic, DeleteTopic, Rejection, Reply},
+    machine::{
+        ALTER_TOPIC, AdminState, CREATE_TOPIC, Command, ControllerMachine, CreateTopic, DeleteTopic, Rejection, Reply,
+    },
     response::{CommandOutput, ExecuteError, ExecuteResponse, rejection_to_api_error},
 };
 use crate::{
@@ -43,6 +45,11 @@ pub(super) struct ControllerLogic {
     /// The state after the commands in flight. Prechecks use it, since two commands that pass separately may break a
     /// rule together.
     projected: Option<ControllerMachine>,
+}
+
+/// Whether a command removes a node, which must be possible while nodes are down.
+fn is_removal(command: &RawCommand) -> bool {
+    matches!(Command::decode(command), Some(Ok(Command::SetAdminState(set))) if set.state == AdminState::Removing)
 }
 
 impl ControllerLogic {
@@ -87,6 +94,12 @@ impl ControllerLogic {
             Some(rejection) => slot.respond(Err(ExecuteError::Rejected(rejection_to_api_error(&rejection)))),
             None => {
                 let raise = latest.feature_level_command_for(&command);
+                if let Some(Ok(Command::RaiseFeatureLevel(raise))) = raise.as_ref().and_then(Command::decode)
+                    && !is_removal(&command)
+                    && let Err(error) = self.state.check_no_node_is_down(raise.level)
+                {
+                    return slot.respond(Err(ExecuteError::Rejected(error)));
+                }
                 self.record_deletion(machine, &command);
                 if status.ready {
                     self.projected.get_or_insert_with(|| machine.clone());

@@ -80,6 +80,20 @@ impl ControllerView {
         }
     }
 
+    /// Rejects a raise that ends a rollback while a node is down: it may return with an older release than it reported.
+    pub(super) fn check_no_node_is_down(&self, level: u32) -> Result<(), Refused> {
+        // Every release to which a cluster can return has the Kafka commands.
+        if level <= self.baseline_level.load(Relaxed).max(limits::KAFKA_COMMANDS_SINCE) {
+            return Ok(());
+        }
+
+        let live = self.peer_client.live_peers();
+        let down = self.metadata.load().nodes.keys().copied().find(|node| *node != self.node && !live.contains(node));
+        let Some(node) = down else { return Ok(()) };
+        let message = format!("cannot raise the feature level while node {node} is unreachable; start or remove it");
+        Err(Refused::new(Code::NotReady, message))
+    }
+
     pub(super) fn publish_metadata(&self, metadata: Arc<Metadata>) {
         let version = metadata.version;
         if self.metadata.load().version < version {
@@ -195,6 +209,11 @@ impl Controller {
         self.0.baseline_level.store(level, Relaxed);
     }
 
+    /// Lowers [`Controller::baseline_level`] to `level` if it is higher.
+    pub fn lower_baseline_level(&self, level: u32) {
+        self.0.baseline_level.fetch_min(level, Relaxed);
+    }
+
     /// Returns the highest feature level whose use prevents no rollback that is still possible.
     pub fn finalized_level(&self) -> u32 {
         self.feature_level().max(self.baseline_level())
@@ -214,6 +233,8 @@ impl Controller {
         if self.feature_level() >= level {
             return Ok(());
         }
+
+        self.0.check_no_node_is_down(level)?;
 
         // The check cannot be left to the leader: a leader that runs Highwater's first release proposes any command
         // unchecked.

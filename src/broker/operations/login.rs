@@ -27,6 +27,11 @@ impl Broker {
         self.logins.reloads.subscribe()
     }
 
+    /// Begins the background work of reloading some of those files.
+    pub fn begin_reload(&self, name: &'static str) -> crate::runtime::Reload {
+        crate::runtime::Reload::new(self.controller.background(), name)
+    }
+
     /// Returns the node's authenticator.
     pub fn authenticator(&self) -> Authenticator {
         let controller = self.controller.clone();

@@ -90,6 +90,9 @@ pub struct GossipMessage {
     /// The problems of the sender's links, disk and background work; releases before 0.1.4 send none.
     #[serde(rename = "q", default, skip_serializing_if = "Option::is_none")]
     pub problems: Option<Vec<Problem>>,
+    /// The sender's [`Controller::baseline_level`], if it has one; releases before 0.1.4 send none.
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    pub baseline_level: Option<u32>,
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
@@ -136,6 +139,7 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         is_sole_seed: controller.replica_health().is_sole_seed(controller.node()),
         mirror_problems: controller.replica_health().mirror_problems_of(controller.node()),
         relayed_kafka_listeners: kafka_listeners_of_peers(controller),
+        baseline_level: Some(controller.baseline_level()).filter(|level| *level > 0),
         problems: controller.replica_health().node_problems_of(controller.node()),
     })
 }
@@ -179,10 +183,16 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         mirror_problems,
         relayed_kafka_listeners,
         problems,
+        baseline_level,
     }) = decode(message)
     else {
         return;
     };
+
+    // Before the feature level, whose report permits a raise to the baseline.
+    if let Some(level) = baseline_level {
+        controller.lower_baseline_level(level);
+    }
 
     // Before the feature level, which marks the sender as heard from, and so admits Kafka clients.
     controller.replica_health().set_kafka_addresses(from, kafka_addresses);

@@ -17,6 +17,7 @@ mod fairness;
 mod peer_client;
 mod permit;
 mod phase;
+mod reload;
 mod slot;
 mod wake;
 
@@ -34,5 +35,6 @@ pub use highwater_raft::transport::delays::Delays;
 pub use peer_client::{PeerClient, PeerClientError, Service};
 pub use permit::{BytePermit, BytePool, PoolFull};
 pub use phase::{Phase, PhaseTracker};
+pub use reload::Reload;
 pub use slot::{LostResponse, ReplySlot};
 pub use wake::{Turn, Wake};

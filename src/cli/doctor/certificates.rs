@@ -4,8 +4,8 @@ use super::{Check, Finding, Status};
 use crate::time::format_duration;
 use highwater_broker::config::{Config, Listener, TlsMode};
 use highwater_gateway::Certificates;
-use highwater_node::preflight::{self, FileError};
-use highwater_protocol::tls::{Certificate, Revoked};
+use highwater_node::preflight;
+use highwater_protocol::tls::Certificate;
 use highwater_raft::{env::Env, transport::tls::Credentials};
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
@@ -15,12 +15,7 @@ const VALID_DAYS_MIN: u64 = 30;
 
 /// Loads the `[tls]` files, and verifies the node's certificate as its peers would.
 pub(super) fn load_credentials(config: &Config, env: &Env) -> anyhow::Result<Credentials> {
-    let identity = preflight::peer_identity(config, None)?;
-    config.tls.revoked.as_deref().map(Revoked::read).transpose()?;
-    let has_peers = config.cluster.seeds.iter().any(|seed| seed.id != config.node.id);
-    let check =
-        |credentials| if has_peers { identity.check_as_client(env).map(|()| credentials) } else { Ok(credentials) };
-    Ok(identity.credentials(env).and_then(check).map_err(|error| FileError::identity(config, error))?)
+    Ok(preflight::verified_identity(config, None, env)?.1)
 }
 
 /// `problem` is the error of [`load_credentials`].
@@ -73,12 +68,8 @@ fn key_permissions(key: &Path) -> Option<Finding> {
 
 /// Describes the keys and chains on which a node would fail. Missing files do not count: they may be on its machine.
 pub(crate) fn unusable_files(config: &Config) -> Vec<String> {
-    let env = Env::real();
-    let errors = preflight::unusable_files(config, None, &env);
-    // A node starts with a certificate that its peers accept only from a server, but cannot dial them.
-    let as_client = errors.is_empty().then(|| load_credentials(config, &env).err()).flatten();
-    let problems = errors.iter().filter(|error| !error.is_missing()).map(ToString::to_string);
-    problems.chain(as_client.map(|error| error.to_string())).collect()
+    let errors = preflight::unusable_files(config, None, &Env::real());
+    errors.iter().filter(|error| !error.is_missing()).map(ToString::to_string).collect()
 }
 
 /// Checks the certificate of a listener that uses TLS against its advertised host.
@@ -147,6 +138,14 @@ pub(super) mod tests {
         ] {
             assert_eq!(problems(&Config { tls, ..config.clone() }, 0), ["node certificate: Failed"]);
         }
+    }
+
+    #[test]
+    fn preflight_rejects_a_malformed_revocation_list() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = certified_config(dir.path(), 1);
+        std::fs::write(config.tls.revoked.insert(dir.path().join("revoked.pem")), "junk").unwrap();
+        assert_eq!(preflight::unusable_files(&config, None, &Env::real()).len(), 1);
     }
 
     #[test]

@@ -44,6 +44,8 @@ async fn upgrade_is_finalized_on_request_once_all_nodes_run() {
         tokio::time::sleep(secs(5)).await;
         let error = admin_of(world.node(0)).await.finalize_upgrade().await.unwrap_err();
         assert!(error.to_string().contains("node 3 is unreachable"), "{error}");
+        let error = world.node(0).controller().ensure_feature_level(FEATURE_LEVEL, secs(5)).await.unwrap_err();
+        assert!(error.message.contains("node 3 is unreachable"), "{error:?}");
 
         world.start(2).await;
         assert_level(&world, 3, 2).await;
@@ -51,6 +53,19 @@ async fn upgrade_is_finalized_on_request_once_all_nodes_run() {
             assert!(admin_of(world.node(0)).await.finalize_upgrade().await.unwrap().is_finalized());
         }
         assert_level(&world, FEATURE_LEVEL, DIRECTORY_VERSION).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_that_once_ran_a_later_release_does_not_finalize_the_upgrade() {
+    run_local(async {
+        let mut world = upgraded_cluster().await;
+        let node = world.node(2);
+        crate::upgrade::store_baseline(node.directory(), FEATURE_LEVEL).await.unwrap();
+        world.crash(2);
+        world.start(2).await;
+        assert_level(&world, 3, 2).await;
     })
     .await;
 }

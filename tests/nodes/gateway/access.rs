@@ -195,7 +195,10 @@ async fn node_warns_of_expiring_certificate_and_loads_its_replacement_without_re
         let mut config = config::Config::default();
         config.tls.certificate = directory.path().join("node-1.pem");
         config.tls.key = directory.path().join("node-1.key");
+        config.tls.ca = directory.path().join("ca.pem");
+        config.cluster.name = "test".into();
         let write = |authority: &tls::Authority, days| {
+            std::fs::write(&config.tls.ca, authority.certificate_pem()).unwrap();
             authority.issue_node(NodeId(1), &[], days).unwrap().write(directory.path(), "node-1").unwrap();
         };
 

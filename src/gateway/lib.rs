@@ -44,6 +44,9 @@ pub mod http;
 #[cfg(feature = "kafka")]
 pub mod kafka;
 pub mod native;
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+#[cfg_attr(not(all(feature = "kafka", feature = "rocketmq")), allow(dead_code, reason = "each has one kind of loop"))]
+mod pace;
 mod request_metrics;
 mod revocation;
 #[cfg(feature = "rocketmq")]

@@ -152,6 +152,7 @@ fn rocketmq_receivers_are_told_of_lost_records_and_pass_them_after_a_repair() {
         let pools = gateway.pools().clone();
         let context = Context::new(gateway.clone(), gateway.broker_for(Caller::in_process(), &pools), pools);
         let request = leases::Receive {
+            bytes_max: 1 << 20,
             group: BILLING,
             topic: ORDERS,
             partition: None,

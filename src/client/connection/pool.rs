@@ -34,6 +34,7 @@ use highwater_util::{Backoff, Bug};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed},
@@ -304,7 +305,7 @@ impl ConnectionPool {
         let label = node.map_or_else(|| address.to_owned(), |node| format!("node {node} ({address})"));
         let login_time = self.authentication.as_ref().map_or(Duration::ZERO, |_| LOGIN_TIMEOUT);
         let result = self
-            .within_dial_timeout(&label, login_time, Box::pin(self.handshake(node, address, &label)))
+            .within_dial_timeout(address, &label, login_time, Box::pin(self.handshake(node, address, &label)))
             .await
             .unwrap_or_else(Err);
         Counters::increment(if result.is_ok() { &self.counters.connections } else { &self.counters.dials_failed });
@@ -314,13 +315,16 @@ impl ConnectionPool {
 
     async fn within_dial_timeout<T>(
         &self,
+        address: &str,
         label: &str,
         extra: Duration,
         step: impl Future<Output = T>,
     ) -> Result<T, RequestError> {
         let (timeout, allowance) =
             self.link.fixed.dial.map_or((DIAL_TIMEOUT, SLOW_LINK_ALLOWANCE), |fixed| (fixed, Duration::ZERO));
-        let waited = timeout + extra;
+        // Before the first connection, nothing can have shown that the link is slow, and no failover is held up.
+        let may_be_slow = is_remote(address) && lock(&self.peers).is_empty();
+        let waited = timeout + extra + if may_be_slow { allowance } else { Duration::ZERO };
         self.link
             .timeout(waited, allowance, step)
             .await
@@ -354,7 +358,7 @@ impl ConnectionPool {
         let to_error = |StreamClosed(reason)| RequestError::Unreachable { node: label.to_owned(), why: reason };
         let started = clock::now();
         let connection = self
-            .within_dial_timeout(label, Duration::ZERO, self.dialer.dial(node, address))
+            .within_dial_timeout(address, label, Duration::ZERO, self.dialer.dial(node, address))
             .await?
             .map_err(to_error)?;
         // A handshake takes about two round trips.
@@ -603,6 +607,13 @@ impl NodeConnection {
     }
 }
 
+fn is_remote(address: &str) -> bool {
+    match address.parse::<SocketAddr>() {
+        Ok(socket) => !socket.ip().is_loopback(),
+        Err(_) => address.rsplit_once(':').is_some_and(|(host, _)| host != "localhost"),
+    }
+}
+
 pub(crate) fn unreachable_error(node: &NodeId, reason: &str) -> RequestError {
     RequestError::Unreachable { node: format!("node {node}"), why: reason.to_owned() }
 }
@@ -649,6 +660,21 @@ mod tests {
             });
             Box::pin(std::future::ready(Ok(Arc::new(client) as Arc<dyn Connection>)))
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_connection_to_another_host_waits_for_a_slow_handshake() {
+        let node = Arc::new(RejectingNode::default());
+        let host = Arc::new(TestHost::new(1));
+        let pool = ConnectionPool::new(node, host, String::new(), FixedTimeouts::default(), Arc::default());
+        let dial = |address: &'static str| {
+            pool.within_dial_timeout(address, address, Duration::ZERO, tokio::time::sleep(DIAL_TIMEOUT * 3))
+        };
+
+        assert!(dial("node-1:7420").await.is_ok());
+        assert!(dial("127.0.0.1:7420").await.is_err());
+        pool.get_or_insert_peer(NodeId(1), "node-1:7420");
+        assert!(dial("node-1:7420").await.is_err());
     }
 
     #[tokio::test(start_paused = true)]

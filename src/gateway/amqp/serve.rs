@@ -40,7 +40,7 @@ const PROTOCOL: &str = "amqp";
 /// The capability by which a client asks that no other connection has its container id.
 const SOLE_CONNECTION: &str = "sole-connection-for-container";
 const CAPABILITIES: [&str; 4] = [SOLE_CONNECTION, "ANONYMOUS-RELAY", "DELAYED_DELIVERY", "SHARED-SUBS"];
-const LIMITS: Limits = Limits {
+pub(super) const LIMITS: Limits = Limits {
     frame_bytes_max: limits::AMQP_FRAME_BYTES_MAX,
     message_bytes_max: limits::AMQP_MESSAGE_BYTES_MAX as usize,
     partial_bytes_max: 2 * limits::AMQP_MESSAGE_BYTES_MAX as usize,

@@ -6,7 +6,11 @@ use super::protocol::{Command, Connection, Error, Event, Limits, LinkId};
 use crate::tcp::{StreamEnded, WriteBatch};
 use bytes::Bytes;
 use highwater_broker::{runtime::BytePermit, security::quota::Pools};
-use std::{cell::RefCell, time::Duration};
+use highwater_protocol::clock;
+use std::{
+    cell::{Cell, RefCell},
+    time::Duration,
+};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt as _},
     sync::Notify,
@@ -14,6 +18,9 @@ use tokio::{
 
 /// Unwritten bytes from which links send no further messages.
 const SENDING_BYTES_MAX: usize = 256 << 10;
+/// The same after a slow write, since responses wait for these bytes. It grows by an eighth of each fast write.
+const SENDING_BYTES_MIN: usize = 16 << 10;
+const SLOW_WRITE: Duration = Duration::from_millis(500);
 /// Unwritten bytes from which no further frames are read, since each may need a response.
 const READING_BYTES_MAX: usize = 2 << 20;
 
@@ -25,6 +32,7 @@ pub(super) struct Wire {
     blocked: RefCell<Vec<LinkId>>,
     /// The links that the server has detached since the last call of [`take_detached`](Self::take_detached).
     detached: RefCell<Vec<LinkId>>,
+    sending_bytes_max: Cell<usize>,
     has_output: Notify,
     has_news: Notify,
     room_changed: Notify,
@@ -38,6 +46,7 @@ impl Wire {
             permit: RefCell::default(),
             blocked: RefCell::default(),
             detached: RefCell::default(),
+            sending_bytes_max: Cell::new(SENDING_BYTES_MAX),
             has_output: Notify::new(),
             has_news: Notify::new(),
             room_changed: Notify::new(),
@@ -149,7 +158,13 @@ impl Wire {
     /// Whether a link may send another message.
     pub(super) fn has_room(&self) -> bool {
         let machine = self.machine.borrow();
-        machine.output_bytes() + machine.backlog_bytes() < SENDING_BYTES_MAX
+        machine.output_bytes() < self.sending_bytes_max.get()
+            && machine.output_bytes() + machine.backlog_bytes() < SENDING_BYTES_MAX
+    }
+
+    fn record_write(&self, bytes: usize, elapsed: Duration) {
+        let limit = if elapsed >= SLOW_WRITE { SENDING_BYTES_MIN } else { self.sending_bytes_max.get() + bytes / 8 };
+        self.sending_bytes_max.set(limit.min(SENDING_BYTES_MAX));
     }
 
     /// Adds a link to the next result of [`unblocked`](Self::unblocked).
@@ -191,8 +206,11 @@ impl Wire {
 
             if batch.bytes() > 0 {
                 self.room_changed.notify_waiters();
-                let written = pools.watch_send(batch.bytes(), batch.write(&mut writer)).await;
+                let bytes = batch.bytes();
+                let started = clock::now();
+                let written = pools.watch_send(bytes, batch.write(&mut writer)).await;
                 written.map_err(|evicted| StreamEnded::rejected(evicted.to_string()))??;
+                self.record_write(bytes, started.elapsed());
             } else if self.is_closed() {
                 let _ = writer.shutdown().await;
                 return Ok(());
@@ -201,5 +219,20 @@ impl Wire {
                 self.has_output.notified().await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queued_deliveries_shrink_after_a_slow_write_and_recover() {
+        let wire = Wire::new(crate::amqp::serve::LIMITS);
+        wire.record_write(SENDING_BYTES_MAX, SLOW_WRITE);
+        assert_eq!(wire.sending_bytes_max.get(), SENDING_BYTES_MIN);
+
+        (0..30).for_each(|_| wire.record_write(wire.sending_bytes_max.get(), Duration::ZERO));
+        assert_eq!(wire.sending_bytes_max.get(), SENDING_BYTES_MAX);
     }
 }

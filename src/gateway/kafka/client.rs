@@ -3,14 +3,14 @@
 use super::{
     apis,
     error::{ApiError, ErrorCode, ErrorScope},
-    fetch::{follower::FollowerRedirects, pace::FetchPace, session::FetchSession},
+    fetch::{follower::FollowerRedirects, session::FetchSession},
     group_id,
     handler::CloseReason,
     produce::sequences::SequenceTracker,
     redirect::Redirector,
     wire::{StrBytes, Uuid},
 };
-use crate::Gateway;
+use crate::{Gateway, pace::ResponsePace};
 use highwater_broker::{
     Broker,
     operations::{
@@ -50,7 +50,7 @@ pub(super) struct Client {
     pub(super) sequences: Rc<RefCell<SequenceTracker>>,
     /// Absent while a fetch uses it.
     pub(super) fetch_session: Rc<Cell<Option<FetchSession>>>,
-    pub(super) fetch_pace: RefCell<FetchPace>,
+    pub(super) fetch_pace: RefCell<ResponsePace>,
     pub(super) redirector: Redirector,
     pub(super) follower_redirects: FollowerRedirects,
     /// The index of the Kafka listener that the client connected to. For other nodes, the client is given the listener
@@ -79,7 +79,7 @@ fn parse_endpoints(addresses: BTreeMap<NodeId, String>) -> BTreeMap<NodeId, Endp
 impl Client {
     pub(super) fn new(broker: Broker, gateway: Gateway, listener_index: usize) -> Self {
         Self {
-            fetch_pace: RefCell::new(FetchPace::new(&broker.caller().address)),
+            fetch_pace: RefCell::new(ResponsePace::new(&broker.caller().address)),
             broker,
             env: gateway.0.env.clone(),
             gateway,

@@ -4,7 +4,6 @@ mod aborted;
 pub(super) mod encode;
 pub(super) mod follower;
 mod offsets_topic;
-pub(super) mod pace;
 pub(super) mod session;
 
 use super::{
@@ -15,6 +14,7 @@ use super::{
     offset_for_leader_epoch::end_of_epoch,
     wire::{FetchRequest, fetch_request::FetchPartition},
 };
+use crate::pace::PollLoop;
 use bytes::Bytes;
 use encode::{FetchPartitionData, FetchTopicData};
 use futures_util::FutureExt;
@@ -77,7 +77,7 @@ async fn handle_fetch(
 
     let reads_committed = request.isolation_level == READ_COMMITTED;
     let unsigned = |n: i32| u32::try_from(n).unwrap_or(0);
-    let paced_bytes = client.fetch_pace.borrow_mut().start_fetch().max(unsigned(request.min_bytes));
+    let paced_bytes = client.fetch_pace.borrow_mut().start_poll(PollLoop::Connection).max(unsigned(request.min_bytes));
     // A fetch without `min_bytes` returns at once, and so does one with a partition error.
     let mut wait_ms_max = if request.min_bytes <= 0 { 0 } else { unsigned(request.max_wait_ms) };
     let mut topics = Vec::new();
@@ -167,7 +167,7 @@ async fn handle_fetch(
     let outcome = (ErrorCode::None, session.as_ref().map_or(0, |session| session.id));
     client.fetch_session.set(session);
     let chunks = encode::encode_response(correlation_id, version, throttle_ms, outcome, &mut topics)?;
-    client.fetch_pace.borrow_mut().record_response(chunks.iter().map(Bytes::len).sum());
+    client.fetch_pace.borrow_mut().record_response(PollLoop::Connection, chunks.iter().map(Bytes::len).sum());
     let permit = permit.into_iter().chain(offsets_permit).reduce(|mut permit, other| {
         permit.merge(other);
         permit

@@ -15,6 +15,7 @@ use super::{
         share_acknowledge_response as acknowledged, topic_uuid,
     },
 };
+use crate::pace::PollLoop;
 use acknowledgements::AcknowledgementBatch;
 use bytes::Bytes;
 use futures_util::{FutureExt, future::join};
@@ -197,7 +198,8 @@ async fn fetch(client: &Client, request: ShareFetchRequest) -> Result<Results, A
             return Ok(AcquireResponse::default());
         }
         let offsets_at = async |topic: &TopicName, time: i64| offsets::offsets_at(client, topic, time).await;
-        client.broker.share_fetch(&session, (records_max, bytes_max.max(1), wait_ms), &offsets_at).await
+        let bytes_max = bytes_max.clamp(1, client.fetch_pace.borrow_mut().start_poll(PollLoop::Connection));
+        client.broker.share_fetch(&session, (records_max, bytes_max, wait_ms), &offsets_at).await
     };
     // The acknowledgements are submitted first, and commit while the records are read.
     let acknowledge = acknowledge(client, &session, epoch, partitions, request.is_renew_ack);
@@ -206,6 +208,10 @@ async fn fetch(client: &Client, request: ShareFetchRequest) -> Result<Results, A
     let has_failed = match acquired {
         Ok(response) => {
             let has_failed = response.body.is_empty() && !response.header.partitions.is_empty();
+            if !response.body.is_empty() {
+                let bytes = response.body.iter().map(Bytes::len).sum();
+                client.fetch_pace.borrow_mut().record_response(PollLoop::Connection, bytes);
+            }
             results.add_records(response);
             has_failed
         }

@@ -19,13 +19,10 @@ use highwater_protocol::{
     api::{AcquireOptions, SettleResult, Verdict},
     clock,
     filter::Filter,
-    limits::MIB,
     types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicName, security::Operation},
 };
 use std::time::Duration;
 
-/// The bytes of the messages of one receive; a single message may exceed them.
-const RECEIVE_BYTES_MAX: u32 = MIB;
 /// The reason in the dead letters that consumers ask for.
 const REJECTION_REASON: &str = "the consumer gave up on the message";
 
@@ -39,6 +36,8 @@ pub struct Receive {
     pub filter: Option<Filter>,
     /// The largest number of messages, at least 1.
     pub count: u32,
+    /// The most bytes of the messages; a single message may exceed them.
+    pub bytes_max: u32,
     /// The time after which a message that was not acknowledged is delivered again: at most 12 h. Less than 1 s counts
     /// as 1 s.
     pub invisible: Duration,
@@ -67,7 +66,7 @@ pub enum Outcome {
 
 /// Receives messages, or none once the wait is over. Creates the group's queue on the topic if it has none. Cancel safe.
 pub async fn receive(context: &Context, request: &Receive) -> Result<Vec<Leased>, Error> {
-    let Receive { group, topic, partition, filter, count, invisible, wait, worker } = request;
+    let Receive { group, topic, partition, filter, count, bytes_max, invisible, wait, worker } = request;
     let lease_ms = to_lease_ms(*invisible)?.max(QUEUE_LEASE_MS_MIN);
     if *count == 0 {
         return Err(Error::invalid("invalid batch size 0: ask for at least one message"));
@@ -85,7 +84,7 @@ pub async fn receive(context: &Context, request: &Receive) -> Result<Vec<Leased>
         topics: vec![found],
         partition: *partition,
         records_max: *count,
-        bytes_max: RECEIVE_BYTES_MAX,
+        bytes_max: *bytes_max,
         wait: deadline.saturating_duration_since(clock::now()),
         options: AcquireOptions {
             worker: worker.clone(),

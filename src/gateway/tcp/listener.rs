@@ -4,15 +4,20 @@ use super::{Sasl, Stream, Tls};
 use crate::{Certificates, Gateway, ListenError, clients::ConnectionSlot};
 use futures_util::future::LocalBoxFuture;
 use highwater_broker::{
-    config::Listener,
+    config::{Listener, Protocol},
     runtime::{Phase, run_critical},
     security::auth::{Caller, Channel, LOGIN_TIMEOUT},
 };
+use highwater_protocol::wire::{quic::NetworkPath, socket::limit_unsent_bytes};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::net::{TcpListener, TcpStream};
 
 /// Longest wait for a client's first byte, unless the listener requires a login.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The most unsent bytes in a socket. A write resumes when half have left, which a slow link must manage in time.
+const UNSENT_BYTES_MAX: usize = 1 << 20;
+/// The same for AMQP, whose responses wait for the deliveries that were pushed before them.
+const AMQP_UNSENT_BYTES_MAX: usize = 64 << 10;
 
 /// A connection whose client has started to send, and satisfies the listener's TLS mode.
 pub(crate) struct Accepted {
@@ -58,6 +63,10 @@ impl Gateway {
     async fn handshake_tcp(self, socket: TcpStream, address: SocketAddr, slot: ConnectionSlot, shared: Arc<Shared>) {
         // Each response is written in one go, so Nagle's algorithm would only delay them.
         let _ = socket.set_nodelay(true);
+        if NetworkPath::for_address(address) == NetworkPath::Remote {
+            let is_amqp = matches!(shared.config.protocol(), Protocol::Amqp);
+            limit_unsent_bytes(&socket, if is_amqp { AMQP_UNSENT_BYTES_MAX } else { UNSENT_BYTES_MAX });
+        }
 
         let silence_timeout = if shared.config.require_login { LOGIN_TIMEOUT } else { SILENCE_TIMEOUT };
         let mut first_byte = [0];

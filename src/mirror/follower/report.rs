@@ -4,7 +4,8 @@ use super::{Follower, partition::Fetches};
 use highwater_broker::partition::machine::{Loss, MirrorProgress, MirrorRole};
 use highwater_protocol::{
     api::{MirrorState, MirroredPartition},
-    clock, construct,
+    clock, construct, limits,
+    wire::pace::transfer_time_max,
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -75,8 +76,9 @@ impl Follower {
             _ if self.state == MirrorState::Paused => {}
             Some(error) if !error.is_transient() => return Some(format!("stopped: {error}")),
             Some(error) if self.fetch_age() >= STALL_TIMEOUT => return Some(format!("stalled: {error}")),
-            None if self.fetch_age() >= STALL_TIMEOUT * 2 => {
-                return Some("stalled: no fetch has completed for a minute".into());
+            // A silent source causes an error, so a batch may still be arriving.
+            None if self.fetch_age() >= STALL_TIMEOUT * 2 + transfer_time_max(limits::BATCH_BYTES_MAX as usize) => {
+                return Some("stalled: no fetch has completed for three minutes".into());
             }
             _ => {}
         }

@@ -26,7 +26,7 @@ pub mod quic;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
 #[cfg(feature = "net")]
-mod socket;
+pub mod socket;
 mod stream;
 #[cfg(feature = "net")]
 pub mod tcp;

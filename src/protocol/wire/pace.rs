@@ -18,19 +18,20 @@ pub fn transfer_time_max(bytes: usize) -> Duration {
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseSize {
     bytes: usize,
+    bytes_min: usize,
     target: Duration,
 }
 
 impl Default for ResponseSize {
     fn default() -> Self {
-        Self::new(Duration::from_secs(2))
+        Self::new(Duration::from_secs(2), INITIAL_RESPONSE_BYTES)
     }
 }
 
 impl ResponseSize {
-    /// Creates a limit at which a response takes about `target`.
-    pub fn new(target: Duration) -> Self {
-        Self { bytes: INITIAL_RESPONSE_BYTES, target }
+    /// Creates a limit at which a response takes about `target`. It starts at `bytes_min`.
+    pub fn new(target: Duration, bytes_min: usize) -> Self {
+        Self { bytes: bytes_min, bytes_min, target }
     }
 
     /// Returns the limit for the next response.
@@ -43,7 +44,7 @@ impl ResponseSize {
         let fitting = bytes as u128 * self.target.as_micros() / elapsed.as_micros().max(1);
         let fitting = usize::try_from(fitting).unwrap_or(usize::MAX).min(bytes.saturating_mul(GROWTH_MAX));
         let was_slow = elapsed > wait + self.target * 2;
-        self.bytes = fitting.max(if was_slow { INITIAL_RESPONSE_BYTES } else { self.bytes });
+        self.bytes = fitting.max(if was_slow { self.bytes_min } else { self.bytes });
     }
 }
 

@@ -27,6 +27,14 @@ const PERIOD: Duration = Duration::from_secs(1);
 const PIECES_PER_PERIOD: usize = 32;
 const PIECE_BYTES_MIN: usize = 2 << 10;
 const PIECE_BYTES_MAX: usize = 512 << 10;
+const UNSENT_PIECES_MAX: usize = 8;
+
+/// Limits the bytes that the kernel holds beyond those in flight. Where that is unsupported, frames only wait longer.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables, reason = "only Linux has the option"))]
+pub fn limit_unsent_bytes(socket: &TcpStream, bytes: usize) {
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(u32::try_from(bytes).unwrap_or(u32::MAX));
+}
 
 /// The measurements of a socket.
 #[derive(Default)]
@@ -80,13 +88,7 @@ impl Socket {
 
     fn set_piece_bytes(&self, bytes: usize) {
         self.meter.piece_bytes.store(bytes, Relaxed);
-        #[cfg(target_os = "linux")]
-        {
-            const UNSENT_PIECES_MAX: usize = 8;
-            let unsent_bytes = u32::try_from(bytes * UNSENT_PIECES_MAX).unwrap_or(u32::MAX);
-            // Without this option, small frames only wait longer.
-            let _ = socket2::SockRef::from(self.stream.get_ref().0).set_tcp_notsent_lowat(unsent_bytes);
-        }
+        limit_unsent_bytes(self.stream.get_ref().0, bytes * UNSENT_PIECES_MAX);
     }
 
     /// Pieces grow at once, and shrink only after a period in which the link was the limit.

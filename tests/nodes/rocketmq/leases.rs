@@ -37,7 +37,17 @@ fn seconds(seconds: u64) -> Duration {
 /// Asks for one message.
 pub(super) fn request(invisible_s: u64, wait_s: u64) -> Receive {
     let (invisible, wait) = (seconds(invisible_s), seconds(wait_s));
-    Receive { group: GROUP, topic: TOPIC, partition: None, filter: None, count: 1, invisible, wait, worker: "w".into() }
+    Receive {
+        group: GROUP,
+        topic: TOPIC,
+        partition: None,
+        filter: None,
+        count: 1,
+        bytes_max: 1 << 20,
+        invisible,
+        wait,
+        worker: "w".into(),
+    }
 }
 
 async fn receive(context: &Context, request: Receive) -> Vec<Leased> {

@@ -9,6 +9,7 @@ use crate::{
     Gateway,
     bad_input::BadInput,
     clients::ConnectionSlot,
+    pace::ResponsePace,
     rocketmq::{Context, access::Access, groups::EnabledGroups},
     tcp::Sasl,
 };
@@ -23,6 +24,7 @@ use highwater_broker::{
 use highwater_protocol::{clock, limits};
 use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use std::{
     convert::Infallible,
     error::Error as _,
@@ -69,6 +71,7 @@ pub(super) struct Connection {
     pub(super) access: Access,
     pub(super) sessions: Sessions,
     pub(super) enabled_groups: EnabledGroups,
+    pub(super) pace: Mutex<ResponsePace>,
     /// Limits the telemetry streams, whose requests count against no pool.
     pub(super) telemetry_slots: Arc<Semaphore>,
     /// The part of the window that calls may fill while they wait for memory. The rest lets the other calls go on.
@@ -105,6 +108,7 @@ impl Connection {
             access: Access::new(broker, caller, sasl.channel(), sasl.is_required(), protocol, new_context),
             sessions: Sessions::default(),
             enabled_groups: EnabledGroups::default(),
+            pace: Mutex::new(ResponsePace::new(&sasl.caller().address)),
             telemetry_slots: Arc::new(Semaphore::new(SESSIONS_MAX)),
             waiting_bytes: Semaphore::new((WINDOW_BYTES - 2 * CALL_WINDOW_BYTES) as usize),
             is_admitted: AtomicBool::new(!sasl.is_required()),

@@ -7,9 +7,12 @@ use super::{
     proto::{ReceiveMessageRequest, ReceiveMessageResponse, Resource, Time},
     status::{self, Code, Failure},
 };
-use crate::rocketmq::{
-    filter,
-    leases::{self, Leased, Receive, Renewer},
+use crate::{
+    pace::PollLoop,
+    rocketmq::{
+        filter,
+        leases::{self, Leased, Receive, Renewer},
+    },
 };
 use futures_util::future::join_all;
 use highwater_protocol::{clock, limits, types::security::Operation};
@@ -35,6 +38,7 @@ const ATTEMPT_ID_BYTES_MAX: usize = 128;
 
 /// Responds with a status, the messages and the time. The queue that the client names is ignored, as by RocketMQ.
 pub(super) async fn receive(mut call: Call, mut request: ReceiveMessageRequest) -> Result<Reply, Failure> {
+    let queue_id = request.message_queue.as_ref().map_or(0, |queue| queue.id.cast_unsigned());
     let topic = request.message_queue.take().and_then(|queue| queue.topic).unwrap_or_default();
     let mut receive = parse(&call, &topic, &request)?;
     let is_renewed = request.auto_renew;
@@ -51,6 +55,8 @@ pub(super) async fn receive(mut call: Call, mut request: ReceiveMessageRequest) 
     }
 
     receive.wait = receive.wait.min(time_left(&call).saturating_sub(RESPONSE_TIME));
+    let poll_loop = PollLoop::for_queue(receive.group.as_str(), receive.topic.as_str(), queue_id);
+    receive.bytes_max = receive.bytes_max.min(connection.pace.lock().start_poll(poll_loop));
 
     let receiving = async {
         if is_renewed {
@@ -69,7 +75,9 @@ pub(super) async fn receive(mut call: Call, mut request: ReceiveMessageRequest) 
 
     context.count_deliveries(&receive.group, &receive.topic, leased.len());
     let written = (!leased.is_empty()).then(|| give_back_unless_written(&call, receive, &leased));
-    call.reply_with(respond(&topic, leased, context.env().now_ms(), written))
+    let parts = respond(&topic, leased, context.env().now_ms(), written);
+    connection.pace.lock().record_response(poll_loop, parts.iter().map(|part| part.size()).sum());
+    call.reply_with(parts)
 }
 
 /// Makes messages visible again if their response is dropped, as when the client cancels its call: a push consumer's
@@ -130,6 +138,7 @@ fn parse(call: &Call, topic: &Resource, request: &ReceiveMessageRequest) -> Resu
         partition: None,
         filter,
         count: request.batch_size.min(BATCH_SIZE_MAX).cast_unsigned(),
+        bytes_max: limits::MIB,
         invisible,
         wait: wait(call, request),
         worker: client_id[..client_id.len().min(limits::QUEUE_WORKER_NAME_BYTES_MAX)].to_owned(),

@@ -1,7 +1,10 @@
 //! A connection as its handlers see it: the caller's context, requests to the client, and the connection's lifetime.
 
 use super::{Command, command::ONE_WAY_FLAG, outbox::Outbox, route::Role, state::State};
-use crate::rocketmq::{Context, Error, ErrorKind};
+use crate::{
+    pace::ResponsePace,
+    rocketmq::{Context, Error, ErrorKind},
+};
 use highwater_broker::{config::Protocol, runtime::Claim};
 use highwater_protocol::types::NodeId;
 use std::{
@@ -38,6 +41,7 @@ pub(in crate::rocketmq) struct Connection {
     /// Whether the client has requested a route.
     pub(super) has_requested_route: Cell<bool>,
     pub(super) role: Cell<Role>,
+    pub(super) pace: RefCell<ResponsePace>,
     outbox: Rc<Outbox>,
     stage: watch::Sender<Stage>,
     next_opaque: Cell<i32>,
@@ -49,6 +53,7 @@ pub(in crate::rocketmq) struct Connection {
 impl Connection {
     pub(super) fn new(context: Context, endpoints: Endpoints, outbox: Rc<Outbox>) -> Self {
         Self {
+            pace: RefCell::new(ResponsePace::new(&context.broker().caller().address)),
             context: RefCell::new(context),
             endpoints,
             store_host: OnceCell::new(),

@@ -21,7 +21,10 @@ use super::{
     Command, Connection, Response, Status, membership,
     stored::{self, Location},
 };
-use crate::rocketmq::{Context, Error, ErrorKind, filter, names::Target, publish};
+use crate::{
+    pace::PollLoop,
+    rocketmq::{Context, Error, ErrorKind, filter, names::Target, publish},
+};
 use bytes::Bytes;
 use highwater_client::{PartitionRead, Topic};
 use highwater_protocol::{
@@ -183,7 +186,10 @@ pub(super) async fn pull(connection: Rc<Connection>, request: Command) -> Result
         return Ok(Pulled { next_offset: stored.start, ..Pulled::out_of_range(0, stored) }.into());
     };
     let wait_until = clock::now() + if flags & SUSPEND_FLAG != 0 { requested_wait(&request)? } else { Duration::ZERO };
-    let pull = Pull { group, queue, offset, expression, limits: requested_limits(&request, flags)?, wait_until };
+    let poll_loop = PollLoop::for_queue(group.as_str(), queue.name.as_str(), queue.partition);
+    let mut limits = requested_limits(&request, flags)?;
+    limits.bytes = limits.bytes.min(connection.pace.borrow_mut().start_poll(poll_loop) as usize);
+    let pull = Pull { group, queue, offset, expression, limits, wait_until };
 
     let reader = Reader::of(&connection);
     if !reader.enabled_groups.contains(&context, &pull.group).await {
@@ -192,6 +198,7 @@ pub(super) async fn pull(connection: Rc<Connection>, request: Command) -> Result
     }
     let deliver = |pulled: Pulled| {
         context.count_deliveries(&pull.group, &pull.queue.name, stored::count(&pulled.messages));
+        connection.pace.borrow_mut().record_response(poll_loop, pulled.messages.len());
         Response::from(pulled)
     };
     if let Some(pulled) = topic.as_ref().and_then(|topic| reader.take_read_ahead(topic, &pull)) {

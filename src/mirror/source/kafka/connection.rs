@@ -37,7 +37,7 @@ const FETCH_RESPONSE_BYTES_MAX: u32 = limits::LARGE_BATCH_BYTES_MAX + limits::FE
 const RESPONSE_BYTES_MAX: u32 = 8 * limits::MIB;
 /// The most elements of an array in a response.
 const ARRAY_ELEMENTS_MAX: usize = 100_000;
-/// The bytes of a request or a response that must pass within [`REQUEST_TIMEOUT`]. Many connections may share a link.
+/// The bytes of a request that must pass within [`REQUEST_TIMEOUT`]. Many connections may share a link.
 const STEP_BYTES: usize = 16 << 10;
 
 trait Stream: AsyncRead + AsyncWrite + Unpin {}
@@ -132,8 +132,11 @@ impl Connection {
         let permit =
             permit.ok().and_then(Result::ok).ok_or_else(|| Error::local("the node's memory for mirrors is in use"))?;
         let mut response = vec![0; length as usize];
-        for part in response.chunks_mut(STEP_BYTES) {
-            within(&self.address, self.stream.read_exact(part)).await?;
+        let mut unread = &mut response[..];
+        while !unread.is_empty() {
+            if within(&self.address, self.stream.read_buf(&mut unread)).await? == 0 {
+                return Err(unreachable(&self.address, "it has closed the connection within a response"));
+            }
         }
         Ok((response.into(), permit))
     }

@@ -112,7 +112,7 @@ impl ReplicaClient {
     /// Sends a small request on the control lane. Its timeout follows the measured syncs and round trips.
     async fn call(&self, service: u8, request: Request) -> Result<Reply, ReplicaCallError> {
         // A peer of an older release would respond, and so elect or keep a leader that cannot replicate to it.
-        if self.shared.net.delays.lacks_data_lane(self.node) {
+        if service != ELECT && self.shared.net.delays.lacks_data_lane(self.node) {
             return Err(ReplicaCallError::Suspected { node: self.node });
         }
         let response = self.send(Lane::Control, service, &request).map_err(CallError::from)?;

@@ -159,7 +159,8 @@ impl RaftNode {
 
         let suspicion = options.timing.suspicion;
         let timing = detector::Timing {
-            suspicion,
+            // Nodes send heartbeats at a fixed interval, and one may be lost.
+            suspicion: suspicion.max(detector::Timing::default().heartbeat * 5 / 2),
             flush_age_max: options.timing.flush_age_max(),
             arbiter_age_max: options.timing.arbiter_age_max(),
             ..detector::Timing::default()

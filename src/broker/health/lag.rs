@@ -44,6 +44,9 @@ pub struct LagTracker {
     /// The log's last index at earlier times, oldest first, as far as a follower may lack it.
     samples: VecDeque<(Instant, u64)>,
     lagging: Vec<LaggingFollower>,
+    /// The commit index, and when it was last seen to rise.
+    committed: Option<u64>,
+    committed_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +66,15 @@ impl LagTracker {
             found_at: now,
             lag: Duration::from_millis(replica.lag_ms),
         };
-        Self { first_index: last_index, samples: VecDeque::new(), lagging: inherited.iter().map(inherit).collect() }
+        let lagging = inherited.iter().map(inherit).collect();
+        Self { first_index: last_index, samples: VecDeque::new(), lagging, committed: None, committed_at: None }
+    }
+
+    /// Takes the commit index. While it rises, the followers that have reached it are in sync, however long the backlog.
+    pub fn record_commit(&mut self, now: Instant, index: u64) {
+        if self.committed.replace(index).is_some_and(|previous| previous < index) && index >= self.first_index {
+            self.committed_at = Some(now);
+        }
     }
 
     /// Takes the followers' current progress, and returns those that are out of sync.
@@ -78,7 +89,9 @@ impl LagTracker {
             let previous = self.lagging.iter().find(|previous| previous.node == follower.node).copied();
 
             let excess = lag.saturating_sub(follower.commit_time.min(LAG_MAX));
+            let is_committing = self.committed_at.is_some_and(|at| now - at <= LAG_MAX + follower.commit_time * 2);
             let keeps_up = match previous {
+                _ if is_committing && follower.matched >= self.committed => true,
                 Some(_) => excess <= REJOIN_LAG_MAX && follower.matched >= Some(self.first_index),
                 None => excess <= LAG_MAX,
             };

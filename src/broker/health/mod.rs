@@ -253,6 +253,7 @@ impl ClusterHealth {
         construct!(StopVerdict {
             reporter,
             may_be_stale: !self.node_state(reporter).can_serve() || !reports.has_started(reporter),
+            covers_links: true,
             blockers: self.metadata.groups.iter().filter_map(blocker).collect(),
             problems: self
                 .problems()

@@ -82,3 +82,16 @@ fn verdict_is_undecided_while_a_follower_lacks_entries_and_is_not_reported() {
     assert_eq!(tracker.update(start + Duration::from_secs(5), 10, &follower(9)).len(), 1);
     assert!(!tracker.is_undecided(10, &follower(9)));
 }
+
+#[test]
+fn follower_that_commits_a_backlog_is_in_sync_until_the_commits_stop() {
+    let start = Instant::now();
+    let mut tracker = LagTracker::new(start, 0, &[]);
+    for second in 0..40 {
+        let (now, committed) = (start + Duration::from_secs(second), second.min(30));
+        let follower =
+            FollowerProgress { node: NodeId(2), matched: Some(committed), is_down: false, commit_time: Duration::ZERO };
+        tracker.record_commit(now, committed);
+        assert_eq!(tracker.update(now, 100, &[follower]).is_empty(), second <= 34, "after {second} s");
+    }
+}

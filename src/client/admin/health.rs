@@ -99,7 +99,8 @@ impl Admin {
         retry(RETRY_BACKOFF, is_retried, || self.call_all_nodes(&request)).await
     }
 
-    /// Sends a request to all nodes, and returns the first response that is not stale, or else a stale one.
+    /// Sends a request to all nodes, and returns the first complete response. Next best is that of an older release,
+    /// and then a stale one.
     async fn call_all_nodes(&self, request: &Message) -> Result<Message, RequestError> {
         let client = self.client();
         // A node that has not joined its cluster has no metadata, but still reports on itself.
@@ -120,8 +121,9 @@ impl Admin {
             let has_response = matches!(best, Ok(_) | Err(RequestError::Refused { .. }));
             let timeout = if has_response { SECOND_OPINION_TIMEOUT } else { TIMEOUT_MAX };
             match tokio::time::timeout(timeout, calls.next()).await {
-                Ok(Some(Ok(response))) if !may_be_stale(&response) => return Ok(response),
+                Ok(Some(Ok(response))) if !may_be_stale(&response) && covers_links(&response) => return Ok(response),
                 Ok(Some(Err(error))) if error.code() == Some(Code::BadRequest) => return Err(error),
+                Ok(Some(_)) if best.as_ref().is_ok_and(|best| !may_be_stale(best)) => {}
                 Ok(Some(result)) if result.is_ok() || !has_response => best = result,
                 Ok(Some(_)) => {}
                 Ok(None) | Err(_) => return best,
@@ -135,5 +137,14 @@ fn may_be_stale(response: &Message) -> bool {
         Message::HealthReport(report) => report.may_be_stale(),
         Message::StopVerdict(verdict) => verdict.may_be_stale,
         _ => false,
+    }
+}
+
+/// Whether a response is from release 0.1.4 or later, which tests its links.
+fn covers_links(response: &Message) -> bool {
+    match response {
+        Message::HealthReport(report) => report.upgrade.is_some(),
+        Message::StopVerdict(verdict) => verdict.covers_links,
+        _ => true,
     }
 }

@@ -72,6 +72,12 @@ fn broken_links(controller: &Controller, hosted: &HostedReplica, node: NodeId) -
     role.borrow().members.values().filter(is_broken).count()
 }
 
+/// The same for another member; `None` if it runs an older release, which does not report its links.
+fn reported_broken_links(controller: &Controller, hosted: &HostedReplica, replica: ReplicaId) -> Option<usize> {
+    let node = hosted.raft.role().borrow().members.get(&replica)?.node.into();
+    controller.replica_health().node_problems_of(node).map(|_| broken_links(controller, hosted, node))
+}
+
 /// Transfers each leadership to a voter that reaches more members than this node does, if there is one.
 async fn bypass_broken_links(
     controller: &Controller,
@@ -86,13 +92,8 @@ async fn bypass_broken_links(
     let mut transfers = Vec::new();
     for hosted in hosted.values().filter(|hosted| hosted.raft.role().borrow().ready) {
         let own = broken_links(controller, hosted, controller.node());
-        let is_better = |id: &ReplicaId| {
-            let node = hosted.raft.role().borrow().members.get(id).map(|member| NodeId::from(member.node));
-            // An older release does not report its links.
-            node.is_some_and(|node| {
-                reports.node_problems_of(node).is_some() && broken_links(controller, hosted, node) < own
-            })
-        };
+        let is_better =
+            |id: &ReplicaId| reported_broken_links(controller, hosted, *id).is_some_and(|links| links < own);
         let target =
             successors(hosted, controller, peers).into_iter().find(|id| is_better(id) && is_caught_up(hosted, *id));
         transfers.extend(target.map(|target| (hosted.clone(), target)));
@@ -184,9 +185,17 @@ pub(crate) async fn transfer_where_possible(
     controller: &Controller,
     peers: &[NodeId],
 ) -> Result<(), String> {
+    let this_node = controller.node();
+    let must_leave = controller.replica_health().is_disk_full(this_node) || !controller.metadata().is_active(this_node);
     let led = led_replicas(manager).into_iter().filter(|hosted| hosted.raft.role().borrow().ready);
     let transfers = led.filter_map(|hosted| {
-        let target = successors(&hosted, controller, peers).into_iter().find(|id| is_caught_up(&hosted, *id))?;
+        // A node with worse links, or of an older release, would return the leadership of one that is only slow.
+        let own = broken_links(controller, &hosted, this_node);
+        let keeps_it =
+            |id| must_leave || reported_broken_links(controller, &hosted, id).is_some_and(|links| links <= own);
+        let target = successors(&hosted, controller, peers)
+            .into_iter()
+            .find(|id| keeps_it(*id) && is_caught_up(&hosted, *id))?;
         Some((hosted, target))
     });
     transfer_each(transfers, limits::TRANSFERS_AT_ONCE).await

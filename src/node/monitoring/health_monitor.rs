@@ -227,6 +227,7 @@ impl HealthMonitor {
                 Some((tracked_term, tracker)) if tracked_term == term => tracker,
                 _ => LagTracker::new(now, last.index, &reports.lagging_followers(group)),
             };
+            tracker.record_commit(now, hosted.raft.log().applied().map_or(0, |applied| applied.index));
             changed |= reports.set_lagging_followers(group, tracker.update(now, last.index, &followers));
             history.undecided.extend(tracker.is_undecided(last.index, &followers).then_some(group));
             history.trackers.insert(group, (term, tracker));

@@ -264,3 +264,35 @@ async fn node_stays_unstarted_while_it_lags_behind_a_leader_that_reports_no_lag(
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_node_is_safe_to_stop_while_the_disk_of_an_idle_peer_hangs() {
+    run_local(async {
+        let (world, ..) = healthy_world(3, 208).await;
+        world.servers[2].disk.stall(secs(20));
+        sleep(REPORT_DELAY_MAX).await;
+
+        let health = &world.node(0).0.health;
+        assert_eq!(health.cluster_health().node_state(NodeId(3)), NodeState::DiskStalled);
+        assert!(health.safe_to_stop().is_err());
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_stays_on_a_slow_node_that_alone_reaches_all_others() {
+    run_local(async {
+        let (world, partition, _) = healthy_world(3, 209).await;
+        world.hub.partition(NodeId(1).into(), NodeId(2).into());
+        world.servers[2].disk.delay_syncs(Duration::from_millis(600));
+
+        let mut leaders = Vec::new();
+        for _ in 0..30 {
+            produce_with_retry(&world, partition, "value").await;
+            sleep(secs(1)).await;
+            leaders.push(world.node(2).controller().leader_of(partition));
+        }
+        assert!(leaders[15..].iter().all(|leader| leader.is_some() && *leader == leaders[15]), "{leaders:?}");
+    })
+    .await;
+}

@@ -447,6 +447,9 @@ pub struct StopVerdict {
     /// Broken links and slow disks, which may explain the blockers.
     #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
+    /// Whether the verdict takes broken links into account, as it does from release 0.1.4 on.
+    #[serde(rename = "l", default, skip_serializing_if = "std::ops::Not::not")]
+    pub covers_links: bool,
 }
 
 impl StopVerdict {

@@ -356,6 +356,7 @@ pub fn samples() -> Vec<Message> {
             may_be_stale: false,
             blockers: vec![under_replicated_partition()],
             problems: Vec::new(),
+            covers_links: false,
         }
         .into(),
         PlanChange {

@@ -375,6 +375,9 @@ impl ReplicaLogic for CoordinatorLogic {
                 slot.respond(reply.and_then(describe));
             }
             PendingRequest::Lock(slot) => slot.respond(reply.and_then(self_assigning::to_lock_response)),
+            PendingRequest::CheckLocks(lock, expired_grant, slot) => {
+                slot.respond(reply.map(|_| self_assigning::held_locks(machine, &lock, expired_grant)));
+            }
             PendingRequest::Read(read, slot) => slot.respond(reply.map(|_| self_assigning::read_group(machine, &read))),
             PendingRequest::List(classic, slot) => {
                 slot.respond(reply.map(|_| convert::group_summaries(machine, classic)))

@@ -408,9 +408,22 @@ impl Groups {
     }
 
     /// Acquires or renews a client's locks on partitions.
+    ///
+    /// RocketMQ's clients wait only a second, so a slow renewal is confirmed before it is committed. That is safe: it
+    /// precedes any command that could take the locks, and a new leader starts their time again.
     pub async fn lock(&self, lock: api::LockPartitions) -> Result<api::PartitionsLocked, Refused> {
-        let group = lock.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Lock(lock, slot))).await
+        const SLOW_RENEWAL: Duration = Duration::from_millis(400);
+        let commit = |slot| Request::SelfAssigning(SelfAssigning::Lock(lock.clone(), slot));
+        let held = async {
+            tokio::time::sleep(SLOW_RENEWAL).await;
+            let check = |slot| Request::SelfAssigning(SelfAssigning::CheckLocks(lock.clone(), slot));
+            self.call(&lock.group, Duration::ZERO, check).await
+        };
+        tokio::select! {
+            biased;
+            result = self.call(&lock.group, Duration::ZERO, commit) => result,
+            Ok(Some(locked)) = held => Ok(locked),
+        }
     }
 
     /// Releases a client's locks on partitions.

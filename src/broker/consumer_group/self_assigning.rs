@@ -28,6 +28,8 @@ pub(super) enum Request {
     Register(api::RegisterMember, u32, ResponseSlot<api::Done>),
     Commit(api::CommitUnfenced, ResponseSlot<api::Committed>),
     Lock(api::LockPartitions, ResponseSlot<api::PartitionsLocked>),
+    /// Asks whether the client holds all these locks already. It needs no write.
+    CheckLocks(api::LockPartitions, ResponseSlot<Option<api::PartitionsLocked>>),
     Unlock(api::UnlockPartitions, ResponseSlot<api::Done>),
     Configure(api::ConfigureGroup, ResponseSlot<api::Done>),
     Read(api::ReadGroup, ResponseSlot<api::GroupRead>),
@@ -40,7 +42,7 @@ impl Request {
             Self::Register(api::RegisterMember { group, .. }, ..)
             | Self::Commit(api::CommitUnfenced { group, .. }, _)
             | Self::Lock(api::LockPartitions { group, .. }, _) => Some(group),
-            Self::Unlock(..) | Self::Configure(..) | Self::Read(..) => None,
+            Self::CheckLocks(..) | Self::Unlock(..) | Self::Configure(..) | Self::Read(..) => None,
         }
     }
 
@@ -57,6 +59,7 @@ impl Request {
             Self::Register(.., slot) | Self::Unlock(_, slot) | Self::Configure(_, slot) => slot.respond(Err(error)),
             Self::Commit(_, slot) => slot.respond(Err(error)),
             Self::Lock(_, slot) => slot.respond(Err(error)),
+            Self::CheckLocks(_, slot) => slot.respond(Err(error)),
             Self::Read(_, slot) => slot.respond(Err(error)),
         }
     }
@@ -65,6 +68,9 @@ impl Request {
     pub(super) fn submit(self, grants: &mut GrantExpiry, outbox: &mut Outbox<CoordinatorLogic>) {
         let (command, pending) = match self {
             Self::Read(read, slot) => return outbox.barrier(PendingRequest::Read(read, slot)),
+            Self::CheckLocks(lock, slot) => {
+                return outbox.barrier(PendingRequest::CheckLocks(lock, grants.expired_grant(clock::now()), slot));
+            }
             Self::Register(api::RegisterMember { group, member, client, topics }, session_timeout_ms, slot) => {
                 let client = machine::Client { id: client.id, address: client.address, details: client.details };
                 let register = machine::Register { group, member, client, topics, session_timeout_ms };
@@ -95,6 +101,19 @@ pub(super) fn to_lock_response(reply: Option<Reply>) -> Result<api::PartitionsLo
         Some(Reply::Locked { is_locked, grant }) => Ok(api::PartitionsLocked { is_locked, grant }),
         other => Err(Refused::new(Code::Internal, format!("unexpected reply to a Lock command: {other:?}"))),
     }
+}
+
+/// Returns the response to `request` if it only renews locks.
+pub(super) fn held_locks(
+    machine: &CoordinatorMachine,
+    request: &api::LockPartitions,
+    expired_grant: u64,
+) -> Option<api::PartitionsLocked> {
+    let group = machine.group(&request.group).filter(|_| !request.partitions.is_empty())?;
+    let mut owners = request.partitions.iter().map(|(topic, index)| group.lock_owner(topic, *index, expired_grant));
+    owners
+        .all(|owner| owner == Some(request.client.as_str()))
+        .then(|| api::PartitionsLocked { is_locked: vec![true; request.partitions.len()], grant: machine.last_grant() })
 }
 
 pub(super) fn read_group(machine: &CoordinatorMachine, request: &api::ReadGroup) -> api::GroupRead {

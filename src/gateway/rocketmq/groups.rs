@@ -2,7 +2,7 @@
 //!
 //! **Invariants**, for each connection and group
 //! - Commits reach the coordinator in order, and before any later unlock, departure or read of an offset.
-//! - Locks and unlocks take effect in the order of their requests.
+//! - An unlock takes effect after all earlier locks, and before all later ones.
 
 mod commits;
 mod enabled;
@@ -30,8 +30,8 @@ pub(super) struct Group {
     coordinator: GroupCoordinator,
     /// The batch that the last commit has joined.
     last_commits: RefCell<Option<Rc<commits::Batch>>>,
-    /// Held by each lock and unlock until its response.
-    lock_order: tokio::sync::Mutex<()>,
+    /// Held by each lock and unlock until its response. Locks share it.
+    lock_order: tokio::sync::RwLock<()>,
 }
 
 impl Group {
@@ -61,13 +61,13 @@ impl Group {
 
     /// Acquires or renews a client's locks. Returns for each partition whether the client holds its lock.
     pub(super) async fn lock(&self, client: &str, partitions: Vec<(TopicName, u32)>) -> Result<Vec<bool>, Error> {
-        let _order = self.lock_order.lock().await;
+        let _order = self.lock_order.read().await;
         Ok(self.request_locks(client, partitions).await?.is_locked)
     }
 
     /// Releases a client's locks, once the next owner can read this connection's commits.
     pub(super) async fn unlock(&self, client: &str, partitions: Vec<(TopicName, u32)>) -> Result<(), Error> {
-        let _order = self.lock_order.lock().await;
+        let _order = self.lock_order.write().await;
         // The locks may have been granted through another connection, so the newest grant is not known here.
         let ((), newest) = tokio::join!(biased; self.flush(), self.request_locks(client, Vec::new()));
 

@@ -67,6 +67,8 @@ pub(in crate::consumer_group) enum PendingRequest {
     Describe(GroupName, Option<classic::GroupDescription>, u64, ResponseSlot<api::GroupDescription>),
     List(Vec<classic::GroupOverview>, ResponseSlot<Vec<api::GroupSummary>>),
     Lock(ResponseSlot<api::PartitionsLocked>),
+    /// Carries the newest expired grant.
+    CheckLocks(api::LockPartitions, u64, ResponseSlot<Option<api::PartitionsLocked>>),
     Read(api::ReadGroup, ResponseSlot<api::GroupRead>),
     CommitClassic(classic::Responder<api::Committed>),
     /// The commit of a member that the machine has, with the error for the case that it has lost a partition meanwhile.

@@ -20,6 +20,7 @@ pub use nested::with_nested_local_sets;
 pub use poll_counts::PollCounts;
 pub use quic::{Datagrams, RandomConnectionIdGenerator, Socket, is_stray_packet};
 #[doc(hidden)]
+pub(crate) use task_group::SelfWake;
 pub use task_group::TaskGroup;
 
 #[doc(hidden)]

@@ -11,6 +11,7 @@ use super::{Env, LocalFuture, poll_counts};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use std::{
+    cell::Cell,
     collections::VecDeque,
     mem,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -122,8 +123,34 @@ impl Wake for TaskWaker {
     }
 }
 
+/// A wake-up of the running task by itself. It takes effect when the poll ends, unless it is cancelled before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SelfWake {
+    waker_address: usize,
+    poll: u64,
+}
+
+thread_local! {
+    /// The poll that is running on this thread, with its number of self-wakes.
+    static RUNNING: Cell<Option<(SelfWake, usize)>> = const { Cell::new(None) };
+}
+
+impl SelfWake {
+    /// Returns `None` if `waker` is not that of the running task.
+    pub(crate) fn new(waker: &Waker) -> Option<Self> {
+        let (wake, count) = RUNNING.get().filter(|(wake, _)| wake.waker_address == waker.data().addr())?;
+        RUNNING.set(Some((wake, count + 1)));
+        Some(wake)
+    }
+
+    pub(crate) fn cancel(self) {
+        RUNNING.set(RUNNING.get().map(|(wake, count)| (wake, count - usize::from(wake == self))));
+    }
+}
+
 struct Task<F> {
     future: F,
+    polls: u64,
     state: Arc<TaskWaker>,
     waker: Waker,
 }
@@ -131,14 +158,19 @@ struct Task<F> {
 impl<F: Future<Output = ()> + Unpin> Task<F> {
     fn new(shared: &Arc<Shared>, slot: usize, future: F) -> Self {
         let state = Arc::new(TaskWaker { shared: shared.clone(), slot, is_queued: true.into() });
-        Self { future, waker: state.clone().into(), state }
+        Self { future, polls: 0, waker: state.clone().into(), state }
     }
 
     /// Polls the task in a slot, and empties the slot if the task ends.
     fn poll(slot: &mut Option<Self>) {
-        let Some(Self { future, state, waker }) = slot else { return };
+        let Some(Self { future, polls, state, waker }) = slot else { return };
         state.is_queued.swap(false, AcqRel);
+        *polls += 1;
+        let outer = RUNNING.replace(Some((SelfWake { waker_address: waker.data().addr(), poll: *polls }, 0)));
         let poll = catch_unwind(AssertUnwindSafe(|| Pin::new(future).poll(&mut Context::from_waker(waker))));
+        if let Some((_, 1..)) = RUNNING.replace(outer) {
+            waker.wake_by_ref();
+        }
         if !matches!(poll, Ok(Poll::Pending)) {
             let _ = catch_unwind(AssertUnwindSafe(|| drop(slot.take())));
         }

@@ -3,6 +3,7 @@
 //!
 //! **Invariant:** wakers are called, and messages dropped, outside of the lock.
 
+use crate::env::SelfWake;
 use openraft_rt::{Mpsc as Channels, MpscReceiver, MpscSender, MpscWeakSender, OptionalSend, SendError, TryRecvError};
 use parking_lot::Mutex;
 use std::{
@@ -33,6 +34,8 @@ struct State<T> {
     senders: usize,
     has_receiver: bool,
     waiting_receiver: Option<Waker>,
+    /// The stages of openraft's state machine worker share a task, and mostly receive within the poll that sent.
+    self_wake: Option<SelfWake>,
     waiting_senders: Vec<Waker>,
 }
 
@@ -48,6 +51,7 @@ impl Channels for Mpsc {
             senders: 1,
             has_receiver: true,
             waiting_receiver: None,
+            self_wake: None,
             waiting_senders: Vec::new(),
         }));
         (Sender(state.clone()), Receiver(state))
@@ -74,7 +78,8 @@ impl<T> Sender<T> {
         }
 
         state.messages.extend(message.take());
-        let receiver = state.waiting_receiver.take();
+        state.self_wake = state.waiting_receiver.as_ref().and_then(SelfWake::new);
+        let receiver = state.waiting_receiver.take().filter(|_| state.self_wake.is_none());
         drop(state);
         receiver.into_iter().for_each(Waker::wake);
         Poll::Ready(Ok(()))
@@ -146,6 +151,7 @@ impl<T> Receiver<T> {
             return Err(if state.senders == 0 { TryRecvError::Disconnected } else { TryRecvError::Empty });
         };
 
+        state.self_wake.take().into_iter().for_each(SelfWake::cancel);
         if state.messages.is_empty() {
             // The next message goes to the start of the buffer.
             state.messages.clear();
@@ -196,6 +202,29 @@ mod tests {
         Suite::<Runtime>::test_mpsc_send().await;
         Suite::<Runtime>::test_mpsc_send_to_closed_channel().await;
         Suite::<Runtime>::test_mpsc_backpressure().await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn messages_within_one_task_arrive_whichever_end_is_polled_first() {
+        let (done, finished) = tokio::sync::oneshot::channel();
+        let env = crate::env::Env::simulated(1, 0, Default::default());
+        crate::env::TaskGroup::new(&env).spawn(async move {
+            let [(ping, mut pings), (pong, mut pongs)] = [Mpsc::channel(1), Mpsc::channel(1)];
+            let ask = async {
+                for number in 0..10 {
+                    ping.send(number).await.unwrap();
+                    assert_eq!(pongs.recv().await, Some(number));
+                }
+            };
+            let echo = async {
+                for _ in 0..10 {
+                    pong.send(pings.recv().await.unwrap()).await.unwrap();
+                }
+            };
+            tokio::join!(biased; ask, echo);
+            done.send(()).unwrap();
+        });
+        tokio::time::timeout(std::time::Duration::from_secs(1), finished).await.unwrap().unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -133,18 +133,11 @@ impl LogStore {
 
     /// Returns the entries in `range` without the payloads of commands, and without reading the disk.
     fn entry_headers(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
-        let terms = self.0.log.terms();
         let split = self.0.term_split();
         let mut headers = Vec::with_capacity(usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(0));
-        let mut term_position = terms.partition_point(|first| first.index <= range.start);
         for index in range {
-            while terms.get(term_position).is_some_and(|first| first.index <= index) {
-                term_position += 1;
-            }
-            let term = match term_position.checked_sub(1).and_then(|term_position| terms.get(term_position)) {
-                Some(first) => first.term,
-                None => return Err(io::Error::other(format!("unknown term for entry {index}"))),
-            };
+            let term =
+                self.0.log.term_of(index).ok_or_else(|| io::Error::other(format!("unknown term for entry {index}")))?;
             headers.push(Entry {
                 log_id: split.translate(log::LogId { term, index }),
                 payload: self.0.unapplied.content(index),

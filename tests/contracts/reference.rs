@@ -158,6 +158,7 @@ fn scrape_every_metric() -> String {
         gauges.replace([(metrics::ConsumerGroupLabels { group: any(), topic: any() }, 0)]);
     }
     let health = &registry.health;
+    health.set_problems(&[]);
     for gauges in [&health.replicas_out_of_sync, &health.replica_lag_seconds, &health.replica_lag_entries] {
         gauges.replace([(metrics::ReplicaNodeLabel { replica_node: 1 }, 0)]);
     }

@@ -56,7 +56,8 @@ impl Delays {
         self.0.borrow().slow_disks.contains(&node)
     }
 
-    pub(crate) fn lacks_data_lane(&self, node: NodeId) -> bool {
+    /// Whether a peer's heartbeats arrive although its data lane is broken.
+    pub fn lacks_data_lane(&self, node: NodeId) -> bool {
         self.0.borrow().without_data_lane.contains(&node)
     }
 

@@ -121,6 +121,10 @@ pub struct Heartbeat {
 
 const HEARTBEAT_VERSION: u8 = 1;
 const NO_FLUSH_IN_PROGRESS: u32 = u32::MAX;
+/// Flushes that are slow, but not stalled. Releases before 0.1.4 would disconnect a node that reports them, so they
+/// follow the other fields, and the flush field holds `FAST_FLUSH_MS_MAX`.
+const SLOW_FLUSH_MS: std::ops::Range<u32> = FAST_FLUSH_MS_MAX + 1..5_000;
+const FAST_FLUSH_MS_MAX: u32 = 400;
 
 impl Heartbeat {
     /// Encodes the heartbeat as `version u8 │ boot u64 │ flush ms u32 │ arbiters u16 │ age ms u32 each`, little-endian.
@@ -132,9 +136,14 @@ impl Heartbeat {
         let mut bytes = BytesMut::with_capacity(15 + 4 * arbiters.len());
         bytes.put_u8(HEARTBEAT_VERSION);
         bytes.put_u64_le(self.boot.0);
-        bytes.put_u32_le(self.vouched.flush.as_ref().map_or(NO_FLUSH_IN_PROGRESS, ms));
+        let flush_ms = self.vouched.flush.as_ref().map_or(NO_FLUSH_IN_PROGRESS, ms);
+        let is_slow = SLOW_FLUSH_MS.contains(&flush_ms);
+        bytes.put_u32_le(if is_slow { FAST_FLUSH_MS_MAX } else { flush_ms });
         bytes.put_u16_le(u16::try_from(arbiters.len()).unwrap_or(u16::MAX));
         arbiters.iter().for_each(|age| bytes.put_u32_le(ms(age)));
+        if is_slow {
+            bytes.put_u32_le(flush_ms);
+        }
         bytes.freeze().into()
     }
 
@@ -149,9 +158,14 @@ impl Heartbeat {
         }
 
         let boot = BootId(u64::from_le_bytes(bytes.get(1..9)?.try_into().ok()?));
-        let flush = if u32_at(9)? == NO_FLUSH_IN_PROGRESS { None } else { age_at(9) };
         let count = usize::from(u16::from_le_bytes(bytes.get(13..15)?.try_into().ok()?));
         let arbiters = (0..count).map(|i| age_at(15 + 4 * i)).collect::<Option<_>>()?;
+        let end = 15 + 4 * count;
+        let flush = match u32_at(9)? {
+            NO_FLUSH_IN_PROGRESS => None,
+            FAST_FLUSH_MS_MAX if u32_at(end).is_some_and(|ms| SLOW_FLUSH_MS.contains(&ms)) => age_at(end),
+            _ => age_at(9),
+        };
         Some(Heartbeat { boot, vouched: HealthReport { arbiters, flush } })
     }
 }
@@ -393,7 +407,13 @@ pub(crate) fn fuzz(data: &[u8]) {
     let Some(mut heartbeat) = Heartbeat::decode(&payload) else { return };
 
     let encoded = heartbeat.encode();
-    assert!(encoded.len() <= payload.len(), "re-encoding gave {} bytes, original had {}", encoded.len(), payload.len());
+    // An older release sends a slow flush without the last field.
+    assert!(
+        encoded.len() <= payload.len() + 4,
+        "re-encoding gave {} bytes, original had {}",
+        encoded.len(),
+        payload.len()
+    );
 
     // Encoding caps ages below `NO_FLUSH_IN_PROGRESS`, the marker for no flush.
     let age_max = Duration::from_millis(u64::from(NO_FLUSH_IN_PROGRESS - 1));

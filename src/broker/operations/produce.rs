@@ -329,7 +329,8 @@ impl Broker {
             0 => PRODUCE_TIMEOUT_DEFAULT,
             ms => Duration::from_millis(ms.into()).min(PRODUCE_TIMEOUT_MAX),
         };
-        let deadline = clock::now() + timeout;
+        let started = clock::now();
+        let mut deadline = started + timeout;
         let broker = self.clone();
         async move {
             let cannot_commit = |watermarks: &Watermarks| {
@@ -345,7 +346,13 @@ impl Broker {
                     Err(_) if cannot_commit(&handle.watermarks()) => {
                         break Ok(Err(ProduceError::OutcomeUnknown { leader: None, epoch: 0 }));
                     }
-                    Err(elapsed) if next_check == deadline => break Err(elapsed),
+                    // A resent batch is replicated again, which would add to the load of slow disks.
+                    Err(elapsed) if next_check == deadline => {
+                        deadline = started + broker.extend_timeout(timeout);
+                        if deadline <= next_check {
+                            break Err(elapsed);
+                        }
+                    }
                     Err(_) => {}
                 }
             };

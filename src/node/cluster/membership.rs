@@ -95,6 +95,10 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
             );
             hosted[group].replica_handle.set_isolated(*term, true);
         }
+        // Followers of an older release keep a leader whose heartbeats arrive, even if its entries do not.
+        if peers.keys().any(|peer| manager.host().delays().lacks_data_lane(*peer)) {
+            now_isolated.keys().for_each(|group| hosted[group].resign());
+        }
         controller.leaders().set_isolated(&now_isolated);
         isolated = now_isolated;
     }

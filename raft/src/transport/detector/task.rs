@@ -175,7 +175,8 @@ impl DetectorTask {
     }
 
     fn publish_measurements(&mut self, now: Instant) {
-        let is_live = |node: NodeId| Some(node) == self.node || self.machine.is_live(node);
+        let is_stalled = self.report.flush > Some(self.options.timing.flush_age_max);
+        let is_live = |node: NodeId| (Some(node) == self.node && !is_stalled) || self.machine.is_live(node);
         self.sync_times.update(now, is_live);
         self.round_trips.retain(|node, _| is_live(*node));
         let measured = Measurements {

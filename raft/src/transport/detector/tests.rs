@@ -266,3 +266,14 @@ fn peer_heartbeat_v1_encoding_matches_golden_file() {
     );
     assert_eq!(HEARTBEAT_VERSION, 1);
 }
+
+#[test]
+fn older_release_reads_a_slow_flush_as_fast_and_a_stalled_one_as_it_is() {
+    for (actual_ms, read_ms) in [(30, 30), (2_000, 400), (6_000, 6_000)] {
+        let report = HealthReport { arbiters: Vec::new(), flush: Some(Duration::from_millis(actual_ms)) };
+        let heartbeat = Heartbeat { boot: BootId(1), vouched: report };
+        let released_fields = Heartbeat::decode(&heartbeat.encode().slice(0..15).unwrap().into()).unwrap();
+        assert_eq!(released_fields.vouched.flush, Some(Duration::from_millis(read_ms)));
+        assert_eq!(Heartbeat::decode(&heartbeat.encode()), Some(heartbeat));
+    }
+}

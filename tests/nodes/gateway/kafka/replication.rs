@@ -321,7 +321,8 @@ fn follower_that_cannot_serve_names_the_leader_and_the_leader_keeps_the_consumer
 
             inject(&fixture, follower);
             assert_eq!(at_leader.produce(&[(ORDERS_0, records("b"))]).await, [(0, 1)]);
-            sleep_ms(5_000).await;
+            // A disk is only slow for its first 5 s.
+            sleep_ms(if fault == "stalled" { 6_000 } else { 5_000 }).await;
             let sent_back = (broker_id(leader), String::new());
             assert_eq!(fetch_in_rack(&mut at_follower, follower, 1).await, sent_back, "{fault}");
             assert_eq!(fetch_in_rack(&mut at_leader, follower, 1).await, (-1, "b".into()), "{fault}");

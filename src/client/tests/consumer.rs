@@ -421,8 +421,14 @@ async fn consumer_does_not_restart_slow_fetch_because_another_partition_is_offli
     let mut consumer = client.consumer().assign(assignments).await.unwrap();
 
     let started = Instant::now();
-    assert!(matches!(consumer.poll(LONG_WAIT).await, Err(error) if error.is_transient()));
-    poll_exactly(&mut consumer, 120).await;
+    let (mut records, mut errors) = (0, Vec::new());
+    while records < 120 {
+        match consumer.poll(LONG_WAIT).await {
+            Ok(polled) => records += polled.len(),
+            Err(error) => errors.push(error),
+        }
+    }
+    assert!(matches!(&errors[..], [error] if error.is_transient()), "{errors:?}");
     assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
 }
 

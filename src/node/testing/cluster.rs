@@ -349,6 +349,10 @@ impl TestCluster {
             self.start(node).await;
         }
         self.client().await.close();
+        // A node answers for the cluster a moment before it accepts all requests.
+        for node in self.nodes().filter_map(|node| self.node(node)) {
+            let _ = tokio::time::timeout(Duration::from_secs(1), node.serving()).await;
+        }
     }
 }
 

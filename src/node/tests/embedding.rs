@@ -81,7 +81,7 @@ async fn open_waits_for_missing_seeds_without_a_timeout() {
 async fn open_returns_the_error_of_a_node_that_fails_before_it_serves() {
     run_local(async {
         let mut world = World::stopped(3, 3, |_| ());
-        world.servers[1].config.raft.heartbeat_ms += 10;
+        world.servers[1].config.cluster.home_groups += 1;
         let [first, second] = [0, 1].map(|n| builder(&mut world, n));
         let error = within_secs(10, async { tokio::try_join!(first.open(), second.open()) }).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");

@@ -61,6 +61,12 @@ async fn node_that_reaches_all_others_reports_follower_that_its_leader_does_not_
         let (world, partition, leader) = healthy_world(3, 201).await;
         let [leader, witness, follower] = [0, 1, 2].map(|n| world.node((leader + n) % 3));
 
+        let refuse_leaderships = |refuses| {
+            witness.controller().replica_health().set_shutting_down(witness.id(), refuses);
+            witness.controller().leaders().notify_subscribers();
+        };
+
+        refuse_leaderships(true);
         world.hub.partition(leader.id().into(), follower.id().into());
         produce_with_retry(&world, partition, "second").await;
         sleep(REPORT_DELAY_MAX).await;
@@ -69,6 +75,12 @@ async fn node_that_reaches_all_others_reports_follower_that_its_leader_does_not_
         assert_eq!(health.state, RaftGroupState::UnderReplicated);
         assert_eq!(reasons(&health), [(follower.id(), OutOfSyncReason::Lagging)]);
         assert!(health.out_of_sync[0].lag_entries > 0 && health.out_of_sync[0].lag_ms > 0, "{health:?}");
+        assert!(witness.0.health.safe_to_stop().is_err());
+
+        refuse_leaderships(false);
+        sleep(REPORT_DELAY_MAX).await;
+        let health = partition_health(witness, partition);
+        assert_eq!((health.state, health.leader), (RaftGroupState::Ok, Some(witness.id())));
         assert!(witness.0.health.safe_to_stop().is_err());
 
         world.hub.heal();
@@ -189,6 +201,11 @@ async fn isolated_node_is_not_ready_and_says_that_its_view_may_be_stale() {
         assert_eq!(partition_health(other, partition).state, RaftGroupState::UnderReplicated);
         let warnings = [
             format!("node {}: unreachable", isolated.id()),
+            format!(
+                "node {}: link to node {} is broken: its heartbeats or its data do not arrive",
+                other.id(),
+                isolated.id()
+            ),
             "under-replicated: the controller, 2 of the group coordinators, 2 of the partitions".into(),
         ];
         assert_eq!(other.0.health.warnings(), warnings);

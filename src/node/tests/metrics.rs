@@ -165,6 +165,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "partitions_leaderless",
             "partitions_offline",
             "partitions_under_replicated",
+            "problems",
             "raft_groups_at_risk",
             "reads_from_peers",
             "replica_lag_entries",
@@ -174,7 +175,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "replicas_unwell",
         ];
         assert_eq!(zero, faults);
-        assert_eq!(declared.len(), 77, "{declared:?}");
+        assert_eq!(declared.len(), 78, "{declared:?}");
     })
     .await;
 }

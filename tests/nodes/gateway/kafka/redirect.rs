@@ -28,6 +28,8 @@ use tokio::{
 const ORDERS: TopicName = TopicName::from_static("orders");
 /// The time within which clients must be served again.
 const RESUME_TIME_MAX: Duration = Duration::from_secs(10);
+/// The time for which a hung disk counts as only slow.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 struct Connection(DuplexStream);
 
@@ -168,7 +170,7 @@ fn node_that_cannot_serve_sends_kafka_clients_to_the_other_nodes() {
             inject(&cluster, node);
             let sent_away = async { while producer.produce().await != ErrorCode::NotLeaderOrFollower as i16 {} };
             timeout(RESUME_TIME_MAX, sent_away).await.expect("the producer should be told to find the leader");
-            sleep(Duration::from_secs(2)).await;
+            sleep(STALLED_AFTER).await;
             assert_eq!(producer.produce().await, ErrorCode::NotLeaderOrFollower as i16);
 
             // The node keeps the client's list of brokers whole, and names the leaders that it knows, but not itself.
@@ -222,7 +224,7 @@ fn native_clients_resume_and_get_a_current_report_while_one_node_cannot_serve() 
             // A client notices a frozen node by its request timeout, and then needs a moment to find the new leader.
             timeout(RESUME_TIME_MAX + Duration::from_secs(1), round_trip()).await.expect("the clients should resume");
 
-            sleep(Duration::from_secs(3)).await;
+            sleep(STALLED_AFTER + Duration::from_secs(1)).await;
             for _ in cluster.nodes() {
                 let report = client.admin().cluster_health().await.unwrap();
                 assert!(report.reporter != node && !report.node_state(node).can_serve(), "{report:?}");
@@ -240,6 +242,8 @@ fn lagging_replica_leaves_the_isr_without_being_offline() {
     TestCluster::builder().run(async |cluster| {
         let (_client, leader) = setup(&cluster).await;
         let others: Vec<_> = cluster.nodes().filter(|node| *node != leader).collect();
+        // Otherwise the leadership would move to the node that reaches both.
+        cluster.node(others[1]).unwrap().controller().replica_health().set_shutting_down(others[1], true);
         cluster.partition(leader, others[0]);
         assert_eq!(Connection::new(&cluster, leader, 0).produce().await, 0);
         sleep(RESUME_TIME_MAX).await;

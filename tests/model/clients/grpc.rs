@@ -204,7 +204,7 @@ impl Client for Grpc {
         let (is_sql, expression) = expression(request.filter);
         let receive = proto::ReceiveMessageRequest {
             group: resource(&request.queue),
-            message_queue: Some(proto::QueueTopic { topic: resource(&request.topic) }),
+            message_queue: Some(proto::QueueTopic { topic: resource(&request.topic), id: 0 }),
             filter_expression: Some(proto::FilterExpression {
                 kind: 1 + i32::from(is_sql),
                 expression: expression.into(),

@@ -88,7 +88,7 @@ pub(super) async fn messages(mut life: Life) -> Result<()> {
         let mut consumer = Grpc::connect(&life.cluster.node(generation.node())).await?;
         let receive = proto::ReceiveMessageRequest {
             group: resource(GROUP),
-            message_queue: Some(proto::QueueTopic { topic: resource(TOPIC.as_str()) }),
+            message_queue: Some(proto::QueueTopic { topic: resource(TOPIC.as_str()), id: 0 }),
             batch_size: 1,
             invisible_duration: Some(proto::Time { seconds: 30, nanos: 0 }),
             long_polling_timeout: Some(proto::Time { seconds: 20, nanos: 0 }),

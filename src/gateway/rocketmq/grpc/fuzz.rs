@@ -51,7 +51,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let send = SendMessageRequest { messages: vec![message] }.encode_to_vec();
     let telemetry = TelemetryCommand { settings, ..Default::default() }.encode_to_vec();
     // Nearly all other requests start with a resource.
-    let other = proto::QueueTopic { topic }.encode_to_vec();
+    let other = proto::QueueTopic { topic, id: 0 }.encode_to_vec();
 
     let requests = METHODS.iter().map(|method| if method.name == "SendMessage" { &send } else { &other });
     requests.chain([&telemetry]).zip(0_u8..).map(|(request, selector)| [&[selector], &request[..]].concat()).collect()

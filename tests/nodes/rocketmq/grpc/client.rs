@@ -231,7 +231,7 @@ pub(in crate::rocketmq) fn attempts(messages: &[Message]) -> Vec<(&str, i32)> {
 pub(in crate::rocketmq) fn poll(wait_s: i64) -> ReceiveMessageRequest {
     ReceiveMessageRequest {
         group: resource(GROUP),
-        message_queue: Some(QueueTopic { topic: resource(TOPIC) }),
+        message_queue: Some(QueueTopic { topic: resource(TOPIC), id: 0 }),
         batch_size: 32,
         invisible_duration: seconds(10),
         long_polling_timeout: seconds(wait_s),

@@ -110,7 +110,7 @@ fn fifo_consumer_gets_the_next_message_of_a_group_after_dead_lettering_the_first
         assert_eq!(attempts(&client.receive(renewed_poll(10)).await), [("b", 1)]);
 
         sleep(Duration::from_secs(5)).await;
-        let message_queue = Some(QueueTopic { topic: resource("%DLQ%billing") });
+        let message_queue = Some(QueueTopic { topic: resource("%DLQ%billing"), id: 0 });
         let letters =
             client.receive(ReceiveMessageRequest { group: resource("audit"), message_queue, ..poll(5) }).await;
         assert_eq!(attempts(&letters), [("a", 1)]);

@@ -139,6 +139,8 @@ pub struct ReceiveMessageRequest {
 pub struct QueueTopic {
     #[prost(message, optional, tag = "1")]
     pub topic: Option<Resource>,
+    #[prost(int32, tag = "2")]
+    pub id: i32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -3,7 +3,7 @@
 //! `object_store` lies between the caller that waits and the HTTP client that sees the bytes, so a request's
 //! [`Progress`] travels as a task-local value. A store that reports none has plain timeouts.
 
-use highwater_protocol::clock;
+use highwater_protocol::{clock, wire::pace::SLOW_SILENCE_MAX};
 use highwater_util::slowest_transfer;
 use parking_lot::Mutex;
 use std::{pin::pin, sync::Arc, time::Duration};
@@ -11,23 +11,39 @@ use tokio::time::{Instant, timeout_at};
 
 /// The bytes of a request that may still be in the buffers of HTTP, TLS and TCP when they count as sent.
 const BUFFERED_BYTES_MAX: u64 = 512 << 10;
+/// A request that still transfers bytes this long after its first ones shows that the link is congested.
+const SLOW_TRANSFER: Duration = Duration::from_secs(3);
+/// Longest time for which other requests may starve one.
+const STARVATION_MAX: Duration = Duration::from_secs(600);
 
 tokio::task_local! {
     static CURRENT: Progress;
 }
 
-/// The link to a store, with the time at which the last bytes arrived. Each request in flight holds one clone.
+/// The link to a store. Each request in flight holds one clone.
 #[derive(Clone, Default)]
-pub(crate) struct Link(Arc<Mutex<Option<Instant>>>);
+pub(crate) struct Link(Arc<Mutex<Activity>>);
+
+#[derive(Default)]
+struct Activity {
+    received_at: Option<Instant>,
+    /// The last progress of a slow transfer.
+    congested_at: Option<Instant>,
+}
 
 impl Link {
     /// Begins a request.
     pub(crate) fn begin(&self) -> Progress {
-        Progress(Arc::new(Mutex::new(Transfer { link: self.clone(), active_at: clock::now(), sent_bytes: 0 })))
+        Progress(Arc::new(Mutex::new(Transfer {
+            link: self.clone(),
+            active_at: clock::now(),
+            first_bytes_at: None,
+            sent_bytes: 0,
+        })))
     }
 
     pub(crate) fn has_received_within(&self, time: Duration) -> bool {
-        self.0.lock().is_some_and(|at| at.elapsed() < time)
+        self.0.lock().received_at.is_some_and(|at| at.elapsed() < time)
     }
 
     fn requests_in_flight(&self) -> u64 {
@@ -42,8 +58,18 @@ pub(crate) struct Progress(Arc<Mutex<Transfer>>);
 struct Transfer {
     link: Link,
     active_at: Instant,
+    first_bytes_at: Option<Instant>,
     /// The bytes that were sent since the last ones arrived.
     sent_bytes: u64,
+}
+
+impl Transfer {
+    fn record_progress(&mut self) {
+        self.active_at = clock::now();
+        if self.first_bytes_at.get_or_insert(self.active_at).elapsed() >= SLOW_TRANSFER {
+            self.link.0.lock().congested_at = Some(self.active_at);
+        }
+    }
 }
 
 impl Progress {
@@ -64,19 +90,19 @@ impl Progress {
 
     pub(super) fn record_sent(&self, bytes: usize) {
         let mut transfer = self.0.lock();
-        transfer.active_at = clock::now();
+        transfer.record_progress();
         transfer.sent_bytes += bytes as u64;
     }
 
     pub(super) fn record_received(&self) {
         let mut transfer = self.0.lock();
-        transfer.active_at = clock::now();
+        transfer.record_progress();
         transfer.sent_bytes = 0;
-        *transfer.link.0.lock() = Some(transfer.active_at);
+        transfer.link.0.lock().received_at = Some(transfer.active_at);
     }
 
     /// Waits for `future`, until the request has made no progress for `timeout`, or for as long as its buffered bytes
-    /// can take on its share of a narrow link. The error is that time.
+    /// can take on its share of a narrow link. Other slow transfers extend that time, which is the error.
     pub(crate) async fn timeout<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> Result<T, Duration> {
         let mut future = pin!(future);
         let mut deadline = clock::now() + timeout;
@@ -90,7 +116,10 @@ impl Progress {
             sharing = transfer.link.requests_in_flight().max(sharing);
             // A quarter is added for headers and retransmissions.
             let buffered_bytes = transfer.sent_bytes.min(BUFFERED_BYTES_MAX) * 5 / 4;
-            let silence_max = timeout.max(slowest_transfer(buffered_bytes * sharing));
+            let others_at = transfer.link.0.lock().congested_at.filter(|at| *at != transfer.active_at);
+            let starved = others_at
+                .map_or(Duration::ZERO, |at| (at + SLOW_SILENCE_MAX).saturating_duration_since(transfer.active_at));
+            let silence_max = timeout.max(slowest_transfer(buffered_bytes * sharing)).max(starved.min(STARVATION_MAX));
             deadline = transfer.active_at + silence_max;
             if clock::now() >= deadline {
                 return Err(silence_max);
@@ -148,6 +177,20 @@ mod tests {
         };
         assert_eq!(progress.timeout(TIMEOUT, download).await, Err(TIMEOUT));
         assert_eq!(started.elapsed(), 51 * TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn starved_request_waits_while_a_slow_upload_progresses() {
+        let link = Link::default();
+        let upload = async {
+            let progress = link.begin();
+            for _ in 0..20 {
+                progress.record_sent(16_000);
+                sleep(TIMEOUT / 2).await;
+            }
+            pending::<()>().await;
+        };
+        assert_eq!(link.begin().timeout(TIMEOUT, upload).await, Err(TIMEOUT / 2 * 19 + SLOW_SILENCE_MAX));
     }
 
     #[tokio::test(start_paused = true)]

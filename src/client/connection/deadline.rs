@@ -11,7 +11,11 @@ use crate::host::Host;
 use highwater_protocol::{
     api::{Message, Metadata},
     clock, limits,
-    wire::{Connection, Frame, pace::transfer_time_max, quic::IDLE_TIMEOUT},
+    wire::{
+        Connection, Frame, Traffic,
+        pace::{SLOW_ROUND_TRIP, SLOW_SILENCE_MAX, transfer_time_max},
+        quic::IDLE_TIMEOUT,
+    },
 };
 use parking_lot::Mutex;
 use std::{
@@ -28,8 +32,7 @@ use tokio::time::{Instant, error::Elapsed, sleep, timeout, timeout_at};
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(40);
 /// Time that a slow link adds to a timeout: behind a full queue, a connection may lose several packets in a row.
 pub(crate) const SLOW_LINK_ALLOWANCE: Duration = Duration::from_secs(8);
-/// Round trip from which a link counts as slow, and the time for which it then does.
-const SLOW_ROUND_TRIP: Duration = Duration::from_millis(400);
+/// Time for which a link counts as slow after a slow round trip.
 const SLOW_LINK_MEMORY: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -179,8 +182,8 @@ pub(super) struct Deadline<'a> {
     timeout: Duration,
     probe_interval: Duration,
     silent_since: Instant,
-    /// The connection's responses and received bytes at the last progress, or at the first check.
-    seen: Option<(u64, u64)>,
+    /// The connection's responses and traffic at the last progress, or at the first check.
+    seen: Option<(u64, Traffic)>,
 }
 
 impl<'a> Deadline<'a> {
@@ -201,11 +204,18 @@ impl<'a> Deadline<'a> {
     pub(super) fn check(&mut self) -> Result<(), Expired> {
         let Liveness { connection, link, responses, is_isolated, .. } = &**self.liveness;
         let now = clock::now();
-        let (responses, bytes) = (responses.load(Relaxed), connection.traffic().received);
-        let (seen_responses, seen_bytes) = *self.seen.get_or_insert((responses, bytes));
+        let (responses, traffic) = (responses.load(Relaxed), connection.traffic());
+        let (seen_responses, seen) = *self.seen.get_or_insert((responses, traffic));
+        let is_congested = traffic.is_slow && !is_isolated.load(Relaxed);
+        if is_congested {
+            *link.slow_at.lock() = Some(now);
+        }
+        // The transport stops sending, and closes the connection, if its bytes are not acknowledged.
+        let has_transferred = traffic.received >= seen.received + PROGRESS_BYTES_MIN
+            || is_congested && traffic.sent >= seen.sent + PROGRESS_BYTES_MIN;
 
-        if (responses > seen_responses || bytes >= seen_bytes + PROGRESS_BYTES_MIN) && !is_isolated.load(Relaxed) {
-            self.seen = Some((responses, bytes));
+        if (responses > seen_responses || has_transferred) && !is_isolated.load(Relaxed) {
+            self.seen = Some((responses, traffic));
             self.silent_since = now;
             self.timeout = self.timeout.max(SILENCE_MIN);
             self.probe_interval = PROBE_INTERVAL;
@@ -215,7 +225,13 @@ impl<'a> Deadline<'a> {
             self.silent_since += now - self.check_at;
         }
 
-        let allowance = if link.is_slow() { SLOW_LINK_ALLOWANCE } else { Duration::ZERO };
+        let allowance = if is_congested {
+            SLOW_SILENCE_MAX
+        } else if link.is_slow() {
+            SLOW_LINK_ALLOWANCE
+        } else {
+            Duration::ZERO
+        };
         let expires_at = self.limit.min(self.silent_since + self.timeout + allowance);
         if now >= expires_at {
             return Err(Expired);

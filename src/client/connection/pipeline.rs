@@ -208,6 +208,27 @@ async fn read_responses(
     }
 }
 
+/// The connection's sent bytes when a response became overdue, and at the last progress.
+struct Upload {
+    start: u64,
+    seen: u64,
+}
+
+impl Upload {
+    /// More than probes send within a deadline.
+    const STEP_BYTES: u64 = 16 << 10;
+    /// The multiple of the bytes in flight after which a request has left, despite retransmissions and newer requests.
+    const OVERHEAD_MAX: u64 = 4;
+
+    fn has_advanced(&mut self, sent: u64, in_flight_bytes: usize) -> bool {
+        if sent < self.seen + Self::STEP_BYTES {
+            return false;
+        }
+        self.seen = sent;
+        sent - self.start <= in_flight_bytes as u64 * Self::OVERHEAD_MAX
+    }
+}
+
 /// Waits until the next response has missed its deadline; returns the reason for ending the pipeline.
 async fn wait_for_timeout(
     liveness: &Arc<Liveness>,
@@ -229,13 +250,30 @@ async fn wait_for_timeout(
         let limit = since + response_timeout.max(liveness.link.response_time_max());
         let mut deadline = Deadline::new(liveness, since, response_timeout, limit);
         sleep_until(deadline.check_at).await;
+        let mut upload = None;
         while current_wait() == wait {
             bytes = bytes.max(in_flight_bytes.load(Relaxed));
-            deadline.limit = limit + transfer_time_max(bytes);
+            deadline.limit = deadline.limit.max(limit + transfer_time_max(bytes));
+            let sent = liveness.connection.traffic().sent;
+            if upload.get_or_insert(Upload { start: sent, seen: sent }).has_advanced(sent, bytes) {
+                deadline.limit = deadline.limit.max(clock::now() + liveness.link.response_time_max() * 2);
+            }
             if deadline.check().is_err() {
                 return "produce request timed out".into();
             }
             sleep_until(deadline.check_at).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sent_bytes_are_progress_until_the_requests_must_have_left() {
+        let mut upload = Upload { start: 0, seen: 0 };
+        let advanced = [500, 20_000, 20_500, 200_000, 900_000].map(|sent| upload.has_advanced(sent, 200_000));
+        assert_eq!(advanced, [false, true, false, true, false]);
     }
 }

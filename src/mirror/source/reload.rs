@@ -6,18 +6,21 @@ use crate::{Node, error::Result};
 /// Runs a task of a mirror until it ends, or must start again with reloaded files. Unusable files leave it running.
 pub(crate) async fn until_reloaded(node: &Node, mirror: String, task: impl Future<Output = ()>) {
     let mut reloads = node.service.broker.watch_reloads();
+    let mut reload = node.service.broker.begin_reload("reload the files of a mirror");
     let mut task = Box::pin(task);
     loop {
+        let requested = async {
+            if reloads.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        };
         tokio::select! {
             biased;
             () = &mut task => return,
-            Ok(()) = reloads.changed() => {}
+            () = reload.due(requested) => {}
         }
-        match check_files(node, &mirror) {
-            Ok(()) => return tracing::info!(mirror, "reloaded the mirror's files; reconnecting to its source"),
-            Err(error) => {
-                tracing::warn!(mirror, %error, "failed to reload the mirror's files; keeping its connections")
-            }
+        if reload.record(&check_files(node, &mirror).map_err(|error| format!("mirror {mirror}: {error}"))) {
+            return tracing::info!(mirror, "reloaded the mirror's files; reconnecting to its source");
         }
     }
 }

@@ -13,6 +13,7 @@
 use super::{
     AdmissionCheck, BadFrame, Frame, FrameError, FrameReceiver, FrameSender, FrameStream, HEADER_LEN, Header,
     StreamClosed, Traffic,
+    pace::SLOW_SILENCE_MAX,
     quic::READ_STALL_TIMEOUT,
     stream::{WRITE_STALL_TIMEOUT, write_timeout_error},
 };
@@ -70,6 +71,8 @@ struct StallTimer {
     check_at: Instant,
     /// The connection's bytes at the previous check.
     bytes: Option<u64>,
+    /// The time for which the checks have found no such traffic.
+    stalled_for: Duration,
 }
 
 impl StallTimer {
@@ -77,15 +80,17 @@ impl StallTimer {
     const SLOW_BYTES_PER_S: Range<u64> = 256..1 << 20;
 
     fn new(since: Instant, timeout: Duration) -> Self {
-        Self { timeout, check_at: since + timeout / 4, bytes: None }
+        Self { timeout, check_at: since + timeout / 4, bytes: None, stalled_for: Duration::ZERO }
     }
 
     /// Called at `check_at`, with the bytes that the connection has carried in the stream's direction.
-    fn has_expired(&mut self, bytes: u64) -> bool {
+    fn has_expired(&mut self, bytes: u64, is_slow: bool) -> bool {
         let interval = self.timeout * 3 / 4;
         self.check_at = clock::now() + interval;
         let rate = self.bytes.replace(bytes).and_then(|previous| (bytes - previous).checked_div(interval.as_secs()));
-        interval.as_secs() == 0 || rate.is_some_and(|rate| !Self::SLOW_BYTES_PER_S.contains(&rate))
+        let is_stalled = rate.is_some_and(|rate| !Self::SLOW_BYTES_PER_S.contains(&rate));
+        self.stalled_for = if is_stalled { self.stalled_for + interval } else { Duration::ZERO };
+        interval.as_secs() == 0 || is_stalled && (!is_slow || self.stalled_for >= SLOW_SILENCE_MAX)
     }
 }
 
@@ -113,7 +118,8 @@ impl<S: ByteSender> Sender<S> {
                 if let Ok(written) = timeout_at(stall.check_at, self.stream.write(remaining)).await {
                     break written?;
                 }
-                if stall.has_expired(self.stream.traffic().sent) {
+                let traffic = self.stream.traffic();
+                if stall.has_expired(traffic.sent, traffic.is_slow) {
                     self.has_timed_out = true;
                     let error = write_timeout_error(self.stall_timeout);
                     self.stream.close_connection(&error.0);
@@ -312,7 +318,8 @@ impl<R: ByteReceiver> Receiver<R> {
             if let Ok(read) = timeout_at(stall.check_at, self.stream.read()).await {
                 break read;
             }
-            if stall.has_expired(self.stream.traffic().received) {
+            let traffic = self.stream.traffic();
+            if stall.has_expired(traffic.received, traffic.is_slow) {
                 return Err(self.close_stalled());
             }
         };

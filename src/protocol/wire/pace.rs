@@ -6,6 +6,10 @@ use std::time::Duration;
 const SLOWEST_BYTES_PER_MS: u64 = 8;
 /// Size of the first response to a reader, whose link is not known yet.
 pub const INITIAL_RESPONSE_BYTES: usize = 64 << 10;
+/// Round trip from which a link counts as slow.
+pub const SLOW_ROUND_TRIP: Duration = Duration::from_millis(400);
+/// Longest silence of a live connection on a slow link. Behind a full queue, its retransmissions back off.
+pub const SLOW_SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The most by which a response exceeds the one before: a link may let a short burst pass at a much higher rate.
 const GROWTH_MAX: usize = 16;
 

@@ -5,6 +5,7 @@
 use super::{
     Connection, FrameStream, StreamClosed, Traffic,
     framing::{ByteReceiver, ByteSender, Side},
+    pace::SLOW_ROUND_TRIP,
 };
 use crate::{tls::ALPN_NATIVE, types::CauseTag};
 use bytes::Bytes;
@@ -175,7 +176,7 @@ async fn close_when_unanswered(connection: quinn::Connection, dropped: oneshot::
 
 fn traffic_of(connection: &quinn::Connection) -> Traffic {
     let stats = connection.stats();
-    Traffic { sent: stats.udp_tx.bytes, received: stats.udp_rx.bytes }
+    Traffic { sent: stats.udp_tx.bytes, received: stats.udp_rx.bytes, is_slow: stats.path.rtt >= SLOW_ROUND_TRIP }
 }
 
 /// A connection over QUIC.

@@ -3,7 +3,7 @@
 //! All streams share one ordered byte stream, so a heartbeat waits for everything that was written before it. The
 //! pieces in which streams take turns, and the kernel's unsent bytes, therefore follow the measured rate.
 
-use super::Traffic;
+use super::{Traffic, pace::SLOW_ROUND_TRIP};
 use crate::clock;
 use std::{
     io::{self, IoSlice},
@@ -28,6 +28,8 @@ const PIECES_PER_PERIOD: usize = 32;
 const PIECE_BYTES_MIN: usize = 2 << 10;
 const PIECE_BYTES_MAX: usize = 512 << 10;
 const UNSENT_PIECES_MAX: usize = 8;
+/// The consecutive fast pings after which a link no longer counts as slow.
+const FAST_PINGS_MIN: usize = 3;
 
 /// Limits the bytes that the kernel holds beyond those in flight. Where that is unsupported, frames only wait longer.
 #[cfg_attr(not(target_os = "linux"), allow(unused_variables, reason = "only Linux has the option"))]
@@ -44,11 +46,21 @@ pub(super) struct Meter {
     /// The number of writes that succeeded after waiting for the peer's acknowledgements.
     resumed_writes: AtomicU64,
     piece_bytes: AtomicUsize,
+    fast_pings_needed: AtomicUsize,
 }
 
 impl Meter {
     pub(super) fn traffic(&self) -> Traffic {
-        Traffic { sent: self.sent.load(Relaxed), received: self.received.load(Relaxed) }
+        Traffic {
+            sent: self.sent.load(Relaxed),
+            received: self.received.load(Relaxed),
+            is_slow: self.fast_pings_needed.load(Relaxed) > 0,
+        }
+    }
+
+    pub(super) fn record_ping(&self, round_trip: Duration) {
+        let remaining = self.fast_pings_needed.load(Relaxed).saturating_sub(1);
+        self.fast_pings_needed.store(if round_trip >= SLOW_ROUND_TRIP { FAST_PINGS_MIN } else { remaining }, Relaxed);
     }
 
     /// Returns a number that rises whenever the peer sends or accepts bytes.

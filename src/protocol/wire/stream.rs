@@ -33,6 +33,8 @@ pub struct Traffic {
     pub sent: u64,
     /// Bytes from the peer.
     pub received: u64,
+    /// Whether recent round trips were [slow](super::pace::SLOW_ROUND_TRIP).
+    pub is_slow: bool,
 }
 
 /// A connection between a client and a node, which carries many streams.

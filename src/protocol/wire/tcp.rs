@@ -7,6 +7,7 @@
 use super::{
     Connection, FrameStream, StreamClosed, Traffic,
     framing::{ByteReceiver, ByteSender, Side},
+    pace::{SLOW_ROUND_TRIP, SLOW_SILENCE_MAX},
     quic::{
         CERTIFICATE_REQUIRED_ALERT, CERTIFICATE_REQUIRED_MESSAGE, CLIENT_CONNECTION_WINDOW, CLIENT_STREAM_WINDOW,
         IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL, STREAM_WINDOW, STREAMS_MAX, UNTRUSTED_CERTIFICATE_ALERTS,
@@ -191,7 +192,7 @@ fn describe(error: &io::Error) -> String {
 /// Runs a connection on the current runtime until either side closes it, or the peer is silent.
 fn spawn_driver(
     connection: impl Future<Output = Result<(), h2::Error>> + Send + 'static,
-    silence: impl Future<Output = ()> + Send + 'static,
+    silence: impl Future<Output = Duration> + Send + 'static,
     (mut control, mut peer_control): (SendStream<Bytes>, Body),
 ) -> Arc<Closing> {
     let closing = Closing(watch::Sender::new(None));
@@ -215,8 +216,8 @@ fn spawn_driver(
                 let failure = result.err().map_or("peer disconnected".into(), |error| error.to_string());
                 closing.close(&peer_reason.now_or_never().unwrap_or(failure));
             }
-            () = silence => {
-                closing.close(&format!("idle timeout: nothing received from peer for {} s", IDLE_TIMEOUT.as_secs()));
+            waited = silence => {
+                closing.close(&format!("idle timeout: nothing received from peer for {} s", waited.as_secs()));
             }
         }
     });
@@ -228,25 +229,37 @@ fn trailers_with(reason: &str) -> HeaderMap {
     HeaderMap::from_iter(value.map(|value| (HeaderName::from_static(REASON_HEADER), value)))
 }
 
+fn idle_timeout(meter: &Meter) -> Duration {
+    if meter.traffic().is_slow { SLOW_SILENCE_MAX } else { IDLE_TIMEOUT }
+}
+
 /// Sends pings until the peer has neither sent nor accepted a byte for the idle timeout. On a slow link, the response
-/// to a ping may itself take longer.
-async fn until_silent(pings: Option<PingPong>, meter: Arc<Meter>) {
-    const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// to a ping may itself take longer, and so may the silence.
+async fn until_silent(pings: Option<PingPong>, meter: Arc<Meter>) -> Duration {
+    const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
     let Some(mut pings) = pings else { return pending().await };
+    // The first ping is early, so that a slow link is known before the first transfer stalls.
+    let mut pause = CHECK_INTERVAL;
     loop {
-        sleep(KEEP_ALIVE_INTERVAL).await;
+        sleep(pause).await;
         let mut pong = pin!(pings.ping(Ping::opaque()));
         let mut activity = meter.peer_activity();
         // Checks are counted, so that a pause of this process is not taken for the peer's silence.
-        let mut silence = KEEP_ALIVE_INTERVAL;
+        let mut silence = std::mem::replace(&mut pause, KEEP_ALIVE_INTERVAL);
+        let mut waited = Duration::ZERO;
         while timeout(CHECK_INTERVAL, &mut pong).await.is_err() {
             let previous = std::mem::replace(&mut activity, meter.peer_activity());
             silence = if activity == previous { silence + CHECK_INTERVAL } else { Duration::ZERO };
-            if silence >= IDLE_TIMEOUT {
-                return;
+            if silence.is_zero() && waited >= SLOW_ROUND_TRIP {
+                meter.record_ping(waited);
+            }
+            waited += CHECK_INTERVAL;
+            if silence >= idle_timeout(&meter) {
+                return silence;
             }
         }
+        meter.record_ping(waited);
     }
 }
 

@@ -290,7 +290,7 @@ async fn admit(
 
 async fn handle(admitted: Result<Admitted, Failure>, messages: Streaming<Bytes>) -> Result<Reply, Failure> {
     let Admitted { call, method, bytes } = admitted?;
-    let request = transfer::read_message(messages, &call.pool, bytes as u64).await?;
+    let request = transfer::read_message(&call.connection, messages, &call.pool, bytes as u64).await?;
     (method.handle)(call, request).await
 }
 

@@ -32,13 +32,13 @@ use std::{
     pin::{Pin, pin},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{self, Poll},
     time::Duration,
 };
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf},
+    io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf, WriteHalf},
     sync::{Notify, Semaphore},
     time::{sleep, timeout},
 };
@@ -81,6 +81,8 @@ pub(super) struct Connection {
     admitted: AtomicWaker,
     /// Notified if the client does not read its responses.
     pub(super) stalled: Notify,
+    pub(super) received_bytes: AtomicU64,
+    pub(super) sent_bytes: AtomicU64,
 }
 
 /// The reason why a connection has ended.
@@ -114,6 +116,8 @@ impl Connection {
             is_admitted: AtomicBool::new(!sasl.is_required()),
             admitted: AtomicWaker::new(),
             stalled: Notify::new(),
+            received_bytes: AtomicU64::new(0),
+            sent_bytes: AtomicU64::new(0),
         }
     }
 
@@ -132,6 +136,7 @@ impl Connection {
     async fn run(self: &Arc<Self>, stream: Box<dyn Transport>) -> Closed {
         let (reader, writer) = tokio::io::split(stream);
         let reader = LoginGate { reader, connection: self.clone(), bytes_left: LOGIN_BYTES_MAX };
+        let writer = CountingWriter { writer, connection: self.clone() };
         let service = service_fn(|request| call::serve(self.clone(), request).map(Ok::<_, Infallible>).boxed_local());
         let http = http2::Builder::new(Spawner(self.gateway.0.env.clone()))
             .auto_date_header(false)
@@ -220,6 +225,39 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Spawner {
     }
 }
 
+struct CountingWriter {
+    writer: WriteHalf<Box<dyn Transport>>,
+    connection: Arc<Connection>,
+}
+
+impl AsyncWrite for CountingWriter {
+    fn poll_write(self: Pin<&mut Self>, context: &mut task::Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut task::Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = task::ready!(Pin::new(&mut self.writer).poll_write_vectored(context, slices))?;
+        self.connection.sent_bytes.fetch_add(written as u64, Ordering::Relaxed);
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.writer.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut task::Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.writer).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut task::Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.writer).poll_shutdown(context)
+    }
+}
+
 /// A reader that pauses after [`LOGIN_BYTES_MAX`] until a required login has succeeded.
 struct LoginGate {
     reader: ReadHalf<Box<dyn Transport>>,
@@ -237,7 +275,10 @@ impl AsyncRead for LoginGate {
             self.connection.admitted.register(context.waker());
         }
         if self.connection.is_admitted.load(Ordering::Acquire) {
-            return Pin::new(&mut self.reader).poll_read(context, buffer);
+            let filled = buffer.filled().len();
+            task::ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
+            self.connection.received_bytes.fetch_add((buffer.filled().len() - filled) as u64, Ordering::Relaxed);
+            return Poll::Ready(Ok(()));
         }
         if self.bytes_left == 0 {
             return Poll::Pending;

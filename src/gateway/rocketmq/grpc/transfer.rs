@@ -10,8 +10,11 @@ use highwater_protocol::wire::pace::transfer_time_max;
 use hyper::body::{Body, Frame, Incoming};
 use std::{
     future::poll_fn,
-    pin::Pin,
-    sync::Arc,
+    pin::{Pin, pin},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     task::{Context, Poll},
     time::Duration,
 };
@@ -20,13 +23,42 @@ use tonic::Streaming;
 
 /// The size of what precedes a message: a flag for compression, and its length.
 const PREFIX_BYTES: usize = 5;
-/// Longest wait for a small request or response to be transferred.
+/// Longest wait for a request or a response whose connection makes no progress.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest wait for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn transfer_timeout(bytes: u64) -> Duration {
-    TRANSFER_TIMEOUT.max(transfer_time_max(usize::try_from(bytes).unwrap_or(usize::MAX)))
+/// Waits for a transfer of `bytes` while the connection's `traffic` in its direction rises. The error is the time waited.
+async fn while_progressing<T>(
+    traffic: &AtomicU64,
+    bytes: u64,
+    transfer: impl Future<Output = T>,
+) -> Result<T, Duration> {
+    /// The first bytes only fill buffers.
+    const BUFFERING_TIME: Duration = Duration::from_secs(5);
+    /// More than heartbeats need.
+    const PROGRESS_BYTES_MIN: u64 = 16 << 10;
+    /// The transfers that may share the slowest link. This limits a stalled call on a busy connection.
+    const SHARING_MAX: u32 = 8;
+
+    let limit = transfer_time_max(usize::try_from(bytes).unwrap_or(usize::MAX)).saturating_mul(SHARING_MAX);
+    let mut transfer = pin!(transfer);
+    if let Ok(output) = timeout(BUFFERING_TIME, &mut transfer).await {
+        return Ok(output);
+    }
+
+    let interval = TRANSFER_TIMEOUT - BUFFERING_TIME;
+    let mut waited = BUFFERING_TIME;
+    loop {
+        let seen = traffic.load(Relaxed);
+        if let Ok(output) = timeout(interval, &mut transfer).await {
+            return Ok(output);
+        }
+        waited += interval;
+        if waited >= limit || traffic.load(Relaxed) < seen + PROGRESS_BYTES_MIN {
+            return Err(waited);
+        }
+    }
 }
 
 /// Waits for memory.
@@ -77,7 +109,12 @@ impl Body for RequestBody {
 }
 
 /// Reads the only message of a request, which holds `held` bytes of `pool`.
-pub(super) async fn read_message(mut messages: Streaming<Bytes>, pool: &BytePool, held: u64) -> Result<Bytes, Failure> {
+pub(super) async fn read_message(
+    connection: &Connection,
+    mut messages: Streaming<Bytes>,
+    pool: &BytePool,
+    held: u64,
+) -> Result<Bytes, Failure> {
     let malformed = |status: tonic::Status| Failure::new(Code::BadRequest, status.message());
     let read = async {
         let message = messages.message().await.map_err(malformed)?.ok_or_else(no_message)?;
@@ -87,8 +124,8 @@ pub(super) async fn read_message(mut messages: Streaming<Bytes>, pool: &BytePool
         }
     };
 
-    match pool.watch_receive(|| held, timeout(transfer_timeout(held), read)).await {
-        Ok(result) => result.map_err(|_| timed_out(transfer_timeout(held)))?,
+    match pool.watch_receive(|| held, while_progressing(&connection.received_bytes, held, read)).await {
+        Ok(result) => result.map_err(timed_out)?,
         Err(evicted) => Err(Failure::new(Code::RequestTimeout, evicted.to_string())),
     }
 }
@@ -111,10 +148,10 @@ impl Unsent {
     /// Holds `permits`, and closes the connection if its client is too slow to read the response.
     pub(super) fn watch(connection: Arc<Connection>, permits: Vec<BytePermit>) -> Self {
         let (sender, sent) = oneshot::channel();
-        let limit = transfer_timeout(permits.iter().map(BytePermit::bytes).sum());
+        let bytes: u64 = permits.iter().map(BytePermit::bytes).sum();
         connection.gateway.0.env.clone().spawn_local(async move {
             let shares = [&connection.pools.response, &connection.pools.produce];
-            let watched = BytePool::watch_send(&shares, timeout(limit, sent)).await;
+            let watched = BytePool::watch_send(&shares, while_progressing(&connection.sent_bytes, bytes, sent)).await;
             if !matches!(watched, Ok(Ok(_))) {
                 connection.stalled.notify_one();
             }

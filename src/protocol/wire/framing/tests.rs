@@ -50,9 +50,15 @@ async fn write_all(stream: &mut impl ByteSender, bytes: &[u8]) {
 fn stream_without_progress_expires_unless_other_streams_occupy_a_slow_link() {
     for (bytes, has_expired) in [(300, true), (100_000, false), (100_000_000, true)] {
         let mut stall = StallTimer::new(clock::now(), READ_STALL_TIMEOUT);
-        assert!(!stall.has_expired(0));
-        assert_eq!(stall.has_expired(bytes), has_expired, "{bytes}");
+        assert!(!stall.has_expired(0, false));
+        assert_eq!(stall.has_expired(bytes, false), has_expired, "{bytes}");
     }
+}
+
+#[test]
+fn silent_stream_expires_later_after_slow_round_trips() {
+    let mut stall = StallTimer::new(clock::now(), READ_STALL_TIMEOUT);
+    assert_eq!((0..20).position(|_| stall.has_expired(0, true)), Some(8));
 }
 
 #[path = "."]

@@ -139,7 +139,7 @@ pub const LOADED_REPLICAS_MAX: u32 = 4_000;
 /// are left out.
 pub const METRIC_LABEL_VALUES_MAX: usize = 200;
 /// Upper estimate of the memory of a loaded replica, in bytes.
-pub const REPLICA_BYTES: u32 = 1_400_000;
+pub const REPLICA_BYTES: u32 = 500_000;
 /// Estimate of the memory of a replica that is idle and unloaded, in bytes.
 pub const IDLE_REPLICA_BYTES: u32 = 36_000;
 /// Lower bound of the numbers of hosted and of loaded replicas that a node derives from its memory.

@@ -230,7 +230,7 @@ impl RaftHost {
         self.node.net.catch_up_limiter.set_rate(bytes_per_s);
     }
 
-    /// Sets the number of loaded replicas that this node has memory for, at up to 1.4 MB each; the default is 4,000.
+    /// Sets the number of loaded replicas that this node has memory for, at up to 0.5 MB each; the default is 4,000.
     ///
     /// Idle replicas are unloaded, and loaded again when they are needed. The closer the node is to this number, the
     /// sooner it unloads and the slower it loads. Replicas that are in use stay loaded even beyond it.

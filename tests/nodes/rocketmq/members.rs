@@ -407,11 +407,11 @@ fn lock_is_renewed_within_the_clients_timeout_although_syncs_take_longer() {
         cluster.create_topic("orders", 1).await;
         let (a, b) = (join(cluster, 1, "a@1").await, join(cluster, 2, "b@1").await);
         cluster.nodes().for_each(|node| cluster.disk(node).delay_syncs(Duration::from_secs(2)));
-        assert_eq!(count_locks(&a, "a@1").await, 1);
+        assert_eq!(count_locks(&a, "a@1").await, 2);
 
         for _ in 0..4 {
             sleep(Duration::from_secs(15)).await;
-            assert_eq!(timeout(Duration::from_secs(1), count_locks(&a, "a@1")).await, Ok(1));
+            assert_eq!(timeout(Duration::from_secs(1), count_locks(&a, "a@1")).await, Ok(2));
             assert_eq!(count_locks(&b, "b@1").await, 0);
         }
     });

@@ -258,9 +258,6 @@ impl Builder {
             (None, None) => locked_disk.insert(lock().await?).clone(),
         };
         let directory = Directory::open(disk, log_options(&config), env.clone()).await.map_err(NodeError::Log)?;
-        if !is_alone {
-            directory.probe_when_idle();
-        }
         if directory.groups().is_empty() {
             tracing::info!(
                 path = %config.node.data_dir.display(),

@@ -81,6 +81,10 @@ pub(crate) fn set_peers(node: &Startup) {
         }
     }
     peers.retain(|id, _| *id != node.config.node.id && !book.removed.contains(id));
+    // A peer may stop only if this node's disk works.
+    if !peers.is_empty() {
+        node.directory.probe_when_idle();
+    }
 
     if let Some(quic) = &node.quic {
         let unconfirmed = peers.iter().filter(|(id, addresses)| book.nodes.get(id) != Some(addresses));

@@ -108,10 +108,6 @@ async fn watch_write_age(node: &Startup) {
     let age_max = hung_after(&node.config);
     let mut was_hung = false;
     let round = async || {
-        // Another node may stop only if this disk works.
-        if node.controller.with_metadata(|metadata| metadata.nodes.len() > 1) {
-            node.directory.probe_when_idle();
-        }
         let age = node.directory.write_age();
         let is_hung = age > age_max;
         match (std::mem::replace(&mut was_hung, is_hung), is_hung) {

@@ -71,6 +71,7 @@ pub(super) struct Fetches {
     pub(super) succeeded_at: Option<Instant>,
     /// When the source's records or queues were last seen to change.
     pub(super) changed_at: Option<Instant>,
+    source_start: u64,
     pub(super) source_end: Option<u64>,
     /// The number of the switchover for which the source has stopped changing.
     pub(super) sealed_for: Option<u64>,
@@ -248,7 +249,11 @@ impl Follower {
             fetches.served_at = Some(now);
         }
 
-        let has_upkeep = fetched.log_start > self.handle.watermarks().log_start || fetches.queues.is_waiting();
+        // A trim cannot be undone, and Kafka's responses have no checksum, so two of them must agree.
+        let previous_start = std::mem::replace(&mut fetches.source_start, fetched.log_start);
+        let log_start =
+            if fetched.comparison.is_some() { fetched.log_start } else { previous_start.min(fetched.log_start) };
+        let has_upkeep = log_start > self.handle.watermarks().log_start || fetches.queues.is_waiting();
         let is_synced = end.offset >= fetched.end && self.is_sync_mark_due(node);
         if commands.is_empty() && (error.is_some() || !(has_upkeep || is_synced)) {
             drop(fetches);
@@ -261,7 +266,7 @@ impl Follower {
         let appending = Appending { follower: self, has_succeeded: false };
         Some(async move {
             let mut appending = appending;
-            let appended = appending.follower.append(node, commands, end.offset, fetched.log_start, is_synced).await;
+            let appended = appending.follower.append(node, commands, end.offset, log_start, is_synced).await;
             appending.has_succeeded = appended.is_ok();
             appending.follower.finish(appended.err().or(error), started);
         })

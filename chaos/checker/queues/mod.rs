@@ -31,8 +31,8 @@ struct QueueChecker {
     keys: BTreeMap<JobId, u64>,
     /// Time at which each job's completion was acknowledged.
     done_at: BTreeMap<JobId, u64>,
-    /// Time at which a worker last submitted a failure of a job.
-    failing_at: BTreeMap<(u32, JobId), u64>,
+    /// Times at which a worker submitted the unconfirmed failures of a job. After a failover there can be two.
+    failing_at: BTreeMap<(u32, JobId), Vec<u64>>,
     /// Number of failures of each job that the queue has certainly stored.
     failures: BTreeMap<JobId, u32>,
     dead_letters: BTreeMap<JobId, u64>,
@@ -159,10 +159,10 @@ impl QueueChecker {
             }
             EventKind::JobDone { partition, offset } => drop(self.done_at.insert((partition, offset), event.at)),
             EventKind::Queue(QueueEvent::Failing { partition, offset, .. }) => {
-                self.failing_at.insert((event.process, (partition, offset)), event.at);
+                self.failing_at.entry((event.process, (partition, offset))).or_default().push(event.at);
             }
             EventKind::JobFailed { partition, offset } => {
-                let submitted_at = self.failing_at.remove(&(event.process, (partition, offset)));
+                let submitted_at = self.failing_at.get_mut(&(event.process, (partition, offset))).and_then(Vec::pop);
                 let is_certain = submitted_at.is_none_or(|at| event.at < at + FAILOVER_US_MIN);
                 *self.failures.entry((partition, offset)).or_default() += u32::from(is_certain);
             }

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from contextlib import suppress
@@ -23,6 +24,8 @@ STOP_SECONDS = 20
 PYTEST_NO_TESTS = 5
 FAILURE_LINES = 120
 TIMED_OUT = 124
+# The default of `log.free_bytes_min`, and the files of a few nodes.
+FREE_BYTES_MIN = 3 << 30
 
 
 class Interrupted(Exception):
@@ -75,6 +78,11 @@ class Executor:
             for command in part.commands:
                 self._run_command(command, part, result)
                 self.is_modified = describe_checkout(self.root) != self.checkout or self.is_modified
+
+        # Root can go on building in a file system's reserve, which nodes do not count.
+        for directory in {self.root, Path(tempfile.gettempdir())}:
+            if result.failed and (free := shutil.disk_usage(directory).free) < FREE_BYTES_MIN:
+                show(f"{part.name}: {directory} has only {free >> 20} MiB free, so nodes may reject all records")
 
         result.commit = self.commit
         result.seconds = time.monotonic() - started

@@ -203,6 +203,13 @@ def test_hanging_command_fails_and_its_processes_are_ended(tmp_path):
     assert not os.path.exists(f"/proc/{int(Path('pid').read_text())}/cwd")
 
 
+def test_failure_on_a_full_disk_names_the_directory(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("runner.execute.FREE_BYTES_MIN", shutil.disk_usage(tmp_path).total)
+    Executor(tmp_path, tmp_path, ("-", b""), timeout=60).run(Part("fails", "", shell("false")))
+
+    assert f"{tmp_path} has only" in capsys.readouterr().err
+
+
 def test_every_python_test_belongs_to_a_part():
     words = {word for part in all_parts(Options()) for command in part.commands for word in command.line.split()}
     paths = [ROOT / word for word in words if word.startswith("tests/")]

@@ -161,7 +161,7 @@ impl Broker {
     ) -> Self {
         let audit = Audit::default();
         Self {
-            logins: crate::security::auth::Logins::new(&env, config, audit.clone()),
+            logins: crate::security::auth::Logins::new(&env, config, audit.clone(), controller.background()),
             audit,
             identity: Arc::new(acl::Identity::new(Caller::without_rights())),
             env,

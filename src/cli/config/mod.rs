@@ -59,7 +59,8 @@ fn collect_warnings(file: &Path, config: &Config, earlier: &[(PathBuf, Config)])
     let has_id = Config::sets_node_id(&text) || std::env::var_os("HIGHWATER__NODE__ID").is_some();
     let missing_id = (!has_id).then(|| "node id is not set and defaults to 1; set `id` in [node]".to_owned());
     let mismatches = certificate_mismatches(config, TlsMode::Optional);
-    missing_id.into_iter().chain(config.warnings()).chain(mismatches).chain(find_conflicts(config, earlier)).collect()
+    let files = mismatches.into_iter().chain(highwater_broker::security::auth::unusable_jwks_files(&config.oauth));
+    missing_id.into_iter().chain(config.warnings()).chain(files).chain(find_conflicts(config, earlier)).collect()
 }
 
 /// Returns a warning if the config lists a single seed, although the cluster has several nodes.

@@ -18,7 +18,9 @@ pub mod test_provider;
 pub use crate::controller::machine::Security;
 pub use audit::{AUDIT_TARGET, Audit};
 pub use caller::{Caller, GatewayProtocol, Login, Proof, Rights};
-pub use login::{Authenticator, Channel, Exchange, LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Logins, Step, jwt};
+pub use login::{
+    Authenticator, Channel, Exchange, LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Logins, Step, jwt, unusable_jwks_files,
+};
 pub use permissions::Permission;
 pub use resource::Resource;
 

@@ -4,10 +4,13 @@
 //! - The keys are loaded again when a login finds them too old, or its token names an unknown key; but at most once per
 //!   [`LOAD_INTERVAL_MIN`], whatever clients send.
 //! - A load is bounded in time and size, and continues if the login that started it is cancelled.
-//! - If a load fails, the previous keys stay in use.
+//! - If a load fails, the previous keys stay in use, and it is repeated as background work.
 
 use super::jwt::{Jwt, KeySet};
-use crate::{config::OAuth, runtime::Env};
+use crate::{
+    config::OAuth,
+    runtime::{Background, Env, Work},
+};
 use highwater_protocol::{
     api::{Code, Refused},
     clock,
@@ -33,6 +36,7 @@ pub(super) struct Jwks {
     pub(super) config: OAuth,
     state: Mutex<State>,
     is_loading: watch::Sender<bool>,
+    work: Mutex<Work>,
 }
 
 #[derive(Default)]
@@ -45,9 +49,11 @@ struct State {
 
 impl Jwks {
     /// Starts to load the keys, so that a problem is logged when the node starts.
-    pub(super) fn start(env: &Env, config: &OAuth) -> Arc<Self> {
+    pub(super) fn start(env: &Env, config: &OAuth, background: &Background) -> Arc<Self> {
+        let work = Mutex::new(background.work("load the keys of an OAuth provider"));
         let is_loading = watch::Sender::new(false);
-        let jwks = Arc::new(Self { env: env.clone(), config: config.clone(), state: Mutex::default(), is_loading });
+        let jwks =
+            Arc::new(Self { env: env.clone(), config: config.clone(), state: Mutex::default(), is_loading, work });
         jwks.load_if_due(&mut jwks.state.lock());
         jwks
     }
@@ -88,7 +94,7 @@ impl Jwks {
             let _ = jwks.is_loading.subscribe().wait_for(|is_loading| !is_loading).await;
             let mut state = jwks.state.lock();
             if !*jwks.is_loading.borrow() {
-                (state.attempted_at, state.loaded_at) = (None, None);
+                *state = State { keys: state.keys.take(), ..State::default() };
                 jwks.load_if_due(&mut state);
             }
         });
@@ -107,18 +113,23 @@ impl Jwks {
             let loaded = tokio::time::timeout(LOAD_TIMEOUT, jwks.load()).await;
             jwks.store(loaded.unwrap_or_else(|_| Err(format!("timed out after {} s", LOAD_TIMEOUT.as_secs()).into())));
             jwks.is_loading.send_replace(false);
+
+            tokio::time::sleep_until(now + LOAD_INTERVAL_MIN).await;
+            let mut state = jwks.state.lock();
+            if state.has_failed {
+                jwks.load_if_due(&mut state);
+            }
         });
     }
 
     async fn load(&self) -> Result<KeySet, LoadError> {
-        let json = match self.config.jwks_file.clone() {
-            Some(file) => self.env.compute(move || read_file(&file)).await?,
+        match self.config.jwks_file.clone() {
+            Some(file) => self.env.compute(move || read_file(&file)).await,
             #[cfg(feature = "http")]
-            None => super::https::get(&self.env, &self.config, KEY_SET_BYTES_MAX).await?,
+            None => Ok(KeySet::parse(&super::https::get(&self.env, &self.config, KEY_SET_BYTES_MAX).await?)?),
             #[cfg(not(feature = "http"))]
-            None => return Err("jwks_url needs the Cargo feature `http` of highwater".into()),
-        };
-        Ok(KeySet::parse(&json)?)
+            None => Err("jwks_url needs the Cargo feature `http` of highwater".into()),
+        }
     }
 
     fn store(&self, loaded: Result<KeySet, LoadError>) {
@@ -126,8 +137,10 @@ impl Jwks {
         // A query may hold a secret.
         let source = file.as_deref().or_else(|| self.config.jwks_url.as_deref()?.split('?').next());
 
+        self.work.lock().record(&loaded.as_ref().map_err(|error| format!("{}: {error}", source.unwrap_or_default())));
+
         let mut state = self.state.lock();
-        state.has_failed = loaded.is_err();
+        let had_failed = std::mem::replace(&mut state.has_failed, loaded.is_err());
         match loaded {
             Ok(keys) => {
                 if state.loaded_at.is_none() || state.keys.as_deref() != Some(&keys) {
@@ -136,6 +149,7 @@ impl Jwks {
                 state.keys = Some(Arc::new(keys));
                 state.loaded_at = Some(clock::now());
             }
+            Err(_) if had_failed => {}
             Err(error) => tracing::warn!(
                 source,
                 error = error.to_string(),
@@ -146,11 +160,20 @@ impl Jwks {
     }
 }
 
-fn read_file(file: &Path) -> Result<Vec<u8>, LoadError> {
+/// Describes each `jwks_file` that exists and cannot be loaded. A node starts without it, and keeps trying.
+pub fn unusable_jwks_files(config: &OAuth) -> impl Iterator<Item = String> {
+    let files = config.all().filter_map(|provider| provider.jwks_file.as_deref()).filter(|file| file.exists());
+    files.filter_map(|file| {
+        let error = read_file(file).err()?;
+        Some(format!("jwks_file {} is unusable, so logins with its tokens would fail: {error}", file.display()))
+    })
+}
+
+fn read_file(file: &Path) -> Result<KeySet, LoadError> {
     let mut json = Vec::new();
     std::fs::File::open(file)?.take(KEY_SET_BYTES_MAX as u64 + 1).read_to_end(&mut json)?;
     if json.len() > KEY_SET_BYTES_MAX {
         return Err(format!("the file is larger than {KEY_SET_BYTES_MAX} bytes").into());
     }
-    Ok(json)
+    Ok(KeySet::parse(&json)?)
 }

@@ -20,9 +20,13 @@ mod tests;
 mod throttle;
 
 pub use exchange::{Exchange, Step};
+pub use jwks::unusable_jwks_files;
 
 use super::{Audit, Caller, Login, Proof, Security};
-use crate::{config::Config, runtime::Env};
+use crate::{
+    config::Config,
+    runtime::{Background, Env},
+};
 use highwater_protocol::{
     api::{Code, ErrorCode, Refused},
     clock,
@@ -74,12 +78,12 @@ pub struct Logins {
 
 impl Logins {
     /// Creates the state, and starts to load the keys of the OAuth providers.
-    pub fn new(env: &Env, config: &Config, audit: Audit) -> Arc<Self> {
+    pub fn new(env: &Env, config: &Config, audit: Audit, background: &Background) -> Arc<Self> {
         Arc::new(Self {
             env: env.clone(),
             cluster: config.cluster.name.clone(),
             audit,
-            providers: config.oauth.all().map(|provider| Jwks::start(env, provider)).collect(),
+            providers: config.oauth.all().map(|provider| Jwks::start(env, provider, background)).collect(),
             throttle: Mutex::default(),
             hash_slots: Arc::new(Semaphore::new(HASHES_MAX)),
             reloads: Default::default(),

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     config::OAuth,
-    runtime::{Env, TaskSet},
+    runtime::{Background, Env, TaskSet},
     security::auth::test_provider::Provider,
 };
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -144,7 +144,8 @@ async fn rotated_keys_are_loaded_at_a_limited_rate_and_a_broken_file_changes_not
 
     let test = async {
         let env = Env::simulated(1, NOW_MS, TaskSet::default());
-        let jwks = Jwks::start(&env, &OAuth { jwks_file: Some(file.path().into()), ..config() });
+        let jwks =
+            Jwks::start(&env, &OAuth { jwks_file: Some(file.path().into()), ..config() }, &Background::default());
         assert!(!has_key(&jwks, 1).await);
 
         publish(1).unwrap();

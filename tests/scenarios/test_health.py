@@ -97,7 +97,9 @@ def test_cut_link_is_named_and_both_ends_lose_their_leaderships(network, cluster
         # A node creates its replicas only if it follows the controller.
         wait_until(f"node {node} to host the new topic", lambda: cluster.metric(node, "topic_stored_bytes", "later"))
         wait_until(f"node {node} to know all leaders", lambda: not cluster.metric(node, "partitions_leaderless"))
-        assert "repair" not in cluster.attempt("cluster", "status", via=cluster.locator(node)).stdout
+        for _ in range(5):
+            status = cluster.attempt("cluster", "status", via=cluster.locator(node))
+            assert "repair" not in status.stdout + status.stderr and "cluster remove" not in status.stderr
 
     network.heal()
     wait_until_settled(cluster)
@@ -151,3 +153,18 @@ def test_survivors_of_the_largest_rack_stay_ready(tmp_path):
         wait_until("survivors that stay ready", lambda: not eventually(is_unready, timeout=10))
         assert [node["state"] for node in report(cluster, "status")["nodes"]] == ["alive"] * 2 + ["unreachable"] * 3
         assert not cluster.succeeds("cluster safe-to-stop 1")
+
+
+def test_unusable_oauth_keys_are_reported_until_they_load(new_cluster, tmp_path):
+    keys = tmp_path / "jwks.json"
+    keys.write_text("{")
+    cluster = new_cluster(1)
+    cluster.stop(1)
+    cluster.configure({"oauth": {"jwks_file": keys, "issuer": "test", "audience": "test"}})
+    [check] = cluster.json("config", "check", cluster.config_file(1))
+    assert any(str(keys) in warning for warning in check["warnings"])
+
+    cluster.start(1)
+    wait_until("status to name the file", lambda: str(keys) in str(problems(cluster, "background_work")))
+    keys.write_text('{"keys": []}')
+    cluster.wait_until_healthy()

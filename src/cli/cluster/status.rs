@@ -295,7 +295,9 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
     }
     DamageRow::print_advice(&context, &status.damage);
     let lacks_quorum = unhealthy.iter().any(|group| group.state == RaftGroupState::NoQuorum);
-    if status.leaderless > 0 || lacks_quorum {
+    // Otherwise an election is running, or replicas are catching up.
+    let lacks_replicas = !status.under_repair.is_empty() || status.nodes.iter().any(|node| !node.alive);
+    if (status.leaderless > 0 || lacks_quorum) && lacks_replicas {
         context.print_hint(|| {
             "Raft groups without a leader or a quorum are waiting for a majority of their replicas; if the missing \
              replicas are gone for good, run `highwater repair`"

@@ -8,9 +8,12 @@ use crate::{
         pool::{unexpected_response, unreachable_error},
     },
 };
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use futures_util::{
+    future::join_all,
+    stream::{FuturesUnordered, StreamExt as _},
+};
 use highwater_protocol::{
-    api::{Code, DescribeHealth, HealthReport, Message, SafeToStop, StopVerdict},
+    api::{Code, DescribeHealth, HealthReport, Message, NodeState, SafeToStop, StopVerdict},
     clock,
     types::{NodeId, TopicName},
 };
@@ -28,7 +31,30 @@ impl Admin {
     /// Returns [`AdminError::Request`] if no node responds, with [`Code::Unsupported`] if all that do run an older
     /// release.
     pub async fn cluster_health(&self) -> Result<HealthReport, AdminError> {
-        self.health(None).await
+        let report = self.health(None).await?;
+        Ok(self.report_of_better_connected_node(&report).await.unwrap_or(report))
+    }
+
+    /// To each end of a broken link, the other end is unreachable. A node that reaches both reports only the link.
+    async fn report_of_better_connected_node(&self, report: &HealthReport) -> Option<HealthReport> {
+        let unreachable =
+            |report: &HealthReport| report.nodes.iter().filter(|(_, state)| *state == NodeState::Unreachable).count();
+        let names_link = |report: &HealthReport| report.problems.iter().any(|problem| problem.peer.is_some());
+        if unreachable(report) == 0 || !names_link(report) {
+            return None;
+        }
+
+        let client = self.client();
+        let mut calls = Vec::new();
+        for (node, _) in report.nodes.iter().filter(|(node, state)| *node != report.reporter && state.can_serve()) {
+            let call = client.cluster.call(*node, DescribeHealth { topic: None }, client.request_timeout);
+            calls.push(tokio::time::timeout(SECOND_OPINION_TIMEOUT, call));
+        }
+        let others = join_all(calls).await.into_iter().flatten().flatten().filter_map(|frame| match frame.message {
+            Message::HealthReport(other) if !other.may_be_stale() && names_link(&other) => Some(other),
+            _ => None,
+        });
+        others.min_by_key(unreachable).filter(|other| unreachable(other) < unreachable(report))
     }
 
     /// Like [`cluster_health`](Self::cluster_health), but reports only the partitions of one topic.
@@ -45,7 +71,9 @@ impl Admin {
     pub async fn cluster_health_of_any_node(&self) -> Result<HealthReport, AdminError> {
         let request = self.client().cluster.call_any_node(DescribeHealth { topic: None });
         match tokio::time::timeout(SECOND_OPINION_TIMEOUT, request).await.map(|it| it.map(|(_, frame)| frame.message)) {
-            Ok(Ok(Message::HealthReport(report))) if !report.may_be_stale() => Ok(report),
+            Ok(Ok(Message::HealthReport(report))) if !report.may_be_stale() => {
+                Ok(self.report_of_better_connected_node(&report).await.unwrap_or(report))
+            }
             _ => self.cluster_health().await,
         }
     }

@@ -265,6 +265,13 @@ impl Builder {
             );
         }
 
+        // Peers must not see this directory under another node's id.
+        if let Some(owner) = ClusterDiscovery::founder_of(&directory).filter(|owner| *owner != node) {
+            directory.close().await;
+            let rejection = Rejection::DirectoryMismatch { owner, node };
+            return Err(NodeError::Refused { why: format!("{rejection}; {}", rejection.advice()) });
+        }
+
         let baseline = upgrade::load_baseline(&directory).await?;
         super::recovery::check_not_fenced(&directory, accept_older_copies).await?;
 
@@ -335,10 +342,6 @@ impl Builder {
 
         let discovery = ClusterDiscovery::new(&config, directory.clone(), peer_client.clone(), env.clone())
             .with_network(quic.clone(), self.listens_before_founding);
-        if let Some(owner) = discovery.data_directory_owner_if_other_node() {
-            let rejection = Rejection::DirectoryMismatch { owner, node };
-            return Err(NodeError::Refused { why: format!("{rejection}; {}", rejection.advice()) });
-        }
         let members = discovery.address_book().borrow().nodes.len();
         if self.rejects_missing_peers && is_alone && members > 1 {
             // The program may go on to do that at once.

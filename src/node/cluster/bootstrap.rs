@@ -102,8 +102,7 @@ impl ClusterDiscovery {
         peer_client: Arc<dyn PeerClient>,
         env: Env,
     ) -> Self {
-        let stored = directory.metadata(FOUNDING_RECORD_KEY).or_else(|| directory.metadata(CLUSTER_ID_KEY));
-        let record = stored.and_then(|bytes| rmp_serde::from_slice(&bytes).ok());
+        let record = Self::stored_founding_record(&directory);
         let node = config.node.id;
         let cluster = config.cluster.clone();
         let digest = config.digest();
@@ -160,11 +159,15 @@ impl ClusterDiscovery {
         self.record.lock().clone()
     }
 
-    /// Returns the founding node that owns this data directory, if that is another node.
-    pub(crate) fn data_directory_owner_if_other_node(&self) -> Option<NodeId> {
-        let founders = self.founding_record()?.founders;
-        let owner = founders.iter().find(|(_, directory)| **directory == self.directory.id())?;
-        Some(*owner.0).filter(|owner| *owner != self.node)
+    fn stored_founding_record(directory: &Directory) -> Option<FoundingRecord> {
+        let stored = directory.metadata(FOUNDING_RECORD_KEY).or_else(|| directory.metadata(CLUSTER_ID_KEY));
+        rmp_serde::from_slice(&stored?).ok()
+    }
+
+    /// Returns the node that owns a data directory, if it founded the cluster with it.
+    pub(crate) fn founder_of(directory: &Directory) -> Option<NodeId> {
+        let founders = Self::stored_founding_record(directory)?.founders;
+        founders.into_iter().find(|(_, founded_with)| *founded_with == directory.id()).map(|(node, _)| node)
     }
 
     /// Returns the id that a founder's first replica of the controller group has, which equals the node id.

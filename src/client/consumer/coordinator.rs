@@ -14,7 +14,7 @@ use highwater_protocol::{
     types::{GroupName, NodeId},
     wire::Frame,
 };
-use highwater_util::Backoff;
+use highwater_util::{Backoff, retry};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -48,26 +48,21 @@ impl Coordinator {
     ) -> Result<(Frame, Instant), RequestError> {
         let message = message.into();
         let started = clock::now();
-        let mut backoff = RETRY_BACKOFF;
         let waited = inner.cluster.pool.link.response_time_max();
         let timed_out = |_| {
             *lock(&self.node) = None;
             RequestError::TimedOut { node: format!("the coordinator of consumer group {}", self.group), waited }
         };
 
-        loop {
+        let is_retried =
+            |error: &RequestError| is_transient(error) && started.elapsed() < inner.request_timeout.min(waited);
+        let attempt = || async {
             let sent_at = clock::now();
-            let attempt = self.request_once(inner, message.clone(), Duration::ZERO, ATTEMPT_TIMEOUT);
-            let error = match tokio::time::timeout_at(started + waited, attempt).await.map_err(timed_out)? {
-                Ok(frame) => return Ok((frame, sent_at)),
-                Err(error) => error,
-            };
-
-            if !is_transient(&error) || started.elapsed() >= inner.request_timeout {
-                return Err(error);
-            }
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
+            let request = self.request_once(inner, message.clone(), Duration::ZERO, ATTEMPT_TIMEOUT);
+            let response = tokio::time::timeout_at(started + waited, request).await.map_err(timed_out);
+            response.and_then(|frame| Ok((frame?, sent_at)))
+        };
+        retry(RETRY_BACKOFF, is_retried, attempt).await
     }
 
     /// Sends a request to the coordinator once. The coordinator may hold the request for `max_wait`; the timeout is

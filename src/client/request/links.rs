@@ -17,6 +17,7 @@ use highwater_protocol::{
     clock,
     types::NodeId,
 };
+use highwater_util::retry;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -45,14 +46,8 @@ impl ReplyLinks {
         batch: Bytes,
     ) -> Result<(), RequestError> {
         let deadline = clock::now() + client.request_timeout;
-        let mut backoff = RETRY_BACKOFF;
-        loop {
-            match self.send_through_any_node(client, address, &batch).await {
-                Err(error) if error.code() == Some(Code::Overloaded) && clock::now() < deadline => {}
-                result => return result,
-            }
-            tokio::time::sleep(backoff.next_delay()).await;
-        }
+        let is_retried = |error: &RequestError| error.code() == Some(Code::Overloaded) && clock::now() < deadline;
+        retry(RETRY_BACKOFF, is_retried, || self.send_through_any_node(client, address, &batch)).await
     }
 
     async fn send_through_any_node(

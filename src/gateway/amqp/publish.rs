@@ -29,6 +29,7 @@ use highwater_broker::{
 };
 use highwater_client::{ProduceError, Record, SendError, Topic};
 use highwater_protocol::{batch::RecordHeader, clock, types::security::Operation};
+use highwater_util::{Backoff, retry};
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
@@ -230,14 +231,9 @@ impl Publisher {
 
     /// Keeps a throttled client's messages from waiting in the producer, where they would time out.
     async fn wait_for_quota(&self, bytes: u64) -> Result<Backlog, Error> {
-        let mut waited = Duration::ZERO;
-        loop {
-            match self.context.broker().meter().reserve_backlog(bytes) {
-                Err(_) if waited < DELIVERY_TIMEOUT => tokio::time::sleep(QUOTA_RETRY_DELAY).await,
-                reserved => return Ok(reserved?),
-            }
-            waited += QUOTA_RETRY_DELAY;
-        }
+        let deadline = clock::now() + DELIVERY_TIMEOUT;
+        let reserve = || std::future::ready(self.context.broker().meter().reserve_backlog(bytes));
+        Ok(retry(Backoff::constant(QUOTA_RETRY_DELAY), |_| clock::now() < deadline, reserve).await?)
     }
 
     fn start_control(&self, delivery: Delivery, payload: &[u8]) -> Option<Rest<'_>> {

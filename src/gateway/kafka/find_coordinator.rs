@@ -15,8 +15,9 @@ use highwater_protocol::{
     clock,
     types::{NodeId, security::Operation},
 };
+use highwater_util::{Backoff, retry};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// Kafka's codes for the type of a coordinator key.
 const KEY_TYPE_GROUP: i8 = 0;
@@ -67,12 +68,8 @@ async fn wait_for_coordinator(
     deadline: Instant,
 ) -> Result<(i32, Endpoint), ApiError> {
     let may_wait = || clock::now() < deadline && client.broker.node_fault().is_none();
-    loop {
-        match find_coordinator(client, key_type, key).await {
-            Err(ApiError(ErrorCode::CoordinatorNotAvailable, _)) if may_wait() => sleep(POLL_INTERVAL).await,
-            result => return result,
-        }
-    }
+    let is_retried = |error: &ApiError| matches!(error.0, ErrorCode::CoordinatorNotAvailable) && may_wait();
+    retry(Backoff::constant(POLL_INTERVAL), is_retried, || find_coordinator(client, key_type, key)).await
 }
 
 async fn find_coordinator(client: &Client, key_type: i8, key: &str) -> Result<(i32, Endpoint), ApiError> {

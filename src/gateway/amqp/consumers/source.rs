@@ -22,8 +22,9 @@ use highwater_protocol::{
     filter::{Filter, FilterError},
     types::{GroupName, JMS_QUEUE, Position, TopicName, security::Operation},
 };
+use highwater_util::{Backoff, retry};
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Time for which a new work queue may be missing from the metadata of some nodes.
 const NEW_QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -177,16 +178,15 @@ impl Opener<'_> {
 
     async fn consume(&self, queue: &GroupName, topic: &TopicName, filter: Option<Filter>) -> Result<Feed, Error> {
         let deadline = clock::now() + self.context.broker().extend_timeout(NEW_QUEUE_TIMEOUT);
-        loop {
+        let is_retried = |error: &WorkError| matches!(error, WorkError::NoQueue { .. }) && clock::now() < deadline;
+        let open = || {
             let mut worker = self.client.worker(queue.clone()).topics([topic.clone()]).name(self.context.client_id());
             if let Some(filter) = &filter {
                 worker = worker.filter(filter.clone());
             }
-            match worker.push_consumer().await {
-                Err(WorkError::NoQueue { .. }) if clock::now() < deadline => sleep(NEW_QUEUE_RETRY_DELAY).await,
-                result => return Ok(Feed::queue(result?)),
-            }
-        }
+            worker.push_consumer()
+        };
+        Ok(Feed::queue(retry(Backoff::constant(NEW_QUEUE_RETRY_DELAY), is_retried, open).await?))
     }
 
     /// Qpid JMS makes the names of its links unique by a suffix after `|`.

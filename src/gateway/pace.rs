@@ -2,6 +2,8 @@
 //! their request timeout, and poll again, so on a slow link they must get less than they request.
 //!
 //! The socket's buffers hide when a response has arrived; the next poll of the same loop shows it.
+//!
+//! A loopback address may be the end of a slow tunnel, so it is paced too, until it has proved fast.
 
 use highwater_protocol::{
     clock,
@@ -23,6 +25,8 @@ const RESPONSE_TIME: Duration = Duration::from_secs(5);
 const QUEUE_RESPONSE_BYTES_MIN: usize = 8 << 10;
 /// The most queues of a connection that are measured separately.
 const QUEUES_MAX: u64 = 1_024;
+/// The limit that proves a loopback connection fast. It takes a response of 256 KiB, which is more than a link's burst.
+const FAST_RESPONSE_BYTES: usize = 4 << 20;
 
 /// A sequence of polls, each of which follows the response to the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +43,8 @@ impl PollLoop {
 }
 
 pub(crate) struct ResponsePace {
-    is_remote: bool,
+    /// Absent if the connection is not paced.
+    path: Option<NetworkPath>,
     loops: BTreeMap<PollLoop, Measured>,
 }
 
@@ -50,13 +55,12 @@ struct Measured {
 
 impl ResponsePace {
     pub(crate) fn new(client_address: &str) -> Self {
-        let is_remote = client_address.parse().map(NetworkPath::for_address) == Ok(NetworkPath::Remote);
-        Self { is_remote, loops: BTreeMap::new() }
+        Self { path: client_address.parse().ok().map(NetworkPath::for_address), loops: BTreeMap::new() }
     }
 
     /// Returns the size limit for the poll that has just arrived, in bytes.
     pub(crate) fn start_poll(&mut self, poll_loop: PollLoop) -> u32 {
-        if !self.is_remote {
+        if self.path.is_none() {
             return u32::MAX;
         }
 
@@ -68,6 +72,9 @@ impl ResponsePace {
         let Measured { size, last_response } = self.loops.entry(poll_loop).or_insert(initial);
         if let Some((bytes, sent_at)) = last_response.take() {
             size.record(bytes, sent_at.elapsed(), Duration::ZERO);
+        }
+        if self.path == Some(NetworkPath::Loopback) && size.bytes() >= FAST_RESPONSE_BYTES {
+            self.path = None;
         }
         u32::try_from(size.bytes()).unwrap_or(u32::MAX)
     }
@@ -82,6 +89,19 @@ impl ResponsePace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn loopback_connection_is_paced_until_it_has_proved_fast() {
+        let mut pace = ResponsePace::new("127.0.0.1:1");
+        let mut limits = Vec::new();
+        for milliseconds in [5_000, 1, 1, 60_000, 1] {
+            let limit = pace.start_poll(PollLoop::Connection);
+            limits.push(limit);
+            pace.record_response(PollLoop::Connection, limit as usize);
+            tokio::time::sleep(Duration::from_millis(milliseconds)).await;
+        }
+        assert_eq!(limits, [64 << 10, 64 << 10, 1 << 20, 16 << 20, u32::MAX]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn responses_to_concurrent_polls_follow_the_rate_of_their_shared_link() {

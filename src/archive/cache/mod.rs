@@ -2,6 +2,7 @@
 //! outlives those that give up. A reader that finishes a block has the next ones fetched ahead.
 
 mod entries;
+mod window;
 
 use crate::{
     Bucket, BucketError,
@@ -21,6 +22,7 @@ use highwater_protocol::types::TopicPartition;
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{Semaphore, watch};
+use window::Window;
 
 /// The most blocks that are fetched ahead of one reader.
 const READ_AHEAD_BLOCKS_MAX: usize = 8;
@@ -40,6 +42,7 @@ struct Shared {
     controller: Controller,
     entries: Mutex<Entries>,
     download_bytes: Semaphore,
+    window: Window,
 }
 
 /// An object whose index has been read.
@@ -70,6 +73,7 @@ impl BlockCache {
             controller,
             entries,
             download_bytes: Semaphore::new(DOWNLOAD_BYTES_MAX as usize),
+            window: Window::new(),
         }))
     }
 
@@ -120,6 +124,11 @@ impl BlockCache {
         decoded.map_err(|error| BucketError::unreadable(&name, error))
     }
 
+    /// Returns the window, if the store is behind a network: a directory reports no arriving bytes.
+    fn window(&self) -> Option<&Window> {
+        self.bucket().link().has_received_within(Duration::MAX).then_some(&self.0.window)
+    }
+
     /// Runs the download of an entry that has begun, as a task of its own.
     fn spawn(
         &self,
@@ -131,8 +140,14 @@ impl BlockCache {
         let cache = self.clone();
         self.bucket().env().spawn(async move {
             let weight = u32::try_from(bytes).unwrap_or(u32::MAX).clamp(DOWNLOAD_BYTES_MIN, DOWNLOAD_BYTES_MAX);
-            let _permit = cache.0.download_bytes.acquire_many(weight).await;
-            let result = download.await;
+            let download = async {
+                let _permit = cache.0.download_bytes.acquire_many(weight).await;
+                download.await
+            };
+            let result = match cache.window().filter(|_| bytes > 0) {
+                Some(window) => window.run(bytes, stalled(cache.bucket()), download).await,
+                None => download.await,
+            };
             if let Err(error) = &result {
                 cache.bucket().findings().record_damage(key.0, object, key.2, error);
             }
@@ -211,7 +226,9 @@ impl BlockCache {
         let mut entries = self.0.entries.lock();
         let depth = entries.touch(open.key(block), count < unread.len());
         if count == unread.len() {
-            self.read_ahead(&mut entries, at, end, (2 * depth).clamp(1, READ_AHEAD_BLOCKS_MAX));
+            let fitting = self.window().map(|window| window.bytes() / block_bytes(&open.index.blocks[block]));
+            let fitting = fitting.and_then(|count| usize::try_from(count).ok()).unwrap_or(usize::MAX);
+            self.read_ahead(&mut entries, at, end, (2 * depth).min(fitting).clamp(1, READ_AHEAD_BLOCKS_MAX));
         }
         Ok((unread[..count].to_vec(), end))
     }
@@ -260,16 +277,21 @@ async fn for_reader<T>(
     object: Object,
     read: impl Future<Output = Result<T, BucketError>>,
 ) -> Result<T, FetchError> {
-    let mut read = std::pin::pin!(read);
-    loop {
-        if let Ok(result) = tokio::time::timeout(READ_TIMEOUT, &mut read).await {
-            return result.map_err(|error| error.for_reader(&object));
+    tokio::select! {
+        biased;
+        result = read => result.map_err(|error| error.for_reader(&object)),
+        () = stalled(bucket) => {
+            Err(FetchError::archive_unavailable(format_args!("no response within {} s", READ_TIMEOUT.as_secs())))
         }
+    }
+}
+
+/// Resolves after a [`READ_TIMEOUT`] in which nothing has arrived from the bucket.
+async fn stalled(bucket: &Bucket) {
+    loop {
+        tokio::time::sleep(READ_TIMEOUT).await;
         if !bucket.link().has_received_within(READ_TIMEOUT) {
-            return Err(FetchError::archive_unavailable(format_args!(
-                "no response within {} s",
-                READ_TIMEOUT.as_secs()
-            )));
+            return;
         }
     }
 }

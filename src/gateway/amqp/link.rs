@@ -122,6 +122,11 @@ impl Link {
         has_room
     }
 
+    /// Returns the size of the messages to send at once. One message may exceed it.
+    pub(super) fn burst_bytes(&self) -> u32 {
+        self.0.wire.burst_bytes()
+    }
+
     pub(super) fn mark_unblocked(&self) {
         self.0.is_blocked.set(false);
     }

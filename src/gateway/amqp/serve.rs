@@ -122,7 +122,7 @@ impl Gateway {
 
         let (reader, mut writer) = tokio::io::split(stream);
         let mut source = FrameSource::new(reader, READ_AHEAD_BYTES);
-        let wire = Rc::new(Wire::new(LIMITS));
+        let wire = Rc::new(Wire::new(LIMITS, &sasl.caller().address));
         let pools = self.0.amqp.pools.for_connection();
 
         let opening = async {

@@ -6,7 +6,7 @@ use super::protocol::{Command, Connection, Error, Event, Limits, LinkId};
 use crate::tcp::{StreamEnded, WriteBatch};
 use bytes::Bytes;
 use highwater_broker::{runtime::BytePermit, security::quota::Pools};
-use highwater_protocol::clock;
+use highwater_protocol::{clock, wire::quic::NetworkPath};
 use std::{
     cell::{Cell, RefCell},
     time::Duration,
@@ -18,8 +18,9 @@ use tokio::{
 
 /// Unwritten bytes from which links send no further messages.
 const SENDING_BYTES_MAX: usize = 256 << 10;
-/// The same after a slow write, since responses wait for these bytes. It grows by an eighth of each fast write.
-const SENDING_BYTES_MIN: usize = 16 << 10;
+/// The bounds of [`Wire::burst_bytes`].
+const BURST_BYTES_MIN: u32 = 16 << 10;
+pub(super) const BURST_BYTES_MAX: u32 = 512 << 10;
 const SLOW_WRITE: Duration = Duration::from_millis(500);
 /// Unwritten bytes from which no further frames are read, since each may need a response.
 const READING_BYTES_MAX: usize = 2 << 20;
@@ -32,7 +33,7 @@ pub(super) struct Wire {
     blocked: RefCell<Vec<LinkId>>,
     /// The links that the server has detached since the last call of [`take_detached`](Self::take_detached).
     detached: RefCell<Vec<LinkId>>,
-    sending_bytes_max: Cell<usize>,
+    burst_bytes: Cell<u32>,
     has_output: Notify,
     has_news: Notify,
     room_changed: Notify,
@@ -40,13 +41,14 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    pub(super) fn new(limits: Limits) -> Self {
+    pub(super) fn new(limits: Limits, client_address: &str) -> Self {
+        let is_remote = client_address.parse().map(NetworkPath::for_address) == Ok(NetworkPath::Remote);
         Self {
             machine: RefCell::new(Connection::new(limits)),
             permit: RefCell::default(),
             blocked: RefCell::default(),
             detached: RefCell::default(),
-            sending_bytes_max: Cell::new(SENDING_BYTES_MAX),
+            burst_bytes: Cell::new(if is_remote { BURST_BYTES_MIN } else { BURST_BYTES_MAX }),
             has_output: Notify::new(),
             has_news: Notify::new(),
             room_changed: Notify::new(),
@@ -158,13 +160,21 @@ impl Wire {
     /// Whether a link may send another message.
     pub(super) fn has_room(&self) -> bool {
         let machine = self.machine.borrow();
-        machine.output_bytes() < self.sending_bytes_max.get()
+        machine.output_bytes() < self.burst_bytes() as usize / 2
             && machine.output_bytes() + machine.backlog_bytes() < SENDING_BYTES_MAX
     }
 
+    /// Returns the size of the messages that a link may send at once. Responses wait for them, so it follows the rate.
+    pub(super) fn burst_bytes(&self) -> u32 {
+        self.burst_bytes.get()
+    }
+
+    /// Bursts grow gradually, because the socket's buffer accepts the first writes, and small ones, at any rate.
     fn record_write(&self, bytes: usize, elapsed: Duration) {
-        let limit = if elapsed >= SLOW_WRITE { SENDING_BYTES_MIN } else { self.sending_bytes_max.get() + bytes / 8 };
-        self.sending_bytes_max.set(limit.min(SENDING_BYTES_MAX));
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let burst = self.burst_bytes();
+        let grown = (burst + bytes / 4).min(bytes.saturating_mul(4)).clamp(burst, BURST_BYTES_MAX);
+        self.burst_bytes.set(if elapsed >= SLOW_WRITE { BURST_BYTES_MIN } else { grown });
     }
 
     /// Adds a link to the next result of [`unblocked`](Self::unblocked).
@@ -227,12 +237,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queued_deliveries_shrink_after_a_slow_write_and_recover() {
-        let wire = Wire::new(crate::amqp::serve::LIMITS);
-        wire.record_write(SENDING_BYTES_MAX, SLOW_WRITE);
-        assert_eq!(wire.sending_bytes_max.get(), SENDING_BYTES_MIN);
+    fn bursts_grow_with_large_fast_writes_and_shrink_after_a_slow_one() {
+        let wire = Wire::new(crate::amqp::serve::LIMITS, "192.0.2.1:1");
+        (0..1_000).for_each(|_| wire.record_write(1_000, Duration::ZERO));
+        assert_eq!(wire.burst_bytes(), BURST_BYTES_MIN);
 
-        (0..30).for_each(|_| wire.record_write(wire.sending_bytes_max.get(), Duration::ZERO));
-        assert_eq!(wire.sending_bytes_max.get(), SENDING_BYTES_MAX);
+        (0..16).for_each(|_| wire.record_write(wire.burst_bytes() as usize, Duration::ZERO));
+        assert_eq!(wire.burst_bytes(), BURST_BYTES_MAX);
+
+        wire.record_write(SENDING_BYTES_MAX, SLOW_WRITE);
+        assert_eq!(wire.burst_bytes(), BURST_BYTES_MIN);
     }
 }

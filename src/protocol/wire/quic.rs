@@ -5,11 +5,12 @@
 use super::{
     Connection, FrameStream, StreamClosed, Traffic,
     framing::{ByteReceiver, ByteSender, Side},
-    pace::SLOW_ROUND_TRIP,
+    pace::{SLOW_ROUND_TRIP, SLOW_SILENCE_MAX},
 };
-use crate::{tls::ALPN_NATIVE, types::CauseTag};
+use crate::{clock, tls::ALPN_NATIVE, types::CauseTag};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use highwater_util::ping::unanswered;
 use quinn::{
     ConnectionError, EndpointConfig, ReadError, TransportConfig, VarInt, WriteError,
     crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig},
@@ -19,16 +20,20 @@ use std::{
     net::{SocketAddr, UdpSocket},
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
 };
 use tokio::sync::oneshot;
 
-/// Idle timeout: a connection on which nothing arrives for this long is dead.
+/// Idle timeout: a connection on which nothing arrives for this long is dead, unless its link is slow.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between a client's keep-alive packets.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// The idle timeout in round trips, if that is longer. Behind a full queue, several retransmissions in a row are lost,
+/// each after twice the wait of the one before, and the congestion window holds back keep-alives.
+const IDLE_ROUND_TRIPS: u32 = 150;
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after which a partly received frame is abandoned if no more of it arrives.
 pub const READ_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of streams that one connection may have open at a time.
@@ -75,6 +80,8 @@ impl NetworkPath {
 
 fn transport_config(path: NetworkPath) -> TransportConfig {
     let is_loopback = path == NetworkPath::Loopback;
+    // QUIC fixes its timeout in the handshake, so `idle_expired` enforces the shorter ones.
+    let idle_timeout = if is_loopback { IDLE_TIMEOUT } else { SLOW_SILENCE_MAX };
     let mut transport = highwater_util::quic::transport_config(is_loopback, SOCKET_BUFFER_BYTES as u64);
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_MAX))
@@ -82,9 +89,9 @@ fn transport_config(path: NetworkPath) -> TransportConfig {
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .send_window(u64::from(CONNECTION_WINDOW))
-        .max_idle_timeout(Some(VarInt::from_u32(10_000).into()));
+        .max_idle_timeout(quinn::IdleTimeout::try_from(idle_timeout).ok());
 
-    const { assert!(IDLE_TIMEOUT.as_millis() == 10_000 && KEEP_ALIVE_INTERVAL.as_millis() * 3 < IDLE_TIMEOUT.as_millis()) };
+    const { assert!(KEEP_ALIVE_INTERVAL.as_millis() * 3 < IDLE_TIMEOUT.as_millis()) };
     match is_loopback {
         // No `min_mtu`, unlike between nodes: a client's loopback address may be a forwarded port that drops large
         // packets.
@@ -157,20 +164,68 @@ pub async fn connect(
         .await
         .map_err(|e| StreamClosed(format!("failed to connect to {address}: {}", map_connection_error(e).0)))?;
 
-    let (watchdog, dropped) = oneshot::channel();
-    tokio::spawn(close_when_unanswered(connection.clone(), dropped));
-    Ok(QuicConnection { side: Side::Client, _watchdog: Some(Arc::new(watchdog)), ..QuicConnection::new(connection) })
+    Ok(QuicConnection::for_side(connection, Side::Client))
 }
 
-/// Closes a dead connection whose idle timeout has grown, because QUIC took a pause of this process for a round trip.
-async fn close_when_unanswered(connection: quinn::Connection, dropped: oneshot::Receiver<()>) {
-    tokio::select! {
-        biased;
-        _ = dropped => {}
-        _ = connection.closed() => {}
-        () = highwater_util::ping::unanswered(&connection, IDLE_TIMEOUT + KEEP_ALIVE_INTERVAL * 2) => {
-            connection.close(CLOSE_CODE_NORMAL, b"idle timeout");
+/// Resolves when nothing has arrived for the idle timeout. `observe` returns the bytes received and the round trip.
+async fn idle_expired(observe: impl Fn() -> (u64, Duration)) {
+    let (mut received, _) = observe();
+    let mut silence = Duration::ZERO;
+    let mut trusted_from = clock::now();
+    loop {
+        let due = clock::now() + IDLE_CHECK_INTERVAL;
+        tokio::time::sleep_until(due).await;
+        let (total, round_trip) = observe();
+        silence = match std::mem::replace(&mut received, total) {
+            // After a long pause of this process, what has arrived is old, and the peer has probably given up.
+            _ if due.elapsed() > IDLE_TIMEOUT => IDLE_TIMEOUT - KEEP_ALIVE_INTERVAL,
+            previous if previous == total => silence + IDLE_CHECK_INTERVAL,
+            _ => Duration::ZERO,
+        };
+
+        // QUIC takes a pause for a round trip.
+        if due.elapsed() > IDLE_CHECK_INTERVAL {
+            trusted_from = clock::now() + SLOW_SILENCE_MAX;
         }
+        let timeout_max = if clock::now() < trusted_from { IDLE_TIMEOUT } else { SLOW_SILENCE_MAX };
+        if silence >= (round_trip * IDLE_ROUND_TRIPS).clamp(IDLE_TIMEOUT, timeout_max) {
+            return;
+        }
+    }
+}
+
+/// A task that closes a connection after its idle timeout.
+struct Watchdog {
+    has_expired: Arc<AtomicBool>,
+    /// Ends the task, by being dropped.
+    _stop: oneshot::Sender<()>,
+}
+
+impl Watchdog {
+    fn spawn(connection: quinn::Connection, path: NetworkPath) -> Self {
+        let (stop, stopped) = oneshot::channel();
+        let has_expired = Arc::new(AtomicBool::new(false));
+        let watchdog = Self { has_expired: has_expired.clone(), _stop: stop };
+
+        tokio::spawn(async move {
+            let expired = async {
+                match path {
+                    // QUIC's own timeout comes first, unless a pause has extended it.
+                    NetworkPath::Loopback => unanswered(&connection, IDLE_TIMEOUT + KEEP_ALIVE_INTERVAL * 2).await,
+                    NetworkPath::Remote => idle_expired(|| (traffic_of(&connection).received, connection.rtt())).await,
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = stopped => {}
+                _ = connection.closed() => {}
+                () = expired => {
+                    has_expired.store(true, Relaxed);
+                    connection.close(CLOSE_CODE_NORMAL, b"idle timeout");
+                }
+            }
+        });
+        watchdog
     }
 }
 
@@ -186,19 +241,25 @@ pub struct QuicConnection {
     side: Side,
     /// The connection's receive window, in bytes.
     receive_window: Arc<AtomicU32>,
-    /// Ends a client's [`close_when_unanswered`], by being dropped.
-    _watchdog: Option<Arc<oneshot::Sender<()>>>,
+    watchdog: Option<Arc<Watchdog>>,
 }
 
 impl QuicConnection {
-    /// Wraps an established connection on the accepting side.
+    /// Wraps an established connection on the accepting side. Must be called within a tokio runtime.
     pub fn new(connection: quinn::Connection) -> Self {
-        Self {
-            connection,
-            side: Side::Node,
-            receive_window: Arc::new(AtomicU32::new(CONNECTION_WINDOW)),
-            _watchdog: None,
-        }
+        Self::for_side(connection, Side::Node)
+    }
+
+    fn for_side(connection: quinn::Connection, side: Side) -> Self {
+        let path = NetworkPath::for_address(connection.remote_address());
+        let is_watched = matches!(side, Side::Client) || path == NetworkPath::Remote;
+        let watchdog = is_watched.then(|| Arc::new(Watchdog::spawn(connection.clone(), path)));
+        Self { connection, side, receive_window: Arc::new(AtomicU32::new(CONNECTION_WINDOW)), watchdog }
+    }
+
+    fn map_error(&self, error: ConnectionError) -> StreamClosed {
+        let has_expired = self.watchdog.as_ref().is_some_and(|watchdog| watchdog.has_expired.load(Relaxed));
+        map_connection_error(if has_expired { ConnectionError::TimedOut } else { error })
     }
 
     /// Sets the connection's flow-control window for each direction, in bytes.
@@ -223,7 +284,7 @@ impl QuicConnection {
 
     /// Resolves when the connection is closed, by either side.
     pub async fn closed(&self) -> StreamClosed {
-        map_connection_error(self.connection.closed().await)
+        self.map_error(self.connection.closed().await)
     }
 
     pub(super) async fn open_bytes(&self) -> Result<ByteStream, StreamClosed> {
@@ -238,8 +299,8 @@ impl QuicConnection {
         &self,
         stream: Result<(quinn::SendStream, quinn::RecvStream), ConnectionError>,
     ) -> Result<ByteStream, StreamClosed> {
-        let (send, receive) = stream.map_err(map_connection_error)?;
-        Ok((Half(self.connection.clone(), send), Half(self.connection.clone(), receive)))
+        let (send, receive) = stream.map_err(|error| self.map_error(error))?;
+        Ok((Half(self.clone(), send), Half(self.clone(), receive)))
     }
 }
 
@@ -308,21 +369,21 @@ fn map_connection_error(error: ConnectionError) -> StreamClosed {
 }
 
 /// One direction of a stream, with its connection.
-pub(super) struct Half<S>(quinn::Connection, S);
+pub(super) struct Half<S>(QuicConnection, S);
 
 type ByteStream = (Half<quinn::SendStream>, Half<quinn::RecvStream>);
 
 impl ByteSender for Half<quinn::SendStream> {
     async fn write(&mut self, chunks: &mut [Bytes]) -> Result<usize, StreamClosed> {
         self.1.write_chunks(chunks).await.map(|written| written.chunks).map_err(|error| match error {
-            WriteError::ConnectionLost(error) => map_connection_error(error),
+            WriteError::ConnectionLost(error) => self.0.map_error(error),
             WriteError::Stopped(_) => StreamClosed("stream closed by peer".into()),
             other => StreamClosed(other.to_string()),
         })
     }
 
     fn traffic(&self) -> Traffic {
-        traffic_of(&self.0)
+        traffic_of(&self.0.connection)
     }
 
     fn reset(&mut self) {
@@ -330,31 +391,41 @@ impl ByteSender for Half<quinn::SendStream> {
     }
 
     fn close_connection(&self, reason: &str) {
-        self.0.close(CLOSE_CODE_NORMAL, reason.as_bytes());
+        self.0.connection.close(CLOSE_CODE_NORMAL, reason.as_bytes());
     }
 }
 
 impl ByteReceiver for Half<quinn::RecvStream> {
     fn traffic(&self) -> Traffic {
-        traffic_of(&self.0)
+        traffic_of(&self.0.connection)
     }
 
     async fn read(&mut self) -> Result<Option<Bytes>, StreamClosed> {
         match self.1.read_chunk(READ_CHUNK_BYTES, true).await {
             Ok(chunk) => Ok(chunk.map(|chunk| chunk.bytes)),
-            Err(ReadError::ConnectionLost(error)) => Err(map_connection_error(error)),
+            Err(ReadError::ConnectionLost(error)) => Err(self.0.map_error(error)),
             Err(other) => Err(StreamClosed(other.to_string())),
         }
     }
 
     fn close_connection(&self, reason: &str) {
-        self.0.close(CLOSE_CODE_MALFORMED, reason.as_bytes());
+        self.0.connection.close(CLOSE_CODE_MALFORMED, reason.as_bytes());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_timeout_follows_the_round_trip_except_after_a_pause() {
+        for (round_trip_ms, pause_s, expected_s) in [(1, 0, 10), (200, 0, 30), (900, 0, 60), (900, 30, 34)] {
+            let started = clock::now();
+            let expired = idle_expired(|| (0, Duration::from_millis(round_trip_ms)));
+            tokio::join!(expired, tokio::time::advance(Duration::from_secs(pause_s)));
+            assert_eq!(started.elapsed().as_secs(), expected_s);
+        }
+    }
 
     #[test]
     fn tls_alert_decides_the_cause_of_a_closed_connection_whatever_its_reason() {

@@ -189,7 +189,7 @@ impl Sender<'_> {
         if count == 0 {
             return Ok(None);
         }
-        let Some(taken) = self.feed.take(count).await? else { return Ok(None) };
+        let Some(taken) = self.feed.take(count, self.consumer.link.burst_bytes()).await? else { return Ok(None) };
         let count = taken.len();
         if count > 0 {
             self.send(taken).await;

@@ -1,18 +1,13 @@
 //! Feeds: the places from which links get their messages.
 
 use super::{browser::Browser, mailbox::MailboxReader, receipt::Receipt, subscriber::Subscriber};
-use crate::amqp::protocol::Error;
+use crate::amqp::{protocol::Error, wire::BURST_BYTES_MAX};
 use highwater_client::{Consumer, Delivery, PushConsumer, consumer::Builder};
-use highwater_protocol::{
-    limits,
-    types::{GroupName, Position, REPLAY_QUEUE_HEADER},
-};
+use highwater_protocol::types::{GroupName, Position, REPLAY_QUEUE_HEADER};
 use std::{collections::VecDeque, time::Duration};
 
-/// Size of the messages that a link takes at once, in bytes. One message may exceed it.
-const TAKE_BYTES_MAX: u32 = 512 * limits::KIB;
 /// Memory that a subscriber or browser may have read ahead, in bytes: its reader's buffer, and the records of one poll.
-pub(super) const READ_AHEAD_BYTES: u64 = 3 * TAKE_BYTES_MAX as u64;
+pub(super) const READ_AHEAD_BYTES: u64 = 3 * BURST_BYTES_MAX as u64;
 /// Time for which a leader holds the fetch of an idle link.
 const FETCH_WAIT: Duration = Duration::from_secs(20);
 
@@ -72,13 +67,12 @@ impl Feed {
         }
     }
 
-    /// Takes up to `count` of the messages that are available. Returns `None` if a partition's leader is not.
-    pub(super) async fn take(&mut self, count: u32) -> Result<Option<Vec<Taken>>, Error> {
-        let mut budget = Budget::new(count);
+    /// Takes up to `count` available messages, of about `bytes`. Returns `None` if a leader is unavailable.
+    pub(super) async fn take(&mut self, count: u32, bytes: u32) -> Result<Option<Vec<Taken>>, Error> {
+        let mut budget = Budget { count, bytes: bytes as usize };
         Ok(Some(match self {
             Self::Queue { consumer, expects_more } => {
-                let jobs =
-                    Box::pin(consumer.take(count, TAKE_BYTES_MAX)).await.map_err(highwater_protocol::Error::from)?;
+                let jobs = Box::pin(consumer.take(count, bytes)).await.map_err(highwater_protocol::Error::from)?;
                 *expects_more = jobs.as_ref().is_some_and(|jobs| jobs.len() >= count as usize);
                 return Ok(jobs.map(|jobs| jobs.into_iter().map(Receipt::of_job).collect()));
             }
@@ -118,7 +112,7 @@ pub(super) struct Budget {
 
 impl Budget {
     pub(super) fn new(count: u32) -> Self {
-        Self { count, bytes: TAKE_BYTES_MAX as usize }
+        Self { count, bytes: BURST_BYTES_MAX as usize }
     }
 
     pub(super) fn is_left(&self) -> bool {
@@ -139,7 +133,7 @@ impl Budget {
 
 /// Limits what the reader of one link fetches ahead.
 pub(super) fn limit_reader(reader: Builder) -> Builder {
-    reader.prefetch_bytes(2 * TAKE_BYTES_MAX as usize).fetch_bytes_max(TAKE_BYTES_MAX as usize).fetch_wait(FETCH_WAIT)
+    reader.prefetch_bytes(2 * BURST_BYTES_MAX as usize).fetch_bytes_max(BURST_BYTES_MAX as usize).fetch_wait(FETCH_WAIT)
 }
 
 /// Suspends or resumes a reader. `buffer` holds the records that it has returned and the link has not taken.

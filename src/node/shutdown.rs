@@ -78,11 +78,8 @@ impl Node {
         let state = &self.0;
         state.phases.advance_to(Phase::Draining);
 
-        // The other half is for requests in flight and for closing the replicas, whose remaining leaders ask for
-        // elections.
-        let transfer_until = deadline - deadline.saturating_duration_since(clock::now()) / 2;
         let peers = state.peer_client.live_peers();
-        let transfers = leader_balancer::transfer_all(&state.manager, &state.controller, &peers, transfer_until);
+        let transfers = leader_balancer::transfer_all(&state.manager, &state.controller, &peers, deadline);
         let _ = tokio::time::timeout_at(deadline, state.log_filter.scope(transfers)).await;
         while state.gateway.has_records_in_flight() && clock::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -101,3 +101,6 @@ class Network:
         """Limits the rate at which a host receives."""
         queue = f"tbf rate {megabits}mbit burst 16kb latency {queue_ms}ms"
         shell(self.switch, f"tc qdisc replace dev {self.devices[host]} root {queue}")
+
+    def limit_sending(self, host: Host, megabits: float) -> None:
+        shell(host, f"tc qdisc replace dev eth0 root tbf rate {megabits}mbit burst 16kb latency 200ms")

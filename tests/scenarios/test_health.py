@@ -82,6 +82,59 @@ def test_blocked_port_is_named_in_a_quiet_cluster(network, cluster, kind):
     wait_until("node 1 to be safe to stop", lambda: cluster.succeeds("cluster safe-to-stop 1"))
 
 
+def test_path_that_drops_large_packets_is_broken_in_a_quiet_cluster(network, cluster):
+    network.drop(cluster.hosts[3], f"ip saddr != {network.client.address} ip length > 1100")
+    wait_until("status to name the port", lambda: cluster.address(3, "peer") in str(problems(cluster, "link")))
+    wait_until("node 3 to be unready", lambda: not cluster.is_ready(3))
+    assert not cluster.succeeds("cluster safe-to-stop 1")
+    assert Flow(cluster, "orders").advances()
+
+    network.heal()
+    wait_until_settled(cluster)
+
+
+def test_leader_that_sends_too_slowly_is_named_and_resigns(network, cluster):
+    network.limit_sending(cluster.hosts[3], 1)
+    producer = cluster.spawn("produce", "orders", "--key-separator", ":")
+    producer.feed(records(9000, 1000).split())
+    wait_until("status to name both links", lambda: [link["node"] for link in problems(cluster, "slow_link")] == [3, 3])
+    wait_until("the other nodes to lead", lambda: leaderships(cluster, 1, 2) == PARTITIONS)
+    producer.finish()
+    cluster.wait_until_holds("orders", 9000)
+    assert not eventually(lambda: leaderships(cluster, 3), timeout=10)
+
+
+def test_equally_slow_links_carry_their_load(network, cluster):
+    for node in cluster.nodes:
+        network.limit_sending(cluster.hosts[node], 1)
+    cluster.cli("produce orders --key-separator :", records(3000, 1000))
+    cluster.wait_until_holds("orders", 3000)
+
+
+def test_rotation_of_the_wal_does_not_make_a_slow_disk_stalled(new_cluster):
+    cluster = new_cluster(1)
+    cluster.cli("topic create orders")
+    cluster.slow_disks(sync_ms=2800)
+    cluster.cli("produce orders", records(6000, 1000))
+    cluster.cli("produce orders", records(1))
+    cluster.slow_disks()
+    assert "disk is stalled" not in cluster.log(1)
+
+
+def test_older_release_does_not_block_elections_with_slow_syncs(cluster, old_binary):
+    cluster.stop(1)
+    cluster.node_binary[1] = old_binary
+    cluster.slow_disks(sync_ms=300)
+    cluster.start(1)
+    for _ in range(2):
+        # Leaders are balanced meanwhile.
+        time.sleep(15)
+        wait_until("node 2 to be safe to stop", lambda: cluster.succeeds("cluster safe-to-stop 2"))
+        cluster.kill(2)
+        wait_until("a leader for each partition", lambda: leaderships(cluster, 1, 3) == PARTITIONS)
+        cluster.start(2)
+
+
 def test_cut_link_is_named_and_both_ends_lose_their_leaderships(network, cluster):
     flow = Flow(cluster, "orders")
     network.cut([cluster.hosts[1]], [cluster.hosts[2]])

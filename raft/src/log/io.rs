@@ -18,6 +18,11 @@ const UNREADABLE_BLOCKS_MAX: usize = 8;
 /// Writes a file durably and atomically: after a crash it is either complete or unchanged.
 pub(super) async fn write_atomically(disk: &dyn Disk, directory: &str, path: &str, bytes: Bytes) -> io::Result<()> {
     write_temporary(disk, path, bytes).await?.sync().await?;
+    replace_with_temporary(disk, directory, path).await
+}
+
+/// Durably replaces `path` with its synced temporary file.
+pub(super) async fn replace_with_temporary(disk: &dyn Disk, directory: &str, path: &str) -> io::Result<()> {
     disk.rename(&format!("{path}{TEMPORARY_SUFFIX}"), path).await?;
     disk.sync_directory(directory).await
 }

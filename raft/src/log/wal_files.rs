@@ -12,7 +12,7 @@
 //!  magic u32 | version u16 | 0 ×2 | directory id u64 | sequence u64 | crc u32
 //! ```
 
-use super::io::{is_out_of_space, read_medium, write_atomically};
+use super::io::{is_out_of_space, read_medium, replace_with_temporary, write_temporary};
 use crate::{
     DirectoryId,
     disk::{BLOCK, Disk, File},
@@ -193,7 +193,7 @@ pub(super) async fn create(
     id: DirectoryId,
     spares: &SpareFiles,
     sequence: u64,
-    on_progress: impl Fn(),
+    on_progress: impl Fn() + Sync,
 ) -> io::Result<Arc<dyn File>> {
     let path = path(sequence);
     if let Some(spare) = spares.take() {
@@ -202,7 +202,7 @@ pub(super) async fn create(
     let file = disk.open(&path, true).await?;
     disk.sync_directory(WAL_DIR).await?;
     on_progress();
-    write_newest_file_marker(disk, encode_newest_file_marker(id, sequence)).await?;
+    write_newest_file_marker(disk, encode_newest_file_marker(id, sequence), &on_progress).await?;
     on_progress();
     Ok(file)
 }
@@ -222,8 +222,13 @@ pub(super) fn initial_len(metadata: &BTreeMap<String, Bytes>, sequence: u64) -> 
 
 /// Replaces `wal/newest`. Without space for a second file it is overwritten in place: it fits into one sector, and a
 /// damaged one is ignored.
-async fn write_newest_file_marker(disk: &dyn Disk, marker: Bytes) -> io::Result<()> {
-    match write_atomically(disk, WAL_DIR, NEWEST_FILE_MARKER_PATH, marker.clone()).await {
+async fn write_newest_file_marker(disk: &dyn Disk, marker: Bytes, on_progress: impl Fn() + Sync) -> io::Result<()> {
+    let replace = async {
+        write_temporary(disk, NEWEST_FILE_MARKER_PATH, marker.clone()).await?.sync().await?;
+        on_progress();
+        replace_with_temporary(disk, WAL_DIR, NEWEST_FILE_MARKER_PATH).await
+    };
+    match replace.await {
         Err(error) if is_out_of_space(&error) => {
             let Ok(file) = disk.open(NEWEST_FILE_MARKER_PATH, false).await else { return Err(error) };
             file.write_at(0, &[marker]).await?;

@@ -10,7 +10,7 @@
 
 use super::{
     codec::{Reply, Request},
-    driver::Command,
+    driver::{COMMITS_PER_ELECTION, Command},
     instance::Instance,
     mailbox::Mailbox,
     mpsc::{self, Mpsc},
@@ -36,6 +36,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
+use tokio::time::Instant;
 
 /// The router of incoming messages to the replicas hosted here.
 #[derive(Default)]
@@ -159,6 +160,7 @@ pub(super) fn needs_instance(replica: &Replica) -> bool {
 /// Serves the messages for one replica until their mailbox closes.
 pub(super) async fn serve(replica: Arc<Instance>) {
     let mut incoming = None;
+    let mut vote_requested_at = None;
     while let Some(InboundRequest { from, message, reply_sender }) = next_message(&replica, &mut incoming).await {
         let (route, mut request) = match Request::decode(&message) {
             Ok(decoded) => decoded,
@@ -223,12 +225,26 @@ pub(super) async fn serve(replica: Arc<Instance>) {
                 reply_sender.send(Reply::Transfer(true).encode());
             }
             Request::FindLeader => drop(replica.commands.send(Command::FindLeader { from: route.from })),
+            Request::PreVote(_) if vote_requested_at.is_some_and(|at| campaigns_too_soon(&replica, route.from, at)) => {
+                reply_sender.send(Reply::Stopped.encode());
+            }
             request => {
+                if matches!(request, Request::Vote(_)) {
+                    vote_requested_at = Some(clock::now());
+                }
                 let handler = handle_unary(replica.clone(), request, reply_sender);
                 replica.spawn(handler);
             }
         }
     }
+}
+
+/// Whether a candidate has this replica's vote, and starts over before slow disks could finish that election. Releases up
+/// to 0.1.3 do that again and again, which would leave no other voter the time to campaign.
+fn campaigns_too_soon(replica: &Instance, candidate: ReplicaId, vote_requested_at: Instant) -> bool {
+    let election_time = replica.shared.net.commit_time(&replica.role.borrow()) * (COMMITS_PER_ELECTION + 1);
+    let has_vote = |vote: Vote| !vote.committed && vote.leader_id.voted_for == candidate;
+    vote_requested_at.elapsed() < election_time && replica.shared.stored_vote().is_some_and(has_vote)
 }
 
 async fn handle_unary(replica: Arc<Instance>, request: Request, reply_sender: ReplySender) {

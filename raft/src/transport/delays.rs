@@ -13,6 +13,8 @@ use tokio::{sync::watch, time::timeout};
 
 /// Syncs and round trips below this time change no timeout.
 pub(super) const NEGLIGIBLE_DELAY: Duration = Duration::from_millis(20);
+/// The time for which messages wait to cross a link that counts as slow.
+pub const SLOW_LINK_DELAY: Duration = Duration::from_secs(2);
 /// Number of commits that a timeout allows for: an election takes three.
 const COMMITS_PER_TIMEOUT: u32 = 4;
 /// Interval at which an extended timeout is compared with the newest measurements.
@@ -26,6 +28,7 @@ pub(super) struct Measurements {
     /// The round trip to each live peer, with queues, unless it is negligible.
     pub(super) round_trips: BTreeMap<NodeId, Duration>,
     pub(super) slow_disks: BTreeSet<NodeId>,
+    pub(super) slow_links: BTreeSet<NodeId>,
     /// The peers whose heartbeats arrive although their data lane is broken.
     pub(super) without_data_lane: BTreeSet<NodeId>,
 }
@@ -54,6 +57,11 @@ impl Delays {
     /// Whether a node's disk is much slower than those of most others, so that the node should not lead.
     pub fn has_slow_disk(&self, node: NodeId) -> bool {
         self.0.borrow().slow_disks.contains(&node)
+    }
+
+    /// Whether this node has more for a live peer than their link carries, so that messages wait for seconds.
+    pub fn has_slow_link_to(&self, node: NodeId) -> bool {
+        self.0.borrow().slow_links.contains(&node)
     }
 
     /// Whether a peer's heartbeats arrive although its data lane is broken.

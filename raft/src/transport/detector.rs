@@ -14,6 +14,7 @@
 //! A boot id is the random id of one run of a node's process; that run is a boot. An arbiter is a thread that runs
 //! actors.
 
+mod link_probes;
 mod sync_times;
 mod task;
 

@@ -6,7 +6,7 @@
 
 use crate::config::Protocol;
 use highwater_protocol::{
-    api::{DamagedRange, NodeState, OutOfSyncReplica, Problem, StorageReport},
+    api::{DamagedRange, NodeState, OutOfSyncReplica, Problem, ProblemCause, StorageReport},
     construct,
     types::NodeId,
 };
@@ -304,7 +304,12 @@ impl ReplicaHealth {
     /// Whether either node reports its link to the other as broken.
     pub fn is_link_broken(&self, a: NodeId, b: NodeId) -> bool {
         let all = &self.lock().node_problems;
-        let reports = |node, peer| all.get(&node).into_iter().flatten().any(|problem| problem.peer == Some(peer));
+        let reports = |node, peer| {
+            all.get(&node)
+                .into_iter()
+                .flatten()
+                .any(|problem| (problem.cause, problem.peer) == (ProblemCause::Link, Some(peer)))
+        };
         reports(a, b) || reports(b, a)
     }
 

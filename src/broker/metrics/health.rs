@@ -63,7 +63,10 @@ impl HealthMetrics {
                 problems.iter().filter(|problem| problem.cause == cause).count() as u64,
             )
         };
-        self.problems.replace([ProblemCause::Link, ProblemCause::SlowDisk, ProblemCause::BackgroundWork].map(count));
+        self.problems.replace(
+            [ProblemCause::Link, ProblemCause::SlowDisk, ProblemCause::SlowLink, ProblemCause::BackgroundWork]
+                .map(count),
+        );
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
@@ -88,7 +91,7 @@ impl HealthMetrics {
         gauge("disk_stalled", "1 while a write to this node's disk does not finish", &self.disk_stalled);
         gauge("disk_full", "1 while this node has too little free space or inodes to accept records", &self.disk_full);
 
-        let help = "Problems of this node: broken links, a slow disk, and background work that keeps failing";
+        let help = "Problems of this node: broken or slow links, a slow disk, and background work that keeps failing";
         registry.register("problems", help, self.problems.clone());
         let help = "Replicas that are out of sync, by their node";
         registry.register("replicas_out_of_sync", help, self.replicas_out_of_sync.clone());

@@ -76,9 +76,11 @@ impl PeerClient for Peers {
             let mut header = BytesMut::with_capacity(1);
             header.put_u8(service as u8);
             let body = Payload::new([header.freeze(), request]);
-            let mut response = host.request(to.into(), body.clone(), timeout).await;
-            // A node whose data connection is down must still learn that it lags, and who leads.
-            if service == Service::Gossip && response.is_err() {
+            // A node whose data connection is slow or down must still report that, and learn who leads.
+            let is_gossip = service == Service::Gossip;
+            let lane = if is_gossip && host.delays().has_slow_link_to(to.into()) { Lane::Control } else { Lane::Data };
+            let mut response = host.request_on(lane, to.into(), body.clone(), timeout).await;
+            if is_gossip && lane == Lane::Data && response.is_err() {
                 response = host.request_on(Lane::Control, to.into(), body, timeout).await;
             }
 

@@ -1,6 +1,7 @@
 //! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node
 //! shuts down, while its disk is full or slow, while one of its links is broken, and while it is drained or removed.
 
+use super::slow_senders::SlowSenders;
 use crate::{
     replicas::{HostedReplica, ReplicaManager},
     sweep::Sweep,
@@ -33,6 +34,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REBALANCE_DELAY: Duration = Duration::from_secs(5);
 /// The commit time above which leaders are not moved for balance: a transfer stops writes for three commits.
 const COMMIT_TIME_MAX: Duration = Duration::from_secs(1);
+/// The commit time above which a transfer mostly waits, and releases up to 0.1.3 may not finish their elections.
+const SLOW_COMMIT: Duration = Duration::from_millis(200);
+/// The transfers that a stopping node then starts together. They share their syncs.
+const SLOW_TRANSFERS_AT_ONCE: usize = 512;
 /// A node with many replicas moves one leadership per poll for each this many, so that balancing takes no longer.
 const REPLICAS_PER_MOVE: usize = 500;
 
@@ -41,7 +46,11 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
     let mut liveness = BTreeMap::new();
     let mut stable_since = clock::now();
     let mut sweep = Sweep::default();
+    let mut slow_senders = SlowSenders::default();
     let round = async || {
+        let peers = peer_client.live_peers();
+        slow_senders.update(manager, controller, &peers);
+
         let current_liveness = manager.liveness_snapshot();
         if current_liveness != liveness {
             liveness = current_liveness;
@@ -49,24 +58,27 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
         }
 
         if !controller.metadata().is_active(controller.node()) {
-            return transfer_where_possible(manager, controller, &peer_client.live_peers()).await;
+            return transfer_where_possible(manager, controller, &peers).await;
         }
         if stable_since.elapsed() < REBALANCE_DELAY {
             return Ok(());
         }
         let moves_max = limits::TRANSFERS_AT_ONCE.max(manager.partitions().all().len() / REPLICAS_PER_MOVE);
-        let (hosted, peers) = (manager.sweep(&mut sweep, []), peer_client.live_peers());
+        let hosted = manager.sweep(&mut sweep, []);
         let bypassed = bypass_broken_links(controller, &hosted, &peers).await;
-        if manager.host().delays().commit_time(|node| may_lead(controller, node.into())) <= COMMIT_TIME_MAX {
-            balance(controller, &hosted, &peers, moves_max).await?;
-        }
+        let commit_time = manager.host().delays().commit_time(|node| may_lead(controller, node.into()));
+        let is_target = |node: &NodeId| {
+            let is_older_release = controller.replica_health().node_problems_of(*node).is_none();
+            !slow_senders.contains(*node) && commit_time <= if is_older_release { SLOW_COMMIT } else { COMMIT_TIME_MAX }
+        };
+        balance(controller, &hosted, &Vec::from_iter(peers.into_iter().filter(is_target)), moves_max).await?;
         bypassed
     };
     controller.background().periodic("transfer leaderships", POLL_INTERVAL, round).await;
 }
 
 /// Counts the members of a Raft group to which `node` has no working link.
-fn broken_links(controller: &Controller, hosted: &HostedReplica, node: NodeId) -> usize {
+pub(super) fn broken_links(controller: &Controller, hosted: &HostedReplica, node: NodeId) -> usize {
     let role = hosted.raft.role();
     let is_broken = |member: &&Member| controller.replica_health().is_link_broken(node, member.node.into());
     role.borrow().members.values().filter(is_broken).count()
@@ -149,7 +161,7 @@ async fn balance(
     transfer_each(transfers, 1).await
 }
 
-/// Transfers all leaderships of this node to other voters, `limits::TRANSFERS_AT_ONCE` at a time, until `deadline`.
+/// Transfers all leaderships of this node to other voters, before it stops at `deadline`.
 pub(crate) async fn transfer_all(
     manager: &ReplicaManager,
     controller: &Controller,
@@ -159,7 +171,13 @@ pub(crate) async fn transfer_all(
     controller.replica_health().set_shutting_down(controller.node(), true);
     controller.leaders().notify_subscribers();
 
-    for chunk in led_replicas(manager).chunks(limits::TRANSFERS_AT_ONCE) {
+    let (at_once, deadline) = match manager.host().delays().commit_time(|_| true) > SLOW_COMMIT {
+        true => (SLOW_TRANSFERS_AT_ONCE, deadline),
+        // The other half is for requests in flight and for closing the replicas, whose remaining leaders ask for
+        // elections.
+        false => (limits::TRANSFERS_AT_ONCE, deadline - deadline.saturating_duration_since(clock::now()) / 2),
+    };
+    for chunk in led_replicas(manager).chunks(at_once) {
         let transfers = chunk.iter().map(|hosted| {
             let candidates = successors(hosted, controller, peers);
             let target = candidates.iter().find(|id| is_caught_up(hosted, **id)).or(candidates.first()).copied();

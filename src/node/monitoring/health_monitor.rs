@@ -152,6 +152,7 @@ impl HealthMonitor {
         let mut problems =
             history.broken_links.update(now, this_node, peers, &host.rpc().network().connection_problems());
         problems.extend(slow_disk);
+        problems.extend(peers.keys().filter_map(|peer| problems::slow_link(this_node, *peer, host)));
         problems.extend(problems::failing_work(this_node, self.controller.background()));
         reports.set_node_problems(this_node, problems)
     }

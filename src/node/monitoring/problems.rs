@@ -9,6 +9,7 @@ use highwater_protocol::{
 use highwater_raft::{
     group::RaftHost,
     transport::{
+        delays::SLOW_LINK_DELAY,
         detector::{PeerLiveness, State, Suspicion},
         quic::ConnectionProblem,
     },
@@ -67,13 +68,21 @@ fn describe_link(peer: NodeId, state: State, lanes: &[ConnectionProblem]) -> Opt
 pub(super) fn slow_disk(node: NodeId, host: &RaftHost) -> Option<Problem> {
     let sync = host.delays().sync_time(node.into());
     let consequence = match host.delays().has_slow_disk(node.into()) {
-        true => "other nodes take over its leaderships",
+        true => "it hands over the leaderships that a faster node can take",
         false if sync >= REPORTED_SYNC_MIN => "writes and elections wait for them",
         false => return None,
     };
     let message =
         format!("disk is slow: syncs of the data directory take up to {:.1} s; {consequence}", sync.as_secs_f32());
     Some(construct!(Problem { node, cause: ProblemCause::SlowDisk, message }))
+}
+
+pub(super) fn slow_link(node: NodeId, peer: NodeId, host: &RaftHost) -> Option<Problem> {
+    host.delays().has_slow_link_to(peer.into()).then(|| {
+        let message =
+            format!("link to node {peer} is slow: data waits {} s or more to be sent", SLOW_LINK_DELAY.as_secs());
+        construct!(Problem { node, cause: ProblemCause::SlowLink, peer: Some(peer), message })
+    })
 }
 
 /// Describes the background work that keeps failing.

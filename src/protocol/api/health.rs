@@ -66,7 +66,7 @@ pub struct Problem {
     /// Kind of the problem.
     #[serde(rename = "c", default)]
     pub cause: ProblemCause,
-    /// Node at the other end of a broken link.
+    /// Node at the other end of a broken or slow link.
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<NodeId>,
     /// Description, which names the disk, the port or the work.
@@ -90,6 +90,9 @@ pub enum ProblemCause {
     /// Syncs take long, but finish. The cluster still counts as healthy.
     #[serde(rename = "d")]
     SlowDisk,
+    /// A node has more for a peer than their link carries. That alone does not make the cluster unhealthy.
+    #[serde(rename = "n")]
+    SlowLink,
     /// Background work keeps failing.
     #[serde(rename = "b")]
     BackgroundWork,
@@ -105,6 +108,7 @@ impl ProblemCause {
         match self {
             Self::Link => "link",
             Self::SlowDisk => "slow_disk",
+            Self::SlowLink => "slow_link",
             Self::BackgroundWork => "background_work",
             Self::Other => "other",
         }
@@ -183,7 +187,10 @@ impl HealthReport {
             && self.nodes.iter().all(|(_, state)| *state == NodeState::Alive)
             && self.storage_problems().next().is_none()
             && self.mirror_problems.is_empty()
-            && self.problems.iter().all(|problem| problem.cause == ProblemCause::SlowDisk)
+            && self
+                .problems
+                .iter()
+                .all(|problem| matches!(problem.cause, ProblemCause::SlowDisk | ProblemCause::SlowLink))
     }
 
     /// Describes each shortage of inodes, each background task that is behind, each problem with the bucket, and each

@@ -2,7 +2,7 @@
 
 use super::{
     HealthReport, HealthReporter, Heartbeat, Input, Machine, Output, PeerLiveness, PeerLoss, State, Suspicion, Timing,
-    sync_times::SyncTimes,
+    link_probes::LinkProbes, sync_times::SyncTimes,
 };
 use crate::{
     BootId, NodeId, Payload, clock,
@@ -72,6 +72,7 @@ impl Detector {
             node,
             report: HealthReport::default(),
             sync_times: SyncTimes::default(),
+            link_probes: LinkProbes::default(),
             round_trips: BTreeMap::new(),
             measurements,
         };
@@ -118,6 +119,7 @@ struct DetectorTask {
     /// This node's health at the last tick.
     report: HealthReport,
     sync_times: SyncTimes,
+    link_probes: LinkProbes,
     round_trips: BTreeMap<NodeId, Duration>,
     measurements: watch::Sender<Measurements>,
     rpc: Rpc,
@@ -167,7 +169,9 @@ impl DetectorTask {
                 self.node.into_iter().for_each(|node| self.sync_times.record(node, sync_time(&self.report)));
 
                 let network = self.rpc.network();
-                let paths = network.paths().into_iter().filter(|path| path.round_trip >= NEGLIGIBLE_DELAY);
+                let paths = network.paths();
+                self.link_probes.tick(self.options.timing.heartbeat, &paths, &self.rpc);
+                let paths = paths.into_iter().filter(|path| path.round_trip >= NEGLIGIBLE_DELAY);
                 self.round_trips = paths.map(|path| (path.node, path.round_trip.min(ROUND_TRIP_MAX))).collect();
                 self.machine.observe_links(now, &**network, &self.round_trips);
             }
@@ -183,6 +187,7 @@ impl DetectorTask {
             syncs: self.sync_times.recent().filter(|(_, sync)| *sync >= NEGLIGIBLE_DELAY).collect(),
             round_trips: self.round_trips.clone(),
             slow_disks: self.sync_times.slow_disks(),
+            slow_links: self.link_probes.slow_links().filter(|node| is_live(*node)).collect(),
             without_data_lane: self.machine.peers_without_data_lane(),
         };
         if *self.measurements.borrow() != measured {

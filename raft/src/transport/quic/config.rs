@@ -115,6 +115,8 @@ impl QuicProfile {
         let mut config = ClientConfig::new(Arc::new(crypto));
         let mut transport = self.transport_config(lane, remote);
         transport.keep_alive_interval(Some(PING_INTERVAL));
+        // These pings find a path that drops only large packets. On the other lanes, padding would waste bandwidth.
+        transport.pad_to_mtu(lane == Lane::Bulk && !remote.ip().to_canonical().is_loopback());
         config.transport_config(Arc::new(transport));
         Ok(config)
     }

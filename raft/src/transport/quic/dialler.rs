@@ -78,9 +78,10 @@ impl Dialler {
 
     async fn keep_connected(&self) {
         let mut backoff = RECONNECT_BACKOFF;
+        let mut unanswered = None;
         loop {
             let started = clock::now();
-            let close_reason = self.run_connection().await;
+            let close_reason = self.run_connection(&mut unanswered).await;
             self.lane().on_outbound_lost(self.shared.inbox());
             let Some(reason) = close_reason else { continue };
 
@@ -105,8 +106,8 @@ impl Dialler {
     }
 
     /// Runs one connection from dialling to its end, and returns why it ended. Returns `None` if the peer is to be
-    /// dialled again at once.
-    async fn run_connection(&self) -> Option<String> {
+    /// dialled again at once. `unanswered` is the end of the previous connection, if its pings failed.
+    async fn run_connection(&self, unanswered: &mut Option<CloseReason>) -> Option<String> {
         let slow = sleep(SLOW_ATTEMPT_THRESHOLD);
         let redial_requested = async {
             slow.await;
@@ -114,9 +115,14 @@ impl Dialler {
         };
         let connection = tokio::select! {
             biased;
-            connection = self.connect() => match connection {
-                Ok(connection) => connection,
-                Err(reason) => return Some(reason),
+            connection = self.connect() => match (connection, unanswered.take()) {
+                (Ok(connection), _) => connection,
+                // The data lane has the same path, on which its small pings may be all that still passes.
+                (Err(reason), Some(close)) if self.lane == Lane::Bulk => {
+                    self.link.lane(Lane::Data).close(&close);
+                    return Some(reason);
+                }
+                (Err(reason), _) => return Some(reason),
             },
             // The peer has just dialled us, so it is up: start afresh rather than wait for a slow attempt's next
             // retransmission.
@@ -131,6 +137,7 @@ impl Dialler {
             error = connection.closed() => describe_error(&error),
             close = &mut sending => {
                 close.close_connection(&connection);
+                *unanswered = matches!(close, CloseReason::Unanswered { .. }).then(|| close.clone());
                 match connection.close_reason() {
                     Some(quinn::ConnectionError::LocallyClosed) | None => close.to_string(),
                     Some(error) => describe_error(&error),

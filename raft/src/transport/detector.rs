@@ -217,6 +217,8 @@ pub struct Machine {
 struct PeerState {
     liveness: PeerLiveness,
     last_heartbeat: Instant,
+    /// The time until which other packets count for a late heartbeat.
+    excusable_until: Instant,
     round_trip: Duration,
     /// The count of received packets at the previous tick, if the heartbeat was late then.
     packets: Option<u64>,
@@ -230,6 +232,8 @@ struct PeerState {
     replaced_boot_series: Option<(BootId, Instant, Instant)>,
 }
 
+/// The longest wait for a heartbeat while other packets arrive. A peer that has removed this node still pings it.
+const HEARTBEAT_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Number of heartbeats during which a broken data lane may connect again, before its peer is suspected.
 const HEARTBEATS_WITHOUT_DATA_LANE_MAX: u32 = 25;
 
@@ -286,8 +290,10 @@ impl Machine {
             peer.has_data_lane = network.is_connected(*node, Lane::Data);
 
             let is_late = peer.packets.is_some() || now - peer.last_heartbeat > self.timing.heartbeat * 3 / 2;
-            let is_excusable =
-                is_late && peer.liveness.state == State::Alive && network.is_connected(*node, Lane::Control);
+            let is_excusable = is_late
+                && now < peer.excusable_until
+                && peer.liveness.state == State::Alive
+                && network.is_connected(*node, Lane::Control);
             let packets = is_excusable.then(|| network.packets_received(*node));
             if std::mem::replace(&mut peer.packets, packets).is_some_and(|previous| packets > Some(previous)) {
                 peer.last_heartbeat = now;
@@ -314,6 +320,7 @@ impl Machine {
                 PeerState {
                     liveness,
                     last_heartbeat: now,
+                    excusable_until: now,
                     round_trip: Duration::ZERO,
                     packets: None,
                     heartbeats_without_data_lane: 0,
@@ -339,6 +346,7 @@ impl Machine {
         peer.last_heartbeat = now;
         peer.liveness.boot = Some(heartbeat.boot);
         peer.packets = None;
+        peer.excusable_until = now + HEARTBEAT_DELAY_MAX;
         peer.heartbeats_without_data_lane =
             if peer.has_data_lane { 0 } else { peer.heartbeats_without_data_lane.saturating_add(1) };
         match check_health(&self.timing, &heartbeat.vouched).or(peer.lacks_data_lane().then_some(Suspicion::Silent)) {

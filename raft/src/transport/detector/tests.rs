@@ -277,3 +277,32 @@ fn older_release_reads_a_slow_flush_as_fast_and_a_stalled_one_as_it_is() {
         assert_eq!(Heartbeat::decode(&heartbeat.encode()), Some(heartbeat));
     }
 }
+
+/// A network on which packets keep arriving.
+struct BusyNetwork(AtomicU64);
+
+impl Network for BusyNetwork {
+    fn packets_received(&self, _: NodeId) -> u64 {
+        self.0.fetch_add(1, Relaxed)
+    }
+    fn send(&self, _: NodeId, _: Lane, _: u64, _: Payload) -> Result<(), crate::transport::SendError> {
+        Ok(())
+    }
+    fn set_peers(&self, _: Vec<Peer>) {}
+    fn set_inbox(&self, _: Arc<dyn crate::transport::Inbox>) {}
+    fn disconnect(&self, _: NodeId, _: Lane) {}
+}
+
+#[test]
+fn other_packets_count_for_heartbeats_only_for_a_limited_time() {
+    let mut harness = Harness::new();
+    harness.receive_heartbeat(0, 1, HealthReport::default());
+
+    let network = BusyNetwork(AtomicU64::new(0));
+    let suspected_at_ms = (0..60_000).step_by(100).find(|at: &u32| {
+        harness.machine.observe_links(harness.start + *at * MS, &network, &BTreeMap::new());
+        harness.run_ticks(*at..at + 1);
+        !harness.machine.is_live(PEER)
+    });
+    assert!(matches!(suspected_at_ms, Some(10_000..11_000)), "{suspected_at_ms:?}");
+}

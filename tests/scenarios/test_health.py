@@ -122,17 +122,15 @@ def test_rotation_of_the_wal_does_not_make_a_slow_disk_stalled(new_cluster):
 
 
 def test_older_release_does_not_block_elections_with_slow_syncs(cluster, old_binary):
+    # The load keeps the disks busy, so each vote waits for two syncs.
+    flow = Flow(cluster, "orders")
+    cluster.slow_disks(sync_ms=300)
     cluster.stop(1)
     cluster.node_binary[1] = old_binary
-    cluster.slow_disks(sync_ms=300)
     cluster.start(1)
-    for _ in range(2):
-        # Leaders are balanced meanwhile.
-        time.sleep(15)
-        wait_until("node 2 to be safe to stop", lambda: cluster.succeeds("cluster safe-to-stop 2"))
-        cluster.kill(2)
-        wait_until("a leader for each partition", lambda: leaderships(cluster, 1, 3) == PARTITIONS)
-        cluster.start(2)
+    is_unsafe = lambda: not cluster.succeeds("cluster safe-to-stop 2")
+    wait_until("node 2 to stay safe to stop", lambda: not eventually(is_unsafe, timeout=20))
+    assert flow.advances()
 
 
 def test_cut_link_is_named_and_both_ends_lose_their_leaderships(network, cluster):

@@ -93,15 +93,30 @@ def test_path_that_drops_large_packets_is_broken_in_a_quiet_cluster(network, clu
     wait_until_settled(cluster)
 
 
-def test_leader_that_sends_too_slowly_is_named_and_resigns(network, cluster):
-    network.limit_sending(cluster.hosts[3], 1)
+def overload_links_of(node, network, cluster):
+    network.limit_sending(cluster.hosts[node], 1)
     producer = cluster.spawn("produce", "orders", "--key-separator", ":")
     producer.feed(records(9000, 1000).split())
-    wait_until("status to name both links", lambda: [link["node"] for link in problems(cluster, "slow_link")] == [3, 3])
-    wait_until("the other nodes to lead", lambda: leaderships(cluster, 1, 2) == PARTITIONS)
+    senders = lambda: [link["node"] for link in problems(cluster, "slow_link")]
+    wait_until("status to name both links", lambda: senders() == [node, node])
+    wait_until(f"node {node} to resign", lambda: not leaderships(cluster, node))
     producer.finish()
-    cluster.wait_until_holds("orders", 9000)
+
+
+def test_leaders_that_send_too_slowly_are_named_and_resign(network, cluster):
+    overload_links_of(3, network, cluster)
     assert not eventually(lambda: leaderships(cluster, 3), timeout=10)
+
+    network.limit_sending(cluster.hosts[3], 1000)
+    overload_links_of(2, network, cluster)
+    cluster.wait_until_holds("orders", 18_000)
+
+
+def test_stopping_node_prefers_successors_that_send_fast(network, cluster):
+    overload_links_of(3, network, cluster)
+    cluster.wait_until_healthy()
+    cluster.stop(2)
+    wait_until("node 1 to lead", lambda: leaderships(cluster, 1) == PARTITIONS)
 
 
 def test_equally_slow_links_carry_their_load(network, cluster):
@@ -213,7 +228,7 @@ def test_unusable_oauth_keys_are_reported_until_they_load(new_cluster, tmp_path)
     cluster.stop(1)
     cluster.configure({"oauth": {"jwks_file": keys, "issuer": "test", "audience": "test"}})
     [check] = cluster.json("config", "check", cluster.config_file(1))
-    assert any(str(keys) in warning for warning in check["warnings"])
+    assert any(str(keys) in warning for warning in check["remarks"])
 
     cluster.start(1)
     wait_until("status to name the file", lambda: str(keys) in str(problems(cluster, "background_work")))

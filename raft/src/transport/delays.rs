@@ -15,6 +15,8 @@ use tokio::{sync::watch, time::timeout};
 pub(super) const NEGLIGIBLE_DELAY: Duration = Duration::from_millis(20);
 /// The time for which messages wait to cross a link that counts as slow.
 pub const SLOW_LINK_DELAY: Duration = Duration::from_secs(2);
+/// The time that a timeout allows for the backlog of a slow link. A request that is repeated would only add to it.
+const SLOW_LINK_ALLOWANCE: Duration = Duration::from_secs(25);
 /// Number of commits that a timeout allows for: an election takes three.
 const COMMITS_PER_TIMEOUT: u32 = 4;
 /// Interval at which an extended timeout is compared with the newest measurements.
@@ -81,7 +83,8 @@ impl Delays {
 
     /// Extends a timeout that suits fast disks and links by the time that a few commits take now.
     pub fn extend(&self, timeout: Duration) -> Duration {
-        timeout.saturating_add(self.commit_time(|_| true) * COMMITS_PER_TIMEOUT)
+        let backlog = if self.0.borrow().slow_links.is_empty() { Duration::ZERO } else { SLOW_LINK_ALLOWANCE };
+        timeout.saturating_add(self.commit_time(|_| true) * COMMITS_PER_TIMEOUT + backlog)
     }
 
     /// Waits for `future`, until the [extended](Self::extend) timeout has passed.

@@ -83,6 +83,7 @@ struct NodeReports {
     mirror_problems: BTreeMap<NodeId, Vec<String>>,
     node_problems: BTreeMap<NodeId, Vec<Problem>>,
     slow_disks: BTreeSet<NodeId>,
+    slow_senders: BTreeSet<NodeId>,
     /// The followers that are out of sync according to the last known leader of each Raft group; no list is empty.
     lagging: BTreeMap<GroupId, Vec<OutOfSyncReplica>>,
     racks: BTreeMap<NodeId, Option<String>>,
@@ -321,6 +322,16 @@ impl ReplicaHealth {
     /// Whether a node's disk is much slower than the others.
     pub fn has_slow_disk(&self, node: NodeId) -> bool {
         self.lock().slow_disks.contains(&node)
+    }
+
+    /// Records the nodes whose links were recently too slow for their load.
+    pub fn set_slow_senders(&self, nodes: BTreeSet<NodeId>) {
+        self.lock().slow_senders = nodes;
+    }
+
+    /// Whether a node's links were recently too slow for its load.
+    pub fn is_slow_sender(&self, node: NodeId) -> bool {
+        self.lock().slow_senders.contains(&node)
     }
 
     /// Records the first problems of mirrors that a node reports. Returns whether they differ from the previous ones.

@@ -210,8 +210,10 @@ impl<'a> Deadline<'a> {
         if is_congested {
             *link.slow_at.lock() = Some(now);
         }
+        // A queue that other connections keep full drops all but the smallest packets.
+        let received_min = if link.is_slow() { 1 } else { PROGRESS_BYTES_MIN };
         // The transport stops sending, and closes the connection, if its bytes are not acknowledged.
-        let has_transferred = traffic.received >= seen.received + PROGRESS_BYTES_MIN
+        let has_transferred = traffic.received >= seen.received + received_min
             || is_congested && traffic.sent >= seen.sent + PROGRESS_BYTES_MIN;
 
         if (responses > seen_responses || has_transferred) && !is_isolated.load(Relaxed) {

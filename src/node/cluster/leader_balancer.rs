@@ -69,7 +69,8 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
         let commit_time = manager.host().delays().commit_time(|node| may_lead(controller, node.into()));
         let is_target = |node: &NodeId| {
             let is_older_release = controller.replica_health().node_problems_of(*node).is_none();
-            !slow_senders.contains(*node) && commit_time <= if is_older_release { SLOW_COMMIT } else { COMMIT_TIME_MAX }
+            !controller.replica_health().is_slow_sender(*node)
+                && commit_time <= if is_older_release { SLOW_COMMIT } else { COMMIT_TIME_MAX }
         };
         balance(controller, &hosted, &Vec::from_iter(peers.into_iter().filter(is_target)), moves_max).await?;
         bypassed
@@ -238,7 +239,7 @@ pub(crate) fn may_lead(controller: &Controller, node: NodeId) -> bool {
 }
 
 /// Returns the other voters that may take over leadership. Their order differs between Raft groups, which spreads the
-/// leaderships of one node over the others.
+/// leaderships of one node over the others. Slow senders come last.
 fn successors(hosted: &HostedReplica, controller: &Controller, peers: &[NodeId]) -> Vec<ReplicaId> {
     let members = hosted.raft.role().borrow().members.clone();
     let metadata = controller.metadata();
@@ -252,10 +253,11 @@ fn successors(hosted: &HostedReplica, controller: &Controller, peers: &[NodeId])
             && !is_leaving(node)
     });
 
-    let mut successors: Vec<_> = eligible.map(|(id, _)| id).collect();
+    let mut successors: Vec<_> = eligible.collect();
     let first = hosted.raft.id().0.checked_rem(successors.len() as u64).unwrap_or(0);
     successors.rotate_left(usize::try_from(first).unwrap_or(0));
-    successors
+    successors.sort_by_key(|(_, member)| controller.replica_health().is_slow_sender(member.node.into()));
+    successors.into_iter().map(|(id, _)| id).collect()
 }
 
 /// Whether a replica is close enough to take over. Otherwise the group would have no leader until the transfer timed out.

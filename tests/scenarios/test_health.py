@@ -112,6 +112,14 @@ def test_leaders_that_send_too_slowly_are_named_and_resign(network, cluster):
     cluster.wait_until_holds("orders", 18_000)
 
 
+def test_leader_that_receives_too_slowly_resigns(network, cluster):
+    network.limit(cluster.hosts[3], 1)
+    producer = cluster.spawn("produce", "orders", "--key-separator", ":")
+    producer.feed(records(9000, 1000).split())
+    wait_until("the other nodes to lead", lambda: leaderships(cluster, 1, 2) == PARTITIONS)
+    producer.finish()
+
+
 def test_stopping_node_prefers_successors_that_send_fast(network, cluster):
     overload_links_of(3, network, cluster)
     cluster.wait_until_healthy()

@@ -83,7 +83,7 @@ struct NodeReports {
     mirror_problems: BTreeMap<NodeId, Vec<String>>,
     node_problems: BTreeMap<NodeId, Vec<Problem>>,
     slow_disks: BTreeSet<NodeId>,
-    slow_senders: BTreeSet<NodeId>,
+    slow_links: BTreeSet<NodeId>,
     /// The followers that are out of sync according to the last known leader of each Raft group; no list is empty.
     lagging: BTreeMap<GroupId, Vec<OutOfSyncReplica>>,
     racks: BTreeMap<NodeId, Option<String>>,
@@ -325,13 +325,13 @@ impl ReplicaHealth {
     }
 
     /// Records the nodes whose links were recently too slow for their load.
-    pub fn set_slow_senders(&self, nodes: BTreeSet<NodeId>) {
-        self.lock().slow_senders = nodes;
+    pub fn set_slow_links(&self, nodes: BTreeSet<NodeId>) {
+        self.lock().slow_links = nodes;
     }
 
     /// Whether a node's links were recently too slow for its load.
-    pub fn is_slow_sender(&self, node: NodeId) -> bool {
-        self.lock().slow_senders.contains(&node)
+    pub fn had_slow_links(&self, node: NodeId) -> bool {
+        self.lock().slow_links.contains(&node)
     }
 
     /// Records the first problems of mirrors that a node reports. Returns whether they differ from the previous ones.

@@ -12,8 +12,8 @@ use crate::{
     output::{self, Row},
 };
 use highwater_client::{
-    Admin, ClusterStatus, HealthReport, Membership, MoveList, NodeState, NodeStatus, NodeVersions, RaftGroupState,
-    ReplicaState, ReplicaStatus, raft_group_name,
+    Admin, ClusterStatus, HealthReport, Membership, MoveList, NodeState, NodeStatus, NodeVersions, OutOfSyncReason,
+    RaftGroupHealth, ReplicaState, ReplicaStatus, raft_group_name,
 };
 use serde::Serialize;
 use std::{process::ExitCode, time::Duration};
@@ -294,10 +294,12 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         });
     }
     DamageRow::print_advice(&context, &status.damage);
-    let lacks_quorum = unhealthy.iter().any(|group| group.state == RaftGroupState::NoQuorum);
-    // Otherwise an election is running, or replicas are catching up.
-    let lacks_replicas = !status.under_repair.is_empty() || status.nodes.iter().any(|node| !node.alive);
-    if (status.leaderless > 0 || lacks_quorum) && lacks_replicas {
+    // A Raft group that has its replicas only waits for an election, or for them to catch up.
+    let lacks_replicas = |group: &RaftGroupHealth| {
+        let lagging = group.out_of_sync.iter().filter(|replica| replica.reason == OutOfSyncReason::Lagging);
+        group.in_sync.len() + lagging.count() < group.quorum as usize
+    };
+    if unhealthy.iter().any(lacks_replicas) || (report.is_none() && status.leaderless > 0) {
         context.print_hint(|| {
             "Raft groups without a leader or a quorum are waiting for a majority of their replicas; if the missing \
              replicas are gone for good, run `highwater repair`"

@@ -1,7 +1,7 @@
 //! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node
 //! shuts down, while its disk is full or slow, while one of its links is broken, and while it is drained or removed.
 
-use super::slow_senders::SlowSenders;
+use super::slow_links::SlowLinks;
 use crate::{
     replicas::{HostedReplica, ReplicaManager},
     sweep::Sweep,
@@ -46,10 +46,10 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
     let mut liveness = BTreeMap::new();
     let mut stable_since = clock::now();
     let mut sweep = Sweep::default();
-    let mut slow_senders = SlowSenders::default();
+    let mut slow_links = SlowLinks::default();
     let round = async || {
         let peers = peer_client.live_peers();
-        slow_senders.update(manager, controller, &peers);
+        slow_links.update(manager, controller, &peers);
 
         let current_liveness = manager.liveness_snapshot();
         if current_liveness != liveness {
@@ -69,7 +69,7 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
         let commit_time = manager.host().delays().commit_time(|node| may_lead(controller, node.into()));
         let is_target = |node: &NodeId| {
             let is_older_release = controller.replica_health().node_problems_of(*node).is_none();
-            !controller.replica_health().is_slow_sender(*node)
+            !controller.replica_health().had_slow_links(*node)
                 && commit_time <= if is_older_release { SLOW_COMMIT } else { COMMIT_TIME_MAX }
         };
         balance(controller, &hosted, &Vec::from_iter(peers.into_iter().filter(is_target)), moves_max).await?;
@@ -239,7 +239,7 @@ pub(crate) fn may_lead(controller: &Controller, node: NodeId) -> bool {
 }
 
 /// Returns the other voters that may take over leadership. Their order differs between Raft groups, which spreads the
-/// leaderships of one node over the others. Slow senders come last.
+/// leaderships of one node over the others. Nodes with slow links come last.
 fn successors(hosted: &HostedReplica, controller: &Controller, peers: &[NodeId]) -> Vec<ReplicaId> {
     let members = hosted.raft.role().borrow().members.clone();
     let metadata = controller.metadata();
@@ -256,7 +256,7 @@ fn successors(hosted: &HostedReplica, controller: &Controller, peers: &[NodeId])
     let mut successors: Vec<_> = eligible.collect();
     let first = hosted.raft.id().0.checked_rem(successors.len() as u64).unwrap_or(0);
     successors.rotate_left(usize::try_from(first).unwrap_or(0));
-    successors.sort_by_key(|(_, member)| controller.replica_health().is_slow_sender(member.node.into()));
+    successors.sort_by_key(|(_, member)| controller.replica_health().had_slow_links(member.node.into()));
     successors.into_iter().map(|(id, _)| id).collect()
 }
 

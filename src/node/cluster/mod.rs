@@ -8,4 +8,4 @@ pub(crate) mod leader_balancer;
 pub(crate) mod member_changes;
 pub(crate) mod membership;
 pub(crate) mod moves;
-mod slow_senders;
+mod slow_links;

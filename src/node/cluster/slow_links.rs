@@ -1,4 +1,4 @@
-//! Takes leaderships away from a node that sends too slowly to replicate its load.
+//! Takes leaderships away from a node that sends or receives too slowly for its load.
 //!
 //! Such a node resigns, because a transfer would wait for the successor to catch up over the same link.
 //!
@@ -10,7 +10,10 @@ use crate::replicas::ReplicaManager;
 use highwater_broker::controller::Controller;
 use highwater_protocol::{api::ProblemCause, clock, types::NodeId};
 use highwater_util::Backoff;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// The time for which a node must be slow before it resigns. Other nodes can report meanwhile that they are as slow.
@@ -20,29 +23,33 @@ const HOLD_TIME: Duration = Duration::from_secs(300);
 /// The time after a node's report in which no other node resigns in its favour.
 const REPORT_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The nodes that have recently reported slow links to several peers. A single slow link may be due to its receiver.
+/// The nodes that have recently had slow links with several peers. A single slow link may be due to its other end.
 #[derive(Default)]
-pub(super) struct SlowSenders {
+pub(super) struct SlowLinks {
+    /// The links that are slow now, in both directions.
+    links: BTreeSet<(NodeId, NodeId)>,
     reported_at: BTreeMap<NodeId, Instant>,
     /// The start of this node's wait to resign.
     slow_since: Option<Instant>,
     resignations: u32,
 }
 
-impl SlowSenders {
+impl SlowLinks {
     /// Reads the nodes' reports, and resigns this node's leaderships where that helps.
     pub(super) fn update(&mut self, manager: &ReplicaManager, controller: &Controller, peers: &[NodeId]) {
         let (now, this_node) = (clock::now(), controller.node());
         let live = || peers.iter().copied().chain([this_node]);
-        let is_slow = |node: &NodeId| {
-            let problems = controller.replica_health().node_problems_of(*node).unwrap_or_default();
-            problems.iter().filter(|problem| problem.cause == ProblemCause::SlowLink).count() > 1
-        };
+        let reported = live().filter_map(|node| controller.replica_health().node_problems_of(node)).flatten();
+        self.links.clear();
+        for problem in reported.filter(|problem| problem.cause == ProblemCause::SlowLink) {
+            self.links.extend(problem.peer.into_iter().flat_map(|peer| [(problem.node, peer), (peer, problem.node)]));
+        }
+        let is_slow = |node: &NodeId| self.links.iter().filter(|(end, _)| end == node).count() > 1;
 
         // A link that breaks looks slow at first, so a node that was down starts anew.
         self.reported_at.retain(|node, at| now < *at + HOLD_TIME && live().any(|other| other == *node));
         self.reported_at.extend(live().filter(is_slow).map(|node| (node, now)));
-        controller.replica_health().set_slow_senders(self.reported_at.keys().copied().collect());
+        controller.replica_health().set_slow_links(self.reported_at.keys().copied().collect());
         if !self.reported_at.contains_key(&this_node) {
             self.resignations = 0;
         }
@@ -57,15 +64,14 @@ impl SlowSenders {
 
     /// Returns whether any replica has resigned.
     fn resign(&self, manager: &ReplicaManager, controller: &Controller, peers: &[NodeId]) -> bool {
-        let host = manager.host();
-        let loaded = host.loaded_groups();
+        let loaded = manager.host().loaded_groups();
         let mut raft_groups = 0_usize;
         for hosted in manager.hosted_replicas().values().filter(|hosted| loaded.contains(&hosted.raft.id())) {
             let role = hosted.raft.role().borrow().clone();
             let voters = || role.members.values().filter(|member| member.voter).map(|member| NodeId::from(member.node));
             let is_majority = |count: usize| 2 * count > voters().count();
 
-            let is_reached_fast = |node: &NodeId| !host.delays().has_slow_link_to((*node).into());
+            let is_reached_fast = |node: &NodeId| !self.links.contains(&(controller.node(), *node));
             let is_better = |node: &NodeId| {
                 peers.contains(node)
                     && self.reported_at.get(node).is_none_or(|at| at.elapsed() > REPORT_LIFETIME)

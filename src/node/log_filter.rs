@@ -15,12 +15,8 @@ use tracing::{
 /// Modules of openraft that log routine events as errors: entries or a heartbeat that arrive after their replica was
 /// closed, and a change of members that a change of leader interrupts. A replica that fails logs the reason itself.
 #[doc(hidden)]
-pub const ROUTINE_ERROR_TARGETS: [&str; 4] = [
-    "openraft::core::raft_core",
-    "openraft::core::sm::worker",
-    "openraft::core::heartbeat",
-    "openraft::raft::api::management",
-];
+pub const ROUTINE_ERROR_TARGETS: [&str; 3] =
+    ["openraft::core::sm::worker", "openraft::core::heartbeat", "openraft::raft::api::management"];
 
 thread_local! {
     static INSTALLED: Cell<Option<dispatcher::DefaultGuard>> = const { Cell::new(None) };

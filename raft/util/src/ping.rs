@@ -1,33 +1,83 @@
 //! The check that the peer of a QUIC connection still acknowledges its pings.
 //!
-//! QUIC's idle timeout is at least three probe timeouts. A process that was paused takes the pause for a round trip, so
-//! it would keep a dead connection for several times as long.
+//! QUIC's idle timeout is fixed in the handshake, and is at least three probe timeouts. A process that was paused takes
+//! the pause for a round trip, so it would keep a dead connection for several times as long.
 
 use quinn::Connection;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use std::{ops::RangeInclusive, time::Duration};
+use tokio::time::{Instant, sleep_until};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The most time that a long round trip adds to the timeout.
+/// The most time that a long round trip adds to the shortest timeout.
 const ROUND_TRIP_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
+/// The timeout in round trips. Behind a full queue, several retransmissions in a row are lost, each after twice the
+/// wait of the one before, and the congestion window holds back keep-alives.
+const TIMEOUT_ROUND_TRIPS: u32 = 150;
+/// A rise of the smoothed round trip that shows such a queue. The side that only receives gets few samples, and each
+/// counts for an eighth.
+const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
 
-/// Resolves when nothing has arrived for about `timeout`, on a connection whose keep-alive interval is much shorter.
-pub async fn unanswered(connection: &Connection, timeout: Duration) {
-    let mut received = connection.stats().udp_rx.datagrams;
+/// Resolves when nothing has arrived for some time, on a connection whose keep-alive interval is much shorter. The
+/// slower the link, the longer the time, within about `timeout`.
+pub async fn unanswered(connection: &Connection, timeout: RangeInclusive<Duration>) {
+    let observe = || {
+        let stats = connection.stats();
+        (stats.udp_rx.datagrams, stats.path.rtt)
+    };
+    silent(observe, timeout).await;
+}
+
+/// `observe` returns the number of datagrams received, and the smoothed round trip.
+async fn silent(observe: impl Fn() -> (u64, Duration), timeout: RangeInclusive<Duration>) {
+    let (shortest, longest) = timeout.into_inner();
+    let (mut received, mut base_round_trip) = observe();
     let mut silence = Duration::ZERO;
+    let mut trusted_from = Instant::now();
     loop {
         let due = Instant::now() + CHECK_INTERVAL;
-        sleep(CHECK_INTERVAL).await;
-        let stats = connection.stats();
+        sleep_until(due).await;
+        let (total, round_trip) = observe();
+        base_round_trip = base_round_trip.min(round_trip);
+
         // Time in which this thread did not run is not the peer's silence. But after a long pause, what has arrived
         // is old, and the peer has probably given up.
-        silence = match std::mem::replace(&mut received, stats.udp_rx.datagrams) {
-            _ if due.elapsed() > timeout => timeout.saturating_sub(CHECK_INTERVAL).max(silence),
-            previous if previous == received => silence + CHECK_INTERVAL,
+        silence = match std::mem::replace(&mut received, total) {
+            _ if due.elapsed() > shortest => shortest.saturating_sub(CHECK_INTERVAL).max(silence),
+            previous if previous == total => silence + CHECK_INTERVAL,
             _ => Duration::ZERO,
         };
-        if silence + CHECK_INTERVAL / 2 > timeout + (stats.path.rtt * 2).min(ROUND_TRIP_ALLOWANCE_MAX) {
+        if due.elapsed() > 2 * CHECK_INTERVAL {
+            trusted_from = Instant::now() + longest;
+        }
+
+        let for_slow_link = match round_trip.saturating_sub(base_round_trip) {
+            _ if Instant::now() < trusted_from => Duration::ZERO,
+            queue_delay if queue_delay >= QUEUE_DELAY_MIN => longest,
+            _ => longest.min(round_trip * TIMEOUT_ROUND_TRIPS),
+        };
+        let limit = for_slow_link.max(shortest + (round_trip * 2).min(ROUND_TRIP_ALLOWANCE_MAX));
+        if silence + CHECK_INTERVAL / 2 > limit {
             return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_follows_round_trips_and_queues_except_after_a_pause() {
+        let cases = [(1, 1, 0, 10), (200, 200, 0, 30), (900, 900, 0, 60), (1, 80, 0, 60), (900, 900, 30, 33)];
+        for (first_ms, later_ms, pause_s, expected_s) in cases {
+            let started = Instant::now();
+            let round_trip_ms = Cell::new(first_ms);
+            let observe = || (0, Duration::from_millis(round_trip_ms.replace(later_ms)));
+            let timeout = Duration::from_secs(10)..=Duration::from_secs(60);
+
+            tokio::join!(silent(observe, timeout), tokio::time::advance(Duration::from_secs(pause_s)));
+            assert_eq!(started.elapsed().as_secs(), expected_s);
         }
     }
 }

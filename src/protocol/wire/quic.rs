@@ -7,7 +7,7 @@ use super::{
     framing::{ByteReceiver, ByteSender, Side},
     pace::{SLOW_ROUND_TRIP, SLOW_SILENCE_MAX},
 };
-use crate::{clock, tls::ALPN_NATIVE, types::CauseTag};
+use crate::{tls::ALPN_NATIVE, types::CauseTag};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use highwater_util::ping::unanswered;
@@ -30,10 +30,6 @@ use tokio::sync::oneshot;
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between a client's keep-alive packets.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
-/// The idle timeout in round trips, if that is longer. Behind a full queue, several retransmissions in a row are lost,
-/// each after twice the wait of the one before, and the congestion window holds back keep-alives.
-const IDLE_ROUND_TRIPS: u32 = 150;
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after which a partly received frame is abandoned if no more of it arrives.
 pub const READ_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of streams that one connection may have open at a time.
@@ -80,7 +76,7 @@ impl NetworkPath {
 
 fn transport_config(path: NetworkPath) -> TransportConfig {
     let is_loopback = path == NetworkPath::Loopback;
-    // QUIC fixes its timeout in the handshake, so `idle_expired` enforces the shorter ones.
+    // QUIC fixes its timeout in the handshake, so the `Watchdog` enforces the shorter ones.
     let idle_timeout = if is_loopback { IDLE_TIMEOUT } else { SLOW_SILENCE_MAX };
     let mut transport = highwater_util::quic::transport_config(is_loopback, SOCKET_BUFFER_BYTES as u64);
     transport
@@ -167,33 +163,6 @@ pub async fn connect(
     Ok(QuicConnection::for_side(connection, Side::Client))
 }
 
-/// Resolves when nothing has arrived for the idle timeout. `observe` returns the bytes received and the round trip.
-async fn idle_expired(observe: impl Fn() -> (u64, Duration)) {
-    let (mut received, _) = observe();
-    let mut silence = Duration::ZERO;
-    let mut trusted_from = clock::now();
-    loop {
-        let due = clock::now() + IDLE_CHECK_INTERVAL;
-        tokio::time::sleep_until(due).await;
-        let (total, round_trip) = observe();
-        silence = match std::mem::replace(&mut received, total) {
-            // After a long pause of this process, what has arrived is old, and the peer has probably given up.
-            _ if due.elapsed() > IDLE_TIMEOUT => IDLE_TIMEOUT - KEEP_ALIVE_INTERVAL,
-            previous if previous == total => silence + IDLE_CHECK_INTERVAL,
-            _ => Duration::ZERO,
-        };
-
-        // QUIC takes a pause for a round trip.
-        if due.elapsed() > IDLE_CHECK_INTERVAL {
-            trusted_from = clock::now() + SLOW_SILENCE_MAX;
-        }
-        let timeout_max = if clock::now() < trusted_from { IDLE_TIMEOUT } else { SLOW_SILENCE_MAX };
-        if silence >= (round_trip * IDLE_ROUND_TRIPS).clamp(IDLE_TIMEOUT, timeout_max) {
-            return;
-        }
-    }
-}
-
 /// A task that closes a connection after its idle timeout.
 struct Watchdog {
     has_expired: Arc<AtomicBool>,
@@ -208,18 +177,17 @@ impl Watchdog {
         let watchdog = Self { has_expired: has_expired.clone(), _stop: stop };
 
         tokio::spawn(async move {
-            let expired = async {
-                match path {
-                    // QUIC's own timeout comes first, unless a pause has extended it.
-                    NetworkPath::Loopback => unanswered(&connection, IDLE_TIMEOUT + KEEP_ALIVE_INTERVAL * 2).await,
-                    NetworkPath::Remote => idle_expired(|| (traffic_of(&connection).received, connection.rtt())).await,
-                }
+            // On loopback, QUIC's own timeout comes first, unless a pause has extended it.
+            let after_quic = IDLE_TIMEOUT + KEEP_ALIVE_INTERVAL * 2;
+            let timeout = match path {
+                NetworkPath::Loopback => after_quic..=after_quic,
+                NetworkPath::Remote => IDLE_TIMEOUT..=SLOW_SILENCE_MAX,
             };
             tokio::select! {
                 biased;
                 _ = stopped => {}
                 _ = connection.closed() => {}
-                () = expired => {
+                () = unanswered(&connection, timeout) => {
                     has_expired.store(true, Relaxed);
                     connection.close(CLOSE_CODE_NORMAL, b"idle timeout");
                 }
@@ -416,16 +384,6 @@ impl ByteReceiver for Half<quinn::RecvStream> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn idle_timeout_follows_the_round_trip_except_after_a_pause() {
-        for (round_trip_ms, pause_s, expected_s) in [(1, 0, 10), (200, 0, 30), (900, 0, 60), (900, 30, 34)] {
-            let started = clock::now();
-            let expired = idle_expired(|| (0, Duration::from_millis(round_trip_ms)));
-            tokio::join!(expired, tokio::time::advance(Duration::from_secs(pause_s)));
-            assert_eq!(started.elapsed().as_secs(), expected_s);
-        }
-    }
 
     #[test]
     fn tls_alert_decides_the_cause_of_a_closed_connection_whatever_its_reason() {

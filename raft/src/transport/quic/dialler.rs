@@ -258,7 +258,7 @@ impl Dialler {
             biased;
             close = self.shared.revoked(connection) => close,
             close = response => close,
-            () = ping::unanswered(connection, PING_TIMEOUT) => {
+            () = ping::unanswered(connection, PING_TIMEOUT..=PING_TIMEOUT) => {
                 CloseReason::Unanswered { address: self.link.address(self.lane) }
             }
             _ = writers => CloseReason::Protocol { reason: "stream write failed" },

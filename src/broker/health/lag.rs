@@ -34,6 +34,8 @@ pub struct FollowerProgress {
     pub is_down: bool,
     /// The time that the follower's disk and link need for any entry. Up to 4 s of it do not count as lag.
     pub commit_time: Duration,
+    /// Whether appends wait for seconds to be sent to the follower, so that commits may be far apart.
+    pub has_slow_link: bool,
 }
 
 /// The lag of one Raft group's followers, during one term of its leader.
@@ -89,7 +91,8 @@ impl LagTracker {
             let previous = self.lagging.iter().find(|previous| previous.node == follower.node).copied();
 
             let excess = lag.saturating_sub(follower.commit_time.min(LAG_MAX));
-            let is_committing = self.committed_at.is_some_and(|at| now - at <= LAG_MAX + follower.commit_time * 2);
+            let is_committing = follower.has_slow_link
+                || self.committed_at.is_some_and(|at| now - at <= LAG_MAX + follower.commit_time * 2);
             let keeps_up = match previous {
                 _ if is_committing && follower.matched >= self.committed => true,
                 Some(_) => excess <= REJOIN_LAG_MAX && follower.matched >= Some(self.first_index),

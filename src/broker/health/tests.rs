@@ -19,6 +19,7 @@ fn verdicts(ticks: u64, inherited: &[OutOfSyncReplica], matched: impl Fn(u64) ->
             matched: Some(matched(100_000 + ms)),
             is_down: false,
             commit_time: Duration::ZERO,
+            has_slow_link: false,
         };
         !tracker.update(start + Duration::from_millis(ms), 100_000 + ms, &[follower]).is_empty()
     };
@@ -27,6 +28,16 @@ fn verdicts(ticks: u64, inherited: &[OutOfSyncReplica], matched: impl Fn(u64) ->
 
 fn changes(verdicts: &[bool]) -> usize {
     verdicts.windows(2).filter(|pair| pair[0] != pair[1]).count()
+}
+
+fn follower_at(matched: u64) -> FollowerProgress {
+    FollowerProgress {
+        node: NodeId(2),
+        matched: Some(matched),
+        is_down: false,
+        commit_time: Duration::ZERO,
+        has_slow_link: false,
+    }
 }
 
 #[test]
@@ -57,8 +68,7 @@ fn new_leader_keeps_follower_out_of_sync_that_its_predecessor_reported() {
 #[test]
 fn first_write_after_a_long_idle_time_does_not_count_as_lag() {
     let start = Instant::now();
-    let follower =
-        [FollowerProgress { node: NodeId(2), matched: Some(7), is_down: false, commit_time: Duration::ZERO }];
+    let follower = [follower_at(7)];
     let mut tracker = LagTracker::new(start, 7, &[]);
     assert_eq!(tracker.update(start, 7, &follower), []);
     assert_eq!(tracker.update(start + Duration::from_secs(60), 8, &follower), []);
@@ -70,9 +80,7 @@ fn first_write_after_a_long_idle_time_does_not_count_as_lag() {
 #[test]
 fn verdict_is_undecided_while_a_follower_lacks_entries_and_is_not_reported() {
     let start = Instant::now();
-    let follower = |matched| {
-        [FollowerProgress { node: NodeId(2), matched: Some(matched), is_down: false, commit_time: Duration::ZERO }]
-    };
+    let follower = |matched| [follower_at(matched)];
     let mut tracker = LagTracker::new(start, 10, &[]);
     assert!(!tracker.is_undecided(10, &follower(10)));
 
@@ -89,9 +97,21 @@ fn follower_that_commits_a_backlog_is_in_sync_until_the_commits_stop() {
     let mut tracker = LagTracker::new(start, 0, &[]);
     for second in 0..40 {
         let (now, committed) = (start + Duration::from_secs(second), second.min(30));
-        let follower =
-            FollowerProgress { node: NodeId(2), matched: Some(committed), is_down: false, commit_time: Duration::ZERO };
+        let follower = follower_at(committed);
         tracker.record_commit(now, committed);
         assert_eq!(tracker.update(now, 100, &[follower]).is_empty(), second <= 34, "after {second} s");
+    }
+}
+
+#[test]
+fn follower_on_a_slow_link_is_in_sync_only_if_it_has_all_committed_entries() {
+    for (matched, is_in_sync) in [(30, true), (29, false)] {
+        let start = Instant::now();
+        let mut tracker = LagTracker::new(start, 0, &[]);
+        let followers = [FollowerProgress { has_slow_link: true, ..follower_at(matched) }];
+        tracker.record_commit(start, 30);
+        tracker.update(start, 100, &followers);
+
+        assert_eq!(tracker.update(start + Duration::from_secs(14), 100, &followers).is_empty(), is_in_sync);
     }
 }

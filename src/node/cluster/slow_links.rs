@@ -88,7 +88,11 @@ impl SlowLinks {
         }
 
         if raft_groups > 0 {
-            tracing::warn!(raft_groups, "links are too slow for the load; giving up leaderships");
+            tracing::warn!(
+                raft_groups,
+                "links are too slow for the load; giving up leaderships for {} minutes",
+                HOLD_TIME.as_secs() / 60
+            );
         }
         raft_groups > 0
     }

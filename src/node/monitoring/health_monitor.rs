@@ -352,7 +352,8 @@ fn follower_progress(
         followers.retain(|follower| follower.node != node);
         let matched = progress.get(replica).copied().flatten().map(|matched| matched.index);
         let commit_time = delays.commit_time(|other| other == member.node);
-        followers.push(FollowerProgress { node, matched, is_down: is_down(node), commit_time });
+        let has_slow_link = delays.has_slow_link_to(member.node);
+        followers.push(FollowerProgress { node, matched, is_down: is_down(node), commit_time, has_slow_link });
     }
     Some((role.term, followers))
 }

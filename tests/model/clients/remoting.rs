@@ -182,9 +182,11 @@ impl Remoting {
 
         let mut record = message.record.clone();
         if let Some(due_ms) = message.due_ms {
-            let delay_ms = due_ms - self.bed.now_ms();
+            // A resent request may be due already.
+            let delay_ms = due_ms.saturating_sub(self.bed.now_ms());
             record = match DELAY_LEVELS_S.iter().position(|level_s| level_s * 1_000 == delay_ms) {
                 Some(index) => record.with("DELAY", index + 1),
+                None if delay_ms == 0 => record.with("TIMER_DELIVER_MS", due_ms),
                 None if self.bed.endpoint().1 == 1 => record.with("TIMER_DELAY_MS", delay_ms),
                 None if self.bed.endpoint().1 == 2 && delay_ms.is_multiple_of(1_000) => {
                     record.with("TIMER_DELAY_SEC", delay_ms / 1_000)

@@ -63,10 +63,7 @@ impl From<FileError> for NodeError {
 /// Loads the identity that a node presents to its peers, from `supplied` or else from the files in `[tls]`.
 pub fn peer_identity(config: &Config, supplied: Option<&Pem>) -> Result<NodeIdentity, FileError> {
     let files = &config.tls;
-    let read = |path: &Path| {
-        std::fs::read(path).map_err(|error| TlsError::Read { file: path.display().to_string(), why: error.to_string() })
-    };
-    let [mut ca, certificate, key]: [Vec<u8>; 3] = match supplied.cloned() {
+    let [ca, certificate, key]: [Vec<u8>; 3] = match supplied.cloned() {
         Some(pem) => [pem.ca.into(), pem.certificate.into(), pem.key.into()],
         None => {
             // These errors name their files.
@@ -75,20 +72,26 @@ pub fn peer_identity(config: &Config, supplied: Option<&Pem>) -> Result<NodeIden
             [read(&files.ca)?, read(&files.certificate)?, read(&files.key)?]
         }
     };
-    if let Some(revoked) = &files.revoked {
-        Revoked::read(revoked)?;
-        ca.push(b'\n');
-        ca.extend(read(revoked)?);
-    }
 
     let [ca_pem, cert_pem, key_pem] = [ca, certificate, key].map(|text| tls::pem::plain(&text));
     Ok(NodeIdentity {
         cluster_name: config.cluster.name.clone(),
         node: config.node.id.into(),
-        ca_pem,
+        ca_pem: [ca_pem, revocations(config)?].join(&b'\n'),
         cert_pem,
         key_pem,
     })
+}
+
+/// Loads the revocation lists of `tls.revoked` as PEM, which is empty without that key.
+pub(crate) fn revocations(config: &Config) -> Result<Vec<u8>, TlsError> {
+    let Some(file) = &config.tls.revoked else { return Ok(Vec::new()) };
+    Revoked::read(file)?;
+    Ok(tls::pem::plain(&read(file)?))
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+    std::fs::read(path).map_err(|error| TlsError::Read { file: path.display().to_string(), why: error.to_string() })
 }
 
 /// Loads the node's identity, and verifies it as its peers would.

@@ -7,7 +7,7 @@ use highwater_broker::{
     runtime::{Background, Env, Reload},
 };
 use highwater_protocol::tls::{FileWatcher, Pem};
-use highwater_raft::transport::quic::QuicNetwork;
+use highwater_raft::transport::{quic::QuicNetwork, tls::NodeIdentity};
 use std::{path::PathBuf, sync::Arc};
 
 impl Node {
@@ -36,11 +36,21 @@ pub(crate) async fn peer_certificates(
     background: Background,
 ) {
     let mut reload = Reload::new(&background, "reload the [tls] files for peer connections");
+    let mut in_use = quic.initial_identity().clone();
     loop {
         reload.due(watch.changed()).await;
         let replaced = preflight::verified_identity(&config, supplied.as_ref(), &env).and_then(|(identity, _)| {
-            quic.replace_identity(&identity).map_err(|error| preflight::FileError::identity(&config, error))
+            quic.replace_identity(&identity).map_err(|error| preflight::FileError::identity(&config, error))?;
+            in_use = identity;
+            Ok(())
         });
+
+        // Other files that are unusable delay no revocation. Of two lists of one CA, the first counts.
+        if let (Err(_), Ok(revocations)) = (&replaced, preflight::revocations(&config)) {
+            let ca_pem = [&revocations[..], b"\n", &in_use.ca_pem].concat();
+            // The failure of the reload is reported.
+            let _ = quic.replace_identity(&NodeIdentity { ca_pem, ..in_use.clone() });
+        }
         if reload.record(&replaced) {
             tracing::info!("reloaded the [tls] files for peer connections");
         }

@@ -372,13 +372,18 @@ impl QuicNetwork {
     ///
     /// # Errors
     /// Fails if peers would reject the new certificate, or if it cannot be used at all. The previous one then stays in
-    /// use.
+    /// use, but the connections of revoked peers are closed.
     pub fn replace_identity(&self, identity: &NodeIdentity) -> Result<(), IdentityError> {
         let NodeIdentity { cluster_name, node, .. } = self.shared.options.identity.clone();
         let identity = NodeIdentity { cluster_name, node, ..identity.clone() };
-        self.shared.credentials.send_replace(identity.credentials(&self.shared.env)?);
         self.shared.peer_check.send_replace(Some(identity.peer_check(&self.shared.env)?));
+        self.shared.credentials.send_replace(identity.credentials(&self.shared.env)?);
         Ok(())
+    }
+
+    /// Returns the identity that the network was started with.
+    pub fn initial_identity(&self) -> &NodeIdentity {
+        &self.shared.options.identity
     }
 
     /// Returns the number of connections rejected on the peer ports: unknown peers, nodes with a wrong certificate or

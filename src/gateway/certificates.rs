@@ -6,7 +6,7 @@
 //!   listener no longer accepts their client certificates (`revocation`).
 //! - An unusable certificate replaces none, and delays no revocation. The failure shows in the log and in health.
 //! - A certificate that is not valid for its listener's advertised host is logged when it is loaded, but still used:
-//!   clients may be configured to expect another name.
+//!   clients may be configured to expect another name. It does not replace one that is valid.
 //! - From 30 days before a certificate expires, a warning is logged once a day; a metric has the expiry time.
 
 #[cfg(any(feature = "http", feature = "kafka", feature = "rocketmq", feature = "amqp"))]
@@ -75,14 +75,26 @@ impl Certificates {
     }
 
     /// Like [`identity_of`](Self::identity_of), but fails for a certificate that must not replace a working one.
-    fn renewed_identity_of(&self, listener: &Listener, env: &Env) -> Result<Identity, TlsError> {
+    fn renewed_identity_of(
+        &self,
+        listener: &Listener,
+        in_use: Option<&Identity>,
+        env: &Env,
+    ) -> Result<Identity, TlsError> {
         let identity = self.identity_of(listener)?;
         self.server_config(&identity, listener)?;
 
         let file = listener.certificate.as_ref().unwrap_or(&self.files.certificate);
         let invalid = |why: String| TlsError::Pem { file: file.display().to_string(), what: "certificate", why };
-        if identity.expires_at_s().is_some_and(|expires_at_s| expires_at_s <= env.now_ms() / 1_000) {
+        let has_expired =
+            |identity: &Identity| identity.expires_at_s().is_some_and(|at_s| at_s <= env.now_ms() / 1_000);
+        if has_expired(&identity) {
             return Err(invalid("it has expired".into()));
+        }
+        let mismatch = |identity: &Identity| listener.certificate_mismatch(&identity.certificate());
+        let works = in_use.is_some_and(|in_use| !has_expired(in_use) && mismatch(in_use).is_none());
+        if let Some(problem) = mismatch(&identity).filter(|_| works) {
+            return Err(invalid(problem));
         }
         if listener.certificate.is_none() && self.pem.is_none() {
             let [ca_pem, cert_pem, key_pem] = [&self.files.ca, file, &self.files.key]
@@ -244,7 +256,7 @@ impl Gateway {
                 () = reload.due(watch.changed()) => {}
             }
 
-            let renewed = certificates.renewed_identity_of(&listener, &self.0.env).map(|identity| {
+            let renewed = certificates.renewed_identity_of(&listener, in_use.as_ref(), &self.0.env).map(|identity| {
                 self.record_certificate_expiry(&listener, &identity);
                 in_use = Some(identity);
             });

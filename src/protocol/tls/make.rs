@@ -100,6 +100,8 @@ impl Names {
 /// A cluster's CA with its private key.
 pub struct Authority {
     cluster: String,
+    /// Part of the CA's name, without which its revocation list would apply to its successor. CAs up to 0.1.3 have none.
+    id: Option<String>,
     certificate_pem: String,
     key: KeyPair,
     now_s: u64,
@@ -177,8 +179,9 @@ impl Authority {
         }
         let key = keys.generate()?;
         let now_s = now_ms / 1_000;
-        let certificate = ca_params(cluster, now_s, for_days).self_signed(&key).map_err(rcgen_error)?;
-        Ok(Self { cluster: cluster.into(), certificate_pem: certificate.pem(), key, now_s, keys })
+        let id = matches!(keys, KeySource::Random).then(|| short_digest(key.public_key_raw()));
+        let certificate = ca_params(cluster, id.as_deref(), now_s, for_days).self_signed(&key).map_err(rcgen_error)?;
+        Ok(Self { cluster: cluster.into(), id, certificate_pem: certificate.pem(), key, now_s, keys })
     }
 
     /// Reads `ca.pem` and `ca.key` of `directory` and checks that they are this cluster's.
@@ -193,7 +196,11 @@ impl Authority {
         })?;
 
         let now_s = now_ms / 1_000;
-        let authority = Self { cluster: cluster.into(), certificate_pem, key, now_s, keys: KeySource::Random };
+        let id = Some(short_digest(key.public_key_raw()));
+        let mut authority = Self { cluster: cluster.into(), id, certificate_pem, key, now_s, keys: KeySource::Random };
+        if !authority.matches_key_and_cluster()? {
+            authority.id = None;
+        }
         match authority.matches_key_and_cluster()? {
             true => Ok(authority),
             false => Err(TlsError::OtherAuthority { file: certificate.display().to_string(), cluster: cluster.into() }),
@@ -274,7 +281,7 @@ impl Authority {
             key_identifier_method: KeyIdMethod::Sha256,
         };
 
-        let ca = ca_params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
+        let ca = ca_params(&self.cluster, self.id.as_deref(), self.now_s, FOR_DAYS_DEFAULT);
         list.signed_by(&Issuer::from_params(&ca, &self.key)).and_then(|list| list.pem()).map_err(rcgen_error)
     }
 
@@ -291,8 +298,7 @@ impl Authority {
         for file in certificates {
             let text = read_text(file)?;
             self.check_has_issued(&text, file)?;
-            let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-            let name: String = digest.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+            let name = short_digest(text.as_bytes());
             write_atomically(&revoked_directory.join(name + ".pem"), &text, 0o644, IfExists::Replace)?;
         }
 
@@ -342,7 +348,7 @@ impl Authority {
         leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         set_validity(&mut leaf, self.now_s, 5);
         let key = self.keys.generate()?;
-        let ca = ca_params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
+        let ca = ca_params(&self.cluster, self.id.as_deref(), self.now_s, FOR_DAYS_DEFAULT);
         let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(rcgen_error)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
@@ -365,7 +371,7 @@ impl Authority {
         set_validity(&mut leaf, self.now_s, for_days);
 
         let key = self.keys.generate()?;
-        let ca = ca_params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
+        let ca = ca_params(&self.cluster, self.id.as_deref(), self.now_s, FOR_DAYS_DEFAULT);
         let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(rcgen_error)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
@@ -387,12 +393,19 @@ impl Authority {
     }
 }
 
-/// Builds the parameters of the CA's certificate. Its name derives from the cluster's, so signing needs only `ca.pem`
-/// and `ca.key`.
-fn ca_params(cluster: &str, now_s: u64, for_days: u32) -> CertificateParams {
+fn short_digest(bytes: &[u8]) -> String {
+    ring::digest::digest(&ring::digest::SHA256, bytes).as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Builds the parameters of the CA's certificate. Its name derives from the cluster's and from its key, so signing needs
+/// only `ca.pem` and `ca.key`.
+fn ca_params(cluster: &str, id: Option<&str>, now_s: u64, for_days: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::OrganizationName, "Highwater");
+    if let Some(id) = id {
+        params.distinguished_name.push(DnType::OrganizationalUnitName, id);
+    }
     params.distinguished_name.push(DnType::CommonName, format!("CA of {cluster}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -478,6 +478,7 @@ impl Builder {
             peer_client: peer_client.clone(),
             discovery,
             addresses,
+            gateway: gateway.clone(),
             phases,
             failure,
             #[cfg(feature = "archive")]

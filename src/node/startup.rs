@@ -53,6 +53,7 @@ pub(super) struct Startup {
     pub(super) peer_client: Arc<dyn PeerClient>,
     pub(super) discovery: ClusterDiscovery,
     pub(super) addresses: Addresses,
+    pub(super) gateway: highwater_gateway::Gateway,
     pub(super) phases: PhaseTracker,
     pub(super) failure: FirstFailure,
     /// The service of tiered storage, if the node has a bucket.
@@ -102,6 +103,7 @@ impl Startup {
             directory: self.directory.clone(),
             peer_client: self.peer_client.clone(),
             phases: self.phases.clone(),
+            gateway: self.gateway.clone(),
             flush_age_max: crate::monitoring::disk_monitor::hung_after(&self.config),
         };
         self.spawn_restarting("health monitor", move || monitor.clone().run());

@@ -297,6 +297,11 @@ impl ReplicaHealth {
         self.lock().node_problems.get(&node).cloned()
     }
 
+    /// Whether a node reports a problem of this kind.
+    pub fn has_node_problem(&self, node: NodeId, cause: ProblemCause) -> bool {
+        self.lock().node_problems.get(&node).into_iter().flatten().any(|problem| problem.cause == cause)
+    }
+
     /// Forgets the problems of a node that can no longer report them.
     pub fn forget_node_problems(&self, node: NodeId) {
         self.lock().node_problems.remove(&node);

@@ -177,8 +177,7 @@ impl ClusterHealth {
             let remaining = || health.in_sync.iter().copied().filter(|node| *node != stopping);
             let broken = |node| (remaining().filter(|other| reports.is_link_broken(node, *other)).count(), node);
             let Some((1.., node)) = remaining().map(broken).max() else { return };
-            health.in_sync.retain(|other| *other != node);
-            health.out_of_sync.push(construct!(OutOfSyncReplica { node, reason: OutOfSyncReason::BrokenLink }));
+            exclude(health, OutOfSyncReason::BrokenLink, |other| other == node);
         }
     }
 
@@ -218,16 +217,16 @@ impl ClusterHealth {
             }
 
             let mut health = self.assess(*group, placement);
-            let is_repairing = |other: NodeId| repairing.contains(&(*group, other));
-            for other in health.in_sync.extract_if(.., |other| restarting.contains(other) || is_repairing(*other)) {
-                let reason = if is_repairing(other) { OutOfSyncReason::Damaged } else { OutOfSyncReason::Restarting };
-                health.out_of_sync.push(construct!(OutOfSyncReplica {
-                    node: other,
-                    reason,
-                    ..OutOfSyncReplica::default()
-                }));
+            exclude(&mut health, OutOfSyncReason::Damaged, |other| repairing.contains(&(*group, other)));
+            exclude(&mut health, OutOfSyncReason::Restarting, |other| restarting.contains(&other));
+            let has_problem = |other, cause| other != node && reports.has_node_problem(other, cause);
+            exclude(&mut health, OutOfSyncReason::ExpiredCertificate, |other| {
+                has_problem(other, ProblemCause::ExpiredCertificate)
+            });
+            // A replica of an older release may have the only log that can win, and does not wait for slow votes.
+            if health.in_sync.iter().any(|other| *other != node && reports.node_problems_of(*other).is_none()) {
+                exclude(&mut health, OutOfSyncReason::SlowDisk, |other| has_problem(other, ProblemCause::SlowDisk));
             }
-
             self.exclude_broken_links(&mut health, node);
             let remaining = health.in_sync.iter().filter(|other| **other != node).count();
             // Without a leader, nothing measures the replicas' lag.
@@ -258,7 +257,7 @@ impl ClusterHealth {
             problems: self
                 .problems()
                 .into_iter()
-                .filter(|problem| problem.cause != ProblemCause::BackgroundWork)
+                .filter(|problem| problem.cause != ProblemCause::BackgroundWork || problem.node == node)
                 .collect(),
         })
     }
@@ -319,6 +318,12 @@ impl ClusterHealth {
             (_, None | Some(ReplicaProblem::Repairing)) => None,
         }
     }
+}
+
+/// Counts some of the in-sync replicas as out of sync.
+fn exclude(health: &mut RaftGroupHealth, reason: OutOfSyncReason, is_excluded: impl Fn(NodeId) -> bool) {
+    let excluded = health.in_sync.extract_if(.., |node| is_excluded(*node));
+    health.out_of_sync.extend(excluded.map(|node| construct!(OutOfSyncReplica { node, reason })));
 }
 
 /// Returns the topic and the number of a partition; no topic for the controller and the coordinators.

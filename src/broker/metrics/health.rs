@@ -64,8 +64,14 @@ impl HealthMetrics {
             )
         };
         self.problems.replace(
-            [ProblemCause::Link, ProblemCause::SlowDisk, ProblemCause::SlowLink, ProblemCause::BackgroundWork]
-                .map(count),
+            [
+                ProblemCause::Link,
+                ProblemCause::SlowDisk,
+                ProblemCause::SlowLink,
+                ProblemCause::BackgroundWork,
+                ProblemCause::ExpiredCertificate,
+            ]
+            .map(count),
         );
     }
 

@@ -69,7 +69,11 @@ impl Broker {
     }
 
     pub(super) fn safe_to_stop(&self, node: NodeId) -> Result<api::StopVerdict, Refused> {
-        let verdict = self.health().safe_to_stop(node);
+        let mut verdict = self.health().safe_to_stop(node);
+        // The errors of background work may name topics.
+        verdict
+            .problems
+            .retain(|problem| problem.cause != api::ProblemCause::BackgroundWork || self.may_list_partition_of(None));
         if !verdict.may_be_stale && !self.nodes().contains(&node) {
             let message = format!("the cluster has no node {node}; list the nodes with `highwater cluster status`");
             return Err(Refused::new(Code::BadRequest, message));

@@ -5,7 +5,7 @@ use crate::{
     CommandContext, error_with_advice,
     output::{self, Row, or_dash},
 };
-use highwater_client::{AdminError, Code, HealthReport, OutOfSyncReason, Problem, RaftGroupHealth};
+use highwater_client::{AdminError, Code, HealthReport, OutOfSyncReason, Problem, ProblemCause, RaftGroupHealth};
 use highwater_protocol::{limits, types::NodeId};
 use serde::Serialize;
 use std::process::ExitCode;
@@ -180,6 +180,22 @@ pub(super) async fn safe_to_stop(context: CommandContext, node: NodeId) -> anyho
     if let Some(group) = verdict.blockers.iter().find(is_damaged) {
         context.print_hint(|| {
             format!("a damaged replica of {} may need data from node {node}; wait for its repair", group.name())
+        });
+    }
+    let mut excluded = verdict.blockers.iter().flat_map(|group| &group.out_of_sync);
+    if let Some(slow) = excluded.find(|replica| replica.reason == OutOfSyncReason::SlowDisk) {
+        context.print_hint(|| {
+            format!(
+                "nodes of 0.1.3 or older may not win an election with the slow disk of node {}; fix the disk first, or \
+                 accept an outage until node {node} is back",
+                slow.node
+            )
+        });
+    }
+    let may_prevent_start = |cause| matches!(cause, ProblemCause::BackgroundWork | ProblemCause::ExpiredCertificate);
+    if verdict.problems.iter().any(|problem| problem.node == node && may_prevent_start(problem.cause)) {
+        context.print_hint(|| {
+            format!("node {node} reports a problem; run `highwater config check` there to see if it can start again")
         });
     }
     if let Some(group) = verdict.blockers.iter().find(|group| group.needs_every_replica()) {

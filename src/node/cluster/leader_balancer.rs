@@ -1,5 +1,6 @@
 //! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node
-//! shuts down, while its disk is full or slow, while one of its links is broken, and while it is drained or removed.
+//! shuts down, while its disk is full or slow, while one of its links is broken or its certificate has expired, and
+//! while it is drained or removed.
 
 use super::slow_links::SlowLinks;
 use crate::{
@@ -15,7 +16,7 @@ use highwater_broker::{
     },
     runtime::PeerClient,
 };
-use highwater_protocol::{clock, limits, types::NodeId};
+use highwater_protocol::{api::ProblemCause, clock, limits, types::NodeId};
 use highwater_raft::{
     GroupId, ReplicaId,
     group::{Member, TransferError},
@@ -57,7 +58,9 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
             stable_since = clock::now();
         }
 
-        if !controller.metadata().is_active(controller.node()) {
+        let has_expired =
+            controller.replica_health().has_node_problem(controller.node(), ProblemCause::ExpiredCertificate);
+        if has_expired || !controller.metadata().is_active(controller.node()) {
             return transfer_where_possible(manager, controller, &peers).await;
         }
         if stable_since.elapsed() < REBALANCE_DELAY {
@@ -235,6 +238,7 @@ pub(crate) fn may_lead(controller: &Controller, node: NodeId) -> bool {
     !health.is_shutting_down(node)
         && !health.is_disk_full(node)
         && !health.has_slow_disk(node)
+        && !health.has_node_problem(node, ProblemCause::ExpiredCertificate)
         && controller.metadata().is_active(node)
 }
 

@@ -53,6 +53,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) directory: Directory,
     pub(crate) peer_client: Arc<dyn PeerClient>,
     pub(crate) phases: PhaseTracker,
+    pub(crate) gateway: highwater_gateway::Gateway,
     /// Age of an unfinished flush above which this node's disk counts as stalled.
     pub(crate) flush_age_max: Duration,
 }
@@ -152,6 +153,7 @@ impl HealthMonitor {
         let mut problems =
             history.broken_links.update(now, this_node, peers, &host.rpc().network().connection_problems());
         problems.extend(slow_disk);
+        problems.extend(problems::expired_certificate(this_node, &self.gateway));
         problems.extend(peers.keys().filter_map(|peer| problems::slow_link(this_node, *peer, host)));
         problems.extend(problems::failing_work(this_node, self.controller.background()));
         reports.set_node_problems(this_node, problems)

@@ -1,6 +1,7 @@
-//! The [`Problem`]s that this node reports about its links and its disk.
+//! The [`Problem`]s that this node reports about its links, its disk, its certificate and its background work.
 
 use highwater_broker::runtime::Background;
+use highwater_gateway::Gateway;
 use highwater_protocol::{
     api::{Problem, ProblemCause},
     construct,
@@ -83,6 +84,11 @@ pub(super) fn slow_link(node: NodeId, peer: NodeId, host: &RaftHost) -> Option<P
             format!("link to node {peer} is slow: data waits {} s or more to be sent", SLOW_LINK_DELAY.as_secs());
         construct!(Problem { node, cause: ProblemCause::SlowLink, peer: Some(peer), message })
     })
+}
+
+pub(super) fn expired_certificate(node: NodeId, gateway: &Gateway) -> Option<Problem> {
+    let message = gateway.certificate_expiry_error()?;
+    Some(construct!(Problem { node, cause: ProblemCause::ExpiredCertificate, message }))
 }
 
 /// Describes the background work that keeps failing.

@@ -201,7 +201,9 @@ impl Health for NodeHealth {
 
         // This page needs no authentication, and the errors of background work may name topics and paths.
         warnings.extend(report.problems.iter().take(STORAGE_WARNINGS_MAX).map(|problem| match problem.cause {
-            ProblemCause::Link | ProblemCause::SlowDisk | ProblemCause::SlowLink => problem.to_string(),
+            ProblemCause::Link | ProblemCause::SlowDisk | ProblemCause::SlowLink | ProblemCause::ExpiredCertificate => {
+                problem.to_string()
+            }
             _ => format!("node {}: background work keeps failing; run `highwater cluster status`", problem.node),
         }));
         warnings.dedup();

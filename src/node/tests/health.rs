@@ -265,6 +265,7 @@ async fn node_stays_unstarted_while_it_lags_behind_a_leader_that_reports_no_lag(
             directory: node.directory().clone(),
             peer_client: node.0.peer_client.clone(),
             phases: node.phases().clone(),
+            gateway: node.0.gateway.clone(),
             flush_age_max: secs(2),
         };
         let keeps_up = async || {

@@ -51,7 +51,7 @@ pub struct HealthReport {
     /// Whether an upgrade can be rolled back. Absent if the reporter is older than 0.1.4, or is still starting.
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<UpgradeStatus>,
-    /// Broken links, slow disks and failing background work. A report on one topic has none.
+    /// Problems of links, disks, certificates and background work. A report on one topic has none.
     #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
 }
@@ -96,6 +96,9 @@ pub enum ProblemCause {
     /// Background work keeps failing.
     #[serde(rename = "b")]
     BackgroundWork,
+    /// The node's certificate has expired, so neither clients nor peers can connect to it again.
+    #[serde(rename = "c")]
+    ExpiredCertificate,
     /// A kind that only later releases know.
     #[default]
     #[serde(other)]
@@ -110,6 +113,7 @@ impl ProblemCause {
             Self::SlowDisk => "slow_disk",
             Self::SlowLink => "slow_link",
             Self::BackgroundWork => "background_work",
+            Self::ExpiredCertificate => "expired_certificate",
             Self::Other => "other",
         }
     }
@@ -406,6 +410,13 @@ pub enum OutOfSyncReason {
     /// The link to another of the remaining replicas is broken. Only a [`StopVerdict`] gives this reason.
     #[serde(rename = "b")]
     BrokenLink,
+    /// The node's certificate has expired. Only a [`StopVerdict`] gives this reason.
+    #[serde(rename = "c")]
+    ExpiredCertificate,
+    /// The disk syncs a vote more slowly than a remaining replica of 0.1.3 or older waits for it. Only a [`StopVerdict`]
+    /// gives this reason.
+    #[serde(rename = "v")]
+    SlowDisk,
     /// A reason that only later releases know.
     #[default]
     #[serde(other)]
@@ -425,6 +436,8 @@ impl OutOfSyncReason {
             Self::Restarting => "restarting",
             Self::Joining => "joining",
             Self::BrokenLink => "broken link",
+            Self::ExpiredCertificate => "expired certificate",
+            Self::SlowDisk => "slow disk",
             Self::Other => "other",
         }
     }
@@ -451,7 +464,7 @@ pub struct StopVerdict {
     /// Raft groups that would have no quorum without the node, as they are now.
     #[serde(rename = "g", default)]
     pub blockers: Vec<RaftGroupHealth>,
-    /// Broken links and slow disks, which may explain the blockers.
+    /// The problems that may explain the blockers, and those of the node itself.
     #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
     /// Whether the verdict takes broken links into account, as it does from release 0.1.4 on.

@@ -22,7 +22,7 @@ pub(super) struct Progress {
     compactable_until_ms: u64,
     /// The first time at which a round of compaction may have seen it.
     seen_since_ms: Option<u64>,
-    /// The time by which a round has certainly seen it, as it has removed an earlier record of its key.
+    /// The time of the latest round, once one has certainly seen it by removing an earlier record of its key.
     pub seen_by_ms: Option<u64>,
 }
 
@@ -220,6 +220,10 @@ impl Partition {
     /// Notes that compaction has removed an entry, and so has seen its successor.
     pub(super) fn note_compacted(&mut self, offset: u64, removed: &Entry, now: Window) {
         self.compacted.insert(offset, removed.clone());
+        for seen_by_ms in self.entries.values_mut().filter_map(|entry| entry.cleanup.seen_by_ms.as_mut()) {
+            *seen_by_ms = now.latest;
+        }
+
         let key = |entry: &Entry| entry.record.as_ref().map(|record| record.key.clone());
         let successor = self.entries.range_mut(offset..).find(|(_, entry)| key(entry) == key(removed));
         // The last record of a log stays, so its time as a tombstone may count from a later round.

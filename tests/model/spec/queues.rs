@@ -253,7 +253,11 @@ impl Model {
             let is_waiting = matches!(job.state, State::Waiting(_)) && **offset < partition.stable_end();
             **offset < partition.start || (is_old && is_waiting && job.entry.record.is_some())
         };
-        partition.backlogs[queue].jobs.iter().find(is_overdue).map(|(offset, _)| format!("offset {offset} must expire"))
+        partition.backlogs[queue]
+            .jobs
+            .iter()
+            .find(is_overdue)
+            .map(|(offset, job)| format!("offset {offset} must expire in {queue}: {job:?}"))
     }
 
     /// The objections to an operation on a queue that must exist.

@@ -3,7 +3,7 @@
 use super::{
     Turn,
     proposals::{FollowUp, Response},
-    queue::{Queue, lease_change},
+    queue::Queue,
 };
 use crate::{
     partition::Unavailable,
@@ -220,7 +220,7 @@ impl Queue {
             return slot.respond(Ok(grant));
         }
         self.extend_reservation(cursor, turn);
-        let updates = self.updates_for(&offsets, |_, lease| lease_change(cursor, lease, turn.now_ms));
+        let updates = self.lease_updates(cursor, &offsets, turn.now_ms);
         self.proposal(FollowUp::Granted(offsets), Response::Grant(slot, grant)).propose_updates(updates, turn.outbox);
     }
 }

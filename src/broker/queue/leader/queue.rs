@@ -258,6 +258,9 @@ impl Queue {
         for (first, end) in ranges_of(offsets) {
             self.leases.remove_range(first, end);
             self.backlog.restore(cursor, first, end, now_ms);
+            if self.expiring.within(first, end).next().is_some() {
+                self.expiring_from = self.expiring_from.min(first);
+            }
         }
         offsets.iter().for_each(|offset| self.note_head(*offset));
     }
@@ -355,7 +358,7 @@ impl Queue {
         offsets.sort_unstable();
         offsets.dedup();
         for offsets in offsets.chunks(UPDATES_PER_COMMAND_MAX) {
-            let updates = self.updates_for(offsets, |_, lease| lease_change(cursor, lease, turn.now_ms));
+            let updates = self.lease_updates(cursor, offsets, turn.now_ms);
             offsets.iter().for_each(|offset| self.leases.update(*offset, |lease| lease.is_logged = true));
             self.writes_in_flight += 1;
             self.proposal(FollowUp::Logged(offsets.to_vec()), Response::None).propose_updates(updates, turn.outbox);
@@ -389,6 +392,17 @@ impl Queue {
         merge_changes(offsets.iter().filter_map(|offset| Some((*offset, change(*offset, self.leases.get(*offset)?)))))
     }
 
+    /// Returns the updates that write the leases at `offsets`, or their renewals, to the log. A lease with a staged
+    /// verdict gets none: behind its transaction's commit, the update would revive it.
+    pub(super) fn lease_updates(&self, cursor: &QueueCursor, offsets: &[u64], now_ms: u64) -> Vec<RangeUpdate> {
+        merge_changes(offsets.iter().filter_map(|offset| {
+            let lease = self.leases.get(*offset).filter(|lease| !lease.is_staged)?;
+            let until_ms = now_ms.saturating_add(lease.holder.lease_ms);
+            let holder = cursor.is_upgraded().then(|| Box::new((*lease.holder).clone()));
+            Some((*offset, RecordChange::Lease { lease: lease.id, until_ms, holder }))
+        }))
+    }
+
     pub(super) fn proposal(&self, follow_up: FollowUp, response: Response) -> PendingProposal {
         PendingProposal { queue: self.id, follow_up, response }
     }
@@ -398,12 +412,6 @@ impl Queue {
         let demand = self.active.take().filter(|active| active.owner == owner).map(|it| it.demand).unwrap_or_default();
         self.active = (cursor.mode() == QueueMode::Failover).then_some(ActiveConnection { owner, demand, until: None });
     }
-}
-
-/// Returns the change that writes a lease, or its renewal, to the log.
-pub(super) fn lease_change(cursor: &QueueCursor, lease: &RecordLease, now_ms: u64) -> RecordChange {
-    let holder = cursor.is_upgraded().then(|| Box::new((*lease.holder).clone()));
-    RecordChange::Lease { lease: lease.id, until_ms: now_ms.saturating_add(lease.holder.lease_ms), holder }
 }
 
 /// Returns the change that removes a record which is not to be delivered.

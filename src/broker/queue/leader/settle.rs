@@ -4,7 +4,7 @@ use super::{
     Turn,
     acquire::time_limit,
     proposals::{FollowUp, Response, merge_changes},
-    queue::{Queue, lease_change},
+    queue::Queue,
 };
 use crate::{
     queue::{
@@ -143,7 +143,7 @@ impl Queue {
             let by_lease = changes.chunk_by(|a, b| lease_at(a.0) == lease_at(b.0));
             let verdicts = by_lease.flat_map(|changes| merge_changes(changes.to_vec()));
             let verdicts = verdicts.map(|update| (lease_at(update.first), update)).collect();
-            let leases = self.updates_for(&offsets, |_, lease| lease_change(cursor, lease, turn.now_ms));
+            let leases = self.lease_updates(cursor, &offsets, turn.now_ms);
             let command = StageVerdicts { queue: self.id, producer, epoch, leases, verdicts }.command();
             self.proposal(FollowUp::Staged(offsets), response).propose(command, turn.outbox);
         } else {
@@ -203,7 +203,7 @@ impl Queue {
             return slot.respond(Ok(results));
         }
         to_log.sort_unstable();
-        let updates = self.updates_for(&to_log, |_, lease| lease_change(cursor, lease, turn.now_ms));
+        let updates = self.lease_updates(cursor, &to_log, turn.now_ms);
         let response = Response::LeaseResults(slot, results, Vec::new());
         self.proposal(FollowUp::Nothing, response).propose_updates(updates, turn.outbox);
     }

@@ -155,3 +155,13 @@ async fn disconnect_releases_a_grant_in_flight_and_is_remembered_during_a_failed
     leader.commit();
     assert_eq!(leader.acquire(worker(3), 1).len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn record_that_expires_during_its_lease_leaves_afterwards_although_other_leases_last() {
+    let mut leader = Leader::new("", [PLAIN; 2]);
+    let leases = leader.acquire(worker(1), 2);
+    leader.send(QueueRequest::Expire([(0, 1, Disposition::Expired)].into()));
+
+    leader.settle(worker(1), &leases[..1], &failure());
+    assert_eq!(leader.cursor().counts().expired, 1);
+}

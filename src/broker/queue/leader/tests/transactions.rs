@@ -81,3 +81,15 @@ async fn records_accepted_early_follow_the_staged_verdict_of_their_head() {
         assert_eq!(offsets(&leader.acquire_series()), delivered_again);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn renewal_behind_a_commit_does_not_revive_the_lease() {
+    let mut leader = Leader::new("mode=exclusive backoff=1h", [PLAIN]);
+    let leases = leader.acquire(worker(1), 1);
+    assert_eq!(leader.stage(7, &leases, &failure()), [Applied]);
+
+    let renewal = leader.begin_renew(worker(1), leases[0], false);
+    leader.end_transaction(7, TransactionOutcome::Commit);
+    assert_eq!(leader.finish(renewal), [Applied]);
+    assert_eq!(leader.describe(None).1.delayed, 1);
+}

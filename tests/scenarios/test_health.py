@@ -156,6 +156,15 @@ def test_older_release_does_not_block_elections_with_slow_syncs(cluster, old_bin
     assert flow.advances()
 
 
+def test_slow_disk_beside_an_older_release_is_no_quorum_for_a_stop(cluster, old_binary):
+    cluster.stop(2)
+    cluster.node_binary[2] = old_binary
+    cluster.start(2)
+    cluster.slow_disks(3, sync_ms=2000)
+    wait_until("a refusal", lambda: "slow disk of node 3" in cluster.attempt("cluster", "safe-to-stop", 1).stderr)
+    wait_until("the older node to be safe to stop", lambda: cluster.succeeds("cluster safe-to-stop 2"))
+
+
 def test_cut_link_is_named_and_both_ends_lose_their_leaderships(network, cluster):
     flow = Flow(cluster, "orders")
     network.cut([cluster.hosts[1]], [cluster.hosts[2]])

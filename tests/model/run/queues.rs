@@ -226,10 +226,13 @@ impl Run {
         let has_lost_leader =
             |answer: &Answer| answer.as_ref().is_err_and(|refusal| refusal.reason == Reason::NotLeader);
         ensure!(!is_moving || !answers.iter().any(has_lost_leader), Undecidable);
-        leases
-            .iter()
-            .zip(&answers)
-            .try_for_each(|(lease, answer)| self.model.settle(*lease, verdict, is_resent, answer))
+
+        // The first copy of a resent request has settled a record under its latest lease before the second one arrives.
+        let position = |lease: &LeaseId| self.model.leases[lease].position;
+        let is_replaced = |lease| leases.iter().any(|later| later > lease && position(later) == position(lease));
+        let mut answers = Vec::from_iter(leases.iter().zip(&answers));
+        answers.sort_by_key(|(lease, _)| is_resent && is_replaced(*lease));
+        answers.into_iter().try_for_each(|(lease, answer)| self.model.settle(*lease, verdict, is_resent, answer))
     }
 
     /// Returns the leases that can be settled together with one, from that one on.

@@ -13,9 +13,9 @@ const ROUND_TRIP_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 /// The timeout in round trips. Behind a full queue, several retransmissions in a row are lost, each after twice the
 /// wait of the one before, and the congestion window holds back keep-alives.
 const TIMEOUT_ROUND_TRIPS: u32 = 150;
-/// A rise of the smoothed round trip that shows such a queue. The side that only receives gets few samples, and each
+/// A rise of the smoothed round trip that shows a full queue. The side that only receives gets few samples, and each
 /// counts for an eighth.
-const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
+pub const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
 
 /// Resolves when nothing has arrived for some time, on a connection whose keep-alive interval is much shorter. The
 /// slower the link, the longer the time, within about `timeout`.

@@ -10,7 +10,7 @@ use super::{
 use crate::{tls::ALPN_NATIVE, types::CauseTag};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use highwater_util::ping::unanswered;
+use highwater_util::ping::{QUEUE_DELAY_MIN, unanswered};
 use quinn::{
     ConnectionError, EndpointConfig, ReadError, TransportConfig, VarInt, WriteError,
     crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig},
@@ -30,6 +30,8 @@ use tokio::sync::oneshot;
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between a client's keep-alive packets.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
+/// The silence after which a node sends a keep-alive packet itself.
+const NODE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// The time after which a partly received frame is abandoned if no more of it arrives.
 pub const READ_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of streams that one connection may have open at a time.
@@ -120,7 +122,10 @@ pub fn server_config(
 ) -> Result<quinn::ServerConfig, NoInitialCipherSuite> {
     tls.alpn_protocols = vec![ALPN_NATIVE.to_vec()];
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls)?));
-    config.transport_config(Arc::new(transport_config(path)));
+    let mut transport = transport_config(path);
+    // A full congestion window holds back a client's keep-alives, but not its acknowledgements of these.
+    transport.keep_alive_interval((path == NetworkPath::Remote).then_some(NODE_KEEP_ALIVE_INTERVAL));
+    config.transport_config(Arc::new(transport));
     Ok(config)
 }
 
@@ -365,7 +370,9 @@ impl ByteSender for Half<quinn::SendStream> {
 
 impl ByteReceiver for Half<quinn::RecvStream> {
     fn traffic(&self) -> Traffic {
-        traffic_of(&self.0.connection)
+        let traffic = traffic_of(&self.0.connection);
+        let path = self.0.connection.stats().path;
+        Traffic { is_slow: traffic.is_slow || path.rtt >= path.min_rtt + QUEUE_DELAY_MIN, ..traffic }
     }
 
     async fn read(&mut self) -> Result<Option<Bytes>, StreamClosed> {

@@ -94,6 +94,15 @@ fn reported_broken_links(controller: &Controller, hosted: &HostedReplica, replic
     controller.replica_health().node_problems_of(node).map(|_| broken_links(controller, hosted, node))
 }
 
+/// Whether this node has working links to enough voters of a Raft group to commit.
+fn reaches_majority(controller: &Controller, hosted: &HostedReplica) -> bool {
+    let members = hosted.raft.role().borrow().members.clone();
+    let voters = || members.values().filter(|member| member.voter);
+    let is_broken =
+        |member: &&Member| controller.replica_health().is_link_broken(controller.node(), member.node.into());
+    2 * voters().filter(is_broken).count() < voters().count()
+}
+
 /// Transfers each leadership to a voter that reaches more members than this node does, if there is one.
 async fn bypass_broken_links(
     controller: &Controller,
@@ -110,8 +119,12 @@ async fn bypass_broken_links(
         let own = broken_links(controller, hosted, controller.node());
         let is_better =
             |id: &ReplicaId| reported_broken_links(controller, hosted, *id).is_some_and(|links| links < own);
-        let target =
-            successors(hosted, controller, peers).into_iter().find(|id| is_better(id) && is_caught_up(hosted, *id));
+        let better = Vec::from_iter(successors(hosted, controller, peers).into_iter().filter(is_better));
+        let target = better.iter().copied().find(|id| is_caught_up(hosted, *id));
+        // No successor can catch up over a broken link.
+        if target.is_none() && !better.is_empty() && !reaches_majority(controller, hosted) {
+            hosted.resign();
+        }
         transfers.extend(target.map(|target| (hosted.clone(), target)));
     }
     transfer_each(transfers, limits::TRANSFERS_AT_ONCE).await

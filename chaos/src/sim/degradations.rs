@@ -119,7 +119,9 @@ async fn degrade(world: &Rc<World>, how: Degradation, ms: u64) -> bool {
     let nodes = |node: u32| world.node_ids().filter(move |other| node == 0 || *other == node);
     let slow_down = async |commit_ms| {
         world.record(0, EventKind::Slowed { commit_ms });
+        world.slow_commit_ms.set(commit_ms);
         sleep_ms(ms).await;
+        world.slow_commit_ms.set(0);
         world.record(0, EventKind::Slowed { commit_ms: 0 });
     };
 

@@ -59,6 +59,8 @@ pub(super) struct World {
     faults_stopped: Cell<bool>,
     /// Held during a degradation, so that the workload outlasts it.
     pub(super) degradation: tokio::sync::Semaphore,
+    /// The time that a commit may take while disks or links are slow; else 0.
+    pub(super) slow_commit_ms: Cell<u64>,
     finished: Cell<bool>,
     /// Whether the work queue is empty and will get no more jobs.
     drained: Cell<bool>,
@@ -111,6 +113,7 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
         started_at: Instant::now(),
         faults_stopped: Cell::new(false),
         degradation: tokio::sync::Semaphore::new(1),
+        slow_commit_ms: Cell::new(0),
         finished: Cell::new(false),
         drained: Cell::new(false),
         wait_reason: RefCell::default(),

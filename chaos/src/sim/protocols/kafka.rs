@@ -88,7 +88,8 @@ impl PartitionClient {
     }
 
     async fn produce(&mut self, batch: &Batch, acks: i16) -> Result<Option<u64>, KafkaError> {
-        self.request(async |leader, _| leader.produce(batch.bytes().clone(), acks, PRODUCE_TIMEOUT_MS).await).await
+        let timeout_ms = PRODUCE_TIMEOUT_MS + i32::try_from(self.world.slow_commit_ms.get()).unwrap_or(0);
+        self.request(async |leader, _| leader.produce(batch.bytes().clone(), acks, timeout_ms).await).await
     }
 
     fn build_batch(&self, values: &[Value], producer: Option<batch::Producer>) -> Batch {

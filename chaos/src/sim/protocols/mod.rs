@@ -237,7 +237,9 @@ async fn exchange<T, E: From<std::io::Error>>(
         transmit().await;
         response
     };
-    timeout(REQUEST_TIMEOUT, round_trip).await.map_err(std::io::Error::from)?
+    // A client whose timeout is shorter than a commit could never succeed.
+    let allowance = Duration::from_millis(world.slow_commit_ms.get());
+    timeout(REQUEST_TIMEOUT + allowance, round_trip).await.map_err(std::io::Error::from)?
 }
 
 fn record_timeout(world: &World, process: u32, timeout: Duration) {

@@ -14,7 +14,7 @@ use tokio::{sync::watch, time::timeout};
 /// Syncs and round trips below this time change no timeout.
 pub(super) const NEGLIGIBLE_DELAY: Duration = Duration::from_millis(20);
 /// The time for which messages wait to cross a link that counts as slow.
-pub const SLOW_LINK_DELAY: Duration = Duration::from_secs(2);
+pub(super) const SLOW_LINK_DELAY: Duration = Duration::from_secs(2);
 /// The time that a timeout allows for the backlog of a slow link. A request that is repeated would only add to it.
 const SLOW_LINK_ALLOWANCE: Duration = Duration::from_secs(25);
 /// Number of commits that a timeout allows for: an election takes three.

@@ -10,7 +10,6 @@ use highwater_protocol::{
 use highwater_raft::{
     group::RaftHost,
     transport::{
-        delays::SLOW_LINK_DELAY,
         detector::{PeerLiveness, State, Suspicion},
         quic::ConnectionProblem,
     },
@@ -80,8 +79,7 @@ pub(super) fn slow_disk(node: NodeId, host: &RaftHost) -> Option<Problem> {
 
 pub(super) fn slow_link(node: NodeId, peer: NodeId, host: &RaftHost) -> Option<Problem> {
     host.delays().has_slow_link_to(peer.into()).then(|| {
-        let message =
-            format!("link to node {peer} is slow: data waits {} s or more to be sent", SLOW_LINK_DELAY.as_secs());
+        let message = format!("link to node {peer} is slow: it carries less than this node has to send");
         construct!(Problem { node, cause: ProblemCause::SlowLink, peer: Some(peer), message })
     })
 }

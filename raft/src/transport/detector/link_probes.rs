@@ -36,7 +36,10 @@ impl LinkProbes {
     pub(super) fn tick(&mut self, interval: Duration, paths: &[Path], rpc: &Rpc) {
         self.0.retain(|node, _| paths.iter().any(|path| path.node == *node));
         for path in paths {
-            self.0.entry(path.node).or_default().tick(interval, path, rpc);
+            // Of links that share a bottleneck, the one that completes the quorum limits its own backlog.
+            let is_another_slow = self.slow_links().any(|node| node != path.node);
+            let slow_delay = if is_another_slow { SLOW_LINK_DELAY / 4 } else { SLOW_LINK_DELAY };
+            self.0.entry(path.node).or_default().tick(interval, slow_delay, path, rpc);
         }
     }
 
@@ -46,16 +49,16 @@ impl LinkProbes {
 }
 
 impl Probe {
-    fn tick(&mut self, interval: Duration, path: &Path, rpc: &Rpc) {
+    fn tick(&mut self, interval: Duration, slow_delay: Duration, path: &Path, rpc: &Rpc) {
         self.age += interval;
         if let Some(call) = &mut self.call {
-            self.is_slow |= self.age >= SLOW_LINK_DELAY;
+            self.is_slow |= self.age >= slow_delay;
             if call.now_or_never().is_none() {
                 return;
             }
             self.call = None;
-            self.is_slow &= self.age >= SLOW_LINK_DELAY / 2;
-            self.key += u64::from(self.age < PROBE_INTERVAL);
+            self.is_slow &= self.age >= PROBE_INTERVAL.max(slow_delay / 2);
+            self.key += u64::from(!self.is_slow);
         }
         if self.age < PROBE_INTERVAL {
             return;

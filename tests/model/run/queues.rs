@@ -22,6 +22,7 @@ use tokio::time::sleep;
 
 /// How often a worker may find a queue empty although it has a record, as during a change of leader.
 const EMPTY_RESPONSES_MAX: usize = 3;
+const LEADER_CHANGE_TIME: Duration = Duration::from_millis(100);
 /// The time in which partitions learn of a queue's new options.
 const OPTIONS_DELAY_MS: u64 = 100;
 
@@ -154,6 +155,12 @@ impl Run {
             );
             if missed.is_empty() {
                 break;
+            }
+
+            // A request that does not wait skips a partition whose leader is changing.
+            let is_moving = |partition| self.model.moves().contains_key(&(request.topic.clone(), partition));
+            if deliveries.is_empty() && missed.iter().all(|(partition, _)| is_moving(*partition)) {
+                sleep(LEADER_CHANGE_TIME).await;
             }
         }
         if caller.via == Protocol::Kafka && request.queue == SHARE_GROUP {

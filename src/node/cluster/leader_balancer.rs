@@ -120,9 +120,11 @@ async fn bypass_broken_links(
         let is_better =
             |id: &ReplicaId| reported_broken_links(controller, hosted, *id).is_some_and(|links| links < own);
         let better = Vec::from_iter(successors(hosted, controller, peers).into_iter().filter(is_better));
-        let target = better.iter().copied().find(|id| is_caught_up(hosted, *id));
-        // No successor can catch up over a broken link.
-        if target.is_none() && !better.is_empty() && !reaches_majority(controller, hosted) {
+        // Without a majority, the links to the successors are broken, so none of them can catch up.
+        let can_commit = reaches_majority(controller, hosted);
+        let lag_max = if can_commit { LAG_ENTRIES_MAX } else { 0 };
+        let target = better.iter().copied().find(|id| lags_at_most(hosted, *id, lag_max));
+        if target.is_none() && !better.is_empty() && !can_commit {
             hosted.resign();
         }
         transfers.extend(target.map(|target| (hosted.clone(), target)));
@@ -279,9 +281,13 @@ fn successors(hosted: &HostedReplica, controller: &Controller, peers: &[NodeId])
 
 /// Whether a replica is close enough to take over. Otherwise the group would have no leader until the transfer timed out.
 fn is_caught_up(hosted: &HostedReplica, replica: ReplicaId) -> bool {
+    lags_at_most(hosted, replica, LAG_ENTRIES_MAX)
+}
+
+fn lags_at_most(hosted: &HostedReplica, replica: ReplicaId, entries: u64) -> bool {
     let last = hosted.raft.log().last().map_or(0, |last| last.index);
     let matched = hosted.raft.progress().and_then(|progress| *progress.get(&replica)?);
-    matched.is_some_and(|matched| matched.index + LAG_ENTRIES_MAX >= last)
+    matched.is_some_and(|matched| matched.index + entries >= last)
 }
 
 /// Transfers leadership, together with the state of a partition's queues.

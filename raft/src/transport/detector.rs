@@ -225,6 +225,8 @@ struct PeerState {
     /// The number of heartbeats in a row that came while the data lane was broken.
     heartbeats_without_data_lane: u32,
     has_data_lane: bool,
+    /// Whether the round trip was negligible when the data lane last worked.
+    had_fast_link: bool,
     /// The peer's earlier boot ids, which a newer one replaced; the latest comes last.
     replaced_boots: Vec<BootId>,
     /// The replaced boot id that sent a heartbeat most recently, with the arrival times of the first and the last
@@ -236,10 +238,14 @@ struct PeerState {
 const HEARTBEAT_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Number of heartbeats during which a broken data lane may connect again, before its peer is suspected.
 const HEARTBEATS_WITHOUT_DATA_LANE_MAX: u32 = 25;
+/// The same on a fast link, where only the wait between two attempts takes time.
+const FAST_HEARTBEATS_WITHOUT_DATA_LANE_MAX: u32 = 12;
 
 impl PeerState {
     fn lacks_data_lane(&self) -> bool {
-        self.heartbeats_without_data_lane > HEARTBEATS_WITHOUT_DATA_LANE_MAX
+        let max =
+            if self.had_fast_link { FAST_HEARTBEATS_WITHOUT_DATA_LANE_MAX } else { HEARTBEATS_WITHOUT_DATA_LANE_MAX };
+        self.heartbeats_without_data_lane > max
     }
 
     fn suspect(&mut self, reason: Suspicion) {
@@ -288,6 +294,9 @@ impl Machine {
         for (node, peer) in &mut self.peers {
             peer.round_trip = round_trips.get(node).copied().unwrap_or_default();
             peer.has_data_lane = network.is_connected(*node, Lane::Data);
+            if peer.has_data_lane {
+                peer.had_fast_link = peer.round_trip.is_zero();
+            }
 
             let is_late = peer.packets.is_some() || now - peer.last_heartbeat > self.timing.heartbeat * 3 / 2;
             let is_excusable = is_late
@@ -325,6 +334,7 @@ impl Machine {
                     packets: None,
                     heartbeats_without_data_lane: 0,
                     has_data_lane: true,
+                    had_fast_link: false,
                     replaced_boots: Vec::new(),
                     replaced_boot_series: None,
                 }

@@ -94,15 +94,6 @@ fn reported_broken_links(controller: &Controller, hosted: &HostedReplica, replic
     controller.replica_health().node_problems_of(node).map(|_| broken_links(controller, hosted, node))
 }
 
-/// Whether this node has working links to enough voters of a Raft group to commit.
-fn reaches_majority(controller: &Controller, hosted: &HostedReplica) -> bool {
-    let members = hosted.raft.role().borrow().members.clone();
-    let voters = || members.values().filter(|member| member.voter);
-    let is_broken =
-        |member: &&Member| controller.replica_health().is_link_broken(controller.node(), member.node.into());
-    2 * voters().filter(is_broken).count() < voters().count()
-}
-
 /// Transfers each leadership to a voter that reaches more members than this node does, if there is one.
 async fn bypass_broken_links(
     controller: &Controller,
@@ -119,14 +110,8 @@ async fn bypass_broken_links(
         let own = broken_links(controller, hosted, controller.node());
         let is_better =
             |id: &ReplicaId| reported_broken_links(controller, hosted, *id).is_some_and(|links| links < own);
-        let better = Vec::from_iter(successors(hosted, controller, peers).into_iter().filter(is_better));
-        // Without a majority, the links to the successors are broken, so none of them can catch up.
-        let can_commit = reaches_majority(controller, hosted);
-        let lag_max = if can_commit { LAG_ENTRIES_MAX } else { 0 };
-        let target = better.iter().copied().find(|id| lags_at_most(hosted, *id, lag_max));
-        if target.is_none() && !better.is_empty() && !can_commit {
-            hosted.resign();
-        }
+        let target =
+            successors(hosted, controller, peers).into_iter().find(|id| is_better(id) && is_caught_up(hosted, *id));
         transfers.extend(target.map(|target| (hosted.clone(), target)));
     }
     transfer_each(transfers, limits::TRANSFERS_AT_ONCE).await
@@ -281,13 +266,9 @@ fn successors(hosted: &HostedReplica, controller: &Controller, peers: &[NodeId])
 
 /// Whether a replica is close enough to take over. Otherwise the group would have no leader until the transfer timed out.
 fn is_caught_up(hosted: &HostedReplica, replica: ReplicaId) -> bool {
-    lags_at_most(hosted, replica, LAG_ENTRIES_MAX)
-}
-
-fn lags_at_most(hosted: &HostedReplica, replica: ReplicaId, entries: u64) -> bool {
     let last = hosted.raft.log().last().map_or(0, |last| last.index);
     let matched = hosted.raft.progress().and_then(|progress| *progress.get(&replica)?);
-    matched.is_some_and(|matched| matched.index + entries >= last)
+    matched.is_some_and(|matched| matched.index + LAG_ENTRIES_MAX >= last)
 }
 
 /// Transfers leadership, together with the state of a partition's queues.

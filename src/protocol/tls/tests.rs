@@ -84,11 +84,11 @@ fn tls_handshake_errors_state_their_cause() {
     ];
 
     insta::assert_snapshot!(errors.join("\n"), @r#"
-    client: invalid peer certificate: BadSignature
+    client: invalid peer certificate: UnknownIssuer
     client: invalid peer certificate: certificate not valid for name "node-3.orders.highwater"; certificate is only valid for DnsName("node-2.orders.highwater"), DnsName("localhost"), IpAddress(127.0.0.1), IpAddress(0::1), DnsName("broker.example.org"), IpAddress(10.1.2.3) or UniformResourceIdentifier("highwater://orders/node/2")
     client invalid peer certificate certificate expired
     server: peer sent no certificates
-    server: invalid peer certificate: BadSignature
+    server: invalid peer certificate: UnknownIssuer
     "#);
 }
 

@@ -61,7 +61,7 @@ impl Delays {
         self.0.borrow().slow_disks.contains(&node)
     }
 
-    /// Whether this node has more for a live peer than their link carries, so that messages wait for seconds.
+    /// Whether this node has more for a live peer than their link carries, so that messages queue up.
     pub fn has_slow_link_to(&self, node: NodeId) -> bool {
         self.0.borrow().slow_links.contains(&node)
     }

@@ -34,7 +34,7 @@ pub struct FollowerProgress {
     pub is_down: bool,
     /// The time that the follower's disk and link need for any entry. Up to 4 s of it do not count as lag.
     pub commit_time: Duration,
-    /// Whether appends wait for seconds to be sent to the follower, so that commits may be far apart.
+    /// Whether appends queue up on the link to the follower, so that commits may be far apart.
     pub has_slow_link: bool,
 }
 

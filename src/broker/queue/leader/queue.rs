@@ -393,7 +393,7 @@ impl Queue {
     }
 
     /// Returns the updates that write the leases at `offsets`, or their renewals, to the log. A lease with a staged
-    /// verdict gets none: behind its transaction's commit, the update would revive it.
+    /// verdict gets none: after its transaction's commit, the update would revive it.
     pub(super) fn lease_updates(&self, cursor: &QueueCursor, offsets: &[u64], now_ms: u64) -> Vec<RangeUpdate> {
         merge_changes(offsets.iter().filter_map(|offset| {
             let lease = self.leases.get(*offset).filter(|lease| !lease.is_staged)?;

@@ -83,7 +83,7 @@ async fn records_accepted_early_follow_the_staged_verdict_of_their_head() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewal_behind_a_commit_does_not_revive_the_lease() {
+async fn renewal_after_a_commit_does_not_revive_the_lease() {
     let mut leader = Leader::new("mode=exclusive backoff=1h", [PLAIN]);
     let leases = leader.acquire(worker(1), 1);
     assert_eq!(leader.stage(7, &leases, &failure()), [Applied]);

@@ -15,7 +15,12 @@ const ROUND_TRIP_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 const TIMEOUT_ROUND_TRIPS: u32 = 150;
 /// A rise of the smoothed round trip that shows a full queue. The side that only receives gets few samples, and each
 /// counts for an eighth.
-pub const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
+const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
+
+/// Whether the smoothed `round_trip` of a path shows a full queue, given its shortest round trip.
+pub fn shows_full_queue(round_trip: Duration, base_round_trip: Duration) -> bool {
+    round_trip >= base_round_trip + QUEUE_DELAY_MIN
+}
 
 /// Resolves when nothing has arrived for some time, on a connection whose keep-alive interval is much shorter. The
 /// slower the link, the longer the time, within about `timeout`.
@@ -50,10 +55,12 @@ async fn silent(observe: impl Fn() -> (u64, Duration), timeout: RangeInclusive<D
             trusted_from = Instant::now() + longest;
         }
 
-        let for_slow_link = match round_trip.saturating_sub(base_round_trip) {
-            _ if Instant::now() < trusted_from => Duration::ZERO,
-            queue_delay if queue_delay >= QUEUE_DELAY_MIN => longest,
-            _ => longest.min(round_trip * TIMEOUT_ROUND_TRIPS),
+        let for_slow_link = if Instant::now() < trusted_from {
+            Duration::ZERO
+        } else if shows_full_queue(round_trip, base_round_trip) {
+            longest
+        } else {
+            longest.min(round_trip * TIMEOUT_ROUND_TRIPS)
         };
         let limit = for_slow_link.max(shortest + (round_trip * 2).min(ROUND_TRIP_ALLOWANCE_MAX));
         if silence + CHECK_INTERVAL / 2 > limit {

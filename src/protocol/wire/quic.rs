@@ -10,7 +10,7 @@ use super::{
 use crate::{tls::ALPN_NATIVE, types::CauseTag};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use highwater_util::ping::{QUEUE_DELAY_MIN, unanswered};
+use highwater_util::ping::{shows_full_queue, unanswered};
 use quinn::{
     ConnectionError, EndpointConfig, ReadError, TransportConfig, VarInt, WriteError,
     crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig},
@@ -372,7 +372,7 @@ impl ByteReceiver for Half<quinn::RecvStream> {
     fn traffic(&self) -> Traffic {
         let traffic = traffic_of(&self.0.connection);
         let path = self.0.connection.stats().path;
-        Traffic { is_slow: traffic.is_slow || path.rtt >= path.min_rtt + QUEUE_DELAY_MIN, ..traffic }
+        Traffic { is_slow: traffic.is_slow || shows_full_queue(path.rtt, path.min_rtt), ..traffic }
     }
 
     async fn read(&mut self) -> Result<Option<Bytes>, StreamClosed> {

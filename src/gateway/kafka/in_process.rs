@@ -71,12 +71,18 @@ pub struct KafkaConnection {
     stream: DuplexStream,
     topic: TopicName,
     partition: i32,
+    rack: &'static str,
 }
 
 impl KafkaConnection {
     /// Wraps a stream from `Node::local_kafka`.
     pub fn new(stream: DuplexStream, topic: TopicName, partition: u32) -> Self {
-        Self { stream, topic, partition: partition.cast_signed() }
+        Self { stream, topic, partition: partition.cast_signed(), rack: "" }
+    }
+
+    /// Sets the client's rack. A follower serves only the fetches that name one.
+    pub fn set_rack(&mut self, rack: &'static str) {
+        self.rack = rack;
     }
 
     /// Sends Metadata, and returns the node id and the epoch of the partition's leader.
@@ -129,7 +135,13 @@ impl KafkaConnection {
             partition_max_bytes: FETCH_BYTES_MAX,
         })];
         let topics = vec![message!(FetchTopic { topic: self.topic.as_str().into(), partitions })];
-        let request = message!(FetchRequest { max_wait_ms: wait_ms, min_bytes: 1, max_bytes: FETCH_BYTES_MAX, topics });
+        let request = message!(FetchRequest {
+            max_wait_ms: wait_ms,
+            min_bytes: 1,
+            max_bytes: FETCH_BYTES_MAX,
+            topics,
+            rack_id: self.rack.into()
+        });
         let response = self.request(12, request).await?;
         check_code(response.error_code)?;
 

@@ -8,6 +8,7 @@ use crate::{
     workload,
 };
 use highwater::{
+    Bytes,
     batch::{self, Batch, Builder, Compression},
     node::Node,
     testing::{KafkaConnection, KafkaError},
@@ -19,6 +20,7 @@ use tokio::time::{sleep, timeout};
 /// The `timeout_ms` of a produce request. It is below `REQUEST_TIMEOUT`, so that the broker's own timeout is exercised.
 const PRODUCE_TIMEOUT_MS: i32 = 1_200;
 const FETCH_WAIT_MS: i32 = 500;
+const ANY_EPOCH: i32 = -1;
 /// The time for which an idempotent producer retries a batch.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -185,12 +187,53 @@ impl Consumer for KafkaConsumer {
     }
 
     async fn fetch(&mut self, offset: u64) -> Result<Vec<(u64, Value)>, FetchError> {
-        match self.0.request(async |leader, epoch| leader.fetch(offset, epoch, FETCH_WAIT_MS).await).await {
-            Ok(bytes) => decode_records(batch::split_trusted(bytes), offset)
-                .map_err(|error| FetchError::Damaged(format!("Kafka fetch from offset {offset}: {error}"))),
-            Err(KafkaError::Code(OFFSET_OUT_OF_RANGE)) => Err(FetchError::OutOfRange),
-            Err(_) => Err(FetchError::Retriable),
+        let response = self.0.request(async |leader, epoch| leader.fetch(offset, epoch, FETCH_WAIT_MS).await).await;
+        decode_response(response, offset)
+    }
+}
+
+/// A consumer that tries a random node before each fetch from the leader.
+pub(super) struct FollowerConsumer(KafkaConsumer);
+
+impl FollowerConsumer {
+    async fn fetch_from_random_node(&self, offset: u64) -> Result<Vec<(u64, Value)>, FetchError> {
+        let KafkaConsumer(client) = &self.0;
+        let world = &client.world;
+        let node = world.next_node(clients::random_below(world, world.options.nodes.into()));
+        let mut link = client.dial(node).ok_or(FetchError::Retriable)?;
+        link.connection.set_rack("client");
+
+        let fetch = exchange(world, node, link.connection.fetch(offset, ANY_EPOCH, 0));
+        decode_response(timeout(RETRY_DELAY, fetch).await.map_err(|_| FetchError::Retriable)?, offset)
+    }
+}
+
+impl Consumer for FollowerConsumer {
+    const DELAY_ALLOWANCE: Duration = KafkaConsumer::DELAY_ALLOWANCE.saturating_add(RETRY_DELAY.saturating_mul(3));
+
+    fn new(world: Rc<World>, partition: u32) -> Self {
+        Self(KafkaConsumer::new(world, partition))
+    }
+
+    async fn list_offset(&mut self, position: LogEnd) -> Option<u64> {
+        self.0.list_offset(position).await
+    }
+
+    async fn fetch(&mut self, offset: u64) -> Result<Vec<(u64, Value)>, FetchError> {
+        match self.fetch_from_random_node(offset).await {
+            Ok(records) if !records.is_empty() => Ok(records),
+            Ok(_) | Err(FetchError::Retriable) => self.0.fetch(offset).await,
+            Err(error) => Err(error),
         }
+    }
+}
+
+fn decode_response(response: Result<Bytes, KafkaError>, offset: u64) -> Result<Vec<(u64, Value)>, FetchError> {
+    match response {
+        Ok(bytes) => decode_records(batch::split_trusted(bytes), offset)
+            .map_err(|error| FetchError::Damaged(format!("Kafka fetch from offset {offset}: {error}"))),
+        Err(KafkaError::Code(OFFSET_OUT_OF_RANGE)) => Err(FetchError::OutOfRange),
+        Err(_) => Err(FetchError::Retriable),
     }
 }
 

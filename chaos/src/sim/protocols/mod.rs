@@ -36,6 +36,8 @@ const RECORDS_PER_SEND_MAX: u64 = 3;
 pub enum Protocol {
     /// An idempotent producer with `acks=all`, a producer with `acks=1` that never retries, and a consumer.
     Kafka,
+    /// A Kafka consumer that fetches from random replicas, which may lag behind its position.
+    KafkaFollowers,
     /// A native producer whose requests are routed through a random node.
     Routed,
     /// A producer that never retries and a pull consumer, both of RocketMQ's Remoting protocol.
@@ -47,12 +49,12 @@ pub enum Protocol {
 
 impl Protocol {
     /// The protocols of every seed that is not a script's.
-    pub const DEFAULT: &[Protocol] = &[Protocol::Kafka, Protocol::Routed, Protocol::Rocketmq];
+    pub const DEFAULT: &[Protocol] = &[Protocol::Kafka, Protocol::KafkaFollowers, Protocol::Routed, Protocol::Rocketmq];
 
     /// Prepares a node that has just started for this protocol's clients.
     pub(super) fn on_node_started(self, node: &highwater::node::Node) {
         match self {
-            Protocol::Kafka => kafka::advertise(node),
+            Protocol::Kafka | Protocol::KafkaFollowers => kafka::advertise(node),
             Protocol::Routed | Protocol::Rocketmq | Protocol::Amqp => {}
         }
     }
@@ -65,6 +67,9 @@ impl Protocol {
                 run_producer::<kafka::PlainProducer>(world.clone(), partition).boxed_local(),
                 run_consumer::<kafka::KafkaConsumer>(world.clone(), partition).boxed_local(),
             ],
+            Protocol::KafkaFollowers => {
+                vec![run_consumer::<kafka::FollowerConsumer>(world.clone(), partition).boxed_local()]
+            }
             Protocol::Routed => vec![run_producer::<routed::RoutedProducer>(world.clone(), partition).boxed_local()],
             Protocol::Rocketmq => vec![
                 run_producer::<rocketmq::RemotingProducer>(world.clone(), partition).boxed_local(),

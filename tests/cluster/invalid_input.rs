@@ -12,9 +12,10 @@ use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 /// Allowed growth of the node's memory over all kinds of bad input together.
 const RSS_GROWTH_MAX_KIB: u64 = 48 << 10;
-/// Allowed growth in a second round: buffers and pools have reached their full size, so further growth is a leak.
-/// Measured: 28 to 620 KiB.
-const RSS_SECOND_GROWTH_MAX_KIB: u64 = 2 << 10;
+/// Further rounds of the same input. A leak grows with them, and the fluctuation of a busy host does not.
+const FURTHER_ROUNDS: u64 = 8;
+/// Allowed mean growth in those rounds: buffers and pools have reached their full size, so further growth is a leak.
+const RSS_ROUND_GROWTH_MAX_KIB: u64 = 1 << 10;
 
 /// A frame of each kind, as the golden files have it.
 fn golden_frames() -> Vec<(String, Vec<u8>)> {
@@ -382,17 +383,20 @@ fn node_rejects_malformed_frames_without_crashing_or_leaking_memory() {
         let before = support::rss_kib(node.pid());
         let sent = send_all_invalid_input(&raw, &cluster, id).await;
         let once = support::rss_kib(node.pid());
-        send_all_invalid_input(&raw, &cluster, id).await;
-        let twice = support::rss_kib(node.pid());
-        eprintln!("{sent} malformed frames; RSS {before} -> {once} KiB, the same again -> {twice} KiB");
+        let mut later = Vec::new();
+        for _ in 0..FURTHER_ROUNDS {
+            send_all_invalid_input(&raw, &cluster, id).await;
+            later.push(support::rss_kib(node.pid()));
+        }
+        eprintln!("{sent} malformed frames; RSS {before} -> {once} KiB, after further rounds {later:?} KiB");
 
         support::wait_until("the node is ready", || {
             support::http_get(node.http, "/health/ready").filter(|it| it.0 == 200)
         });
         assert!(once < before + RSS_GROWTH_MAX_KIB, "RSS grew from {before} to {once} KiB");
         assert!(
-            twice < once + RSS_SECOND_GROWTH_MAX_KIB,
-            "RSS grew from {once} to {twice} KiB in a second round of the same input"
+            later.iter().all(|rss| *rss < once + FURTHER_ROUNDS * RSS_ROUND_GROWTH_MAX_KIB),
+            "RSS grew from {once} to {later:?} KiB in further rounds of the same input"
         );
         let log = cluster.read_log(1);
         assert!(!log.contains("panicked"), "{log}");

@@ -61,20 +61,30 @@ impl RawEndpoint {
     /// Sends bytes and finishes the stream; returns the node's reason for closing the connection, or `None` if it stays
     /// open.
     async fn close_reason_after(&self, bytes: &[u8]) -> Option<String> {
+        let mut closed = self.close_after(bytes).await;
+        // A node forgets a closed connection after three probe timeouts. A client that a busy host has delayed for
+        // longer gets a stateless reset, which hides the reason.
+        if closed == Some(quinn::ConnectionError::Reset) {
+            closed = self.close_after(bytes).await;
+        }
+        match closed? {
+            quinn::ConnectionError::ApplicationClosed(close) => Some(String::from_utf8_lossy(&close.reason).into()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn close_after(&self, bytes: &[u8]) -> Option<quinn::ConnectionError> {
         let connection = self.connect().await;
         let (mut send, mut receive) = connection.open_bi().await.unwrap();
         let _ = send.write_all(bytes).await;
         let _ = send.finish();
         let rest = receive.read_to_end(1 << 20);
         let result = tokio::time::timeout(Duration::from_secs(30), rest).await.expect("no response or close in time");
+
         // A connection's close arrives before or with the end of its streams.
-        match (result, connection.close_reason()) {
-            (_, Some(quinn::ConnectionError::ApplicationClosed(close))) => {
-                Some(String::from_utf8_lossy(&close.reason).into())
-            }
-            (Ok(_), None) => None,
-            (result, other) => panic!("{result:?} {other:?}"),
-        }
+        let closed = connection.close_reason();
+        assert!(result.is_ok() || closed.is_some(), "{result:?}");
+        closed
     }
 }
 

@@ -18,9 +18,12 @@ use highwater::{
     advice::Advice,
     client::{ErrorCode, Refused, RequestError},
     config::Config,
-    controller::machine::SETTING_NAMES,
     metrics::{self, Metrics},
-    types::{QueueMode, QueueSpec},
+    types::QueueMode,
+};
+use highwater_protocol::types::{
+    queue_table::QUEUE_OPTIONS,
+    setting_table::{SETTINGS, SettingDef, Unset},
 };
 use page::{assert_generated, assert_rows, between, declarations, doc_of, files, read, row, table};
 
@@ -77,15 +80,28 @@ fn configuration_reference_page_matches_the_config_file_template() {
 
 #[test]
 fn reference_page_for_topic_settings_lists_every_setting() {
-    let source = read("src/protocol/types/queue.rs");
-    let queue_options = source.lines().filter_map(|line| Some(line.trim().strip_prefix('"')?.split_once("\" =>")?.0));
-    let modes = QueueMode::ALL.map(QueueMode::name);
+    let code = |text: &str| format!("`{text}`");
 
-    assert_rows("topic-settings", SETTING_NAMES.iter().copied());
-    assert_rows("topic-settings", queue_options);
-    assert_rows("topic-settings", ["timeout", "priorities", "filter"]);
-    assert_rows("topic-settings", modes);
-    assert_generated("topic-settings", &[format!("```text\n{}\n```", QueueSpec::default())]);
+    let mut settings = table("Name|Values|Default|Kafka's name|Description");
+    for SettingDef { name, values, default, kafka, description, since: _ } in SETTINGS {
+        let default = match default {
+            Unset::Value(value) => value,
+            Unset::NodeConfig => "the [node's](configuration.md#retention)",
+            Unset::Unmarked => "not set",
+        };
+        let kafka =
+            kafka.as_ref().map(|config| if config.name == *name { "the same".into() } else { code(config.name) });
+        settings += &row(&[&code(name), &values.expected(), default, &kafka.unwrap_or_default(), description]);
+    }
+
+    let mut options = table("Option|Values|Default|Description");
+    for option in QUEUE_OPTIONS {
+        let default = option.default_value().unwrap_or("not set".into());
+        options += &row(&[&code(option.name), &option.expected(), &default, option.description]);
+    }
+
+    assert_generated("topic-settings", &[settings, options]);
+    assert_rows("topic-settings", QueueMode::ALL.map(QueueMode::name));
 }
 
 #[test]

@@ -42,7 +42,7 @@ use highwater_checker::{self as checker, history::History};
 use highwater_client::{Builder, Client, Dialer, QuicDialer};
 use highwater_protocol::{
     tls::{self, Identity, Roots},
-    types::{Position, TopicName},
+    types::{Position, TopicName, units::parse_seconds},
 };
 use html::Timeline;
 use injector::{FaultInjector, InjectionResults};
@@ -125,17 +125,8 @@ pub struct Args {
 
 /// Parses a duration such as `90s`, `2m`, `1h` or `500ms`.
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let number: u64 =
-        text[..digits].parse().map_err(|_| format!("invalid duration {text:?}: expected a value such as 90s or 2m"))?;
-    let unit_ms = match &text[digits..] {
-        "ms" => 1,
-        "" | "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        unit => return Err(format!("invalid time unit {unit:?}: expected ms, s, m or h")),
-    };
-    let time = number.checked_mul(unit_ms).map(Duration::from_millis).filter(|time| *time <= DURATION_MAX);
+    let time = parse_seconds(text).map_err(|error| format!("invalid duration {text:?}: {error}"))?;
+    let time = Some(time).filter(|time| *time <= DURATION_MAX);
     time.ok_or_else(|| format!("invalid duration {text:?}: the maximum is one year"))
 }
 

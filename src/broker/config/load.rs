@@ -4,7 +4,11 @@ use super::{Config, Listener, Listeners, Protocol, Seed, TlsMode, Variables, che
 use highwater_protocol::{Error, ErrorKind};
 use highwater_protocol::{
     advice::Advice,
-    types::text::{decode_text, describe_lookalike},
+    types::{
+        settings::UNLIMITED,
+        text::{decode_text, describe_lookalike},
+        units::Quantity,
+    },
 };
 use serde::de::IntoDeserializer;
 use std::{collections::BTreeMap, fmt, ops::Range, path::Path};
@@ -225,15 +229,39 @@ impl<'a> ProblemReport<'a> {
             return None;
         }
 
+        let mut numbers = Vec::new();
         let mut root = Spanned::new(table.span(), DeValue::Table(table.into_inner()));
         variables.apply(root.get_mut(), self);
         collect_table_spans(&mut self.key_spans, "", root.get_ref().as_table()?);
+        self.convert_units(root.get_mut(), &mut numbers)?;
 
         let mut unknown_keys = Vec::new();
         let config = serde_ignored::deserialize(root.into_deserializer(), |path| unknown_keys.push(path.to_string()));
         let known = KnownKeys::new();
         unknown_keys.iter().for_each(|path| self.add_for_key(path, &known.describe_unknown(path)));
         config.inspect_err(|error| self.add_at_span(error.span(), &describe_error(error))).ok()
+    }
+
+    /// Replaces each value with a unit, such as `"7d"`, by an integer, whose text `numbers` keeps.
+    fn convert_units<'v>(&mut self, root: &mut DeValue<'v>, numbers: &'v mut Vec<String>) -> Option<()> {
+        let mut values = Vec::new();
+        for (key, value) in entries_mut(root).flat_map(|(_, section)| entries_mut(section.get_mut())) {
+            let Some((quantity, text)) = Quantity::of_key(key).zip(value.get_ref().as_str()) else { continue };
+            match quantity.parse(text) {
+                Ok(number) => numbers.push(number.to_string()),
+                Err(_) if text == UNLIMITED => numbers.push("-1".into()),
+                Err(expected) => self.add_at_span(Some(value.span()), &format!("invalid value {text:?}; {expected}")),
+            }
+            values.push(value);
+        }
+        if numbers.len() < values.len() {
+            return None;
+        }
+
+        for (value, number) in values.into_iter().zip(numbers) {
+            *value.get_mut() = DeValue::parse(number).expect("an integer is valid TOML").into_inner();
+        }
+        Some(())
     }
 
     /// Returns a span that stands for this variable: problems within it are reported under the variable's name.
@@ -278,6 +306,12 @@ impl<'a> ProblemReport<'a> {
             None => Location::Line(1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count()),
         }
     }
+}
+
+/// Iterates over the keys and values of a table. Other values have none.
+fn entries_mut<'t, 'v>(value: &'t mut DeValue<'v>) -> impl Iterator<Item = (&'t str, &'t mut Spanned<DeValue<'v>>)> {
+    let table = if let DeValue::Table(table) = value { Some(table) } else { None };
+    table.into_iter().flat_map(DeTable::iter_mut).map(|(key, value)| (&**key.get_ref(), value))
 }
 
 fn collect_table_spans(spans: &mut BTreeMap<String, Range<usize>>, path: &str, table: &DeTable<'_>) {

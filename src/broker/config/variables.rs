@@ -5,6 +5,7 @@
 //! separator has two underscores because keys contain single ones, and Kubernetes sets variables like `HIGHWATER_PORT`.
 
 use super::{Config, Listeners, load::ProblemReport};
+use highwater_protocol::types::units::Quantity;
 use std::{collections::BTreeMap, ffi::OsString, ops::Range, sync::LazyLock};
 use toml::{
     Spanned, Value,
@@ -70,10 +71,11 @@ impl Variables {
         for (name, text) in &self.0 {
             let span = report.span_for_variable(name);
             let path: Vec<_> = name[PREFIX.len()..].split(SEPARATOR).map(str::to_ascii_lowercase).collect();
+            let has_unit = path.last().is_some_and(|key| Quantity::of_key(key).is_some());
             let applied = find_example(&examples, name).and_then(|example| {
                 let text = text.to_str().ok_or("the value is not valid UTF-8")?;
                 let is_unset = text.is_empty() && example.is_str() && !has_default(&defaults, &path);
-                let value = if is_unset { None } else { Some(with_span(parse_value(text, example)?, &span)) };
+                let value = if is_unset { None } else { Some(with_span(parse_value(text, example, has_unit)?, &span)) };
                 set(file, Some(&defaults), &path, value, &span)
             });
             if let Err(message) = applied {
@@ -130,12 +132,13 @@ fn has_default(defaults: &DeValue<'_>, path: &[String]) -> bool {
 }
 
 /// Parses a variable's text as a value of the example's type. Strings need no quotes.
-fn parse_value<'a>(text: &'a str, example: &Value) -> Result<DeValue<'a>, String> {
+fn parse_value<'a>(text: &'a str, example: &Value, has_unit: bool) -> Result<DeValue<'a>, String> {
     let expected = match (example, DeValue::parse(text.trim()).map(Spanned::into_inner)) {
         (Value::String(_), _) => return Ok(DeValue::String(text.into())),
         (Value::Integer(_), Ok(value @ DeValue::Integer(_)))
         | (Value::Boolean(_), Ok(value @ DeValue::Boolean(_)))
         | (Value::Array(_), Ok(value @ DeValue::Array(_))) => return Ok(value),
+        _ if has_unit => return Ok(DeValue::String(text.into())),
         (Value::Boolean(_), _) => "true or false",
         (Value::Array(items), _) if items.iter().all(Value::is_str) => "a TOML array of strings, as in [\"value\"]",
         (Value::Array(_), _) => "a TOML array of tables, as in [{ key = \"value\" }]",
@@ -214,6 +217,17 @@ mod tests {
     fn parse(text: &str, variables: &[(&str, &str)]) -> Result<Config, String> {
         let variables = variables.iter().map(|(name, value)| (format!("{PREFIX}{name}"), *value));
         Config::parse_with_variables(text, "x.toml", &Variables::new(variables)).map_err(|all| all.to_string())
+    }
+
+    #[test]
+    fn files_and_variables_take_units() {
+        let numbers = parse("retention = { ms = 90000, bytes = 10000000000 }\ngroups.retention_ms = -1", &[]).unwrap();
+        let file = "retention.ms = '1m30s'\ngroups.retention_ms = 'unlimited'";
+        assert_eq!(parse(file, &[("RETENTION__BYTES", "10GB")]), Ok(numbers));
+
+        let error = parse("[retention]\nbytes = '7d'", &[]).unwrap_err();
+        assert!(error.starts_with("x.toml:2: invalid value \"7d\"; expected a size"), "{error}");
+        assert!(parse("retention.bytes = '18446744073709551615'", &[]).is_err());
     }
 
     #[test]

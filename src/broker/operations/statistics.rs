@@ -6,8 +6,8 @@ use highwater_protocol::{
     construct,
     types::{
         TopicName,
-        cleanup::{self, CompactionSettings},
         security::Operation,
+        setting_table::SettingDef,
         settings::{self, UNLIMITED},
         tiering,
     },
@@ -63,34 +63,22 @@ impl Broker {
         Ok(construct!(TopicInspection { settings: self.effective_settings(&metadata, topic), readers }))
     }
 
-    /// Returns the value that applies to a topic, for each setting that has a default. The values come from the code
-    /// that applies them, so they include the node's config, stored Kafka configs, and tiering that is inherited.
+    /// Returns the value that applies to a topic, for each setting that has a default.
     fn effective_settings(&self, metadata: &Metadata, name: &TopicName) -> Vec<(String, String)> {
         let Some(topic) = metadata.topics.get(name) else { return Vec::new() };
         let (own, retention) = (&topic.settings, &self.config.retention);
-        let compaction = CompactionSettings::read(|name| own.get(name));
         let tiered = metadata.tiering_of(topic.id);
 
         let limit = |limit: Option<u64>| limit.map_or_else(|| UNLIMITED.to_owned(), |limit| limit.to_string());
-        let text = |name, default: &str| (name, own.get(name).unwrap_or(default).to_owned());
-        let values = [
-            text(cleanup::CLEANUP_POLICY, "delete"),
-            (cleanup::DELETE_RETENTION_MS, compaction.delete_retention_ms.to_string()),
-            (cleanup::MIN_COMPACTION_LAG_MS, compaction.min_lag_ms.to_string()),
-            (cleanup::MAX_COMPACTION_LAG_MS, limit(Some(compaction.max_lag_ms).filter(|ms| *ms < u64::MAX))),
-            (cleanup::MIN_CLEANABLE_DIRTY_RATIO, compaction.dirty_ratio.to_string()),
-            (settings::RETENTION_MS, limit(own.retention_ms(retention.ms.0))),
-            (settings::RETENTION_BYTES, limit(own.retention_bytes(retention.bytes.0))),
-            text(settings::RETENTION_HOLD_SETTING, "by queue"),
-            (settings::RETENTION_HOLD_BYTES_SETTING, limit(own.retention_hold_bytes())),
-            (tiering::REMOTE_STORAGE_ENABLE, tiered.is_some().to_string()),
-            (tiering::LOCAL_RETENTION_MS, limit(tiered.and_then(|it| it.local_ms))),
-            (tiering::LOCAL_RETENTION_BYTES, limit(tiered.and_then(|it| it.local_bytes))),
-            (settings::MAX_BATCH_BYTES, own.batch_bytes_max().to_string()),
-            text(settings::COMPRESSION, "none"),
-            text(settings::TIMESTAMP_TYPE, "CreateTime"),
-            (settings::TIMESTAMP_AFTER_MAX_MS, limit(own.timestamp_after_max_ms())),
-        ];
-        values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        let value = |setting: &SettingDef| match setting.name {
+            settings::RETENTION_MS => limit(own.retention_ms(retention.ms.0)),
+            settings::RETENTION_BYTES => limit(own.retention_bytes(retention.bytes.0)),
+            // A topic may inherit these.
+            tiering::REMOTE_STORAGE_ENABLE => tiered.is_some().to_string(),
+            tiering::LOCAL_RETENTION_MS => limit(tiered.and_then(|tiering| tiering.local_ms)),
+            tiering::LOCAL_RETENTION_BYTES => limit(tiered.and_then(|tiering| tiering.local_bytes)),
+            _ => setting.value_in(|name| own.get(name)).unwrap_or_default().to_owned(),
+        };
+        SettingDef::general().map(|setting| (setting.name.to_owned(), value(setting))).collect()
     }
 }

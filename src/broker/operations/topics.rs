@@ -17,10 +17,11 @@ use highwater_protocol::{
     types::{
         NodeId, TopicId, TopicName, TopicPartition,
         kafka_config::find_config,
-        normalize_setting,
         queue_options::keep_other_queue_options,
         security::{DerivedTopic, Operation},
-        settings::{Setting, TopicSettings as _, is_queue_setting, parse_queue_setting, stored_kafka_config},
+        settings::{
+            Setting, TopicSettings as _, is_queue_setting, normalize_setting, parse_queue_setting, stored_kafka_config,
+        },
     },
 };
 use std::{
@@ -365,8 +366,7 @@ impl Drop for WaiterGuard {
     }
 }
 
-/// Converts a duration such as `7d` to the milliseconds that the controller stores. An invalid value stays, and is
-/// rejected later.
+/// Converts units to the form that the controller stores. An invalid value stays, and is rejected later.
 fn normalize(name: &str, value: &mut String) {
     if let Ok(normalized) = normalize_setting(name, value) {
         *value = normalized;

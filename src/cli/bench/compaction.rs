@@ -1,9 +1,9 @@
 //! `bench compaction`: the time and memory that compacting a partition takes, and what it costs producers.
 
 use super::{
-    INFLIGHT_MAX, SECONDS_MAX, SIZE_BYTES_MAX, SetupArgs,
+    INFLIGHT_MAX, SECONDS_MAX, SetupArgs,
     load::{self, RunParams},
-    positive_integer_parser,
+    parse_size, positive_integer_parser,
     report::{self, Comparison, Target},
     usage::NodeUsage,
     with_temp_topics,
@@ -35,7 +35,7 @@ pub(crate) struct CompactionArgs {
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(10..))]
     keys: u64,
     /// Size of each record's value, in bytes
-    #[arg(long, default_value_t = 100, value_parser = positive_integer_parser(SIZE_BYTES_MAX))]
+    #[arg(long, default_value_t = 100, value_parser = parse_size)]
     size: usize,
     /// Number of records that the producers keep in flight
     #[arg(long, default_value_t = 1_000, value_parser = positive_integer_parser(INFLIGHT_MAX))]

@@ -23,6 +23,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use highwater_client::{Admin, Client, Code, NewTopic, Record};
 use highwater_protocol::types::TopicName;
+use highwater_protocol::types::units::Quantity;
 use load::{RunParams, RunResult};
 use probe::DiskLatency;
 use std::{
@@ -88,7 +89,7 @@ pub(super) struct SetupArgs {
     #[arg(long, default_value_t = 0)]
     replicas: u32,
     /// Size of each record's value, in bytes
-    #[arg(long, default_value_t = 1024, value_parser = positive_integer_parser(SIZE_BYTES_MAX))]
+    #[arg(long, default_value_t = 1024, value_parser = parse_size)]
     size: usize,
     /// Directory in which to measure raw disk latency; choose one on the nodes' disk [default: the data directory of a
     /// `dev` node, else the current directory]
@@ -143,7 +144,7 @@ pub(super) struct ProduceArgs {
     warm: u64,
     /// Batch size in bytes; --inflight is raised to fill two batches per partition [default: determined by the records
     /// in flight, at most 262144]
-    #[arg(long, value_parser = positive_integer_parser(SIZE_BYTES_MAX))]
+    #[arg(long, value_parser = parse_size)]
     batch_bytes: Option<usize>,
     /// How long a batch waits for more records, in milliseconds [default: 0; with --batch-bytes, until it is full]
     #[arg(long)]
@@ -167,6 +168,12 @@ const SECONDS_MAX: u64 = 7 * 24 * 3_600;
 /// Builds a parser for `1..=max`; zero would leave nothing to measure.
 fn positive_integer_parser(max: u64) -> clap::builder::RangedU64ValueParser<usize> {
     clap::builder::RangedU64ValueParser::new().range(1..=max)
+}
+
+fn parse_size(text: &str) -> Result<usize, String> {
+    let bytes = Quantity::Size.parse(text).map_err(|error| error.to_string())?;
+    let size = usize::try_from(bytes).ok().filter(|_| (1..=SIZE_BYTES_MAX).contains(&bytes));
+    size.ok_or_else(|| format!("{bytes} is not in 1..={SIZE_BYTES_MAX}"))
 }
 
 /// Batch size limit without `--batch-bytes`, in bytes.

@@ -2,9 +2,9 @@
 //! embeds a node can route, so this benchmark starts a cluster of its own.
 
 use super::{
-    INFLIGHT_MAX, SECONDS_MAX, SIZE_BYTES_MAX, debug_build_warning,
+    INFLIGHT_MAX, SECONDS_MAX, debug_build_warning,
     load::{self, RunParams},
-    positive_integer_parser,
+    parse_size, positive_integer_parser,
     report::{self, Samples, Target},
 };
 use crate::{CommandContext, error_with_advice, output, signals::ShutdownSignals};
@@ -26,7 +26,7 @@ pub(crate) struct RoutingArgs {
     #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = positive_integer_parser(INFLIGHT_MAX))]
     pub(super) inflight: Vec<usize>,
     /// Size of each record's value, in bytes
-    #[arg(long, default_value_t = 1024, value_parser = positive_integer_parser(SIZE_BYTES_MAX))]
+    #[arg(long, default_value_t = 1024, value_parser = parse_size)]
     size: usize,
     /// Number of times that each producer runs; the medians are compared
     #[arg(long, default_value_t = 5, value_parser = positive_integer_parser(1_000))]

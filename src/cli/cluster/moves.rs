@@ -8,7 +8,7 @@ use crate::{
 };
 use highwater_client::{Admin, ReplicaMove};
 pub(crate) use highwater_protocol::types::display::format_bytes;
-use highwater_protocol::types::{NodeId, TopicName};
+use highwater_protocol::types::{NodeId, TopicName, units::Quantity};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -150,31 +150,12 @@ async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow:
 
 /// Parses a rate such as `50MB`, `1.5GiB/s` or `unlimited` to bytes per second; 0 is no limit.
 pub(crate) fn parse_throttle(text: &str) -> Result<u64, String> {
-    const UNITS: [(&[&str], u64); 9] = [
-        (&["", "b"], 1),
-        (&["k", "kb"], 1_000),
-        (&["m", "mb"], 1_000_000),
-        (&["g", "gb"], 1_000_000_000),
-        (&["t", "tb"], 1_000_000_000_000),
-        (&["kib"], 1 << 10),
-        (&["mib"], 1 << 20),
-        (&["gib"], 1 << 30),
-        (&["tib"], 1 << 40),
-    ];
     /// A lower rate is a number whose unit was forgotten.
-    const RATE_MIN: f64 = 1_000.0;
+    const RATE_MIN: u64 = 1_000;
 
-    let text = text.to_ascii_lowercase();
-    if text == "unlimited" {
-        return Ok(0);
-    }
-
-    let text = text.strip_suffix("/s").unwrap_or(&text);
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let factor = UNITS.iter().find(|(names, _)| names.contains(&unit.trim())).map(|(_, factor)| *factor as f64);
-    match number.parse::<f64>().ok().zip(factor).map(|(number, factor)| number * factor) {
-        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "positive, and the cast saturates")]
-        Some(rate) if rate >= RATE_MIN => Ok(rate as u64),
+    match Quantity::Rate.parse(text) {
+        _ if text.eq_ignore_ascii_case("unlimited") => Ok(0),
+        Ok(rate @ RATE_MIN..) => Ok(rate),
         _ => Err("expected a rate of at least 1kB per second, such as 50MB or 1GiB, or `unlimited`".into()),
     }
 }

@@ -21,7 +21,9 @@ use highwater_client::{Acked, ProduceError, Producer, Record, SendError, produce
 use highwater_protocol::{
     batch::{Compression, RecordHeader},
     clock,
-    types::{AckLevel, PRIORITY_MAX, Position, SCHEDULE_HEADER, TopicName, settings::TopicSettings as _},
+    types::{
+        AckLevel, PRIORITY_MAX, Position, SCHEDULE_HEADER, TopicName, settings::TopicSettings as _, units::Quantity,
+    },
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use lines::{InputItem, LINE_BYTES_MAX};
@@ -68,13 +70,13 @@ pub(super) struct Args {
     #[arg(long)]
     partition: Option<u32>,
     /// Deliver the records after this delay, such as 30s or 2h; until then only `highwater schedule` shows them
-    #[arg(long, value_name = "TIME", value_parser = super::time::parse_delay)]
+    #[arg(long, value_name = "TIME", value_parser = super::time::parse_duration_ms)]
     delay: Option<u64>,
     /// Deliver the records at this time, such as 2026-01-31T10:00+01:00; UTC by default
     #[arg(long, value_name = "TIME", value_parser = super::time::parse_future_time, conflicts_with = "delay")]
     at: Option<u64>,
     /// Expire the records in work queues this long after they arrive in the topic, such as 30s or 2h
-    #[arg(long, value_name = "TIME", value_parser = super::time::parse_delay)]
+    #[arg(long, value_name = "TIME", value_parser = super::time::parse_duration_ms)]
     ttl: Option<u64>,
     /// Priority of the records in work queues with priorities, from 0 to 9; 9 is delivered first [default: 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=i64::from(PRIORITY_MAX)))]
@@ -86,7 +88,7 @@ pub(super) struct Args {
     #[arg(long, value_enum)]
     compression: Option<Codec>,
     /// How long a batch waits for more records, in milliseconds
-    #[arg(long, default_value_t = 5, value_name = "MS")]
+    #[arg(long, default_value_t = 5, value_name = "MS", value_parser = |text: &str| Quantity::Duration.parse(text))]
     linger_ms: u64,
 }
 

@@ -5,6 +5,7 @@ mod rows;
 use super::{CommandContext, UsageError, cluster::moves::parse_throttle, error_with_advice};
 use highwater_client::Admin;
 use highwater_protocol::types::security::{EntityName, Quota, QuotaEntity, QuotaKind, QuotaScope, SecurityChange};
+use highwater_protocol::types::units::Quantity;
 use std::{fmt, process::ExitCode};
 
 /// Subcommands of `highwater quota`.
@@ -117,10 +118,9 @@ fn parse_byte_rate(text: &str) -> Result<Limit, &'static str> {
 }
 
 fn parse_size(text: &str) -> Result<Limit, &'static str> {
-    match parse_throttle(text) {
+    match Quantity::Size.parse(text) {
         _ if text == "none" => Ok(Limit(None)),
-        _ if text == "0" => Ok(Limit(Some(0))),
-        Ok(bytes @ 1..) if !text.contains('/') => Ok(Limit(Some(bytes))),
+        Ok(bytes @ (0 | 1_000..)) => Ok(Limit(Some(bytes))),
         _ => Err("expected a size of at least 1kB, such as 500GB or 2TB, or `none`"),
     }
 }

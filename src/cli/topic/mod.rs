@@ -23,7 +23,8 @@ use highwater_client::{
 };
 use highwater_protocol::types::{
     GroupName, Position, QueueConfig, QueueMode, QueueSpec, TopicName,
-    settings::{Setting, TopicSettings as _, is_duration_setting, is_queue_setting, queue_group, queue_setting},
+    settings::{Setting, TopicSettings as _, is_queue_setting, normalize_setting, queue_group, queue_setting},
+    units::Quantity,
 };
 use queue_options::{QueueOptions, print_filter_warnings};
 use serde::Serialize;
@@ -119,13 +120,13 @@ pub(super) enum Command {
 
 fn parse_setting(text: &str) -> Result<(String, String), String> {
     let (name, value) = super::parse_name_value(text)?;
-    let value = time::normalize_setting(&name, &value)?;
+    let value = normalize_setting(&name, &value).map_err(|error| error.to_string())?;
     Ok((name, value))
 }
 
 /// Prints millisecond settings as durations, to expose wrong units: a week given in seconds is ten minutes.
 fn print_duration_hints(context: &CommandContext, settings: &[(String, String)]) {
-    for (name, value) in settings.iter().filter(|(name, _)| is_duration_setting(name)) {
+    for (name, value) in settings.iter().filter(|(name, _)| Quantity::of_key(name) == Some(Quantity::Duration)) {
         if let Ok(ms) = value.parse() {
             context.print_hint(|| format!("{name} is {}", time::format_duration(ms)));
         }

@@ -65,7 +65,7 @@ pub(super) enum TokenCommand {
         /// Name of the user, which needs no password
         name: UserName,
         /// Time until the token expires, such as 12h or 90d [default: it is valid until revoked]
-        #[arg(long, value_name = "DURATION", value_parser = time::parse_delay)]
+        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration_ms)]
         expires_in: Option<u64>,
         /// A note on the token's purpose
         #[arg(long, value_name = "TEXT")]

@@ -98,7 +98,7 @@ pub(super) struct Args {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    match time::parse_delay(text)? {
+    match time::parse_duration_ms(text).map_err(|error| error.to_string())? {
         0 => Err("expected a duration of at least 1ms".into()),
         ms => Ok(Duration::from_millis(ms)),
     }

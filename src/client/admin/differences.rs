@@ -5,7 +5,8 @@ use highwater_protocol::{
     api::{Code, Refused},
     types::{
         QueueConfig,
-        queue_options::{QUEUE_OPTIONS, split_queue},
+        queue_options::split_queue,
+        queue_table::{Purpose, QUEUE_OPTIONS},
     },
 };
 use std::fmt::Display;
@@ -22,10 +23,12 @@ impl Differences {
         }
     }
 
-    /// Compares the options of a queue, apart from its start, which matters only when it is created.
+    /// Compares the options that decide how a queue delivers its records.
     pub(crate) fn compare_queue(&mut self, prefix: &str, existing: &QueueConfig, wanted: &QueueConfig) {
         let [existing, wanted] = [existing, wanted].map(|config| split_queue(&config.to_string()));
-        for option in QUEUE_OPTIONS.into_iter().filter(|option| !["start", "starts", "restarts"].contains(option)) {
+        for option in
+            QUEUE_OPTIONS.iter().filter(|option| option.purpose == Purpose::Delivery).map(|option| option.name)
+        {
             self.compare(&format!("{prefix}{option}"), existing.get(option), wanted.get(option));
         }
     }

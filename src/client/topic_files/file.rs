@@ -6,9 +6,10 @@ use highwater_protocol::{
     advice::Advice as _,
     filter::Filter,
     types::{
-        GroupName, RESTORE_SETTING, TopicName, normalize_setting,
-        queue_options::{QUEUE_OPTIONS, is_option_separator, parse_queue_options},
-        settings::{is_queue_setting, stored_value},
+        GroupName, RESTORE_SETTING, TopicName,
+        queue_options::{is_option_separator, normalize_option, parse_queue_options},
+        queue_table::{FILTER, QueueOption},
+        settings::{is_queue_setting, normalize_setting, stored_value},
         text::{decode_text, describe_lookalike},
     },
 };
@@ -236,10 +237,9 @@ impl Parser {
     fn queue(&mut self, queue: &Item<'_, '_>) -> Option<Entry<Vec<Entry<String>>>> {
         let mut options = Vec::new();
         for item in self.table(queue) {
-            // An export has `due` for the topics of RocketMQ's half messages. It is not suggested to users.
-            match item.name == "due" || QUEUE_OPTIONS.contains(&item.name.as_str()) {
-                true => options.extend(self.convert(&item, to_option(&item.name, item.value))),
-                false => self.unknown_key(&item, &QUEUE_OPTIONS),
+            match QueueOption::find(&item.name) {
+                Some(_) => options.extend(self.convert(&item, to_option(&item.name, item.value))),
+                None => self.unknown_key(&item, &QueueOption::suggested_names()),
             }
         }
         self.convert(queue, queue.name.parse::<GroupName>().map(|_| options).map_err(|error| error.to_string()))
@@ -281,18 +281,14 @@ fn to_setting(name: &str, value: &DeValue<'_>) -> Result<String, String> {
         return Err("only `highwater topic restore` uses this setting; remove it".into());
     }
 
-    Ok(stored_value(name, normalize_setting(name, &to_text(value)?)?))
+    Ok(stored_value(name, normalize_setting(name, &to_text(value)?).map_err(|error| error.to_string())?))
 }
 
 fn to_option(name: &str, value: &DeValue<'_>) -> Result<String, String> {
-    let text = match (name, value) {
-        ("priorities", DeValue::Boolean(is_on)) => String::from(if *is_on { "on" } else { "off" }),
-        _ => to_text(value)?,
-    };
-
+    let text = normalize_option(name, &to_text(value)?);
     if text.is_empty() {
         // The default.
-    } else if name == "filter" {
+    } else if name == FILTER {
         text.parse::<Filter>().map_err(|error| format!("{error}; {}", error.advice()))?;
     } else if text.contains(is_option_separator) {
         return Err(format!("expected a value without spaces or commas, found {text:?}"));

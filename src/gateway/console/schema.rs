@@ -1,6 +1,7 @@
 //! The shapes of inputs and views. One declaration gives a struct, the checks of its JSON, and its OpenAPI schema.
 
 use super::error::{Error, Result};
+use highwater_protocol::types::units::Quantity;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -11,13 +12,23 @@ const QUOTED_CHARS_MAX: usize = 60;
 /// The JSON form of a type.
 pub(super) enum Shape {
     Boolean,
-    Integer { min: i64, max: u64 },
+    Integer {
+        min: i64,
+        max: u64,
+    },
+    /// An integer, or a text with a unit.
+    Quantity(Quantity),
     Number,
     Text,
     Nullable(Box<Shape>),
     List(Box<Shape>),
     Map(Box<Shape>),
-    Object { name: &'static str, doc: &'static str, fields: Vec<Field>, is_input: bool },
+    Object {
+        name: &'static str,
+        doc: &'static str,
+        fields: Vec<Field>,
+        is_input: bool,
+    },
 }
 
 /// A field of a struct.
@@ -57,7 +68,7 @@ shapes! {
 macro_rules! structs {
     ($is_input:literal, #[$derive:meta], $(
         $(#[doc = $doc:literal])*
-        struct $name:ident { $($(#[doc = $field_doc:literal])* $field:ident: $type:ty,)* }
+        struct $name:ident { $($(#[doc = $field_doc:literal])* $field:ident: $type:ty $(as $quantity:ident)?,)* }
     )*) => {$(
         $(#[doc = $doc])*
         #[derive(Clone, Debug, Default)]
@@ -72,6 +83,7 @@ macro_rules! structs {
                     doc: concat!($($doc),*),
                     fields: vec![$(
                         $crate::console::schema::Field::of::<$type>(stringify!($field), concat!($($field_doc),*))
+                            $(.measuring(highwater_protocol::types::units::Quantity::$quantity))?
                     ),*],
                     is_input: $is_input,
                 }
@@ -80,7 +92,8 @@ macro_rules! structs {
     )*};
 }
 
-/// Declares the inputs of operations. Fields of text and numbers are required, unless they are `Option`s.
+/// Declares the inputs of operations. Fields of text and numbers are required, unless they are `Option`s. An
+/// `Option<u64> as Duration`, or as another [`Quantity`], also takes a text with a unit.
 macro_rules! inputs {
     ($($structs:tt)*) => {
         $crate::console::schema::structs!(true, #[derive(serde::Serialize, serde::Deserialize)], $($structs)*);
@@ -101,6 +114,10 @@ impl Field {
         Self { name, doc: doc.trim_start(), shape: T::shape() }
     }
 
+    pub(super) fn measuring(self, quantity: Quantity) -> Self {
+        Self { shape: Shape::Nullable(Box::new(Shape::Quantity(quantity))), ..self }
+    }
+
     /// Whether an input must have this field.
     pub(super) fn is_required(&self) -> bool {
         matches!(self.shape, Shape::Integer { .. } | Shape::Number | Shape::Text | Shape::Object { .. })
@@ -116,21 +133,21 @@ impl Shape {
         }
     }
 
-    /// Checks `value`, which errors call `path`.
-    fn check(&self, value: &Value, path: &str) -> Result<()> {
+    /// Checks `value`, which errors call `path`, and converts its units.
+    fn check(&self, value: &mut Value, path: &str) -> Result<()> {
         let child = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
-        let expected = match (self, value) {
+        let expected = match (self, &mut *value) {
             (Self::Boolean, Value::Bool(_))
             | (Self::Number, Value::Number(_))
             | (Self::Text, Value::String(_))
             | (Self::Nullable(_), Value::Null) => return Ok(()),
             (Self::Nullable(shape), _) => return shape.check(value, path),
             (Self::List(shape), Value::Array(items)) => {
-                let mut items = items.iter().enumerate();
+                let mut items = items.iter_mut().enumerate();
                 return items.try_for_each(|(index, item)| shape.check(item, &format!("{path}[{index}]")));
             }
             (Self::Map(shape), Value::Object(items)) => {
-                return items.iter().try_for_each(|(name, item)| shape.check(item, &child(&shorten(name))));
+                return items.iter_mut().try_for_each(|(name, item)| shape.check(item, &child(&shorten(name))));
             }
             (Self::Object { fields, .. }, Value::Object(items)) => {
                 if let Some(name) = items.keys().find(|name| fields.iter().all(|field| field.name != *name)) {
@@ -138,7 +155,7 @@ impl Shape {
                     let advice = format!("the fields are: {}", known.join(", "));
                     return Err(Error::invalid(format!("unknown field {:?}", child(&shorten(name))), advice));
                 }
-                return fields.iter().try_for_each(|field| match items.get(field.name) {
+                return fields.iter().try_for_each(|field| match items.get_mut(field.name) {
                     Some(item) => field.shape.check(item, &child(field.name)),
                     None if field.is_required() => {
                         Err(Error::invalid(format!("missing field {:?}", child(field.name)), field.doc))
@@ -150,6 +167,13 @@ impl Shape {
                 (Some(number), _) if number <= *max => return Ok(()),
                 (None, Some(number)) if number >= *min => return Ok(()),
                 _ => format!("an integer from {min} to {max}"),
+            },
+            (Self::Quantity(quantity), _) => match value.as_u64().or_else(|| quantity.parse(value.as_str()?).ok()) {
+                Some(number) => {
+                    *value = number.into();
+                    return Ok(());
+                }
+                None => quantity.expected().0.into(),
             },
             (Self::Boolean, _) => "true or false".into(),
             (Self::Number, _) => "a number".into(),
@@ -186,8 +210,8 @@ impl Shape {
 
     /// Checks an input, and converts it to the type of this shape.
     pub(super) fn decode<T: DeserializeOwned>(&self, input: Map<String, Value>) -> Result<T> {
-        let input = Value::Object(input);
-        self.check(&input, "")?;
+        let mut input = Value::Object(input);
+        self.check(&mut input, "")?;
         serde_json::from_value(input).map_err(|error| Error::invalid(error.to_string(), "correct the request"))
     }
 }

@@ -10,7 +10,7 @@ pub(super) use highwater_protocol::types::kafka_config::{
 
 /// Converts the broker's rejection of a topic's settings. The message uses Kafka's names for them.
 pub(super) fn to_api_error(mut error: Refused) -> ApiError {
-    for config in TOPIC_CONFIGS {
+    for config in TOPIC_CONFIGS.iter() {
         if let ConfigMapping::Native(native) = config.mapping {
             error.message = error.message.replace(&format!(" for {native};"), &format!(" for {};", config.name));
         }

@@ -17,7 +17,7 @@ use highwater_protocol::{
     batch::{self, Batch, BatchError},
     limits,
     types::security::Principal,
-    types::{QueueConfig, settings::is_queue_setting},
+    types::{queue_options::options_up_to, settings::is_queue_setting},
     wire::Frame,
 };
 use std::time::Duration;
@@ -267,11 +267,8 @@ fn for_older_client(mut message: Message) -> Message {
     match &mut message {
         Message::MetadataAnswer(response) => {
             let settings = response.topics.iter_mut().flat_map(|topic| &mut topic.settings);
-            for (_, value) in
-                settings.filter(|(name, value)| is_queue_setting(name) && QueueConfig::names_hold_option(value))
-            {
-                // The options come before the filter.
-                *value = value.replacen(" hold=off", "", 1);
+            for (_, value) in settings.filter(|(name, _)| is_queue_setting(name)) {
+                *value = options_up_to(value, 3);
             }
         }
         Message::AclList(list) => list.acls.retain(|acl| !matches!(acl.principal, Principal::Group(_))),

@@ -1,5 +1,10 @@
 //! A topic's cleanup policy, and the settings that tune compaction. They have Kafka's names and defaults.
 
+use super::{setting_table::SettingDef, settings::kafka_setting};
+
+/// Feature level from which topics can be compacted.
+pub const COMPACTION_SINCE: u32 = 3;
+
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
 pub const DELETE_RETENTION_MS: &str = "delete.retention.ms";
 pub const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
@@ -54,15 +59,18 @@ pub struct CompactionSettings {
 impl CompactionSettings {
     /// Reads a topic's settings. Each may also be stored as a Kafka config, from before the topic was compacted.
     pub fn read<'a>(setting: impl Fn(&str) -> Option<&'a str>) -> Self {
-        let value = |name: &str| setting(name).or_else(|| setting(&super::settings::kafka_setting(name)));
-        let number = |name: &str, default: u64| value(name).and_then(|text| text.parse().ok()).unwrap_or(default);
+        let value = |name: &str| setting(name).or_else(|| setting(&kafka_setting(name)));
+        let default = |name: &str| SettingDef::find(name)?.default_value();
+        let number = |name: &str| value(name).into_iter().chain(default(name)).find_map(|text| text.parse().ok());
+        let ratio =
+            value(MIN_CLEANABLE_DIRTY_RATIO).filter(|text| is_ratio(text)).or(default(MIN_CLEANABLE_DIRTY_RATIO));
         Self {
-            delete_retention_ms: number(DELETE_RETENTION_MS, 86_400_000),
-            min_lag_ms: number(MIN_COMPACTION_LAG_MS, 0),
-            max_lag_ms: number(MAX_COMPACTION_LAG_MS, u64::MAX),
-            dirty_ratio: value(MIN_CLEANABLE_DIRTY_RATIO).and_then(parse_ratio).unwrap_or(0.5),
-            segment_bytes: number("segment.bytes", 1 << 30),
-            segment_ms: number("segment.ms", SEGMENT_MS_DEFAULT),
+            delete_retention_ms: number(DELETE_RETENTION_MS).unwrap_or(u64::MAX),
+            min_lag_ms: number(MIN_COMPACTION_LAG_MS).unwrap_or(u64::MAX),
+            max_lag_ms: number(MAX_COMPACTION_LAG_MS).unwrap_or(u64::MAX),
+            dirty_ratio: ratio.and_then(|text| text.parse().ok()).unwrap_or_default(),
+            segment_bytes: number("segment.bytes").unwrap_or(1 << 30),
+            segment_ms: number("segment.ms").unwrap_or(SEGMENT_MS_DEFAULT),
         }
     }
 
@@ -72,32 +80,26 @@ impl CompactionSettings {
     }
 }
 
-/// Checks the value of one of [`CLEANUP_SETTINGS`]. The error describes the valid values.
-pub fn check_value(name: &str, value: &str) -> Result<(), &'static str> {
-    let is_at_least = |min: i64| value.parse::<i64>().is_ok_and(|ms| ms >= min);
-    let (is_valid, expected) = match name {
-        CLEANUP_POLICY => {
-            (value.len() <= 64 && CleanupPolicy::parse(value).is_some(), "delete, compact or compact,delete")
-        }
-        MIN_CLEANABLE_DIRTY_RATIO => (parse_ratio(value).is_some(), "a number from 0 to 1"),
-        MAX_COMPACTION_LAG_MS => (is_at_least(1), "a number of milliseconds, at least 1"),
-        _ => (is_at_least(0), "a number of milliseconds"),
-    };
-    if is_valid { Ok(()) } else { Err(expected) }
+pub(super) fn is_policy(value: &str) -> bool {
+    value.len() <= 64 && CleanupPolicy::parse(value).is_some()
 }
 
-fn parse_ratio(value: &str) -> Option<f64> {
-    value.parse().ok().filter(|ratio| value.len() <= 64 && (0.0..=1.0).contains(ratio))
+pub(super) fn is_ratio(value: &str) -> bool {
+    value.len() <= 64 && value.parse::<f64>().is_ok_and(|ratio| (0.0..=1.0).contains(&ratio))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn is_valid(name: &str, value: &str) -> bool {
+        SettingDef::find(name).unwrap().values.to_stored(value).is_some()
+    }
+
     #[test]
     fn cleanup_settings_accept_the_values_that_kafka_accepts() {
         let policies = ["delete", "compact", "compact,delete", "delete, compact", "compact,compact", ""];
-        assert!(policies.iter().all(|value| check_value(CLEANUP_POLICY, value).is_ok()));
+        assert!(policies.iter().all(|value| is_valid(CLEANUP_POLICY, value)));
         assert_eq!(CleanupPolicy::parse(""), Some(CleanupPolicy { compacts: false, deletes: false }));
 
         for (name, value) in [
@@ -109,7 +111,7 @@ mod tests {
             (MIN_COMPACTION_LAG_MS, "-1"),
             (DELETE_RETENTION_MS, "9223372036854775808"),
         ] {
-            assert!(check_value(name, value).is_err(), "{name}={value}");
+            assert!(!is_valid(name, value), "{name}={value}");
         }
     }
 }

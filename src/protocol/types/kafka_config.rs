@@ -4,15 +4,13 @@
 //! the difference can harm. The rule applies to requests only: topics keep what an earlier release has stored.
 
 use super::{
-    cleanup::{self, CLEANUP_POLICY, CLEANUP_SETTINGS},
-    settings::{
-        COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE,
-        TopicSettings as _, UNLIMITED, kafka_setting,
-    },
+    cleanup::{CLEANUP_POLICY, CLEANUP_SETTINGS},
+    setting_table::{SETTINGS, SettingDef},
+    settings::{TopicSettings as _, UNLIMITED, kafka_setting},
     tiering::{REMOTE_STORAGE_ENABLE, TIERING_SETTINGS},
 };
 use crate::limits::LARGE_BATCH_BYTES_MAX;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::LazyLock};
 
 /// The only [`ConfigMapping::StoredOnly`] config that has an effect: Kafka's Produce rejects records that are older
 /// than it allows.
@@ -75,7 +73,7 @@ pub struct ConfigDef {
     pub mapping: ConfigMapping,
 }
 
-const fn define_config(
+pub(super) const fn config(
     name: &'static str,
     config_type: ConfigType,
     default: &'static str,
@@ -84,48 +82,36 @@ const fn define_config(
     ConfigDef { name, config_type, default, mapping }
 }
 
-const LONG_MAX: &str = "9223372036854775807";
+pub(super) const LONG_MAX: &str = "9223372036854775807";
 
-/// All topic configs of Kafka 4.2.
-pub const TOPIC_CONFIGS: &[ConfigDef] = &[
-    define_config("cleanup.policy", ConfigType::List, "delete", ConfigMapping::Cleanup),
-    define_config("compression.gzip.level", ConfigType::Int, "-1", ConfigMapping::StoredOnly),
-    define_config("compression.lz4.level", ConfigType::Int, "9", ConfigMapping::StoredOnly),
-    define_config("compression.type", ConfigType::String, "producer", ConfigMapping::Native(COMPRESSION)),
-    define_config("compression.zstd.level", ConfigType::Int, "3", ConfigMapping::StoredOnly),
-    define_config("delete.retention.ms", ConfigType::Long, "86400000", ConfigMapping::Cleanup),
-    define_config("file.delete.delay.ms", ConfigType::Long, "60000", ConfigMapping::StoredOnly),
-    define_config("flush.messages", ConfigType::Long, "1", ConfigMapping::StoredOnly),
-    define_config("flush.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
-    define_config("follower.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
-    define_config("index.interval.bytes", ConfigType::Int, "4096", ConfigMapping::StoredOnly),
-    define_config("leader.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
-    define_config("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::Tiering),
-    define_config("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::Tiering),
-    define_config("max.compaction.lag.ms", ConfigType::Long, LONG_MAX, ConfigMapping::Cleanup),
-    define_config(MAX_MESSAGE_BYTES, ConfigType::Int, "1048576", ConfigMapping::Native(MAX_BATCH_BYTES)),
-    define_config(
-        "message.timestamp.after.max.ms",
-        ConfigType::Long,
-        "3600000",
-        ConfigMapping::Native(TIMESTAMP_AFTER_MAX_MS),
-    ),
-    define_config(TIMESTAMP_BEFORE_MAX_MS, ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
-    define_config("message.timestamp.type", ConfigType::String, "CreateTime", ConfigMapping::Native(TIMESTAMP_TYPE)),
-    define_config("min.cleanable.dirty.ratio", ConfigType::Double, "0.5", ConfigMapping::Cleanup),
-    define_config("min.compaction.lag.ms", ConfigType::Long, "0", ConfigMapping::Cleanup),
-    define_config(MIN_INSYNC_REPLICAS, ConfigType::Int, "2", ConfigMapping::Majority),
-    define_config("preallocate", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
-    define_config("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::Tiering),
-    define_config("remote.log.delete.on.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
-    define_config("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::Tiering),
-    define_config("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native(RETENTION_BYTES)),
-    define_config("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native(RETENTION_MS)),
-    define_config("segment.bytes", ConfigType::Int, "1073741824", ConfigMapping::StoredOnly),
-    define_config("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
-    define_config("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
-    define_config("segment.ms", ConfigType::Long, "604800000", ConfigMapping::StoredOnly),
-    define_config("unclean.leader.election.enable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+/// All topic configs of Kafka 4.2, by name.
+pub static TOPIC_CONFIGS: LazyLock<Vec<&ConfigDef>> = LazyLock::new(|| {
+    let mut configs: Vec<_> = SETTINGS.iter().flat_map(|setting| &setting.kafka).chain(OTHER_CONFIGS).collect();
+    configs.sort_by_key(|config| config.name);
+    configs
+});
+
+/// The configs that no topic setting stands for.
+const OTHER_CONFIGS: &[ConfigDef] = &[
+    config("compression.gzip.level", ConfigType::Int, "-1", ConfigMapping::StoredOnly),
+    config("compression.lz4.level", ConfigType::Int, "9", ConfigMapping::StoredOnly),
+    config("compression.zstd.level", ConfigType::Int, "3", ConfigMapping::StoredOnly),
+    config("file.delete.delay.ms", ConfigType::Long, "60000", ConfigMapping::StoredOnly),
+    config("flush.messages", ConfigType::Long, "1", ConfigMapping::StoredOnly),
+    config("flush.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    config("follower.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    config("index.interval.bytes", ConfigType::Int, "4096", ConfigMapping::StoredOnly),
+    config("leader.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    config(TIMESTAMP_BEFORE_MAX_MS, ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    config(MIN_INSYNC_REPLICAS, ConfigType::Int, "2", ConfigMapping::Majority),
+    config("preallocate", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    config("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::Tiering),
+    config("remote.log.delete.on.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    config("segment.bytes", ConfigType::Int, "1073741824", ConfigMapping::StoredOnly),
+    config("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
+    config("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
+    config("segment.ms", ConfigType::Long, "604800000", ConfigMapping::StoredOnly),
+    config("unclean.leader.election.enable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
 ];
 
 /// Kafka's default for `max.message.bytes`, which tools send unchanged: 1 MiB plus 12 bytes for Kafka's log overhead.
@@ -141,6 +127,7 @@ pub fn find_config(name: &str) -> Result<&'static ConfigDef, String> {
     TOPIC_CONFIGS
         .iter()
         .find(|config| config.name == name)
+        .copied()
         .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
 }
 
@@ -257,7 +244,9 @@ impl ConfigDef {
             _ if [CLEANUP_POLICY, REMOTE_STORAGE_ENABLE].contains(&self.name) && !self.is_default(value) => {
                 Some(format!("it has no effect as {}; set {} instead", self.stored_name(), self.name))
             }
-            ConfigMapping::Cleanup => cleanup::check_value(self.name, value).err().map(|valid| format!("use {valid}")),
+            ConfigMapping::Cleanup => SettingDef::find(self.name)
+                .filter(|setting| setting.values.to_stored(value).is_none())
+                .map(|setting| format!("use {}", setting.values.expected())),
             ConfigMapping::Majority => min_insync_problem(value.parse().unwrap_or(0), replicas),
             _ if self.name == TIMESTAMP_BEFORE_MAX_MS && value.starts_with('-') => {
                 Some("it must not be negative".into())

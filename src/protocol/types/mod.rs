@@ -20,8 +20,12 @@ mod queue;
 mod queue_config;
 #[doc(hidden)]
 pub mod queue_options;
+#[doc(hidden)]
+pub mod queue_table;
 mod schedule;
 pub mod security;
+#[doc(hidden)]
+pub mod setting_table;
 #[doc(hidden)]
 pub mod settings;
 #[doc(hidden)]
@@ -30,6 +34,8 @@ pub mod text;
 pub mod tiering;
 mod time;
 mod transaction;
+#[doc(hidden)]
+pub mod units;
 
 pub use address::Address;
 #[doc(hidden)]
@@ -59,9 +65,6 @@ pub use schedule::{SCHEDULE_CHECK_PREFIX, SCHEDULE_COPY_HEADER, SCHEDULE_QUEUE, 
 pub use settings::{QUEUE_SETTING, RESTORE_SETTING};
 #[doc(hidden)]
 pub use time::{format_duration, time_from_ms, time_to_ms};
-#[cfg(feature = "durations")]
-#[doc(hidden)]
-pub use time::{normalize_setting, parse_duration_ms};
 pub use transaction::{
     AbortedTransaction, InvalidTransactionalId, TransactionOutcome, TransactionalId, TransactionalProducer,
 };

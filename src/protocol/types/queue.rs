@@ -111,62 +111,6 @@ impl QueueSpec {
         let default = || format!("{topic}.{group}.dead").parse();
         self.dead_letter.clone().map_or_else(default, Ok)
     }
-
-    /// Sets one option. The error is a noun phrase that describes what was expected.
-    pub(super) fn set_option(&mut self, name: &str, value: &str) -> Result<(), String> {
-        let check_range = |number: Option<u64>, min: u64, max: u64, expected: &str| {
-            let valid = number.filter(|number| (min..=max).contains(number));
-            valid.ok_or_else(|| format!("{name} {expected}, not {value:?}"))
-        };
-
-        match name {
-            "id" => self.id = check_range(value.parse().ok(), 0, u64::MAX, "with a numeric value")?,
-            "mode" => {
-                self.mode = value
-                    .parse()
-                    .map_err(|_| format!("a queue mode (any, keyed, exclusive or failover) instead of {value:?}"))?;
-            }
-            "attempts" => {
-                let max = QUEUE_ATTEMPTS_MAX.into();
-                let range = format!("between 1 and {QUEUE_ATTEMPTS_MAX}");
-                let attempts = check_range(value.parse().ok(), 1, max, &range)?;
-                self.attempts_max = u32::try_from(attempts).unwrap_or(QUEUE_ATTEMPTS_MAX);
-            }
-            "backoff" => {
-                self.backoff_ms =
-                    check_range(parse_duration_ms(value), 0, QUEUE_BACKOFF_MS_MAX, "with a duration of at most 1h")?
-            }
-            "lease" => {
-                self.lease_ms = check_range(
-                    parse_duration_ms(value),
-                    QUEUE_LEASE_MS_MIN,
-                    QUEUE_LEASE_MS_MAX,
-                    "with a duration between 1s and 12h",
-                )?;
-            }
-            "ttl" => {
-                self.ttl_ms =
-                    Some(check_range(parse_duration_ms(value), 1_000, u64::MAX, "with a duration of at least 1s")?)
-            }
-            "start" => match value.parse() {
-                Ok(Position::Time(_)) | Err(_) => {
-                    return Err(format!("a start position (earliest, latest or an offset) instead of {value:?}"));
-                }
-                Ok(start) => self.start = start,
-            },
-            "dead" => {
-                let topic = value.parse::<TopicName>();
-                self.dead_letter = Some(topic.map_err(|error| format!("a valid dead-letter topic name ({error})"))?);
-            }
-            _ => {
-                return Err(format!(
-                    "a known queue option (mode, attempts, backoff, lease, ttl, start, dead, timeout, priorities or \
-                     filter) instead of {name:?}"
-                ));
-            }
-        }
-        Ok(())
-    }
 }
 
 impl Default for QueueSpec {
@@ -196,37 +140,8 @@ impl FromStr for QueueSpec {
 
 impl fmt::Display for QueueSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { id, mode, attempts_max, backoff_ms, lease_ms, ttl_ms, start, dead_letter } = self;
-        let backoff = format_duration(*backoff_ms);
-        let lease = format_duration(*lease_ms);
-        write!(f, "mode={mode} attempts={attempts_max} backoff={backoff} lease={lease} start={start}")?;
-        if let Some(ttl) = ttl_ms {
-            write!(f, " ttl={}", format_duration(*ttl))?;
-        }
-        if let Some(topic) = dead_letter {
-            write!(f, " dead={topic}")?;
-        }
-        if *id > 0 { write!(f, " id={id}") } else { Ok(()) }
+        QueueConfig::from(self.clone()).fmt(f)
     }
-}
-
-const DURATION_UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-
-/// Parses a duration such as `30s`, or a bare number of milliseconds, into milliseconds.
-pub(super) fn parse_duration_ms(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let unit = if unit.is_empty() { 1 } else { DURATION_UNITS.iter().find(|(name, _)| *name == unit)?.1 };
-    number.parse::<u64>().ok()?.checked_mul(unit)
-}
-
-/// Formats a duration in the largest unit that keeps it exact.
-pub(super) fn format_duration(ms: u64) -> String {
-    let (name, unit) = DURATION_UNITS
-        .into_iter()
-        .rev()
-        .find(|(_, unit)| ms > 0 && ms.is_multiple_of(*unit))
-        .unwrap_or(DURATION_UNITS[0]);
-    format!("{}{name}", ms / unit)
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 
 use super::{
     GroupName, QueueSpec, TopicName,
-    queue::{format_duration, parse_duration_ms},
-    queue_options::is_option_separator,
+    queue_options::{named_options, normalize_queue},
+    queue_table::{ALWAYS_STORED, QUEUE_OPTIONS, QueueOption},
 };
 use std::{fmt, str::FromStr};
 
@@ -55,11 +55,6 @@ pub fn parse_priority(value: Option<&[u8]>) -> u8 {
         None => PRIORITY_DEFAULT,
     }
 }
-
-/// Shortest time limit of a job, in milliseconds: a shorter one is taken for a mistake in its unit.
-const TIMEOUT_MS_MIN: u64 = 100;
-/// Longest time limit of a job, in milliseconds: a year.
-const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
 
 /// Definition of a queue, parsed from the topic setting `queue.GROUP`: the options of [`QueueSpec`], then `timeout=5m`,
 /// `priorities=on`, `due=commit`, `isolation=uncommitted`, `share=on`, `hold=off`, `starts=8/-/5`, `restarts=1` and
@@ -129,33 +124,20 @@ impl QueueConfig {
         }
     }
 
-    /// Whether the text of a queue names the option `hold`, with any value.
+    /// Like `from_str`, but accepts only the spellings that the controller's replicas of every release do.
     #[doc(hidden)]
-    pub fn names_hold_option(text: &str) -> bool {
-        Self::split_filter(text).0.split(is_option_separator).any(|option| option.starts_with("hold="))
-    }
-
-    /// Splits the text of a queue into its `NAME=VALUE` options and the expression after `filter=`, if there is one.
-    pub(crate) fn split_filter(text: &str) -> (&str, Option<&str>) {
-        const FILTER: &str = "filter=";
-        let starts_option = |at: &usize| text[..*at].chars().next_back().is_none_or(is_option_separator);
-        match text.match_indices(FILTER).map(|(at, _)| at).find(starts_option) {
-            Some(at) => (&text[..at], Some(text[at + FILTER.len()..].trim())),
-            None => (text, None),
+    pub fn from_stored(text: &str) -> Result<Self, String> {
+        let mut config = Self::default();
+        for (name, value) in named_options(text) {
+            let value = value.ok_or_else(|| format!("NAME=VALUE, not {name:?}"))?;
+            let option = QueueOption::find(name).ok_or_else(|| {
+                format!("a known queue option ({}) instead of {name:?}", QueueOption::suggested_names().join(", "))
+            })?;
+            option
+                .set(&mut config, value)
+                .ok_or_else(|| format!("{name} with {}, not {value:?}", option.expected()))?;
         }
-    }
-
-    /// Whether the text of a queue names an option that [`QueueSpec`] lacks, with any value.
-    #[doc(hidden)]
-    pub fn names_extended_option(text: &str) -> bool {
-        let (options, filter) = Self::split_filter(text);
-        let is_extended = |option: &str| {
-            matches!(
-                option.split_once('='),
-                Some(("timeout" | "priorities" | "due" | "isolation" | "share" | "starts" | "restarts", _))
-            )
-        };
-        filter.is_some() || options.split(is_option_separator).any(is_extended)
+        Ok(config)
     }
 }
 
@@ -170,95 +152,20 @@ impl FromStr for QueueConfig {
 
     /// Parses the definition. The error is a noun phrase that describes what was expected.
     fn from_str(text: &str) -> Result<Self, String> {
-        let (options, filter) = Self::split_filter(text);
-        let filter = filter.filter(|filter| !filter.is_empty()).map(str::to_owned);
-        let mut config = Self { filter, ..Self::default() };
-        for option in options.split(is_option_separator).filter(|option| !option.is_empty()) {
-            match option.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {option:?}"))? {
-                ("timeout", "none") => config.timeout_ms = None,
-                ("timeout", value) => {
-                    let timeout = parse_duration_ms(value).filter(|ms| (TIMEOUT_MS_MIN..=TIMEOUT_MS_MAX).contains(ms));
-                    let expected = || format!("timeout with a duration between 100ms and 365d or none, not {value:?}");
-                    config.timeout_ms = Some(timeout.ok_or_else(expected)?);
-                }
-                ("priorities", "on") => config.has_priorities = true,
-                ("priorities", "off") => config.has_priorities = false,
-                ("priorities", value) => return Err(format!("priorities with the value on or off, not {value:?}")),
-                ("due", "commit") => config.is_due_on_commit = true,
-                ("due", "time") => config.is_due_on_commit = false,
-                ("due", value) => return Err(format!("due with the value time or commit, not {value:?}")),
-                ("isolation", "uncommitted") => config.reads_uncommitted = true,
-                ("isolation", "committed") => config.reads_uncommitted = false,
-                ("isolation", value) => {
-                    return Err(format!("isolation with the value committed or uncommitted, not {value:?}"));
-                }
-                ("share", "on") => config.is_share_group = true,
-                ("share", "off") => config.is_share_group = false,
-                ("share", value) => return Err(format!("share with the value on or off, not {value:?}")),
-                ("hold", "on") => config.is_hold_off = false,
-                ("hold", "off") => config.is_hold_off = true,
-                ("hold", value) => return Err(format!("hold with the value on or off, not {value:?}")),
-                ("starts", value) => {
-                    let offsets = value.split('/').map(|offset| (offset != "-").then(|| offset.parse()).transpose());
-                    let expected =
-                        |_| format!("starts with an offset or - for each partition, as in 8/-/5, not {value:?}");
-                    config.starts = offsets.collect::<Result<_, std::num::ParseIntError>>().map_err(expected)?;
-                }
-                ("restarts", value) => {
-                    config.restarts =
-                        value.parse().map_err(|_| format!("restarts with a numeric value, not {value:?}"))?;
-                }
-                (name, value) => config.spec.set_option(name, value)?,
-            }
-        }
-        Ok(config)
+        Self::from_stored(text).or_else(|_| Self::from_stored(&normalize_queue(text)))
     }
 }
 
 impl fmt::Display for QueueConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            spec,
-            timeout_ms,
-            has_priorities,
-            filter,
-            is_due_on_commit,
-            reads_uncommitted,
-            is_share_group,
-            starts,
-            restarts,
-            is_hold_off,
-        } = self;
-        write!(f, "{spec}")?;
-        if let Some(timeout) = timeout_ms {
-            write!(f, " timeout={}", format_duration(*timeout))?;
-        }
-        if *has_priorities {
-            f.write_str(" priorities=on")?;
-        }
-        if *is_due_on_commit {
-            f.write_str(" due=commit")?;
-        }
-        if *reads_uncommitted {
-            f.write_str(" isolation=uncommitted")?;
-        }
-        if *is_share_group {
-            f.write_str(" share=on")?;
-        }
-        if *is_hold_off {
-            f.write_str(" hold=off")?;
-        }
-        for (partition, offset) in starts.iter().enumerate() {
-            f.write_str(if partition == 0 { " starts=" } else { "/" })?;
-            match offset {
-                Some(offset) => write!(f, "{offset}")?,
-                None => f.write_str("-")?,
+        let mut config = self.clone();
+        for (index, option) in QUEUE_OPTIONS.iter().enumerate() {
+            let is_stored = |value: &String| index < ALWAYS_STORED || option.default_value().as_ref() != Some(value);
+            if let Some(value) = option.get(&mut config).filter(is_stored) {
+                write!(f, "{}{}={value}", if index == 0 { "" } else { " " }, option.name)?;
             }
         }
-        if *restarts > 0 {
-            write!(f, " restarts={restarts}")?;
-        }
-        filter.as_ref().map_or(Ok(()), |filter| write!(f, " filter={filter}"))
+        Ok(())
     }
 }
 

@@ -3,61 +3,84 @@
 
 use super::{
     QueueConfig,
+    queue_table::{FILTER, QueueOption},
     settings::{SettingChange, TopicSettings, is_queue_setting},
 };
-use std::collections::BTreeMap;
-
-/// The options that users may set.
-pub const QUEUE_OPTIONS: [&str; 13] = [
-    "mode",
-    "attempts",
-    "backoff",
-    "lease",
-    "ttl",
-    "start",
-    "dead",
-    "timeout",
-    "priorities",
-    "isolation",
-    "starts",
-    "restarts",
-    "filter",
-];
+use std::{collections::BTreeMap, fmt::Display};
 
 /// Whether a character separates two options.
 pub fn is_option_separator(c: char) -> bool {
     c.is_whitespace() || c == ','
 }
 
-/// Parses the names and values of options other than the filter.
-///
-/// # Errors
-/// A noun phrase that describes what was expected.
+/// Splits the text of a queue into its other options and the expression after `filter=`, if there is one.
+fn split_filter(text: &str) -> (&str, Option<&str>) {
+    let starts_option = |at: usize| text[..at].chars().next_back().is_none_or(is_option_separator);
+    match text.match_indices("filter=").find(|(at, _)| starts_option(*at)) {
+        Some((at, name)) => (&text[..at], Some(text[at + name.len()..].trim())),
+        None => (text, None),
+    }
+}
+
+/// Iterates over the names and values in the text of a queue, valid or not. A word without `=` has no value.
+pub(super) fn named_options(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
+    let (options, filter) = split_filter(text);
+    let words = options.split(is_option_separator).filter(|word| !word.is_empty());
+    let options = words.map(|word| word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value))));
+    options.chain(filter.map(|filter| (FILTER, Some(filter))))
+}
+
+/// The inverse of [`named_options`].
+fn join_options<'a>(options: impl Iterator<Item = (&'a str, Option<impl Display>)>) -> String {
+    let mut options: Vec<_> = options.collect();
+    options.sort_by_key(|(name, _)| *name == FILTER);
+    let words = options.into_iter().map(|(name, value)| value.map_or(name.into(), |value| format!("{name}={value}")));
+    words.collect::<Vec<_>>().join(" ")
+}
+
+/// Converts the values in the text of a queue to their stored form.
+pub(super) fn normalize_queue(text: &str) -> String {
+    join_options(named_options(text).map(|(name, value)| (name, value.map(|value| normalize_option(name, value)))))
+}
+
+/// Converts the value of one option to its stored form. An invalid one stays as it is.
+pub fn normalize_option(name: &str, value: &str) -> String {
+    QueueOption::find(name).map_or_else(|| value.into(), |option| option.normalize(value))
+}
+
+/// Returns the option with the highest feature level among those that the text of a queue names, with any value.
+pub fn newest_option(text: &str) -> Option<&'static QueueOption> {
+    named_options(text).filter_map(|(name, value)| value.and(QueueOption::find(name))).max_by_key(|option| option.since)
+}
+
+/// Returns the text of a queue without the options that need a feature level above `level`.
+pub fn options_up_to(text: &str, level: u32) -> String {
+    join_options(
+        named_options(text).filter(|(name, _)| QueueOption::find(name).is_some_and(|option| option.since <= level)),
+    )
+}
+
+/// Parses the names and values of options. The error is a noun phrase that describes what was expected.
 pub fn parse_queue_options(options: &[(&str, &str)]) -> Result<QueueConfig, String> {
-    options.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ").parse()
+    join_options(options.iter().map(|(name, value)| (*name, Some(normalize_option(name, value))))).parse()
 }
 
 /// Returns the expression after `filter=`, whether or not the other options are valid.
 pub fn queue_filter(text: &str) -> Option<&str> {
-    QueueConfig::split_filter(text).1
+    split_filter(text).1
 }
 
 /// Splits the stored text of a queue into its options. The id is left out: each cluster assigns its own.
 pub fn split_queue(text: &str) -> BTreeMap<String, String> {
-    let (options, filter) = QueueConfig::split_filter(text);
-    let options = options.split_whitespace().filter_map(|option| option.split_once('='));
-    let options = options.filter(|(name, _)| *name != "id").chain(filter.map(|filter| ("filter", filter)));
-
+    let options = named_options(text).filter(|(name, _)| *name != "id");
     let mut values = BTreeMap::new();
-    values.extend(options.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    values.extend(options.filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))));
     values
 }
 
 /// Joins options into the text of a queue.
 pub fn join_queue(options: &BTreeMap<String, String>) -> String {
-    let others = options.iter().filter(|(name, _)| *name != "filter");
-    let all = others.chain(options.get_key_value("filter")).map(|(name, value)| format!("{name}={value}"));
-    all.collect::<Vec<_>>().join(" ")
+    join_options(options.iter().map(|(name, value)| (name.as_str(), Some(value))))
 }
 
 /// Completes each change of an existing queue with the options that it does not name.
@@ -71,14 +94,8 @@ pub fn keep_other_queue_options(current: &(impl TopicSettings + ?Sized), changes
 
 /// Merges the `NAME=VALUE` options of `changes` into a queue's `old` ones; `NAME=` restores a default.
 fn merge_queue_options(old: &str, changes: &str) -> String {
-    let (old, old_filter) = QueueConfig::split_filter(old);
-    let (changes, new_filter) = QueueConfig::split_filter(changes);
-    let filter = new_filter.or(old_filter).filter(|filter| !filter.is_empty()).map(|filter| format!("filter={filter}"));
-
-    let changes: Vec<&str> = changes.split(is_option_separator).collect();
-    let kept = old.split(' ').filter(|word| changes.iter().all(|new| new.split('=').next() != word.split('=').next()));
-    let options = kept.chain(changes.iter().copied().filter(|new| !new.ends_with('=')));
-    options.filter(|option| !option.is_empty()).chain(filter.as_deref()).collect::<Vec<_>>().join(" ")
+    let kept = named_options(old).filter(|(name, _)| named_options(changes).all(|(changed, _)| changed != *name));
+    join_options(kept.chain(named_options(changes).filter(|(_, value)| *value != Some(""))))
 }
 
 #[cfg(test)]

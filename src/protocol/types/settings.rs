@@ -6,6 +6,8 @@
 use super::{
     GroupName, QueueConfig, TopicName,
     cleanup::{CLEANUP_POLICY, CleanupPolicy, MAX_COMPACTION_LAG_MS},
+    queue_options::normalize_queue,
+    units::{Expected, Quantity},
 };
 use std::{collections::BTreeMap, str::FromStr};
 
@@ -16,32 +18,20 @@ pub const COPY_SOURCE_SETTING: &str = "copy.of.";
 /// Prefix of the topic settings that store Kafka configs: `kafka.NAME`.
 const KAFKA_PREFIX: &str = "kafka.";
 
-/// Name of the setting for how long records are kept: milliseconds, or `unlimited` (also `-1`).
+// The settings that code names. `setting_table` describes them.
 pub const RETENTION_MS: &str = "retention.ms";
-/// Name of the setting for how much of a partition is kept: bytes, or `unlimited` (also `-1`).
 pub const RETENTION_BYTES: &str = "retention.bytes";
-/// Name of the setting that keeps records past their retention: `groups` keeps those that any queue has not settled,
-/// `none` keeps none. Without it, each queue's option `hold` decides.
 pub const RETENTION_HOLD_SETTING: &str = "retention.hold";
-/// Name of the setting for the partition size up to which unsettled records outlast their retention: bytes, or
-/// `unlimited` (also `-1`).
 pub const RETENTION_HOLD_BYTES_SETTING: &str = "retention.hold.bytes";
-/// Name of the setting for the maximum size of a batch, in bytes.
 pub const MAX_BATCH_BYTES: &str = "max.batch.bytes";
-/// Name of the setting for the codec of producers that choose none themselves: `none`, `lz4` or `zstd`. The broker
-/// recompresses nothing.
 pub const COMPRESSION: &str = "compression";
-/// Name of the setting for how far a record's timestamp may be ahead of the broker's clock: milliseconds, or
-/// `unlimited` (also `-1`).
 pub const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
-/// Name of the setting for the source of timestamps: the producer (`CreateTime`) or the leader's clock
-/// (`LogAppendTime`).
 pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
-/// Name of the setting for the type of messages that RocketMQ's gRPC producers may send.
 pub const ROCKETMQ_MESSAGE_TYPE_SETTING: &str = "rocketmq.message.type";
-/// Name of the setting that makes a topic a JMS destination, whose queue and subscriptions keep their messages. Its
-/// value is the AMQP address of the destination, or [`ANY_JMS_ADDRESS`].
 pub const JMS_DESTINATION_SETTING: &str = "jms.destination";
+
+/// The value of [`TIMESTAMP_TYPE`] with which records get the leader's time.
+pub const LOG_APPEND_TIME: &str = "LogAppendTime";
 /// The value of [`JMS_DESTINATION_SETTING`] that admits every address which maps to the topic's name.
 pub const ANY_JMS_ADDRESS: &str = "*";
 /// Name of the setting that marks a topic whose restore from a backup has not finished. Its value is the backup's id.
@@ -244,13 +234,24 @@ pub fn is_kafka_setting(name: &str) -> bool {
     stored_kafka_config(name).is_some()
 }
 
-/// Whether the value of the setting with this name is a number of milliseconds.
-pub fn is_duration_setting(name: &str) -> bool {
-    name.ends_with(".ms")
+/// Converts the units in a setting's value, such as `7d` or `10GB`, to the form that the controller accepts.
+pub fn normalize_setting(name: &str, value: &str) -> Result<String, Expected> {
+    if is_queue_setting(name) {
+        return Ok(normalize_queue(value));
+    }
+
+    let quantity = Quantity::of_key(name).filter(|_| value.parse::<u64>().is_err());
+    match quantity.map(|quantity| quantity.parse(value)) {
+        Some(Ok(number)) => Ok(number.to_string()),
+        Some(Err(expected)) if value.starts_with(|c: char| c.is_ascii_digit()) => Err(expected),
+        // Such as `unlimited`; the controller checks it.
+        _ => Ok(value.into()),
+    }
 }
 
 /// Returns the form in which the controller stores a valid value, so that it can be compared with a topic's.
 pub fn stored_value(name: &str, value: String) -> String {
+    let value = normalize_setting(name, &value).unwrap_or(value);
     match value.parse::<u64>() {
         // These are stored as they are written.
         _ if is_kafka_setting(name) => value,

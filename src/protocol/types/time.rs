@@ -39,29 +39,6 @@ pub fn format_duration(ms: u64) -> String {
     parts.join(" ")
 }
 
-/// Parses a duration such as `5m`, `7d` or `1h 30min` into milliseconds. Months are rejected: they have no fixed
-/// length.
-#[cfg(feature = "durations")]
-#[doc(hidden)]
-pub fn parse_duration_ms(text: &str) -> Option<i64> {
-    let span = text.parse::<jiff::Span>().ok()?.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok()?;
-    i64::try_from(span.as_millis()).ok().map(i64::abs)
-}
-
-/// Converts a topic setting's value to the broker's form: for a `.ms` setting, a duration such as `7d` becomes
-/// milliseconds.
-#[cfg(feature = "durations")]
-#[doc(hidden)]
-pub fn normalize_setting(name: &str, value: &str) -> Result<String, String> {
-    let is_duration = super::settings::is_duration_setting(name) && value.starts_with(|c: char| c.is_ascii_digit());
-    if !is_duration || value.parse::<u64>().is_ok() {
-        return Ok(value.into());
-    }
-    let ms = parse_duration_ms(value)
-        .ok_or_else(|| format!("invalid duration {value:?}: expected e.g. 7d, 12h or 30m, or milliseconds"))?;
-    Ok(ms.to_string())
-}
-
 impl Position {
     /// The first record with this timestamp or a later one.
     pub fn at(time: SystemTime) -> Self {

@@ -56,10 +56,7 @@ pub use reassignment::Reassignment;
 pub use recovery::{RECOVER, Recover, Recoveries, Restart};
 pub use reply::{Rejection, Reply};
 pub use security::{AclIndex, CHANGE_SECURITY, ChangeSecurity, Security, Subject, User};
-pub(crate) use settings::JMS_ADDRESS_BYTES_MAX;
-pub use settings::{
-    COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SETTING_NAMES, SettingError, Settings,
-};
+pub use settings::{COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SettingError, Settings};
 
 use super::placement::{NodeLoad, node_loads};
 use bytes::Bytes;

@@ -12,13 +12,11 @@ use super::{
 use crate::controller::{placement::node_loads, queue_checks::TopicChange};
 use highwater_protocol::{
     limits,
-    types::{NodeId, QueueConfig, TopicName, settings::is_queue_setting},
+    types::{NodeId, TopicName},
 };
 use highwater_raft::machine::Command as RawCommand;
 use std::{collections::BTreeSet, sync::Arc};
 
-/// Describes the queues that need [`limits::QUEUE_UPGRADE_SINCE`] for their options.
-const EXTENDED_QUEUE: &str = "queue.GROUP with timeout, priorities or filter";
 /// Describes the queues that need [`limits::QUEUE_UPGRADE_SINCE`] for their number.
 const ADDITIONAL_QUEUE: &str = "queue.GROUP for more than 32 queues per topic";
 /// Describes the topics that need [`limits::MANY_REPLICAS_SINCE`].
@@ -210,11 +208,8 @@ fn settings_of(command: &Command) -> Vec<(&str, Option<&str>)> {
 /// Returns the name and feature level of the setting that needs the highest level; `None` if all releases know these
 /// settings.
 fn required_feature_level(settings: &[(&str, Option<&str>)]) -> Option<(&'static str, u32)> {
-    let gates = settings.iter().filter_map(|(name, value)| {
-        let is_extended = is_queue_setting(name) && value.is_some_and(QueueConfig::names_extended_option);
-        let extended = is_extended.then_some((EXTENDED_QUEUE, limits::QUEUE_UPGRADE_SINCE));
-        value_feature_gate(name, *value).or(extended).or_else(|| feature_gate(name))
-    });
+    let gates =
+        settings.iter().filter_map(|(name, value)| value_feature_gate(name, *value).or_else(|| feature_gate(name)));
     gates.max_by_key(|(_, level)| *level)
 }
 

@@ -1,4 +1,4 @@
-//! Topic settings as the controller stores them: their valid values, defaults and feature levels.
+//! Topic settings as the controller stores them: validated by their tables, at the cluster's feature level.
 //!
 //! A *queue* is a work queue that a group of workers has on the topic; a record is *settled* once the queue is done
 //! with it. The *feature level* is a number that says which settings the cluster may use; each release knows them up to
@@ -17,12 +17,13 @@ use highwater_protocol::{
         GroupName, QueueConfig, QueueSpec, RESTORE_SETTING,
         cleanup::{self, CleanupPolicy, CompactionSettings},
         kafka_config::{MIN_INSYNC_REPLICAS, STORED_BYTES_MAX, TIMESTAMP_BEFORE_MAX_MS_SETTING},
+        queue_options::newest_option,
+        queue_table::QUEUES_SINCE,
+        setting_table::SettingDef,
         settings::{
-            JMS_DESTINATION_SETTING, RETENTION_HOLD_BYTES_SETTING, RETENTION_HOLD_SETTING,
-            ROCKETMQ_MESSAGE_TYPE_SETTING, Setting, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE, TopicSettings, UNLIMITED,
-            is_kafka_setting, is_queue_setting, kafka_setting, parse_queue_setting, queue_group,
+            LOG_APPEND_TIME, RETENTION_HOLD_BYTES_SETTING, Setting, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE,
+            TopicSettings, is_kafka_setting, is_queue_setting, kafka_setting, parse_queue_setting, queue_group,
         },
-        tiering::{LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, REMOTE_STORAGE_ENABLE},
     },
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -31,53 +32,10 @@ use thiserror::Error;
 
 pub use highwater_protocol::types::settings::{COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS};
 
-const LOG_APPEND_TIME: &str = "LogAppendTime";
 /// The name pattern of the settings that store Kafka configs. The broker checks them before it proposes them.
 const KAFKA_NAME_PATTERN: &str = "kafka.NAME";
 /// Maximum number of `kafka.` settings per topic.
 const KAFKA_SETTINGS_MAX: usize = 32;
-/// Maximum length of the address in `jms.destination`, in bytes.
-pub(crate) const JMS_ADDRESS_BYTES_MAX: usize = 1_024;
-/// The types of messages to which a topic can restrict RocketMQ's gRPC producers.
-const ROCKETMQ_MESSAGE_TYPES: [&str; 5] = ["NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"];
-/// Names of all settings except `queue.GROUP` and those of one protocol, such as `kafka.NAME`.
-pub const SETTING_NAMES: &[&str] = &[
-    cleanup::CLEANUP_POLICY,
-    COMPRESSION,
-    cleanup::DELETE_RETENTION_MS,
-    LOCAL_RETENTION_BYTES,
-    LOCAL_RETENTION_MS,
-    MAX_BATCH_BYTES,
-    cleanup::MAX_COMPACTION_LAG_MS,
-    TIMESTAMP_AFTER_MAX_MS,
-    TIMESTAMP_TYPE,
-    cleanup::MIN_CLEANABLE_DIRTY_RATIO,
-    cleanup::MIN_COMPACTION_LAG_MS,
-    REMOTE_STORAGE_ENABLE,
-    RETENTION_BYTES,
-    RETENTION_HOLD_SETTING,
-    RETENTION_HOLD_BYTES_SETTING,
-    RETENTION_MS,
-];
-
-/// Settings that replicas of an older release reject, each with the lowest [`limits::FEATURE_LEVEL`] that knows it.
-const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] = &[
-    (TIMESTAMP_AFTER_MAX_MS, 1),
-    (TIMESTAMP_TYPE, 2),
-    (RETENTION_HOLD_SETTING, 2),
-    (RETENTION_HOLD_BYTES_SETTING, 2),
-    (RESTORE_SETTING, 3),
-    (cleanup::CLEANUP_POLICY, COMPACTION_SINCE),
-    (cleanup::DELETE_RETENTION_MS, COMPACTION_SINCE),
-    (cleanup::MAX_COMPACTION_LAG_MS, COMPACTION_SINCE),
-    (cleanup::MIN_CLEANABLE_DIRTY_RATIO, COMPACTION_SINCE),
-    (cleanup::MIN_COMPACTION_LAG_MS, COMPACTION_SINCE),
-    (ROCKETMQ_MESSAGE_TYPE_SETTING, 3),
-    (JMS_DESTINATION_SETTING, limits::QUEUE_HOLD_SINCE),
-    (REMOTE_STORAGE_ENABLE, limits::ARCHIVE_SINCE),
-    (LOCAL_RETENTION_BYTES, limits::ARCHIVE_SINCE),
-    (LOCAL_RETENTION_MS, limits::ARCHIVE_SINCE),
-];
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
 const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
 /// The name pattern of the settings that name the sources of a topic's copies.
@@ -86,7 +44,7 @@ const COPY_NAME_PATTERN: &str = "copy.of.TOPIC";
 /// Returns a setting's name and required feature level if older releases reject it.
 pub(super) fn feature_gate(name: &str) -> Option<(&'static str, u32)> {
     if is_queue_setting(name) {
-        return Some((QUEUE_NAME_PATTERN, 2));
+        return Some((QUEUE_NAME_PATTERN, QUEUES_SINCE));
     }
     if copy_source(name).is_some() {
         return Some((COPY_NAME_PATTERN, limits::COPY_SOURCES_SINCE));
@@ -94,18 +52,17 @@ pub(super) fn feature_gate(name: &str) -> Option<(&'static str, u32)> {
     if is_kafka_setting(name) {
         return Some((KAFKA_NAME_PATTERN, 2));
     }
-    SETTING_MIN_FEATURE_LEVELS.iter().find(|(gated, _)| *gated == name).copied()
+    SettingDef::find(name).filter(|setting| setting.since > 0).map(|setting| (setting.name, setting.since))
 }
 
-/// Feature level from which topics can be compacted.
-pub(super) const COMPACTION_SINCE: u32 = 3;
 /// Feature level from which the settings of retention and timestamps may be 0.
 const ZERO_LIMITS_SINCE: u32 = 3;
 
 /// Describes a value that older releases reject although they know the setting, and returns its feature level.
 pub(super) fn value_feature_gate(name: &str, value: Option<&str>) -> Option<(&'static str, u32)> {
-    if is_queue_setting(name) && QueueConfig::names_hold_option(value?) {
-        return Some(("queue.GROUP with the option hold", limits::QUEUE_HOLD_SINCE));
+    if is_queue_setting(name) {
+        let option = newest_option(value?).filter(|option| option.since > QUEUES_SINCE)?;
+        return Some((option.name, option.since));
     }
     match (name, value?.parse::<u64>().ok()?) {
         (MAX_BATCH_BYTES, bytes) if bytes > limits::BATCH_BYTES_MAX.into() => {
@@ -145,7 +102,10 @@ pub enum SettingError {
 impl Advice for SettingError {
     fn advice(&self) -> String {
         match self {
-            Self::Unknown { .. } => format!("use one of {}", SETTING_NAMES.join(", ")),
+            Self::Unknown { .. } => format!(
+                "use one of {}",
+                SettingDef::general().map(|setting| setting.name).collect::<Vec<_>>().join(", ")
+            ),
             Self::InvalidValue { expected, .. } => format!("use {expected}"),
         }
     }
@@ -366,16 +326,13 @@ impl Settings {
         let group = group
             .filter(|group| !group.as_str().starts_with(limits::RESERVED_PREFIX))
             .ok_or_else(|| invalid(format!("a valid, unreserved consumer group name instead of {group_text:?}")))?;
-        let config = value.parse::<QueueConfig>().map_err(invalid)?;
+        let config = QueueConfig::from_stored(value).map_err(invalid)?;
 
         // Replicas of an older release reject the further options, whatever their values, and the further queues.
+        if let Some(option) = newest_option(value).filter(|option| option.since > level) {
+            return Err(invalid(format!("{} only after all nodes have been upgraded", option.name)));
+        }
         let is_upgraded = level >= limits::QUEUE_UPGRADE_SINCE;
-        if !is_upgraded && QueueConfig::names_extended_option(value) {
-            return Err(invalid("timeout, priorities and filter only after all nodes have been upgraded".into()));
-        }
-        if level < limits::QUEUE_HOLD_SINCE && QueueConfig::names_hold_option(value) {
-            return Err(invalid("hold only after all nodes have been upgraded".into()));
-        }
         let max = if is_upgraded { limits::QUEUES_PER_TOPIC_MAX } else { limits::QUEUES_PER_TOPIC_BEFORE_UPGRADE_MAX };
         if self.queues.get(&group).is_none() && self.queues.len() >= max {
             return Err(invalid(format!(
@@ -429,10 +386,11 @@ impl Settings {
             return self.set_copy_source(name, source, value);
         }
 
-        // Only a restore sets its marker, so that is not among the names that users see.
-        let name = if name == RESTORE_SETTING { RESTORE_SETTING } else { known_name(name)? };
+        let SettingDef { name, values, .. } = find_setting(name)?;
+        let invalid =
+            |value: &str| SettingError::InvalidValue { name, value: value.into(), expected: values.expected() };
         match value {
-            Some(value) => self.insert(name, &validate_value(name, value)?),
+            Some(value) => self.insert(name, &values.to_stored(value).ok_or_else(|| invalid(value))?),
             None => self.remove(name),
         }
         Ok(())
@@ -451,7 +409,7 @@ impl Settings {
             _ if is_queue_setting(name) => self.set_queue(name, value, level),
             _ if value_feature_gate(name, value).is_some_and(|(_, required_level)| required_level > level) => {
                 Err(SettingError::InvalidValue {
-                    name: known_name(name)?,
+                    name: find_setting(name)?.name,
                     value: value.unwrap_or_default().into(),
                     expected: "this value only after all nodes have been upgraded".into(),
                 })
@@ -481,59 +439,13 @@ impl Settings {
     }
 }
 
-/// Validates a value and returns its stored form.
-fn validate_value(name: &'static str, value: &str) -> Result<String, SettingError> {
-    let invalid = |expected: String| SettingError::InvalidValue { name, value: value.into(), expected };
-    let number = value.parse::<u64>().ok();
-
-    match name {
-        COMPRESSION => match value.parse::<Compression>() {
-            Ok(codec) => Ok(codec.to_string()),
-            Err(_) => Err(invalid(format!("one of {}", Compression::ALL.map(Compression::name).join(", ")))),
-        },
-        MAX_BATCH_BYTES => {
-            let max = u64::from(limits::LARGE_BATCH_BYTES_MAX);
-            match number.filter(|n| (BATCH_BYTES_MIN..=max).contains(n)) {
-                Some(n) => Ok(n.to_string()),
-                None => Err(invalid(format!("a number of bytes from {BATCH_BYTES_MIN} to {max}"))),
-            }
-        }
-        _ if cleanup::CLEANUP_SETTINGS.contains(&name) => {
-            cleanup::check_value(name, value).map(|()| value.into()).map_err(|expected| invalid(expected.into()))
-        }
-        RESTORE_SETTING if value.len() == 16 && value.bytes().all(|byte| byte.is_ascii_hexdigit()) => Ok(value.into()),
-        RESTORE_SETTING => Err(invalid("`highwater topic restore`, which sets it to the id of a backup".into())),
-        ROCKETMQ_MESSAGE_TYPE_SETTING if ROCKETMQ_MESSAGE_TYPES.contains(&value) => Ok(value.into()),
-        ROCKETMQ_MESSAGE_TYPE_SETTING => Err(invalid(format!("one of {}", ROCKETMQ_MESSAGE_TYPES.join(", ")))),
-        JMS_DESTINATION_SETTING if (1..=JMS_ADDRESS_BYTES_MAX).contains(&value.len()) => Ok(value.into()),
-        JMS_DESTINATION_SETTING => Err(invalid(format!("* or an address of at most {JMS_ADDRESS_BYTES_MAX} bytes"))),
-        TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
-        TIMESTAMP_TYPE => Err(invalid(format!("CreateTime or {LOG_APPEND_TIME}"))),
-        REMOTE_STORAGE_ENABLE if ["true", "false"].contains(&value) => Ok(value.into()),
-        REMOTE_STORAGE_ENABLE => Err(invalid("true or false".into())),
-        RETENTION_HOLD_SETTING if ["groups", "none"].contains(&value) => Ok(value.into()),
-        RETENTION_HOLD_SETTING => Err(invalid("groups or none".into())),
-        _ if value == UNLIMITED || value == "-1" => Ok(UNLIMITED.into()),
-        _ => match number {
-            Some(n) => Ok(n.to_string()),
-            None => {
-                let unit = if name.ends_with(".bytes") { "bytes" } else { "milliseconds" };
-                Err(invalid(format!("a number of {unit}, or {UNLIMITED}")))
-            }
-        },
-    }
-}
-
-/// The lowest allowed `max.batch.bytes`, in bytes; a smaller batch would hold no record of useful size.
-const BATCH_BYTES_MIN: u64 = 1_024;
-
-fn known_name(name: &str) -> Result<&'static str, SettingError> {
-    let mut names = SETTING_NAMES.iter().copied().chain([ROCKETMQ_MESSAGE_TYPE_SETTING, JMS_DESTINATION_SETTING]);
-    names.find(|known| *known == name).ok_or_else(|| unknown_setting(name))
+fn find_setting(name: &str) -> Result<&'static SettingDef, SettingError> {
+    SettingDef::find(name).ok_or_else(|| unknown_setting(name))
 }
 
 fn unknown_setting(name: &str) -> SettingError {
     let similarity = |known: &&str| (strsim::jaro_winkler(name, known) * 1_000.0).round();
-    let nearest = SETTING_NAMES.iter().copied().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    let nearest =
+        SettingDef::general().map(|setting| setting.name).max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
     SettingError::Unknown { name: name.into(), nearest: nearest.filter(|known| similarity(known) >= 700.0) }
 }

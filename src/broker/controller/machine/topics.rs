@@ -2,12 +2,12 @@
 
 use super::{
     AdminState, AlterTopic, ControllerMachine, CreateTopic, DeleteTopic, GroupPurpose, Placement, Rejection, Reply,
-    Settings, Topic, settings::COMPACTION_SINCE,
+    Settings, Topic,
 };
 use crate::controller::placement::{count_group, place};
 use highwater_protocol::{
     limits,
-    types::{NodeId, QueueMode, TopicId, TopicName, TopicPartition},
+    types::{NodeId, QueueMode, TopicId, TopicName, TopicPartition, cleanup::COMPACTION_SINCE},
 };
 use highwater_raft::GroupId;
 use std::collections::{BTreeMap, BTreeSet};

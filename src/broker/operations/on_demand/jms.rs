@@ -1,17 +1,14 @@
 //! JMS destinations. A queue or topic is the topic of that name; a queue also has the work queue [`JMS_QUEUE`].
 
 use super::{new_topic, partition_count};
-use crate::{
-    Broker,
-    controller::machine::{JMS_ADDRESS_BYTES_MAX, Settings},
-    queue::dead_letters::is_jms_dead_letter_topic,
-};
+use crate::{Broker, controller::machine::Settings, queue::dead_letters::is_jms_dead_letter_topic};
 use highwater_protocol::{
     api::{Code, Kind, Refused},
     limits::{AMQP_MESSAGE_BYTES_MAX, KIB},
     types::{
         DEAD_LETTER_QUEUE, GroupName, JMS_QUEUE, QueueConfig, QueueProtocol, TopicName, TopicPartition,
         security::Operation,
+        setting_table::JMS_ADDRESS_BYTES_MAX,
         settings::{ANY_JMS_ADDRESS, JMS_DESTINATION_SETTING, Setting},
     },
 };

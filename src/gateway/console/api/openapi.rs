@@ -82,6 +82,10 @@ impl Components {
             }
             Shape::Integer { min: 0, .. } => json!({ "type": "integer", "format": "int64", "minimum": 0 }),
             Shape::Integer { .. } => json!({ "type": "integer", "format": "int64" }),
+            Shape::Quantity(quantity) => {
+                let number = self.schema(&Shape::Integer { min: 0, max: u64::MAX });
+                json!({ "anyOf": [number, { "type": "string", "description": quantity.expected().0 }] })
+            }
             Shape::Number => json!({ "type": "number" }),
             Shape::Text => json!({ "type": "string" }),
             Shape::Nullable(shape) => json!({ "anyOf": [self.schema(shape), { "type": "null" }] }),

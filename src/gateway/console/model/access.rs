@@ -33,7 +33,7 @@ inputs! {
         /// What it limits: one of the `kinds` in the list of quotas.
         kind: String,
         /// The limit at each node, or for partitions and stored bytes in the cluster; null removes the quota.
-        limit: Option<u64>,
+        limit: Option<u64> as Rate,
         /// The kind again; needed only to remove the quota.
         confirm: Option<String>,
     }

@@ -14,7 +14,7 @@ inputs! {
         /// The names of the topics to leave out.
         exclude: Option<Vec<String>>,
         /// The limit in bytes per second and node.
-        throttle: Option<u64>,
+        throttle: Option<u64> as Rate,
         /// The URL at which a Highwater source reaches this cluster.
         reverse: Option<String>,
         /// Copies no users, ACLs or quotas.
@@ -34,7 +34,7 @@ inputs! {
         /// The names of the topics to leave out.
         exclude: Option<Vec<String>>,
         /// The limit in bytes per second and node; 0 for none.
-        throttle: Option<u64>,
+        throttle: Option<u64> as Rate,
         /// The URL at which a Highwater source reaches this cluster; empty for none.
         reverse: Option<String>,
         /// Whether users, ACLs and quotas are left out.

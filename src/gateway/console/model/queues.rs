@@ -20,9 +20,9 @@ inputs! {
         /// The attempts after which a record is dead-lettered.
         attempts: Option<u32>,
         /// The default length of a lease.
-        lease_ms: Option<u64>,
+        lease_ms: Option<u64> as Duration,
         /// The delay before the first retry.
-        backoff_ms: Option<u64>,
+        backoff_ms: Option<u64> as Duration,
     }
 
     /// A work queue whose waiting records are to be removed.
@@ -74,9 +74,9 @@ inputs! {
         /// The most jobs to return: 1 by default, at most 100.
         limit: Option<u32>,
         /// How long to wait for a job if there is none: 0 by default, at most 30,000.
-        wait_ms: Option<u64>,
+        wait_ms: Option<u64> as Duration,
         /// The length of the leases; by default the queue's.
-        lease_ms: Option<u64>,
+        lease_ms: Option<u64> as Duration,
     }
 
     /// The outcome of jobs.
@@ -93,7 +93,7 @@ inputs! {
         /// Why the jobs have failed, for `retry` and `reject`.
         reason: Option<String>,
         /// For `retry`, the delay instead of the queue's backoff; for `renew`, the new length of the leases.
-        delay_ms: Option<u64>,
+        delay_ms: Option<u64> as Duration,
     }
 }
 

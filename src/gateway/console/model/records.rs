@@ -18,7 +18,7 @@ inputs! {
         /// The most records to return: 50 by default, at most 1,000.
         limit: Option<u32>,
         /// How long to wait for a record if there is none: 0 by default, at most 30,000.
-        wait_ms: Option<u64>,
+        wait_ms: Option<u64> as Duration,
         /// Filter: the key equals this text.
         key: Option<String>,
         /// Filter: the key starts with this text.
@@ -54,7 +54,7 @@ inputs! {
         /// The partition, instead of the one that the key selects.
         partition: Option<u32>,
         /// Keeps the record in the topic's schedule for this long.
-        delay_ms: Option<u64>,
+        delay_ms: Option<u64> as Duration,
     }
 }
 

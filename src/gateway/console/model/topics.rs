@@ -144,6 +144,8 @@ views! {
     struct SettingView {
         /// Its name.
         name: String,
+        /// What it decides; empty for queues, stored Kafka configs and sources of copies.
+        description: String,
         /// The value that the topic sets; null if it has the default.
         value: Option<String>,
         /// The values that apply. There are several if the configs of the nodes differ.

@@ -76,7 +76,7 @@ impl Operations {
 
     pub(crate) async fn reset_group(&self, input: ResetGroup) -> Result<ResetView> {
         let name = parse_group(&input.group)?;
-        let to = parse_position("to", &input.to)?;
+        let to = parse_position("to", &input.to, self.env.now_ms())?;
         if !input.dry_run {
             check_confirmed(input.confirm.as_deref(), &input.group)?;
         }

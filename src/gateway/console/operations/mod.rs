@@ -26,6 +26,7 @@ use axum::http::StatusCode;
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
 use highwater_broker::runtime::Env;
 use highwater_client::{Admin, Client, Producer};
+use highwater_protocol::types::units;
 use highwater_protocol::{clock, types::Position};
 use snapshots::{Freshness, Snapshots};
 use std::{sync::Arc, time::Duration};
@@ -160,10 +161,10 @@ pub(super) fn check_confirmed(confirm: Option<&str>, name: &str) -> Result<()> {
     Err(Error::new(StatusCode::BAD_REQUEST, "not_confirmed", "this action cannot be undone", advice))
 }
 
-fn parse_position(name: &str, text: &str) -> Result<Position> {
-    let time = || Some(Position::Time(text.parse::<jiff::Timestamp>().ok()?.as_millisecond()));
-    text.parse().ok().or_else(time).ok_or_else(|| {
-        let advice = "use earliest, latest, an offset, or a time such as 2030-01-31T12:00:00Z";
-        Error::invalid(format!("invalid {name}: {:?}", shorten(text)), advice)
+/// As in all releases of the API, a number after `@` is in milliseconds, however small it is.
+fn parse_position(name: &str, text: &str, now_ms: u64) -> Result<Position> {
+    let position = text.parse().or_else(|_| units::parse_position(text, now_ms.cast_signed()));
+    position.map_err(|expected| {
+        Error::invalid(format!("invalid {name}: {:?}", shorten(text)), format!("use {}", expected.0))
     })
 }

@@ -107,7 +107,11 @@ impl Operations {
         window: Option<u64>,
     ) -> Result<(Offsets, Offsets)> {
         let cursor = query.cursor.as_deref().map(parse_cursor).transpose()?;
-        let from = query.from.as_deref().filter(|from| *from != "newest").map(|from| parse_position("from", from));
+        let from = query
+            .from
+            .as_deref()
+            .filter(|from| *from != "newest")
+            .map(|from| parse_position("from", from, self.env.now_ms()));
         let from = from.transpose()?.filter(|_| cursor.is_none());
 
         let topic = self.admin.describe_topic(name).await?;

@@ -8,7 +8,7 @@ use crate::console::{model::*, schema::shorten};
 use highwater_client::NewTopic;
 use highwater_protocol::{
     api::TopicMetadata,
-    types::{Position, TopicName, kafka_group::acl_name, settings::is_queue_setting},
+    types::{Position, TopicName, kafka_group::acl_name, setting_table::SettingDef, settings::is_queue_setting},
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -78,7 +78,8 @@ impl Operations {
             let effective = values
                 .into_iter()
                 .map(|(value, nodes)| EffectiveValue { value, nodes: if do_nodes_agree { Vec::new() } else { nodes } });
-            SettingView { value: own.get(&name).cloned(), name, effective: effective.collect() }
+            let description = SettingDef::find(&name).map_or("", |setting| setting.description).into();
+            SettingView { value: own.get(&name).cloned(), name, description, effective: effective.collect() }
         });
         let partitions = topic.partitions.len() as u64;
         Ok(SettingList { id: topic.id.to_string(), partitions, items: items.collect(), is_partial: !is_complete })

@@ -23,7 +23,9 @@ use highwater_broker::{
 };
 use highwater_protocol::{
     batch,
-    types::{Generation, GroupName, MemberId, NodeId, Position, TopicId, TopicName, TopicPartition},
+    types::{
+        Generation, GroupName, MemberId, NodeId, Position, TopicId, TopicName, TopicPartition, setting_table::SETTINGS,
+    },
 };
 use highwater_raft::{
     DirectoryId, GroupId, ReplicaId,
@@ -423,7 +425,7 @@ impl FuzzedMachine for ControllerMachine {
             }
             2 => {
                 let value = std::str::from_utf8(input.bytes(4)).ok().map(str::to_owned);
-                let setting = controller::SETTING_NAMES[input.below(controller::SETTING_NAMES.len())].to_owned();
+                let setting = SETTINGS[input.below(SETTINGS.len())].name.to_owned();
                 let settings = vec![(setting, value)];
                 let partitions = u32::from(input.u8() % 16);
                 C::AlterTopic(controller::AlterTopic { name, settings, partitions, avoid })

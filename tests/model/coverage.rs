@@ -5,7 +5,6 @@ use crate::{
     spec::record::Protocol::{self, *},
     testbed::Testbed,
 };
-use highwater_broker::security::auth::Permission;
 use highwater_gateway::{
     amqp::protocol::Performative,
     kafka::apis::SUPPORTED,
@@ -90,7 +89,7 @@ fn http_routes() -> Vec<String> {
 }
 
 fn served() -> BTreeSet<(Protocol, String)> {
-    let native = Kind::ALL.iter().filter(|kind| Permission::required_for(**kind).is_some());
+    let native = Kind::ALL.iter().filter(|kind| kind.is_operation());
     let by_protocol: [(_, Vec<_>); 6] = [
         (Native, native.map(|kind| format!("{kind:?}")).collect()),
         (Kafka, SUPPORTED.iter().map(|api| api.key.to_string()).collect()),

@@ -8,7 +8,6 @@ use crate::{
     Broker,
     partition::{Handle, RestoreStep, Role, Unavailable},
     runtime::BytePermit,
-    security::auth::Permission,
 };
 use highwater_protocol::{
     api::{self, Code, Done, Refused},
@@ -49,7 +48,7 @@ impl Broker {
 
     /// Checks that the caller may perform `operation` on a topic, and that the topic is being restored.
     fn check_restoring(&self, operation: Operation, id: TopicId) -> Result<(), Refused> {
-        self.caller().check_listener(Permission::Manage)?;
+        self.caller().check_can_manage()?;
         self.check(operation, id.into())?;
 
         let metadata = self.controller.metadata();

@@ -11,7 +11,7 @@ use crate::{
         Handle, Role,
         machine::{MirrorRole, PartitionMachine},
     },
-    security::auth::{Permission, Resource},
+    security::auth::Resource,
 };
 use futures_util::{StreamExt as _, stream};
 use highwater_protocol::{
@@ -85,7 +85,7 @@ impl Broker {
         };
         if security.is_some() {
             let export = async {
-                self.caller().check_listener(Permission::Manage)?;
+                self.caller().check_can_manage()?;
                 self.check(Operation::Alter, Resource::Cluster)
             };
             self.audited(vec!["export users, ACLs and quotas to a mirror".into()], export).await?;

@@ -82,7 +82,7 @@ use crate::{
     runtime::{BytePool, Env, PeerClient},
     security::{
         acl,
-        auth::{Audit, Caller, Permission},
+        auth::{Audit, Caller},
         quota::{ClientMeter, ClientRegistry},
     },
 };
@@ -328,9 +328,6 @@ impl Broker {
             request => request,
         };
         self.check_with_newest_rights(request.kind(), || self.check_request(&request)).await?;
-        if Permission::required_for(request.kind()) != Some(Permission::Manage) {
-            return self.dispatch(request).await;
-        }
         self.audited(self.describe_request(&request), self.dispatch(request)).await
     }
 

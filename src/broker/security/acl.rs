@@ -13,7 +13,6 @@ mod freshness;
 mod groups;
 mod requests;
 
-pub(crate) use audit::{describe_topic_change, describe_topic_creation};
 pub(crate) use derived::Decision;
 pub use groups::AuthorizedGroups;
 pub(crate) use groups::DeniedOffsets;
@@ -22,7 +21,7 @@ pub(crate) use requests::check_reserved_names;
 use crate::{
     Broker,
     controller::machine::{Metadata, Subject},
-    security::auth::{Audit, Caller, GatewayProtocol, Permission, Resource, Rights, Security},
+    security::auth::{Audit, Caller, GatewayProtocol, Resource, Rights, Security},
 };
 use highwater_protocol::{
     api::{Code, ErrorCode, Refused},
@@ -147,7 +146,7 @@ impl Broker {
         self.controller.with_metadata(|metadata| {
             let mode = self.mode_for_caller(metadata)?;
             if is_administrative(operation) {
-                self.caller().check_listener(Permission::Manage)?;
+                self.caller().check_can_manage()?;
             }
             self.check_fresh(operation, resource)?;
             if mode == SecurityMode::Off || self.is_allowed(metadata, operation, resource) {

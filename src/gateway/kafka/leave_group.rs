@@ -30,9 +30,7 @@ impl SimpleHandler for LeaveGroupRequest {
         // Removing a member of another client, or one by its instance id alone, is administration.
         let owns_all_members =
             members.iter().all(|(member, _)| !member.is_empty() && client.broker.may_use_member_id(member));
-        if !owns_all_members
-            && !client.broker.caller().has_permission(highwater_broker::security::auth::Permission::Manage)
-        {
+        if !owns_all_members && client.broker.caller().check_can_manage().is_err() {
             return error_response(ErrorCode::GroupAuthorizationFailed);
         }
 

@@ -1,7 +1,7 @@
 //! The native protocol's page: message kinds, and the keys of their fields, from the source of `src/protocol/api`.
 
 use super::page::{Declaration, assert_generated, assert_rows, between, declarations, files};
-use highwater::{api::Kind, auth::Permission};
+use highwater::api::Kind;
 
 /// Types that are encoded as strings, which the page's table of types describes.
 const STRING_TYPES: [&str; 3] = ["pub enum Principal {", "pub enum Host {", "pub struct ReplyAddress {"];
@@ -35,7 +35,7 @@ fn wire_protocol_reference_page_matches_the_message_types_defined_in_code() {
     // Describing a type adds the types of its fields to the list.
     let mut descriptions = Vec::new();
     while let Some(name) = types.get(descriptions.len()).cloned() {
-        let number = Kind::ALL.get(descriptions.len()).map(|kind| format!("Kind {}. ", *kind as u8));
+        let number = Kind::ALL.get(descriptions.len()).copied().map(describe_kind);
         let description = describe_type(&name, &source, &mut types);
         descriptions.push(format!("### {name}\n\n{}{description}\n", number.unwrap_or_default()));
     }
@@ -43,8 +43,14 @@ fn wire_protocol_reference_page_matches_the_message_types_defined_in_code() {
     let (messages, nested) = descriptions.split_at(Kind::ALL.len());
     assert_generated("native-protocol", &[messages.concat(), nested.concat()]);
 
-    let requests = Kind::ALL.iter().zip(&types).filter(|(kind, _)| Permission::required_for(**kind).is_some());
+    let requests = Kind::ALL.iter().zip(&types).filter(|(kind, _)| kind.is_operation());
     assert_rows("native-protocol", requests.map(|(_, name)| name.as_str()));
+}
+
+fn describe_kind(kind: Kind) -> String {
+    let level =
+        if kind.feature_level() > 0 { format!(", feature level {}", kind.feature_level()) } else { String::new() };
+    format!("Kind {}{level}{}. ", kind as u8, if kind.is_administrative() { ", administrative" } else { "" })
 }
 
 /// Finds a struct or enum. Returns its declaration, and its fields or variants.

@@ -51,7 +51,7 @@ impl Broker {
 
     /// Creates a topic, unless it exists. The caller's rights are not checked.
     async fn add_topic(&self, create: api::CreateTopic) -> Result<(), Refused> {
-        let operation = acl::describe_topic_creation(&create);
+        let operation = api::audit::topic_creation(&create);
         match self.audited(vec![operation], self.create_topic(create)).await {
             Err(error) if error.code == Code::TopicExists => self.sync_metadata().await,
             created => created.map(drop),
@@ -71,7 +71,7 @@ impl Broker {
 
     /// Alters a topic, and logs that. The caller's rights are not checked.
     async fn change_topic(&self, alter: api::AlterTopic) -> Result<(), Refused> {
-        self.audited(acl::describe_topic_change(&alter), self.alter_topic(alter)).await.map(drop)
+        self.audited(api::audit::topic_change(&alter), self.alter_topic(alter)).await.map(drop)
     }
 }
 

@@ -1,7 +1,5 @@
-//! The rights that each control request requires.
-//!
-//! **Invariant:** a request without a row in [`Broker::check_request`] is rejected. Rights that concern single items of
-//! a request or a response are checked where the items are handled.
+//! Checks the rights that the table of requests declares. Rights that concern single items of a request or a response are
+//! checked where the items are handled.
 
 use crate::{
     Broker,
@@ -9,10 +7,10 @@ use crate::{
     security::auth::{Resource, Rights},
 };
 use highwater_protocol::{
-    api::{self, ErrorCode, Kind, Message, Refused},
+    api::{self, ErrorCode, Kind, Message, Refused, Right},
     types::{
         GroupName, QueueConfig, QueueMode, TopicName,
-        security::{Operation, ResourceType, SecurityChange},
+        security::{Operation, ResourceType},
         settings::{copy_source, is_queue_setting, parse_queue_setting},
     },
 };
@@ -25,7 +23,7 @@ impl Broker {
     /// Delays a request while this node may lack parts of the security state.
     pub(crate) async fn wait_until_authorizable(&self, kind: Kind) -> Result<(), Refused> {
         match self.caller().rights {
-            Rights::Acls if changes_metadata(kind) => self.wait_until_caught_up(COMMAND_TIMEOUT).await,
+            Rights::Acls if kind.changes_metadata() => self.wait_until_caught_up(COMMAND_TIMEOUT).await,
             Rights::Acls if self.may_be_outdated() => self.wait_until_caught_up(CATCH_UP_TIMEOUT).await,
             _ => Ok(()),
         }
@@ -41,7 +39,7 @@ impl Broker {
         self.wait_until_authorizable(kind).await?;
         check()?;
         let is_security_unused = self.controller.with_metadata(|metadata| metadata.security.is_unused());
-        if !changes_metadata(kind) || self.caller().rights != Rights::Acls || is_security_unused {
+        if !kind.changes_metadata() || self.caller().rights != Rights::Acls || is_security_unused {
             return Ok(());
         }
 
@@ -60,125 +58,44 @@ impl Broker {
 
     /// Checks the rights that a control request requires as a whole.
     pub(crate) fn check_request(&self, request: &Message) -> Result<(), Refused> {
-        use {Message as M, Operation as O};
-        let cluster = |operation| self.check(operation, Resource::Cluster);
-        let group = |operation, group: &GroupName| self.check(operation, group.into());
-        match request {
-            // The responses are filtered.
-            M::Metadata(_) | M::ListGroups(_) | M::ClusterStatus(_) | M::DescribeSecurity(_) => self.check_login(),
-            M::DescribeHealth(api::DescribeHealth { topic }) | M::ListMoves(api::ListMoves { topic, .. }) => {
-                match topic.as_ref().filter(|_| !self.acls_allow(O::Describe, Resource::Cluster)) {
-                    Some(topic) => self.check(O::Describe, topic.into()),
-                    None => self.check_login(),
-                }
-            }
+        self.check_right(request, request.required_right().unwrap_or(Right::InSession))
+    }
 
-            M::InitProducer(_) if self.acls_allow_any(O::Write, ResourceType::Topic) => self.check_login(),
-            // RocketMQ's consumers write to the retry topics of their groups.
-            M::InitProducer(_)
-                if self.caller().gateway.is_some() && self.acls_allow_any(O::Read, ResourceType::Group) =>
-            {
-                self.check_login()
-            }
-            M::InitProducer(_) => cluster(O::IdempotentWrite).map_err(|error| match error.error_code() {
-                ErrorCode::CLUSTER_DENIED => {
-                    let principal = self.caller().principal();
-                    let message =
-                        format!("{principal} is not allowed to write any topic; ask an administrator for an ACL");
-                    Refused { message, ..error }
-                }
-                _ => error,
-            }),
-
-            M::InitTransactions(it) => self.check_transactional_id(O::Write, &it.id),
-            M::EnlistPartitions(api::EnlistPartitions { producer, .. })
-            | M::CommitInTransaction(api::CommitInTransaction { producer, .. })
-            | M::EndTransaction(api::EndTransaction { producer, .. }) => {
-                self.check_transactional_id(O::Write, &producer.id)
-            }
-            M::ListTransactions(_) | M::FindBlockingTransaction(_) => self.check_login(),
-
-            M::CreateTopic(it) => self.check_topic_creation(it),
-            M::AlterTopic(it) => self.check_topic_change(it),
-            M::DeleteTopic(it) => self.check(O::Delete, (&it.name).into()),
-            M::DeleteRecords(it) => self.check(O::Delete, it.topic.into()),
-            M::ValidateTopic(api::ValidateTopic { create: None, alter: None }) => cluster(O::Describe),
-            // The request's parts are checked like the requests that they stand for.
-            M::ValidateTopic(_) => self.check_login(),
-
-            M::FindGroup(it) => group(O::Describe, &it.group),
-            M::DescribeGroup(it) => group(O::Describe, &it.group),
-            M::Join(it) => {
-                group(O::Read, &it.group)?;
-                // A member would get no partitions of a topic that an ACL hides.
-                it.topics.iter().try_for_each(|topic| {
-                    self.check(O::Read, topic.into()).and_then(|()| self.check(O::Describe, topic.into()))
-                })
-            }
-            M::Heartbeat(it) => group(O::Read, &it.group),
-            M::Leave(it) => group(O::Read, &it.group),
-            M::Start(it) => group(O::Read, &it.group),
-            M::Commit(it) => group(O::Read, &it.group),
-            M::RestoreOffsets(it) => group(O::Read, &it.group),
-            M::ResetGroup(it) => {
-                group(O::Read, &it.group)?;
-                it.offsets.iter().try_for_each(|offset| self.check(O::Read, offset.topic.into()))
-            }
-            M::RegisterMember(it) => {
-                group(O::Read, &it.group)?;
-                it.topics.iter().try_for_each(|topic| self.check(O::Read, topic.into()))
-            }
-            M::LockPartitions(api::LockPartitions { group: name, partitions, .. })
-            | M::UnlockPartitions(api::UnlockPartitions { group: name, partitions, .. }) => {
-                group(O::Read, name)?;
-                partitions.iter().try_for_each(|(topic, _)| self.check(O::Read, topic.into()))
-            }
-            M::CommitUnfenced(it) => group(O::Read, &it.group),
-            M::ReadGroup(it) => {
-                group(O::Describe, &it.group)?;
-                it.partitions.iter().try_for_each(|(topic, _)| self.check(O::Describe, (*topic).into()))
-            }
-            M::ConfigureGroup(it) => group(O::AlterConfigs, &it.group),
-            M::DeleteGroup(it) => group(O::Delete, &it.group),
-            M::DeleteOffsets(it) => {
-                group(O::Delete, &it.group)?;
-                it.partitions.iter().try_for_each(|(topic, _)| self.check(O::Read, (*topic).into()))
-            }
-
-            // Each partition is checked by `find_queue`.
-            M::DescribeQueue(_) | M::PurgeQueue(_) => self.check_login(),
-            M::RestoreQueue(it) => self.check(O::Write, it.topic.into()),
-
-            M::ReadClocks(_) | M::SafeToStop(_) | M::ListUsers(_) | M::ListAcls(_) => cluster(O::Describe),
-            M::ExplainAccess(it) if it.principal == self.caller().principal() => self.check_login(),
-            M::TraceAccess(it) if it.access.principal == self.caller().principal() && it.groups.is_empty() => {
-                self.check_login()
-            }
-            M::ExplainAccess(_) | M::TraceAccess(_) => cluster(O::Describe),
-            M::ReadStatistics(_) | M::ReadActivity(_) | M::DescribeStorage(_) => cluster(O::Describe),
-            // The response is filtered.
-            M::ReadTopicSizes(_) => self.check_login(),
-            M::InspectTopic(it) => self.check(O::Describe, (&it.topic).into()),
-            M::CloseConnections(_) => cluster(O::Alter),
-            M::StartScrub(_) | M::SetThrottle(_) | M::FinalizeUpgrade(_) => cluster(O::Alter),
-            M::ListQuotas(_) | M::ListStorageQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
-            M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),
-            M::AlterMirror(_) | M::MirrorOffsets(_) | M::RestoreCluster(_) => cluster(O::Alter),
-            M::DescribeArchive(it) => self.check(O::Describe, (&it.topic).into()),
-            M::DescribeMirrors(_) | M::ReadMirrorSource(_) => cluster(O::Describe),
-            // Each partition is checked by `find_partition`.
-            M::CompareMirror(_) => self.check_login(),
-            M::PlanRepair(_) | M::Repair(_) => cluster(O::Alter),
-            M::AlterSecurity(it) => {
-                let has_quotas = it.changes.iter().any(SecurityChange::is_quota);
-                if has_quotas {
-                    cluster(O::AlterConfigs)?;
-                }
-                if has_quotas && it.changes.iter().all(SecurityChange::is_quota) { Ok(()) } else { cluster(O::Alter) }
-            }
-
-            other => Err(unexpected_message_error(other)),
+    fn check_right(&self, request: &Message, right: Right<'_>) -> Result<(), Refused> {
+        match right {
+            Right::Cluster(operation) => self.check(operation, Resource::Cluster),
+            Right::Topic(operation, topic) => self.check(operation, topic.into()),
+            Right::TopicById(operation, topic) => self.check(operation, topic.into()),
+            Right::Group(operation, group) => self.check(operation, group.into()),
+            Right::Transaction(id) => self.check_transactional_id(Operation::Write, id),
+            Right::TopicOrCluster(_) if self.acls_allow(Operation::Describe, Resource::Cluster) => self.check_login(),
+            Right::TopicOrCluster(topic) => self.check(Operation::Describe, topic.into()),
+            Right::RightsOf(principal) if *principal == self.caller().principal() => self.check_login(),
+            Right::RightsOf(_) => self.check(Operation::Describe, Resource::Cluster),
+            Right::AnyWrite => self.check_may_write_any(),
+            Right::TopicCreation(create) => self.check_topic_creation(create),
+            Right::TopicChange(alter) => self.check_topic_change(alter),
+            Right::All(rights) => rights.into_iter().try_for_each(|right| self.check_right(request, right)),
+            Right::PerItem => self.check_login(),
+            Right::InSession => Err(unexpected_message_error(request)),
         }
+    }
+
+    fn check_may_write_any(&self) -> Result<(), Refused> {
+        // RocketMQ's consumers write to the retry topics of their groups.
+        let may_retry = || self.caller().gateway.is_some() && self.acls_allow_any(Operation::Read, ResourceType::Group);
+        if self.acls_allow_any(Operation::Write, ResourceType::Topic) || may_retry() {
+            return self.check_login();
+        }
+
+        self.check(Operation::IdempotentWrite, Resource::Cluster).map_err(|error| match error.error_code() {
+            ErrorCode::CLUSTER_DENIED => {
+                let principal = self.caller().principal();
+                let message = format!("{principal} is not allowed to write any topic; ask an administrator for an ACL");
+                Refused { message, ..error }
+            }
+            _ => error,
+        })
     }
 
     pub(crate) fn check_topic_creation(&self, create: &api::CreateTopic) -> Result<(), Refused> {
@@ -243,13 +160,6 @@ impl Broker {
             ..error
         })
     }
-}
-
-/// Whether a request becomes a command of the controller, and so waits for its leader anyway.
-fn changes_metadata(kind: Kind) -> bool {
-    use Kind as K;
-    matches!(kind, K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::ApplyChange | K::AlterMoves | K::AlterSecurity)
-        || matches!(kind, K::SetThrottle | K::AlterMirror | K::FinalizeUpgrade)
 }
 
 /// Returns the name, the dead-letter or destination topic and the mode of the queue that a setting configures. `None`

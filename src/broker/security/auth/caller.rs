@@ -3,7 +3,6 @@
 //! **Invariant:** a gateway cannot make up rights. Only this crate builds a [`Login`] or [`Rights::Superuser`], and
 //! outside of tests it gives the latter only to the holder of the node's [`Controller`], or as the node's config says.
 
-use super::Permission;
 use crate::controller::{Controller, machine::Security};
 use highwater_protocol::{
     api::{Code, ErrorCode, Kind, Refused},
@@ -254,19 +253,14 @@ impl Caller {
         address.map_or(Host::Any, |address| address.ip().into())
     }
 
-    /// Whether the client's listener grants a permission: all but [`Permission::Manage`], which depends on its config.
-    pub fn has_permission(&self, permission: Permission) -> bool {
-        permission != Permission::Manage || self.can_manage
-    }
-
     /// Checks that the client's listener accepts requests of this kind.
     pub fn check_permission(&self, kind: Kind) -> Result<(), Refused> {
-        Permission::required_for(kind).map_or(Ok(()), |permission| self.check_listener(permission))
+        if kind.is_administrative() { self.check_can_manage() } else { Ok(()) }
     }
 
-    /// Checks that the client's listener grants a permission.
-    pub fn check_listener(&self, permission: Permission) -> Result<(), Refused> {
-        if self.has_permission(permission) {
+    /// Checks that the client's listener accepts administrative requests.
+    pub fn check_can_manage(&self) -> Result<(), Refused> {
+        if self.can_manage {
             return Ok(());
         }
 

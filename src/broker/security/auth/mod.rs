@@ -3,14 +3,11 @@
 //! **Invariants**
 //! - No listener is open to the network by accident: [`admission_policy`] is checked before it is bound, wherever the
 //!   config came from.
-//! - One table, [`Permission::required_for`], says which requests are administrative; a request without a row does not
-//!   compile.
 //! - Each administrative request is logged with its sender.
 
 mod audit;
 mod caller;
 mod login;
-mod permissions;
 mod resource;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_provider;
@@ -18,10 +15,10 @@ pub mod test_provider;
 pub use crate::controller::machine::Security;
 pub use audit::{AUDIT_TARGET, Audit};
 pub use caller::{Caller, GatewayProtocol, Login, Proof, Rights};
+pub use highwater_protocol::api::Permission;
 pub use login::{
     Authenticator, Channel, Exchange, LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Logins, Step, jwt, unusable_jwks_files,
 };
-pub use permissions::Permission;
 pub use resource::Resource;
 
 use crate::config::Listener;

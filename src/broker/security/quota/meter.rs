@@ -84,15 +84,6 @@ struct MeterState {
     throttled_until_us: AtomicU64,
 }
 
-/// Whether requests of this kind are exempt from the request quota. Delaying them would end memberships and leases, or
-/// keep an operator from correcting a quota.
-fn is_exempt(kind: Kind) -> bool {
-    use Kind as K;
-    matches!(kind, K::Hello | K::FindGroup | K::Join | K::Heartbeat | K::Leave | K::Start | K::Commit)
-        || matches!(kind, K::Settle | K::Renew | K::Grant | K::Unsubscribe | K::LockPartitions | K::UnlockPartitions)
-        || matches!(kind, K::RefreshToken | K::AlterSecurity | K::ListQuotas | K::ListClients | K::CloseConnections)
-}
-
 impl ClientMeter {
     pub(super) fn new(metrics: Metrics, counting: Counting) -> Self {
         Self(Some(Arc::new(MeterState {
@@ -118,12 +109,12 @@ impl ClientMeter {
     /// carry records. Cancel safe.
     pub async fn admit(&self, kind: Kind, bytes: u64) {
         let Some(state) = &self.0 else { return };
-        if matches!(kind, Kind::Produce | Kind::SendReply) {
+        if kind.quota_class() == QuotaClass::Upload {
             state.admit(Rate::ProduceBytes, bytes).await;
         } else if state.counting == Counting::CountedAtGateway {
             return;
         }
-        if is_exempt(kind) {
+        if kind.quota_class() == QuotaClass::Exempt {
             state.count(Rate::Requests, 1);
         } else {
             state.admit(Rate::Requests, 1).await;
@@ -160,14 +151,15 @@ impl ClientMeter {
 
     /// Returns how long the client should pause before its next request of this kind, for protocols that tell it so.
     pub fn throttle_time(&self, kind: Kind) -> Duration {
-        let Some(state) = self.0.as_ref().filter(|_| self.is_limited() && !is_exempt(kind)) else {
+        let Some(state) = self.0.as_ref().filter(|_| self.is_limited()) else {
             return Duration::ZERO;
         };
         let delay = |rate| state.with_limiter(rate, |limiter| limiter.delay()).unwrap_or_default();
-        let for_bytes = match kind {
-            Kind::Produce => delay(Rate::ProduceBytes),
-            Kind::Fetch | Kind::Acquire => delay(Rate::FetchBytes),
-            _ => Duration::ZERO,
+        let for_bytes = match kind.quota_class() {
+            QuotaClass::Exempt => return Duration::ZERO,
+            QuotaClass::Counted => Duration::ZERO,
+            QuotaClass::Upload => delay(Rate::ProduceBytes),
+            QuotaClass::Download => delay(Rate::FetchBytes),
         };
         for_bytes.max(delay(Rate::Requests)).min(Duration::from_millis(limits::THROTTLE_MS_MAX))
     }

@@ -3,7 +3,6 @@
 use super::*;
 use Operation::{Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs, Read, Write};
 use ResourceType::{Cluster, Group, Topic};
-use highwater_broker::security::auth::Permission;
 use highwater_protocol::types::{
     Generation, Position,
     security::{Effect, Host},
@@ -323,7 +322,7 @@ fn every_native_request_requires_exactly_the_rights_in_its_row() {
         let others = [Topic, Group].map(|resource_type| allow("other-team", Operation::All, resource_type, "other-*"));
         fixture.change([&others[..], &[ENFORCE]].concat()).await;
 
-        for &kind in Kind::ALL.iter().filter(|kind| Permission::required_for(**kind).is_some()) {
+        for &kind in Kind::ALL.iter().filter(|kind| kind.is_operation()) {
             let scene = fixture.create_scene(kind).await;
             let missing = Scene { topic: topic("no-topic"), id: TopicId([9; 16]), group: group("no-group") };
             let (Some(row), Some(missing_row)) = (row(kind, &scene), row(kind, &missing)) else {

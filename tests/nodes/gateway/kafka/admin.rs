@@ -1,7 +1,7 @@
 //! Tests of Kafka's administrative requests, and of the requests that the gateway does not support.
 
 use super::{KafkaClient, run_local, test_node};
-use highwater_broker::security::auth::{Caller, Permission};
+use highwater_broker::security::auth::Caller;
 use highwater_gateway::kafka::{
     apis,
     wire::{
@@ -243,8 +243,7 @@ async fn assert_admin_requests_denied(validate_only: bool) {
         let altered = client.request(0, request).await;
         codes.insert(wire::AlterUserScramCredentialsRequest::API_KEY.value(), altered.results[0].error_code);
 
-        let administrative =
-            apis::SUPPORTED.iter().filter(|spec| Permission::required_for(spec.kind) == Some(Permission::Manage));
+        let administrative = apis::SUPPORTED.iter().filter(|spec| spec.kind.is_administrative());
         assert!(administrative.map(|spec| &spec.key).eq(codes.keys()), "an admin API is not covered: {codes:?}");
         // Authorization failed: for the topic, the group or the cluster.
         assert!(codes.values().all(|code| (29..=31).contains(code)), "{codes:?}");

@@ -11,7 +11,6 @@ use crate::{
             DEAD_LETTER_TOPIC, DELIVERY_COUNT_LIMIT, ISOLATION_LEVEL, LOCK_DURATION, START_POSITION, parse_start_age_ms,
         },
     },
-    security::auth::Permission,
 };
 use highwater_protocol::{
     api::{Code, Kind, Refused},
@@ -56,7 +55,7 @@ impl Broker {
 
     /// Checks that a share group has no members, and creates it if necessary; requires `operation` on it.
     pub async fn ensure_empty_share_group(&self, operation: Operation, group: &GroupName) -> Result<(), Refused> {
-        self.caller().check_listener(Permission::Manage)?;
+        self.caller().check_can_manage()?;
         self.check_with_newest_rights(Kind::AlterTopic, || self.check(operation, group.into())).await?;
         self.controller.ensure_feature_level(limits::KAFKA_GROUPS_SINCE, COMMAND_TIMEOUT).await?;
         self.groups.ensure_empty_share_group(group.clone()).await?;
@@ -71,7 +70,7 @@ impl Broker {
         starts: PartitionOffsets,
         offsets_at: &impl AsyncFn(&TopicName, i64) -> Result<PartitionOffsets, Refused>,
     ) -> Result<(), Refused> {
-        self.caller().check_listener(Permission::Manage)?;
+        self.caller().check_can_manage()?;
         self.check(Operation::Read, group.into())?;
         self.check(Operation::Read, topic.into())?;
         let mut found = self.find_own_share_queue(group, topic)?;

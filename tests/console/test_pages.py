@@ -326,7 +326,7 @@ class Pages(BrowserTest):
 
         self.follow("Send a message")
         self.unfold("Send a message")
-        self.submit("Send", {"Value": "tomorrow.png", "Delay in ms": "86400000"})
+        self.submit("Send", {"Value": "tomorrow.png", "Delay": "1d"})
         self.follow("Queues")
         self.audit("queues")
         self.follow("resize")

@@ -8,7 +8,7 @@ use highwater_protocol::{
     types::{
         GroupName, RESTORE_SETTING, TopicName,
         queue_options::{is_option_separator, normalize_option, parse_queue_options},
-        queue_table::{FILTER, QueueOption},
+        queue_table::{FILTER, Purpose, QueueOption},
         settings::{is_queue_setting, normalize_setting, stored_value},
         text::{decode_text, describe_lookalike},
     },
@@ -237,7 +237,7 @@ impl Parser {
     fn queue(&mut self, queue: &Item<'_, '_>) -> Option<Entry<Vec<Entry<String>>>> {
         let mut options = Vec::new();
         for item in self.table(queue) {
-            match QueueOption::find(&item.name) {
+            match QueueOption::find(&item.name).filter(|option| option.purpose != Purpose::Internal) {
                 Some(_) => options.extend(self.convert(&item, to_option(&item.name, item.value))),
                 None => self.unknown_key(&item, &QueueOption::suggested_names()),
             }

@@ -37,7 +37,9 @@ pub enum Purpose {
     Start,
     /// How it affects the topic's retention, which is up to the topic's owner.
     Retention,
-    /// Nothing that users choose: the broker sets the option.
+    /// What kind of schedule it is. Gateways choose that, and topic files keep it.
+    Schedule,
+    /// Nothing that users choose: each cluster sets the option itself.
     Internal,
 }
 
@@ -153,7 +155,7 @@ pub const QUEUE_OPTIONS: &[QueueOption] = &[
         name: "due",
         field: Field::Switch(["time", "commit"], |queue| &mut queue.is_due_on_commit),
         since: QUEUE_UPGRADE_SINCE,
-        purpose: Purpose::Internal,
+        purpose: Purpose::Schedule,
         description: "What makes a record due in mode `schedule`; it cannot be changed",
     },
     QueueOption {
@@ -218,7 +220,11 @@ impl QueueOption {
 
     /// Returns the names of the options that users choose.
     pub fn suggested_names() -> Vec<&'static str> {
-        QUEUE_OPTIONS.iter().filter(|option| option.purpose != Purpose::Internal).map(|option| option.name).collect()
+        QUEUE_OPTIONS
+            .iter()
+            .filter(|option| !matches!(option.purpose, Purpose::Schedule | Purpose::Internal))
+            .map(|option| option.name)
+            .collect()
     }
 
     /// Describes the valid values.

@@ -1,6 +1,6 @@
 //! Tests of exporting and applying topics against simulated clusters.
 
-use highwater_client::{Admin, topic_files::*};
+use highwater_client::{Admin, NewTopic, topic_files::*};
 use highwater_node::testing::TestCluster;
 
 const FILE: &str = r#"
@@ -158,6 +158,23 @@ fn apply_reports_everything_that_the_cluster_rejects_with_line_and_key_before_an
 }
 
 #[test]
+fn export_of_a_queue_with_every_option_can_be_applied() {
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let admin = cluster.client().await.admin();
+        let queue = "mode=keyed lease=1m30s ttl=1w dead=failed timeout=1.5h priorities=on isolation=uncommitted \
+                     hold=off starts=- restarts=2 filter=a = 1";
+        let topic = NewTopic::new("orders".parse().unwrap()).setting("queue.billing", queue);
+        let created = admin.create_topic(topic.setting("retention.bytes", "10GB")).await.unwrap();
+        let exported = export(&admin).await;
+        assert!(exported.contains("lease = \"90s\"") && exported.contains(" = 10000000000"), "{exported}");
+
+        admin.delete_topic(&created.name).await.unwrap();
+        apply(&admin, &exported).await;
+        assert_eq!(export(&admin).await, exported);
+    });
+}
+
+#[test]
 fn file_errors_name_line_and_key() {
     let text = "[topics.orders]\npartition = 3\nreplication_factor = 0\n\
                 [topics.orders.later]\n\
@@ -169,9 +186,9 @@ fn file_errors_name_line_and_key() {
     topics.toml:2: topics.orders.partition: unknown key; did you mean partitions?
     topics.toml:3: topics.orders.replication_factor: expected a whole number from 1, found "0"
     topics.toml:4: topics.orders.later: unknown key; use partitions, replication_factor, settings, queues, and put a name that has a dot in quotes
-    topics.toml:6: topics.orders.queues.billing.attempts: expected attempts between 1 and 1000, not "0"
+    topics.toml:6: topics.orders.queues.billing.attempts: expected attempts with a number between 1 and 1000, not "0"
     topics.toml:7: topics.orders.queues.billing.mode: expected a value without spaces or commas, found "any ttl=1s"
-    topics.toml:8: topics.orders.queues.billing.id: unknown key; use mode, attempts, backoff, lease, ttl, start, dead, timeout, priorities, isolation, starts, restarts, filter
+    topics.toml:8: topics.orders.queues.billing.id: unknown key; use mode, attempts, backoff, lease, start, ttl, dead, timeout, priorities, isolation, hold, starts, restarts, filter
     topics.toml:10: topics.orders.settings."queue.audit": define a work queue in the table topics.TOPIC.queues.GROUP
     topics.toml:11: topics.orders.settings.compression: expected a string or a number, found array
     topics.toml:12: topic: unknown key; did you mean topics?

@@ -20,7 +20,7 @@ pub use rocketmq::GroupQueue;
 pub use schedules::Due;
 pub use subscriptions::{Subscription, SubscriptionError, SubscriptionId, SubscriptionKind};
 
-use crate::{Broker, controller::machine::Topic, operations::COMMAND_TIMEOUT, security::acl};
+use crate::{Broker, controller::machine::Topic, operations::COMMAND_TIMEOUT};
 use highwater_protocol::{
     api::{self, Code, Refused},
     limits,

@@ -14,7 +14,7 @@ use crate::metrics::{Metrics, QuotaLabel};
 use arc_swap::ArcSwapOption;
 use futures_util::FutureExt;
 use highwater_protocol::{
-    api::{Code, Kind, Refused},
+    api::{Code, Kind, QuotaClass, Refused},
     clock, limits,
     types::security::QuotaKind,
 };

@@ -121,7 +121,7 @@ fn queue_config_with_too_many_delivery_attempts_is_rejected_with_the_allowed_ran
     TestCluster::builder().nodes(1).seed(51).run(|cluster| async move {
         let topic = NewTopic::new(jobs_topic()).setting("queue.workers", "attempts=65536");
         let message = cluster.client().await.admin().create_topic(topic).await.unwrap_err().to_string();
-        assert!(message.contains("attempts between 1 and 1000"), "{message}");
+        assert!(message.contains("attempts with a number between 1 and 1000"), "{message}");
     });
 }
 

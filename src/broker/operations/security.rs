@@ -42,6 +42,10 @@ impl Broker {
         }
 
         let after = before.with_changes(&request.changes).map_err(|rejection| rejection_to_api_error(&rejection))?;
+        if !self.caller().principal().is_system() {
+            let checked = request.changes.iter().try_for_each(SecurityChange::validate_request);
+            checked.map_err(|error| Refused::new(api::Code::BadSetting, error.to_string()))?;
+        }
         self.check_no_lockout(&before, &after)?;
         self.check_all_nodes_can_enforce(&before, &after)?;
         if !request.changes.is_empty()

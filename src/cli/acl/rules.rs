@@ -127,10 +127,6 @@ impl RuleArgs {
 
     fn check(&self, resources: &[(ResourceType, PatternType, &str)]) -> Result<(), UsageError> {
         let has = |wanted| resources.iter().any(|(resource_type, ..)| *resource_type == wanted);
-        let is_glob = |&(_, pattern_type, name): &(_, PatternType, &str)| {
-            name.ends_with('*') && (pattern_type == PatternType::Prefixed || name != Acl::WILDCARD)
-        };
-
         let needs_topic = |role: &Role| match role {
             Role::Admin => false,
             Role::Producer => !has(ResourceType::TransactionalId),
@@ -140,8 +136,6 @@ impl RuleArgs {
             "no operation is given; add --role or --operation"
         } else if resources.is_empty() {
             "no resource is given; add --topic, --group, --transactional-id, --prefix or --on-cluster"
-        } else if resources.iter().any(is_glob) {
-            "names are not patterns; use --prefix without a star, or '*' alone as a topic or group"
         } else if self.roles.iter().any(needs_topic) && !has(ResourceType::Topic) {
             "this role needs a topic; add --topic or --prefix"
         } else if self.roles.contains(&Role::Worker) && !has(ResourceType::Group) {
@@ -186,8 +180,6 @@ mod tests {
             ("a --role producer", "add --topic"),
             ("a --role consumer --group g", "needs a topic"),
             ("a --role worker --topic t", "work queue"),
-            ("a --role producer --topic shop.*", "not patterns"),
-            ("a --role producer --prefix *", "not patterns"),
         ] {
             assert!(acls(words).unwrap_err().contains(advice), "{words}");
         }

@@ -15,7 +15,7 @@ pub(super) fn invalid_request(reason: impl ToString) -> ApiError {
 
 /// Checks a change's values; `code` is the error code for invalid ones.
 pub(super) fn validated(change: SecurityChange, code: ErrorCode) -> Result<SecurityChange, ApiError> {
-    change.validate().map_err(|error| ApiError(code, error.to_string()))?;
+    change.validate_request().map_err(|error| ApiError(code, error.to_string()))?;
     Ok(change)
 }
 

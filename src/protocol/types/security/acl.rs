@@ -186,6 +186,18 @@ impl Acl {
             && (self.host == Host::Any || self.host == host)
     }
 
+    /// Rejects a name such as `shop.*`, which would cover none of the names that it seems to.
+    pub(super) fn check_not_a_pattern(&self) -> Result<(), InvalidSecurity> {
+        let is_wildcard = self.pattern_type == PatternType::Literal && self.name == Self::WILDCARD;
+        let has_star =
+            self.name.ends_with('*') || (self.resource_type == ResourceType::Topic && self.name.contains('*'));
+        if has_star && !is_wildcard {
+            let advice = "use a prefix without a star, or * alone as the name";
+            return Err(InvalidSecurity::new(format!("cannot {self}: names are not patterns; {advice}")));
+        }
+        Ok(())
+    }
+
     pub(super) fn validate(&self) -> Result<(), InvalidSecurity> {
         check_name("resource name", &self.name)?;
         if self.principal.is_system() {

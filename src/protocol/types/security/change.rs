@@ -146,6 +146,14 @@ impl SecurityChange {
         }
     }
 
+    /// Like [`validate`](Self::validate), for a client's request. It also rejects what only earlier releases and the
+    /// sources of mirrors may have stored.
+    #[doc(hidden)]
+    pub fn validate_request(&self) -> Result<(), InvalidSecurity> {
+        self.validate()?;
+        if let Self::CreateAcl(acl) = self { acl.check_not_a_pattern() } else { Ok(()) }
+    }
+
     /// Checks everything that does not depend on the cluster's state.
     pub fn validate(&self) -> Result<(), InvalidSecurity> {
         match self {

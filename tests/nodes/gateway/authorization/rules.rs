@@ -325,3 +325,20 @@ fn request_that_is_routed_to_another_node_has_only_the_rights_of_its_caller() {
         }
     });
 }
+
+#[test]
+fn acl_whose_name_looks_like_a_pattern_can_be_deleted_but_not_created() {
+    on_cluster(1, async |fixture| {
+        for (resource_type, pattern_type, name) in [
+            (Topic, PatternType::Literal, "shop.*"),
+            (Topic, PatternType::Literal, "*.orders"),
+            (Group, PatternType::Literal, "shop.*"),
+            (Topic, PatternType::Prefixed, "*"),
+        ] {
+            let acl = Acl::allow("shop".parse().unwrap(), Read, resource_type, pattern_type, name);
+            let error = fixture.change_as(&anonymous(), [SecurityChange::CreateAcl(acl.clone())]).await.unwrap_err();
+            assert!(error.message.contains("not patterns"), "{error:?}");
+            fixture.change_as(&anonymous(), [SecurityChange::DeleteAcl(acl)]).await.unwrap();
+        }
+    });
+}

@@ -55,8 +55,8 @@ impl Admin {
     ///
     /// # Errors
     /// [`ErrorKind::Invalid`](highwater_protocol::ErrorKind::Invalid), with lines and keys, if the cluster would reject
-    /// anything but a new number of partitions or replicas for an existing topic. Those appear as [`Action::Refuse`],
-    /// and do not stop the other changes.
+    /// anything but a new number of partitions or replicas for an existing topic, or a queue for which the caller lacks
+    /// rights. Those appear as [`Action::Refuse`], and do not stop the other changes.
     pub async fn plan_topics(&self, file: &TopicsFile) -> highwater_protocol::Result<Plan> {
         Plan::new(self, file).await
     }

@@ -6,13 +6,13 @@ use super::{
     order::{DeadLetterGraph, target_of},
     toml_key,
 };
-use crate::{Admin, AdminError, ClusterChange, NewTopic};
+use crate::{Admin, AdminError, ClusterChange, Code, NewTopic};
 use highwater_protocol::{
     Error,
     types::{
         QueueConfig, TopicName,
         queue_options::{join_queue, split_queue},
-        settings::{TopicSettings as _, queue_setting},
+        settings::{TopicSettings as _, queue_group, queue_setting},
     },
 };
 use serde::Serialize;
@@ -153,7 +153,7 @@ impl Step {
         };
         if merged.settings.restoring_backup().is_some() {
             step.record(None, Some("exists"), Some("as in the file"));
-            step.refuse(None, "the topic is being restored from a backup".into());
+            step.refuse(None, "the topic is being restored from a backup");
             return step;
         }
 
@@ -189,10 +189,14 @@ impl Step {
         self.differences.push(Difference::new(self.name.as_str(), key, current, new));
     }
 
-    fn refuse(&mut self, key: Option<&str>, reason: String) {
-        if let Some(difference) = self.differences.iter_mut().find(|difference| difference.key.as_deref() == key) {
-            difference.action = Action::Refuse;
-            difference.reason = Some(reason);
+    /// Refuses the changes of a key, and of those within its table.
+    fn refuse(&mut self, key: Option<&str>, reason: &str) {
+        for difference in self.differences.iter_mut().filter(|difference| difference.action != Action::Keep) {
+            let own = difference.key.as_deref();
+            if own == key || own.and_then(|own| own.strip_prefix(key?)).is_some_and(|rest| rest.starts_with('.')) {
+                difference.action = Action::Refuse;
+                difference.reason = Some(reason.to_owned());
+            }
         }
     }
 
@@ -258,6 +262,7 @@ impl Step {
         problems: &mut Problems,
     ) -> highwater_protocol::Result<()> {
         if self.is_new || !self.settings.is_empty() {
+            self.refuse_denied_queues(admin).await;
             let rejection = self.check_settings(admin, &self.settings).await?;
             for (place, message) in self.locate(admin, topic, rejection).await? {
                 problems.add(&place, message);
@@ -271,15 +276,32 @@ impl Step {
             && let Some(reason) = verdict(admin.validate_change(&self.name, Vec::new(), self.partitions).await)?
         {
             self.partitions = 0;
-            self.refuse(Some(PARTITIONS), reason);
+            self.refuse(Some(PARTITIONS), &reason);
         }
         if self.replication_factor > 0
             && let Some(reason) = verdict(admin.plan_change(self.replication_change()).await.map(drop))?
         {
             self.replication_factor = 0;
-            self.refuse(Some(REPLICATION_FACTOR), reason);
+            self.refuse(Some(REPLICATION_FACTOR), &reason);
         }
         Ok(())
+    }
+
+    /// Leaves out the queues that the caller may not set up on a topic that it manages, such as another user's.
+    async fn refuse_denied_queues(&mut self, admin: &Admin) {
+        let denial = async |step: &Self, settings: &[Entry<String>]| {
+            step.try_settings(admin, settings).await.err().filter(|error| error.code() == Some(Code::Denied))
+        };
+        if denial(self, &self.settings).await.is_none() || denial(self, &[]).await.is_some() {
+            return;
+        }
+
+        for setting in std::mem::take(&mut self.settings) {
+            match queue_group(&setting.name).zip(denial(self, std::slice::from_ref(&setting)).await) {
+                Some((group, error)) => self.refuse(Some(&format!("queues.{}", toml_key(group))), &error.to_string()),
+                None => self.settings.push(setting),
+            }
+        }
     }
 
     /// Returns why the cluster would reject the topic with these settings.
@@ -288,11 +310,15 @@ impl Step {
         admin: &Admin,
         settings: &[Entry<String>],
     ) -> highwater_protocol::Result<Option<String>> {
+        verdict(self.try_settings(admin, settings).await)
+    }
+
+    async fn try_settings(&self, admin: &Admin, settings: &[Entry<String>]) -> Result<(), AdminError> {
         let settings = name_value_pairs(settings);
-        verdict(match self.is_new {
+        match self.is_new {
             true => admin.validate_creation(&self.name, self.partitions, self.replication_factor, settings).await,
             false => admin.validate_change(&self.name, settings, 0).await,
-        })
+        }
     }
 
     /// Finds the keys that cause a rejection, by checking them one at a time.
@@ -361,7 +387,6 @@ fn is_default(option: &str, value: Option<&str>) -> bool {
 
 /// Separates the cluster's rejection of a change from a failure to get its verdict.
 fn verdict(result: Result<(), AdminError>) -> highwater_protocol::Result<Option<String>> {
-    use crate::Code;
     let is_verdict = |code: Code| !code.is_retriable() && !matches!(code, Code::Denied | Code::Unsupported);
     match result {
         Ok(()) => Ok(None),

@@ -171,9 +171,13 @@ fn positive_integer_parser(max: u64) -> clap::builder::RangedU64ValueParser<usiz
 }
 
 fn parse_size(text: &str) -> Result<usize, String> {
+    parse_size_up_to(text, SIZE_BYTES_MAX)
+}
+
+fn parse_size_up_to(text: &str, max: u64) -> Result<usize, String> {
     let bytes = Quantity::Size.parse(text).map_err(|error| error.to_string())?;
-    let size = usize::try_from(bytes).ok().filter(|_| (1..=SIZE_BYTES_MAX).contains(&bytes));
-    size.ok_or_else(|| format!("{bytes} is not in 1..={SIZE_BYTES_MAX}"))
+    let size = usize::try_from(bytes).ok().filter(|_| (1..=max).contains(&bytes));
+    size.ok_or_else(|| format!("{bytes} is not in 1..={max}"))
 }
 
 /// Batch size limit without `--batch-bytes`, in bytes.

@@ -21,7 +21,7 @@ use std::process::ExitCode;
 /// Upper limit of `--records`.
 const RECORDS_MAX: u64 = 1_000_000_000;
 /// Upper limit of `--size`, in bytes: a record and its headers must fit into a batch.
-const parse_size: u64 = 1_000_000;
+const SIZE_BYTES_MAX: u64 = 1_000_000;
 
 /// Arguments of `bench queues`.
 #[derive(clap::Args)]
@@ -34,7 +34,7 @@ pub(crate) struct QueuesArgs {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX))]
     records: Option<u64>,
     /// Size of each record's value, in bytes [default: 16 for scheduled and old-record, otherwise 100]
-    #[arg(long, value_parser = parse_size)]
+    #[arg(long, value_parser = |text: &str| super::parse_size_up_to(text, SIZE_BYTES_MAX))]
     size: Option<usize>,
     /// Compression of the records: none, lz4 or zstd
     #[arg(long, default_value = "none")]

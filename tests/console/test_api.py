@@ -101,6 +101,7 @@ class NodeApi(unittest.TestCase):
         for selection in ({"key": "k3"}, {"key_prefix": "k3"}, {"contains": ":3"}, {"json": "n=3"}, {"header": "h=3"}):
             self.assertEqual(values(read(**selection)["records"]), ['{"n":3}'])
         self.assertEqual(read(cursor="0:5", wait_ms=100)["records"], [])
+        self.assertEqual(read(cursor="0:5", wait_ms="0.1s")["records"], [])
 
     def use_groups(self):
         call = self.api.call

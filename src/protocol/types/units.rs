@@ -120,16 +120,17 @@ pub fn parse_time_ms(text: &str) -> Result<i64, Expected> {
 
 /// Parses a place in a partition: `earliest`, `latest`, an offset, a time, or an age at the time `now_ms`.
 pub fn parse_position(text: &str, now_ms: i64) -> Result<Position, Expected> {
-    if text.starts_with('@') {
+    if text.strip_prefix('@').is_some_and(|number| number.parse::<i64>().is_ok_and(|number| number >= 0)) {
         return parse_time_ms(text).map(Position::Time);
     }
 
     let age = || parse_duration_ms(text.strip_prefix('-').unwrap_or(text));
     let time = || parse_time_ms(text).or_else(|_| age().map(|ms| now_ms.saturating_sub_unsigned(ms).max(0)));
-    text.parse().or_else(|_| time().map(Position::Time)).or(Err(Expected(
+    let place = text.parse().ok().filter(|position| !matches!(position, Position::Time(_)));
+    place.or_else(|| time().ok().map(Position::Time)).ok_or(Expected(
         "earliest, latest, a non-negative offset, a time such as 2026-01-31T10:00Z or @SECONDS since 1970, or an age \
          such as 2h or 7d",
-    )))
+    ))
 }
 
 #[cfg(test)]

@@ -160,7 +160,7 @@ class Teams(unittest.TestCase):
         self.create_topics("shop.plain")
         manual = (Path(__file__).parents[2] / "docs/reference/topic-settings.md").read_text()
         rows = re.findall(r"^\| `([a-z.]+)` \| [^|]+ \| ([^|]+) \|", manual.split("## Work queues")[0], re.MULTILINE)
-        documented = {name for name, default in rows if default not in ("none", "any type")}
+        documented = {name for name, default in rows if default != "not set"}
         shown = self.shop.call("GET", "/topics/shop.plain/settings")["items"]
         self.assertEqual({it["name"] for it in shown if it["effective"]}, documented)
 

@@ -19,6 +19,11 @@ const INITIAL_ROUND_TRIP_LOOPBACK: Duration = Duration::from_millis(1);
 pub(crate) const PACKETS_PER_ACK: u32 = 8;
 const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 
+/// A packet that was overtaken is lost after so many later packets, or round trips. QUIC's defaults, 3 and 9/8, take
+/// slight reordering for heavy loss, and unlike TCP, quinn neither adapts them nor undoes its reaction.
+const LOSS_PACKETS: u32 = 32;
+const LOSS_ROUND_TRIPS: f32 = 1.5;
+
 /// Returns the shell command that lets sockets on this operating system have buffers of `bytes`.
 pub fn socket_buffer_command(bytes: usize) -> String {
     if cfg!(target_os = "linux") {
@@ -42,6 +47,8 @@ pub fn transport_config(is_loopback: bool, burst_bytes: u64) -> TransportConfig 
     let mut transport = TransportConfig::default();
     transport
         .initial_rtt(round_trip)
+        .packet_threshold(LOSS_PACKETS)
+        .time_threshold(LOSS_ROUND_TRIPS)
         .ack_frequency_config(Some(ack_frequency))
         .congestion_controller_factory(Arc::new(Settings { initial_window, burst_bytes }))
         .datagram_receive_buffer_size(None);

@@ -507,3 +507,35 @@ fn node_that_measures_a_long_pause_as_its_round_trip_connects_again_within_secon
         assert!(nodes.iter().all(has_all_lanes));
     });
 }
+
+/// Returns the time in which a link carries 3 MB.
+fn transfer_time(quality: LinkQuality) -> Duration {
+    simulate(async {
+        let wire = Wire::new(1, LinkQuality::HEALTHY);
+        let mut nodes = Vec::new();
+        let ip = |node| IpAddr::from([10, 0, 0, node]);
+        for (identity, (this, other)) in identities().iter().zip([(1, 2), (2, 1)]) {
+            let node = start_at(&wire, identity, this.into(), ip(this)).await;
+            node.network.set_peers(vec![peer(other.into(), ip(other))]);
+            nodes.push(node);
+        }
+        wait_until(|| nodes.iter().all(has_all_lanes)).await;
+
+        wire.set_quality(quality);
+        let started = Instant::now();
+        for number in 0..1_000 {
+            send(&nodes[0], Lane::Data, number).await;
+        }
+        wait_until(|| nodes[1].inbox.received.lock().get(&Lane::Data).is_some_and(|all| all.len() == 1_000)).await;
+        started.elapsed()
+    })
+}
+
+#[test]
+fn reordered_datagrams_do_not_count_as_congestion() {
+    let [ordered, slightly, fully] = [[20, 0], [18, 4], [0, 40]].map(|times| {
+        let [delay, jitter] = times.map(Duration::from_millis);
+        transfer_time(LinkQuality { delay, jitter, ..LinkQuality::HEALTHY })
+    });
+    assert!(slightly < 2 * ordered && fully < Duration::from_secs(15), "{ordered:?}, {slightly:?}, {fully:?}");
+}

@@ -225,8 +225,8 @@ struct PeerState {
     /// The number of heartbeats in a row that came while the data lane was broken.
     heartbeats_without_data_lane: u32,
     has_data_lane: bool,
-    /// Whether the round trip was negligible when the data lane last worked.
-    had_fast_link: bool,
+    /// The round trip when the data lane last worked.
+    data_round_trip: Option<Duration>,
     /// The peer's earlier boot ids, which a newer one replaced; the latest comes last.
     replaced_boots: Vec<BootId>,
     /// The replaced boot id that sent a heartbeat most recently, with the arrival times of the first and the last
@@ -240,12 +240,14 @@ const HEARTBEAT_DELAY_MAX: Duration = Duration::from_secs(10);
 const HEARTBEATS_WITHOUT_DATA_LANE_MAX: u32 = 25;
 /// The same on a fast link, where only the wait between two attempts takes time.
 const FAST_HEARTBEATS_WITHOUT_DATA_LANE_MAX: u32 = 12;
+/// The round trip for which a handshake gets one heartbeat more.
+const ROUND_TRIP_PER_HEARTBEAT: Duration = Duration::from_millis(15);
 
 impl PeerState {
     fn lacks_data_lane(&self) -> bool {
-        let max =
-            if self.had_fast_link { FAST_HEARTBEATS_WITHOUT_DATA_LANE_MAX } else { HEARTBEATS_WITHOUT_DATA_LANE_MAX };
-        self.heartbeats_without_data_lane > max
+        let late = self.heartbeats_without_data_lane.saturating_sub(FAST_HEARTBEATS_WITHOUT_DATA_LANE_MAX);
+        self.heartbeats_without_data_lane > HEARTBEATS_WITHOUT_DATA_LANE_MAX
+            || self.data_round_trip.is_some_and(|round_trip| ROUND_TRIP_PER_HEARTBEAT * late > round_trip)
     }
 
     fn suspect(&mut self, reason: Suspicion) {
@@ -295,7 +297,7 @@ impl Machine {
             peer.round_trip = round_trips.get(node).copied().unwrap_or_default();
             peer.has_data_lane = network.is_connected(*node, Lane::Data);
             if peer.has_data_lane {
-                peer.had_fast_link = peer.round_trip.is_zero();
+                peer.data_round_trip = Some(peer.round_trip);
             }
 
             let is_late = peer.packets.is_some() || now - peer.last_heartbeat > self.timing.heartbeat * 3 / 2;
@@ -334,7 +336,7 @@ impl Machine {
                     packets: None,
                     heartbeats_without_data_lane: 0,
                     has_data_lane: true,
-                    had_fast_link: false,
+                    data_round_trip: None,
                     replaced_boots: Vec::new(),
                     replaced_boot_series: None,
                 }

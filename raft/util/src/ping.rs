@@ -8,6 +8,10 @@ use std::{ops::RangeInclusive, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same on a busy connection, where requests wait for the verdict.
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// On a busy connection, datagrams arrive at least this often.
+const BUSY_DATAGRAM_INTERVAL: Duration = Duration::from_millis(40);
 /// The most time that a long round trip adds to the shortest timeout.
 const ROUND_TRIP_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 /// The timeout in round trips. Behind a full queue, several retransmissions in a row are lost, each after twice the
@@ -38,17 +42,22 @@ async fn silent(observe: impl Fn() -> (u64, Duration), timeout: RangeInclusive<D
     let (mut received, mut base_round_trip) = observe();
     let mut silence = Duration::ZERO;
     let mut trusted_from = Instant::now();
+    let mut busy_until = Instant::now();
     loop {
-        let due = Instant::now() + CHECK_INTERVAL;
+        let interval = if Instant::now() < busy_until { BUSY_CHECK_INTERVAL } else { CHECK_INTERVAL };
+        let due = Instant::now() + interval;
         sleep_until(due).await;
         let (total, round_trip) = observe();
         base_round_trip = base_round_trip.min(round_trip);
+        if u128::from(total - received) * BUSY_DATAGRAM_INTERVAL.as_millis() >= interval.as_millis() {
+            busy_until = Instant::now() + shortest + CHECK_INTERVAL;
+        }
 
         // Time in which this thread did not run is not the peer's silence. But after a long pause, what has arrived
         // is old, and the peer has probably given up.
         silence = match std::mem::replace(&mut received, total) {
             _ if due.elapsed() > shortest => shortest.saturating_sub(CHECK_INTERVAL).max(silence),
-            previous if previous == total => silence + CHECK_INTERVAL,
+            previous if previous == total => silence + interval,
             _ => Duration::ZERO,
         };
         if due.elapsed() > 2 * CHECK_INTERVAL {
@@ -63,7 +72,7 @@ async fn silent(observe: impl Fn() -> (u64, Duration), timeout: RangeInclusive<D
             longest.min(round_trip * TIMEOUT_ROUND_TRIPS)
         };
         let limit = for_slow_link.max(shortest + (round_trip * 2).min(ROUND_TRIP_ALLOWANCE_MAX));
-        if silence + CHECK_INTERVAL / 2 > limit {
+        if silence + interval / 2 > limit {
             return;
         }
     }
@@ -73,6 +82,14 @@ async fn silent(observe: impl Fn() -> (u64, Duration), timeout: RangeInclusive<D
 mod tests {
     use super::*;
     use std::cell::Cell;
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_of_a_busy_connection_counts_from_its_last_datagram() {
+        let started = Instant::now();
+        let observe = || (u64::try_from(started.elapsed().as_millis().min(5_100)).unwrap(), Duration::ZERO);
+        silent(observe, Duration::from_secs(3)..=Duration::from_secs(3)).await;
+        assert_eq!(started.elapsed().as_millis(), 8_250);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn timeout_follows_round_trips_and_queues_except_after_a_pause() {

@@ -42,7 +42,10 @@ pub(super) struct Gauges {
     flush_started_us: AtomicU64,
     /// The longest flush since `take_longest_flush`, in microseconds plus one; 0 if there was none.
     longest_flush_us: AtomicU64,
-    pub(super) was_last_flush_slow: AtomicBool,
+    /// The number of slow flushes in a row.
+    slow_flushes: AtomicU64,
+    /// The size of the largest recent frame.
+    pub(super) frame_bytes: AtomicU64,
     pub(super) probes_when_idle: AtomicBool,
     /// Like `flush_started_us`, for the recycler's write in progress.
     background_write_started_us: AtomicU64,
@@ -68,6 +71,8 @@ struct FlushDurations {
 
 /// The time from which a sync counts as slow.
 pub(crate) const SLOW_SYNC: Duration = Duration::from_millis(100);
+/// The number of slow flushes in a row that is no outlier.
+const SLOW_FLUSHES_MIN: u64 = 2;
 const FLUSH_SAMPLES_MAX: usize = 1024;
 /// Age from which a write of the recycler counts like an unfinished flush. No request waits for such a write, so it
 /// may be slow, but the WAL cannot be emptied while it hangs.
@@ -80,7 +85,8 @@ impl Gauges {
             sync_seq: AtomicU64::new(0),
             flush_started_us: AtomicU64::new(0),
             longest_flush_us: AtomicU64::new(0),
-            was_last_flush_slow: AtomicBool::new(false),
+            slow_flushes: AtomicU64::new(0),
+            frame_bytes: AtomicU64::new(0),
             probes_when_idle: AtomicBool::new(false),
             background_write_started_us: AtomicU64::new(0),
             recycler_busy_since_us: AtomicU64::new(0),
@@ -115,11 +121,25 @@ impl Gauges {
         self.longest_flush_us.swap(0, Relaxed).checked_sub(1).map(Duration::from_micros).max(running)
     }
 
+    pub(super) fn was_last_flush_slow(&self) -> bool {
+        self.slow_flushes.load(Relaxed) > 0
+    }
+
+    /// Whether the number of syncs limits the log, rather than the number of bytes.
+    pub(super) fn has_slow_syncs(&self) -> bool {
+        self.slow_flushes.load(Relaxed) >= SLOW_FLUSHES_MIN
+    }
+
+    pub(super) fn record_frame(&self, bytes: u64) {
+        self.frame_bytes.store(bytes.max(self.frame_bytes.load(Relaxed) / 16 * 15), Relaxed);
+    }
+
     pub(super) fn record_flush(&self, sync_seq: u64) {
         let duration_us = (self.elapsed_us() + 1).saturating_sub(self.flush_started_us.swap(0, Relaxed));
         self.sync_seq.store(sync_seq, Relaxed);
         self.longest_flush_us.fetch_max(duration_us + 1, Relaxed);
-        self.was_last_flush_slow.store(Duration::from_micros(duration_us) >= SLOW_SYNC, Relaxed);
+        let is_slow = Duration::from_micros(duration_us) >= SLOW_SYNC;
+        self.slow_flushes.store(if is_slow { self.slow_flushes.load(Relaxed) + 1 } else { 0 }, Relaxed);
         // The time for which the disk hung is no delay of the recycler.
         if Duration::from_micros(duration_us) >= BACKGROUND_WRITE_AGE_MAX {
             let restart = |since_us| (since_us > 0).then(|| self.elapsed_us() + 1);

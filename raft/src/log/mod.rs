@@ -75,6 +75,7 @@ mod verify;
 mod wal;
 mod wal_files;
 mod wal_recycler;
+mod wal_rotation;
 
 #[cfg(test)]
 mod tests;

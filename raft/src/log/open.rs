@@ -20,9 +20,10 @@ use super::{
     segment::{self, SegmentRange},
     state::SharedGroupState,
     verify::{self, Cause},
-    wal::{WalWriter, create_file},
+    wal::WalWriter,
     wal_files,
     wal_recycler::WalRecycler,
+    wal_rotation::Rotation,
 };
 use crate::{
     DirectoryId, GroupId, ReplicaId,
@@ -191,7 +192,9 @@ async fn create_first_wal_file(
     if context.spares.count() == 0 && !context.is_short_of_space() && unused_files < context.options.wal_files_max {
         wal_files::create_spare(&*context.disk, &context.spares, sequence, context.options.wal_file_bytes).await?;
     }
-    let file = create_file(context, sequence, &mut recovered.replay.metadata).await?;
+    let mut rotation = Rotation::default();
+    let file = rotation.next_file(context, sequence).await?;
+    wal_files::note_initial_len(&mut recovered.replay.metadata, sequence, file.len().await?);
     context.files.insert(sequence, file.clone(), 0);
 
     let (jobs, jobs_rx) = mpsc::unbounded_channel();
@@ -201,6 +204,7 @@ async fn create_first_wal_file(
         recycler_jobs: jobs,
         sequence,
         file,
+        rotation,
         position: 0,
         sync_seq: recovered.sync_seq,
         digest: recovered.digest,

@@ -34,7 +34,7 @@ use bytes::Bytes;
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 /// Payload bytes that are written to segments and synced at once: few enough not to delay the WAL's own syncs. With 64
@@ -43,6 +43,8 @@ use std::{
 const WRITE_BATCH_BYTES_MAX: usize = 512 << 10;
 /// The same for the writes of several groups while WAL files are about to run out.
 const URGENT_WRITE_BYTES_MAX: usize = 4 << 20;
+/// While syncs are slow, both limits rise to so many of the WAL's frames, or its files would pile up.
+const FRAMES_PER_SLOW_WRITE: u64 = 3;
 /// Bytes that an entry with a reference counts towards `WRITE_BATCH_BYTES_MAX`.
 const REFERENCE_BYTES: usize = 128;
 /// Size from which a write bypasses the page cache. Smaller ones are left to the sync, which issues many at a time.
@@ -121,7 +123,7 @@ pub(super) async fn write_to_segments(context: &DirectoryContext, moves: &[Move]
     let mut remaining: VecDeque<&Move> = moves.iter().collect();
     while !remaining.is_empty() {
         let is_urgent = context.files.totals().0 >= context.options.wal_files_max;
-        let bytes_max = if is_urgent { URGENT_WRITE_BYTES_MAX } else { WRITE_BATCH_BYTES_MAX };
+        let bytes_max = batch_bytes_max(context).max(if is_urgent { URGENT_WRITE_BYTES_MAX } else { 0 });
         let started = clock::now();
 
         // Each group has at most one write that is not durable.
@@ -155,6 +157,11 @@ pub(super) async fn write_to_segments(context: &DirectoryContext, moves: &[Move]
         }
     }
     Ok(())
+}
+
+fn batch_bytes_max(context: &DirectoryContext) -> usize {
+    let frames = if context.gauges.has_slow_syncs() && !context.is_low_on_space() { FRAMES_PER_SLOW_WRITE } else { 0 };
+    usize::try_from(frames * context.gauges.frame_bytes.load(Relaxed)).unwrap_or(usize::MAX).max(WRITE_BATCH_BYTES_MAX)
 }
 
 /// Returns a group's next batch, with the payloads that are to be copied.
@@ -192,6 +199,7 @@ fn next_batch(
     let boundary = state.pending_boundaries.front();
     let end = boundary.map_or(end, |base| end.min(base.last.index + 1));
 
+    let bytes_max = batch_bytes_max(context);
     let mut items = Vec::new();
     let mut bytes = 0;
     let mut referenced_file = None;
@@ -204,7 +212,7 @@ fn next_batch(
             () => (Form::Copy, slot.header.len as usize),
         };
         bytes += len;
-        if (bytes > WRITE_BATCH_BYTES_MAX && !items.is_empty())
+        if (bytes > bytes_max && !items.is_empty())
             || (form == Form::Reference && *referenced_file.get_or_insert(file) != file)
         {
             break;

@@ -13,6 +13,8 @@ use std::{collections::BTreeSet, io, sync::Arc};
 /// it pays only for many files.
 const SHARED_SYNC_FILES_MIN: usize = 32;
 const SIMULATED_SHARED_SYNC_FILES_MIN: usize = 4;
+/// The same while syncs are slow, or the WAL is over its limit.
+const URGENT_SHARED_SYNC_FILES_MIN: usize = 2;
 
 /// Writes that are not durable yet.
 #[derive(Default)]
@@ -69,7 +71,12 @@ impl StagedWrites {
 /// Syncs the file system in place of `count` single syncs, if that is possible and cheaper. Returns whether it did. Its
 /// duration depends on other programs, so it does not count as a sign of a stalled disk.
 async fn sync_all_if_cheaper(context: &DirectoryContext, count: usize) -> io::Result<bool> {
-    if count < if context.has_simulated_sizes() { SIMULATED_SHARED_SYNC_FILES_MIN } else { SHARED_SYNC_FILES_MIN } {
+    let count_min = match () {
+        () if context.gauges.has_slow_syncs() || context.excess_wal_files() > 0 => URGENT_SHARED_SYNC_FILES_MIN,
+        () if context.has_simulated_sizes() => SIMULATED_SHARED_SYNC_FILES_MIN,
+        () => SHARED_SYNC_FILES_MIN,
+    };
+    if count < count_min {
         return Ok(false);
     }
     if StorageBug::SharedSyncSkipped.is_injected() {

@@ -23,6 +23,7 @@ use super::{
     record::{HardState, NO_GROUP, Record, StateTable, kind},
     state::{EntrySlot, SharedGroupState},
     wal_files,
+    wal_rotation::Rotation,
 };
 use crate::{
     GroupId, clock,
@@ -62,6 +63,7 @@ pub(super) struct WalWriter {
     pub(super) recycler_jobs: mpsc::UnboundedSender<RecyclerJob>,
     pub(super) sequence: u64,
     pub(super) file: Arc<dyn File>,
+    pub(super) rotation: Rotation,
     /// Byte position of the next frame in the current file.
     pub(super) position: u64,
     pub(super) sync_seq: u64,
@@ -189,6 +191,7 @@ impl WalWriter {
                 }
                 Some(WalOp { done, .. }) => {
                     self.seal(sealed).await?;
+                    self.rotation.finish(&self.context).await?;
                     done(Ok(()));
                     return Ok(());
                 }
@@ -209,7 +212,7 @@ impl WalWriter {
 
     fn probe_interval(&self) -> Option<Duration> {
         let gauges = &self.context.gauges;
-        let slow = gauges.was_last_flush_slow.load(Relaxed).then_some(SLOW_PROBE_INTERVAL);
+        let slow = gauges.was_last_flush_slow().then_some(SLOW_PROBE_INTERVAL);
         slow.or(gauges.probes_when_idle.load(Relaxed).then_some(IDLE_PROBE_INTERVAL))
     }
 
@@ -266,9 +269,8 @@ impl WalWriter {
             batch.iter().zip(&encoded).filter_map(|(op, bytes)| to_frame_record(&op.body, bytes.as_ref())).collect();
 
         let body_len: u64 = frame_records.iter().map(|p| p.len).sum();
-        let full =
-            self.position + frame::padded_size(frame_records.len(), body_len) > self.context.options.wal_file_bytes;
-        let rotated = (full || self.context.space.is_rotation_requested.swap(false, Relaxed)) && self.position > 0;
+        let rotated = self.is_rotation_due(frame_records.len(), body_len)
+            || (self.context.space.is_rotation_requested.swap(false, Relaxed) && self.position > 0);
         let preamble = if rotated { self.rotate().await? } else { Vec::new() };
         frame_records.splice(0..0, preamble.iter().map(EncodedRecord::as_frame_record));
 
@@ -290,6 +292,7 @@ impl WalWriter {
         self.position += frame.len;
         self.bytes_since_retire += self.bytes_counted_for_recycling(frame_records, frame.len);
 
+        self.context.gauges.record_frame(frame.len);
         self.context.files.add_flush(self.sequence, self.position);
         self.context.gauges.record_flush(self.sync_seq);
         if self.sync_seq.is_multiple_of(FLUSHES_PER_FREE_SPACE_CHECK) {
@@ -318,8 +321,7 @@ impl WalWriter {
         }
         self.context.gauges.start_flush_timer();
         let body_len = records.iter().map(|record| record.as_frame_record().len).sum();
-        let full = self.position + frame::padded_size(records.len(), body_len) > self.context.options.wal_file_bytes;
-        let rotated = full && self.position > 0;
+        let rotated = self.is_rotation_due(records.len(), body_len);
         if rotated {
             records = self.rotate().await?;
         }
@@ -361,11 +363,17 @@ impl WalWriter {
         std::iter::once(self.hard_state_table_record()).chain(applied).collect()
     }
 
+    fn is_rotation_due(&mut self, records: usize, body_len: u64) -> bool {
+        let len = frame::padded_size(records, body_len);
+        self.position > 0 && self.rotation.is_due(&self.context, self.sequence + 1, self.position, len)
+    }
+
     /// Switches to the next file; all frames of the current one are synced. Returns the records that must come first in
     /// the new file.
     async fn rotate(&mut self) -> io::Result<Vec<EncodedRecord>> {
         let next = self.sequence + 1;
-        let file = create_file(&self.context, next, &mut self.metadata).await?;
+        let file = self.rotation.next_file(&self.context, next).await?;
+        wal_files::note_initial_len(&mut self.metadata, next, file.len().await?);
         let preamble = self.file_preamble();
         self.context.files.insert(next, file.clone(), 0);
         self.sequence = next;
@@ -481,23 +489,6 @@ impl WalWriter {
             (None, _) => {}
         }
     }
-}
-
-/// Creates the WAL file with the number `sequence`, waiting for space if necessary. Notes its length in `metadata`, for
-/// its first frame.
-pub(super) async fn create_file(
-    context: &DirectoryContext,
-    sequence: u64,
-    metadata: &mut BTreeMap<String, Bytes>,
-) -> io::Result<Arc<dyn File>> {
-    let create = || {
-        wal_files::create(&*context.disk, context.id, &context.spares, sequence, || {
-            context.gauges.restart_flush_timer()
-        })
-    };
-    let file = context.retry_while_full(create).await?;
-    wal_files::note_initial_len(metadata, sequence, file.len().await?);
-    Ok(file)
 }
 
 fn to_frame_record<'a>(body: &'a WalOpBody, encoded: Option<&'a Bytes>) -> Option<FrameRecord<'a>> {

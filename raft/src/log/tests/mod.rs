@@ -17,6 +17,7 @@ mod restarts;
 mod segments;
 mod sharing;
 mod sharing_on_real_disk;
+mod slow_syncs;
 mod spares;
 mod startup_reads;
 

@@ -219,6 +219,7 @@ impl<D: ReplicaLogic> Replica<D> {
             if !is_held {
                 self.propose(leader);
             }
+            self.fail_barriers_if_isolated(leader);
             self.start_barrier(leader);
             leader.flush_wanted || (!is_held && leader.proposals.has_waiting())
         });
@@ -419,6 +420,16 @@ impl<D: ReplicaLogic> Replica<D> {
             self.next_proposal_id += 1;
             let stamp_ms = self.env.now_ms().max(self.sequence.stamp_ms);
             consensus.propose(proposal, leader.term, machine::encode(leader.term, entry.n, stamp_ms, &entry.commands));
+        }
+    }
+
+    /// A request for several partitions would otherwise time out as a whole, because of one that has no quorum.
+    fn fail_barriers_if_isolated(&mut self, leader: &mut LeaderState<D>) {
+        if self.isolated_in_term == Some(leader.term) {
+            for slot in leader.barriers.current.drain(..).chain(leader.barriers.waiting.drain(..)) {
+                self.logic.on_outcome(slot, Outcome::NoQuorum, &self.machine, &self.status);
+                self.wake.arm();
+            }
         }
     }
 

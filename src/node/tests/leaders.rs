@@ -224,6 +224,9 @@ async fn leader_cut_off_from_its_peers_rejects_fetches_and_stops_advertising_its
         let api::Message::Fetched(fetched) = response else { panic!("{response:?}") };
         assert_eq!(fetched.partitions[0].error.as_ref().map(|rejection| rejection.code), Some(api::Code::NotReady));
 
+        // A lookup that waited for this partition would hold up the others in its request.
+        assert!(tokio::time::timeout(Duration::from_millis(10), handle.barrier()).await.unwrap().is_err());
+
         // The isolated node's responses name no leader or coordinator, so clients are not sent back to it.
         super::metrics::send(&mut reader, api::Metadata::default(), None).await;
         let response = within_secs(2, reader.stream.receiver.receive()).await.unwrap().message;

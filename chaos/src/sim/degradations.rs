@@ -9,7 +9,7 @@ use super::{
 };
 use crate::history::EventKind;
 use highwater::{
-    api::{DescribeHealth, HealthReport, Message, SafeToStop},
+    api::{DescribeHealth, HealthReport, Message, RiskCause, SafeToStop},
     types::NodeId,
     wire::Connection as _,
 };
@@ -19,6 +19,8 @@ use std::{net::SocketAddr, rc::Rc, time::Duration};
 
 /// Time after the start or end of a fault by which the nodes must have noticed.
 const DETECTION_MS: u64 = 10_000;
+/// Time by which the voters of a cluster without faults must be spread over its racks.
+const SPREADING_MS: u64 = 20_000;
 /// The time that a commit may take over narrow links, on which the workload queues up.
 const NARROW_LINK_COMMIT_MS: u64 = 4_000;
 
@@ -86,6 +88,12 @@ pub(super) async fn inject(world: &Rc<World>, how: Degradation, stop: Stop, ms: 
     let _permit = world.degradation.acquire().await;
     if world.faults_stopped() {
         return false;
+    }
+
+    if matches!(how, Degradation::LostRack { .. }) {
+        // A new cluster first has to move its own voters apart.
+        sleep_ms(SPREADING_MS).await;
+        check_health(world, |report| report.risks.iter().all(|risk| risk.cause != RiskCause::SameRack)).await;
     }
 
     let stopping = async {

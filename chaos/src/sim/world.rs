@@ -180,6 +180,13 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
         futures_util::future::join_all(starting).await;
 
         let client = clients::connect(world, 0).await;
+        // A topic is spread only over the racks whose nodes have joined.
+        let racks = &world.options.schedule.racks;
+        while !racks.is_empty() && !client.admin().cluster_status().await.is_ok_and(|it| it.nodes.len() >= racks.len())
+        {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+
         let Options { partitions, retention_ms, .. } = world.options;
         while let Err(error) =
             admins::create_topic(world, &client, 0, &clients::topic(), partitions, retention_ms).await

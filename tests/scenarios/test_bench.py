@@ -3,6 +3,7 @@
 import json
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
 
@@ -29,10 +30,12 @@ fault = [{ do = "kill", who = "leader", down_s = 4 }]
 
 @pytest.fixture
 def compare(binary, old_binary, capsys):
-    """Measures both binaries in turns, and prints their medians."""
+    """Measures both binaries in turns or at the same time, and prints their medians."""
 
-    def compare(name, unit, measure):
-        new, old = zip(*[(measure(binary), measure(old_binary)) for _ in range(ROUNDS)], strict=True)
+    def compare(name, unit, measure, at_once=False):
+        with ThreadPoolExecutor(2 if at_once else 1) as pool:
+            rounds = [tuple(pool.map(measure, (binary, old_binary))) for _ in range(ROUNDS)]
+        new, old = zip(*rounds, strict=True)
         ranges = " against ".join(f"{min(values):.1f} to {max(values):.1f}" for values in (new, old))
         with capsys.disabled():
             print()
@@ -88,4 +91,5 @@ def test_cpu_time_of_an_idle_node(compare):
             time.sleep(IDLE_SECONDS)
             return 1000 * (cluster.cpu_seconds() - before) / IDLE_SECONDS / len(cluster.nodes)
 
-    compare("CPU time of an idle node with 60 partitions", "ms/s", measure)
+    # The cost of a wake-up changes with the host's load, by more than the releases differ.
+    compare("CPU time of an idle node with 60 partitions", "ms/s", measure, at_once=True)

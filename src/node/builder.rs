@@ -13,6 +13,7 @@ use crate::{
     recovery::{entries_service, rollback_detection},
     reload, upgrade,
 };
+use futures_util::future::LocalBoxFuture;
 use highwater_broker::{
     Broker,
     config::{Config, Protocol},
@@ -201,10 +202,16 @@ impl Builder {
         let mut guard = StopOnDrop(Some(arbiters.clone()));
         let node_env = env.clone();
         let node_arbiters = arbiters.clone();
-        let built = arbiters.run(&env, 0, move || self.build(node_env, node_arbiters)).await;
+        let built = arbiters.run(&env, 0, move || self.build_boxed(node_env, node_arbiters)).await;
         let node = built.unwrap_or_else(|error| Err(NodeError::Threads(error.to_string())))?;
         guard.0 = None;
         Ok(node)
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it, and this one leads to nearly all code of a node.
+    #[inline(never)]
+    fn build_boxed(self, env: Env, arbiters: Arbiters) -> LocalBoxFuture<'static, Result<Node, NodeError>> {
+        Box::pin(self.build(env, arbiters))
     }
 
     async fn build(self, env: Env, arbiters: Arbiters) -> Result<Node, NodeError> {

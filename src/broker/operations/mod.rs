@@ -86,7 +86,7 @@ use crate::{
         quota::{ClientMeter, ClientRegistry},
     },
 };
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use highwater_protocol::{
     api::{self, Code, Done, Message, Refused},
     types::{NodeId, TopicPartition, security::Operation},
@@ -328,7 +328,7 @@ impl Broker {
             request => request,
         };
         self.check_with_newest_rights(request.kind(), || self.check_request(&request)).await?;
-        self.audited(self.describe_request(&request), self.dispatch(request)).await
+        self.audited(self.describe_request(&request), self.dispatch_boxed(request)).await
     }
 
     /// Checks that the caller's listener accepts a request, and that it names no reserved topic; a rejection is logged.
@@ -338,6 +338,12 @@ impl Broker {
         checked.and_then(|()| acl::check_reserved_names(request)).inspect_err(|error| {
             self.audit.change(self.caller(), &self.describe_request(request).join(", "), Err(error));
         })
+    }
+
+    /// Keeps the handlers' futures out of those of the gateways, which would nest beyond the compiler's limit.
+    #[inline(never)]
+    fn dispatch_boxed(&self, request: Message) -> BoxFuture<'_, Result<Message, Refused>> {
+        Box::pin(self.dispatch(request))
     }
 
     async fn dispatch(&self, request: Message) -> Result<Message, Refused> {

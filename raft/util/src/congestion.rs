@@ -3,7 +3,7 @@
 //! All partitions of two nodes share one window. At 0.5% loss, CUBIC alone keeps it at about 17 packets, which carry
 //! 1.2 MB/s over a round trip of 20 ms. A bottleneck that overflows shows in one of two ways, and only then does a loss
 //! reach CUBIC: its queue lengthens the round trip ([`RoundTrips`]), or it drops packets often or in bursts
-//! ([`Losses`]).
+//! ([`Losses`]). Both allow for a path that reorders packets ([`Reordering`]).
 //!
 //! The window never exceeds CUBIC's. A higher floor would add up over the connections that share a link.
 
@@ -17,6 +17,10 @@ use std::{
 
 /// Random loss takes less than one of so many bytes.
 const RANDOM_LOSS_DIVISOR: u64 = 50;
+/// The same where packets are so late that some are taken for lost.
+const APPARENT_LOSS_DIVISOR: u64 = 3;
+/// Each acknowledged packet takes this fraction off the measure of reordering.
+const REORDERING_DECAY_DIVISOR: u32 = 256;
 /// Random loss runs ahead of that rate by at most so many packets, plus a fraction of the window.
 const LOSS_BURST_PACKETS: u64 = 4;
 const LOSS_BURST_WINDOW_DIVISOR: u64 = 32;
@@ -106,9 +110,29 @@ impl RoundTrips {
         self.recent.record(sample.min(smoothed));
     }
 
-    fn has_queue(&self) -> bool {
+    fn has_queue(&self, jitter: Duration) -> bool {
         let (Some(base), Some(recent)) = (self.base.get(), self.recent.get()) else { return false };
-        recent > base + (base / QUEUE_DELAY_DIVISOR).clamp(QUEUE_DELAY_MIN, QUEUE_DELAY_MAX)
+        recent > base + jitter + (base / QUEUE_DELAY_DIVISOR).clamp(QUEUE_DELAY_MIN, QUEUE_DELAY_MAX)
+    }
+}
+
+/// Measures how much longer overtaken packets take than those that overtook them. A queue does not reorder.
+#[derive(Clone, Copy, Debug, Default)]
+struct Reordering {
+    /// When the newest acknowledged packet was sent, and its round trip.
+    newest: Option<(Instant, Duration)>,
+    /// The largest recent difference.
+    delay: Duration,
+}
+
+impl Reordering {
+    fn on_ack(&mut self, now: Instant, sent_at: Instant) {
+        let round_trip = now.saturating_duration_since(sent_at);
+        self.delay -= self.delay / REORDERING_DECAY_DIVISOR;
+        match self.newest.filter(|(newest_sent_at, _)| sent_at < *newest_sent_at) {
+            Some((_, shorter)) => self.delay = self.delay.max(round_trip.saturating_sub(shorter)),
+            None => self.newest = Some((sent_at, round_trip)),
+        }
     }
 }
 
@@ -120,8 +144,9 @@ struct Losses {
 }
 
 impl Losses {
-    fn on_ack(&mut self, bytes: u64) {
-        self.excess_bytes = self.excess_bytes.saturating_sub(bytes / RANDOM_LOSS_DIVISOR);
+    fn on_ack(&mut self, bytes: u64, has_late_packets: bool) {
+        let divisor = if has_late_packets { APPARENT_LOSS_DIVISOR } else { RANDOM_LOSS_DIVISOR };
+        self.excess_bytes = self.excess_bytes.saturating_sub(bytes / divisor);
     }
 
     /// Returns whether the recent losses are too many to be random.
@@ -140,6 +165,7 @@ struct LossTolerantCubic {
     mtu: u16,
     burst_bytes: u64,
     round_trips: RoundTrips,
+    reordering: Reordering,
     losses: Losses,
     /// A limit of the window that shrinks by each byte lost to congestion. CUBIC alone gives up 30% per round trip
     /// however much was lost, so it would flood a narrow link for ten round trips after the initial window.
@@ -156,6 +182,7 @@ impl LossTolerantCubic {
             mtu,
             burst_bytes: settings.burst_bytes,
             round_trips: RoundTrips::new(now),
+            reordering: Reordering::default(),
             losses: Losses::default(),
             recovery_window: u64::MAX,
         }
@@ -163,7 +190,8 @@ impl LossTolerantCubic {
 
     fn record_ack(&mut self, now: Instant, sent_at: Instant, bytes: u64, smoothed_round_trip: Duration) {
         self.round_trips.on_ack(now, sent_at, smoothed_round_trip);
-        self.losses.on_ack(bytes);
+        self.reordering.on_ack(now, sent_at);
+        self.losses.on_ack(bytes, self.reordering.delay > QUEUE_DELAY_MIN.max(smoothed_round_trip / 3));
         self.recovery_window = self.recovery_window.saturating_add(bytes / REGROWTH_DIVISOR);
     }
 
@@ -189,8 +217,10 @@ impl Controller for LossTolerantCubic {
         let window = self.window();
         let is_excessive = self.losses.on_loss(lost_bytes, window, self.mtu);
         let is_ecn_mark = lost_bytes == 0;
+        // The latest packets count as lost, so their delay is not measured.
+        let jitter = 2 * self.reordering.delay;
 
-        if is_persistent || is_ecn_mark || is_excessive || self.round_trips.has_queue() {
+        if is_persistent || is_ecn_mark || is_excessive || self.round_trips.has_queue(jitter) {
             self.recovery_window = window.saturating_sub(lost_bytes).max(self.window_min());
             self.cubic.on_congestion_event(now, sent_at, is_persistent, lost_bytes);
         }
@@ -315,6 +345,18 @@ mod tests {
     fn loss_is_congestion_if_the_queue_was_almost_full_from_the_start() {
         let mut sender = Sender::new(200);
         sender.deliver(2, 210);
+        assert!(sender.lose(1));
+    }
+
+    #[test]
+    fn jitter_is_no_queue_for_as_long_as_it_reorders_packets() {
+        let mut sender = Sender::new(2);
+        sender.deliver(3, 30);
+        let overtaken = sender.now - Duration::from_millis(70);
+        sender.controller.record_ack(sender.now, overtaken, PACKET, Duration::from_millis(30));
+        assert!(!sender.lose(1));
+
+        sender.deliver(400, 30);
         assert!(sender.lose(1));
     }
 

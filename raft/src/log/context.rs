@@ -83,6 +83,8 @@ pub struct StorageStats {
     pub is_low_on_inodes: bool,
     /// Whether more than [`Options::wal_files_max`] full WAL files wait for the recycler.
     pub is_wal_over_limit: bool,
+    /// Whether the latest flushes were all slow, and not just one of them.
+    pub has_slow_syncs: bool,
     /// Time for which the recycler has had work, without becoming idle or retiring a WAL file.
     pub recycler_delay: Duration,
 }
@@ -192,6 +194,7 @@ impl DirectoryContext {
             free_inodes: Some(self.gauges.free_inodes.load(Relaxed)).filter(|free| *free < u64::MAX),
             is_low_on_inodes: self.gauges.is_low_on_inodes.load(Relaxed),
             is_wal_over_limit: self.excess_wal_files() > 0,
+            has_slow_syncs: self.gauges.has_slow_syncs(),
             recycler_delay: self.gauges.recycler_delay(),
         }
     }

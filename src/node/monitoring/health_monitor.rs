@@ -143,7 +143,7 @@ impl HealthMonitor {
         let nodes = peers.keys().copied().chain([this_node]);
         reports.set_slow_disks(nodes.filter(|node| host.delays().has_slow_disk((*node).into())).collect());
 
-        let slow_disk = problems::slow_disk(this_node, host);
+        let slow_disk = problems::slow_disk(this_node, host, &self.directory);
         match (std::mem::replace(&mut history.has_slow_disk, slow_disk.is_some()), &slow_disk) {
             (false, Some(problem)) => tracing::warn!("{}", problem.message),
             (true, None) => tracing::info!("disk is no longer slow"),

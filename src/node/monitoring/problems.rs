@@ -9,6 +9,7 @@ use highwater_protocol::{
 };
 use highwater_raft::{
     group::RaftHost,
+    log::Directory,
     transport::{
         detector::{PeerLiveness, State, Suspicion},
         quic::ConnectionProblem,
@@ -21,6 +22,8 @@ use tokio::time::Instant;
 const BROKEN_LINK_MIN: Duration = Duration::from_secs(1);
 /// The sync time from which a disk is reported although the other nodes' disks are no faster.
 const REPORTED_SYNC_MIN: Duration = Duration::from_millis(400);
+/// The same for a single sync among fast ones.
+const REPORTED_OUTLIER_MIN: Duration = Duration::from_secs(1);
 
 /// The time since which each link has been broken.
 #[derive(Default)]
@@ -65,11 +68,14 @@ fn describe_link(peer: NodeId, state: State, lanes: &[ConnectionProblem]) -> Opt
     }
 }
 
-pub(super) fn slow_disk(node: NodeId, host: &RaftHost) -> Option<Problem> {
+pub(super) fn slow_disk(node: NodeId, host: &RaftHost, directory: &Directory) -> Option<Problem> {
+    let is_lasting = || directory.storage_stats().has_slow_syncs;
     let sync = host.delays().sync_time(node.into());
     let consequence = match host.delays().has_slow_disk(node.into()) {
         true => "it hands over the leaderships that a faster node can take",
-        false if sync >= REPORTED_SYNC_MIN => "writes and elections wait for them",
+        false if sync >= REPORTED_OUTLIER_MIN || (sync >= REPORTED_SYNC_MIN && is_lasting()) => {
+            "writes and elections wait for them"
+        }
         false => return None,
     };
     let message =

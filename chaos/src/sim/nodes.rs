@@ -386,6 +386,10 @@ pub(super) fn node_config(options: &Options, net: &Net, id: u32, seeds: &[u32]) 
     let to_u16 = |n: u32| u16::try_from(n).expect("node count fits in u16");
     let mut config = Config::local(to_u16(id), to_u16(options.node_id_max()));
     config.cluster.seeds.retain(|seed| seeds.contains(&seed.id.0));
+    if !options.schedule.racks.is_empty() {
+        // All seeds vote in the controller, and five would put its majority into one rack.
+        config.cluster.seeds.truncate(3);
+    }
     config.cluster.name = "sim".into();
     config.cluster.home_groups = 2;
     config.node.rack = options.schedule.racks.get(id as usize - 1).cloned().unwrap_or_default();

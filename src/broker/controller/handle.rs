@@ -5,7 +5,10 @@
 
 use super::{
     actor::{ControllerLogic, Request},
-    machine::{AllocateProducerIds, Command, ControllerMachine, Metadata, RaiseFeatureLevel, Reply, VotersChanged},
+    machine::{
+        ALTER_TOPIC, AllocateProducerIds, CREATE_TOPIC, Command, ControllerMachine, Metadata, RaiseFeatureLevel, Reply,
+        SetNodeRack, VotersChanged,
+    },
     replica_health::ReplicaHealth,
     response::{CommandOutput, ExecuteError, ExecuteResponse},
 };
@@ -42,6 +45,8 @@ pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_BACKOFF: Backoff = Backoff::constant(Duration::from_millis(50));
 /// Timeout of one request to the leader, after which the leader is looked up again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest wait for the report of a node that has just joined.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's view of the controller. Clones share the same state, and may be used from any thread.
 #[derive(Clone)]
@@ -342,9 +347,48 @@ impl Controller {
 
     /// Runs a command if this node leads; also serves commands that other nodes forward.
     pub async fn execute_local(&self, command: RawCommand, timeout: Duration) -> Result<ExecuteResponse, ExecuteError> {
+        if [CREATE_TOPIC, ALTER_TOPIC].contains(&command.kind) {
+            self.propose_racks().await;
+        }
         let (slot, response) = ReplySlot::channel();
         self.0.address.send(Request::Execute(command, slot));
         self.delays().timeout(timeout, response).await.unwrap_or(Err(ExecuteError::TimedOut))
+    }
+
+    /// Returns the commands that copy the racks that nodes have reported into the metadata. A registration cannot carry
+    /// the rack, because nodes of older releases apply it too.
+    pub fn unrecorded_racks(&self) -> Vec<Command> {
+        let reports = self.replica_health();
+        let mut commands = Vec::new();
+        for (node, known) in &self.metadata().nodes {
+            let rack = reports.rack_of(*node);
+            if rack != known.rack && reports.have_all_reported(self.0.node, [*node].into_iter()) {
+                commands.push(Command::SetNodeRack(SetNodeRack { node: *node, rack }));
+            }
+        }
+        commands
+    }
+
+    /// Proposes the racks of nodes that have just joined, so that the next command places its replicas by them.
+    async fn propose_racks(&self) {
+        // Below their feature level, the commands would raise it.
+        if self.finalized_level() < limits::REASSIGNMENTS_SINCE || self.replica_health().rack_of(self.0.node).is_none()
+        {
+            return;
+        }
+
+        let deadline = clock::now() + FIRST_REPORT_TIMEOUT;
+        let have_reported = || {
+            let metadata = self.metadata();
+            let joined = metadata.nodes.iter().filter(|(_, node)| node.directory.is_some() && node.rack.is_none());
+            self.replica_health().have_all_reported(self.0.node, joined.map(|(id, _)| *id))
+        };
+        while !have_reported() && clock::now() < deadline {
+            tokio::time::sleep(FIRST_REPORT_TIMEOUT / 20).await;
+        }
+        for command in self.unrecorded_racks() {
+            self.0.address.send(Request::Execute(command.encode(), ReplySlot::ignored()));
+        }
     }
 
     async fn forward(

@@ -7,9 +7,7 @@
 use highwater_broker::{
     controller::{
         COMMAND_TIMEOUT, Controller, ExecuteError,
-        machine::{
-            AdminState, Command, FinishRemoval, GroupMove, GroupPurpose, Metadata, Placement, Reassign, SetNodeRack,
-        },
+        machine::{AdminState, Command, FinishRemoval, GroupMove, GroupPurpose, Metadata, Placement, Reassign},
         planner::{self, Facts, Planner},
     },
     peer::usage::{Scope, fetch_facts},
@@ -45,15 +43,9 @@ pub(crate) async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>
     controller.background().periodic("maintain the cluster", POLL_INTERVAL, round).await;
 }
 
-/// Copies the racks that nodes have reported into the metadata. A registration cannot carry the rack, because nodes of
-/// older releases apply it too.
 async fn record_racks(controller: &Controller) -> Result<(), String> {
-    let reports = controller.replica_health();
-    for (node, known) in &controller.metadata().nodes {
-        let rack = reports.rack_of(*node);
-        if rack != known.rack && reports.have_all_reported(controller.node(), [*node].into_iter()) {
-            execute(controller, Command::SetNodeRack(SetNodeRack { node: *node, rack })).await?;
-        }
+    for command in controller.unrecorded_racks() {
+        execute(controller, command).await?;
     }
     Ok(())
 }

@@ -48,9 +48,16 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
     let mut stable_since = clock::now();
     let mut sweep = Sweep::default();
     let mut slow_links = SlowLinks::default();
+    let mut slow_disks = BTreeMap::new();
     let round = async || {
         let peers = peer_client.live_peers();
         slow_links.update(manager, controller, &peers);
+
+        // Near the threshold, nodes judge a disk differently. One that finds its own slow would return a leadership.
+        let reports_slow_disk =
+            |node: &&NodeId| controller.replica_health().has_node_problem(**node, ProblemCause::SlowDisk);
+        slow_disks.extend(peers.iter().filter(reports_slow_disk).map(|node| (*node, clock::now())));
+        slow_disks.retain(|_, reported_at| reported_at.elapsed() < REBALANCE_DELAY);
 
         let current_liveness = manager.liveness_snapshot();
         if current_liveness != liveness {
@@ -73,6 +80,7 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
         let is_target = |node: &NodeId| {
             let is_older_release = controller.replica_health().node_problems_of(*node).is_none();
             !controller.replica_health().had_slow_links(*node)
+                && !slow_disks.contains_key(node)
                 && commit_time <= if is_older_release { SLOW_COMMIT } else { COMMIT_TIME_MAX }
         };
         balance(controller, &hosted, &Vec::from_iter(peers.into_iter().filter(is_target)), moves_max).await?;

@@ -91,7 +91,9 @@ fn log_free_space(node: &Startup, is_full: bool) {
 async fn transfer_while_full_or_slow(node: &Startup) {
     let visited = Cell::new(0);
     let round = async || {
-        if !node.directory.is_low_on_space() && !node.host.delays().has_slow_disk(node.controller.node().into()) {
+        // Unlike the measurement, this verdict has been reported, so the other nodes keep what they get.
+        let is_slow = node.controller.replica_health().has_slow_disk(node.controller.node());
+        if !node.directory.is_low_on_space() && !is_slow {
             return Ok(());
         }
         visited.set(node.manager.hosted_count());

@@ -14,6 +14,8 @@ const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const BUSY_DATAGRAM_INTERVAL: Duration = Duration::from_millis(40);
 /// The most time that a long round trip adds to the shortest timeout.
 const ROUND_TRIP_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
+/// The multiple of a full queue's delay that it adds.
+const QUEUE_DELAYS: u32 = 30;
 /// The timeout in round trips. Behind a full queue, several retransmissions in a row are lost, each after twice the
 /// wait of the one before, and the congestion window holds back keep-alives.
 const TIMEOUT_ROUND_TRIPS: u32 = 150;
@@ -71,7 +73,8 @@ async fn silent(observe: impl Fn() -> (u64, Duration), timeout: RangeInclusive<D
         } else {
             longest.min(round_trip * TIMEOUT_ROUND_TRIPS)
         };
-        let limit = for_slow_link.max(shortest + (round_trip * 2).min(ROUND_TRIP_ALLOWANCE_MAX));
+        let allowance = round_trip * 2 + round_trip.saturating_sub(base_round_trip + QUEUE_DELAY_MIN) * QUEUE_DELAYS;
+        let limit = for_slow_link.max(shortest + allowance.min(ROUND_TRIP_ALLOWANCE_MAX));
         if silence + interval / 2 > limit {
             return;
         }
@@ -82,6 +85,14 @@ async fn silent(observe: impl Fn() -> (u64, Duration), timeout: RangeInclusive<D
 mod tests {
     use super::*;
     use std::cell::Cell;
+
+    #[tokio::test(start_paused = true)]
+    async fn full_queue_extends_even_a_fixed_timeout() {
+        let (started, round_trip_ms) = (Instant::now(), Cell::new(1));
+        let observe = || (0, Duration::from_millis(round_trip_ms.replace(120)));
+        silent(observe, Duration::from_secs(3)..=Duration::from_secs(3)).await;
+        assert_eq!(started.elapsed().as_secs(), 5);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn silence_of_a_busy_connection_counts_from_its_last_datagram() {

@@ -39,12 +39,15 @@ const PERIOD_MIN: Duration = Duration::from_secs(10);
 const PERIOD_ROUNDS_MIN: u32 = 100;
 /// The rate for which the window may grow with the round trip. A larger window only adds queueing.
 const BYTES_PER_MICROSECOND_MAX: u64 = 250;
+/// The time without sending after which a padded connection may send one packet beyond its window.
+const STALL_MAX: Duration = Duration::from_millis(900);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
     pub(crate) initial_window: u64,
     /// The limit of the window on a short path.
     pub(crate) burst_bytes: u64,
+    pub(crate) pads_packets: bool,
 }
 
 impl ControllerFactory for Settings {
@@ -159,6 +162,14 @@ impl Losses {
     }
 }
 
+/// What a connection that pads its packets has in flight. That includes its acknowledgements, to which the peer need
+/// not respond and for which no timer runs. If they filled the window, not even a ping would be sent again.
+#[derive(Clone, Copy, Debug)]
+struct PaddedFlight {
+    bytes: u64,
+    sent_at: Instant,
+}
+
 #[derive(Clone)]
 struct LossTolerantCubic {
     cubic: Cubic,
@@ -167,6 +178,7 @@ struct LossTolerantCubic {
     round_trips: RoundTrips,
     reordering: Reordering,
     losses: Losses,
+    padded_flight: Option<PaddedFlight>,
     /// A limit of the window that shrinks by each byte lost to congestion. CUBIC alone gives up 30% per round trip
     /// however much was lost, so it would flood a narrow link for ten round trips after the initial window.
     recovery_window: u64,
@@ -184,6 +196,7 @@ impl LossTolerantCubic {
             round_trips: RoundTrips::new(now),
             reordering: Reordering::default(),
             losses: Losses::default(),
+            padded_flight: settings.pads_packets.then_some(PaddedFlight { bytes: 0, sent_at: now }),
             recovery_window: u64::MAX,
         }
     }
@@ -206,6 +219,18 @@ impl LossTolerantCubic {
 }
 
 impl Controller for LossTolerantCubic {
+    fn on_sent(&mut self, now: Instant, bytes: u64, _: u64) {
+        if let Some(flight) = &mut self.padded_flight {
+            *flight = PaddedFlight { bytes: flight.bytes + bytes, sent_at: now };
+        }
+    }
+
+    fn on_end_acks(&mut self, _: Instant, in_flight: u64, _: bool, _: Option<u64>) {
+        if let Some(flight) = &mut self.padded_flight {
+            flight.bytes = in_flight;
+        }
+    }
+
     fn on_ack(&mut self, now: Instant, sent_at: Instant, bytes: u64, is_app_limited: bool, rtt: &RttEstimator) {
         self.record_ack(now, sent_at, bytes, rtt.get());
         // A window that grew beyond its limit would not shrink at the next congestion.
@@ -214,7 +239,7 @@ impl Controller for LossTolerantCubic {
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent_at: Instant, is_persistent: bool, lost_bytes: u64) {
-        let window = self.window();
+        let window = self.cubic.window().min(self.window_max());
         let is_excessive = self.losses.on_loss(lost_bytes, window, self.mtu);
         let is_ecn_mark = lost_bytes == 0;
         // The latest packets count as lost, so their delay is not measured.
@@ -233,7 +258,9 @@ impl Controller for LossTolerantCubic {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().min(self.window_max())
+        let is_stalled = |flight: &PaddedFlight| tokio::time::Instant::from_std(flight.sent_at).elapsed() >= STALL_MAX;
+        let for_ping = self.padded_flight.filter(is_stalled).map_or(0, |flight| flight.bytes + self.window_min());
+        self.cubic.window().min(self.window_max()).max(for_ping)
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -255,7 +282,7 @@ mod tests {
 
     const MTU: u16 = 1_400;
     const PACKET: u64 = MTU as u64;
-    const SETTINGS: Settings = Settings { initial_window: 100 * PACKET, burst_bytes: 2 << 20 };
+    const SETTINGS: Settings = Settings { initial_window: 100 * PACKET, burst_bytes: 2 << 20, pads_packets: false };
 
     /// CUBIC's own window does not grow here: that takes an `RttEstimator`, which only quinn can create.
     struct Sender {
@@ -358,6 +385,17 @@ mod tests {
 
         sender.deliver(400, 30);
         assert!(sender.lose(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn window_that_is_full_of_padded_acknowledgements_admits_the_next_ping() {
+        let now = tokio::time::Instant::now().into_std();
+        let mut controller = LossTolerantCubic::new(Settings { pads_packets: true, ..SETTINGS }, now, MTU);
+        controller.on_sent(now, 110 * PACKET, 0);
+        assert_eq!(controller.window(), 100 * PACKET);
+
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(controller.window(), 112 * PACKET);
     }
 
     #[test]

@@ -50,9 +50,15 @@ pub fn transport_config(is_loopback: bool, burst_bytes: u64) -> TransportConfig 
         .packet_threshold(LOSS_PACKETS)
         .time_threshold(LOSS_ROUND_TRIPS)
         .ack_frequency_config(Some(ack_frequency))
-        .congestion_controller_factory(Arc::new(Settings { initial_window, burst_bytes }))
+        .congestion_controller_factory(Arc::new(Settings { initial_window, burst_bytes, pads_packets: false }))
         .datagram_receive_buffer_size(None);
     transport
+}
+
+/// Pads each packet to another machine to the largest size of its path.
+pub fn pad_packets(transport: &mut TransportConfig, burst_bytes: u64) {
+    let settings = Settings { initial_window: INITIAL_WINDOW, burst_bytes, pads_packets: true };
+    transport.pad_to_mtu(true).congestion_controller_factory(Arc::new(settings));
 }
 
 /// Returns the settings of a search for the largest packet of a path, which also finds jumbo frames.

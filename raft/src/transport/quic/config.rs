@@ -116,7 +116,9 @@ impl QuicProfile {
         let mut transport = self.transport_config(lane, remote);
         transport.keep_alive_interval(Some(PING_INTERVAL));
         // These pings find a path that drops only large packets. On the other lanes, padding would waste bandwidth.
-        transport.pad_to_mtu(lane == Lane::Bulk && !remote.ip().to_canonical().is_loopback());
+        if lane == Lane::Bulk && !remote.ip().to_canonical().is_loopback() {
+            quic::pad_packets(&mut transport, self.burst_bytes);
+        }
         config.transport_config(Arc::new(transport));
         Ok(config)
     }
@@ -127,8 +129,9 @@ impl QuicProfile {
         let crypto =
             QuicServerConfig::try_from(tls.server.clone()).map_err(|error| StartError::Tls(error.to_string()))?;
         let mut config = ServerConfig::with_crypto(Arc::new(crypto));
-        let lane = Lane::Control;
-        config.transport_config(Arc::new(self.transport_config(lane, local))).migration(false).max_incoming(1024);
+        let mut transport = self.transport_config(Lane::Control, local);
+        transport.mtu_discovery_config(None);
+        config.transport_config(Arc::new(transport)).migration(false).max_incoming(1024);
         Ok(config)
     }
 }

@@ -21,6 +21,8 @@ const REJOIN_LAG_MAX: Duration = Duration::from_secs(1);
 /// Shortest time between two samples of the log's end, and the number of samples kept. They span twice `LAG_MAX`.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);
 const SAMPLES_MAX: usize = 24;
+/// Number of entries that stands in for `LAG_MAX` where their age is unknown.
+const STRAGGLER_ENTRIES: u64 = 64;
 
 /// What a leader knows of a voting follower.
 #[derive(Clone, Copy, Debug)]
@@ -70,6 +72,18 @@ impl LagTracker {
         };
         let lagging = inherited.iter().map(inherit).collect();
         Self { first_index: last_index, samples: VecDeque::new(), lagging, committed: None, committed_at: None }
+    }
+
+    /// Takes the followers that are far behind another for out of sync, in place of an inherited verdict.
+    pub fn mark_stragglers(&mut self, now: Instant, followers: &[FollowerProgress]) {
+        let furthest = followers.iter().filter_map(|follower| follower.matched).max().unwrap_or(0);
+        let stragglers =
+            followers.iter().filter(|follower| follower.matched.unwrap_or(0) + STRAGGLER_ENTRIES < furthest);
+        self.lagging.extend(stragglers.map(|follower| LaggingFollower {
+            node: follower.node,
+            found_at: now,
+            lag: Duration::ZERO,
+        }));
     }
 
     /// Takes the commit index. While it rises, the followers that have reached it are in sync, however long the backlog.

@@ -41,6 +41,17 @@ fn follower_at(matched: u64) -> FollowerProgress {
 }
 
 #[test]
+fn follower_far_behind_another_is_out_of_sync_without_an_inherited_verdict() {
+    let now = Instant::now();
+    for (matched, out_of_sync) in [(None, 1), (Some(500), 1), (Some(990), 0)] {
+        let followers = [follower_at(995), FollowerProgress { node: NodeId(3), matched, ..follower_at(0) }];
+        let mut tracker = LagTracker::new(now, 1_000, &[]);
+        tracker.mark_stragglers(now, &followers);
+        assert_eq!(tracker.update(now, 1_000, &followers).len(), out_of_sync);
+    }
+}
+
+#[test]
 fn busy_follower_that_is_always_thousands_of_entries_behind_stays_in_sync() {
     assert!(!verdicts(200, &[], |now| now - 3_000).contains(&true));
 }

@@ -44,6 +44,8 @@ const OUTAGE_MIN: Duration = Duration::from_secs(1);
 const BROKER_SESSION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Lag behind the leaders of an older release at which a starting node counts as caught up.
 const CATCH_UP_LAG_MAX: Duration = Duration::from_millis(500);
+/// Time after its start in which a node may win an election without having heard from the previous leader.
+const UNINFORMED_TIME: Duration = Duration::from_secs(5);
 
 /// The handles that the monitor reads.
 #[derive(Clone)]
@@ -61,6 +63,7 @@ pub(crate) struct HealthMonitor {
 /// What the monitor remembers between polls.
 #[derive(Default)]
 struct History {
+    started_at: Option<Instant>,
     boots: BTreeMap<NodeId, BootId>,
     unreachable_since: BTreeMap<NodeId, Instant>,
     minority_since: Option<Instant>,
@@ -212,6 +215,7 @@ impl HealthMonitor {
     fn check_followers(&self, now: Instant, history: &mut History) -> bool {
         let reports = self.controller.replica_health();
         let is_down = |node| history.unreachable_since.get(&node).is_some_and(|since| now >= *since + OUTAGE_MIN);
+        let has_just_started = now < *history.started_at.get_or_insert(now) + UNINFORMED_TIME;
         let mut changed = false;
 
         // A verdict that says "in sync" must never wait for the sweep: an operator may stop another node because of it.
@@ -230,6 +234,10 @@ impl HealthMonitor {
                 Some((tracked_term, tracker)) if tracked_term == term => tracker,
                 _ => LagTracker::new(now, last.index, &reports.lagging_followers(group)),
             };
+            // Only leaders report lag, so a node that has just started may lack the verdict of an earlier term.
+            if term > 1 && has_just_started {
+                tracker.mark_stragglers(now, &followers);
+            }
             tracker.record_commit(now, hosted.raft.log().applied().map_or(0, |applied| applied.index));
             changed |= reports.set_lagging_followers(group, tracker.update(now, last.index, &followers));
             history.undecided.extend(tracker.is_undecided(last.index, &followers).then_some(group));

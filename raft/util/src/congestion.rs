@@ -17,8 +17,8 @@ use std::{
 
 /// Random loss takes less than one of so many bytes.
 const RANDOM_LOSS_DIVISOR: u64 = 50;
-/// The same where packets are so late that some are taken for lost.
-const APPARENT_LOSS_DIVISOR: u64 = 3;
+/// Where packets are so late that they are taken for lost, half of all bytes may be, and so many more in a burst.
+const LATE_BURST_BYTES: u64 = 128 << 10;
 /// Each acknowledged packet takes this fraction off the measure of reordering.
 const REORDERING_DECAY_DIVISOR: u32 = 256;
 /// Random loss runs ahead of that rate by at most so many packets, plus a fraction of the window.
@@ -144,18 +144,21 @@ impl Reordering {
 #[derive(Clone, Copy, Debug, Default)]
 struct Losses {
     excess_bytes: u64,
+    has_late_packets: bool,
 }
 
 impl Losses {
     fn on_ack(&mut self, bytes: u64, has_late_packets: bool) {
-        let divisor = if has_late_packets { APPARENT_LOSS_DIVISOR } else { RANDOM_LOSS_DIVISOR };
+        self.has_late_packets = has_late_packets;
+        let divisor = if has_late_packets { 1 } else { RANDOM_LOSS_DIVISOR };
         self.excess_bytes = self.excess_bytes.saturating_sub(bytes / divisor);
     }
 
     /// Returns whether the recent losses are too many to be random.
     fn on_loss(&mut self, bytes: u64, window: u64, mtu: u16) -> bool {
         let burst_bytes = LOSS_BURST_PACKETS * u64::from(mtu);
-        let limit = burst_bytes + window / LOSS_BURST_WINDOW_DIVISOR;
+        let late_bytes = if self.has_late_packets { LATE_BURST_BYTES } else { 0 };
+        let limit = burst_bytes + late_bytes + window / LOSS_BURST_WINDOW_DIVISOR;
         // The bound lets the bucket drain soon after an outage.
         self.excess_bytes = (self.excess_bytes + bytes).min(limit + burst_bytes);
         self.excess_bytes > limit
@@ -381,7 +384,7 @@ mod tests {
         sender.deliver(3, 30);
         let overtaken = sender.now - Duration::from_millis(70);
         sender.controller.record_ack(sender.now, overtaken, PACKET, Duration::from_millis(30));
-        assert!(!sender.lose(1));
+        assert!(!sender.lose(20));
 
         sender.deliver(400, 30);
         assert!(sender.lose(1));

@@ -17,7 +17,9 @@ use std::{
 
 /// Random loss takes less than one of so many bytes.
 const RANDOM_LOSS_DIVISOR: u64 = 50;
-/// Where packets are so late that they are taken for lost, half of all bytes may be, and so many more in a burst.
+/// Where packets are so late that they are taken for lost, so many bytes may be for each one that is not.
+const LATE_BYTES_PER_BYTE: u64 = 3;
+/// The same in a burst.
 const LATE_BURST_BYTES: u64 = 128 << 10;
 /// Each acknowledged packet takes this fraction off the measure of reordering.
 const REORDERING_DECAY_DIVISOR: u32 = 256;
@@ -150,8 +152,8 @@ struct Losses {
 impl Losses {
     fn on_ack(&mut self, bytes: u64, has_late_packets: bool) {
         self.has_late_packets = has_late_packets;
-        let divisor = if has_late_packets { 1 } else { RANDOM_LOSS_DIVISOR };
-        self.excess_bytes = self.excess_bytes.saturating_sub(bytes / divisor);
+        let excused = if has_late_packets { bytes * LATE_BYTES_PER_BYTE } else { bytes / RANDOM_LOSS_DIVISOR };
+        self.excess_bytes = self.excess_bytes.saturating_sub(excused);
     }
 
     /// Returns whether the recent losses are too many to be random.

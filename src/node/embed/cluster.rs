@@ -248,27 +248,19 @@ fn node_config(id: u16, ports: &[[u16; 4]]) -> Config {
     config
 }
 
-/// Finds four unused ports for each node: three UDP ports (native clients, and the peer and control traffic between
-/// nodes) and a TCP port for HTTP.
+/// Finds four unused ports for each node: for native clients, for the peer and control traffic between nodes, and for
+/// HTTP. They lie below the ephemeral range, where any new socket could take the port of a stopped node.
 fn find_free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
-    // The sockets stay bound until the last port is chosen, so that none is chosen twice.
-    let mut udp_sockets = Vec::new();
-    let mut listeners = Vec::new();
-    let mut ports = Vec::new();
+    let range = 20_000..32_768;
+    let start = usize::try_from(Env::real().random_below(range.len() as u64)).unwrap_or(0);
+    let is_free = |port: &u16| {
+        let address = (Ipv4Addr::LOCALHOST, *port);
+        UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok()
+    };
 
-    for _ in 0..nodes {
-        let udp = [(); 3].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)));
-        let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let mut node_ports = [0, 0, 0, tcp.local_addr()?.port()];
-        for (port, socket) in node_ports.iter_mut().zip(udp) {
-            let socket = socket?;
-            *port = socket.local_addr()?.port();
-            udp_sockets.push(socket);
-        }
-        listeners.push(tcp);
-        ports.push(node_ports);
-    }
-    Ok(ports)
+    let mut free = range.clone().cycle().skip(start).take(range.len()).filter(is_free);
+    let ports: Option<_> = (0..nodes).map(|_| Some([free.next()?, free.next()?, free.next()?, free.next()?])).collect();
+    ports.ok_or_else(|| io::Error::other(format!("too few ports in {range:?} can be bound on 127.0.0.1")))
 }
 
 fn ensure_certificates(directory: &Path, configs: &[Config]) -> Result<(), TlsError> {
@@ -301,6 +293,11 @@ fn directory_error(directory: &Path, error: &io::Error) -> NodeError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn local_cluster_chooses_no_ephemeral_port() {
+        assert!(find_free_ports(5).unwrap().as_flattened().iter().all(|port| *port < 32_768));
+    }
 
     #[test]
     fn local_cluster_keeps_its_ports_when_its_directory_is_moved() {

@@ -122,7 +122,8 @@ pub(super) fn encode(seed: CrcSeed, sync_seq: u64, prev_digest: u32, records: &[
     // The footer, and the padding after it.
     trailer.resize(usize::try_from(len - position).expect("footer and padding length fits in usize"), 0);
 
-    let mut parts = vec![header.freeze()];
+    let mut parts = Vec::with_capacity(2 + records.iter().map(|record| record.parts.len()).sum::<usize>());
+    parts.push(header.freeze());
     parts.extend(records.iter().flat_map(|record| record.parts).cloned());
     parts.push(trailer.into());
     EncodedFrame { parts, record_positions, len, digest }

@@ -215,6 +215,14 @@ impl DiskState {
         self.inodes.retain(|id, it| named.contains(id) || !it.pending.is_empty() || Arc::strong_count(&it.handles) > 1);
     }
 
+    /// Returns a file whose slow sync would be part of a sync of the whole disk.
+    fn unsynced_slow_file(&self) -> Option<String> {
+        let (pattern, _) = self.sync_slowdown.as_ref()?;
+        let is_unsynced = |id: &u64| self.inodes.get(id).is_some_and(|inode| !inode.pending.is_empty());
+        let mut files = self.names.files.iter();
+        files.find(|(path, id)| path.contains(pattern) && is_unsynced(id)).map(|(path, _)| path.clone())
+    }
+
     fn sync_names(&mut self, directory: &str) {
         let (synced, remaining): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.pending_names).into_iter().partition(|change| change.is_in(directory));
@@ -644,7 +652,8 @@ impl Disk for SimDisk {
 
     fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
-            self.simulate_sync_latency("").await;
+            let slow_file = self.state().unsynced_slow_file();
+            self.simulate_sync_latency(&slow_file.unwrap_or_default()).await;
             let mut state = self.state();
             let unsynced = state.inodes.iter().map(|(id, inode)| (*id, inode.pending.len()));
             let unsynced: Vec<_> = unsynced.filter(|(_, changes)| *changes > 0).collect();

@@ -125,7 +125,7 @@ impl Gauges {
         self.slow_flushes.load(Relaxed) > 0
     }
 
-    /// Whether the number of syncs limits the log, rather than the number of bytes.
+    /// Whether several flushes in a row have been slow.
     pub(super) fn has_slow_syncs(&self) -> bool {
         self.slow_flushes.load(Relaxed) >= SLOW_FLUSHES_MIN
     }

@@ -5,7 +5,8 @@
 //! reach CUBIC: its queue lengthens the round trip ([`RoundTrips`]), or it drops packets often or in bursts
 //! ([`Losses`]). Both allow for a path that reorders packets ([`Reordering`]).
 //!
-//! The window never exceeds CUBIC's. A higher floor would add up over the connections that share a link.
+//! The window exceeds CUBIC's only for the ping of a stalled connection that pads its packets. A higher floor would
+//! add up over the connections that share a link.
 
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;

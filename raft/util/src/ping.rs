@@ -14,7 +14,7 @@ const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const BUSY_DATAGRAM_INTERVAL: Duration = Duration::from_millis(40);
 /// The most time that a long round trip adds to the shortest timeout.
 const ROUND_TRIP_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
-/// The multiple of a full queue's delay that it adds.
+/// The factor by which queueing delay above `QUEUE_DELAY_MIN` extends the shortest timeout.
 const QUEUE_DELAYS: u32 = 30;
 /// The timeout in round trips. Behind a full queue, several retransmissions in a row are lost, each after twice the
 /// wait of the one before, and the congestion window holds back keep-alives.

@@ -249,7 +249,7 @@ fn node_config(id: u16, ports: &[[u16; 4]]) -> Config {
 }
 
 /// Finds four unused ports for each node: for native clients, for the peer and control traffic between nodes, and for
-/// HTTP. They lie below the ephemeral range, where any new socket could take the port of a stopped node.
+/// HTTP. None is ephemeral, because any new socket could take such a port from a stopped node.
 fn find_free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
     let range = 20_000..32_768;
     let start = usize::try_from(Env::real().random_below(range.len() as u64)).unwrap_or(0);

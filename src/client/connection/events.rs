@@ -262,12 +262,19 @@ impl Cluster {
         }
     }
 
-    /// Finds out, and records, whether any node reaches a majority.
+    /// Finds out, and records, whether any node reaches a majority. Takes the metadata of that node, since an isolated
+    /// one does not learn of new leaders.
     async fn find_majority(&self) -> bool {
+        let (topics, _) = &self.metadata_request_params();
         let has_majority = |node| async move {
-            let request = Metadata { topics: Some(Vec::new()), ..Metadata::default() };
-            let response = self.call(node, request, self.request_timeout).await.map(|frame| frame.message);
-            matches!(response, Ok(Message::MetadataAnswer(metadata)) if !metadata.is_isolated)
+            let request = Metadata { topics: Some(topics.clone()), ..Metadata::default() };
+            match self.call(node, request, self.request_timeout).await.map(|frame| frame.message) {
+                Ok(Message::MetadataAnswer(metadata)) if !metadata.is_isolated => {
+                    self.merge_topics(metadata, topics);
+                    true
+                }
+                _ => false,
+            }
         };
         let responses: FuturesUnordered<_> = self.pool.nodes().into_iter().map(has_majority).collect();
         let is_found = responses.any(std::future::ready).await;

@@ -39,6 +39,11 @@ impl Coordinator {
         Self { group, node: Mutex::default() }
     }
 
+    /// Returns the node that the coordinator was found on, unless a request to it has failed since.
+    pub(super) fn node(&self) -> Option<NodeId> {
+        *lock(&self.node)
+    }
+
     /// Sends an idempotent request to the coordinator, and retries transient failures until the request timeout.
     /// Returns the response, and the time at which the successful attempt was sent.
     pub(crate) async fn request(
@@ -74,8 +79,7 @@ impl Coordinator {
         max_wait: Duration,
         margin: Duration,
     ) -> Result<Frame, RequestError> {
-        let cached = *lock(&self.node);
-        let coordinator = match cached {
+        let coordinator = match self.node() {
             Some(coordinator) => coordinator,
             None => self.find_coordinator(inner).await?,
         };

@@ -14,6 +14,7 @@
 //! - after a session timeout without a response from the coordinator no records are delivered: other members may own
 //!   the partitions. The cursors are kept, so if the coordinator still knows the member it resumes at its positions,
 //!   and an outage of the coordinator causes no redelivery;
+//! - a member whose requests reach the coordinator keeps its session, however long the responses are delayed;
 //! - no record of a partition is delivered before the coordinator has stored the group's start offset for it;
 //! - one commit is in flight at a time, in call order, and each has a sequence number: a late duplicate moves no offset
 //!   back;
@@ -30,7 +31,7 @@ use crate::{
     connection::pool::{lock, unexpected_response},
     stats::Counters,
 };
-use futures_util::future::FutureExt as _;
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use highwater_protocol::{
     api::{
         Code, Commit, CommitOffset, GroupKind, Heartbeat, HeartbeatAnswer, Join, Joined, Leave, Message, Start,
@@ -246,6 +247,7 @@ impl Membership {
             biased;
             _ = closed.wait_for(Option::is_some) => {}
             () = self.run_heartbeats(&shared) => {}
+            () = self.keep_session_alive(&shared) => {}
             () = self.sync_start_offsets(&shared) => {}
         }
 
@@ -304,6 +306,9 @@ impl Membership {
                     if matches!(rejection.code, Code::UnknownMember | Code::UnknownGroup) =>
                 {
                     // The session has expired: other members may own all partitions by now.
+                    if !lock(&shared.cursors).partitions().is_empty() {
+                        tracing::warn!(group = %self.group, "session expired; rejoining at the committed offsets");
+                    }
                     shared.release_all_partitions();
                     match self.join(shared).await {
                         Ok(_) => {}
@@ -311,11 +316,8 @@ impl Membership {
                             tracing::debug!(group = %self.group, %error, "failed to rejoin consumer group; retrying");
                         }
                         Err(ConsumeError::Group { refused: rejection, .. }) if rejection.code.is_retriable() => {
-                            tracing::debug!(
-                            group = %self.group,
-                            error = rejection.message,
-                            "failed to rejoin consumer group; retrying"
-                                                    );
+                            let error = rejection.message;
+                            tracing::debug!(group = %self.group, error, "failed to rejoin consumer group; retrying");
                         }
                         Err(error) => shared.report_error(error),
                     }
@@ -333,6 +335,34 @@ impl Membership {
             }
 
             tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Sends additional heartbeats while half a session has passed without a response. A regular heartbeat waits for
+    /// the response to the previous one, which a slow link may deliver only after the fetched records. Never returns.
+    async fn keep_session_alive(&self, shared: &ConsumerState) {
+        let mut in_flight = FuturesUnordered::new();
+        let mut coordinator = None;
+        let mut earliest = clock::now();
+        loop {
+            let MemberState { session_timeout, session_renewed_at, .. } = *lock(&self.state);
+            let (now, due_at) = (clock::now(), earliest.max(session_renewed_at + session_timeout / 2));
+            coordinator = self.coordinator.node().or(coordinator);
+            if now < due_at {
+                tokio::select! {
+                    biased;
+                    Some(_) = in_flight.next() => {}
+                    () = tokio::time::sleep_until(due_at) => {}
+                }
+                continue;
+            }
+
+            earliest = now + (session_timeout / HEARTBEATS_PER_SESSION).max(RETRY_BACKOFF.peek());
+            let Some(node) = coordinator.filter(|_| !self.is_suspended()) else { continue };
+            let request =
+                shared.inner.cluster.call(node, self.build_heartbeat(shared, Duration::ZERO), session_timeout * 2);
+            // The response is ignored: the regular heartbeats confirm the session, and report assignments and errors.
+            in_flight.push(tokio::time::timeout(session_timeout, request));
         }
     }
 

@@ -25,6 +25,10 @@ struct Interceptor {
     denied_kind: Arc<Mutex<Option<Kind>>>,
     /// Time until which metadata names no leaders.
     leaders_unknown_until: Arc<Mutex<Option<Instant>>>,
+    /// A node that reports itself as isolated, and names no leaders.
+    isolated: Arc<Mutex<Option<NodeId>>>,
+    /// Whether the responses to heartbeats are held back.
+    holds_heartbeat_responses: Arc<Mutex<bool>>,
 }
 
 impl Interceptor {
@@ -59,11 +63,14 @@ impl Interceptor {
         }
     }
 
-    fn hide_leaders(&self, mut frame: Frame) -> Frame {
-        if let Message::MetadataAnswer(metadata) = &mut frame.message
-            && self.leaders_unknown_until.lock().is_some_and(|until| highwater_protocol::clock::now() < until)
-        {
-            metadata.topics.iter_mut().flat_map(|topic| &mut topic.partitions).for_each(|it| it.leader = None);
+    fn hide_leaders(&self, node: NodeId, mut frame: Frame) -> Frame {
+        if let Message::MetadataAnswer(metadata) = &mut frame.message {
+            metadata.is_isolated = *self.isolated.lock() == Some(node);
+            if metadata.is_isolated
+                || self.leaders_unknown_until.lock().is_some_and(|until| highwater_protocol::clock::now() < until)
+            {
+                metadata.topics.iter_mut().flat_map(|topic| &mut topic.partitions).for_each(|it| it.leader = None);
+            }
         }
         frame
     }
@@ -111,6 +118,7 @@ impl Connection for InterceptedConnection {
                 }),
                 receiver: Box::new(InterceptedReceiver {
                     inner: receiver,
+                    node: self.node,
                     interceptor: self.interceptor.clone(),
                     response_rx,
                 }),
@@ -150,6 +158,7 @@ impl FrameSender for InterceptedSender {
 
 struct InterceptedReceiver {
     inner: Box<dyn FrameReceiver>,
+    node: NodeId,
     interceptor: Interceptor,
     response_rx: mpsc::UnboundedReceiver<Frame>,
 }
@@ -157,11 +166,17 @@ struct InterceptedReceiver {
 impl FrameReceiver for InterceptedReceiver {
     fn receive(&mut self) -> BoxFuture<'_, Result<Frame, StreamClosed>> {
         Box::pin(async move {
-            tokio::select! {
+            let frame = tokio::select! {
                 biased;
-                Some(response) = self.response_rx.recv() => Ok(response),
-                frame = self.inner.receive() => frame.map(|frame| self.interceptor.hide_leaders(frame)),
+                Some(response) = self.response_rx.recv() => response,
+                frame = self.inner.receive() => frame?,
+            };
+            if matches!(frame.message, Message::HeartbeatAnswer(_))
+                && *self.interceptor.holds_heartbeat_responses.lock()
+            {
+                std::future::pending::<()>().await;
             }
+            Ok(self.interceptor.hide_leaders(self.node, frame))
         })
     }
 
@@ -197,6 +212,49 @@ async fn group_consumer_looks_up_coordinator_only_once_while_heartbeats_succeed(
     assert_eq!(consumer.poll(Duration::from_secs(60)).await.unwrap(), []);
     assert!(interceptor.request_count(Kind::Heartbeat) > 20, "{}", interceptor.request_count(Kind::Heartbeat));
     assert_eq!(interceptor.request_count(Kind::FindGroup), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn group_consumer_keeps_sending_heartbeats_while_their_responses_are_held_up() {
+    let cluster = FakeCluster::new(3);
+    let topic = cluster.create_topic("t", 1);
+    let interceptor = Interceptor::default();
+    let client = interceptor.client(&cluster).await;
+    let mut consumer = join_as_only_member(&cluster, &client, &topic).await;
+    assert_eq!(consumer.poll(Duration::from_secs(5)).await.unwrap(), []);
+
+    *interceptor.holds_heartbeat_responses.lock() = true;
+    for round in 0..20 {
+        let before = interceptor.request_count(Kind::Heartbeat);
+        assert_eq!(consumer.poll(Duration::from_secs(5)).await.unwrap(), []);
+        let sent = interceptor.request_count(Kind::Heartbeat) - before;
+        assert!((1..=4).contains(&sent), "{sent} heartbeats in half a session, in round {round}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_refresh_finds_a_new_leader_although_an_isolated_node_responds_first() {
+    let cluster = FakeCluster::new(5);
+    let topic = cluster.create_topic("t", 1);
+    let partition = cluster.with_state(|state| state.topic_partition(&topic, 0));
+    let interceptor = Interceptor::default();
+    let client = interceptor.client(&cluster).await;
+    let view = &client.inner.cluster;
+    view.topic(&topic).await.unwrap();
+    for node in 1..=5 {
+        view.connection(NodeId(node)).await.unwrap();
+    }
+
+    *interceptor.isolated.lock() = Some(NodeId(5));
+    cluster.silence(3);
+    cluster.silence(4);
+    for leader in [2, 1].into_iter().cycle().take(20) {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        cluster.with_state(|state| state.set_leader(&topic, 0, leader));
+        view.request_refresh();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(view.route(partition).map(|route| route.node), Some(NodeId(leader)));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,6 +8,7 @@ use highwater_protocol::{
     wire::{
         Connection, StreamClosed,
         quic::{self, NetworkPath},
+        socket::SharedLink,
         tcp,
     },
 };
@@ -69,6 +70,7 @@ struct Endpoints {
     network_config: ClientConfig,
     transport: Transport,
     tcp_config: Arc<rustls::ClientConfig>,
+    tcp_link: Arc<SharedLink>,
     /// Whether the last connection has fallen back to TCP. The next then tries both transports at once.
     has_fallen_back: Arc<AtomicBool>,
 }
@@ -92,7 +94,16 @@ impl Endpoints {
 
         tls.alpn_protocols = vec![highwater_protocol::tls::ALPN_NATIVE.to_vec()];
         let (transport, tcp_config) = (Transport::Quic, Arc::new(tls));
-        Ok(Self { v4, v6, loopback_config, network_config, transport, tcp_config, has_fallen_back: Arc::default() })
+        Ok(Self {
+            v4,
+            v6,
+            loopback_config,
+            network_config,
+            transport,
+            tcp_config,
+            tcp_link: Arc::default(),
+            has_fallen_back: Arc::default(),
+        })
     }
 
     /// Connects to the first of these socket addresses that responds; `name` is the server name that its certificate
@@ -127,7 +138,8 @@ impl Endpoints {
 
     async fn connect_tcp(&self, addresses: &[SocketAddr], name: &str) -> Connected {
         let connect = async |socket: SocketAddr| {
-            Ok(Arc::new(tcp::connect(self.tcp_config.clone(), socket, name).await?) as Arc<dyn Connection>)
+            let connection = tcp::connect(self.tcp_config.clone(), socket, name, self.tcp_link.clone()).await?;
+            Ok(Arc::new(connection) as Arc<dyn Connection>)
         };
         dial_first_reachable(addresses.to_vec(), connect).await
     }

@@ -2,6 +2,9 @@
 //!
 //! All streams share one ordered byte stream, so a heartbeat waits for everything that was written before it. The
 //! pieces in which streams take turns, and the kernel's unsent bytes, therefore follow the measured rate.
+//!
+//! The `h2` crate stops reading while it cannot write a ping or its acknowledgement. The write that makes room for such
+//! a frame is therefore buffered, so that requests are still read while responses are held up.
 
 use super::{Traffic, pace::SLOW_ROUND_TRIP};
 use crate::clock;
@@ -10,7 +13,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -28,6 +31,9 @@ const PIECES_PER_PERIOD: usize = 32;
 const PIECE_BYTES_MIN: usize = 2 << 10;
 const PIECE_BYTES_MAX: usize = 512 << 10;
 const UNSENT_PIECES_MAX: usize = 8;
+/// The most bytes that TLS buffers, and the most while a ping is waiting.
+const TLS_BUFFER_BYTES: usize = 64 << 10;
+const TLS_BUFFER_BYTES_FOR_PINGS: usize = PIECE_BYTES_MAX + 2 * TLS_BUFFER_BYTES;
 /// The consecutive fast pings after which a link no longer counts as slow.
 const FAST_PINGS_MIN: usize = 3;
 
@@ -36,6 +42,13 @@ const FAST_PINGS_MIN: usize = 3;
 pub fn limit_unsent_bytes(socket: &TcpStream, bytes: usize) {
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(u32::try_from(bytes).unwrap_or(u32::MAX));
+}
+
+/// The link that the connections of one client share.
+#[derive(Debug, Default)]
+pub struct SharedLink {
+    /// The bytes that connections have transferred while their round trips were slow.
+    slow_bytes: AtomicU64,
 }
 
 /// The measurements of a socket.
@@ -47,9 +60,28 @@ pub(super) struct Meter {
     resumed_writes: AtomicU64,
     piece_bytes: AtomicUsize,
     fast_pings_needed: AtomicUsize,
+    /// Whether HTTP/2 may have a ping or an acknowledgement to write before it reads again.
+    is_ping_waiting: AtomicBool,
+    link: Arc<SharedLink>,
 }
 
 impl Meter {
+    pub(super) fn announce_ping(&self) {
+        self.is_ping_waiting.store(true, Relaxed);
+    }
+
+    /// Returns the bytes that all connections of the link have transferred while their round trips were slow.
+    pub(super) fn slow_link_bytes(&self) -> u64 {
+        self.link.slow_bytes.load(Relaxed)
+    }
+
+    fn record_transfer(&self, counter: &AtomicU64, bytes: usize) {
+        counter.fetch_add(bytes as u64, Relaxed);
+        if self.traffic().is_slow {
+            self.link.slow_bytes.fetch_add(bytes as u64, Relaxed);
+        }
+    }
+
     pub(super) fn traffic(&self) -> Traffic {
         Traffic {
             sent: self.sent.load(Relaxed),
@@ -84,8 +116,8 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) fn new(stream: TlsStream<TcpStream>) -> (Self, Arc<Meter>) {
-        let meter = Arc::<Meter>::default();
+    pub(super) fn new(stream: TlsStream<TcpStream>, link: Arc<SharedLink>) -> (Self, Arc<Meter>) {
+        let meter = Arc::new(Meter { link, ..Meter::default() });
         let socket = Self {
             stream,
             meter: meter.clone(),
@@ -105,7 +137,7 @@ impl Socket {
 
     /// Pieces grow at once, and shrink only after a period in which the link was the limit.
     fn record_write(&mut self, bytes: usize) {
-        self.meter.sent.fetch_add(bytes as u64, Relaxed);
+        self.meter.record_transfer(&self.meter.sent, bytes);
         self.period_bytes = self.period_bytes.saturating_add(bytes);
 
         let fitting = 1 << (self.period_bytes / PIECES_PER_PERIOD).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX).ilog2();
@@ -126,9 +158,11 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let filled = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        self.meter.received.fetch_add((buffer.filled().len() - filled) as u64, Relaxed);
-        Poll::Ready(Ok(()))
+        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
+        self.meter.record_transfer(&self.meter.received, buffer.filled().len() - filled);
+        // HTTP/2 reads until nothing is left, and writes before that only to acknowledge a frame.
+        self.meter.is_ping_waiting.store(read.is_ready(), Relaxed);
+        read
     }
 }
 
@@ -144,6 +178,11 @@ impl AsyncWrite for Socket {
     ) -> Poll<io::Result<usize>> {
         // Otherwise TLS would buffer what the kernel does not.
         ready!(self.as_mut().poll_flush(context))?;
+        let limit = Some(if self.is_blocked { TLS_BUFFER_BYTES_FOR_PINGS } else { TLS_BUFFER_BYTES });
+        match &mut self.stream {
+            TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(limit),
+            TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(limit),
+        }
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices))?;
         self.record_write(written);
         Poll::Ready(Ok(written))
@@ -159,7 +198,8 @@ impl AsyncWrite for Socket {
             self.meter.resumed_writes.fetch_add(1, Relaxed);
             self.was_blocked_in_period = true;
         }
-        flushed
+        // HTTP/2 flushes again once it has finished reading.
+        if self.is_blocked && self.meter.is_ping_waiting.load(Relaxed) { Poll::Ready(Ok(())) } else { flushed }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -12,7 +12,7 @@ use super::{
         CERTIFICATE_REQUIRED_ALERT, CERTIFICATE_REQUIRED_MESSAGE, CLIENT_CONNECTION_WINDOW, CLIENT_STREAM_WINDOW,
         IDLE_TIMEOUT, KEEP_ALIVE_INTERVAL, STREAM_WINDOW, STREAMS_MAX, UNTRUSTED_CERTIFICATE_ALERTS,
     },
-    socket::{Meter, Socket},
+    socket::{Meter, SharedLink, Socket},
 };
 use crate::types::CauseTag;
 use bytes::Bytes;
@@ -97,6 +97,7 @@ pub async fn connect(
     tls: Arc<rustls::ClientConfig>,
     address: SocketAddr,
     name: &str,
+    link: Arc<SharedLink>,
 ) -> Result<TcpConnection, StreamClosed> {
     let failed = |reason: String| StreamClosed(format!("failed to connect to {address} over TCP: {reason}"));
     let handshake = async {
@@ -109,7 +110,7 @@ pub async fn connect(
         Ok::<_, io::Error>(stream)
     };
     let stream = handshake.await.map_err(|error| failed(describe(&error)))?;
-    let (stream, meter) = Socket::new(stream.into());
+    let (stream, meter) = Socket::new(stream.into(), link);
 
     let mut settings = h2::client::Builder::new();
     settings.initial_window_size(CLIENT_STREAM_WINDOW).initial_connection_window_size(CLIENT_CONNECTION_WINDOW);
@@ -117,7 +118,7 @@ pub async fn connect(
     let (requests, mut connection) = settings.handshake(stream).await.map_err(|error| failed(error.to_string()))?;
     let control = open(requests.clone()).await.map_err(|error| failed(error.to_string()))?;
 
-    let silence = until_silent(connection.ping_pong(), meter.clone());
+    let silence = until_silent(connection.ping_pong(), meter.clone(), Some(requests.clone()));
     Ok(TcpConnection { closing: spawn_driver(connection, silence, control), meter, role: Role::Client(requests) })
 }
 
@@ -131,7 +132,7 @@ pub async fn accept(
     socket.set_nodelay(true)?;
     let stream = TlsAcceptor::from(tls).accept(socket).await?;
     let chain = stream.get_ref().1.peer_certificates().map(<[_]>::to_vec);
-    let (stream, meter) = Socket::new(stream.into());
+    let (stream, meter) = Socket::new(stream.into(), Arc::default());
 
     let mut settings = h2::server::Builder::new();
     settings.initial_window_size(STREAM_WINDOW).initial_connection_window_size(window);
@@ -142,7 +143,7 @@ pub async fn accept(
     let first = connection.accept().await.ok_or(io::ErrorKind::UnexpectedEof)?;
     let control = first.and_then(respond).map_err(io::Error::other)?;
 
-    let silence = until_silent(connection.ping_pong(), meter.clone());
+    let silence = until_silent(connection.ping_pong(), meter.clone(), None);
     let (accepted, streams) = mpsc::channel(STREAMS_MAX as usize);
     let (window, mut widened) = watch::channel(window);
     let serve = async move {
@@ -235,14 +236,22 @@ fn idle_timeout(meter: &Meter) -> Duration {
 
 /// Sends pings until the peer has neither sent nor accepted a byte for the idle timeout. On a slow link, the response
 /// to a ping may itself take longer, and so may the silence.
-async fn until_silent(pings: Option<PingPong>, meter: Arc<Meter>) -> Duration {
+///
+/// Only one ping can be outstanding. While its response is overdue, a client shows that it is alive by opening empty
+/// streams with `requests`.
+async fn until_silent(pings: Option<PingPong>, meter: Arc<Meter>, requests: Option<SendRequest<Bytes>>) -> Duration {
     const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+    /// The bytes of other slow connections which show that they fill the link's queue.
+    const COMPETING_BYTES_MIN: u64 = 32 << 10;
 
     let Some(mut pings) = pings else { return pending().await };
     // The first ping is early, so that a slow link is known before the first transfer stalls.
     let mut pause = CHECK_INTERVAL;
     loop {
         sleep(pause).await;
+        meter.announce_ping();
+        let slow_link_bytes = meter.slow_link_bytes();
+        let mut _empty_stream;
         let mut pong = pin!(pings.ping(Ping::opaque()));
         let mut activity = meter.peer_activity();
         // Checks are counted, so that a pause of this process is not taken for the peer's silence.
@@ -251,10 +260,14 @@ async fn until_silent(pings: Option<PingPong>, meter: Arc<Meter>) -> Duration {
         while timeout(CHECK_INTERVAL, &mut pong).await.is_err() {
             let previous = std::mem::replace(&mut activity, meter.peer_activity());
             silence = if activity == previous { silence + CHECK_INTERVAL } else { Duration::ZERO };
-            if silence.is_zero() && waited >= SLOW_ROUND_TRIP {
+            let is_starved = meter.slow_link_bytes() >= slow_link_bytes + COMPETING_BYTES_MIN;
+            if (silence.is_zero() || is_starved) && waited >= SLOW_ROUND_TRIP {
                 meter.record_ping(waited);
             }
             waited += CHECK_INTERVAL;
+            if waited.as_millis().is_multiple_of(KEEP_ALIVE_INTERVAL.as_millis()) {
+                _empty_stream = requests.clone().and_then(|requests| open(requests).now_or_never());
+            }
             if silence >= idle_timeout(&meter) {
                 return silence;
             }

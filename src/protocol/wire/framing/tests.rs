@@ -92,8 +92,45 @@ mod tcp {
         let address = listener.local_addr().unwrap();
 
         let accept = async { accept(listener.accept().await.unwrap().0, server.into(), CONNECTION_WINDOW).await };
-        let (client, server) = tokio::join!(connect(client.into(), address, "localhost"), accept);
+        let (client, server) = tokio::join!(connect(client.into(), address, "localhost", Arc::default()), accept);
         ConnectedPair { client: client.unwrap(), server: server.unwrap().0, _sockets: () }
+    }
+
+    #[tokio::test]
+    async fn node_reads_requests_while_its_responses_are_held_up() {
+        use crate::wire::quic::KEEP_ALIVE_INTERVAL;
+        use tokio::{
+            io::copy,
+            net::{TcpListener, TcpStream},
+        };
+
+        let (server, client) = tls_configs();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let accept_through_proxy = async {
+            let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
+            let (mut from_node, mut to_node) = TcpStream::connect(address).await.unwrap().into_split();
+            let (hold, held) = tokio::sync::oneshot::channel::<()>();
+            tokio::spawn(async move { copy(&mut from_client, &mut to_node).await });
+            tokio::spawn(async move {
+                futures_util::future::select(held, Box::pin(copy(&mut from_node, &mut to_client))).await;
+                std::future::pending::<()>().await;
+            });
+            (accept(listener.accept().await.unwrap().0, server.into(), CONNECTION_WINDOW).await.unwrap().0, hold)
+        };
+        let (client, (server, hold)) =
+            tokio::join!(connect(client.into(), address, "localhost", Arc::default()), accept_through_proxy);
+        let client = client.unwrap();
+        let (mut request, _response) = client.open_bytes().await.unwrap();
+        let (mut response, mut received) = server.accept_bytes().await.unwrap();
+
+        hold.send(()).unwrap();
+        tokio::spawn(async move { write_all(&mut response, &vec![0; 32 << 20]).await });
+        // Both sides send a ping in this time.
+        tokio::time::sleep(KEEP_ALIVE_INTERVAL + Duration::from_millis(500)).await;
+
+        write_all(&mut request, b"heartbeat").await;
+        assert_eq!(received.read().await.unwrap().unwrap(), "heartbeat");
     }
 
     mod cases;

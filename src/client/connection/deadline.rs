@@ -53,6 +53,8 @@ pub(crate) struct FixedTimeouts {
 pub(crate) struct Link {
     pub(crate) fixed: FixedTimeouts,
     slow_at: Mutex<Option<Instant>>,
+    /// The last time at which the transport of any connection reported slow round trips.
+    congested_at: Mutex<Option<Instant>>,
     /// The last time at which a node with an overdue response showed progress.
     progress_at: Mutex<Option<Instant>>,
 }
@@ -74,6 +76,10 @@ impl Link {
 
     pub(super) fn is_slow(&self) -> bool {
         self.slow_at.lock().is_some_and(|at| at.elapsed() < SLOW_LINK_MEMORY)
+    }
+
+    fn is_congested(&self) -> bool {
+        self.congested_at.lock().is_some_and(|at| at.elapsed() < SLOW_LINK_MEMORY)
     }
 
     pub(super) fn record_round_trip(&self, time: Duration) {
@@ -209,6 +215,7 @@ impl<'a> Deadline<'a> {
         let is_congested = traffic.is_slow && !is_isolated.load(Relaxed);
         if is_congested {
             *link.slow_at.lock() = Some(now);
+            *link.congested_at.lock() = Some(now);
         }
         // A queue that other connections keep full drops all but the smallest packets.
         let received_min = if link.is_slow() { 1 } else { PROGRESS_BYTES_MIN };
@@ -227,7 +234,8 @@ impl<'a> Deadline<'a> {
             self.silent_since += now - self.check_at;
         }
 
-        let allowance = if is_congested {
+        // A connection that the others starve measures no round trips. Its transport decides when it is dead.
+        let allowance = if link.is_congested() && !is_isolated.load(Relaxed) {
             SLOW_SILENCE_MAX
         } else if link.is_slow() {
             SLOW_LINK_ALLOWANCE
@@ -247,6 +255,9 @@ impl<'a> Deadline<'a> {
     pub(super) fn record_arrival(&mut self) {
         let now = clock::now();
         *self.liveness.link.slow_at.lock() = Some(now);
+        if self.liveness.connection.traffic().is_slow {
+            *self.liveness.link.congested_at.lock() = Some(now);
+        }
         self.check_at = now + CHECK_INTERVAL;
     }
 
@@ -272,4 +283,53 @@ pub(super) fn long_poll_time(request: &Message) -> Duration {
         Message::ReceiveReplies(receive) => receive.wait_ms,
         _ => 0,
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestHost;
+    use futures_util::future::BoxFuture;
+    use highwater_protocol::wire::{FrameStream, StreamClosed};
+    use std::future::pending;
+
+    struct SilentConnection(Traffic);
+
+    impl Connection for SilentConnection {
+        fn open(&self) -> BoxFuture<'_, Result<FrameStream, StreamClosed>> {
+            Box::pin(pending())
+        }
+
+        fn accept(&self) -> BoxFuture<'_, Result<FrameStream, StreamClosed>> {
+            Box::pin(pending())
+        }
+
+        fn close(&self, _reason: &str) {}
+
+        fn traffic(&self) -> Traffic {
+            self.0
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_connection_gets_more_time_while_another_fills_the_link() {
+        let base = Duration::from_secs(1);
+        for (is_congested, expected) in [(false, base + SLOW_LINK_ALLOWANCE), (true, RESPONSE_TIME_MAX)] {
+            let link = Arc::new(Link::default());
+            let connections = [false, is_congested].map(|is_slow| {
+                let mut traffic = Traffic::default();
+                traffic.is_slow = is_slow;
+                Liveness::new(Arc::new(SilentConnection(traffic)), link.clone(), Arc::new(TestHost::new(7)))
+            });
+            let started = clock::now();
+            let [mut starved, mut busy] =
+                connections.each_ref().map(|it| Deadline::new(it, started, base, started + RESPONSE_TIME_MAX));
+
+            while starved.check().is_ok() {
+                busy.record_arrival();
+                sleep(CHECK_INTERVAL).await;
+            }
+            assert_eq!(started.elapsed(), expected);
+        }
+    }
 }

@@ -66,6 +66,8 @@ def test_one_host_runs_all_pods_once_the_rule_is_relaxed(plane: ControlPlane) ->
     plane.add_hosts("")
     assert "spread.hosts=preferred" in plane.run(INSTALL)
     wait_for_unschedulable_pod(plane, "anti-affinity")
+    # A pod that is deleted while it waits for its volume still repels new pods, which the scheduler retries only late.
+    wait_until("a scheduled pod", lambda: any("nodeName" in pod["spec"] for pod in plane.pods()))
 
     plane.run("\n".join(manual_commands("Hosts and zones")))
     assert [pod["spec"]["nodeName"] for pod in plane.pods()] == ["host-1"] * 3

@@ -11,7 +11,7 @@
 use crate::{
     BucketError, COMMAND_TIMEOUT, Service,
     format::{
-        manifest::{Key, SavedCluster, Tail},
+        manifest::{Key, Tail},
         names::{self, Folder},
     },
     health::Reporter,
@@ -23,6 +23,7 @@ use crate::{
 use futures_util::{StreamExt as _, stream};
 use highwater_broker::partition::machine::archive::{ArchiveStep, ObjectId};
 use highwater_protocol::{
+    api::ClusterState,
     clock,
     types::{TopicId, TopicPartition},
 };
@@ -212,7 +213,7 @@ impl Sweeper<'_> {
                 "no manifest is deleted while one is unreadable: {error}; add its key, or delete it"
             )));
         }
-        let Some(saved) = catalog.get::<SavedCluster>(Key::Cluster)? else { return Ok(None) };
+        let Some(saved) = catalog.get::<ClusterState>(Key::Cluster)? else { return Ok(None) };
         let saved_topics: BTreeSet<_> = saved.topics.iter().map(|topic| topic.id).collect();
         let exists = |topic: TopicId| metadata.topic(topic).is_some() || saved_topics.contains(&topic);
 

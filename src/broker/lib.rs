@@ -2,7 +2,7 @@
 //! [`config`], which programs use as `highwater::config`.
 //!
 //! **Owns:** the Raft groups ([`controller`], [`partition`] with its [`queue`]s and [`compaction`],
-//! [`consumer_group`]), [`transaction`]s, [`security`], [`health`], [`metrics`], and the [`operations`] and
+//! [`consumer_group`]), [`transaction`]s, [`security`], [`quota`]s, [`health`], [`metrics`], and the [`operations`] and
 //! [`session`]s that gateways call through [`Broker`].
 //!
 //! **May use:** `highwater-protocol` and `highwater-raft`. It knows neither the client nor any gateway.
@@ -20,6 +20,7 @@ pub mod operations;
 pub mod partition;
 pub mod peer;
 pub mod queue;
+pub mod quota;
 pub mod replica;
 pub mod runtime;
 pub mod security;

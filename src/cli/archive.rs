@@ -80,6 +80,7 @@ struct RestoreResult {
     partitions: Vec<PartitionRow>,
     groups: u64,
     notes: Vec<String>,
+    omitted: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -148,7 +149,7 @@ async fn restore(context: &CommandContext, admin: &Admin, id: u64) -> anyhow::Re
         _ => error_with_advice(error),
     })?;
     let partitions = report.partitions.into_iter().map(PartitionRow::from).collect();
-    let result = RestoreResult { partitions, groups: report.groups, notes: report.notes };
+    let result = RestoreResult { partitions, groups: report.groups, notes: report.notes, omitted: report.omitted };
     context.output.print_value(&result, || {
         let table = output::format_table(PartitionRow::COLUMNS, result.partitions.iter().map(Row::cells));
         let partitions = pluralize(result.partitions.len() as u64, "partition");
@@ -156,6 +157,9 @@ async fn restore(context: &CommandContext, admin: &Admin, id: u64) -> anyhow::Re
     })?;
 
     if context.output == OutputFormat::Table {
+        if !result.omitted.is_empty() {
+            output::eprint_line(format!("not copied: {}", escape(&result.omitted.join("; "))));
+        }
         result.notes.iter().for_each(|note| output::eprint_line(format!("note: {}", escape(note))));
     }
     context.print_hint(|| {

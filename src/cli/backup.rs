@@ -6,7 +6,10 @@ use super::{
     time,
 };
 use highwater_client::{BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup};
-use highwater_protocol::types::{Position, TopicName};
+use highwater_protocol::{
+    copy::Copier,
+    types::{Position, TopicName},
+};
 use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 use std::{path::PathBuf, process::ExitCode};
@@ -32,9 +35,12 @@ pub(super) struct RestoreArgs {
     /// Number of replicas of each partition [default: as in the backup]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     replication_factor: Option<u32>,
-    /// Leave out the offsets of consumer groups
+    /// Leave out the offsets and configs of consumer groups
     #[arg(long)]
     no_groups: bool,
+    /// Let retention and the ttl of queues count from the restore, not from the first append
+    #[arg(long)]
+    reset_age: bool,
     /// Only verify the backup; needs no cluster
     #[arg(long)]
     dry_run: bool,
@@ -58,7 +64,7 @@ pub(super) async fn backup(context: &CommandContext, args: BackupArgs) -> anyhow
 }
 
 pub(super) async fn restore(context: &CommandContext, args: RestoreArgs) -> anyhow::Result<ExitCode> {
-    let RestoreArgs { directory, name, replication_factor, no_groups, dry_run } = args;
+    let RestoreArgs { directory, name, replication_factor, no_groups, reset_age, dry_run } = args;
     let display = ProgressDisplay::new();
     if dry_run {
         let result = verify_backup(&directory, |progress| display.show(progress)).await;
@@ -69,6 +75,9 @@ pub(super) async fn restore(context: &CommandContext, args: RestoreArgs) -> anyh
 
     let mut options = name.into_iter().fold(RestoreOptions::default(), RestoreOptions::name);
     options = replication_factor.into_iter().fold(options, RestoreOptions::replication_factor);
+    if reset_age {
+        options = options.reset_age();
+    }
     if no_groups {
         options = options.without_groups();
     }
@@ -110,6 +119,10 @@ fn print_summary(context: &CommandContext, summary: &BackupSummary, outcome: &st
         format!("{outcome} (backup {}, taken {taken})\n{table}", summary.id)
     })?;
 
+    context.print_hint(|| Copier::Backup.omissions_note());
+    for warning in &summary.warnings {
+        output::eprint_line(format!("warning: {warning}"));
+    }
     if summary.deleted_records > 0 {
         let records = pluralize(summary.deleted_records, "record");
         output::eprint_line(format!(

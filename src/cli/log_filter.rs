@@ -20,7 +20,7 @@ const MOVED_TARGETS: &[(&str, &[&str])] = &[
     ("partition", &["highwater_broker::partition", "highwater_broker::compaction"]),
     ("peer", &["highwater_broker::peer"]),
     ("queue", &["highwater_broker::queue"]),
-    ("quota", &["highwater_broker::security::quota"]),
+    ("quota", &["highwater_broker::quota"]),
     ("replica", &["highwater_broker::replica"]),
     ("routing", &["highwater_gateway::routing"]),
     ("runtime", &["highwater_broker::runtime"]),

@@ -54,7 +54,6 @@ mod replay;
 mod request;
 mod runner;
 mod schedule;
-mod shared_fetch;
 mod shutdown;
 mod stats;
 mod times;
@@ -64,13 +63,13 @@ mod trace;
 mod transaction;
 pub mod worker;
 
-#[doc(hidden)]
-pub use admin::GroupCoordinator;
 pub use admin::{
     Admin, AdminError, ChangeOutcome, ChangeProgress, ClientListing, CreatedAccessKey, CreatedToken, DeadLetter,
     DeadLetters, Ensured, GroupDetails, GroupLag, GroupListing, HoldingTransaction, NewTopic, NodeScrub, NodeVersions,
     OffsetBeyondEnd, RecordExplanation, RecordHistory, RecordProgress, RepairOutcome, ScrubState, WithoutSurvivor,
 };
+#[doc(hidden)]
+pub use admin::{GroupCoordinator, StateCopier};
 pub use backup::{
     BackupError, BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup,
 };
@@ -81,6 +80,8 @@ pub use consumer::{Consumer, GroupConsumer};
 pub use connection::dial::Dialer;
 pub use connection::events::{ConnectionEvent, ConnectionEvents};
 pub use connection::quic::{QuicDialer, Transport};
+#[doc(hidden)]
+pub use connection::{cluster::Route, routes::Routes};
 #[doc(hidden)]
 pub use credentials::read_secret;
 pub use credentials::{Credentials, read_secret_file};
@@ -106,8 +107,6 @@ pub use record::{Acked, Delivery, Record};
 pub use replay::{Replay, ReplayError, SkippedLetter};
 pub use request::{Reply, Request};
 pub use runner::{HandlerResult, SharedHandler, Work, WorkGuard};
-#[doc(hidden)]
-pub use shared_fetch::{PartitionRead, ReadOutcome, SharedFetcher};
 pub use shutdown::{RecordId, Unfinished};
 #[doc(hidden)]
 pub use shutdown::{shut_down_all, shutdown_reserve};
@@ -119,7 +118,10 @@ pub use worker::PushConsumer;
 pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};
 
 // Types that appear in responses, re-exported so that applications need not know the protocol.
-pub use highwater_protocol::api::{AccessExplanation, AccessStep, AccessTrace, ClientUsage, StorageQuota};
+pub use highwater_protocol::api::{
+    AccessExplanation, AccessStep, AccessTrace, ClientUsage, CloseConnections, StorageQuota, TopicInspection,
+    TopicReader, TopicSizes,
+};
 pub use highwater_protocol::api::{
     ArchiveDescription, ArchivedCluster, ClusterRestore, PartitionStorage, RecoveryPoint,
 };

@@ -68,4 +68,28 @@
 //! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
 
-pub use highwater_client::*;
+#[cfg(feature = "topic-files")]
+pub use highwater_client::topic_files;
+pub use highwater_client::{
+    AccessExplanation, AccessKeyInfo, AccessStep, AccessTrace, Acked, Admin, AdminError, ArchiveDescription,
+    ArchivedCluster, BackgroundTask, BackupError, BackupProgress, BackupStage, BackupSummary, Blocked, Browse, Builder,
+    CONTENT_TYPE_HEADER, ChangeAccepted, ChangeOutcome, ChangePlan, ChangeProgress, Client, ClientListing, ClientUsage,
+    CloseConnections, ClusterChange, ClusterMember, ClusterRestore, ClusterStatus, Code, ConnectError, ConnectionEvent,
+    ConnectionEvents, ConsumeError, Consumer, CreatedAccessKey, CreatedToken, Credentials, DamagedRange, DeadLetter,
+    DeadLetters, Delivery, DetachedJob, Dialer, Ensured, ErrorCode, Failure, GroupConsumer, GroupDetails, GroupKind,
+    GroupLag, GroupListing, GroupRepair, GroupSummary, HandlerResult, HealthReport, HoldingTransaction, Host, Job,
+    Jobs, LookupError, LostRecords, Membership, MirrorConfig, MirrorPlan, MirrorState, MirrorStatus, MirroredPartition,
+    MirroredTopic, MoveList, NewQueue, NewTopic, NodeScrub, NodeState, NodeStatus, NodeVersions, OffsetBeyondEnd,
+    OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, PartitionStorage, PartitionTarget, Problem, ProblemCause,
+    ProduceError, Producer, Promotion, PromotionMode, QueueDetails, QueuePartition, QueueQuery, QueueState, QuicDialer,
+    RaftGroupHealth, RaftGroupState, Record, RecordDetails, RecordExplanation, RecordHistory, RecordId, RecordProgress,
+    RecordState, RecoveryPoint, Refused, RepairOutcome, RepairPlan, Replay, ReplayError, ReplicaMove, ReplicaState,
+    ReplicaStatus, Reply, Request, RequestError, RestoreOptions, Risk, RiskCause, ScrubState, ScrubStatus,
+    SecurityDescription, SendError, SharedHandler, SkippedLetter, Stage, Stats, StopVerdict, StorageQuota,
+    StorageReport, Survivor, TaskProgress, TokenInfo, TokioHost, Topic, TopicInspection, TopicMetadata, TopicReader,
+    TopicSizes, TopicSummary, TraceContext, Transaction, TransactionDescription, TransactionList, TransactionState,
+    Transport, Unfinished, UpgradeStatus, UserInfo, UserList, WithoutSurvivor, Work, WorkError, WorkGuard, Worker,
+    WorkerLeases, consumer, producer, read_secret_file, verify_backup, worker,
+};
+#[doc(hidden)]
+pub use highwater_client::{ConnectsTo, HostKind, LocalNode};

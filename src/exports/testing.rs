@@ -65,11 +65,24 @@
 //! [`HOW_TO_REPLAY`] how to set it. Without it tests still run, but a seed reproduces a run only approximately. Each
 //! cluster prints which case applies to standard error.
 
-pub use highwater_node::testing::*;
+#[cfg(feature = "archive")]
+#[doc(hidden)]
+pub use highwater_node::testing::bucket;
+#[cfg(feature = "mirror")]
+#[doc(hidden)]
+pub use highwater_node::testing::mirrors;
+#[cfg(feature = "amqp")]
+#[doc(hidden)]
+pub use highwater_node::testing::{AmqpDelivery, AmqpMessage, AmqpOutcome, AmqpSession};
+pub use highwater_node::testing::{Builder, HOW_TO_REPLAY, Outage, REPLAYS, SimDisk, TestCluster, quic, runtime};
+#[doc(hidden)]
+pub use highwater_node::testing::{KafkaConnection, KafkaError, Server, fuzz, runtime_builder};
+#[cfg(feature = "rocketmq")]
+pub use highwater_node::testing::{RocketmqConnection, RocketmqError};
 
 /// Simulated links between clients and nodes.
 pub mod link {
     #[doc(hidden)]
     pub use crate::released::link::*;
-    pub use highwater_node::testing::link::*;
+    pub use highwater_node::testing::link::{Connector, Line, SimDialer, set_connector};
 }

@@ -72,11 +72,9 @@ use crate::routing::Router;
 use futures_util::FutureExt;
 use highwater_broker::{
     Broker,
+    quota::Pools,
     runtime::{Arbiters, BytePool, Env, PhaseTracker},
-    security::{
-        auth::{AdmissionError, Caller},
-        quota::Pools,
-    },
+    security::auth::{AdmissionError, Caller},
 };
 use highwater_protocol::{
     advice::{Advice, Reaction},
@@ -256,8 +254,7 @@ impl Gateway {
 /// Creates separate pools of half the size, each with room for several batches.
 #[cfg(feature = "rocketmq")]
 fn halved(pools: &Pools) -> Pools {
-    let half =
-        |name, pool: &BytePool| BytePool::new(name, highwater_broker::security::quota::routed_pool_bytes(pool.limit()));
+    let half = |name, pool: &BytePool| BytePool::new(name, highwater_broker::quota::routed_pool_bytes(pool.limit()));
     Pools {
         produce: half("RocketMQ produce", &pools.produce),
         response: half("RocketMQ response", &pools.response),

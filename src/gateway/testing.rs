@@ -28,7 +28,7 @@ impl Gateway {
     }
 
     #[cfg(feature = "rocketmq")]
-    pub fn rocketmq_pools(&self) -> &highwater_broker::security::quota::Pools {
+    pub fn rocketmq_pools(&self) -> &highwater_broker::quota::Pools {
         &self.0.rocketmq_pools
     }
 }

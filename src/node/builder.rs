@@ -26,9 +26,9 @@ use highwater_broker::{
     operations::NodeClient,
     partition::{PartitionContext, Partitions, TailBudget},
     peer::{self, Peers},
+    quota::{self, Pools},
     replica::Leaders,
     runtime::{Arbiters, Env, PeerClient, Phase, PhaseTracker},
-    security::quota::{self, Pools},
 };
 use highwater_client::ClientSet;
 use highwater_gateway::{self as gateway, Gateway, ListenError, routing::Router};

@@ -71,8 +71,8 @@ use highwater_broker::{
     consumer_group::Groups,
     controller::Controller,
     partition::Partitions,
+    quota::Pools,
     runtime::{Arbiters, Env, PeerClient, Phase, PhaseTracker},
-    security::quota::Pools,
 };
 use highwater_client::{ClientSet, Host};
 use highwater_gateway::{Gateway, Health as _, routing::Router};

@@ -25,9 +25,9 @@ use highwater_broker::{
     },
     partition::{Handle, PartitionContext, Partitions, machine as partition_machine},
     queue::machine::REWRITE_SCHEDULED,
+    quota::ReplicaMemory,
     replica::{ReplicaHandle, ReplicaIdentity},
     runtime::{Arbiters, Env},
-    security::quota::ReplicaMemory,
 };
 use highwater_protocol::{api::raft_group_name, clock, types::NodeId};
 use highwater_raft::{

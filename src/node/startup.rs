@@ -300,7 +300,7 @@ impl Startup {
         let startup = self.clone();
         let handles = parts.clone();
         self.spawn_independent("forwarding", move || {
-            let pool_bytes = highwater_broker::security::quota::forwarding_bytes(&startup.config);
+            let pool_bytes = highwater_broker::quota::forwarding_bytes(&startup.config);
             forwarding::run(handles().1, handles().2, startup.partitions.clone(), pool_bytes, startup.env.clone())
         });
         let startup = self.clone();

@@ -22,7 +22,7 @@ use std::time::Duration;
 /// Key of the data directory's note with the baseline.
 const BASELINE_KEY: &str = "cluster.baseline";
 /// The version of the data directory at each feature level: the lowest that releases without the level reject.
-const DIRECTORY_VERSIONS: [u16; FEATURE_LEVEL as usize + 1] = [1, 1, 1, 2, 3];
+const DIRECTORY_VERSIONS: [u16; FEATURE_LEVEL as usize + 1] = [1, 1, 1, 2, 3, 4];
 const _: () = assert!(DIRECTORY_VERSIONS[FEATURE_LEVEL as usize] == DIRECTORY_VERSION);
 const _: () =
     assert!(DIRECTORY_VERSIONS[FEATURE_LEVEL as usize - 1] < DIRECTORY_VERSION, "a new level needs a version");

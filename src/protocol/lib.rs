@@ -15,6 +15,7 @@ pub mod batch;
 #[cfg(feature = "net")]
 pub mod clock;
 mod construct;
+pub mod copy;
 pub mod error;
 pub mod filter;
 pub mod limits;

@@ -72,12 +72,8 @@ pub const FILTER_SCANS_MAX: usize = 8;
 // ---- releases
 
 /// Feature level of this release. Nodes exchange it, so that no log entry is written that replicas of an older release
-/// would reject; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
-/// 2 adds work queues and the replicated commands for Kafka clients; level 3 adds the upgraded state of queues, their
-/// options `timeout`, `priorities` and `filter`, more than 32 queues per topic, and large records; level 4 adds the
-/// repair of damaged ranges, the scrubber, the catch-up throttle, format 3 of the data directory, queues that hold no
-/// records back, the sources of copies, quotas of storage, and ACLs for groups.
-pub const FEATURE_LEVEL: u32 = 4;
+/// would reject; a node that reports none has level 0. The manual's page of releases lists what each level adds.
+pub const FEATURE_LEVEL: u32 = 5;
 
 /// Feature level that the replicated commands for Kafka clients need: deleting committed offsets, storing a consumer
 /// group's members with their assignments, resuming a producer.
@@ -346,6 +342,10 @@ pub const ACCESS_KEYS_MAX: usize = 10_000;
 pub const MIRRORS_SINCE: u32 = 4;
 /// Feature level from which topics can be tiered.
 pub const ARCHIVE_SINCE: u32 = 4;
+/// Feature level from which restores and mirrors keep the age of records, the attempts of jobs, and batches with gaps.
+pub const STATE_COPIES_SINCE: u32 = 5;
+/// Feature level from which the cluster stores the roles of topics and the protocols of queues.
+pub const ROLES_SINCE: u32 = 5;
 /// Maximum number of mirrors. Each has its own connections to every node of its source.
 pub const MIRRORS_MAX: usize = 100;
 /// Maximum size of the state of a partition's work queues that a mirror copies, in bytes. It is one log entry.

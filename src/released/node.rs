@@ -1,7 +1,7 @@
 //! The hidden modules of a node's parts, with the old names of their items.
 
 #[doc(hidden)]
-pub use highwater_broker::{health, queue, security::quota, transaction};
+pub use highwater_broker::{health, queue, quota, transaction};
 #[doc(hidden)]
 pub use highwater_gateway::routing;
 #[doc(hidden)]

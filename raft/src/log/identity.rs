@@ -23,7 +23,7 @@ pub(super) const VERSION_WITH_SHARED_FILES: u16 = 2;
 pub(super) const VERSION_WITH_REFERENCE_TABLES: u16 = 3;
 /// Highest version of a data directory that this release opens. A version may also stand for the content of entries;
 /// see [`Directory::raise_version`](super::Directory::raise_version).
-pub const DIRECTORY_VERSION: u16 = 3;
+pub const DIRECTORY_VERSION: u16 = 4;
 
 /// Reads the id and the version; `None` if there is no such file.
 pub(super) async fn read(disk: &dyn Disk) -> Result<Option<(DirectoryId, u16)>, OpenError> {

@@ -3,12 +3,6 @@
 
 mod backoff;
 mod bugs;
-#[cfg(feature = "quic")]
-mod congestion;
-#[cfg(feature = "quic")]
-pub mod ping;
-#[cfg(feature = "quic")]
-pub mod quic;
 
 pub use backoff::{Backoff, retry};
 pub use bugs::{ArchiveBug, Bug, MirrorBug, StorageBug};

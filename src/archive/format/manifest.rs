@@ -4,15 +4,8 @@
 //! deposed leader's manifest changes nothing, however late it arrives.
 
 use highwater_broker::queue::machine::QueueCursor;
-use highwater_protocol::{
-    api::Binary,
-    types::{
-        GroupName, TopicId, TopicName, TopicPartition,
-        security::{SecurityChange, SecurityMode},
-    },
-};
+use highwater_protocol::{api::Binary, types::TopicPartition};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
@@ -34,10 +27,10 @@ pub(crate) struct Entry {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Key {
-    /// The value is a [`SavedCluster`].
+    /// The value is a `ClusterState`.
     #[serde(rename = "c")]
     Cluster,
-    /// The value is a list of `RestoreOffsets`, for the consumer groups of the coordinator with this number.
+    /// The value is a list of `GroupState`s, for the consumer groups of the coordinator with this number.
     #[serde(rename = "g")]
     Offsets(u64),
     /// The value is a list of `Object`s.
@@ -58,42 +51,6 @@ impl Key {
             Self::Objects(partition) | Self::Tail(partition) | Self::Queues(partition) => Some(partition),
         }
     }
-}
-
-/// The controller's state, without nodes and placements.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct SavedCluster {
-    #[serde(rename = "t")]
-    pub(crate) topics: Vec<SavedTopic>,
-    /// The changes that create the users, tokens, access keys, ACLs and quotas.
-    #[serde(rename = "s")]
-    pub(crate) security: Vec<SecurityChange>,
-    #[serde(rename = "m")]
-    pub(crate) security_mode: SecurityMode,
-    #[serde(rename = "g")]
-    pub(crate) group_settings: BTreeMap<GroupName, BTreeMap<String, String>>,
-    /// The names of the mirrors, which a restore only reports.
-    #[serde(rename = "i")]
-    pub(crate) mirrors: Vec<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SavedTopic {
-    #[serde(rename = "n")]
-    pub(crate) name: TopicName,
-    #[serde(rename = "i")]
-    pub(crate) id: TopicId,
-    #[serde(rename = "p")]
-    pub(crate) partitions: u32,
-    #[serde(rename = "r")]
-    pub(crate) replication_factor: u32,
-    #[serde(rename = "s")]
-    pub(crate) settings: Vec<(String, String)>,
-    #[serde(rename = "u", default)]
-    pub(crate) creator: Option<String>,
-    #[serde(rename = "a", default)]
-    pub(crate) is_tiered: bool,
 }
 
 /// A partition's log start, and its records in the packs of the entry's writer.

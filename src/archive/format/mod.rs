@@ -52,7 +52,7 @@ pub fn fuzz(data: &[u8]) {
     let _ = names::parse_object(&String::from_utf8_lossy(data));
 
     for entry in decode::<manifest::Manifest>(data).into_iter().flat_map(|manifest| manifest.entries) {
-        let _ = decode::<manifest::SavedCluster>(&entry.body.0);
+        let _ = decode::<highwater_protocol::api::ClusterState>(&entry.body.0);
         let _ = decode::<manifest::SavedQueues>(&entry.body.0);
         let _ = decode::<manifest::Tail>(&entry.body.0);
     }

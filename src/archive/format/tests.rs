@@ -3,13 +3,13 @@
 use super::{
     container::{Writer, Written, read_trailer},
     keys::Keys,
-    manifest::{Entry, Key, Manifest, SavedCluster, SavedQueues, SavedTopic, Tail},
+    manifest::{Entry, Key, Manifest, SavedQueues, Tail},
     pack::Slice,
     *,
 };
 use highwater_broker::partition::{archive::ObjectContents, machine::compaction::TimedBatch};
 use highwater_protocol::{
-    api::Binary,
+    api::{Binary, ClusterState, TopicState},
     batch::{Batch, Builder, Compression, patch_offset_and_epoch},
     types::{AbortedTransaction, ProducerId, TopicId, TopicPartition, encode},
 };
@@ -122,7 +122,7 @@ fn pack_matches_its_golden_file_and_is_read_back() {
 fn manifest() -> Manifest {
     let settings = vec![("remote.storage.enable".into(), "true".into())];
     let name = "orders".parse().unwrap();
-    let topic = SavedTopic {
+    let topic = TopicState {
         name,
         id: PARTITION.topic,
         partitions: 3,
@@ -133,7 +133,7 @@ fn manifest() -> Manifest {
     };
     let object = records::encode_object(Writer::new(String::new(), &Keys::default(), [0; 16]), ID, contents(1)).1;
     let entries = [
-        (Key::Cluster, encode(&SavedCluster { topics: vec![topic], ..SavedCluster::default() })),
+        (Key::Cluster, encode(&ClusterState { topics: vec![topic], ..ClusterState::default() })),
         (Key::Offsets(1), encode(&[(); 0])),
         (Key::Objects(PARTITION), encode(&[object])),
         (Key::Tail(PARTITION), encode(&Tail { log_start: 12, start: 20, end: 25, rounds: Some((4, 6)), bytes: 900 })),

@@ -10,7 +10,7 @@
 use crate::{
     BucketError, Service,
     format::{
-        manifest::{Entry, Key, Manifest, SavedCluster, SavedQueues, SavedTopic, Tail},
+        manifest::{Entry, Key, Manifest, SavedQueues, Tail},
         names::Folder,
         pack::{Slice, encode_pack},
     },
@@ -18,13 +18,11 @@ use crate::{
     leader_term,
     uploader::contents::{read_batches, total_bytes},
 };
-use highwater_broker::{
-    controller::{CONTROLLER_GROUP, machine::Metadata},
-    partition::Handle,
-};
+use highwater_broker::{controller::CONTROLLER_GROUP, partition::Handle};
 use highwater_protocol::{
     api::Binary,
     clock,
+    copy::Copier,
     types::{RESTORE_SETTING, TopicPartition, encode},
 };
 use serde::Serialize;
@@ -130,7 +128,8 @@ impl Round<'_> {
     async fn run(mut self) -> Result<Saved, BucketError> {
         let service = self.service;
         let started_ms = service.bucket().env().now_ms();
-        for (coordinator, term, groups) in service.groups.export_offsets().await {
+        for (coordinator, term, groups) in service.groups.export_all().await {
+            let groups: Vec<_> = groups.into_iter().map(|group| group.carried_by(Copier::Bucket)).collect();
             self.save_position(Key::Offsets(coordinator.0), u64::MAX);
             self.next.positions.insert(Key::Offsets(coordinator.0), (term, 0, encode(&groups)[..].into()));
         }
@@ -156,7 +155,9 @@ impl Round<'_> {
         if let Some(leader) = leader {
             let is_saved = self.earlier.entries.get(&Key::Cluster).is_some_and(|(term, _)| *term == leader.epoch);
             if is_saved || service.controller.sync(crate::COMMAND_TIMEOUT).await.is_ok() {
-                self.save_value(Key::Cluster, leader.epoch, &describe_cluster(&service.metadata()));
+                let mut state = service.broker.export_for_bucket().carried_by(Copier::Bucket);
+                state.topics.iter_mut().for_each(|topic| topic.settings.retain(|(name, _)| name != RESTORE_SETTING));
+                self.save_value(Key::Cluster, leader.epoch, &state);
             }
         }
 
@@ -199,7 +200,7 @@ impl Round<'_> {
         let partition = handle.partition();
         let Some(term) = leader_term(handle) else { return Ok(()) };
         let state = handle.inspect(|it| {
-            let cursors = it.queues().iter().map(|(id, cursor)| (*id, cursor.clone())).collect();
+            let cursors = it.export().0.iter().map(|(id, cursor)| (*id, cursor.clone())).collect();
             let queues = SavedQueues { end: it.next_offset(), cursors };
             (it.archive().clone(), it.log_start(), it.last_stable(), it.compacted_end(), queues)
         });
@@ -268,27 +269,5 @@ impl Round<'_> {
         let bucket = self.service.bucket();
         let writer = bucket.writer(Folder::Packs.name(self.cluster, &[self.writer, self.number, number]));
         bucket.put(bucket.env().compute(move || encode_pack(writer, slices)).await).await
-    }
-}
-
-fn describe_cluster(metadata: &Metadata) -> SavedCluster {
-    let topics = metadata.topics.iter().map(|(name, topic)| {
-        let settings = topic.settings.iter().filter(|(name, _)| *name != RESTORE_SETTING);
-        SavedTopic {
-            name: name.clone(),
-            id: topic.id,
-            partitions: u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX),
-            replication_factor: topic.replication_factor,
-            settings: settings.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
-            creator: topic.creator.clone(),
-            is_tiered: metadata.tiering_of(topic.id).is_some(),
-        }
-    });
-    SavedCluster {
-        topics: topics.collect(),
-        security: metadata.security.export(),
-        security_mode: metadata.security.mode(),
-        group_settings: metadata.group_settings.by_group().clone(),
-        mirrors: metadata.mirrors.links.keys().cloned().collect(),
     }
 }

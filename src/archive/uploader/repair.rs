@@ -26,6 +26,7 @@ pub(super) async fn close_gap(service: &Service, handle: &Handle, term: u64) -> 
     let mut objects: Vec<_> = listed.into_iter().filter_map(to_object).collect();
     objects.sort_by_key(|object| Reverse((object.id.term, object.id.end)));
 
+    let is_copy = handle.mirror_progress().is_some() || !handle.append_times().is_empty();
     loop {
         let (start, sequence) = handle.inspect(|it| (it.archived_end(), it.compaction().next_sequence())).await?;
         if start >= first_stored {
@@ -35,8 +36,8 @@ pub(super) async fn close_gap(service: &Service, handle: &Handle, term: u64) -> 
         let mut contents = ObjectContents { offsets: start..start, ..ObjectContents::default() };
         for object in objects.iter().filter(|object| (object.id.first..object.id.end).contains(&start)) {
             match download(service, handle, *object, first_stored).await {
-                // The survivors of compaction cannot stand among records that are not compacted.
-                Ok(found) if found.batches.iter().any(|timed| timed.batch.has_gaps()) => {}
+                // The survivors of compaction cannot stand among records that are not compacted, except in a copy.
+                Ok(found) if !is_copy && found.batches.iter().any(|timed| timed.batch.has_gaps()) => {}
                 Ok(found) => {
                     append(&mut contents, found);
                     break;

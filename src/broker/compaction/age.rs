@@ -38,6 +38,13 @@ impl Handle {
     /// Returns the offset of the first record that was appended at or after `cutoff_ms`, or of the gap before it.
     /// Damaged records count as such, unless a later record is older.
     pub async fn first_appended_since(&self, cutoff_ms: u64) -> Result<Option<u64>, FetchError> {
+        let stored = self.first_stored_since(cutoff_ms).await?;
+        let copied_end = self.append_times().end_before(cutoff_ms);
+        Ok(stored.map(|offset| offset.max(copied_end)).filter(|_| copied_end < self.watermarks().high_watermark))
+    }
+
+    /// Searches by the times at which this cluster has stored the records.
+    async fn first_stored_since(&self, cutoff_ms: u64) -> Result<Option<u64>, FetchError> {
         let watermarks = self.watermarks();
         let (log_start, end) = (watermarks.log_start, watermarks.high_watermark);
         let results = &self.shared().age_searches.0;

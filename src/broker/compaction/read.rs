@@ -13,7 +13,7 @@ use crate::{
     },
     runtime::ReplySlot,
 };
-use highwater_protocol::batch::{Batch, EncodedRecords, PREFIX_LEN};
+use highwater_protocol::batch::Batch;
 use highwater_raft::{
     log::{Applied, Group, ReadError},
     machine::{decode, stamp_ms},
@@ -24,8 +24,6 @@ use std::{sync::atomic::Ordering::Acquire, time::Duration};
 /// may delete it as soon as another chunk has replaced it.
 const READ_ATTEMPTS_MAX: u32 = 5;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(2);
-/// The size after which a read that splits batches returns, in bytes.
-const SPLIT_BYTES_MAX: usize = 1 << 20;
 
 /// A function that the partition's actor runs on its machine.
 pub(crate) struct Inspection(pub(crate) Box<dyn FnOnce(&PartitionMachine) + Send>);
@@ -97,7 +95,6 @@ impl Handle {
         offset: u64,
         end: u64,
         bytes_max: usize,
-        keeps_gaps: bool,
     ) -> Result<Vec<ServedBatch>, FetchError> {
         if offset >= self.compacted_end().max(self.evicted_end()) {
             match read_from_disk(self.log()?, epoch, offset..end, bytes_max).await {
@@ -107,24 +104,9 @@ impl Handle {
             }
         }
 
-        let mut served = Vec::new();
-        let mut bytes = 0;
-        let stored = self.read_timed(offset, bytes_max).await?.into_iter().map(|timed| timed.batch);
-        for batch in stored.flat_map(|batch| if keeps_gaps { vec![batch] } else { split(batch, offset) }) {
-            let header = *batch.header();
-            let base_offset = header.base_offset.unsigned_abs();
-            let end_offset = base_offset + u64::from(header.last_offset_delta.unsigned_abs()) + 1;
-            bytes += batch.bytes().len();
-            // Splitting decompresses, which must not hold up the thread for long.
-            let bytes_max = if keeps_gaps { bytes_max } else { bytes_max.min(SPLIT_BYTES_MAX) };
-            if end_offset > end || (bytes > bytes_max && !served.is_empty()) {
-                break;
-            }
-
-            let mut rest = batch.into_bytes();
-            let prefix = rest.split_to(PREFIX_LEN);
-            served.push(ServedBatch { base_offset, end_offset, max_timestamp: header.max_timestamp, prefix, rest });
-        }
+        let stored = self.read_timed(offset, bytes_max).await?.into_iter();
+        let stored = stored.map(|timed| ServedBatch::new(timed.batch, timed.appended_ms));
+        let mut served = serve::take_within(stored.take_while(|batch| batch.end_offset <= end), bytes_max);
         // A repair has dropped the last chunks, or a restored log ends in a gap.
         let gap_end = self.compacted_end().max(self.evicted_end());
         if served.is_empty() && (offset + 1..=end).contains(&gap_end) {
@@ -153,7 +135,13 @@ impl Handle {
             };
             match read {
                 Ok((batches, end)) if batches.is_empty() && end > offset => offset = end,
-                Ok((batches, _)) => return Ok(batches),
+                Ok((mut batches, _)) => {
+                    let copied = self.append_times();
+                    for timed in &mut batches {
+                        timed.appended_ms = copied.time_below(timed.offsets().end, timed.appended_ms);
+                    }
+                    return Ok(batches);
+                }
                 Err(ReadError::BelowStart { .. }) => {
                     attempts += 1;
                     tokio::time::sleep(READ_RETRY_DELAY * attempts).await;
@@ -210,15 +198,6 @@ fn locate(machine: &PartitionMachine, offset: u64, accepts: impl Fn(i64, u64) ->
         (_, Some((start, chunk))) => Location::Chunk(start, chunk),
         _ => Location::Dirty(offset.max(machine.compaction().end()).max(archive.local_start())),
     }
-}
-
-/// Returns a batch without gaps as it is, and otherwise a batch for each of its runs of records that ends after `offset`.
-pub(super) fn split(batch: Batch, offset: u64) -> Vec<Batch> {
-    if !batch.has_gaps() {
-        return vec![batch];
-    }
-    let extract = |run: &EncodedRecords| batch.extract(&Vec::from_iter(run.offsets().map(|at| (run, at))), false);
-    batch.runs().iter().filter(|run| run.offsets().end > offset).map(extract).collect()
 }
 
 /// Returns the batches of a chunk that end after `start`, and the chunk's end.

@@ -2,7 +2,7 @@
 
 use super::{key_map::KeyMap, round::Round};
 use crate::partition::machine::compaction::{ChunkHeader, TimedBatch};
-use highwater_protocol::batch::{Batch, EncodedRecords, HEADER_LEN};
+use highwater_protocol::batch::EncodedRecords;
 use highwater_raft::machine::Command;
 use highwater_util::Bug;
 use std::{collections::VecDeque, ops::Range};
@@ -40,11 +40,6 @@ pub(super) struct Rewriter {
     chunk_bytes: usize,
 }
 
-/// Returns the readable records of a batch.
-fn decode(batch: &Batch) -> EncodedRecords {
-    EncodedRecords::index(*batch.header(), &batch.bytes().slice(HEADER_LEN..))
-}
-
 impl Rewriter {
     pub(super) fn new(round: Round, keys: KeyMap, chunk_bytes: usize) -> Self {
         let offsets = round.log_start..round.log_start;
@@ -74,16 +69,16 @@ impl Rewriter {
             && let Some(Source { timed, is_void }) = self.sources.pop_front()
         {
             let offsets = timed.offsets();
-            let records = (!is_void).then(|| decode(&timed.batch));
-            let keeps_last_offset = records.as_ref().is_some_and(|records| records.offsets() == offsets);
+            let runs = if is_void { Vec::new() } else { timed.batch.runs() };
+            let keeps_last_offset = runs.last().is_some_and(|run| run.offsets().end == offsets.end);
             if offsets.end > self.end || (offsets.end == self.round.last_stable && !keeps_last_offset) {
                 self.end = self.position;
                 return;
             }
 
-            if let Some(records) = records {
+            for records in runs {
                 bytes += records.memory_bytes();
-                let mut wanted = self.position.max(offsets.start)..records.offsets().end;
+                let mut wanted = self.position.max(records.offsets().start)..records.offsets().end;
                 let is_rejected = |at: &u64| records.get(*at).key.is_some_and(|key| !self.keys.insert(key, *at));
                 if let Some(full_at) = wanted.find(is_rejected) {
                     self.is_map_full = true;

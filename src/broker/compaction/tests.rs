@@ -69,7 +69,7 @@ fn run_round(log: &[TimedBatch], dirty: Range<u64>, keys_max: usize) -> Vec<(Chu
 fn records_of(log: &[TimedBatch]) -> Vec<Record> {
     let mut records: Vec<Record> = Vec::new();
     for (timed, batch) in
-        log.iter().flat_map(|timed| super::read::split(timed.batch.clone(), 0).into_iter().map(move |it| (timed, it)))
+        log.iter().flat_map(|timed| timed.batch.clone().split_at_gaps(0).into_iter().map(move |it| (timed, it)))
     {
         let position = records.last().map_or(0, |last| last.offset + 1);
         let batch = Batch::parse_stored(batch.into_bytes()).unwrap();

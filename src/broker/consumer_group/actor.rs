@@ -285,8 +285,15 @@ impl ReplicaLogic for CoordinatorLogic {
             Request::List(slot) => outbox.barrier(PendingRequest::List(term.classic.overview().collect(), slot)),
             Request::Progress(slot) => slot.respond(Ok(progress::of_all_groups(machine, &term.classic))),
             // A leader that is not ready may lack offsets that its predecessor has exported.
-            Request::Export(slot) if status.ready => slot.respond(Ok((status.term, convert::all_offsets(machine)))),
-            Request::Export(_) => {}
+            Request::ExportAll(slot) if status.ready => {
+                let groups = machine.groups().keys().map(|name| machine.export(name.clone()));
+                slot.respond(Ok((status.term, groups.collect())));
+            }
+            Request::ExportAll(_) => {}
+            Request::Export(group, slot) => outbox.barrier(PendingRequest::Export(group, slot)),
+            Request::SetStartPosition(command, slot) => {
+                outbox.propose(Command::SetStartPosition(command).encode(), PendingRequest::Done(slot));
+            }
             Request::ReadOffsetsLog(read) => self.offsets_log.read(read, machine, status.term, outbox),
             Request::Reset(api::ResetGroup { group, offsets }, slot) => {
                 term.recently_updated_groups.insert(group.clone());
@@ -374,6 +381,7 @@ impl ReplicaLogic for CoordinatorLogic {
                 let describe = |_| convert::describe_group(machine, &group, classic.as_ref(), expired_grant);
                 slot.respond(reply.and_then(describe));
             }
+            PendingRequest::Export(group, slot) => slot.respond(reply.map(|_| machine.export(group))),
             PendingRequest::Lock(slot) => slot.respond(reply.and_then(self_assigning::to_lock_response)),
             PendingRequest::CheckLocks(lock, expired_grant, slot) => {
                 slot.respond(reply.map(|_| self_assigning::held_locks(machine, &lock, expired_grant)));

@@ -80,10 +80,11 @@ pub(super) fn reject(request: Request, error: &Refused) {
         Request::Describe(_, slot) => slot.respond(Err(error.clone())),
         Request::List(slot) => slot.respond(Err(error.clone())),
         Request::Progress(slot) => slot.respond(Err(error.clone())),
-        Request::Export(slot) => slot.respond(Err(error.clone())),
+        Request::ExportAll(slot) => slot.respond(Err(error.clone())),
+        Request::Export(_, slot) => slot.respond(Err(error.clone())),
         Request::ReadOffsetsLog(read) => read.slot.respond(Err(error.clone())),
         Request::Reset(_, slot) | Request::RestoreOffsets(_, slot) => slot.respond(Err(error.clone())),
-        Request::Delete(_, slot) => slot.respond(Err(error.clone())),
+        Request::Delete(_, slot) | Request::SetStartPosition(_, slot) => slot.respond(Err(error.clone())),
         Request::DeleteOffsets(_, slot) => slot.respond(Err(error.clone())),
         Request::Classic(request) => request.reject(error),
         Request::Kafka(request) => request.reject(error.clone()),
@@ -259,24 +260,6 @@ pub(super) fn committed_offsets(machine: &CoordinatorMachine, name: &GroupName) 
         Some(CommittedOffset { partition, offset, leader_epoch, metadata })
     };
     group.partitions().into_iter().filter_map(committed).collect()
-}
-
-/// Returns the requests that would restore the committed offsets of all groups.
-pub(super) fn all_offsets(machine: &CoordinatorMachine) -> Vec<api::RestoreOffsets> {
-    // The epochs of this cluster's leaders would mean nothing in a restored one.
-    let to_commit = |CommittedOffset { partition: at, offset, metadata, .. }| api::CommitOffset {
-        topic: at.topic,
-        partition: at.partition,
-        offset,
-        leader_epoch: 0,
-        metadata,
-    };
-    let to_request = |(name, group): (&GroupName, &Group)| api::RestoreOffsets {
-        group: name.clone(),
-        start: group.spec().start,
-        offsets: committed_offsets(machine, name).into_iter().map(to_commit).collect(),
-    };
-    machine.groups().iter().map(to_request).filter(|request| !request.offsets.is_empty()).collect()
 }
 
 /// Describes, for Kafka clients, a group of the type `Classic` that has no Kafka members.

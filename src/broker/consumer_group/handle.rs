@@ -374,6 +374,15 @@ impl Groups {
         self.call(&group, Duration::ZERO, |slot| Request::RestoreOffsets(restore, slot)).await
     }
 
+    pub(crate) async fn export(&self, group: &GroupName) -> Result<api::GroupState, Refused> {
+        self.call(group, Duration::ZERO, |slot| Request::Export(group.clone(), slot)).await
+    }
+
+    pub(crate) async fn set_start_position(&self, command: machine::SetStartPosition) -> Result<api::Done, Refused> {
+        let group = command.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::SetStartPosition(command, slot)).await
+    }
+
     /// Copies a group's offsets from the source of a mirror. The cluster must have feature level 4.
     pub async fn mirror_offsets(&self, offsets: api::MirrorOffsets) -> Result<api::Committed, Refused> {
         let group = offsets.group.clone();
@@ -578,9 +587,9 @@ impl Groups {
         (responses.into_values().flatten().flatten().collect(), coordinators)
     }
 
-    /// Returns, for each coordinator that this node leads, its term and the committed offsets of its groups.
-    pub async fn export_offsets(&self) -> Vec<(GroupId, u64, Vec<api::RestoreOffsets>)> {
-        let responses = self.call_all(Request::Export).await.into_iter();
+    /// Returns, for each coordinator that this node leads, its term and the state of its groups.
+    pub async fn export_all(&self) -> Vec<(GroupId, u64, Vec<api::GroupState>)> {
+        let responses = self.call_all(Request::ExportAll).await.into_iter();
         responses
             .filter_map(|(coordinator, response)| response.map(|(term, groups)| (coordinator, term, groups)))
             .collect()

@@ -1,7 +1,7 @@
 //! The process metrics that Prometheus' client libraries export, under their standard names. They are read at each
 //! scrape. Those that come from `/proc` are left out where it does not exist.
 
-use crate::security::quota::memory_limit;
+use crate::quota::memory_limit;
 use highwater_protocol::{api::NodeResources, construct};
 use prometheus_client::{
     collector::Collector,

@@ -6,13 +6,19 @@
 use super::COMMAND_TIMEOUT;
 use crate::{
     Broker,
-    partition::{Handle, RestoreStep, Role, Unavailable},
+    partition::{
+        Handle, RestoreStep, Role, Unavailable,
+        machine::{archive::ArchiveStep, restore::append_times},
+    },
+    queue::machine::QueueCursor,
     runtime::BytePermit,
 };
+use bytes::Bytes;
 use highwater_protocol::{
     api::{self, Code, Done, Refused},
-    batch::Batch,
-    types::{TopicId, TopicPartition, security::Operation},
+    batch::{self, Batch, BatchError},
+    limits::STATE_COPIES_SINCE,
+    types::{GroupName, QueueMode, TopicId, TopicPartition, decode, security::Operation},
 };
 use std::collections::BTreeSet;
 
@@ -66,21 +72,16 @@ impl Broker {
     pub fn restore_records(
         &self,
         request: &api::RestoreRecords,
-        batches: Vec<Batch>,
+        body: Bytes,
         permit: BytePermit,
     ) -> impl Future<Output = Result<api::RecordsRestored, Refused>> + use<> {
         let partition = TopicPartition { topic: request.topic, partition: request.partition };
-        let step = if batches.is_empty() {
-            RestoreStep::SetLogStart(request.log_start)
-        } else {
-            RestoreStep::Append(request.log_start, batches)
-        };
         let handle = self
             .check_restoring(Operation::Write, request.topic)
             .and_then(|()| self.check_may_produce(request.topic))
             .and_then(|()| self.check_storage_quota(request.topic))
             .and_then(|()| self.find_replica(partition));
-        let pending = handle.map(|handle| handle.restore(step, permit));
+        let pending = handle.and_then(|handle| Ok(handle.restore(self.restore_step(request.log_start, body)?, permit)));
 
         let delays = self.controller.delays().clone();
         async move {
@@ -90,6 +91,56 @@ impl Broker {
                 Err(_) => Err(Refused::new(Code::TimedOut, "timed out waiting for the records to commit: try again")),
             }
         }
+    }
+
+    fn restore_step(&self, offset: u64, body: Bytes) -> Result<RestoreStep, Refused> {
+        let batches: Result<Vec<_>, BatchError> =
+            batch::split_trusted(body).map(|batch| batch?.checked_copy()).collect();
+        let batches = batches.map_err(|error| Refused::new(Code::BadBatch, error.to_string()))?;
+        if batches.iter().any(Batch::has_gaps) {
+            self.check_imports_state()?;
+        }
+        Ok(if batches.is_empty() { RestoreStep::SetLogStart(offset) } else { RestoreStep::Append(offset, batches) })
+    }
+
+    /// Clients ask for the feature level first, but another node may have known it sooner.
+    fn check_imports_state(&self) -> Result<(), Refused> {
+        if self.controller.feature_level() >= STATE_COPIES_SINCE {
+            return Ok(());
+        }
+        Err(Refused::new(
+            Code::NotReady,
+            "the cluster's upgrade is not finalized; run `highwater cluster finalize-upgrade`",
+        ))
+    }
+
+    /// Sets the age of a restored partition's records, and replaces the cursors of its work queues by those in `queues`.
+    pub async fn import_partition(self, request: api::ImportPartition, queues: Bytes) -> Result<Done, Refused> {
+        let api::ImportPartition { topic, partition, append_times: times } = request;
+        self.check_restoring(Operation::Write, topic)?;
+        self.check_imports_state()?;
+        let handle = self.find_replica(TopicPartition { topic, partition })?;
+
+        let mut commands = Vec::new();
+        if !queues.is_empty() {
+            let malformed = |error| Refused::new(Code::BadRequest, format!("invalid state of work queues: {error}"));
+            let saved: Vec<(GroupName, QueueCursor)> = decode(&queues).map_err(malformed)?;
+            let metadata = self.controller.metadata();
+            let cursors = saved.into_iter().filter_map(|(group, cursor)| {
+                let queue = metadata.topic(topic)?.settings.find_queue(&group)?;
+                (!queue.is_schedule() && cursor.mode() != QueueMode::Schedule).then_some((queue.spec.id, cursor))
+            });
+            commands
+                .extend([ArchiveStep::RestoreQueues(cursors.collect()).command(), ArchiveStep::ThawQueues.command()]);
+        }
+        commands.push(append_times(&times));
+
+        // The leader drops its own state of the queues only if they stay frozen for a turn.
+        for command in commands {
+            let applied = handle.restore(RestoreStep::Commands(vec![command]), BytePermit::for_internal_request());
+            applied.await.map_err(|error| error.to_error_response())?;
+        }
+        Ok(Done {})
     }
 
     pub(super) async fn restore_queue(&self, request: api::RestoreQueue) -> Result<Done, Refused> {

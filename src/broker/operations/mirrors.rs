@@ -216,7 +216,8 @@ fn compare(machine: &PartitionMachine, metadata: &Metadata, position: &MirrorPos
 
 /// Encodes the cursors with the names of their queues; nothing without queues.
 fn encode_queues(machine: &PartitionMachine, settings: &Settings) -> Vec<u8> {
-    let cursors = settings.queue_configs().filter_map(|(group, it)| Some((group, machine.queues().get(&it.spec.id)?)));
+    let (cursors, _) = machine.export();
+    let cursors = settings.queue_configs().filter_map(|(group, it)| Some((group, cursors.get(&it.spec.id)?)));
     let cursors: Vec<_> = cursors.collect();
     if cursors.is_empty() { Vec::new() } else { encode(&cursors).into() }
 }

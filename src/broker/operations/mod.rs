@@ -32,9 +32,11 @@ mod produce;
 mod queues;
 mod quotas;
 mod replies;
+mod roles;
 mod security;
 mod self_assigning;
 mod service_mailbox;
+mod state;
 mod statistics;
 mod status;
 mod storage;
@@ -79,11 +81,11 @@ use crate::{
         machine::{CommandRejection, MirrorRole},
     },
     peer::recovery::request_repair,
+    quota::{ClientMeter, ClientRegistry},
     runtime::{BytePool, Env, PeerClient},
     security::{
         acl,
         auth::{Audit, Caller},
-        quota::{ClientMeter, ClientRegistry},
     },
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
@@ -367,8 +369,8 @@ impl Broker {
                 self.list_transactions(list, ListingScope::Cluster, |_| true).boxed().await?.into()
             }
             Message::FindBlockingTransaction(find) => self.find_blocking_transaction(find).await?.into(),
-            Message::CreateTopic(create) => self.create_topic(create).await?.into(),
-            Message::AlterTopic(alter) => self.alter_topic(alter).await?.into(),
+            Message::CreateTopic(create) => self.create_topic(self.creation_with_roles(create).await).await?.into(),
+            Message::AlterTopic(alter) => self.alter_topic(self.alteration_with_roles(alter).await).await?.into(),
             Message::DeleteTopic(delete) => {
                 self.execute_command(Command::DeleteTopic(DeleteTopic { name: delete.name, id: delete.id })).await?;
                 Done {}.into()
@@ -377,6 +379,9 @@ impl Broker {
             Message::DeleteOffsets(delete) => self.delete_offsets(delete).await?.into(),
             Message::RestoreQueue(restore) => self.restore_queue(restore).await?.into(),
             Message::RestoreOffsets(restore) => self.restore_offsets(restore).await?.into(),
+            Message::ExportCluster(export) => self.export_cluster(export)?.into(),
+            Message::ExportGroup(export) => self.export_group(&export.group).boxed().await?.into(),
+            Message::ImportGroup(import) => self.import_group(import).boxed().await?.into(),
             Message::ValidateTopic(validate) => self.validate_topic(validate)?.into(),
             Message::AlterMirror(_) | Message::DescribeMirrors(_) => self.call_mirror_service(request).await?,
             Message::ReadMirrorSource(read) => self.read_mirror_source(&read).boxed().await?.into(),

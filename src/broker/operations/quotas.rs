@@ -7,10 +7,8 @@ use crate::{
     Broker,
     controller::Controller,
     metrics::Metrics,
-    security::{
-        auth::Rights,
-        quota::{ClientIdentity, ClientMeter, ClientRegistration, ClientRegistry, Counting},
-    },
+    quota::{ClientIdentity, ClientMeter, ClientRegistration, ClientRegistry, Counting},
+    security::auth::Rights,
 };
 use highwater_protocol::{
     api::{ClientList, CloseConnections, Code, ConnectionsClosed, ListClients, Refused},

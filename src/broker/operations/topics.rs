@@ -89,13 +89,19 @@ impl Broker {
         topics.map(|topic| topic.partitions.len()).sum::<usize>().min(metadata.groups.len())
     }
 
-    pub(super) fn metadata(&self, request: &api::Metadata) -> Result<api::MetadataAnswer, Refused> {
-        // The counter is read before the metadata: a change in between is reported twice rather than never.
-        let change_count = self.metadata_change_count();
+    /// Returns the metadata, once this node has it.
+    pub(super) fn joined_metadata(&self) -> Result<Arc<Metadata>, Refused> {
         let metadata = self.controller.metadata();
         if !metadata.nodes.contains_key(&self.node()) {
             return Err(Refused::new(Code::NotReady, "this node has not joined its cluster yet: try again"));
         }
+        Ok(metadata)
+    }
+
+    pub(super) fn metadata(&self, request: &api::Metadata) -> Result<api::MetadataAnswer, Refused> {
+        // The counter is read before the metadata: a change in between is reported twice rather than never.
+        let change_count = self.metadata_change_count();
+        let metadata = self.joined_metadata()?;
         // This may have changed during a long poll, and all topics would then appear to be deleted.
         self.check_login()?;
 

@@ -21,7 +21,7 @@ use crate::{
     runtime::{Env, ReplySlot},
     transaction::machine::AbortedIndex,
 };
-use highwater_protocol::{limits, types::AckLevel};
+use highwater_protocol::{copy::AppendTimes, limits, types::AckLevel};
 use highwater_raft::{group::Group, log::Directory};
 use highwater_util::Bug;
 use std::{
@@ -140,6 +140,7 @@ pub(crate) struct PartitionLogic {
     published_aborted: Arc<AbortedIndex>,
     published_mirror_revision: u64,
     published_archive: Option<Arc<Archive>>,
+    published_append_times: Arc<AppendTimes>,
 }
 
 impl PartitionLogic {
@@ -164,6 +165,7 @@ impl PartitionLogic {
             published_aborted: Arc::default(),
             published_mirror_revision: 0,
             published_archive: None,
+            published_append_times: Arc::default(),
         }
     }
 
@@ -359,7 +361,7 @@ impl ReplicaLogic for PartitionLogic {
                 let len = u32::try_from(command.body.len()).expect("batch size is limited and fits in u32");
                 let item = BatchIndexItem { position: *position, len, base_offset, records, max_timestamp };
                 items.push(item);
-                self.shared.tail.push(serve::prepare_batch(item, &command.body, entry.at.term));
+                self.shared.tail.push(serve::prepare_batch(item, &command.body, entry.at.term, entry.at.stamp_ms));
                 self.bytes_at_hw += u64::from(len);
             }
         }
@@ -392,6 +394,11 @@ impl ReplicaLogic for PartitionLogic {
             self.published_archive = Some(archive.clone());
             self.shared.archive.store(Some(archive.clone()));
             self.shared.local_start.store(archive.local_start(), Release);
+        }
+        let (_, append_times) = machine.export();
+        if !Arc::ptr_eq(&self.published_append_times, append_times) {
+            self.published_append_times = append_times.clone();
+            self.shared.append_times.store(append_times.clone());
         }
         self.shared.has_open_transactions.store(!machine.open_transactions().is_empty(), Relaxed);
         if !self.published_aborted.is_same_as(machine.aborted_index()) {

@@ -13,7 +13,14 @@ use std::ops::Range;
 impl ServedBatch {
     /// Returns a placeholder for offsets at which a reader gets no records. It is never sent to a client.
     pub(crate) fn gap(Range { start, end }: Range<u64>) -> Self {
-        Self { base_offset: start, end_offset: end, max_timestamp: -1, prefix: Bytes::new(), rest: Bytes::new() }
+        Self {
+            base_offset: start,
+            end_offset: end,
+            max_timestamp: -1,
+            appended_ms: u64::MAX,
+            prefix: Bytes::new(),
+            rest: Bytes::new(),
+        }
     }
 
     /// Whether this is a [gap](Self::gap).

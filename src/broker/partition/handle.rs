@@ -30,6 +30,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     batch::{Batch, Producer},
+    copy::AppendTimes,
     types::{AckLevel, Position, ProducerId, TopicPartition},
 };
 use highwater_raft::{GroupId, ReplicaId, group::TransferError, log::Directory, machine::Command};
@@ -86,6 +87,8 @@ pub(crate) struct SharedPartitionState {
     pub(super) mirror: ArcSwapOption<machine::MirrorProgress>,
     /// The state of tiered storage, once there is any; published before the local start.
     pub(super) archive: ArcSwapOption<machine::archive::Archive>,
+    /// When copied records were first appended; published before the watermarks.
+    pub(super) append_times: ArcSwap<AppendTimes>,
     /// The offset below which reads are served from objects; published before the watermarks.
     pub(super) local_start: AtomicU64,
     pub(super) bucket: Option<Arc<dyn Bucket>>,
@@ -155,6 +158,8 @@ pub struct ServedBatch {
     pub end_offset: u64,
     /// The batch's highest record timestamp, in milliseconds since 1970.
     pub max_timestamp: i64,
+    /// When the batch was appended, in milliseconds since 1970; `u64::MAX` if that is unknown.
+    pub appended_ms: u64,
     /// The first bytes of the batch: base offset, length and leader epoch.
     pub prefix: Bytes,
     /// The rest of the batch, shared with the log.
@@ -271,6 +276,11 @@ impl Handle {
         self.0.timestamp_ms.load(Relaxed)
     }
 
+    /// Returns when restored and mirrored records were appended to their first log.
+    pub fn append_times(&self) -> Arc<AppendTimes> {
+        self.0.append_times.load_full()
+    }
+
     /// Whether [`open_to_clients`](Self::open_to_clients) was called.
     pub(crate) fn is_open_to_clients(&self) -> bool {
         self.0.is_open_to_clients.load(Relaxed)
@@ -361,12 +371,14 @@ impl Handle {
         let is_plain = offset >= self.compacted_end().max(self.evicted_end());
         let cached = is_plain.then(|| self.0.tail.read(offset, end, bytes_max)).flatten();
         match (cached, self.0.raft.get()) {
-            (Some(batches), _) => ReadResult::Cached(batches),
+            (Some(batches), _) if keeps_gaps => ReadResult::Cached(batches),
+            (Some(batches), _) => ReadResult::Cached(serve::split_at_gaps(batches, offset, bytes_max)),
             (None, Some(_)) => {
                 let handle = self.clone();
                 ReadResult::FromDisk(Box::pin(async move {
-                    let read = handle.read_stored(watermarks.epoch, offset, end, bytes_max, keeps_gaps).await;
-                    read.map_err(|error| handle.unless_gone(error))
+                    let read = handle.read_stored(watermarks.epoch, offset, end, bytes_max).await;
+                    let batches = read.map_err(|error| handle.unless_gone(error))?;
+                    Ok(if keeps_gaps { batches } else { serve::split_at_gaps(batches, offset, bytes_max) })
                 }))
             }
             (None, None) => ReadResult::Rejected(FetchError::NotReady { epoch: watermarks.epoch }),
@@ -495,6 +507,7 @@ impl Handle {
             aborted: ArcSwap::default(),
             mirror: ArcSwapOption::empty(),
             archive: ArcSwapOption::empty(),
+            append_times: ArcSwap::default(),
             local_start: AtomicU64::new(0),
             bucket: context.bucket.clone(),
             searched: Default::default(),

@@ -65,7 +65,7 @@ impl PartitionLogic {
                     records: batch.count(),
                     max_timestamp: batch.header().max_timestamp,
                 };
-                guesses.uncommitted.push(serve::prepare_batch(item, &bytes, term));
+                guesses.uncommitted.push(serve::prepare_batch(item, &bytes, term, u64::MAX));
             }
         });
     }

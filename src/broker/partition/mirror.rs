@@ -22,7 +22,7 @@ impl Handle {
     /// Submits the source's batches and gaps before returning, so that calls keep their order. Resolves to the end of
     /// the log. `commands` must not be empty.
     pub fn append_mirrored(&self, commands: Vec<Command>) -> impl Future<Output = Result<u64, ProduceError>> + use<> {
-        self.restore(RestoreStep::Mirror(commands), BytePermit::for_internal_request())
+        self.restore(RestoreStep::Commands(commands), BytePermit::for_internal_request())
     }
 
     /// Whether a worker holds a record of any work queue. Only a leader responds.

@@ -26,8 +26,8 @@ pub(crate) enum RestoreStep {
     SetLogStart(u64),
     /// Appends those batches that continue the log. There may be gaps between them, and after the given offset.
     Append(u64, Vec<Batch>),
-    /// Proposes these commands of a mirror.
-    Mirror(Vec<Command>),
+    /// Proposes these commands.
+    Commands(Vec<Command>),
     /// Proposes a step in the restore of an archive, which may move the end of the log.
     Archive(Command),
 }
@@ -82,7 +82,7 @@ impl PartitionLogic {
 
         let sets_log_start = matches!(step, RestoreStep::SetLogStart(_) | RestoreStep::Archive(_));
         let mut commands: Vec<_> = match step {
-            RestoreStep::Mirror(commands) => commands,
+            RestoreStep::Commands(commands) => commands,
             RestoreStep::Archive(command) => vec![command],
             RestoreStep::SetLogStart(offset) => {
                 vec![StartAt { offset }.command(), Trim { offset }.command()]
@@ -116,7 +116,7 @@ fn append_commands(from: u64, batches: &[Batch]) -> Result<Vec<Command>, Command
             end = to;
         }
         commands.push(machine::restore_batch(batch.bytes().clone()));
-        end = end.max(base_offset + u64::from(batch.count()));
+        end = end.max(batch.offsets().end);
     }
     Ok(commands)
 }

@@ -9,10 +9,12 @@
 
 use super::handle::ServedBatch;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use highwater_protocol::batch;
-use highwater_raft::log::Applied;
+use highwater_protocol::batch::{self, Batch, PREFIX_LEN};
+use highwater_raft::{log::Applied, machine::stamp_ms};
 
 const INDEX_ITEM_BYTES: usize = 4 * 4 + 8;
+/// The size after which a read that splits batches returns, in bytes. Splitting decompresses, which holds up the thread.
+const SPLIT_BYTES_MAX: usize = 1 << 20;
 
 /// An item of a batch index: a batch's position in its entry's payload, with its offsets and highest timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,25 +40,66 @@ pub(super) fn encode_batch_index(offset: u64, items: &[BatchIndexItem]) -> Bytes
 }
 
 /// Prepares an item's batch for serving, with its base offset and leader epoch.
-pub(super) fn prepare_batch(item: BatchIndexItem, batch: &Bytes, epoch: u64) -> ServedBatch {
+pub(super) fn prepare_batch(item: BatchIndexItem, batch: &Bytes, epoch: u64, appended_ms: u64) -> ServedBatch {
     let epoch = u32::try_from(epoch).expect("terms are limited to 2^31");
     let (prefix, rest) = batch::patch_offset_and_epoch(batch, item.base_offset, epoch);
     ServedBatch {
         base_offset: item.base_offset,
         end_offset: item.base_offset + u64::from(item.records),
         max_timestamp: item.max_timestamp,
+        appended_ms,
         prefix,
         rest,
     }
 }
 
+impl ServedBatch {
+    /// Prepares a batch that has its offset and its leader epoch.
+    pub(crate) fn new(batch: Batch, appended_ms: u64) -> Self {
+        let (offsets, max_timestamp) = (batch.offsets(), batch.header().max_timestamp);
+        let mut rest = batch.into_bytes();
+        let prefix = rest.split_to(PREFIX_LEN);
+        Self { base_offset: offsets.start, end_offset: offsets.end, max_timestamp, appended_ms, prefix, rest }
+    }
+
+    fn has_gaps(&self) -> bool {
+        self.header().is_some_and(|header| header.last_offset_delta >= header.records_count)
+    }
+}
+
+/// Splits the compacted batches of a read from `offset` into runs of consecutive records: at least one, then as many as
+/// fit into `bytes_max`.
+pub(super) fn split_at_gaps(batches: Vec<ServedBatch>, offset: u64, bytes_max: usize) -> Vec<ServedBatch> {
+    if !batches.iter().any(ServedBatch::has_gaps) {
+        return batches;
+    }
+
+    let split = |served: ServedBatch| match Batch::trusted([&served.prefix[..], &served.rest].concat().into()) {
+        Ok(batch) => {
+            batch.split_at_gaps(offset).into_iter().map(|run| ServedBatch::new(run, served.appended_ms)).collect()
+        }
+        Err(_) => vec![served],
+    };
+    take_within(batches.into_iter().flat_map(split), bytes_max.min(SPLIT_BYTES_MAX))
+}
+
+/// Returns the first batch, and then as many as fit into `bytes_max`.
+pub(crate) fn take_within(batches: impl Iterator<Item = ServedBatch>, bytes_max: usize) -> Vec<ServedBatch> {
+    let mut bytes = 0;
+    let fits = |batch: &ServedBatch| {
+        bytes += batch.bytes_len();
+        bytes <= bytes_max.max(batch.bytes_len())
+    };
+    batches.take_while(fits).collect()
+}
+
 /// Returns the batch without records that takes the last offset of lost ones, so that a reader can pass them even at the
 /// end of the log.
 pub(crate) fn gap_marker(offset: u64, epoch: u64) -> ServedBatch {
-    let marker = batch::Batch::gap_marker(offset);
+    let marker = Batch::gap_marker(offset);
     let item =
         BatchIndexItem { position: 0, len: marker.bytes_len(), base_offset: offset, records: 1, max_timestamp: -1 };
-    prepare_batch(item, marker.bytes(), epoch)
+    prepare_batch(item, marker.bytes(), epoch, u64::MAX)
 }
 
 /// Returns the entries' batches that end after `offset` and no later than `end`: at least one, then as many as fit into
@@ -73,6 +116,7 @@ pub(crate) fn read_batches(
         if entry.is_lost() && (offset.max(stamp.offset) + 1..=end).contains(&stamp.offset_end) {
             out.push(gap_marker(stamp.offset_end - 1, entry.term));
         }
+        let appended_ms = stamp_ms(&entry.payload).unwrap_or(u64::MAX);
         let mut note = stamp.note.clone();
         if !note.len().is_multiple_of(INDEX_ITEM_BYTES) {
             return Err(entry.index);
@@ -99,7 +143,7 @@ pub(crate) fn read_batches(
             let batch = entry.payload.slice(from..from + item.len as usize);
             let batch = batch.filter(|batch| batch.len() >= batch::HEADER_LEN).ok_or(entry.index)?;
             bytes += batch.len();
-            out.push(prepare_batch(item, &batch, entry.term));
+            out.push(prepare_batch(item, &batch, entry.term, appended_ms));
         }
     }
 

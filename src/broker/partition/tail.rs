@@ -239,6 +239,7 @@ mod tests {
 
     fn batch(base_offset: u64, records: u64, len: usize) -> ServedBatch {
         ServedBatch {
+            appended_ms: 0,
             base_offset,
             end_offset: base_offset + records,
             max_timestamp: 0,

@@ -194,7 +194,7 @@ mod tests {
                 false => Batch::marker(id(offset), 0, outcome, 0),
             };
             let (prefix, rest) = patch_offset_and_epoch(batch.bytes(), offset, 1);
-            ServedBatch { base_offset: offset, end_offset: offset + 1, max_timestamp: 0, prefix, rest }
+            ServedBatch { base_offset: offset, end_offset: offset + 1, max_timestamp: 0, appended_ms: 0, prefix, rest }
         };
 
         let evicted = Evicted { end: 3 * PRODUCERS, span_max: 2 * PRODUCERS };

@@ -16,7 +16,8 @@ use highwater_protocol::{
     api::{Code, Refused},
     clock, limits,
     types::{
-        DEAD_LETTER_QUEUE, GroupName, QueueMode, QueueProtocol, TopicId, TopicName,
+        DEAD_LETTER_QUEUE, GroupName, QueueProtocol, TopicId, TopicName,
+        roles::TopicRole,
         settings::{ANY_JMS_ADDRESS, Setting},
     },
 };
@@ -82,9 +83,13 @@ impl TopicCreations {
     }
 }
 
-/// Whether a topic has the default name for the dead letters of a JMS queue or subscription.
-pub(crate) fn is_jms_dead_letter_topic(name: &TopicName) -> bool {
-    name.as_str().ends_with(".dead") && name.as_str().contains(".jms.")
+/// Whether a topic has the role of dead letters, or a queue sends its dead letters there. Only the latter takes a pass
+/// over all topics.
+pub(crate) fn holds_dead_letters(metadata: &Metadata, id: TopicId) -> bool {
+    let Some((name, topic)) = metadata.name_of(id).zip(metadata.topic(id)) else { return false };
+    let mut queues = metadata.topics.values().flat_map(|topic| topic.settings.queue_configs());
+    TopicRole::of(name.as_str(), &topic.settings) == TopicRole::DeadLetters
+        || queues.any(|(_, queue)| !queue.is_schedule() && queue.spec.dead_letter.as_ref() == Some(name))
 }
 
 /// Returns the settings of a new dead-letter topic. That of a JMS queue keeps its letters until they are removed.
@@ -178,17 +183,11 @@ pub(super) async fn delete_removed_letters(partitions: &Partitions, controller: 
     let mut previous = BTreeMap::new();
     let round = async || {
         let metadata = controller.metadata();
-        let mut explicit_targets = None;
-
         let mut current = BTreeMap::new();
         for (partition, handle) in partitions.all().iter() {
             let Some(offset) = first_needed_offset(handle, &metadata).await else { continue };
             // Any topic may have a queue that happens to have the name of the dead-letter queue.
-            let is_dead_letter_topic = metadata.name_of(partition.topic).is_some_and(|name| {
-                [".dead", ".rmq-dlq"].iter().any(|suffix| name.as_str().ends_with(suffix))
-                    || explicit_targets.get_or_insert_with(|| find_explicit_targets(&metadata)).contains(name)
-            });
-            if !is_dead_letter_topic {
+            if !holds_dead_letters(&metadata, partition.topic) {
                 continue;
             }
 
@@ -223,13 +222,4 @@ async fn first_needed_offset(handle: &Handle, metadata: &Metadata) -> Option<u64
         first_needed.filter(|_| has_purged && queues.is_upgraded())
     };
     handle.inspect_queues(inspect).await.ok()?
-}
-
-/// Returns the topics that queues name in their `dead` option. In a schedule, that option names the live topic.
-fn find_explicit_targets(metadata: &Metadata) -> BTreeSet<TopicName> {
-    let queues = metadata.topics.values().flat_map(|topic| topic.settings.queue_configs());
-    let queues = queues.filter(|(_, queue)| queue.spec.mode != QueueMode::Schedule);
-    let mut targets = BTreeSet::new();
-    targets.extend(queues.filter_map(|(_, queue)| queue.spec.dead_letter.clone()));
-    targets
 }

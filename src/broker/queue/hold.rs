@@ -1,9 +1,9 @@
 //! The records that a partition's queues keep from retention.
 
-use super::dead_letters::is_jms_dead_letter_topic;
 use crate::{controller::machine::Settings, partition::Handle};
 use highwater_protocol::types::{
     DEAD_LETTER_QUEUE, JMS_QUEUE, TopicName,
+    roles::TopicRole,
     settings::{JMS_DESTINATION_SETTING, TopicSettings as _},
 };
 
@@ -20,7 +20,8 @@ impl Handle {
 
         // A JMS dead letter has left its queue once it is either consumed, or replayed or purged.
         let is_jms_letters = |name: &str| name == DEAD_LETTER_QUEUE || name == JMS_QUEUE.as_str();
-        let has_jms_letters = settings.get(JMS_DESTINATION_SETTING).is_some() && is_jms_dead_letter_topic(name);
+        let has_jms_letters = settings.get(JMS_DESTINATION_SETTING).is_some()
+            && TopicRole::of(name.as_str(), settings) == TopicRole::DeadLetters;
         let (letters, others): (Vec<_>, Vec<_>) =
             holding().partition(|(group, _)| has_jms_letters && is_jms_letters(group.as_str()));
 

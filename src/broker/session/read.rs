@@ -10,14 +10,16 @@ use super::{
 use crate::{
     Broker,
     partition::{Handle, ReadResult, ServedBatch},
+    quota,
     runtime::{BytePermit, BytePool, Claim},
-    security::quota,
 };
 use bytes::Bytes;
 use futures_util::future::select_all;
 use highwater_protocol::{
     api::{self, FetchPartition, FetchedPartition, IsolationLevel, Refused},
-    clock, limits,
+    clock,
+    copy::AppendTimes,
+    limits,
     types::security::Operation,
 };
 use std::{sync::Arc, time::Duration};
@@ -168,6 +170,8 @@ struct PartitionRead {
     index: usize,
     snapshot: PartitionSnapshot,
     isolation: IsolationLevel,
+    /// The times of `batches`, if the client copies them.
+    append_times: Option<AppendTimes>,
     offset: u64,
     /// Whether the offsets just below `offset` have no records for the client.
     ends_in_gap: bool,
@@ -252,6 +256,7 @@ pub(super) async fn read_for_fetch(broker: Broker, fetch: Arc<api::Fetch>, first
                     index,
                     snapshot,
                     isolation: fetch.isolation,
+                    append_times: fetch.is_copy.then(AppendTimes::default),
                     offset: request.offset,
                     ends_in_gap: false,
                     bytes_remaining,
@@ -292,10 +297,10 @@ pub(super) async fn read_for_fetch(broker: Broker, fetch: Arc<api::Fetch>, first
     reads.sort_by_key(|progress| progress.index);
 
     let mut data = FetchData { permit: reservation.permit.take(), ..FetchData::default() };
-    let mut entries: Vec<(usize, FetchedPartition)> = Vec::new();
+    let mut entries: Vec<(usize, FetchedPartition, Option<AppendTimes>)> = Vec::new();
     for (index, snapshot, rejection) in rejections {
         summary.has_rejection = true;
-        entries.push((index, partition_response(&fetch.partitions[index], snapshot, Some(rejection), 0)));
+        entries.push((index, partition_response(&fetch.partitions[index], snapshot, Some(rejection), 0), None));
     }
 
     for progress in reads {
@@ -305,7 +310,7 @@ pub(super) async fn read_for_fetch(broker: Broker, fetch: Arc<api::Fetch>, first
         let next_offset = progress.next_offset();
         if bytes > 0 || progress.rejection.is_some() || next_offset.is_some() {
             let response = partition_response(request, Some(progress.snapshot), progress.rejection, bytes);
-            entries.push((progress.index, FetchedPartition { next_offset, ..response }));
+            entries.push((progress.index, FetchedPartition { next_offset, ..response }, progress.append_times));
         }
         summary.skipped_to.extend(next_offset.filter(|_| total == 0).map(|offset| (progress.index, offset)));
         summary.bytes += bytes;
@@ -314,8 +319,11 @@ pub(super) async fn read_for_fetch(broker: Broker, fetch: Arc<api::Fetch>, first
         data.body.extend(progress.batches.into_iter().flat_map(|batch| [batch.prefix, batch.rest]));
     }
 
-    entries.sort_by_key(|(index, _)| *index);
-    data.fetched.partitions = entries.into_iter().map(|(_, entry)| entry).collect();
+    entries.sort_by_key(|(index, ..)| *index);
+    if fetch.is_copy {
+        data.fetched.append_times = entries.iter_mut().map(|(.., times)| times.take().unwrap_or_default()).collect();
+    }
+    data.fetched.partitions = entries.into_iter().map(|(_, entry, _)| entry).collect();
     data.summary = summary;
     Ok(data)
 }
@@ -356,7 +364,8 @@ async fn read_partition(
         }
     };
     let read_bytes = remaining.min(limits::FETCH_PARTITION_BYTES_MAX.into());
-    let mut added = match reservation.read((&handle, !hides_markers), progress.offset, read_bytes, select).await? {
+    let keeps_gaps = !hides_markers || progress.append_times.is_some();
+    let mut added = match reservation.read((&handle, keeps_gaps), progress.offset, read_bytes, select).await? {
         Read::Batches(batches) => batches,
         Read::Deferred => {
             summary.is_truncated = true;
@@ -384,6 +393,13 @@ async fn read_partition(
         None => progress.done = true,
     }
     added.retain(|batch| !batch.is_gap());
+    if let Some(times) = &mut progress.append_times {
+        let copied = handle.append_times();
+        // The marker of lost records has no time of its own.
+        for batch in added.iter().filter(|batch| !matches!(batch.appended_ms, 0 | u64::MAX)) {
+            times.push(batch.end_offset, copied.time_below(batch.end_offset, batch.appended_ms));
+        }
+    }
     progress.bytes_remaining = progress.bytes_remaining.saturating_sub(bytes);
     progress.done |= progress.offset >= readable_end;
     progress.batches.extend(added);

@@ -3,7 +3,7 @@
 
 use super::{Check, Finding, Status};
 use crate::output::format_count;
-use highwater_broker::{config::Config, security::quota};
+use highwater_broker::{config::Config, quota};
 use highwater_protocol::wire::quic;
 use indicatif::HumanBytes;
 use std::net::Ipv4Addr;

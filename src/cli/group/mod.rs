@@ -16,6 +16,7 @@ use super::{
 use highwater_client::{Admin, AdminError, Code, GroupKind, GroupListing, TopicMetadata};
 use highwater_protocol::types::{
     GroupName, Position, QueueMode, TopicName,
+    roles::TopicRole,
     settings::{TopicSettings as _, queue_setting},
 };
 use serde::Serialize;
@@ -93,7 +94,8 @@ fn work_queue_names(topics: &[TopicMetadata]) -> BTreeSet<String> {
     let dead_letter_topics: BTreeSet<_> = queues.filter_map(|(_, queue)| queue.dead_letter).collect();
     let mut names = BTreeSet::new();
     for topic in topics {
-        let is_dead_letter_topic = topic.name.as_str().ends_with(".dead") || dead_letter_topics.contains(&topic.name);
+        let is_dead_letter_topic = TopicRole::of(topic.name.as_str(), &topic.settings[..]) == TopicRole::DeadLetters
+            || dead_letter_topics.contains(&topic.name);
         for (group, queue) in queues_of_topic(topic) {
             let is_internal =
                 queue.mode == QueueMode::Schedule || (is_dead_letter_topic && group.as_str() == DLQ_GROUP);

@@ -65,7 +65,6 @@ impl Admin {
     /// # Errors
     /// Fails if the cluster has no such node, or if no node accepts the request, for example because the client may not
     /// alter the cluster.
-    #[doc(hidden)]
     pub async fn close_connections(
         &self,
         node: Option<NodeId>,

@@ -347,7 +347,11 @@ impl Admin {
     }
 
     /// Sends a request to the group's coordinator, and looks the coordinator up again if it has moved to another node.
-    async fn call_coordinator(&self, group: &GroupName, message: impl Into<Message>) -> Result<Frame, AdminError> {
+    pub(super) async fn call_coordinator(
+        &self,
+        group: &GroupName,
+        message: impl Into<Message>,
+    ) -> Result<Frame, AdminError> {
         Ok(Coordinator::new(group.clone()).request(&self.client, message).await?.0)
     }
 }

@@ -1,4 +1,4 @@
-//! Administration: the counters and measurements of the nodes, for the console.
+//! Administration: the counters and measurements of the nodes.
 
 use super::{Admin, AdminError};
 use futures_util::future::join_all;
@@ -27,14 +27,13 @@ impl Admin {
     }
 
     /// Returns the sizes of the topics on the nodes that respond within `timeout`, and whether all did.
-    #[doc(hidden)]
     pub async fn topic_sizes(&self, timeout: Duration) -> (BTreeMap<NodeId, TopicSizes>, bool) {
         let extract = |response| if let Message::TopicSizes(it) = response { Some(it) } else { None };
         self.poll_nodes(ReadTopicSizes {}.into(), extract, timeout).await
     }
 
-    /// Returns what the nodes that respond within `timeout` know of a topic, and whether all did.
-    #[doc(hidden)]
+    /// Returns a topic's effective settings and its consumer groups from the nodes that respond within `timeout`, and
+    /// whether all did.
     pub async fn inspect_topic(
         &self,
         topic: &TopicName,

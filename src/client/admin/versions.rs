@@ -1,10 +1,9 @@
 //! Administration: the release that each node runs, and the end of an upgrade.
 
 use super::{Admin, AdminError, unexpected_response_error};
-use crate::RequestError;
 use futures_util::future::join_all;
 use highwater_protocol::{
-    api::{ClusterStatusAnswer, Code, DescribeHealth, FinalizeUpgrade, HealthReport, Message, Refused, UpgradeStatus},
+    api::{ClusterStatusAnswer, Code, DescribeHealth, FinalizeUpgrade, HealthReport, Message, UpgradeStatus},
     types::NodeId,
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -68,14 +67,7 @@ impl Admin {
     /// Returns [`AdminError::Request`] if a node is down or the request is rejected: with
     /// [`UNSUPPORTED`](crate::ErrorCode::UNSUPPORTED) if a node runs an older release.
     pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus, AdminError> {
-        // A node that does not know the request would close the connection.
-        let HealthReport { reporter, upgrade, .. } = self.cluster_health().await?;
-        if upgrade.is_none() {
-            let reason = format!("node {reporter} runs an older release or is still starting; upgrade all nodes first");
-            return Err(RequestError::Refused { refused: Refused::new(Code::Unsupported, reason) }.into());
-        }
-
-        let frame = self.client.cluster.call(reporter, FinalizeUpgrade {}, self.client.request_timeout).await?;
+        let frame = self.client.cluster.call_mutating(FinalizeUpgrade {}).await?;
         let Message::UpgradeStatus(status) = frame.message else {
             return Err(unexpected_response_error("FinalizeUpgrade", &frame));
         };

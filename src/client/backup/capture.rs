@@ -2,18 +2,19 @@
 //! groups and work queues.
 
 use super::{
-    BackupError, REQUESTS_AT_ONCE,
-    leader::{RETRY_BACKOFF, STALL_TIMEOUT},
-    manifest::{SavedGroup, SavedOffset, SavedPartition, SavedQueue, SavedTopic},
+    BackupError, PARTITIONS_AT_ONCE, REQUESTS_AT_ONCE,
+    leader::{Leader, RETRY_BACKOFF, STALL_TIMEOUT},
+    manifest::{PartitionState, SavedGroup, SavedOffset, SavedPartition, SavedQueue, SavedTopic},
     run_all,
 };
-use crate::{Admin, AdminError, QueueQuery, RequestError};
+use crate::{Admin, AdminError, LookupError, QueueQuery, RequestError, StateCopier};
 use futures_util::FutureExt as _;
 use highwater_protocol::{
-    api::{Code, GroupDescription, Refused, TopicMetadata},
+    api::{Binary, Code, CompareMirror, GroupConfig, GroupState, Message, MirrorPosition, Refused, TopicState},
     clock,
+    copy::Copier,
     types::{
-        GroupName, Position, TopicId, TopicName,
+        GroupName, Position, TopicId, TopicName, TopicPartition,
         settings::{Setting, TopicSettings as _},
     },
 };
@@ -24,6 +25,8 @@ pub(super) struct CapturedTopic {
     pub(super) id: TopicId,
     pub(super) saved: SavedTopic,
     pub(super) schedule: Option<CapturedSchedule>,
+    /// What could not be exported.
+    pub(super) warnings: BTreeSet<String>,
 }
 
 /// The queue of a topic that is a schedule.
@@ -74,7 +77,7 @@ impl Admin {
             next += 1;
         }
 
-        let groups = self.describe_all_groups().await?;
+        let groups = self.export_all_groups().await?;
         for topic in &mut topics {
             // A schedule moves waiting records to its end, so it must end where it did when its queue was read.
             if topic.schedule.is_none() {
@@ -86,8 +89,11 @@ impl Admin {
                     .zip(ends.into_values())
                     .for_each(|(it, end)| it.end = end.max(it.end));
             }
-            let saved = groups.iter().filter_map(|(name, group)| offsets_in(topic, name, group)).collect();
-            topic.saved.groups = saved;
+            for group in &groups {
+                let Some(saved) = group_in(topic, group) else { continue };
+                topic.saved.groups.push(saved);
+                topic.warnings.extend(group.withheld_note());
+            }
         }
 
         let mut shared = BTreeSet::new();
@@ -109,7 +115,11 @@ impl Admin {
     /// Reads a topic's settings, its log starts, and the positions of its queues.
     async fn capture_topic(&self, name: &TopicName) -> Result<CapturedTopic, BackupError> {
         let metadata = self.describe_topic(name).await?;
-        let mut topic = CapturedTopic { id: metadata.id, saved: settings_of(&metadata), schedule: None };
+        let exported = StateCopier(self, Copier::Backup).export_cluster(Some(vec![name.clone()])).await?.state.topics;
+        let state = exported.into_iter().find(|state| state.id == metadata.id);
+        let state = state.ok_or_else(|| AdminError::from(LookupError::UnknownTopic { topic: name.clone() }))?;
+        let mut topic =
+            CapturedTopic { id: metadata.id, saved: state.into(), schedule: None, warnings: BTreeSet::new() };
         if let Some(backup) = topic.saved.settings.restoring_backup().map(str::to_owned) {
             return Err(BackupError::Restoring { topic: name.clone(), backup });
         }
@@ -155,27 +165,50 @@ impl Admin {
             }
             topic.saved.queues.push(SavedQueue { name: group, settled });
         }
+
+        topic.saved.states = vec![PartitionState::default(); topic.saved.partitions.len()];
+        if topic.schedule.is_none() && !topic.saved.queues.is_empty() {
+            self.export_queues(&mut topic).await?;
+        }
         Ok(topic)
     }
 
-    async fn describe_all_groups(&self) -> Result<Vec<(GroupName, GroupDescription)>, AdminError> {
+    /// Exports the whole state of a topic's work queues. Without it, a restore has only their settled records.
+    async fn export_queues(&self, topic: &mut CapturedTopic) -> Result<(), AdminError> {
+        let CapturedTopic { id, saved: SavedTopic { name, states, .. }, warnings, .. } = topic;
+        let mut exports = Vec::new();
+        for partition in (0..).take(states.len()) {
+            let mut leader = Leader::new(self, name, TopicPartition { topic: *id, partition });
+            // A copy that is at the end of the log gets the state however large it is.
+            let position =
+                MirrorPosition { topic: *id, partition, offset: u64::MAX, epoch: None, queues_checksum: Some(0) };
+            let export = async move {
+                let response = leader.call(CompareMirror { partitions: vec![position] }.into()).await?.message;
+                let Message::MirrorComparison(mut response) = response else { return Ok(Binary::default()) };
+                Ok::<_, AdminError>(
+                    response.partitions.pop().and_then(|partition| partition.queues).unwrap_or_default(),
+                )
+            };
+            exports.push(export.boxed());
+        }
+
+        match run_all(exports, PARTITIONS_AT_ONCE).await {
+            Err(error @ AdminError::Partition { .. }) => {
+                warnings.insert(format!("the attempts of the jobs in {name} are not copied: {error}"));
+            }
+            exported => states.iter_mut().zip(exported?).for_each(|(state, queues)| state.queues = queues),
+        }
+        Ok(())
+    }
+
+    async fn export_all_groups(&self) -> Result<Vec<GroupState>, AdminError> {
         // A coordinator that moves while the nodes are asked can be missing from one listing.
         let mut names = BTreeSet::new();
         names.extend(self.list_all_groups().await?);
         names.extend(self.list_all_groups().await?);
 
-        let mut lookups = Vec::new();
-        for name in names {
-            let lookup = async move {
-                match self.group_description(&name).await {
-                    Ok(description) => Ok(Some((name, description))),
-                    Err(error) if error.code() == Some(Code::UnknownGroup) => Ok(None),
-                    Err(error) => Err(error),
-                }
-            };
-            lookups.push(lookup.boxed());
-        }
-        Ok(run_all(lookups, REQUESTS_AT_ONCE).await?.into_iter().flatten().collect())
+        let exports = names.into_iter().map(|name| StateCopier(self, Copier::Backup).export_group(name).boxed());
+        run_all(exports.collect(), REQUESTS_AT_ONCE).await
     }
 
     /// Lists the consumer groups, and retries until every coordinator's leader has responded.
@@ -210,25 +243,23 @@ fn schedules_of(topic: &TopicName) -> Vec<TopicName> {
     [topic.scheduled_records_topic(), topic.half_messages_topic()].into_iter().flatten().collect()
 }
 
-fn settings_of(metadata: &TopicMetadata) -> SavedTopic {
-    let mut saved = SavedTopic {
-        name: metadata.name.clone(),
-        replication_factor: metadata.replication_factor,
-        settings: Default::default(),
-        partitions: Vec::new(),
-        groups: Vec::new(),
-        queues: Vec::new(),
-    };
-    saved.settings.extend(metadata.settings.iter().cloned());
-    saved
+impl From<TopicState> for SavedTopic {
+    fn from(state: TopicState) -> Self {
+        let TopicState { name, replication_factor, settings, id: _, partitions: _, creator: _, is_tiered: _ } = state;
+        let (partitions, groups, queues, states) = Default::default();
+        Self { name, replication_factor, settings: settings.into_iter().collect(), partitions, groups, queues, states }
+    }
 }
 
-/// Returns a consumer group's offsets in a topic, if it has any. A client can commit an offset beyond the end.
-fn offsets_in(topic: &CapturedTopic, name: &GroupName, group: &GroupDescription) -> Option<SavedGroup> {
-    let offsets = group.partitions.iter().filter(|it| it.topic == topic.id).filter_map(|it| {
-        let offset = it.committed?.min(topic.saved.partitions.get(it.partition as usize)?.end);
-        Some(SavedOffset { partition: it.partition, offset, metadata: it.metadata.clone() })
+/// Returns a consumer group if it has offsets in a topic, or a queue and a config. A client can commit an offset beyond
+/// the end.
+fn group_in(topic: &CapturedTopic, GroupState { name, start, offsets, config }: &GroupState) -> Option<SavedGroup> {
+    let offsets = offsets.iter().filter(|commit| commit.topic == topic.id).filter_map(|commit| {
+        let offset = commit.offset.min(topic.saved.partitions.get(commit.partition as usize)?.end);
+        Some(SavedOffset { partition: commit.partition, offset, metadata: commit.metadata.clone() })
     });
     let offsets: Vec<_> = offsets.collect();
-    (!offsets.is_empty()).then(|| SavedGroup { name: name.clone(), start: group.start.to_string(), offsets })
+    let config = config.clone().filter(|config| *config != GroupConfig::default());
+    let is_saved = !offsets.is_empty() || (config.is_some() && topic.saved.settings.has_queue(name));
+    is_saved.then_some(SavedGroup { name: name.clone(), start: (*start)?.to_string(), offsets, config })
 }

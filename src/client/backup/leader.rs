@@ -131,6 +131,9 @@ pub(super) fn check_response(frame: Frame) -> Result<Frame, RequestError> {
                 "an open transaction holds back the records, or the leader has not applied them yet",
             )),
         },
+        Message::MirrorComparison(compared) => {
+            compared.partitions.first().and_then(|partition| partition.error.clone())
+        }
         Message::ListedOffsets(listed) => listed.partitions.first().and_then(|partition| partition.error.clone()),
         _ => None,
     };

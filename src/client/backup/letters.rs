@@ -1,16 +1,16 @@
 //! Gives restored dead letters the new name of the topic in which they failed. Every command finds a queue's letters by
 //! that name, and replays them to it.
 
-use super::BackupError;
+use super::{BackupError, manifest::SavedTopic};
 use bytes::Bytes;
 use highwater_protocol::{
     batch::{self, Batch, Builder, Compression, RecordHeader},
     limits,
-    types::{DEAD_LETTER_HEADER_PREFIX, KAFKA_DEAD_LETTER_HEADER_PREFIX, TopicName},
+    types::{
+        DEAD_LETTER_HEADER_PREFIX, KAFKA_DEAD_LETTER_HEADER_PREFIX, TopicName, roles::TopicRole, security::DerivedTopic,
+    },
 };
 use std::{collections::BTreeMap, error::Error, path::Path};
-
-const DEAD_LETTER_SUFFIX: &str = ".dead";
 
 /// The renaming of the letters in one dead-letter topic.
 pub(super) struct LetterRenaming {
@@ -21,9 +21,12 @@ pub(super) struct LetterRenaming {
 }
 
 impl LetterRenaming {
-    /// Returns `None` unless `topic` is a dead-letter topic that `names` renames.
-    pub(super) fn new(topic: &TopicName, names: &BTreeMap<TopicName, TopicName>) -> Option<Self> {
-        let new = names.get(topic).filter(|new| *new != topic && topic.as_str().ends_with(DEAD_LETTER_SUFFIX))?;
+    /// Returns `None` unless `saved` is a dead-letter topic that `names` renames.
+    pub(super) fn new(saved: &SavedTopic, names: &BTreeMap<TopicName, TopicName>) -> Option<Self> {
+        let topic = &saved.name;
+        let new = names
+            .get(topic)
+            .filter(|new| *new != topic && TopicRole::of(topic.as_str(), &saved.settings) == TopicRole::DeadLetters)?;
         Some(Self { topic: (topic.clone(), new.clone()), names: names.clone() })
     }
 
@@ -71,7 +74,7 @@ impl LetterRenaming {
             Some(renamed) => renamed.as_str(),
             // The dead-letter topic has a backup of its own, and is restored as that of another topic.
             None => {
-                let suffix = format!(".{}{DEAD_LETTER_SUFFIX}", value_of("group")?);
+                let suffix = DerivedTopic::dead_letters_of(format_args!(".{}", value_of("group")?));
                 let (old, new) = &self.topic;
                 new.as_str().strip_suffix(&suffix).filter(|_| old.as_str().strip_suffix(&suffix) == Some(origin))?
             }

@@ -2,15 +2,22 @@
 //! change that they must not ignore raises [`FORMAT_VERSION`].
 
 use super::{BackupSummary, TopicSummary};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use highwater_protocol::{
+    api::{Binary, GroupConfig},
+    copy::{AppendTimes, Copier},
     limits,
-    types::{GroupName, Position, QueueConfig, TopicName, settings::TopicSettings as _},
+    types::{
+        GroupName, Position, QueueConfig, TopicName, decode, encode, security::DerivedTopic,
+        settings::TopicSettings as _,
+    },
 };
 use ring::digest::{Digest, SHA256};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) const FORMAT_VERSION: u64 = 1;
+/// The newest version, which only a backup that has batches with gaps needs.
+pub(super) const FORMAT_VERSION: u64 = 2;
 pub(super) const MANIFEST_FILE: &str = "manifest.json";
 /// The file with the checksums of all others, in the format of `sha256sum`.
 pub(super) const CHECKSUMS_FILE: &str = "SHA256SUMS";
@@ -23,6 +30,12 @@ pub(super) struct Manifest {
     pub(super) created_ms: i64,
     /// The topic, followed by its schedule and dead-letter topics, whose names begin with its name.
     pub(super) topics: Vec<SavedTopic>,
+    /// The settings that the topics inherited from the nodes' config.
+    #[serde(default)]
+    pub(super) defaults: BTreeMap<String, String>,
+    /// What this backup lacks, beyond what all do.
+    #[serde(default)]
+    pub(super) warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,6 +46,32 @@ pub(super) struct SavedTopic {
     pub(super) partitions: Vec<SavedPartition>,
     pub(super) groups: Vec<SavedGroup>,
     pub(super) queues: Vec<SavedQueue>,
+    /// The state of each partition. Releases before 0.1.4 neither write nor read it.
+    #[serde(default)]
+    pub(super) states: Vec<PartitionState>,
+}
+
+/// The content of an `ImportPartition` request, in Base64.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(super) struct PartitionState {
+    pub(super) append_times: AppendTimes,
+    pub(super) queues: Binary,
+}
+
+impl From<PartitionState> for String {
+    fn from(PartitionState { append_times, queues }: PartitionState) -> Self {
+        BASE64_STANDARD.encode(encode(&(append_times, queues)))
+    }
+}
+
+impl TryFrom<String> for PartitionState {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let decoded = BASE64_STANDARD.decode(text).ok().and_then(|bytes| decode(&bytes).ok());
+        decoded.map(|(append_times, queues)| Self { append_times, queues }).ok_or("invalid state of a partition")
+    }
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -56,6 +95,8 @@ pub(super) struct SavedGroup {
     /// The group's start position, as on the command line.
     pub(super) start: String,
     pub(super) offsets: Vec<SavedOffset>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) config: Option<GroupConfig>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -100,6 +141,7 @@ impl Manifest {
                 ("name", topic.name.as_str().starts_with(main.name.as_str()) && names.insert(&topic.name)),
                 ("settings", topic.queue_configs().len() == queue_settings),
                 ("partitions", count > 0 && topic.partitions.iter().all(is_valid_partition)),
+                ("states", [0, count].contains(&topic.states.len())),
                 ("groups", topic.groups.iter().all(is_valid_group)),
                 ("queues", topic.queues.iter().all(is_valid_queue)),
             ];
@@ -120,6 +162,8 @@ impl Manifest {
             skipped_topics: Vec::new(),
             skipped_queues: Vec::new(),
             untiered_topics: Vec::new(),
+            warnings: self.warnings.clone(),
+            omitted: Copier::Backup.omissions().into_iter().map(Into::into).collect(),
             deleted_records: partitions.map(|partition| partition.deleted_records).fold(0, u64::saturating_add),
         }
     }
@@ -132,7 +176,7 @@ impl SavedTopic {
             partitions: self.partitions.len(),
             records: self.records(),
             bytes: self.partitions.iter().map(|partition| partition.bytes).sum(),
-            groups: self.groups.len(),
+            groups: self.groups.iter().filter(|group| !group.offsets.is_empty()).count(),
             queues: self.queues.len(),
         }
     }
@@ -157,12 +201,9 @@ impl SavedTopic {
 
     /// Returns the dead-letter topics that are named after this topic and one of its queues.
     pub(super) fn own_dead_letter_topics(&self) -> Vec<TopicName> {
-        let is_own = |dead: &TopicName| {
-            let queue = dead.as_str().strip_prefix(self.name.as_str()).and_then(|rest| rest.strip_prefix('.'));
-            let queue = queue.and_then(|rest| rest.strip_suffix(".dead")?.parse::<GroupName>().ok());
-            queue.is_some_and(|queue| self.settings.has_queue(&queue))
-        };
-        self.dead_letter_topics().into_iter().filter(is_own).collect()
+        let default_name = |group| DerivedTopic::dead_letters_of(format_args!("{}.{group}", self.name));
+        let own: BTreeSet<_> = self.settings.queue_groups().map(default_name).collect();
+        self.dead_letter_topics().into_iter().filter(|dead| own.contains(dead.as_str())).collect()
     }
 
     /// Returns the topic to which this topic delivers, if it is a schedule.

@@ -16,6 +16,7 @@ mod letters;
 mod manifest;
 mod reader;
 mod restore;
+mod target;
 mod upload;
 mod writer;
 
@@ -54,6 +55,11 @@ pub struct BackupSummary {
     pub untiered_topics: Vec<TopicName>,
     /// Number of records that the backup lacks because they were deleted, usually by retention, while it was taken.
     pub deleted_records: u64,
+    /// What else this backup or restore lacks, or will lose.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// The parts of a cluster's state that no backup holds.
+    pub omitted: Vec<String>,
 }
 
 /// One topic of a [`BackupSummary`].

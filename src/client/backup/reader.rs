@@ -1,4 +1,4 @@
-//! Reads a backup, and checks everything that it reads: sizes, checksums, and that the batches have no gaps.
+//! Reads a backup, and checks everything that it reads: sizes, checksums, and the offsets of the batches.
 
 use super::{
     BackupError, BackupProgress, BackupStage, BackupSummary, OnProgress, ProgressCounter,
@@ -66,7 +66,7 @@ impl Backup {
         let invalid =
             |error: serde_json::Error| BackupError::damaged(&path, format!("is not a valid manifest: {error}"));
         let Version { version } = serde_json::from_slice(&json).map_err(invalid)?;
-        if version != FORMAT_VERSION {
+        if !(1..=FORMAT_VERSION).contains(&version) {
             return Err(BackupError::UnsupportedVersion { path, version });
         }
 
@@ -117,6 +117,7 @@ impl Backup {
             buffer: BytesMut::new(),
             remaining: saved.first_offset..saved.end,
             gap_offsets: saved.gap_offsets,
+            allows_gaps: true,
             digest: Context::new(&SHA256),
             checksum: self.checksums.get(&name).cloned().unwrap_or_default(),
         })
@@ -145,6 +146,8 @@ pub(super) struct PartitionReader {
     remaining: Range<u64>,
     /// How many of them have no record.
     gap_offsets: u64,
+    /// Whether batches may have gaps between their records. Otherwise they are split there.
+    pub(super) allows_gaps: bool,
     digest: Context,
     checksum: String,
 }
@@ -174,27 +177,41 @@ impl PartitionReader {
         let mut len = batch_len(&self.buffer).map_err(|error| self.invalid_batch(&error))?;
         self.fill_buffer(len).await?;
         len = len.min(self.buffer.len());
+        // Splitting may multiply the size of a batch, so only the first of a chunk is split.
+        let stays_whole = |header: Header| self.allows_gaps || header.last_offset_delta < header.records_count;
         while let Ok(next) = batch_len(&self.buffer[len..])
+            && Header::read(&self.buffer[len..]).is_ok_and(stays_whole)
             && len + next <= self.buffer.len().min(CHUNK_BYTES)
         {
             len += next;
         }
 
-        let bytes = self.buffer.split_to(len).freeze();
+        let mut bytes = self.buffer.split_to(len).freeze();
         self.digest.update(&bytes);
         let mut records = 0;
-        for batch in batch::split_stored(bytes.clone()) {
-            let batch = batch.and_then(|batch| batch.check_produced().map(|()| batch));
+        for batch in batch::split_trusted(bytes.clone()) {
+            let batch = batch.and_then(Batch::checked_copy);
+            let batch = batch.and_then(|batch| batch.check_produced().and(batch.copied_span()).map(|_| batch));
             let batch = batch.map_err(|error| self.invalid_batch(&error))?;
-            let base_offset = batch.header().base_offset;
-            let gap = u64::try_from(base_offset).ok().and_then(|base| base.checked_sub(self.remaining.start));
+            let Range { start: base_offset, end } = batch.offsets();
+            let gap =
+                (base_offset >= self.remaining.start).then(|| end - self.remaining.start - u64::from(batch.count()));
             let Some(gap) = gap.filter(|gap| *gap <= self.gap_offsets) else {
                 let problem = format!("has a batch with offset {base_offset} at offset {}", self.remaining.start);
                 return Err(BackupError::damaged(&self.path, problem));
             };
             self.gap_offsets -= gap;
-            self.remaining.start += gap + u64::from(batch.count());
+            self.remaining.start = end;
             records += u64::from(batch.count());
+
+            if batch.has_gaps() && !self.allows_gaps {
+                let rest = bytes.split_off(batch.bytes().len());
+                let mut runs = batch.import(0, false).map_err(|error| self.invalid_batch(&error))?.batches;
+                runs.extend(
+                    runs.last().is_none_or(|last| last.offsets().end < end).then(|| Batch::gap_marker(end - 1)),
+                );
+                bytes = Vec::from_iter(runs.into_iter().map(Batch::into_bytes).chain([rest])).concat().into();
+            }
         }
         Ok(Some(Chunk { offsets: first..self.remaining.start, records, bytes }))
     }

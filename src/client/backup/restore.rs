@@ -8,36 +8,32 @@
 
 use super::{
     BackupError, BackupProgress, BackupStage, BackupSummary, OnProgress, PARTITIONS_AT_ONCE, ProgressCounter,
-    REQUESTS_AT_ONCE, TopicSummary, leader::Leader, letters::LetterRenaming, manifest::SavedTopic, reader::Backup,
-    run_all, upload::upload,
+    REQUESTS_AT_ONCE, TopicSummary,
+    leader::Leader,
+    manifest::SavedTopic,
+    reader::Backup,
+    run_all,
+    target::Target,
+    upload::{import_state, upload},
 };
-use crate::{Admin, AdminError, NewTopic, RequestError, consumer::coordinator::Coordinator};
+use crate::{Admin, AdminError, NewTopic, StateCopier};
 use futures_util::FutureExt as _;
 use highwater_protocol::{
-    api::{Code, ErrorCode},
-    api::{CommitOffset, CreateTopic, RestoreOffsets, RestoreQueue, ValidateTopic},
+    api::{CommitOffset, GroupState, RestoreQueue},
+    copy::{AppendTimes, Copier, OLD_TARGET_NOTE, RestoreSettings},
     limits,
-    types::settings::copy_source,
-    types::{
-        GroupName, Position, QueueConfig, RESTORE_SETTING, TopicId, TopicName, TopicPartition,
-        settings::{RETENTION_BYTES, RETENTION_MS, Setting, TopicSettings as _, is_queue_setting, unset},
-        tiering::REMOTE_STORAGE_ENABLE,
-    },
+    types::{TopicId, TopicName, TopicPartition},
 };
-use std::{collections::BTreeMap, path::Path};
-
-/// The settings that are `unlimited` during a restore, so that no record is deleted before the queues hold it.
-const RETENTION_SETTINGS: [&str; 2] = [RETENTION_MS, RETENTION_BYTES];
-/// The offsets in one request: with the longest metadata, they stay below the size limit of a message.
-const OFFSETS_PER_REQUEST: usize = 128;
+use std::{collections::BTreeSet, path::Path};
 
 /// The options of [`Admin::restore_topic`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreOptions {
     name: Option<TopicName>,
-    replication_factor: Option<u32>,
+    pub(super) replication_factor: Option<u32>,
     skips_groups: bool,
+    resets_age: bool,
 }
 
 impl RestoreOptions {
@@ -53,14 +49,20 @@ impl RestoreOptions {
         self
     }
 
-    /// Leaves out the offsets of consumer groups.
+    /// Leaves out the offsets and configs of consumer groups.
     pub fn without_groups(mut self) -> Self {
         self.skips_groups = true;
         self
     }
 
+    /// Lets retention and the `ttl` of queues count from the restore. By default, records keep their age.
+    pub fn reset_age(mut self) -> Self {
+        self.resets_age = true;
+        self
+    }
+
     /// Returns the name that a topic has after the restore. Topics that do not belong to the backup keep theirs.
-    fn rename(&self, backup: &Backup, name: &TopicName) -> Result<TopicName, BackupError> {
+    pub(super) fn rename(&self, backup: &Backup, name: &TopicName) -> Result<TopicName, BackupError> {
         let topics = &backup.manifest.topics;
         // A dead-letter topic exists only once it has had a letter.
         let owns = |topic: &SavedTopic| topic.name == *name || topic.own_dead_letter_topics().contains(name);
@@ -68,43 +70,6 @@ impl RestoreOptions {
             (Some(new), Some(suffix)) if topics.iter().any(owns) => Ok(format!("{new}{suffix}").parse()?),
             _ => Ok(name.clone()),
         }
-    }
-}
-
-/// A topic to restore.
-struct Target<'a> {
-    /// The index of `saved` in the manifest.
-    index: usize,
-    saved: &'a SavedTopic,
-    name: TopicName,
-    replication_factor: u32,
-    /// The definitions of the queues, with their dead-letter topics renamed.
-    queues: Vec<(GroupName, QueueConfig)>,
-    /// The other settings, with the sources of copies renamed.
-    settings: Vec<(String, String)>,
-    letter_renaming: Option<LetterRenaming>,
-    /// The topic's id, if an earlier attempt has created it.
-    existing: Option<TopicId>,
-    /// Whether the topic was tiered, and this cluster has no bucket.
-    lacks_bucket: bool,
-}
-
-impl Target<'_> {
-    fn partitions(&self) -> u32 {
-        u32::try_from(self.saved.partitions.len()).unwrap_or(u32::MAX)
-    }
-
-    fn has_queue(&self, group: &GroupName) -> bool {
-        self.queues.iter().any(|(name, _)| name == group)
-    }
-
-    /// Returns the settings that define the queues; with `start`, all queues start there.
-    fn queue_settings(&self, start: Option<Position>) -> Vec<(String, String)> {
-        let setting = |(group, mut config): (GroupName, QueueConfig)| {
-            config.spec.start = start.unwrap_or(config.spec.start);
-            Setting::Queue(&group, &config).entry()
-        };
-        self.queues.iter().cloned().map(setting).collect()
     }
 }
 
@@ -136,15 +101,20 @@ impl Admin {
         on_progress: OnProgress<'_>,
     ) -> Result<BackupSummary, BackupError> {
         let backup = Backup::open(directory).await?;
-        let (targets, skipped_topics) = self.plan_restore(&backup, options).await?;
+        let cluster = StateCopier(self, Copier::Backup).export_cluster(Some(Vec::new())).await?;
+        let (targets, skipped_topics) = self.plan_restore(&backup, options, &cluster).await?;
         backup.verify(on_progress).await?;
+
+        let imports_state = cluster.feature_level >= limits::STATE_COPIES_SINCE;
+        let mut warnings = BTreeSet::from_iter(backup.summary.warnings.iter().cloned());
+        warnings.extend((!imports_state).then(|| OLD_TARGET_NOTE.into()));
 
         let mut ids = Vec::new();
         for target in targets.iter().rev() {
             let id = self.create_target(target, &backup.summary.id).await?;
             // Kafka consumers that wait for the topic read their offsets only once, when they get their partitions.
             if !options.skips_groups {
-                self.restore_groups(target, id).await?;
+                warnings.extend(self.restore_groups(target, id).await?.into_iter().flatten());
             }
             ids.push(id);
         }
@@ -152,16 +122,21 @@ impl Admin {
         let records = targets.iter().map(|target| target.saved.records()).fold(0, u64::saturating_add);
         let progress = ProgressCounter::new(BackupStage::Restoring, records, on_progress);
         for (target, id) in targets.iter().rev().zip(ids) {
-            self.restore_partitions(&backup, target, id, &progress).await?;
+            self.restore_partitions(&backup, target, id, imports_state, &progress).await?;
             self.restore_queues(target, id).await?;
+            if imports_state {
+                self.import_states(target, id, options).await?;
+                let now_ms = self.client().host.now_ms().unsigned_abs();
+                warnings.extend(target.expiry_warning(&cluster.state.defaults, now_ms).filter(|_| !options.resets_age));
+            }
         }
         for target in targets.iter().rev() {
-            self.finish_target(target).await?;
+            self.alter_topic(&target.name, RestoreSettings(&target.settings).last(), 0).await?;
         }
 
         let summary = |target: &Target<'_>| TopicSummary {
             topic: target.name.clone(),
-            groups: if options.skips_groups { 0 } else { target.saved.groups.len() },
+            groups: if options.skips_groups { 0 } else { target.saved.summary().groups },
             ..target.saved.summary()
         };
         let skipped_queues = targets.iter().flat_map(|target| {
@@ -173,165 +148,10 @@ impl Admin {
             topics: targets.iter().map(summary).collect(),
             skipped_topics,
             skipped_queues,
+            warnings: warnings.into_iter().collect(),
             untiered_topics: targets.iter().filter(|it| it.lacks_bucket).map(|it| it.name.clone()).collect(),
             ..backup.summary.clone()
         })
-    }
-
-    /// Decides which topics to restore, and checks that they can be created. Also returns the dead-letter topics that
-    /// exist: those outlive the topic whose letters they hold.
-    async fn plan_restore<'a>(
-        &self,
-        backup: &'a Backup,
-        options: &RestoreOptions,
-    ) -> Result<(Vec<Target<'a>>, Vec<TopicName>), BackupError> {
-        let existing = self.topics().await?;
-        let mut names = BTreeMap::new();
-        for saved in &backup.manifest.topics {
-            names.insert(saved.name.clone(), options.rename(backup, &saved.name)?);
-        }
-
-        let mut targets: Vec<Target<'a>> = Vec::new();
-        let mut skipped = Vec::new();
-        for (index, saved) in backup.manifest.topics.iter().enumerate() {
-            let name = names[&saved.name].clone();
-            let mut queues = saved.queue_configs();
-            for dead_letter in queues.iter_mut().filter_map(|(_, config)| config.spec.dead_letter.as_mut()) {
-                *dead_letter = options.rename(backup, dead_letter)?;
-            }
-            let replication_factor = options.replication_factor.unwrap_or(saved.replication_factor);
-            let letter_renaming = LetterRenaming::new(&saved.name, &names);
-            let rename_source = |(name, value): (&String, &String)| match copy_source(name).and_then(|it| names.get(it))
-            {
-                Some(source) => Setting::CopyOf(source).entry(),
-                None => (name.clone(), value.clone()),
-            };
-            let settings =
-                saved.settings.iter().filter(|(name, _)| !is_queue_setting(name)).map(rename_source).collect();
-            let mut target = Target {
-                index,
-                saved,
-                name,
-                replication_factor,
-                queues,
-                settings,
-                letter_renaming,
-                existing: None,
-                lacks_bucket: false,
-            };
-            self.skip_tiering_without_bucket(&mut target).await;
-
-            let is_repeated = targets.first().is_some_and(|main| main.existing.is_some());
-            match existing
-                .iter()
-                .find(|topic| topic.name == target.name)
-                .map(|topic| (topic, topic.settings.restoring_backup()))
-            {
-                None => {
-                    self.skip_foreign_queues(&mut target).await?;
-                    self.validate_target(&target).await?;
-                }
-                Some((topic, Some(id))) if id == backup.summary.id => {
-                    target.existing = Some(topic.id);
-                    self.skip_foreign_queues(&mut target).await?;
-                }
-                Some((_, Some(id))) => return Err(BackupError::Restoring { topic: target.name, backup: id.into() }),
-                Some((_, None)) if index > 0 && saved.schedule_destination().is_none() => {
-                    skipped.push(target.name);
-                    continue;
-                }
-                Some((_, None)) if is_repeated => continue,
-                Some((_, None)) => return Err(BackupError::TopicExists { topic: target.name }),
-            }
-            targets.push(target);
-        }
-        Ok((targets, skipped))
-    }
-
-    /// Any other error is left to the validation of the whole topic.
-    async fn skip_tiering_without_bucket(&self, target: &mut Target<'_>) {
-        let is_tiering = |(name, value): &(String, String)| name == REMOTE_STORAGE_ENABLE && value == "true";
-        let Some(index) = target.settings.iter().position(is_tiering) else { return };
-        let create = CreateTopic {
-            name: target.name.clone(),
-            id: None,
-            partitions: 1,
-            replication_factor: 1,
-            settings: vec![target.settings[index].clone()],
-        };
-        let validated = self.client().cluster.call_any_node(ValidateTopic { create: Some(create), alter: None }).await;
-        if matches!(validated, Err(RequestError::Refused { refused }) if refused.error_code() == ErrorCode::ARCHIVE_REFUSED)
-        {
-            target.settings.remove(index);
-            target.lacks_bucket = true;
-        }
-    }
-
-    /// Leaves out the queues that would send dead letters to a topic which is not the client's. Other users have added
-    /// them.
-    async fn skip_foreign_queues(&self, target: &mut Target<'_>) -> Result<(), AdminError> {
-        let is_denied = async |settings| match self
-            .validate_creation(&target.name, target.partitions(), target.replication_factor, settings)
-            .await
-        {
-            Err(error) if error.code() == Some(Code::Denied) => Ok(true),
-            Err(error) if error.code().is_none_or(Code::is_retriable) => Err(error),
-            _ => Ok(false),
-        };
-
-        let mut foreign = Vec::new();
-        for (group, config) in &target.queues {
-            if !config.is_schedule()
-                && config.spec.dead_letter.is_some()
-                && is_denied(vec![Setting::Queue(group, config).entry()]).await?
-            {
-                foreign.push(group.clone());
-            }
-        }
-        target.queues.retain(|(group, _)| !foreign.contains(group));
-        Ok(())
-    }
-
-    async fn validate_target(&self, target: &Target<'_>) -> Result<(), BackupError> {
-        let replication_factor = target.replication_factor;
-        let settings = [target.settings.clone(), target.queue_settings(None)].concat();
-        let validated = self.validate_creation(&target.name, target.partitions(), replication_factor, settings).await;
-
-        // The cluster's own error does not name the option of a restore that helps.
-        if validated.as_ref().is_err_and(|error| error.code().is_some_and(|code| !code.is_retriable())) {
-            let nodes = self.cluster_status().await?.nodes.len();
-            if replication_factor as usize > nodes {
-                return Err(BackupError::TooFewNodes { topic: target.name.clone(), replication_factor, nodes });
-            }
-        }
-        Ok(validated?)
-    }
-
-    /// Returns the error that the creation of a topic would get, without creating it.
-    pub(crate) async fn validate_creation(
-        &self,
-        name: &TopicName,
-        partitions: u32,
-        replication_factor: u32,
-        settings: Vec<(String, String)>,
-    ) -> Result<(), AdminError> {
-        let create = CreateTopic { name: name.clone(), id: None, partitions, replication_factor, settings };
-        self.client().cluster.call_any_node(ValidateTopic { create: Some(create), alter: None }).await?;
-        Ok(())
-    }
-
-    /// Returns the error that [`alter_topic`](Self::alter_topic) would get, without changing the topic.
-    #[cfg(feature = "topic-files")]
-    pub(crate) async fn validate_change(
-        &self,
-        name: &TopicName,
-        settings: Vec<(String, String)>,
-        partitions: u32,
-    ) -> Result<(), AdminError> {
-        let settings = settings.into_iter().map(|(name, value)| (name, Some(value))).collect();
-        let alter = highwater_protocol::api::AlterTopic { name: name.clone(), settings, partitions };
-        self.client().cluster.call_any_node(ValidateTopic { create: None, alter: Some(alter) }).await?;
-        Ok(())
     }
 
     async fn create_target(&self, target: &Target<'_>, backup_id: &str) -> Result<TopicId, AdminError> {
@@ -340,13 +160,11 @@ impl Admin {
             None => {
                 let mut topic = NewTopic::new(target.name.clone())
                     .partitions(target.partitions())
-                    .replication_factor(target.replication_factor)
-                    .with(Setting::Restoring(backup_id));
-                for (name, value) in target.settings.clone() {
+                    .replication_factor(target.replication_factor);
+                for (name, value) in RestoreSettings(&target.settings).initial(backup_id) {
                     topic = topic.setting(name, value);
                 }
-                // A later value of a setting replaces an earlier one.
-                self.create_topic(topic.with(Setting::RetentionMs(None)).with(Setting::RetentionBytes(None))).await?;
+                self.create_topic(topic).await?;
                 self.describe_topic(&target.name).await?.id
             }
         };
@@ -358,25 +176,22 @@ impl Admin {
         Ok(id)
     }
 
-    async fn restore_groups(&self, target: &Target<'_>, id: TopicId) -> Result<(), RequestError> {
+    /// Returns a note for each group that does not get its config.
+    async fn restore_groups(&self, target: &Target<'_>, id: TopicId) -> Result<Vec<Option<String>>, AdminError> {
         let mut requests = Vec::new();
         for group in &target.saved.groups {
-            let start = group.start.parse().unwrap_or(Position::Earliest);
-            for offsets in group.offsets.chunks(OFFSETS_PER_REQUEST) {
-                // The epochs of the backup's leaders mean nothing in the new topic.
-                let offsets = offsets.iter().map(|it| CommitOffset {
-                    topic: id,
-                    partition: it.partition,
-                    offset: it.offset,
-                    leader_epoch: 0,
-                    metadata: it.metadata.clone(),
-                });
-                let request = RestoreOffsets { group: group.name.clone(), start, offsets: offsets.collect() };
-                let coordinator = Coordinator::new(group.name.clone());
-                requests.push(async move { coordinator.request(self.client(), request).await.map(drop) }.boxed());
-            }
+            let offsets = group.offsets.iter().map(|saved| CommitOffset {
+                topic: id,
+                partition: saved.partition,
+                offset: saved.offset,
+                leader_epoch: 0,
+                metadata: saved.metadata.clone(),
+            });
+            let (name, config) = (group.name.clone(), group.config.clone());
+            let state = GroupState { name, start: group.start.parse().ok(), offsets: offsets.collect(), config };
+            requests.push(async move { StateCopier(self, Copier::Backup).restore_group(&state).await }.boxed());
         }
-        run_all(requests, REQUESTS_AT_ONCE).await.map(drop)
+        run_all(requests, REQUESTS_AT_ONCE).await
     }
 
     async fn restore_partitions(
@@ -384,13 +199,15 @@ impl Admin {
         backup: &Backup,
         target: &Target<'_>,
         id: TopicId,
+        allows_gaps: bool,
         progress: &ProgressCounter<'_>,
     ) -> Result<(), BackupError> {
         let mut uploads = Vec::new();
         for (partition, saved) in (0..).zip(&target.saved.partitions) {
             let leader = Leader::new(self, &target.name, TopicPartition { topic: id, partition });
             let restore = async move {
-                let reader = backup.read_partition(target.index, partition).await?;
+                let mut reader = backup.read_partition(target.index, partition).await?;
+                reader.allows_gaps = allows_gaps && target.letter_renaming.is_none();
                 upload(leader, *saved, reader, target.letter_renaming.as_ref(), progress).await
             };
             uploads.push(restore.boxed());
@@ -400,12 +217,10 @@ impl Admin {
 
     /// Adds the queues with all records in them, and then removes those that were settled.
     async fn restore_queues(&self, target: &Target<'_>, id: TopicId) -> Result<(), AdminError> {
-        if target.queues.is_empty() {
-            return Ok(());
+        let queues = RestoreSettings(&target.settings).queues_from_start();
+        if !queues.is_empty() {
+            self.alter_topic(&target.name, queues, 0).await?;
         }
-        let queues = target.queue_settings(Some(Position::Earliest));
-        self.alter_topic(&target.name, queues.into_iter().map(|(name, value)| (name, Some(value))).collect(), 0)
-            .await?;
 
         let mut requests = Vec::new();
         for queue in target.saved.queues.iter().filter(|queue| target.has_queue(&queue.name)) {
@@ -432,11 +247,21 @@ impl Admin {
         run_all(requests, REQUESTS_AT_ONCE).await.map(drop)
     }
 
-    /// Gives the topic its own settings, and opens it to clients, in one change.
-    async fn finish_target(&self, target: &Target<'_>) -> Result<(), AdminError> {
-        let mut settings = vec![unset(RESTORE_SETTING)];
-        settings.extend(RETENTION_SETTINGS.map(|name| (name.to_owned(), target.saved.settings.get(name).cloned())));
-        settings.extend(target.queue_settings(None).into_iter().map(|(name, value)| (name, Some(value))));
-        self.alter_topic(&target.name, settings, 0).await
+    async fn import_states(
+        &self,
+        target: &Target<'_>,
+        id: TopicId,
+        options: &RestoreOptions,
+    ) -> Result<(), AdminError> {
+        let mut imports = Vec::new();
+        for (partition, mut state) in (0..).zip(target.saved.states.iter().cloned()) {
+            if options.resets_age {
+                state.append_times = AppendTimes::default();
+            }
+            imports.push(
+                import_state(Leader::new(self, &target.name, TopicPartition { topic: id, partition }), state).boxed(),
+            );
+        }
+        run_all(imports, PARTITIONS_AT_ONCE).await.map(drop)
     }
 }

@@ -7,7 +7,7 @@ use super::{
     BackupError, ProgressCounter,
     leader::{Leader, check_response},
     letters::LetterRenaming,
-    manifest::SavedPartition,
+    manifest::{PartitionState, SavedPartition},
     reader::{CHUNK_BYTES, Chunk, PartitionReader},
 };
 use crate::{
@@ -17,11 +17,14 @@ use crate::{
         pool::{unexpected_response, unreachable_error},
     },
 };
+use bytes::Bytes;
 use highwater_protocol::{
-    api::{Code, Message, Refused, RestoreRecords},
+    api::{Code, ImportPartition, Message, Refused, RestoreRecords},
+    types::NodeId,
     wire::Frame,
 };
 use std::collections::VecDeque;
+use tokio::sync::oneshot;
 
 /// The bytes in flight from which a partition sends no further chunk. All partitions together stay within a
 /// connection's share of a node's default memory pool.
@@ -65,11 +68,8 @@ pub(super) async fn upload(
                 .push_back(pipeline.send(restore_request(&leader, chunk.offsets.start), vec![chunk.bytes.clone()]));
         }
 
-        let response = match responses.pop_front().expect("every chunk in the window was sent").await {
-            Ok(Ok(frame)) => check_response(frame).and_then(|frame| high_watermark(&frame)),
-            Ok(Err(ResponseLost(reason))) => Err(unreachable_error(&route.node, &reason)),
-            Err(_) => Err(unreachable_error(&route.node, "the connection was closed")),
-        };
+        let response = responses.pop_front().expect("every chunk in the window was sent");
+        let response = receive(response, route.node).await.and_then(|frame| high_watermark(&frame));
         match response {
             Ok(end) if end >= expected_end => {
                 window.drain(..1).for_each(|chunk| chunk.count_in(progress));
@@ -96,6 +96,32 @@ pub(super) async fn upload(
             let message = format!("the partition ends at offset {end} instead of {}; delete the topic", saved.end);
             Err(leader.rejected(Refused::new(Code::BadRequest, message)).into())
         }
+    }
+}
+
+/// Gives a partition that has its records and its queues their saved state.
+pub(super) async fn import_state(mut leader: Leader<'_>, state: PartitionState) -> Result<(), AdminError> {
+    let PartitionState { append_times, queues } = state;
+    let request = ImportPartition { topic: leader.at.topic, partition: leader.at.partition, append_times };
+    let queues = Bytes::from(queues.0);
+    loop {
+        let (route, connection) = leader.connect().await?;
+        let pipeline = connection.pipeline(leader.at.partition as usize, leader.request_timeout());
+        match receive(pipeline.send(request.clone().into(), vec![queues.clone()]), route.node).await {
+            Ok(_) => return Ok(()),
+            Err(error) => leader.prepare_retry(route, error).await?,
+        }
+    }
+}
+
+async fn receive(
+    response: oneshot::Receiver<Result<Frame, ResponseLost>>,
+    node: NodeId,
+) -> Result<Frame, RequestError> {
+    match response.await {
+        Ok(Ok(frame)) => check_response(frame),
+        Ok(Err(ResponseLost(reason))) => Err(unreachable_error(&node, &reason)),
+        Err(_) => Err(unreachable_error(&node, "the connection was closed")),
     }
 }
 

@@ -9,19 +9,23 @@ use super::{
     },
     run_all,
 };
-use crate::{Admin, AdminError, connection::pool::unexpected_response};
+use crate::{Admin, AdminError, StateCopier, connection::pool::unexpected_response};
 use futures_util::FutureExt as _;
 use highwater_protocol::{
     api::{Code, Fetch, FetchPartition, FetchedPartition, IsolationLevel, ListOffsets, Message, OffsetQuery, Refused},
-    batch::{self, Batch, Builder, Compression},
-    clock, limits,
+    batch::{self, Batch, BatchError, Builder, Compression},
+    clock,
+    copy::{AppendTimes, Copier, OLD_SOURCE_NOTE},
+    limits,
     types::{
         Position, SCHEDULE_COPY_HEADER, TopicName, TopicPartition, parse_schedule_copy, settings::TopicSettings as _,
     },
 };
 use ring::digest::{Context, SHA256};
 use std::{
+    collections::BTreeSet,
     io,
+    ops::Range,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -102,11 +106,16 @@ impl Admin {
         directory: &Path,
         on_progress: OnProgress<'_>,
     ) -> Result<BackupSummary, BackupError> {
+        let defaults = StateCopier(self, Copier::Backup).export_cluster(Some(Vec::new())).await?.state.defaults;
+        let warnings = topics.iter().flat_map(|topic| topic.warnings.clone());
+        let warnings: BTreeSet<_> = warnings.chain(defaults.is_empty().then(|| OLD_SOURCE_NOTE.into())).collect();
+
         let records = topics.iter().map(|topic| topic.saved.records()).sum();
         let progress = ProgressCounter::new(BackupStage::Saving, records, on_progress);
 
         // The schedule and the dead-letter topics go first: they delete their records soon after these have left.
         let mut checksums = String::new();
+        let mut has_gaps = false;
         for index in (1..topics.len()).chain([0]) {
             let topic = &mut topics[index];
             let mut copies = Vec::new();
@@ -119,6 +128,8 @@ impl Admin {
             for (partition, copy) in (0..).zip(copies) {
                 checksums += &format!("{}  {}\n", copy.checksum, partition_file(index, partition));
                 topic.saved.partitions[partition as usize] = copy.saved;
+                topic.saved.states[partition as usize].append_times = copy.append_times;
+                has_gaps |= copy.has_gaps;
                 if let Some(schedule) = &topic.schedule {
                     topic.saved.queues[schedule.queue].settled[partition as usize].extend(copy.cancelled);
                 }
@@ -126,7 +137,8 @@ impl Admin {
         }
 
         let topics = topics.into_iter().map(|topic| topic.saved).collect();
-        let manifest = Manifest { version: FORMAT_VERSION, created_ms, topics };
+        let version = if has_gaps { FORMAT_VERSION } else { 1 };
+        let manifest = Manifest { version, created_ms, topics, defaults, warnings: warnings.into_iter().collect() };
         // A backup that a restore would reject must not succeed.
         manifest.validate().map_err(|problem| BackupError::damaged(&directory.join(MANIFEST_FILE), problem))?;
         let mut json = serde_json::to_vec_pretty(&manifest).expect("encoding a manifest to memory cannot fail");
@@ -152,6 +164,8 @@ impl Admin {
         let mut file = File::create_new(&path).await.map_err(BackupError::io(&path))?;
         let mut digest = Context::new(&SHA256);
         let mut cancelled = Vec::new();
+        let mut append_times = AppendTimes::default();
+        let mut has_gaps = false;
 
         // Compaction may remove a record in favour of one beyond the end, so the end follows the log for a while.
         let is_compacted = topic.saved.settings.is_compacted();
@@ -160,7 +174,7 @@ impl Admin {
 
         let mut offset = saved.log_start;
         while offset < saved.end {
-            let (batches, response) = match fetch(&mut leader, offset).await {
+            let (batches, response, times) = match fetch(&mut leader, offset).await {
                 Err(error) if error.code() == Some(Code::OffsetOutOfRange) => {
                     // Older values must not outlive deleted tombstones, so the copy starts again at the new log start.
                     let start = log_start(&mut leader).await?.min(saved.end);
@@ -184,8 +198,7 @@ impl Admin {
             let mut next_offset = response.next_offset.unwrap_or(offset);
             let mut bytes = Vec::new();
             for batch in batches {
-                let base = base_offset(&batch);
-                let end = base + u64::from(batch.count());
+                let Range { start: base, end } = batch.offsets();
                 if base >= saved.end {
                     next_offset = base;
                     break;
@@ -197,20 +210,23 @@ impl Admin {
                 }
 
                 // A restored partition has no transactions.
-                let mut batch = if batch.header().is_transactional() { batch.detached() } else { batch };
-                if base < offset && offset == saved.first_offset {
-                    saved.first_offset = base;
-                } else if base < offset {
-                    batch =
-                        tail_of(&batch, offset).map_err(|why| leader.rejected(Refused::new(Code::Internal, why)))?;
+                let batch = if batch.header().is_transactional() { batch.detached() } else { batch };
+                if base < offset && offset == saved.first_offset && !batch.has_gaps() {
+                    (saved.first_offset, offset) = (base, base);
                 }
-                if let Some(schedule) = &topic.schedule {
-                    batch = detach_copies(batch, &schedule.cancelled[partition as usize], &mut cancelled);
+                let imported = batch.import(offset, topic.schedule.is_none());
+                for mut batch in imported.map_err(|error| damaged(&leader, offset, &error))?.batches {
+                    if let Some(schedule) = &topic.schedule {
+                        batch = detach_copies(batch, &schedule.cancelled[partition as usize], &mut cancelled);
+                    }
+                    bytes.extend_from_slice(batch.bytes());
+                    has_gaps |= batch.has_gaps();
+                    saved.gap_offsets += batch.offsets().end - offset - u64::from(batch.count());
+                    offset = batch.offsets().end;
                 }
-                bytes.extend_from_slice(batch.bytes());
-                saved.gap_offsets += base.saturating_sub(offset);
-                offset = end;
+                next_offset = next_offset.max(end);
             }
+            append_times.append(&times, offset);
 
             let next_offset = next_offset.min(saved.end).max(offset);
             saved.gap_offsets += next_offset - offset;
@@ -231,7 +247,7 @@ impl Admin {
         }
 
         sync(&mut file).await.map_err(BackupError::io(&path))?;
-        Ok(PartitionCopy { saved, checksum: to_hex(digest.finish()), cancelled })
+        Ok(PartitionCopy { saved, checksum: to_hex(digest.finish()), cancelled, append_times, has_gaps })
     }
 }
 
@@ -239,40 +255,28 @@ impl Admin {
 struct PartitionCopy {
     saved: SavedPartition,
     checksum: String,
+    append_times: AppendTimes,
+    /// Whether a batch has gaps between its records.
+    has_gaps: bool,
     /// In a schedule, the offset ranges of the copies of cancelled records.
     cancelled: Vec<(u64, u64)>,
 }
 
-fn base_offset(batch: &Batch) -> u64 {
-    batch.header().base_offset.unsigned_abs()
-}
-
-/// Returns the records from `offset` on, of a batch whose earlier records compaction has already copied elsewhere.
-fn tail_of(batch: &Batch, offset: u64) -> Result<Batch, String> {
-    let failure = |error: &dyn std::fmt::Display| format!("failed to split the batch at offset {offset}: {error}");
-    let mut builder = Builder::new(batch.header().compression().unwrap_or(Compression::Lz4));
-    builder.allow_batch_bytes(limits::LARGE_BATCH_BYTES_MAX);
-    for record in batch.records() {
-        let record = record.map_err(|error| failure(&error))?;
-        if record.offset >= offset {
-            let pushed =
-                builder.push(record.timestamp, record.key.as_deref(), record.value.as_deref(), &record.headers);
-            pushed.map_err(|error| failure(&error))?;
-        }
-    }
-
-    let rebuilt = builder.build().map_err(|error| failure(&error))?;
-    let (prefix, rest) = batch::patch_offset_and_epoch(rebuilt.bytes(), offset, 0);
-    Batch::trusted([prefix, rest].concat().into()).map_err(|error| failure(&error))
+fn damaged(leader: &Leader<'_>, offset: u64, error: &BatchError) -> AdminError {
+    leader.rejected(Refused::new(Code::Internal, format!("damaged batch at or after offset {offset}: {error}")))
 }
 
 /// Fetches at least one committed batch or a gap, and checks the checksums of all batches.
-async fn fetch(leader: &mut Leader<'_>, offset: u64) -> Result<(Vec<Batch>, FetchedPartition), AdminError> {
+async fn fetch(
+    leader: &mut Leader<'_>,
+    offset: u64,
+) -> Result<(Vec<Batch>, FetchedPartition, AppendTimes), AdminError> {
     let TopicPartition { topic, partition } = leader.at;
     let bytes_max = limits::FETCH_PARTITION_BYTES_MAX;
     let partitions = vec![FetchPartition { topic, partition, offset, bytes_max, from_follower: false }];
     let isolation = IsolationLevel::Committed;
-    let request = Fetch { bytes_max, partitions, isolation, wait_ms_max: FETCH_WAIT_MS, ..Fetch::default() };
+    let request =
+        Fetch { bytes_max, partitions, isolation, wait_ms_max: FETCH_WAIT_MS, is_copy: true, ..Fetch::default() };
     let mut frame = leader.call(request.clone().into()).await?;
     // A response is empty while the node downloads archived records.
     let started = clock::now();
@@ -281,15 +285,15 @@ async fn fetch(leader: &mut Leader<'_>, offset: u64) -> Result<(Vec<Batch>, Fetc
     {
         frame = leader.call(request.clone().into()).await?;
     }
-    let response = match &frame.message {
-        Message::Fetched(fetched) if !fetched.partitions.is_empty() => fetched.partitions[0].clone(),
+    let (response, times) = match &frame.message {
+        Message::Fetched(fetched) if !fetched.partitions.is_empty() => {
+            (fetched.partitions[0].clone(), fetched.append_times.first().cloned().unwrap_or_default())
+        }
         other => return Err(unexpected_response("the partition leader", "Fetch", other).into()),
     };
 
-    let batches = batch::split_stored(frame.body()).collect::<Result<_, _>>().map_err(|error| {
-        leader.rejected(Refused::new(Code::Internal, format!("damaged batch at or after offset {offset}: {error}")))
-    })?;
-    Ok((batches, response))
+    let batches: Result<_, _> = batch::split_trusted(frame.body()).map(|batch| batch?.checked_copy()).collect();
+    Ok((batches.map_err(|error| damaged(leader, offset, &error))?, response, times))
 }
 
 async fn log_start(leader: &mut Leader<'_>) -> Result<u64, AdminError> {
@@ -337,7 +341,7 @@ fn detach_copies(batch: Batch, cancelled_ids: &[(u64, u64)], cancelled: &mut Vec
 
     // A batch that keeps its headers is still delivered correctly.
     let Some(rebuilt) = builder.build().ok().filter(|_| is_rebuilt) else { return batch };
-    let (prefix, rest) = batch::patch_offset_and_epoch(rebuilt.bytes(), base_offset(&batch), 0);
+    let (prefix, rest) = batch::patch_offset_and_epoch(rebuilt.bytes(), batch.offsets().start, 0);
     Batch::trusted([prefix, rest].concat().into()).unwrap_or(batch)
 }
 

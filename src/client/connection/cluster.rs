@@ -81,8 +81,9 @@ pub struct Topic {
 
 /// Leader of a partition, with the epoch in which it leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Route {
-    pub(crate) node: NodeId,
+pub struct Route {
+    /// The leader.
+    pub node: NodeId,
     pub(crate) epoch: u64,
 }
 

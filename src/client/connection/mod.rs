@@ -11,3 +11,4 @@ pub(crate) mod pipeline;
 pub(crate) mod pool;
 pub(crate) mod quic;
 pub(crate) mod refresher;
+pub(crate) mod routes;

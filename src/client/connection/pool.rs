@@ -50,7 +50,7 @@ use tokio::{
 const PROTOCOL_MIN: u16 = 1;
 /// Newest version of the native protocol that this client speaks. From version 2 on, responses may carry longer lists,
 /// such as those of all topics, and from version 3 on the queue option `hold`.
-const PROTOCOL_MAX: u16 = 3;
+const PROTOCOL_MAX: u16 = 4;
 /// Maximum number of idle streams that a connection keeps for reuse.
 const IDLE_STREAMS_MAX: usize = 8;
 /// Maximum number of pipelines per connection. Partitions are spread over them, so that a slow partition holds up few

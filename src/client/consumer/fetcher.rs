@@ -364,6 +364,7 @@ impl Fetcher {
             partitions: targets.iter().map(|(target, _)| to_fetch_partition(target)).collect(),
             filter: options.filter_text(),
             isolation: IsolationLevel::Committed,
+            is_copy: false,
         };
 
         let inner = self.shared.inner.clone();

@@ -55,6 +55,8 @@ pub(super) struct FileTopic {
 pub struct TopicsFile {
     pub(super) name: String,
     pub(super) topics: Vec<FileTopic>,
+    /// The settings that new topics get, unless they inherit the same values.
+    pub(super) defaults: Vec<Entry<String>>,
 }
 
 /// The problems of a file.
@@ -113,8 +115,9 @@ impl TopicsFile {
         let line_ends = text.match_indices('\n').map(|(position, _)| position).collect();
         let mut parser = Parser { line_ends, problems: Problems::default() };
 
+        let mut defaults = Vec::new();
         let topics = match DeTable::parse(text) {
-            Ok(root) => parser.root(root.get_ref()),
+            Ok(root) => parser.root(root.get_ref(), &mut defaults),
             Err(error) => {
                 let position = error.span().map_or(0, |span| span.start);
                 let place = Place { line: parser.line_at(position), key: String::new() };
@@ -126,7 +129,7 @@ impl TopicsFile {
             }
         };
         parser.problems.check(name)?;
-        Ok(Self { name: name.to_owned(), topics })
+        Ok(Self { name: name.to_owned(), topics, defaults })
     }
 }
 
@@ -178,11 +181,15 @@ impl Parser {
         self.problems.add(&item.place, format!("unknown key; {advice}"));
     }
 
-    fn root(&mut self, root: &DeTable<'_>) -> Vec<FileTopic> {
+    fn root(&mut self, root: &DeTable<'_>, defaults: &mut Vec<Entry<String>>) -> Vec<FileTopic> {
         let mut topics = Vec::new();
         for item in self.items(root, &Place::default()) {
+            if item.name == "defaults" {
+                self.settings(&item, "", defaults);
+                continue;
+            }
             if item.name != "topics" {
-                self.unknown_key(&item, &["topics"]);
+                self.unknown_key(&item, &["topics", "defaults"]);
                 continue;
             }
             for topic in self.table(&item) {

@@ -21,12 +21,16 @@ mod plan;
 pub use file::TopicsFile;
 pub use plan::{Action, Difference, Plan};
 
-use super::{Admin, TopicMetadata};
-use highwater_protocol::types::{
-    QueueConfig, TopicName,
-    queue_options::split_queue,
-    settings::{TopicSettings as _, queue_group},
-    text::needs_escape,
+use super::{Admin, StateCopier, TopicMetadata};
+use highwater_protocol::{
+    api::TopicState,
+    copy::Copier,
+    types::{
+        TopicName,
+        queue_options::split_queue,
+        settings::{TopicSettings as _, queue_group},
+        text::needs_escape,
+    },
 };
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -40,12 +44,14 @@ impl Admin {
     /// # Errors
     /// Fails if no node responds.
     pub async fn export_topics(&self) -> highwater_protocol::Result<Export> {
-        let mut export = Export { topics: BTreeMap::new(), being_restored: Vec::new() };
-        for topic in self.topics().await? {
-            let definition = Definition::from(&topic);
-            match definition.settings.restoring_backup().is_some() {
+        let state = StateCopier(self, Copier::Export).export_cluster(None).await?.state;
+        let omitted = Copier::Export.omissions().into_iter().map(Into::into).collect();
+        let mut export =
+            Export { topics: BTreeMap::new(), defaults: state.defaults, omitted, being_restored: Vec::new() };
+        for topic in state.topics {
+            match topic.settings.restoring_backup().is_some() {
                 true => export.being_restored.push(topic.name),
-                false => drop(export.topics.insert(topic.name.to_string(), definition)),
+                false => drop(export.topics.insert(topic.name.to_string(), Definition::new(topic))),
             }
         }
         Ok(export)
@@ -77,6 +83,10 @@ impl Admin {
 pub struct Export {
     /// The topics, by name.
     pub topics: BTreeMap<String, Definition>,
+    /// The settings that the topics inherit from the nodes' config. A cluster with others sets them on its new topics.
+    pub defaults: BTreeMap<String, String>,
+    /// The parts of a cluster's state that no export holds.
+    pub omitted: Vec<String>,
     /// Topics that were left out because their restore from a backup has not finished.
     #[serde(skip)]
     pub being_restored: Vec<TopicName>,
@@ -85,7 +95,22 @@ pub struct Export {
 impl Export {
     /// Formats the topics as a file that [`TopicsFile::parse`] reads. The text has no final line break.
     pub fn to_toml(&self) -> String {
-        to_toml(&self.topics)
+        let mut text =
+            String::from("# Topics, settings and work queues, for `highwater cluster apply`.\n# Not copied:");
+        text.extend(self.omitted.iter().map(|part| format!("\n# - {part}")));
+        text.extend((!self.defaults.is_empty()).then(|| toml_table("defaults", &self.defaults)));
+
+        for (name, Definition { partitions, replication_factor, settings, queues }) in &self.topics {
+            let topic = format!("topics.{}", toml_key(name));
+            text += &format!("\n\n[{topic}]\npartitions = {partitions}\nreplication_factor = {replication_factor}");
+            text.extend((!settings.is_empty()).then(|| toml_table(&format!("{topic}.settings"), settings)));
+            text.extend(
+                queues
+                    .iter()
+                    .map(|(group, options)| toml_table(&format!("{topic}.queues.{}", toml_key(group)), options)),
+            );
+        }
+        text
     }
 }
 
@@ -105,37 +130,29 @@ pub struct Definition {
 
 impl From<&TopicMetadata> for Definition {
     fn from(topic: &TopicMetadata) -> Self {
-        let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
-        let mut definition = Self { partitions, replication_factor: topic.replication_factor, ..Self::default() };
-        for (name, value) in &topic.settings {
-            match queue_group(name) {
-                // A Kafka share group creates and configures its queues itself.
-                Some(_) if value.parse::<QueueConfig>().is_ok_and(|queue| queue.is_share_group) => {}
-                Some(group) => drop(definition.queues.insert(group.to_owned(), split_queue(value))),
-                None => drop(definition.settings.insert(name.clone(), value.clone())),
+        Self::new(TopicState::from(topic.clone()).carried_by(Copier::Export))
+    }
+}
+
+impl Definition {
+    fn new(topic: TopicState) -> Self {
+        let TopicState { partitions, replication_factor, settings, name: _, id: _, creator: _, is_tiered: _ } = topic;
+        let mut definition = Self { partitions, replication_factor, ..Self::default() };
+        for (name, value) in settings {
+            match queue_group(&name) {
+                Some(group) => drop(definition.queues.insert(group.to_owned(), split_queue(&value))),
+                None => drop(definition.settings.insert(name, value)),
             }
         }
         definition
     }
 }
 
-/// Formats topics as TOML, sorted by name at every level. The text has no final line break.
-fn to_toml(topics: &BTreeMap<String, Definition>) -> String {
-    let mut text = String::from("# Topics, settings and work queues, for `highwater cluster apply`.");
-    for (name, Definition { partitions, replication_factor, settings, queues }) in topics {
-        let topic = format!("topics.{}", toml_key(name));
-        text += &format!("\n\n[{topic}]\npartitions = {partitions}\nreplication_factor = {replication_factor}");
-
-        let settings = (!settings.is_empty()).then(|| ("settings".to_owned(), settings));
-        let queues = queues.iter().map(|(group, options)| (format!("queues.{}", toml_key(group)), options));
-        for (table, values) in settings.into_iter().chain(queues) {
-            text += &format!("\n\n[{topic}.{table}]");
-            for (name, value) in values {
-                let is_integer = value.parse::<i64>().is_ok_and(|number| number.to_string() == *value);
-                text +=
-                    &format!("\n{} = {}", toml_key(name), if is_integer { value.clone() } else { toml_string(value) });
-            }
-        }
+fn toml_table(path: &str, values: &Values) -> String {
+    let mut text = format!("\n\n[{path}]");
+    for (name, value) in values {
+        let is_integer = value.parse::<i64>().is_ok_and(|number| number.to_string() == *value);
+        text += &format!("\n{} = {}", toml_key(name), if is_integer { value.clone() } else { toml_string(value) });
     }
     text
 }

@@ -2,6 +2,7 @@
 //! settings, so a topic that the file defines must exist before the queues that send to it.
 
 use super::Definition;
+use highwater_protocol::types::security::DerivedTopic;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// For each topic, the topics to which its queues send records.
@@ -9,7 +10,7 @@ pub(super) struct DeadLetterGraph(BTreeMap<String, Vec<String>>);
 
 /// Returns the topic to which a queue sends its dead letters, or a schedule its due records.
 pub(super) fn target_of(topic: &str, group: &str, options: &super::Values) -> String {
-    options.get("dead").cloned().unwrap_or_else(|| format!("{topic}.{group}.dead"))
+    options.get("dead").cloned().unwrap_or_else(|| DerivedTopic::dead_letters_of(format_args!("{topic}.{group}")))
 }
 
 impl DeadLetterGraph {

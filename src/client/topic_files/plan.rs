@@ -6,12 +6,14 @@ use super::{
     order::{DeadLetterGraph, target_of},
     toml_key,
 };
-use crate::{Admin, AdminError, ClusterChange, Code, NewTopic};
+use crate::{Admin, AdminError, ClusterChange, Code, NewTopic, StateCopier};
 use highwater_protocol::{
     Error,
+    copy::Copier,
     types::{
         QueueConfig, TopicName,
         queue_options::{join_queue, split_queue},
+        roles::{PROTOCOL_OPTION, ROLE_SETTING},
         settings::{TopicSettings as _, queue_group, queue_setting},
     },
 };
@@ -84,15 +86,17 @@ pub struct Plan {
 impl Plan {
     pub(super) async fn new(admin: &Admin, file: &TopicsFile) -> highwater_protocol::Result<Self> {
         let mut current = BTreeMap::new();
-        let topics = admin.topics().await?;
-        current.extend(topics.iter().map(|topic| (topic.name.to_string(), Definition::from(topic))));
+        let cluster = StateCopier(admin, Copier::Export).export_cluster(None).await?.state;
+        current.extend(cluster.topics.into_iter().map(|topic| (topic.name.to_string(), Definition::new(topic))));
+        let mut defaults = file.defaults.clone();
+        defaults.retain(|setting| cluster.defaults.get(&setting.name) != Some(&setting.value));
 
         let mut problems = Problems::default();
         let mut merged = current.clone();
         let mut steps = BTreeMap::new();
         for topic in &file.topics {
             let name = topic.name.as_str();
-            let mut step = Step::new(topic, current.get(name), merged.entry(name.to_owned()).or_default());
+            let mut step = Step::new(topic, &defaults, current.get(name), merged.entry(name.to_owned()).or_default());
             step.validate(admin, topic, &mut problems).await?;
             steps.insert(name.to_owned(), step);
         }
@@ -142,7 +146,12 @@ impl Difference {
 
 impl Step {
     /// Compares a topic with its `current` definition, and applies its settings and queues to `merged`.
-    fn new(topic: &FileTopic, current: Option<&Definition>, merged: &mut Definition) -> Self {
+    fn new(
+        topic: &FileTopic,
+        defaults: &[Entry<String>],
+        current: Option<&Definition>,
+        merged: &mut Definition,
+    ) -> Self {
         let mut step = Self {
             name: topic.name.clone(),
             is_new: current.is_none(),
@@ -175,7 +184,10 @@ impl Step {
             }
         }
 
-        step.compare_settings(&topic.settings, &mut merged.settings);
+        let inherited =
+            defaults.iter().filter(|default| step.is_new && topic.settings.iter().all(|own| own.name != default.name));
+        let settings: Vec<_> = topic.settings.iter().chain(inherited).cloned().collect();
+        step.compare_settings(&settings, &mut merged.settings);
         for queue in &topic.queues {
             step.compare_queue(queue, &mut merged.queues);
         }
@@ -215,7 +227,10 @@ impl Step {
                 self.settings.push(setting.clone());
             }
         }
-        for (name, value) in settings.iter().filter(|(name, _)| wanted.iter().all(|setting| setting.name != **name)) {
+        for (name, value) in settings
+            .iter()
+            .filter(|(name, _)| *name != ROLE_SETTING && wanted.iter().all(|setting| setting.name != **name))
+        {
             self.record(Some(name.clone()), Some(value), None);
         }
     }
@@ -382,7 +397,8 @@ fn name_value_pairs(settings: &[Entry<String>]) -> Vec<(String, String)> {
 }
 
 fn is_default(option: &str, value: Option<&str>) -> bool {
-    split_queue(&QueueConfig::default().to_string()).get(option).map(String::as_str) == value
+    option == PROTOCOL_OPTION
+        || split_queue(&QueueConfig::default().to_string()).get(option).map(String::as_str) == value
 }
 
 /// Separates the cluster's rejection of a change from a failure to get its verdict.

@@ -37,7 +37,6 @@ mod rotation;
 mod settler;
 mod state;
 mod timed;
-mod timed_renewer;
 
 pub use crate::runner::Failure;
 pub use detached::DetachedJob;
@@ -50,8 +49,6 @@ pub use push::PushConsumer;
 pub(super) use settler::VERDICTS_PER_REQUEST_MAX;
 #[doc(hidden)]
 pub use timed::TimedLease;
-#[doc(hidden)]
-pub use timed_renewer::TimedRenewer;
 
 use super::{ClientState, RequestError, Topic, shutdown::Phase};
 use acquirer::Acquirer;

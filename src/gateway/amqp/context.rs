@@ -6,11 +6,9 @@ use crate::Gateway;
 use highwater_broker::{
     Broker,
     operations::ReplyOwner,
+    quota::{ClientRegistration, CloseSignal, Pools},
     runtime::{BytePermit, BytePool, Env, PhaseTracker},
-    security::{
-        auth::{Caller, GatewayProtocol},
-        quota::{ClientRegistration, CloseSignal, Pools},
-    },
+    security::auth::{Caller, GatewayProtocol},
 };
 use highwater_client::{Client, Producer};
 use highwater_protocol::{

@@ -14,7 +14,7 @@ use super::{
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
-use highwater_broker::{operations::NameClaim, runtime::BytePermit, security::quota::overloaded_error};
+use highwater_broker::{operations::NameClaim, quota::overloaded_error, runtime::BytePermit};
 use highwater_protocol::api::Kind;
 use std::{
     cell::{Cell, RefCell},

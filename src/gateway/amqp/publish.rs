@@ -24,8 +24,8 @@ use futures_util::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, strea
 use highwater_broker::{
     metrics::{RequestClass, RequestProtocol},
     operations::on_demand::{Due, JmsKind},
+    quota::Backlog,
     runtime::BytePermit,
-    security::quota::Backlog,
 };
 use highwater_client::{ProduceError, Record, SendError, Topic};
 use highwater_protocol::{batch::RecordHeader, clock, types::security::Operation};

@@ -22,11 +22,9 @@ use futures_util::{
 use highwater_broker::{
     Broker,
     operations::{ClaimError, NameClaim, Sharing},
+    quota::Pools,
     runtime::Phase,
-    security::{
-        auth::{LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
-        quota::Pools,
-    },
+    security::auth::{LOGIN_BYTES_MAX, LOGIN_TIMEOUT},
 };
 use highwater_protocol::{api::NodeState, limits};
 use std::{cell::Cell, pin::pin, rc::Rc, time::Duration};

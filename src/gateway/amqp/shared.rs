@@ -2,8 +2,8 @@
 
 use crate::Gateway;
 use highwater_broker::{
+    quota::{Pools, routed_pool_bytes},
     runtime::{BytePool, Phase},
-    security::quota::{Pools, routed_pool_bytes},
 };
 use std::sync::Once;
 

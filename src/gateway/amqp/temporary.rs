@@ -15,8 +15,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use highwater_broker::{
     operations::HeldReply,
+    quota::overloaded_error,
     runtime::{BytePermit, Phase},
-    security::quota::overloaded_error,
 };
 use highwater_protocol::{
     api::{Code, Kind, Refused, ReplyAddress},

@@ -15,8 +15,8 @@ use super::{
 };
 use bytes::Bytes;
 use highwater_broker::{
+    quota::overloaded_error,
     runtime::{BytePermit, BytePool, PoolFull},
-    security::quota::overloaded_error,
 };
 use highwater_client::{self as client, Record};
 use highwater_protocol::{api::Kind, limits};

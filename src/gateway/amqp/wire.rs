@@ -5,7 +5,7 @@
 use super::protocol::{Command, Connection, Error, Event, Limits, LinkId};
 use crate::tcp::{StreamEnded, WriteBatch};
 use bytes::Bytes;
-use highwater_broker::{runtime::BytePermit, security::quota::Pools};
+use highwater_broker::{quota::Pools, runtime::BytePermit};
 use highwater_protocol::{clock, wire::quic::NetworkPath};
 use std::{
     cell::{Cell, RefCell},

@@ -13,7 +13,7 @@ use crate::{
     tcp::{Sasl, WriteBatch},
 };
 use futures_util::FutureExt;
-use highwater_broker::{runtime::Phase, security::quota::Pools};
+use highwater_broker::{quota::Pools, runtime::Phase};
 use highwater_protocol::limits;
 use std::time::Duration;
 use tokio::{

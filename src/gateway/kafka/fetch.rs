@@ -145,6 +145,7 @@ async fn handle_fetch(
                 partitions: to_fetch,
                 filter: String::new(),
                 isolation: if reads_committed { api::IsolationLevel::Stable } else { api::IsolationLevel::Uncommitted },
+                is_copy: false,
             };
             poll_records(client, fetch).await?
         }

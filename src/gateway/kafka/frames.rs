@@ -8,8 +8,8 @@ use super::{
 use crate::tcp::{FrameSource, INITIAL_RESERVE_BYTES, StreamEnded};
 use bytes::{Bytes, BytesMut};
 use highwater_broker::{
+    quota::{ClientMeter, Pools},
     runtime::BytePermit,
-    security::quota::{ClientMeter, Pools},
 };
 use highwater_protocol::limits;
 use tokio::io::AsyncRead;

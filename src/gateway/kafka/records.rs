@@ -30,17 +30,12 @@ pub(super) fn validate_batch(records: Option<Bytes>, version: i16) -> Result<(Ba
         return Err(invalid("expected exactly one record batch per partition, got more"));
     }
 
-    // Kafka ignores epoch and sequence without a producer id; kafkajs and others send 0 there.
-    let Header { producer_id, producer_epoch, base_sequence, .. } = *batch.header();
-    let has_stray_producer_fields = producer_id == -1 && (producer_epoch, base_sequence) != (-1, -1);
-    let batch = if has_stray_producer_fields { batch.without_producer() } else { batch };
-
+    let batch = batch.normalized().map_err(|error| from_batch_error(&error))?;
     let header = batch.header();
     if header.is_log_append_time() {
         let message = "producers must not set the timestamp type to LogAppendTime";
         return Err(ApiError(ErrorCode::InvalidTimestamp, message.into()));
     }
-    batch.check_produced_or_transactional().map_err(|error| from_batch_error(&error))?;
     if header.base_offset != 0 {
         return Err(invalid("base offset of a produced batch must be 0"));
     }

@@ -18,7 +18,7 @@ use crate::{
     tcp::{IDLE_TIMEOUT, LoginEnded, Sasl},
 };
 use futures_util::FutureExt;
-use highwater_broker::security::quota::{ClientRegistration, CloseSignal, Pools};
+use highwater_broker::quota::{ClientRegistration, CloseSignal, Pools};
 use std::rc::Rc;
 use tokio::{io::AsyncRead, sync::mpsc, time::timeout};
 

@@ -13,11 +13,9 @@ use crate::{Gateway, bad_input::BadInput, clients::ConnectionSlot, routing::Refr
 use highwater_broker::{
     Broker,
     operations::{Leaseholder, ReplyOwner},
+    quota::{CloseSignal, Pools},
     runtime::{BytePermit, Phase},
-    security::{
-        auth::{Caller, LOGIN_BYTES_MAX, Proof},
-        quota::{CloseSignal, Pools},
-    },
+    security::auth::{Caller, LOGIN_BYTES_MAX, Proof},
     session::Session,
 };
 use highwater_protocol::{
@@ -259,7 +257,7 @@ impl ServedConnection {
                 ..2 => limits::FRAME_MESSAGE_BYTES_MAX,
                 2.. => limits::RESPONSE_MESSAGE_BYTES_MAX,
             },
-            knows_level_4: self.version >= 3,
+            version: self.version,
             stream_id,
             pushes: push_sender,
             is_subscribed: false,

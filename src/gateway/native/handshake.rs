@@ -9,10 +9,8 @@ use super::{
 use crate::{Gateway, clients::ConnectionSlot};
 use highwater_broker::{
     Broker,
-    security::{
-        auth::{Caller, Channel, Exchange, LOGIN_TIMEOUT, Proof, Step},
-        quota::{ClientRegistration, Pools},
-    },
+    quota::{ClientRegistration, Pools},
+    security::auth::{Caller, Channel, Exchange, LOGIN_TIMEOUT, Proof, Step},
 };
 use highwater_protocol::{
     api::{Code, ErrorCode, Hello, Kind, LogIn, LoggedIn, LoginChallenge, Message, Refused, Welcome},
@@ -25,8 +23,8 @@ use tokio::time::{timeout, timeout_at};
 /// The oldest protocol version that this node supports.
 const VERSION_MIN: u16 = 1;
 /// The newest protocol version that this node supports. Clients accept larger responses from version 2 on
-/// ([`limits::RESPONSE_MESSAGE_BYTES_MAX`]), and the additions of feature level 4 from version 3 on.
-const VERSION_MAX: u16 = 3;
+/// ([`limits::RESPONSE_MESSAGE_BYTES_MAX`]), the additions of feature level 4 from version 3 on, and roles from 4 on.
+const VERSION_MAX: u16 = 4;
 /// Size limit of a `Hello`, in bytes: a client that has not completed the handshake gets little memory.
 const HELLO_BYTES_MAX: usize = 4096;
 /// Most SASL exchanges of a connection: a client may try both SCRAM mechanisms.

@@ -5,11 +5,9 @@ use crate::{Certificates, Gateway, ListenError, clients::ConnectionSlot};
 use arc_swap::ArcSwap;
 use highwater_broker::{
     config::Listener,
+    quota::Pools,
     runtime::{Env, Phase, run_critical},
-    security::{
-        auth::{AdmissionPolicy, Caller, admission_policy},
-        quota::Pools,
-    },
+    security::auth::{AdmissionPolicy, Caller, admission_policy},
 };
 use highwater_protocol::{
     limits,

@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 use highwater_broker::{
     Broker,
     operations::{Leaseholder, ReplyOwner},
+    quota,
     runtime::{BytePermit, BytePool, Claim, ReplySlot},
-    security::quota,
     session::{PushedDelivery, Session},
 };
 use highwater_protocol::{
@@ -16,8 +16,8 @@ use highwater_protocol::{
     api::{Code, Done, Kind, Message, Refused},
     batch::{self, Batch, BatchError},
     limits,
-    types::security::Principal,
     types::{queue_options::options_up_to, settings::is_queue_setting},
+    types::{roles::remove_roles, security::Principal},
     wire::Frame,
 };
 use std::time::Duration;
@@ -39,8 +39,8 @@ pub(super) struct RequestDispatcher {
     pub(super) reply_owner: ReplyOwner,
     /// Size limit of a response's encoded message that the client accepts, in bytes.
     pub(super) header_bytes_max: u32,
-    /// Whether the client can parse what feature level 4 has added to older responses.
-    pub(super) knows_level_4: bool,
+    /// The version of the protocol that the client speaks.
+    pub(super) version: u16,
     pub(super) stream_id: u64,
     pub(super) pushes: mpsc::UnboundedSender<PushedDelivery>,
     /// Whether a subscription was started on this stream, with no `Unsubscribe` since.
@@ -71,13 +71,14 @@ impl RequestDispatcher {
                     Response::from(error).into()
                 }
             },
-            Message::RestoreRecords(restore) => match batch::split_stored(body).collect::<Result<Vec<_>, _>>() {
-                Ok(batches) => {
-                    let restored = self.broker.restore_records(&restore, batches, permit);
-                    deferred_response(async move { restored.await.map_or_else(Response::from, Response::new) })
-                }
-                Err(error) => Response::from(Refused::new(Code::BadBatch, error.to_string())).into(),
-            },
+            Message::RestoreRecords(restore) => {
+                let restored = self.broker.restore_records(&restore, body, permit);
+                deferred_response(async move { restored.await.map_or_else(Response::from, Response::new) })
+            }
+            Message::ImportPartition(import) => {
+                let imported = self.broker.clone().import_partition(import, body);
+                with_timeout(CONTROL_REQUEST_TIMEOUT, Some(permit), async move { imported.await.map(Response::new) })
+            }
             Message::Fetch(fetch) => {
                 let (slot, polled) = ReplySlot::channel();
                 self.session.fetch(self.stream_id, fetch, slot);
@@ -161,9 +162,9 @@ impl RequestDispatcher {
 
                 let pending = self.broker.clone().handle_request(request);
                 let response_pool = self.broker.response_pool.clone();
-                let Self { header_bytes_max, knows_level_4, .. } = *self;
+                let Self { header_bytes_max, version, .. } = *self;
                 let response = async move {
-                    let message = if knows_level_4 { pending.await? } else { for_older_client(pending.await?) };
+                    let message = for_version(pending.await?, version);
                     check_response_size(message, header_bytes_max, &response_pool)
                 };
                 with_timeout(CONTROL_REQUEST_TIMEOUT + heartbeat_wait, (!is_long_poll).then_some(permit), response)
@@ -200,26 +201,9 @@ fn check_response_size(message: Message, header_bytes_max: u32, response_pool: &
             response.topics.len() + response.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>()
                 >= SIZE_CHECK_ENTRIES_MIN
         }
-        Message::GroupList(_)
-        | Message::ClientList(_)
-        | Message::AclList(_)
-        | Message::UserList(_)
-        | Message::QuotaList(_)
-        | Message::GroupDescription(_)
-        | Message::GroupRead(_)
-        | Message::ClusterStatusAnswer(_)
-        | Message::ChangePlan(_)
-        | Message::MoveList(_)
-        | Message::MirrorPlan(_)
-        | Message::MirrorList(_)
-        | Message::MirrorSource(_)
-        | Message::MirrorComparison(_)
-        | Message::ArchiveDescription(_)
-        | Message::ClusterRestore(_)
-        | Message::HealthReport(_)
-        | Message::StopVerdict(_)
-        | Message::QueueDescription(_) => true,
-        _ => false,
+        // These are frequent and short.
+        Message::Done(_) | Message::Committed(_) | Message::HeartbeatAnswer(_) | Message::TransactionEnded(_) => false,
+        _ => true,
     };
     if !may_be_long {
         return Ok(Response::new(message));
@@ -261,10 +245,14 @@ fn parse_batches(body: Bytes) -> Result<Vec<Batch>, Refused> {
     })
 }
 
-/// Removes from a response what the clients of protocol versions 1 and 2 cannot parse: the queue option `hold`, ACLs
-/// for groups, quotas of storage, and system principals.
-fn for_older_client(mut message: Message) -> Message {
+/// Removes from a response what older clients cannot parse. Below version 4 of the protocol, those are the roles; below
+/// version 3, also the queue option `hold`, ACLs for groups, quotas of storage, and system principals.
+fn for_version(mut message: Message, version: u16) -> Message {
+    if let (Message::MetadataAnswer(response), ..4) = (&mut message, version) {
+        response.topics.iter_mut().for_each(|topic| remove_roles(&mut topic.settings));
+    }
     match &mut message {
+        _ if version >= 3 => {}
         Message::MetadataAnswer(response) => {
             let settings = response.topics.iter_mut().flat_map(|topic| &mut topic.settings);
             for (_, value) in settings.filter(|(name, _)| is_queue_setting(name)) {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use highwater_broker::{
     metrics::Metrics,
+    quota::Pools,
     runtime::{BytePermit, Evicted},
-    security::quota::Pools,
     session::PushedDelivery,
 };
 use highwater_protocol::{

@@ -8,7 +8,7 @@
 use super::stream::{ClientFault, FrameReservationQueue, receive_request};
 use bytes::Bytes;
 use futures_util::FutureExt;
-use highwater_broker::security::quota::{ClientMeter, Pools};
+use highwater_broker::quota::{ClientMeter, Pools};
 use highwater_protocol::{
     api::{Kind, Message},
     wire::{Connection, Frame, FrameReceiver, StreamClosed, quic::STREAM_WINDOW},

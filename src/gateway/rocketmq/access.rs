@@ -16,10 +16,8 @@ use super::Context;
 use futures_util::{FutureExt as _, future::select_all};
 use highwater_broker::{
     Broker,
-    security::{
-        auth::{Caller, Channel, GatewayProtocol, LOGIN_TIMEOUT, Login, Proof},
-        quota::{ClientRegistration, CloseSignal},
-    },
+    quota::{ClientRegistration, CloseSignal},
+    security::auth::{Caller, Channel, GatewayProtocol, LOGIN_TIMEOUT, Login, Proof},
 };
 use highwater_protocol::{
     api::{ErrorCode, Refused},

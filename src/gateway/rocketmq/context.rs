@@ -2,7 +2,7 @@
 
 use super::Shared;
 use crate::Gateway;
-use highwater_broker::{Broker, runtime::Env, security::quota::Pools};
+use highwater_broker::{Broker, quota::Pools, runtime::Env};
 use highwater_client::{Client, Producer};
 use highwater_protocol::types::{GroupName, TopicName};
 use std::{

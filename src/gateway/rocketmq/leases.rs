@@ -8,6 +8,7 @@
 mod queue;
 mod receipt;
 mod renewer;
+mod timed_renewer;
 
 pub(super) use queue::{first_unsettled, hand_over};
 pub use receipt::Receipt;

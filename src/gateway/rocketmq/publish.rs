@@ -11,7 +11,7 @@ use super::{
 use crate::schedules;
 use highwater_broker::{
     operations::on_demand::{Due, ROCKETMQ_BATCH_BYTES},
-    security::quota::Backlog,
+    quota::Backlog,
 };
 use highwater_client::{NewTopic, ProduceError, Record, SendError, Topic, producer::Receipt};
 use highwater_protocol::{

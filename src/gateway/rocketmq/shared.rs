@@ -3,8 +3,8 @@
 use super::remoting::{ReadAhead, Relay};
 use highwater_broker::{
     Broker,
+    quota::{self, Pools},
     runtime::BytePool,
-    security::quota::{self, Pools},
 };
 
 /// Node-wide state of the gateway, for both protocols.

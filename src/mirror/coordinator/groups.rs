@@ -1,4 +1,4 @@
-//! Copies the committed offsets of the source's consumer groups.
+//! Copies the committed offsets and the configs of the source's consumer groups.
 //!
 //! **Invariants**
 //! - A copied offset is not beyond the end of the log here, so a group never skips a record that arrives later.
@@ -7,16 +7,16 @@
 use super::Mirror;
 use crate::{
     error::{Error, Result, list},
-    source::{Group, GroupOffset},
+    source::{Group, GroupOffset, Groups, Selection},
     status::Outcome,
 };
 use futures_util::{StreamExt as _, stream};
 use highwater_broker::{controller::machine::Metadata, peer::watermarks::fetch_offset_ranges};
-use highwater_client::GroupCoordinator;
+use highwater_client::{GroupCoordinator, StateCopier};
 use highwater_protocol::{
-    api::{CommitOffset, Message, MirrorOffsets},
-    clock, limits,
-    types::{GroupName, TopicId, TopicPartition, encode},
+    api::{CommitOffset, GroupState, Message, MirrorOffsets},
+    clock, copy, limits,
+    types::{GroupName, QueueProtocol, TopicId, TopicPartition, encode},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,6 +34,8 @@ const OFFSETS_PER_REQUEST_MAX: usize = 200;
 pub(crate) struct Copier {
     /// A checksum of the offsets of each group that have been copied.
     copied: BTreeMap<GroupName, u32>,
+    /// A checksum of the start position and the config of each group, and why the group has not taken them.
+    configs: BTreeMap<GroupName, (u32, Option<String>)>,
     /// The groups that have offsets of their own here.
     kept: BTreeSet<GroupName>,
     refresh_at: Option<Instant>,
@@ -44,20 +46,28 @@ impl Copier {
     pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>, is_final: bool) -> Result<Outcome> {
         let service = &mirror.node.service;
         let metadata = mirror.node.metadata();
-        let listed = mirror.source.groups(is_final).await?;
-        let mut error = listed.error;
+        let selection = selection(mirror);
+        let listed = mirror.source.groups(&selection, is_final).await?;
+        if self.refresh_at.is_none_or(|time| clock::now() >= time) {
+            self.refresh_at = Some(clock::now() + REFRESH_INTERVAL);
+            self.copied.clear();
+            self.configs.clear();
+        }
 
+        // The offsets would create a group with another start position.
+        let mut failures = self.copy_configs(mirror, &listed.groups, &selection).await;
+        let mut outcome = Outcome { problems: Vec::new(), notes: notes(&listed) };
+        outcome.notes.extend(summarize(self.configs.values().filter_map(|(_, note)| note.as_ref())));
+        let groups = listed.groups.into_iter().filter(|group| !failures.contains_key(&group.state.name));
         let groups: BTreeMap<_, _> =
-            listed.groups.into_iter().map(|group| (group.name.clone(), to_commits(mirror, &metadata, group))).collect();
+            groups.map(|group| (group.state.name.clone(), to_commits(mirror, &metadata, group))).collect();
+        let mut error = listed.error.or(failures.pop_first().map(|(_, error)| error));
+
         let partitions =
             groups.values().flatten().map(|it| TopicPartition { topic: it.topic, partition: it.partition });
         let partitions: BTreeSet<_> = partitions.collect();
         let ranges =
             fetch_offset_ranges(partitions, &service.partitions, &service.controller, &*service.peer_client).await;
-        if self.refresh_at.is_none_or(|time| clock::now() >= time) {
-            self.refresh_at = Some(clock::now() + REFRESH_INTERVAL);
-            self.copied.clear();
-        }
         self.copied.retain(|group, _| groups.contains_key(group));
         self.kept.retain(|group| groups.contains_key(group));
 
@@ -89,20 +99,75 @@ impl Copier {
             self.copied.insert(group, checksum);
         }
 
-        let mut outcome = Outcome::default();
         if !self.kept.is_empty() {
             outcome.notes.push(format!(
                 "in the partitions for which these groups have committed here, they keep their own offsets: {}",
                 list(&self.kept)
             ));
         }
-        outcome.notes.extend(share_groups_note(&listed.share_groups));
         error.map_or(Ok(outcome), Err)
+    }
+
+    /// Copies the changed configs of all groups but those that read only other topics. Returns the failures.
+    async fn copy_configs(
+        &mut self,
+        mirror: &Mirror<'_>,
+        groups: &[Group],
+        selection: &Selection,
+    ) -> BTreeMap<GroupName, Error> {
+        let mut known = std::mem::take(&mut self.configs);
+        let mut changed = Vec::new();
+        for Group { state, offsets, .. } in groups {
+            let is_selected = state.offsets.is_empty() || !offsets.is_empty() || selection.queues.contains(&state.name);
+            let checksum = crc32c::crc32c(&encode(&(state.start, &state.config)));
+            match known.remove_entry(&state.name).filter(|(_, (copied, _))| *copied == checksum) {
+                None if is_selected && (state.start.is_some() || state.config.is_some()) => {
+                    changed.push((state, checksum))
+                }
+                unchanged => self.configs.extend(unchanged),
+            }
+        }
+
+        let admin = mirror.node.client.admin();
+        let import = async |(state, checksum)| {
+            (StateCopier(&admin, copy::Copier::Mirror).import_config(state).await, state, checksum)
+        };
+        let mut results = stream::iter(changed).map(import).buffer_unordered(CONCURRENT_GROUPS_MAX);
+        let mut failures = BTreeMap::new();
+        while let Some((result, GroupState { name, .. }, checksum)) = results.next().await {
+            match result {
+                Ok(note) => drop(self.configs.insert(name.clone(), (checksum, note))),
+                Err(error) => drop(failures.insert(name.clone(), Error::local(format!("group {name}: {error}")))),
+            }
+        }
+        failures
     }
 }
 
-pub(crate) fn share_groups_note(groups: &[String]) -> Option<String> {
-    (!groups.is_empty()).then(|| format!("the progress of share groups is not copied: {}", list(groups)))
+pub(crate) fn selection(mirror: &Mirror<'_>) -> Selection {
+    let metadata = mirror.node.metadata();
+    let mut selection = Selection::default();
+    for (id, linked) in metadata.mirrors.attached_to(mirror.name) {
+        let Some((name, topic)) = metadata.name_of(id).zip(metadata.topic(id)) else { continue };
+        let queues = topic.settings.queue_configs().filter(|(group, queue)| {
+            matches!(queue.protocol(name, group), QueueProtocol::Kafka | QueueProtocol::RocketMq)
+                && !queue.is_schedule()
+                && metadata.mirrors.follows_queue(id, group)
+        });
+        selection.queues.extend(queues.map(|(group, _)| group.clone()));
+        selection.topics.insert(linked.source_id, name.clone());
+    }
+    selection
+}
+
+/// Describes what the source's groups have, and their copies lack.
+pub(crate) fn notes(Groups { share_groups, notes, .. }: &Groups) -> Vec<String> {
+    let shared = || format!("the progress of share groups is not copied: {}", list(share_groups));
+    (!share_groups.is_empty()).then(shared).into_iter().chain(summarize(notes.iter())).collect()
+}
+
+fn summarize<'a>(notes: impl Iterator<Item = &'a String>) -> Option<String> {
+    Some(list(notes)).filter(|text| !text.is_empty())
 }
 
 /// Returns a group's offsets in the mirror's topics. The source's leader epochs mean nothing here, and are left out.

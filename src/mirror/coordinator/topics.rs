@@ -10,10 +10,12 @@ use highwater_broker::controller::{
     machine::{Command, CreateTopic, FollowTopic, LinkState, Metadata, MirrorEdit},
     planner::{Facts, nodes_to_avoid},
 };
-use highwater_protocol::types::{
-    NodeId, TopicId, TopicName, encode,
-    settings::{RESTORE_SETTING, copy_source, parse_queue_setting},
-    tiering::TIERING_SETTINGS,
+use highwater_protocol::{
+    copy::adapt_settings,
+    types::{
+        NodeId, TopicId, TopicName, encode,
+        settings::{RESTORE_SETTING, copy_source, parse_queue_setting},
+    },
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,7 +83,10 @@ pub(super) async fn watch(mirror: &Mirror<'_>) -> Outcome {
 pub(crate) async fn survey(mirror: &Mirror<'_>) -> Result<Vec<Surveyed>> {
     let listed = mirror.source.topics(None).await?;
     let mut topics = select(mirror, &mirror.node.metadata(), listed);
-    mirror.source.read_settings(&mut topics).await?;
+    let inherited = mirror.source.read_settings(&mut topics).await?;
+    let service = &mirror.node.service;
+    let (defaults, level) = (service.broker.default_settings(), service.controller.feature_level());
+    topics.iter_mut().for_each(|topic| adapt_settings(&mut topic.settings, &inherited, &defaults, level));
 
     let metadata = mirror.node.metadata();
     Ok(topics.into_iter().map(|topic| Surveyed { edit: plan(mirror, &metadata, &topic), topic }).collect())
@@ -133,9 +138,7 @@ fn plan(mirror: &Mirror<'_>, metadata: &Metadata, topic: &Topic) -> Result<Optio
     if topic.settings.iter().any(|(name, _)| name == RESTORE_SETTING) {
         return Err(Error::Invalid("the source is restoring it from a backup".into()));
     }
-    let mut settings = topic.settings.clone();
-    // Each cluster decides for itself what it archives.
-    settings.retain(|(name, _)| !TIERING_SETTINGS.contains(&name.as_str()));
+    let (settings, creator) = (topic.settings.clone(), topic.creator.clone());
     let checksum = crc32c::crc32c(&encode(&settings));
     let partitions = u32::try_from(topic.leaders.len()).unwrap_or(u32::MAX);
 
@@ -143,8 +146,7 @@ fn plan(mirror: &Mirror<'_>, metadata: &Metadata, topic: &Topic) -> Result<Optio
         let nodes = u32::try_from(metadata.nodes.len()).unwrap_or(u32::MAX);
         let replication_factor = topic.replication_factor.max(mirror.node.service.replication_factor).min(nodes);
         let (id, avoid) = (TopicId(mirror.node.service.env.random_bytes()), avoided_nodes(mirror, replication_factor));
-        let create =
-            CreateTopic { name: name.clone(), id, partitions, replication_factor, settings, avoid, creator: None };
+        let create = CreateTopic { name: name.clone(), id, partitions, replication_factor, settings, avoid, creator };
         return Ok(Some(MirrorEdit::AddTopic(create, topic.id, checksum)));
     };
     let Some(linked) = metadata.mirrors.topics.get(&existing.id).filter(|linked| linked.link == mirror.name) else {
@@ -172,6 +174,8 @@ fn avoided_nodes(mirror: &Mirror<'_>, replication_factor: u32) -> BTreeSet<NodeI
 /// Checks whether the controller would accept the creation of a topic.
 pub(crate) fn check(mirror: &Mirror<'_>, edit: Option<MirrorEdit>) -> Result<()> {
     if let Some(MirrorEdit::AddTopic(create, ..)) = edit {
+        // The creator's quotas do not stop a mirror.
+        let create = CreateTopic { creator: None, ..create };
         mirror.node.service.controller.dry_run(&create.name.clone(), &Command::CreateTopic(create))?;
     }
     Ok(())

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use highwater_broker::partition::machine::{Gap, MirrorStep, mirror_batch};
 use highwater_protocol::{
     batch::{self, Batch, HEADER_LEN},
+    copy::AppendTimes,
     limits,
 };
 use highwater_raft::machine::Command;
@@ -30,6 +31,8 @@ pub(super) struct Compaction {
     /// See [`Gap::markers_kept_ms`]. It holds for the gaps that begin below `markers_kept_below`.
     pub(super) markers_kept_ms: Option<u64>,
     pub(super) markers_kept_below: u64,
+    /// Whether this cluster stores batches with gaps as they are.
+    pub(super) allows_gaps: bool,
 }
 
 /// The commands that continue a log.
@@ -40,18 +43,21 @@ pub(super) struct Converted {
     pub(super) end: Position,
     /// Why the next batch cannot be copied.
     pub(super) error: Option<Error>,
+    /// The highest timestamps of the batches so far, by which Kafka measures their age.
+    pub(super) timestamps: AppendTimes,
 }
 
 /// Converts the batches from `from` on. Stops early once `budget`, the bytes that may be allocated, is used up.
 pub(super) fn convert(mut records: Bytes, from: Position, compaction: Compaction, budget: &mut usize) -> Converted {
-    let mut converted = Converted { commands: Vec::new(), end: from, error: None };
+    let mut converted = Converted::new(Vec::new(), from, None);
     // The end and the epoch of the last batch, which may have lost its last records.
     let mut covered = None;
     while *budget > 0 {
         let offset = converted.end.offset;
         let import = |bytes: Bytes| {
-            let epoch = batch::Header::read(&bytes)
-                .and_then(|header| Ok((header.partition_leader_epoch, Batch::import(bytes, offset)?)));
+            let epoch = batch::Header::read(&bytes).and_then(|header| {
+                Ok((header.partition_leader_epoch, Batch::trusted(bytes)?.import(offset, compaction.allows_gaps)?))
+            });
             epoch.map_err(|error| Error::Invalid(format!("the source's batch at offset {offset} is invalid: {error}")))
         };
         let (epoch, imported) = match split_batch(&mut records, offset).and_then(|bytes| bytes.map(import).transpose())
@@ -100,6 +106,10 @@ fn split_batch(records: &mut Bytes, offset: u64) -> Result<Option<Bytes>> {
 }
 
 impl Converted {
+    pub(super) fn new(commands: Vec<Command>, end: Position, error: Option<Error>) -> Self {
+        Self { commands, end, error, timestamps: AppendTimes::default() }
+    }
+
     /// Adds a batch, and the gap before it. Returns `false` if the batch has to wait for a later step.
     fn append(&mut self, batch: Batch, compaction: Compaction, budget: &mut usize) -> bool {
         let header = *batch.header();
@@ -110,7 +120,7 @@ impl Converted {
             return false;
         }
 
-        let Compaction { tombstones_kept_ms, markers_kept_ms, markers_kept_below } = compaction;
+        let Compaction { tombstones_kept_ms, markers_kept_ms, markers_kept_below, .. } = compaction;
         let skipped_end = base_offset.min(from + SKIPS_MAX * Gap::OFFSETS_MAX);
         while self.end.offset < skipped_end {
             let (from, to) = (self.end.offset, skipped_end.min(self.end.offset + Gap::OFFSETS_MAX));
@@ -123,7 +133,13 @@ impl Converted {
             return false;
         }
 
-        self.end = Position { offset: base_offset + u64::from(batch.count()), epoch };
+        if batch.has_gaps() && base_offset == from {
+            // The gaps within a batch may have held tombstones too.
+            self.commands
+                .push(MirrorStep::Skip(Gap { from, to: from, tombstones_kept_ms, markers_kept_ms: None }).command());
+        }
+        self.end = Position { offset: batch.offsets().end, epoch };
+        self.timestamps.push(self.end.offset, u64::try_from(header.max_timestamp).unwrap_or(u64::MAX));
         self.commands.push(mirror_batch(batch));
         true
     }

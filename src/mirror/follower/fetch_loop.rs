@@ -153,9 +153,8 @@ impl Link<'_> {
         let Fetched { partitions, permit } = self.source.fetch(leader, wanted, bytes_max, wait).await?;
         let bytes = partitions.iter().flatten().map(|fetched| fetched.records.len()).sum();
 
-        let metadata = self.node.metadata();
         let inputs = partitions.into_iter().zip(followers).zip(wanted).map(|((fetched, follower), wanted)| {
-            fetched.map(|fetched| (follower.compaction(&metadata, &self.source, &fetched), fetched, wanted.position))
+            fetched.map(|fetched| (follower.compaction(self.node, &self.source, &fetched), fetched, wanted.position))
         });
         let inputs: Vec<_> = inputs.collect();
         let convert = move || {

@@ -5,6 +5,7 @@
 //! **Invariant:** memory does not depend on the backlog. A loop holds two responses: one is appended while the next is
 //! fetched. The loops of a node share [`FETCHED_BYTES_MAX`].
 
+mod ages;
 mod batches;
 mod fetch_loop;
 mod partition;

@@ -6,6 +6,7 @@
 //! - The log start follows the source's, and never passes it.
 
 use super::{
+    ages::{self, AgeCopy},
     batches::{Compaction, Converted},
     fetch_loop::APPEND_WAIT_MAX,
     queues::QueueCopy,
@@ -25,6 +26,7 @@ use highwater_broker::{
 use highwater_protocol::{
     api::{Divergence, MirrorState},
     clock,
+    limits::STATE_COPIES_SINCE,
     types::{TopicId, TopicName, TopicPartition},
 };
 use highwater_raft::machine::Command;
@@ -79,6 +81,7 @@ pub(super) struct Fetches {
     pub(super) is_missing_at_source: bool,
     pub(super) error: Option<Error>,
     pub(super) queues: QueueCopy,
+    ages: AgeCopy,
 }
 
 /// Marks a follower as appending, until it is dropped.
@@ -192,7 +195,8 @@ impl Follower {
         Some(request)
     }
 
-    pub(super) fn compaction(&self, metadata: &Metadata, source: &Source, fetched: &FetchedPartition) -> Compaction {
+    pub(super) fn compaction(&self, node: &Node, source: &Source, fetched: &FetchedPartition) -> Compaction {
+        let metadata = node.metadata();
         let settings = metadata.topic(self.handle.partition().topic).and_then(|topic| topic.settings.compaction());
         let kept_ms = settings.map(|settings| settings.delete_retention_ms);
         let (markers_kept_ms, markers_kept_below) = match source {
@@ -203,6 +207,7 @@ impl Follower {
             tombstones_kept_ms: kept_ms.map(|ms| ms.max(TOMBSTONES_KEPT_MS_MIN)),
             markers_kept_ms,
             markers_kept_below,
+            allows_gaps: node.service.controller.feature_level() >= STATE_COPIES_SINCE,
         }
     }
 
@@ -235,16 +240,21 @@ impl Follower {
             (fetches.compared_at, fetches.sealed_for) = (Some(started), comparison.sealed_for);
         }
 
-        let Converted { commands, end, error } = match self.first_step(from.offset, &fetched) {
+        let Converted { mut commands, end, error, timestamps } = match self.first_step(from.offset, &fetched) {
             Ok(Some((step, offset))) => {
                 let end = Position { offset, epoch: from.epoch.filter(|_| offset == from.offset) };
                 // The fetch must not count as a success before the partition shows that it has diverged.
                 let error = matches!(step, MirrorStep::Diverge(_)).then(|| Error::local("the records differ"));
-                Converted { commands: vec![step.command()], end, error }
+                Converted::new(vec![step.command()], end, error)
             }
             Ok(None) => converted,
-            Err(error) => Converted { commands: Vec::new(), end: from, error: Some(error) },
+            Err(error) => Converted::new(Vec::new(), from, Some(error)),
         };
+        if !timestamps.is_empty() {
+            let times = fetched.append_times.take();
+            let times = times.unwrap_or_else(|| fetches.ages.estimate(node, &self.handle, from.offset, &timestamps));
+            commands.extend(ages::step(node, &times, from.offset..end.offset).map(|step| step.command()));
+        }
         if end.offset > from.offset {
             fetches.served_at = Some(now);
         }

@@ -13,6 +13,8 @@ use highwater_broker::controller::machine::Link;
 use highwater_protocol::{
     api::{MirrorConfig, MirrorPlan, MirrorState, MirroredTopic},
     construct,
+    copy::{Copier, OLD_SOURCE_NOTE, OLD_TARGET_NOTE},
+    limits::STATE_COPIES_SINCE,
     types::NAME_BYTES_MAX,
 };
 use std::collections::BTreeSet;
@@ -89,21 +91,34 @@ pub(super) async fn source(node: &Node, name: &str, config: MirrorConfig) -> Res
         }
     }
 
-    let groups = source.groups(false).await?;
+    let groups = source.groups(&groups::selection(&mirror), false).await?;
+    plan.notes.extend(groups::notes(&groups));
     plan.notes.extend(groups.error.map(|error| format!("some group offsets cannot be read now: {error}")));
-    plan.notes.extend(groups::share_groups_note(&groups.share_groups));
     if !link.config.skips_security {
         let advice =
             |error| Error::Invalid(format!("cannot read the users and ACLs: {error}; --no-security leaves them out"));
         plan.notes.extend(source.security(name, None).await.map_err(advice)?.notes);
     }
-    plan.notes.push(match source {
-        Source::Kafka(_) => {
-            "transactional ids, quotas and broker configs are not copied; producers start new sessions here".into()
-        }
-        Source::Highwater(_) => "transactional ids, the configs of groups, and the security mode are not copied".into(),
-    });
+    plan.notes.extend(omissions(node, &link.config));
+    plan.notes.extend(old_source_note(&source).await?);
     Ok(plan)
+}
+
+/// Describes what no mirror with this config copies here.
+pub(super) fn omissions(node: &Node, config: &MirrorConfig) -> Vec<String> {
+    let note = match Url::parse(&config.source, &node.service.secrets_dir).map(|url| url.protocol) {
+        Ok(Protocol::Kafka) => {
+            "transactional ids, quotas, and the configs of groups and brokers are not copied; producers start new sessions here".into()
+        }
+        _ => Copier::Mirror.omissions_note(),
+    };
+    let is_old = node.service.controller.feature_level() < STATE_COPIES_SINCE;
+    [note].into_iter().chain(is_old.then(|| OLD_TARGET_NOTE.into())).collect()
+}
+
+pub(super) async fn old_source_note(source: &Source) -> Result<Option<String>> {
+    let is_old = source.as_highwater().is_some() && source.read_settings(&mut []).await?.is_empty();
+    Ok(is_old.then(|| OLD_SOURCE_NOTE.into()))
 }
 
 /// Checks that a new URL leads to the cluster whose topics a mirror has copied.

@@ -1,10 +1,13 @@
 //! Makes a mirror's topics writable: after checking that nothing is left behind, by a switchover, or by force.
 
-use super::require;
+use super::{
+    check::{old_source_note, omissions},
+    require,
+};
 use crate::{
     Node, POLL_INTERVAL,
     coordinator::{
-        Mirror, hand_over, security,
+        Mirror, groups, hand_over, security,
         topics::{self, Surveyed},
     },
     error::{Error, Result, list},
@@ -33,7 +36,9 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
     let state = MirrorState::from(link.state);
     let is_forced = *mode == PromotionMode::Forced;
     let mut plan = MirrorPlan::default();
-    plan.topics = select(status::gather(node, name).await?, topics)?;
+    let mut status = status::gather(node, name).await?;
+    let status_notes = std::mem::take(&mut status.notes);
+    plan.topics = select(status, topics)?;
 
     // Forcing a promotion again decides between two clusters that have both been promoted.
     let is_repeated = is_forced && topics.is_empty() && state == MirrorState::Promoted;
@@ -68,6 +73,9 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
             })?;
         }
     }
+    let new_notes: Vec<_> = status_notes.into_iter().filter(|note| !plan.notes.contains(note)).collect();
+    plan.notes.extend(new_notes);
+    plan.notes.extend(omissions(node, &link.config));
     if *dry_run || !plan.blockers.is_empty() {
         return Ok(plan);
     }
@@ -148,11 +156,12 @@ async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan
         }
     }
 
-    let groups = mirror.source.groups(false).await?.groups;
+    plan.notes.extend(old_source_note(mirror.source).await?);
+    let groups = mirror.source.groups(&groups::selection(mirror), false).await?.groups;
     let active = groups
         .iter()
         .filter(|it| it.has_members && it.offsets.iter().any(|at| plan.topics.iter().any(|it| it.name == at.topic)));
-    let active = list(active.map(|group| &group.name));
+    let active = list(active.map(|group| &group.state.name));
     if !active.is_empty() {
         plan.notes.push(format!("these groups still have members at the source; what they consume from now on is delivered again here: {active}"));
     }

@@ -1,8 +1,8 @@
 //! A Highwater cluster as a source, through the native protocol.
 
 use super::{
-    FetchPartition, Fetched, FetchedPartition, Group, GroupOffset, Groups, Leader, REQUEST_TIMEOUT, Security, Topic,
-    Url,
+    FetchPartition, Fetched, FetchedPartition, Group, GroupOffset, Groups, Leader, REQUEST_TIMEOUT, Security,
+    Selection, Topic, Url,
 };
 use crate::{
     Node,
@@ -10,14 +10,15 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use highwater_client::{Admin, Client, Credentials};
+use highwater_client::{Admin, Client, Credentials, StateCopier};
 use highwater_protocol::{
     advice::{Advice, Reaction},
-    api::{self, Code, GroupKind, Message, MirrorChange, MirrorPlan, MirrorPosition, MirrorSource, Refused},
+    api::{self, Message, MirrorChange, MirrorPlan, MirrorPosition, MirrorSource, Refused},
     batch::{self, Header},
+    copy::Copier,
     types::{NodeId, TopicName},
 };
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The number of consumer groups that are described at a time.
 const CONCURRENT_GROUPS_MAX: usize = 16;
@@ -91,10 +92,36 @@ impl Highwater {
             replication_factor: topic.replication_factor,
             leaders: topic.partitions.iter().map(to_leader).collect(),
             settings: topic.settings,
+            creator: None,
             error: None,
             notes: Vec::new(),
         };
         Ok(topics.into_iter().map(to_topic).collect())
+    }
+
+    pub(super) async fn read_settings(&self, topics: &mut [Topic]) -> Result<BTreeMap<String, String>> {
+        let names = topics.iter().filter_map(|topic| topic.name.parse().ok());
+        let names = (topics.len() <= NAMED_TOPICS_MAX).then(|| names.collect());
+        let state = StateCopier(&self.admin, Copier::Mirror).export_cluster(names).await.map_err(source_error)?.state;
+
+        let mut exported: BTreeMap<_, _> = state.topics.into_iter().map(|topic| (topic.id, topic)).collect();
+        for topic in topics {
+            match exported.remove(&topic.id) {
+                Some(api::TopicState {
+                    settings,
+                    creator,
+                    replication_factor,
+                    name: _,
+                    id: _,
+                    partitions: _,
+                    is_tiered: _,
+                }) => {
+                    (topic.settings, topic.creator, topic.replication_factor) = (settings, creator, replication_factor);
+                }
+                None => topic.error = Some(Error::Unavailable("the source has just created or deleted it".into())),
+            }
+        }
+        Ok(state.defaults)
     }
 
     pub(super) async fn fetch(
@@ -117,6 +144,7 @@ impl Highwater {
             bytes_max,
             partitions: wanted.iter().map(to_request).collect(),
             isolation: api::IsolationLevel::Uncommitted,
+            is_copy: true,
             ..api::Fetch::default()
         };
         let timeout = REQUEST_TIMEOUT + Duration::from_millis(wait_ms.into());
@@ -129,6 +157,7 @@ impl Highwater {
 
         // The response leaves out the partitions that have nothing new.
         let mut listed = fetched.partitions.into_iter().peekable();
+        let mut times = fetched.append_times.into_iter();
         let mut partitions = Vec::with_capacity(wanted.len());
         for FetchPartition { partition, .. } in wanted {
             let Some(fetched) = listed.next_if(|it| (it.topic, it.partition) == (partition.topic, partition.partition))
@@ -141,11 +170,11 @@ impl Highwater {
             }
             let (records, log_start, end) =
                 (body.split_to(fetched.bytes as usize), fetched.log_start, fetched.high_watermark);
-            partitions.push(
-                fetched
-                    .error
-                    .map_or(Ok(FetchedPartition { records, log_start, end, ..FetchedPartition::default() }), Err),
-            );
+            let append_times = Some(times.next().unwrap_or_default());
+            partitions.push(fetched.error.map_or(
+                Ok(FetchedPartition { records, append_times, log_start, end, ..FetchedPartition::default() }),
+                Err,
+            ));
         }
         if listed.next().is_some() {
             return Err(malformed("Fetch"));
@@ -192,49 +221,54 @@ impl Highwater {
             let mut comparison = comparisons.next().ok_or_else(|| malformed("CompareMirror"))?;
             comparison.error.take().map_or(Ok(()), |refused| Err(refusal(refused)))?;
             let api::SourcePartition { log_start, end, divergence, .. } = comparison;
-            let records = match fetched {
-                Ok(fetched) => fetched.records,
-                Err(_) if !(log_start..=end).contains(&wanted.position.offset) => Bytes::new(),
+            let fetched = match fetched {
+                Ok(fetched) => fetched,
+                Err(_) if !(log_start..=end).contains(&wanted.position.offset) => FetchedPartition::default(),
                 Err(refused) => return Err(refusal(refused)),
             };
             Ok(FetchedPartition {
-                records,
                 log_start,
                 end,
                 divergence,
                 comparison: Some(comparison),
                 is_omitted: false,
+                ..fetched
             })
         };
         Ok(fetched.into_iter().zip(due).zip(wanted).map(merge).collect())
     }
 
-    pub(super) async fn groups(&self) -> Result<Groups> {
+    pub(super) async fn groups(&self, selection: &Selection) -> Result<Groups> {
         let listing = self.admin.groups().await.map_err(source_error)?;
         let mut groups = Groups::default();
         if !listing.homes_missing.is_empty() {
             groups.error = Some(Error::Unavailable("a group coordinator of the source is unavailable".into()));
         }
 
-        let names = listing.groups.into_iter().filter(|it| it.kind == GroupKind::Offset && !it.group.is_reserved());
-        let describe = async |summary: api::GroupSummary| (self.admin.group_description(&summary.group).await, summary);
-        let mut descriptions = stream::iter(names).map(describe).buffered(CONCURRENT_GROUPS_MAX);
-        while let Some((description, summary)) = descriptions.next().await {
-            let to_offset = |it: api::GroupPartition| {
-                Some(GroupOffset {
-                    topic: it.name,
-                    partition: it.partition,
-                    offset: it.committed?,
-                    metadata: it.metadata,
-                })
-            };
-            match description {
-                Ok(description) => groups.groups.push(Group {
-                    name: summary.group,
-                    has_members: summary.members > 0,
-                    offsets: description.partitions.into_iter().filter_map(to_offset).collect(),
-                }),
-                Err(error) if error.code() == Some(Code::UnknownGroup) => {}
+        // A group may have a config before it exists.
+        let copier = StateCopier(&self.admin, Copier::Mirror);
+        let configured = copier.export_cluster(Some(Vec::new())).await.map_err(source_error)?.state.group_settings;
+        let mut members: BTreeMap<_, _> =
+            configured.into_keys().chain(selection.queues.clone()).map(|name| (name, None)).collect();
+        members.extend(listing.groups.into_iter().map(|summary| (summary.group, Some(summary.members))));
+        members.retain(|name, _| !name.is_reserved());
+
+        let to_offset = |commit: &api::CommitOffset| {
+            let api::CommitOffset { topic, partition, offset, metadata, leader_epoch: _ } = commit.clone();
+            Some(GroupOffset { topic: selection.topics.get(&topic)?.to_string(), partition, offset, metadata })
+        };
+        let export = async |(name, members)| (copier.export_group(name).await, members);
+        let mut exports = stream::iter(members).map(export).buffered(CONCURRENT_GROUPS_MAX);
+        while let Some((export, members)) = exports.next().await {
+            match export {
+                Ok(state) => {
+                    let offsets = state.offsets.iter().filter_map(to_offset).collect();
+                    groups.notes.extend(state.withheld_note());
+                    groups.groups.push(Group { state, has_members: members > Some(0), offsets });
+                }
+                Err(error) if error.code() == Some(api::Code::Denied) && members.is_none() => {
+                    groups.notes.push(format!("the config of a group is not copied: {}", printable(error)));
+                }
                 Err(error) => groups.error = Some(source_error(error)),
             }
         }

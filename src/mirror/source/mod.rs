@@ -13,10 +13,14 @@ use crate::{
 };
 use bytes::Bytes;
 use highwater_protocol::{
-    api::{Binary, Divergence, SourcePartition},
+    api::{Binary, Divergence, GroupState, SourcePartition},
+    copy::AppendTimes,
     types::{GroupName, TopicId, TopicName, TopicPartition, security::SecurityChange},
 };
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// The most bytes of responses that a node holds. It has room for the largest batch.
@@ -38,8 +42,9 @@ pub(crate) struct Topic {
     pub(crate) replication_factor: u32,
     /// The leader of each partition.
     pub(crate) leaders: Vec<Option<Leader>>,
-    /// The settings, as they are stored here. For Kafka, [`Source::read_settings`] fills them in.
+    /// The settings, as they are stored here. [`Source::read_settings`] completes them.
     pub(crate) settings: Vec<(String, String)>,
+    pub(crate) creator: Option<String>,
     /// Why the topic cannot be copied.
     pub(crate) error: Option<Error>,
     /// What does not carry over.
@@ -80,6 +85,8 @@ pub(crate) struct FetchPartition {
 pub(crate) struct FetchedPartition {
     /// The batches, of which the last one may be incomplete.
     pub(crate) records: Bytes,
+    /// When the source has appended them; `None` for Kafka.
+    pub(crate) append_times: Option<AppendTimes>,
     pub(crate) log_start: u64,
     pub(crate) end: u64,
     pub(crate) divergence: Option<Divergence>,
@@ -97,20 +104,33 @@ pub(crate) struct Fetched {
     pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
+/// What a mirror has copied, by which it selects consumer groups.
+#[derive(Debug, Default)]
+pub(crate) struct Selection {
+    /// The topics, by their ids at the source.
+    pub(crate) topics: BTreeMap<TopicId, TopicName>,
+    /// The share groups and RocketMQ groups that have queues in those.
+    pub(crate) queues: BTreeSet<GroupName>,
+}
+
 /// The consumer groups of the source.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
     pub(crate) groups: Vec<Group>,
     /// Kafka's share groups, which are not copied.
     pub(crate) share_groups: Vec<String>,
+    /// What else does not carry over.
+    pub(crate) notes: Vec<String>,
     /// Why groups may be missing.
     pub(crate) error: Option<Error>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Group {
-    pub(crate) name: GroupName,
+    /// The state of a Highwater group, or else only the name.
+    pub(crate) state: GroupState,
     pub(crate) has_members: bool,
+    /// The offsets that may be in mirrored topics.
     pub(crate) offsets: Vec<GroupOffset>,
 }
 
@@ -158,10 +178,11 @@ impl Source {
         }
     }
 
-    pub(crate) async fn read_settings(&self, topics: &mut [Topic]) -> Result<()> {
+    /// Completes the topics' own settings, and returns those that they inherit.
+    pub(crate) async fn read_settings(&self, topics: &mut [Topic]) -> Result<BTreeMap<String, String>> {
         match self {
-            Self::Kafka(source) => source.read_settings(topics).await,
-            Self::Highwater(_) => Ok(()),
+            Self::Kafka(source) => source.read_settings(topics).await.map(|()| BTreeMap::new()),
+            Self::Highwater(source) => source.read_settings(topics).await,
         }
     }
 
@@ -180,11 +201,11 @@ impl Source {
         }
     }
 
-    /// Reads the committed offsets. With `is_final`, an offset that a transaction is about to change is an error.
-    pub(crate) async fn groups(&self, is_final: bool) -> Result<Groups> {
+    /// Reads the consumer groups. With `is_final`, an offset that a transaction is about to change is an error.
+    pub(crate) async fn groups(&self, selection: &Selection, is_final: bool) -> Result<Groups> {
         match self {
             Self::Kafka(source) => source.groups(is_final).await,
-            Self::Highwater(source) => source.groups().await,
+            Self::Highwater(source) => source.groups(selection).await,
         }
     }
 

@@ -13,7 +13,7 @@ use highwater_broker::{
 use highwater_protocol::{
     api::{QueueDetails, QueuePartition},
     clock,
-    types::{DEAD_LETTER_QUEUE, GroupName, QueueMode, TopicName, TopicPartition},
+    types::{DEAD_LETTER_QUEUE, GroupName, QueueMode, TopicName, TopicPartition, roles::TopicRole},
 };
 use highwater_raft::env::Env;
 use std::{collections::BTreeMap, time::Duration};
@@ -184,7 +184,8 @@ impl DeadLetterSources {
         self.update(metadata);
         let source = self.by_topic.get(topic);
         // The letters outlive the queue that they came from.
-        let holds_dead_letters = source.is_some() || topic.as_str().ends_with(".dead");
+        let role = TopicRole::of(topic.as_str(), &metadata.topics.get(topic)?.settings);
+        let holds_dead_letters = source.is_some() || role == TopicRole::DeadLetters;
         holds_dead_letters.then(|| source.cloned().flatten().unwrap_or_else(|| labels(topic, queue)))
     }
 

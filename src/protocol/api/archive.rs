@@ -94,6 +94,9 @@ pub struct ClusterRestore {
     /// What differs from the original cluster.
     #[serde(rename = "n", default)]
     pub notes: Vec<String>,
+    /// The parts of a cluster's state that no restore carries, once it has finished.
+    #[serde(rename = "o", default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<String>,
 }
 
 /// A cluster that has written to the bucket.

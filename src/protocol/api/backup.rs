@@ -79,8 +79,8 @@ pub struct ValidateTopic {
 }
 
 impl super::Kind {
-    /// Whether requests of this kind have record batches in their frame's body.
+    /// Whether requests of this kind have record batches, or other bulk data, in their frame's body.
     pub const fn carries_batches(self) -> bool {
-        matches!(self, Self::Produce | Self::RestoreRecords | Self::SendReply)
+        matches!(self, Self::Produce | Self::RestoreRecords | Self::ImportPartition | Self::SendReply)
     }
 }

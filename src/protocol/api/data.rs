@@ -4,7 +4,10 @@
 //! subscriber allows the node to push to it. A leader's epoch is its Raft term.
 
 use super::Refused;
-use crate::types::{AckLevel, Position, ProducerId, TopicId};
+use crate::{
+    copy::AppendTimes,
+    types::{AckLevel, Position, ProducerId, TopicId},
+};
 use serde::{Deserialize, Serialize};
 
 /// Appends record batches to a partition; the frame's body holds the batches back to back.
@@ -76,6 +79,10 @@ pub struct Fetch {
     /// Which records of transactions to return. With a filter, only committed records are returned.
     #[serde(rename = "i", default, skip_serializing_if = "IsolationLevel::is_unspecified")]
     pub isolation: IsolationLevel,
+    /// Whether the client copies the log: compacted batches come as they are stored, and the response has
+    /// `append_times`. Older releases ignore it.
+    #[serde(rename = "c", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_copy: bool,
 }
 
 /// What a [`Fetch`] returns of transactions.
@@ -133,6 +140,9 @@ pub struct Fetched {
     /// Time for which quotas have held this connection since it was last told, in milliseconds.
     #[serde(rename = "z", default, skip_serializing_if = "crate::types::is_zero")]
     pub throttled_ms: u32,
+    /// For a copy, the times at which the records of each of `partitions` were appended.
+    #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
+    pub append_times: Vec<AppendTimes>,
 }
 
 /// Records or error of one partition, with its log start and high watermark.

@@ -14,7 +14,7 @@ use super::{
     *,
 };
 use crate::{
-    limits::{ARCHIVE_SINCE, MIRRORS_SINCE, SECURITY_CHANGES_MAX, STORAGE_QUOTAS_SINCE},
+    limits::{ARCHIVE_SINCE, MIRRORS_SINCE, SECURITY_CHANGES_MAX, STATE_COPIES_SINCE, STORAGE_QUOTAS_SINCE},
     types::security::Operation::{Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write},
 };
 use bytes::{BufMut, BytesMut};
@@ -258,7 +258,7 @@ messages! {
     /// Sets the cluster's catch-up throttle.
     SetThrottle = 93 { STORAGE_REPORTS_SINCE, Counted, ChangeMetadata, Cluster(Alter), [audit::throttle(m)] },
     /// Finalizes the cluster's upgrade.
-    FinalizeUpgrade = 94 { 0, Counted, ChangeMetadata, Cluster(Alter), ["finalize the upgrade".into()] },
+    FinalizeUpgrade = 94 { 5, Counted, ChangeMetadata, Cluster(Alter), ["finalize the upgrade".into()] },
     /// Response to `FinalizeUpgrade`.
     UpgradeStatus = 95,
     /// Requests the Raft groups without a reachable majority, and their surviving replicas.
@@ -441,6 +441,24 @@ messages! {
     RestoreCluster = 231 { ARCHIVE_SINCE, Counted, Manage, Cluster(Alter), audit::cluster_restore(m) },
     /// Response to `RestoreCluster`.
     ClusterRestore = 232,
+    /// Requests the state of the cluster and of its topics.
+    ExportCluster = 233 { STATE_COPIES_SINCE, Counted, Use, PerItem, [] },
+    /// Response to `ExportCluster`.
+    ExportedCluster = 234,
+    /// Requests the state of a consumer group.
+    ExportGroup = 235 { STATE_COPIES_SINCE, Counted, Use, Group(Describe, &m.group), [] },
+    /// Response to `ExportGroup`.
+    GroupState = 236,
+    /// Gives a consumer group the start position and the config of its original.
+    ImportGroup = 237 {
+        STATE_COPIES_SINCE, Counted, Manage, Group(Read, &m.group).and(m.replaces.then_some(Cluster(Alter)).into_iter()),
+        [format!("import the config of consumer group {}", m.group)],
+    },
+    /// Gives a restored partition the age of its records and the state of its work queues.
+    ImportPartition = 238 {
+        STATE_COPIES_SINCE, Counted, Manage, InSession,
+        [format!("import the state of {}", names.partition(m.topic, m.partition))],
+    },
     /// Starts a producer of transactions.
     InitTransactions = 240 { TRANSACTIONS_SINCE, Counted, Use, Transaction(&m.id), [] },
     /// Adds partitions to a transaction.

@@ -5,10 +5,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The oldest release that can run at each feature level. No cluster can return to 0.1.0.
-const OLDEST_RELEASES: [&str; FEATURE_LEVEL as usize + 1] = ["0.1.1", "0.1.1", "0.1.1", "0.1.2", "0.1.3"];
+const OLDEST_RELEASES: [&str; FEATURE_LEVEL as usize + 1] = ["0.1.1", "0.1.1", "0.1.1", "0.1.2", "0.1.3", "0.1.4"];
 
-/// Raises the cluster's feature level to that of the responding node's release. Only a node whose `HealthReport` has an
-/// `upgrade` knows this request.
+/// Raises the cluster's feature level to that of the responding node's release.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FinalizeUpgrade {}
 

@@ -58,7 +58,8 @@ impl EncodedRecords {
             && (next_delta..=header.last_offset_delta).contains(&delta)
             && (has_gaps || delta == 0)
         {
-            let mut run = Self::index_run(header, bytes.clone(), delta, remaining);
+            let count_max = remaining.min((header.last_offset_delta - delta).saturating_add(1));
+            let mut run = Self::index_run(header, bytes.clone(), delta, count_max);
             let Some(count) = i32::try_from(run.positions.len() - 1).ok().filter(|count| *count > 0) else { break };
             run.bytes = bytes.split_to(run.bytes_len(run.offsets()));
             (next_delta, remaining) = (delta.saturating_add(count), remaining - count);

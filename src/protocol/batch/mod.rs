@@ -6,7 +6,7 @@
 //!
 //! **Invariants**
 //! - A [`Batch`] is complete and intact: magic 2, its length, CRC-32C, `1 ≤ count == last_offset_delta + 1`, no more
-//!   records than its bytes can hold, a supported codec. Only the batches that compaction stores may have gaps.
+//!   records than its bytes can hold, a supported codec. Only compacted batches and their copies may have gaps.
 //! - A produced batch has at most [`limits::BATCH_BYTES_MAX`] bytes, or as many as its topic allows. No stored batch,
 //!   not even a dead letter, has more than [`limits::STORED_LARGE_BATCH_BYTES_MAX`].
 //! - Reading records never yields more than [`limits::STORED_RECORDS_BYTES_MAX`] bytes and never panics, whatever a
@@ -18,8 +18,8 @@ mod builder;
 mod compression;
 mod encoded;
 mod error;
-mod foreign;
 mod header;
+mod import;
 mod partitioner;
 mod records;
 mod runs;
@@ -33,9 +33,9 @@ pub use compression::Compression;
 #[doc(hidden)]
 pub use encoded::{EncodedRecord, EncodedRecords};
 pub use error::{BatchError, BuildError, RecordsError};
-#[doc(hidden)]
-pub use foreign::Imported;
 pub use header::{HEADER_LEN, Header, PREFIX_LEN, Producer};
+#[doc(hidden)]
+pub use import::Imported;
 pub use partitioner::{murmur2, partition_of_key};
 pub use records::{Record, RecordHeader, Records};
 
@@ -61,13 +61,13 @@ impl Batch {
     pub fn parse_stored(bytes: Bytes) -> Result<Self, BatchError> {
         let batch = Self::trusted(bytes)?;
         batch.check_count()?;
-
-        let header = &batch.header;
-        let actual = crc32c::crc32c(&batch.bytes[CRC_START..]);
-        if actual != header.crc {
-            return Err(BatchError::Checksum { expected: header.crc, actual });
-        }
+        batch.check_crc()?;
         Ok(batch)
+    }
+
+    fn check_crc(&self) -> Result<(), BatchError> {
+        let (expected, actual) = (self.header.crc, crc32c::crc32c(&self.bytes[CRC_START..]));
+        if actual == expected { Ok(()) } else { Err(BatchError::Checksum { expected, actual }) }
     }
 
     /// Checks the codec, and that the header's count is consistent and possible.

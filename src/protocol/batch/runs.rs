@@ -1,10 +1,11 @@
 //! Batches that compaction and backups derive from stored ones.
 
 use super::{
-    Batch, EncodedRecords, Header,
+    Batch, EncodedRecords, Header, Producer,
     header::{CRC_START, HEADER_LEN, LENGTH_PREFIX_LEN, LOG_APPEND_TIME},
 };
 use crate::types::{ProducerId, TransactionOutcome};
+use std::ops::Range;
 
 /// The bits of a batch's attributes that hold its codec.
 const CODEC_BITS: u16 = 0b111;
@@ -41,6 +42,48 @@ impl Batch {
     #[doc(hidden)]
     pub fn has_gaps(&self) -> bool {
         self.header.last_offset_delta >= self.header.records_count
+    }
+
+    /// Returns the offsets that the batch covers, including its gaps.
+    #[doc(hidden)]
+    pub fn offsets(&self) -> Range<u64> {
+        let first = self.header.base_offset.unsigned_abs();
+        first..first + u64::from(self.header.last_offset_delta.unsigned_abs()) + 1
+    }
+
+    /// Returns a batch without gaps as it is, and otherwise a batch for each of its runs that ends after `offset`. A
+    /// gap marker takes the last offset if no record has it.
+    #[doc(hidden)]
+    pub fn split_at_gaps(self, offset: u64) -> Vec<Self> {
+        if !self.has_gaps() {
+            return vec![self];
+        }
+
+        let end = self.offsets().end;
+        let runs = self.runs();
+        let wanted = runs.chunks(1).filter(|run| run[0].offsets().end > offset);
+        let mut parts: Vec<_> = wanted.filter_map(|run| self.part(run, 0, false)).collect();
+        if parts.last().map_or(offset, |last| last.offsets().end) < end {
+            let marker = Self::gap_marker(end - 1);
+            let Header { partition_leader_epoch, .. } = self.header;
+            parts.push(marker.with_header(Header { partition_leader_epoch, ..marker.header }));
+        }
+        parts
+    }
+
+    /// Builds a batch of the records of `runs` from the offset `from` on, with their producer and sequence numbers.
+    pub(super) fn part(&self, runs: &[EncodedRecords], from: u64, compresses: bool) -> Option<Self> {
+        let records = runs.iter().flat_map(|run| run.offsets().map(move |offset| (run, offset)));
+        let records: Vec<_> = records.filter(|(_, offset)| *offset >= from).collect();
+        let skipped = records.first()?.1.saturating_sub(self.offsets().start);
+        let part = self.extract(&records, compresses);
+
+        let Some(producer) = self.producer() else { return Some(part) };
+        let sequence = u32::try_from((u64::from(producer.sequence) + skipped) % (1 << 31)).unwrap_or(0);
+        Some(match self.header.is_transactional() {
+            true => part.with_transactional_producer(Producer { sequence, ..producer }),
+            false => part.with_producer(Producer { sequence, ..producer }),
+        })
     }
 
     /// Returns the readable records, as runs of consecutive offsets.

@@ -22,6 +22,8 @@ mod queue_config;
 pub mod queue_options;
 #[doc(hidden)]
 pub mod queue_table;
+#[doc(hidden)]
+pub mod roles;
 mod schedule;
 pub mod security;
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! Settings of work queues: a queue leases the records of a topic one by one to the workers of a consumer group. A
 //! record is *settled* once it has left the queue, and *dead* once the queue has given it up for the dead-letter topic.
 
-use super::{GroupName, NameError, Position, QueueConfig, TopicName};
+use super::{GroupName, NameError, Position, QueueConfig, TopicName, security::DerivedTopic};
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
@@ -108,7 +108,7 @@ impl TopicName {
 impl QueueSpec {
     /// Dead-letter topic of this queue on `topic`.
     pub fn dead_letter_of(&self, topic: &TopicName, group: &GroupName) -> Result<TopicName, NameError> {
-        let default = || format!("{topic}.{group}.dead").parse();
+        let default = || DerivedTopic::dead_letters_of(format_args!("{topic}.{group}")).parse();
         self.dead_letter.clone().map_or_else(default, Ok)
     }
 }

@@ -86,6 +86,9 @@ pub struct QueueConfig {
     pub restarts: u32,
     /// Whether retention and compaction may remove records that the queue has not settled (`hold=off`).
     pub is_hold_off: bool,
+    /// The stored option; see [`protocol`](Self::protocol()).
+    #[doc(hidden)]
+    pub protocol: Option<QueueProtocol>,
 }
 
 impl QueueConfig {
@@ -103,24 +106,12 @@ impl QueueConfig {
     /// Returns the protocol of the queue that `group` has on `topic` with this definition.
     #[doc(hidden)]
     pub fn protocol(&self, topic: &TopicName, group: &GroupName) -> QueueProtocol {
-        // A group that consumes its own dead letters has the default topic for further ones.
-        let dead_letters = self.spec.dead_letter.as_ref().unwrap_or(topic);
-        let jms_suffix = group.as_str().strip_prefix(JMS_QUEUE.as_str());
-        let is_subscription =
-            |suffix: &str| [".durable.", ".shared-durable.", ".shared."].iter().any(|it| suffix.starts_with(it));
-
         if self.is_share_group {
             QueueProtocol::Kafka
-        } else if self.waits_for_commit() || group.has_dead_letter_topic(dead_letters) {
+        } else if self.waits_for_commit() {
             QueueProtocol::RocketMq
-        } else if jms_suffix.is_some_and(|suffix| suffix.is_empty() || is_subscription(suffix)) {
-            QueueProtocol::Jms
-        } else if group.as_str() == super::DEAD_LETTER_QUEUE
-            && [".dead", ".rmq-dlq"].iter().any(|it| topic.as_str().ends_with(it))
-        {
-            QueueProtocol::DeadLetters
         } else {
-            QueueProtocol::Native
+            self.protocol.unwrap_or_else(|| QueueProtocol::implied(topic, group, self))
         }
     }
 

@@ -6,9 +6,9 @@
 
 use super::{
     Position, QUEUE_ATTEMPTS_MAX, QUEUE_BACKOFF_MS_MAX, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QueueConfig,
-    units::Quantity,
+    QueueProtocol, roles::PROTOCOL_OPTION, units::Quantity,
 };
-use crate::limits::{QUEUE_HOLD_SINCE, QUEUE_UPGRADE_SINCE};
+use crate::limits::{QUEUE_HOLD_SINCE, QUEUE_UPGRADE_SINCE, ROLES_SINCE};
 use std::ops::RangeInclusive;
 
 /// The feature level from which topics have queues.
@@ -37,8 +37,8 @@ pub enum Purpose {
     Start,
     /// How it affects the topic's retention, which is up to the topic's owner.
     Retention,
-    /// What kind of schedule it is. Gateways choose that, and topic files keep it.
-    Schedule,
+    /// What kind of queue it is. Gateways choose that, and topic files keep it.
+    Role,
     /// Nothing that users choose: each cluster sets the option itself.
     Internal,
 }
@@ -155,7 +155,7 @@ pub const QUEUE_OPTIONS: &[QueueOption] = &[
         name: "due",
         field: Field::Switch(["time", "commit"], |queue| &mut queue.is_due_on_commit),
         since: QUEUE_UPGRADE_SINCE,
-        purpose: Purpose::Schedule,
+        purpose: Purpose::Role,
         description: "What makes a record due in mode `schedule`; it cannot be changed",
     },
     QueueOption {
@@ -198,6 +198,19 @@ pub const QUEUE_OPTIONS: &[QueueOption] = &[
         description: "Raising it makes the queue start over, with a new id",
     },
     QueueOption {
+        name: PROTOCOL_OPTION,
+        field: Field::Text {
+            expected: "the value native, jms, rocketmq or dead-letters",
+            get: |queue| QueueProtocol::NAMES.iter().find(|row| Some(row.0) == queue.protocol).map(|row| row.1.into()),
+            set: |queue, text| {
+                QueueProtocol::NAMES.iter().find(|row| row.1 == text).map(|row| queue.protocol = Some(row.0))
+            },
+        },
+        since: ROLES_SINCE,
+        purpose: Purpose::Role,
+        description: "Whose rules the queue follows; the cluster sets it",
+    },
+    QueueOption {
         name: FILTER,
         field: Field::Text {
             expected: "an expression on headers",
@@ -222,7 +235,7 @@ impl QueueOption {
     pub fn suggested_names() -> Vec<&'static str> {
         QUEUE_OPTIONS
             .iter()
-            .filter(|option| !matches!(option.purpose, Purpose::Schedule | Purpose::Internal))
+            .filter(|option| !matches!(option.purpose, Purpose::Role | Purpose::Internal))
             .map(|option| option.name)
             .collect()
     }
@@ -340,9 +353,11 @@ mod tests {
             starts: vec![Some(8), None],
             restarts: 2,
             is_hold_off: true,
+            protocol: Some(QueueProtocol::Jms),
         };
         let text = "mode=keyed attempts=3 backoff=0ms lease=90s start=4 ttl=1h dead=failed id=7 timeout=100ms \
-                    priorities=on due=commit isolation=uncommitted share=on hold=off starts=8/- restarts=2 filter=a = 1";
+                    priorities=on due=commit isolation=uncommitted share=on hold=off starts=8/- restarts=2 \
+                    protocol=jms filter=a = 1";
 
         assert_eq!(config.to_string(), text);
         assert_eq!(QueueConfig::from_stored(text), Ok(config));

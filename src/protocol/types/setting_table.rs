@@ -7,11 +7,12 @@
 use super::{
     cleanup::*,
     kafka_config::{ConfigDef, ConfigMapping as Mapping, ConfigType as Type, LONG_MAX, MAX_MESSAGE_BYTES, config},
+    roles::{ROLE_SETTING, TopicRole},
     settings::*,
     tiering::*,
     units::Quantity,
 };
-use crate::limits::{ARCHIVE_SINCE, LARGE_BATCH_BYTES_MAX, QUEUE_HOLD_SINCE};
+use crate::limits::{ARCHIVE_SINCE, LARGE_BATCH_BYTES_MAX, QUEUE_HOLD_SINCE, ROLES_SINCE};
 
 /// Maximum length of the address in `jms.destination`, in bytes.
 pub const JMS_ADDRESS_BYTES_MAX: usize = 1_024;
@@ -208,6 +209,14 @@ pub const SETTINGS: &[SettingDef] = &[
         since: 3,
         kafka: None,
         description: "The only type of messages that RocketMQ's gRPC producers may send",
+    },
+    SettingDef {
+        name: ROLE_SETTING,
+        values: Values::OneOf(&TopicRole::NAMES),
+        default: Unset::Unmarked,
+        since: ROLES_SINCE,
+        kafka: None,
+        description: "What the topic is for; the cluster sets it",
     },
 ];
 

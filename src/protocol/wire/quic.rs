@@ -10,7 +10,7 @@ use super::{
 use crate::{tls::ALPN_NATIVE, types::CauseTag};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use highwater_util::ping::{shows_full_queue, unanswered};
+use highwater_quic::ping::{shows_full_queue, unanswered};
 use quinn::{
     ConnectionError, EndpointConfig, ReadError, TransportConfig, VarInt, WriteError,
     crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig},
@@ -34,6 +34,9 @@ pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const NODE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// The time after which a partly received frame is abandoned if no more of it arrives.
 pub const READ_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The round trip from which that time is extended. A connection that was opened behind a full queue has no shorter one
+/// to compare it with.
+const QUEUED_ROUND_TRIP: Duration = Duration::from_millis(100);
 /// Maximum number of streams that one connection may have open at a time.
 pub const STREAMS_MAX: u32 = 256;
 
@@ -53,7 +56,7 @@ pub(super) const READ_CHUNK_BYTES: usize = 64 << 10;
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// Packet size on the loopback interface, in bytes. Segmentation offload sends ten packets as one datagram, so larger
 /// ones would be lost.
-pub const LOOPBACK_MTU: u16 = highwater_util::quic::PACKET_BYTES_MAX;
+pub const LOOPBACK_MTU: u16 = highwater_quic::PACKET_BYTES_MAX;
 
 /// QUIC error code for a deliberate close.
 const CLOSE_CODE_NORMAL: VarInt = VarInt::from_u32(0);
@@ -80,7 +83,7 @@ fn transport_config(path: NetworkPath) -> TransportConfig {
     let is_loopback = path == NetworkPath::Loopback;
     // QUIC fixes its timeout in the handshake, so the `Watchdog` enforces the shorter ones.
     let idle_timeout = if is_loopback { IDLE_TIMEOUT } else { SLOW_SILENCE_MAX };
-    let mut transport = highwater_util::quic::transport_config(is_loopback, SOCKET_BUFFER_BYTES as u64);
+    let mut transport = highwater_quic::transport_config(is_loopback, SOCKET_BUFFER_BYTES as u64);
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
@@ -94,7 +97,7 @@ fn transport_config(path: NetworkPath) -> TransportConfig {
         // No `min_mtu`, unlike between nodes: a client's loopback address may be a forwarded port that drops large
         // packets.
         true => transport.initial_mtu(LOOPBACK_MTU).mtu_discovery_config(None),
-        false => transport.mtu_discovery_config(Some(highwater_util::quic::mtu_discovery())),
+        false => transport.mtu_discovery_config(Some(highwater_quic::mtu_discovery())),
     };
     transport
 }
@@ -149,7 +152,7 @@ pub fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
 /// Returns the shell command that lets [`bind`] get buffers of the full size.
 #[doc(hidden)]
 pub fn socket_buffer_command() -> String {
-    highwater_util::quic::socket_buffer_command(SOCKET_BUFFER_BYTES)
+    highwater_quic::socket_buffer_command(SOCKET_BUFFER_BYTES)
 }
 
 /// Connects to `address`, whose certificate must be valid for `name`. The caller sets the deadline.
@@ -372,7 +375,7 @@ impl ByteReceiver for Half<quinn::RecvStream> {
     fn traffic(&self) -> Traffic {
         let traffic = traffic_of(&self.0.connection);
         let path = self.0.connection.stats().path;
-        Traffic { is_slow: traffic.is_slow || shows_full_queue(path.rtt, path.min_rtt), ..traffic }
+        Traffic { is_slow: path.rtt >= QUEUED_ROUND_TRIP || shows_full_queue(path.rtt, path.min_rtt), ..traffic }
     }
 
     async fn read(&mut self) -> Result<Option<Bytes>, StreamClosed> {

@@ -96,6 +96,7 @@ pub fn samples() -> Vec<Message> {
         }
         .into(),
         Fetch {
+            is_copy: false,
             wait_ms_max: 500,
             bytes_min: 1,
             records_min: 2,
@@ -106,6 +107,7 @@ pub fn samples() -> Vec<Message> {
         }
         .into(),
         Fetched {
+            append_times: Vec::new(),
             throttled_ms: 0,
             partitions: vec![
                 fetched_partition(),
@@ -596,6 +598,7 @@ pub fn samples() -> Vec<Message> {
         .into(),
         RestoreCluster { step: ClusterRestoreStep::Restore(7) }.into(),
         ClusterRestore {
+            omitted: Vec::new(),
             clusters: vec![ArchivedCluster { id: 7, name: Some("shop".into()), written_ms: Some(9), is_current: true }],
             is_done: true,
             partitions_done: 1,
@@ -611,6 +614,18 @@ pub fn samples() -> Vec<Message> {
             notes: vec!["fewer replicas".into()],
         }
         .into(),
+        ExportCluster { topics: Some(vec![name()]) }.into(),
+        ExportedCluster { version: 9, feature_level: 5, state: cluster_state() }.into(),
+        ExportGroup { group: group() }.into(),
+        GroupState {
+            name: group(),
+            start: Some(Position::Earliest),
+            offsets: vec![commit_offset()],
+            config: Some(group_config()),
+        }
+        .into(),
+        ImportGroup { group: group(), start: None, config: Some(group_config()), replaces: true }.into(),
+        ImportPartition { topic: TOPIC, partition: 2, append_times: append_times() }.into(),
         InitTransactions { id: transactional_producer().id, timeout_ms: 60_000, current: Some((ProducerId(7), 2)) }
             .into(),
         EnlistPartitions { producer: transactional_producer(), partitions: vec![FIRST_PARTITION] }.into(),
@@ -716,4 +731,34 @@ pub(super) fn under_replicated_partition() -> RaftGroupHealth {
         in_sync: vec![NodeId(1), NodeId(3)],
         out_of_sync: vec![OutOfSyncReplica { node: NodeId(2), reason, lag_ms: 9_000, lag_entries: 70 }],
     }
+}
+
+fn cluster_state() -> ClusterState {
+    let topic = TopicState {
+        name: crate::types::TopicName::from_static("orders"),
+        id: TOPIC,
+        partitions: 3,
+        replication_factor: 3,
+        settings: Vec::new(),
+        creator: Some("ada".into()),
+        is_tiered: false,
+    };
+    ClusterState { topics: vec![topic], defaults: [("retention.ms".into(), "9".into())].into(), ..Default::default() }
+}
+
+fn group_config() -> GroupConfig {
+    GroupConfig {
+        is_share_group: true,
+        kafka: [("share.delivery.count.limit".into(), "9".into())].into(),
+        is_kafka_withheld: true,
+        kafka_id: Some("billing".into()),
+        retention_ms: 7,
+        rocketmq: "{}".into(),
+    }
+}
+
+fn append_times() -> crate::copy::AppendTimes {
+    let mut times = crate::copy::AppendTimes::default();
+    times.push(5, 1_000);
+    times
 }

@@ -23,9 +23,10 @@ use highwater_broker::{
     },
     metrics::Metrics,
     partition::{Handle, PartitionContext, Partitions, TailBudget},
+    quota::Pools,
     replica::{Consensus, Leaders, ReplicaHandle, ReplicaIdentity},
     runtime::{Arbiters, Env, PeerClient, PeerClientError, Phase, PhaseTracker, Service, TaskSet},
-    security::{auth::AdmissionError, quota::Pools},
+    security::auth::AdmissionError,
 };
 use highwater_gateway::{Certificates, Gateway};
 use highwater_protocol::{

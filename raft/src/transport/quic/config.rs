@@ -2,7 +2,7 @@
 
 use super::{Options, StartError};
 use crate::transport::{Lane, tls::Credentials};
-use highwater_util::quic::{self, PACKET_BYTES_MAX};
+use highwater_quic::{self as quic, PACKET_BYTES_MAX};
 use quinn::{
     ClientConfig, EndpointConfig, ServerConfig, TransportConfig, VarInt,
     crypto::rustls::{QuicClientConfig, QuicServerConfig},

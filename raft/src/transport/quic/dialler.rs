@@ -15,7 +15,8 @@ use futures_util::{
     future::{join_all, select_ok},
     stream::{FuturesUnordered, StreamExt as _},
 };
-use highwater_util::{Backoff, ping};
+use highwater_quic::ping;
+use highwater_util::Backoff;
 use quinn::{Connection, Endpoint, VarInt};
 use std::{
     net::{IpAddr, SocketAddr},

@@ -14,22 +14,17 @@ mod positions;
 use super::Catalog;
 use crate::{
     BucketError, COMMAND_TIMEOUT, Service,
-    format::{
-        manifest::{Key, SavedCluster, SavedTopic},
-        names::Folder,
-    },
+    format::{manifest::Key, names::Folder},
 };
 use highwater_broker::controller::machine::{
     AlterGroupSettings, AlterTopic, ChangeSecurity, Command, CreateTopic, Topic,
 };
 use highwater_protocol::{
-    api::{ArchivedCluster, ClusterRestore, ErrorCode, Refused},
-    clock, construct, limits,
-    types::{
-        RESTORE_SETTING, TopicId, TopicName, encode,
-        security::SecurityChange,
-        settings::{RETENTION_BYTES, RETENTION_MS, Setting, TopicSettings as _, is_queue_setting, unset},
-    },
+    api::{ArchivedCluster, ClusterRestore, ClusterState, ErrorCode, Refused, TopicState},
+    clock, construct,
+    copy::{Copier, RestoreSettings, adapt_settings},
+    limits,
+    types::{RESTORE_SETTING, TopicId, TopicName, encode, security::SecurityChange},
 };
 use highwater_util::Backoff;
 use std::{cell::RefCell, collections::BTreeSet, time::Duration};
@@ -102,13 +97,17 @@ pub(super) async fn run(
     }
 
     let catalog = retry(async || Catalog::load(service.bucket(), source).await).await?;
-    let Some(saved) = catalog.get::<SavedCluster>(Key::Cluster)? else {
+    let Some(mut saved) = catalog.get::<ClusterState>(Key::Cluster)? else {
         let no_manifest =
             || refusal(format!("the bucket has no manifest of cluster {source:016x}; see `highwater archive list`"));
         return Err(catalog.unreadable.first().map_or_else(no_manifest, |error| refusal(error.to_string())));
     };
     retry(async || service.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())).await?;
     retry(async || service.controller.ensure_feature_level(limits::ARCHIVE_SINCE, COMMAND_TIMEOUT).await).await?;
+
+    service.controller.has_feature_level(limits::ROLES_SINCE, COMMAND_TIMEOUT).await;
+    let (defaults, level) = (service.broker.default_settings(), service.controller.feature_level());
+    saved.topics.iter_mut().for_each(|topic| adapt_settings(&mut topic.settings, &saved.defaults, &defaults, level));
 
     let restore =
         Restore { service, source, catalog: &catalog, report, unfinished: unfinished_topics(service, source, &saved)? };
@@ -123,6 +122,7 @@ pub(super) async fn run(
 
     let mut finished = report.borrow().clone();
     finished.is_done = true;
+    finished.omitted = Copier::Bucket.omissions().into_iter().map(Into::into).collect();
     finished.clusters = vec![construct!(ArchivedCluster { id: source, written_ms: catalog.written_ms })];
     retry(async || service.bucket().put_value(Folder::Restored.name(cluster, &[source]), &finished).await).await?;
     report.replace(finished);
@@ -130,7 +130,7 @@ pub(super) async fn run(
 }
 
 /// Returns the topics that an earlier attempt has not finished. Fails if the cluster has topics of its own.
-fn unfinished_topics(service: &Service, source: u64, saved: &SavedCluster) -> Result<BTreeSet<TopicId>, Refused> {
+fn unfinished_topics(service: &Service, source: u64, saved: &ClusterState) -> Result<BTreeSet<TopicId>, Refused> {
     let metadata = service.metadata();
     let mut ids: BTreeSet<_> = saved.topics.iter().map(|topic| topic.id).collect();
     let is_foreign = |topic: &Topic| {
@@ -163,7 +163,7 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    async fn run(&self, saved: &SavedCluster) -> Result<(), Refused> {
+    async fn run(&self, saved: &ClusterState) -> Result<(), Refused> {
         let topics: Vec<_> = saved.topics.iter().filter(|topic| self.unfinished.contains(&topic.id)).collect();
         let nodes = u32::try_from(self.service.metadata().nodes.len()).unwrap_or(u32::MAX);
         for topic in &topics {
@@ -174,21 +174,14 @@ impl Restore<'_> {
 
         let ends = self.restore_partitions(&saved.topics).await?;
         self.restore_queues(&topics, &ends).await?;
-        self.restore_offsets(&ends).await?;
+        self.restore_groups(&ends).await?;
         // Once a topic is finished, the cluster may have been in use.
         if topics.len() == saved.topics.len() {
             self.restore_access(saved).await?;
         }
 
         for topic in topics {
-            let mut settings = vec![unset(RESTORE_SETTING)];
-            settings.extend(
-                [RETENTION_MS, RETENTION_BYTES]
-                    .map(|name| (name.into(), topic.settings.value_of(name).map(str::to_owned))),
-            );
-            let queues = topic.settings.iter().filter(|(name, _)| is_queue_setting(name));
-            settings.extend(queues.map(|(name, value)| (name.clone(), Some(value.clone()))));
-            self.alter(&topic.name, settings).await?;
+            self.alter(&topic.name, RestoreSettings(&topic.settings).last()).await?;
         }
         Ok(())
     }
@@ -215,15 +208,10 @@ impl Restore<'_> {
         .await
     }
 
-    /// Creates a topic with its former id, but without queues and retention: nothing may be deleted before they hold it.
-    async fn create(&self, topic: &SavedTopic, replication_factor: u32) -> Result<(), Refused> {
-        let mut settings: Vec<_> = topic.settings.iter().filter(|(name, _)| !is_queue_setting(name)).cloned().collect();
-        let mark = format!("{:016x}", self.source);
-        settings.extend(
-            [Setting::Restoring(&mark), Setting::RetentionMs(None), Setting::RetentionBytes(None)].map(Setting::entry),
-        );
-
-        let SavedTopic { name, id, partitions, creator, .. } = topic.clone();
+    /// Creates a topic with its former id.
+    async fn create(&self, topic: &TopicState, replication_factor: u32) -> Result<(), Refused> {
+        let TopicState { name, id, partitions, settings, creator, replication_factor: _, is_tiered: _ } = topic.clone();
+        let settings = RestoreSettings(&settings).initial(&format!("{:016x}", self.source));
         let avoid = BTreeSet::new();
         self.execute(Command::CreateTopic(CreateTopic {
             name,
@@ -238,7 +226,7 @@ impl Restore<'_> {
     }
 
     /// Restores the settings of consumer groups, and the users, tokens, keys, ACLs and quotas.
-    async fn restore_access(&self, saved: &SavedCluster) -> Result<(), Refused> {
+    async fn restore_access(&self, saved: &ClusterState) -> Result<(), Refused> {
         for (group, settings) in &saved.group_settings {
             let changes = settings.iter().map(|(name, value)| (name.clone(), Some(value.clone()))).collect();
             self.execute(Command::AlterGroupSettings(AlterGroupSettings { group: group.clone(), changes })).await?;

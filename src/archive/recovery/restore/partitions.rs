@@ -4,7 +4,7 @@ use super::{CONCURRENT_REQUESTS_MAX, Restore, retry};
 use crate::{
     BucketError,
     format::{
-        manifest::{Key, SavedTopic, Tail},
+        manifest::{Key, Tail},
         names::{self, Folder},
     },
     recovery::tails::{Packs, WantedTail, end_transactions},
@@ -18,7 +18,7 @@ use highwater_broker::{
     peer::archive::send_restore_step,
 };
 use highwater_protocol::{
-    api::{RecoveryPoint, Refused},
+    api::{RecoveryPoint, Refused, TopicState},
     types::{TopicName, TopicPartition},
 };
 use std::{
@@ -51,7 +51,7 @@ impl Plan<'_> {
 }
 
 impl Restore<'_> {
-    pub(super) async fn restore_partitions(&self, topics: &[SavedTopic]) -> Result<Ends, Refused> {
+    pub(super) async fn restore_partitions(&self, topics: &[TopicState]) -> Result<Ends, Refused> {
         let bucket = self.service.bucket();
         let all = topics.iter().flat_map(|topic| (0..topic.partitions).map(move |partition| (topic, partition)));
         let mut plans: Vec<_> = all.map(|(topic, partition)| self.plan(topic, partition)).collect::<Result<_, _>>()?;
@@ -105,7 +105,7 @@ impl Restore<'_> {
         Ok(ends)
     }
 
-    fn plan<'a>(&self, topic: &'a SavedTopic, partition: u32) -> Result<Plan<'a>, BucketError> {
+    fn plan<'a>(&self, topic: &'a TopicState, partition: u32) -> Result<Plan<'a>, BucketError> {
         let partition = TopicPartition { topic: topic.id, partition };
         let tail: Tail = self.catalog.get(Key::Tail(partition))?.unwrap_or_default();
         let mut objects: Vec<Object> = self.catalog.get(Key::Objects(partition))?.unwrap_or_default();

@@ -2,24 +2,19 @@
 //! which get those offsets next are not skipped.
 
 use super::{CONCURRENT_REQUESTS_MAX, Restore, partitions::Ends, retry};
-use crate::format::manifest::{Key, SavedQueues, SavedTopic};
+use crate::format::manifest::{Key, SavedQueues};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use highwater_broker::{partition::machine::archive::ArchiveStep, peer::archive::send_restore_step};
-use highwater_client::GroupCoordinator;
+use highwater_client::{AdminError, StateCopier};
 use highwater_protocol::{
-    api::{Code, Refused, RestoreOffsets},
-    types::{
-        GroupName, Position, QueueConfig, TopicPartition,
-        settings::{Setting, TopicSettings as _},
-    },
+    api::{Code, GroupState, Refused, TopicState},
+    copy::{Copier, RestoreSettings},
+    types::{GroupName, QueueConfig, TopicPartition, settings::TopicSettings as _},
 };
 use std::collections::BTreeSet;
 
-/// The offsets in one request: with the longest metadata, they stay below the size limit of a message.
-const OFFSETS_PER_REQUEST: usize = 128;
-
 impl Restore<'_> {
-    pub(super) async fn restore_queues(&self, topics: &[&SavedTopic], ends: &Ends) -> Result<(), Refused> {
+    pub(super) async fn restore_queues(&self, topics: &[&TopicState], ends: &Ends) -> Result<(), Refused> {
         let mut imports = Vec::new();
         let mut rewound = BTreeSet::new();
         for topic in topics {
@@ -27,12 +22,7 @@ impl Restore<'_> {
             if queues.is_empty() {
                 continue;
             }
-            // A queue without a saved position must not skip the restored records.
-            let from_start = queues.iter().cloned().map(|(group, mut config)| {
-                config.spec.start = Position::Earliest;
-                Setting::Queue(&group, &config).change()
-            });
-            self.alter(&topic.name, from_start.collect()).await?;
+            self.alter(&topic.name, RestoreSettings(&topic.settings).queues_from_start()).await?;
             retry(async || self.service.controller.sync(crate::COMMAND_TIMEOUT).await.map_err(|it| it.to_api_error()))
                 .await?;
 
@@ -71,33 +61,34 @@ impl Restore<'_> {
         stream::iter(&imports).map(restore).buffer_unordered(CONCURRENT_REQUESTS_MAX).try_collect().await
     }
 
-    pub(super) async fn restore_offsets(&self, ends: &Ends) -> Result<(), Refused> {
-        let mut requests = Vec::new();
+    pub(super) async fn restore_groups(&self, ends: &Ends) -> Result<(), Refused> {
+        let mut groups: Vec<GroupState> = Vec::new();
         for key in self.catalog.newest.keys().filter(|key| matches!(key, Key::Offsets(_))) {
-            for RestoreOffsets { group, start, mut offsets } in self.catalog.get::<Vec<_>>(*key)?.into_iter().flatten()
-            {
-                offsets.retain_mut(|it| {
-                    let end = ends.get(&TopicPartition { topic: it.topic, partition: it.partition });
-                    end.map(|end| it.offset = it.offset.min(*end)).is_some()
-                });
-                self.report.borrow_mut().groups += u64::from(!offsets.is_empty());
-                offsets.retain(|it| self.unfinished.contains(&it.topic));
-                let to_request =
-                    |offsets: &[_]| RestoreOffsets { group: group.clone(), start, offsets: offsets.to_vec() };
-                requests.extend(offsets.chunks(OFFSETS_PER_REQUEST).map(to_request));
-            }
+            groups.extend(self.catalog.get::<Vec<GroupState>>(*key)?.into_iter().flatten());
+        }
+        for GroupState { offsets, config, .. } in &mut groups {
+            offsets.retain_mut(|commit| {
+                let end = ends.get(&TopicPartition { topic: commit.topic, partition: commit.partition });
+                end.map(|end| commit.offset = commit.offset.min(*end)).is_some()
+            });
+            self.report.borrow_mut().groups += u64::from(!offsets.is_empty());
+            offsets.retain(|commit| self.unfinished.contains(&commit.topic));
+            // They come with the cluster's state.
+            config.iter_mut().for_each(|config| config.is_kafka_withheld = true);
         }
 
         let client = (self.service.connect)();
-        let send = async |request: &RestoreOffsets| {
-            let coordinator = GroupCoordinator::new(client.admin(), request.group.clone());
-            let to_refused = |error: highwater_client::RequestError| {
-                Refused::new(error.code().unwrap_or(Code::NotReady), format!("group {}: {error}", request.group))
+        let admin = client.admin();
+        let restore = async |group: &GroupState| {
+            let to_refused = |error: AdminError| {
+                Refused::new(error.code().unwrap_or(Code::NotReady), format!("group {}: {error}", group.name))
             };
-            retry(async || coordinator.request(request.clone().into()).await.map(drop).map_err(to_refused)).await
+            retry(async || StateCopier(&admin, Copier::Bucket).restore_group(group).await.map_err(to_refused)).await
         };
-        let result = stream::iter(&requests).map(send).buffer_unordered(CONCURRENT_REQUESTS_MAX).try_collect().await;
+        let notes: Result<Vec<_>, _> =
+            stream::iter(&groups).map(restore).buffer_unordered(CONCURRENT_REQUESTS_MAX).try_collect().await;
         client.close();
-        result
+        self.note("these groups differ from their originals", notes?.into_iter().flatten());
+        Ok(())
     }
 }

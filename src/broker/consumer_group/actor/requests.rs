@@ -4,7 +4,9 @@ use super::{PendingHeartbeat, kafka_members::PendingKafkaHeartbeat};
 use crate::consumer_group::{
     classic,
     handle::{GroupOffsets, ResponseSlot},
-    kafka, offsets_log,
+    kafka,
+    machine::SetStartPosition,
+    offsets_log,
     progress::TopicProgress,
     self_assigning, transactions,
 };
@@ -23,8 +25,10 @@ pub(in crate::consumer_group) enum Request {
     List(ResponseSlot<Vec<api::GroupSummary>>),
     /// Requests the progress of all groups, for metrics. The leader responds at once from its state, without a barrier.
     Progress(ResponseSlot<Vec<TopicProgress>>),
-    /// Requests the leader's term and the offsets of all groups, without a barrier.
-    Export(ResponseSlot<(u64, Vec<api::RestoreOffsets>)>),
+    /// Requests the leader's term and the state of all groups, without a barrier.
+    ExportAll(ResponseSlot<(u64, Vec<api::GroupState>)>),
+    Export(GroupName, ResponseSlot<api::GroupState>),
+    SetStartPosition(SetStartPosition, ResponseSlot<api::Done>),
     ReadOffsetsLog(offsets_log::Read),
     Reset(api::ResetGroup, ResponseSlot<api::Done>),
     RestoreOffsets(api::RestoreOffsets, ResponseSlot<api::Done>),
@@ -66,6 +70,7 @@ pub(in crate::consumer_group) enum PendingRequest {
     /// which the machine does not have.
     Describe(GroupName, Option<classic::GroupDescription>, u64, ResponseSlot<api::GroupDescription>),
     List(Vec<classic::GroupOverview>, ResponseSlot<Vec<api::GroupSummary>>),
+    Export(GroupName, ResponseSlot<api::GroupState>),
     Lock(ResponseSlot<api::PartitionsLocked>),
     /// Carries the newest expired grant.
     CheckLocks(api::LockPartitions, u64, ResponseSlot<Option<api::PartitionsLocked>>),

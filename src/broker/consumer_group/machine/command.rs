@@ -37,6 +37,8 @@ pub const SET_KAFKA_OPTIONS: u8 = 12;
 pub const RESTORE_OFFSETS: u8 = 13;
 /// Number that identifies the [`MirrorOffsets`] command in the log.
 pub const MIRROR_OFFSETS: u8 = 42;
+/// Number that identifies the [`SetStartPosition`] command in the log.
+pub const SET_START_POSITION: u8 = 43;
 /// Number that identifies the [`Register`] command in the log.
 pub const REGISTER: u8 = 14;
 /// Number that identifies the [`CommitUnfenced`] command in the log.
@@ -264,6 +266,17 @@ pub struct RestoreOffsets {
     pub offsets: Vec<CommitOffset>,
 }
 
+/// Gives an existing group the start position that it has at the source of a mirror. Needs feature level 5.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetStartPosition {
+    /// The consumer group.
+    #[serde(rename = "g")]
+    pub group: GroupName,
+    /// The start position for partitions without a committed offset.
+    #[serde(rename = "s")]
+    pub start: Position,
+}
+
 /// A topic as a coordinator knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicInfo {
@@ -321,6 +334,8 @@ pub enum Command {
     RestoreOffsets(RestoreOffsets),
     /// Copies offsets from the source of a mirror; see [`MirrorOffsets`].
     MirrorOffsets(MirrorOffsets),
+    /// Changes a group's start position; see [`SetStartPosition`].
+    SetStartPosition(SetStartPosition),
     /// Adds a self-assigning member; see [`Register`].
     Register(Register),
     /// Commits offsets for self-assigning members; see [`CommitUnfenced`].
@@ -355,6 +370,7 @@ impl Command {
             Self::SetKafkaOptions(command) => (SET_KAFKA_OPTIONS, encode(command)),
             Self::RestoreOffsets(command) => (RESTORE_OFFSETS, encode(command)),
             Self::MirrorOffsets(command) => (MIRROR_OFFSETS, encode(command)),
+            Self::SetStartPosition(command) => (SET_START_POSITION, encode(command)),
             Self::Register(command) => (REGISTER, encode(command)),
             Self::CommitUnfenced(command) => (COMMIT_UNFENCED, encode(command)),
             Self::Lock(command) => (LOCK, encode(command)),
@@ -383,6 +399,7 @@ impl Command {
             SET_KAFKA_OPTIONS => decode(&raw.body).map(Self::SetKafkaOptions),
             RESTORE_OFFSETS => decode(&raw.body).map(Self::RestoreOffsets),
             MIRROR_OFFSETS => decode(&raw.body).map(Self::MirrorOffsets),
+            SET_START_POSITION => decode(&raw.body).map(Self::SetStartPosition),
             REGISTER => decode(&raw.body).map(Self::Register),
             COMMIT_UNFENCED => decode(&raw.body).map(Self::CommitUnfenced),
             LOCK => decode(&raw.body).map(Self::Lock),

@@ -21,6 +21,7 @@
 mod assign;
 mod checkpoint;
 mod command;
+mod export;
 mod invariants;
 mod kafka;
 mod membership;
@@ -43,7 +44,7 @@ pub use command::{
     RESTORE_OFFSETS, Reconcile, Reset, RestoreOffsets, SET_KAFKA_OPTIONS, SET_START_OFFSETS, STORE_ROSTER,
     SetKafkaOptions, Start, StoreRoster, TOPICS_CHANGED, TopicInfo, TopicsChanged, UNLOCK,
 };
-pub use command::{ENSURE_EMPTY_SHARE_GROUP, KAFKA_HEARTBEAT};
+pub use command::{ENSURE_EMPTY_SHARE_GROUP, KAFKA_HEARTBEAT, SET_START_POSITION, SetStartPosition};
 pub use kafka::{Assignor, GroupType, KafkaHeartbeat, KafkaMember, MemberStage, to_native_id};
 pub use reply::{Effect, Rejection, Reply};
 pub use roster::{OpaqueBytes, Roster, RosterMember};
@@ -161,6 +162,7 @@ impl CoordinatorMachine {
             Command::SetKafkaOptions(command) => self.set_kafka_options(command),
             Command::RestoreOffsets(command) => self.restore_offsets(command),
             Command::MirrorOffsets(command) => self.mirror_offsets(command),
+            Command::SetStartPosition(command) => self.set_start_position(command),
             Command::Register(command) => self.register(command, effects),
             Command::CommitUnfenced(command) => self.commit_unfenced(command, effects),
             Command::Lock(command) => self.lock(command),

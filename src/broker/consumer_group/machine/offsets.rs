@@ -2,7 +2,7 @@
 
 use super::{
     Commit, CommitOffset, CoordinatorMachine, Delete, DeleteOffsets, Group, GroupType, MirrorOffsets,
-    OffsetAndMetadata, Rejection, Reply, Reset, RestoreOffsets, SetKafkaOptions, Start, TopicInfo,
+    OffsetAndMetadata, Rejection, Reply, Reset, RestoreOffsets, SetKafkaOptions, SetStartPosition, Start, TopicInfo,
     state::PartitionProgress,
 };
 use highwater_protocol::{
@@ -123,6 +123,12 @@ impl CoordinatorMachine {
             }
         }
         Ok(Reply::Committed { rejected })
+    }
+
+    pub(super) fn set_start_position(&mut self, command: SetStartPosition) -> Result<Reply, Rejection> {
+        let SetStartPosition { group, start } = command;
+        self.groups.get_mut(&group).ok_or(Rejection::UnknownGroup { group })?.spec.start = start;
+        Ok(Reply::Done)
     }
 
     fn replace_offsets(&mut self, group: &GroupName, offsets: Vec<CommitOffset>) -> Reply {

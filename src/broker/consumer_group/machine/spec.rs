@@ -1,4 +1,4 @@
-//! A consumer group's specification: its kind and start position, fixed when the coordinator creates the group.
+//! A consumer group's specification: its kind and start position. Only a mirror changes that of an existing group.
 
 use highwater_protocol::types::Position;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ pub struct GroupSpec {
     /// The group's id within its coordinator. A group that is deleted and recreated under the same name gets a new id.
     #[serde(rename = "i", default)]
     pub id: u64,
-    /// The version of this specification; always 1, as no command changes a specification.
+    /// The version of this specification; always 1.
     #[serde(rename = "e", default)]
     pub epoch: u64,
     /// The way the group tracks its progress; always `Kind::Offset`.

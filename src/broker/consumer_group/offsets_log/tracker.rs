@@ -77,7 +77,11 @@ impl Tracker {
             Command::TopicsChanged(_) => {
                 group_names(machine).into_iter().for_each(|name| self.compare(machine, name, time_ms));
             }
-            Command::Lock(_) | Command::Unlock(_) | Command::Configure(_) | Command::EnsureEmptyShareGroup(_) => {}
+            Command::SetStartPosition(_)
+            | Command::Lock(_)
+            | Command::Unlock(_)
+            | Command::Configure(_)
+            | Command::EnsureEmptyShareGroup(_) => {}
         }
     }
 

@@ -18,6 +18,7 @@
 mod checkpoint;
 mod cluster_command;
 mod command;
+mod export;
 mod group_settings;
 mod invariants;
 mod metadata;
@@ -32,6 +33,7 @@ mod reassignment;
 mod recovery;
 mod replicas;
 mod reply;
+mod roles;
 mod security;
 mod settings;
 mod storage_quotas;
@@ -188,6 +190,9 @@ impl ControllerMachine {
             Command::EditMirror(command) => self.edit_mirror(command),
             Command::Recover(command) => Ok(self.recover(command)),
             Command::RaiseFeatureLevel(RaiseFeatureLevel { level }) => {
+                if self.feature_level < limits::ROLES_SINCE && level >= limits::ROLES_SINCE {
+                    self.migrate_roles();
+                }
                 self.feature_level = self.feature_level.max(level);
                 Ok(Reply::Recorded)
             }

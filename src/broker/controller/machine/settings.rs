@@ -304,7 +304,7 @@ impl Settings {
         }
     }
 
-    fn store_queue(&mut self, group: GroupName, config: QueueConfig) {
+    pub(super) fn store_queue(&mut self, group: GroupName, config: QueueConfig) {
         let (name, value) = Setting::Queue(&group, &config).entry();
         self.insert(&name, &value);
         Arc::make_mut(&mut self.queues).insert(group, config);
@@ -418,7 +418,7 @@ impl Settings {
         }
     }
 
-    fn insert(&mut self, name: &str, value: &str) {
+    pub(super) fn insert(&mut self, name: &str, value: &str) {
         self.remove(name);
         Arc::make_mut(&mut self.values).insert(name.into(), value.into());
         if is_queue_setting(name) {

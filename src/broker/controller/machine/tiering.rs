@@ -3,6 +3,7 @@
 use super::{Metadata, Topic};
 use highwater_protocol::types::{
     TopicId, TopicName,
+    roles::TopicRole,
     security::DerivedTopic,
     tiering::{REMOTE_STORAGE_ENABLE, TIERING_SETTINGS, Tiering},
 };
@@ -54,6 +55,7 @@ impl Metadata {
             DerivedTopic::Schedule(parent) | DerivedTopic::HalfMessages(parent) => {
                 find(parent).filter(|_| topic.settings.has_schedule())
             }
+            _ if TopicRole::stored(&topic.settings) == Some(TopicRole::Plain) => None,
             DerivedTopic::DeadLetters(queue) => queue.rmatch_indices('.').find_map(|(at, _)| find(&queue[..at])),
             DerivedTopic::OfGroup(_) => None,
         }

@@ -29,6 +29,7 @@ impl ControllerMachine {
         settings
             .iter()
             .try_for_each(|(name, value)| validated.set_at_feature_level(name, Some(value), self.feature_level))?;
+        validated.store_roles(&name, &Settings::default(), self.feature_level);
         validated.assign_queue_ids(&Settings::default(), self.metadata.version + 1);
 
         let groups = self.place_partitions(id, 0..partitions, replication_factor, &avoid)?;
@@ -61,6 +62,7 @@ impl ControllerMachine {
             let changes: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect();
             topic.settings.check_compaction_lags(&changes)?;
         }
+        altered.settings.store_roles(&name, &topic.settings, self.feature_level);
         altered.settings.assign_queue_ids(&topic.settings, self.metadata.version + 1);
 
         let current = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);

@@ -16,6 +16,7 @@ use highwater_protocol::{
     limits::{self, KIB, MIB},
     types::{
         GroupName, QueueProtocol, TopicName,
+        roles::TopicRole,
         security::Operation,
         settings::{MAX_BATCH_BYTES, Setting},
     },
@@ -143,6 +144,7 @@ impl Broker {
         }
         let lacks_sources = |name: &TopicName| {
             let settings = self.controller.with_metadata(|it| it.topics.get(name).map(|it| it.settings.clone()));
+            let settings = settings.filter(|settings| TopicRole::stored(settings) != Some(TopicRole::Plain));
             settings.is_some_and(|it| it.copy_sources().next().is_none()) && self.may(Operation::Read, group.into())
         };
 

@@ -1,13 +1,13 @@
 //! JMS destinations. A queue or topic is the topic of that name; a queue also has the work queue [`JMS_QUEUE`].
 
-use super::{new_topic, partition_count};
-use crate::{Broker, controller::machine::Settings, queue::dead_letters::is_jms_dead_letter_topic};
+use super::{is_prepared_for, new_topic, partition_count};
+use crate::{Broker, controller::machine::Settings};
 use highwater_protocol::{
     api::{Code, Kind, Refused},
     limits::{AMQP_MESSAGE_BYTES_MAX, KIB},
     types::{
         DEAD_LETTER_QUEUE, GroupName, JMS_QUEUE, QueueConfig, QueueProtocol, TopicName, TopicPartition,
-        security::Operation,
+        security::{DerivedTopic, Operation},
         setting_table::JMS_ADDRESS_BYTES_MAX,
         settings::{ANY_JMS_ADDRESS, JMS_DESTINATION_SETTING, Setting},
     },
@@ -107,7 +107,9 @@ impl Broker {
         let id = self.topic_id(address.topic.as_str())?;
         self.controller.with_metadata(|metadata| {
             let topic = metadata.topic(id).filter(|topic| address.check_owns(&topic.settings).is_ok())?;
-            let lacks_queue = address.kind == Some(JmsKind::Queue) && topic.settings.find_queue(&JMS_QUEUE).is_none();
+            let is_native = |queue| is_prepared_for(QueueProtocol::Jms, &address.topic, &JMS_QUEUE, queue);
+            let lacks_queue =
+                address.kind == Some(JmsKind::Queue) && topic.settings.find_queue(&JMS_QUEUE).is_none_or(is_native);
             (!lacks_queue).then_some(TopicPartition { topic: id, partition: partition_count(topic).checked_sub(1)? })
         })
     }
@@ -139,8 +141,11 @@ impl Broker {
         };
         let settings = self.stored_topic(name).map_err(advise)?.settings;
         address.check_owns(&settings)?;
-        if !is_queue || settings.find_queue(&JMS_QUEUE).is_some() {
+        if !is_queue {
             return Ok(());
+        }
+        if let Some(config) = settings.find_queue(&JMS_QUEUE) {
+            return self.adopt_queue(name, &JMS_QUEUE, config, QueueProtocol::Jms).await;
         }
         if settings.has_schedule() {
             let message = format!("topic {name} holds the delayed messages of another; use that topic instead");
@@ -160,17 +165,19 @@ impl Broker {
         }
         create.settings.extend(is_queue.then(|| Setting::Queue(&JMS_QUEUE, &queue_config()).entry()));
         // A listener may come before the first dead letter.
-        if is_jms_dead_letter_topic(&address.topic) {
+        if matches!(DerivedTopic::of(address.topic.as_str()), Some(DerivedTopic::DeadLetters(_)))
+            && address.topic.as_str().contains(".jms.")
+        {
             create.settings.push(Setting::DefaultQueue(&GroupName::from_static(DEAD_LETTER_QUEUE)).entry());
+        } else {
+            create = self.creation_with_roles(create).await;
         }
         self.add_topic(create).await
     }
 
     /// Returns the definition of a queue or subscription that is added to a topic with these settings.
     pub(super) async fn jms_queue_config(&self, settings: &Settings) -> QueueConfig {
-        // The destinations that release 0.1.2 created have only their batch size.
-        let is_destination =
-            settings.get(JMS_DESTINATION_SETTING).is_some() || settings.batch_bytes_max() == BATCH_BYTES;
+        let is_destination = settings.is_jms_destination(self.controller.feature_level());
         let mut config = queue_config();
         config.is_hold_off = !is_destination && self.supports_hold_option().await;
         config

@@ -25,7 +25,7 @@ use highwater_protocol::{
     api::{self, Code, Refused},
     limits,
     types::{
-        GroupName, QueueConfig, TopicName,
+        GroupName, QueueConfig, QueueProtocol, TopicName,
         settings::{Setting, unset_queue},
     },
 };
@@ -69,10 +69,36 @@ impl Broker {
         self.change_topic(api::AlterTopic { name: topic.clone(), settings: vec![change], partitions: 0 }).await
     }
 
+    /// Gives a queue the protocol of a gateway's client, if an operator has [prepared](is_prepared_for) it for that.
+    async fn adopt_queue(
+        &self,
+        topic: &TopicName,
+        group: &GroupName,
+        config: &QueueConfig,
+        protocol: QueueProtocol,
+    ) -> Result<(), Refused> {
+        if !is_prepared_for(protocol, topic, group, config) {
+            return Ok(());
+        }
+        let mut adopted = config.clone();
+        adopted.protocol = Some(protocol);
+        self.store_queue(topic, group, Some(&adopted)).await
+    }
+
     /// Alters a topic, and logs that. The caller's rights are not checked.
     async fn change_topic(&self, alter: api::AlterTopic) -> Result<(), Refused> {
         self.audited(api::audit::topic_change(&alter), self.alter_topic(alter)).await.map(drop)
     }
+}
+
+/// Whether a queue is native, but has the names that the gateway of `protocol` would have given it.
+pub(super) fn is_prepared_for(
+    protocol: QueueProtocol,
+    topic: &TopicName,
+    group: &GroupName,
+    config: &QueueConfig,
+) -> bool {
+    config.protocol == Some(QueueProtocol::Native) && QueueProtocol::implied(topic, group, config) == protocol
 }
 
 /// Returns the request for a topic with the default replication factor.

@@ -42,8 +42,8 @@ impl Broker {
         self.check(Operation::Read, group.into())?;
         self.check(Operation::Read, topic.into())?;
         self.sync_metadata().await?;
-        if self.stored_topic(topic)?.settings.find_queue(group).is_some() {
-            return Ok(());
+        if let Some(config) = self.stored_topic(topic)?.settings.queue_config(group) {
+            return self.adopt_queue(topic, group, &config, QueueProtocol::RocketMq).await;
         }
 
         let mut config = settings.applied_to(QueueConfig::default());

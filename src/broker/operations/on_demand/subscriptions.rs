@@ -17,7 +17,7 @@ use highwater_protocol::{
     api::Refused,
     clock,
     filter::Filter,
-    types::{GroupName, TopicName, security::Operation},
+    types::{GroupName, QueueProtocol, TopicName, security::Operation},
 };
 use highwater_util::{Backoff, retry};
 use ring::digest::{SHA256, digest};
@@ -179,6 +179,9 @@ impl Subscription {
         if let Some(existing) = existing {
             let is_same = existing.topic == *topic && existing.filter.as_deref() == filter.as_ref().map(Filter::as_str);
             if is_same && (is_used || kind != SubscriptionKind::Shared) {
+                if let Some(config) = broker.stored_topic(topic)?.settings.queue_config(&existing.queue) {
+                    broker.adopt_queue(topic, &existing.queue, &config, QueueProtocol::Jms).await?;
+                }
                 return Ok(subscription);
             }
             if is_used {
@@ -307,6 +310,7 @@ impl Broker {
         let round = async || {
             let shared: Vec<_> = self.controller.with_metadata(|metadata| {
                 let queues = metadata.topics.values().flat_map(|topic| topic.settings.queue_configs());
+                let queues = queues.filter(|(_, config)| config.protocol != Some(QueueProtocol::Native));
                 queues.map(|(name, _)| name).filter(is_shared).cloned().collect()
             });
             for queue in shared {

@@ -9,8 +9,8 @@ use crate::{
         machine::{LeaseHolder, LeaseKind},
         records::{Disposition, LeasedRecordsToSend, RecordRules},
     },
+    quota,
     runtime::{BytePermit, Claim},
-    security::quota,
 };
 use bytes::Bytes;
 use futures_util::{

@@ -1,21 +1,22 @@
 //! What this node's metadata says about work queues, for gateways that create them on demand.
 
-use crate::Broker;
-use highwater_protocol::types::{GroupName, TopicName, TopicPartition, security::Operation};
+use crate::{Broker, operations::on_demand::is_prepared_for};
+use highwater_protocol::types::{GroupName, QueueProtocol, TopicName, TopicPartition, security::Operation};
 use std::ops::Bound;
 
 /// A topic's last partition, which gives both the topic's id and its number of partitions.
 type LastPartition = TopicPartition;
 
 impl Broker {
-    /// Returns a topic's last partition, and whether the topic has a queue for `group`; `None` if the topic does not
-    /// exist or the caller may not know it.
+    /// Returns a topic's last partition, and whether its queue for a RocketMQ group is ready; `None` if the topic does
+    /// not exist or the caller may not know it.
     pub fn find_queue_topic(&self, name: &TopicName, group: &GroupName) -> Option<(LastPartition, bool)> {
         let id = self.topic_id(name.as_str())?;
         self.controller.with_metadata(|metadata| {
             let topic = metadata.topic(id)?;
             let partition = u32::try_from(topic.partitions.len()).ok()?.checked_sub(1)?;
-            Some((TopicPartition { topic: id, partition }, topic.settings.find_queue(group).is_some()))
+            let is_ready = |queue| !is_prepared_for(QueueProtocol::RocketMq, name, group, queue);
+            Some((TopicPartition { topic: id, partition }, topic.settings.find_queue(group).is_some_and(is_ready)))
         })
     }
 

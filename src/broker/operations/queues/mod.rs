@@ -13,7 +13,7 @@ pub use acquire::AcquireResponse;
 use crate::{
     Broker,
     partition::{Handle, Role, Unavailable},
-    queue::{DescribeRequest, Renewal},
+    queue::{DescribeRequest, Renewal, dead_letters::holds_dead_letters},
     transaction::machine::Enlistment,
 };
 use futures_util::future::join_all;
@@ -134,7 +134,9 @@ impl Broker {
             QueueAccess::Work => (Operation::Read, Operation::Read),
             QueueAccess::Purge => (Operation::Delete, Operation::Read),
         };
-        if !is_schedule && group.as_str() != DEAD_LETTER_QUEUE {
+        let lists_letters =
+            || group.as_str() == DEAD_LETTER_QUEUE && holds_dead_letters(&self.controller.metadata(), topic);
+        if !is_schedule && !self.may(on_group, group.into()) && !lists_letters() {
             self.check(on_group, group.into())?;
         }
         self.check(on_topic, topic.into())?;

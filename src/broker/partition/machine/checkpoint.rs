@@ -11,7 +11,7 @@ use super::{
 };
 use crate::queue::machine::{LogPosition, QueueCursor, Queues};
 use bytes::Bytes;
-use highwater_protocol::{limits, types::ProducerId};
+use highwater_protocol::{copy::AppendTimes, limits, types::ProducerId};
 use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +29,8 @@ pub const CHECKPOINT_VERSION_LEVEL_3: u8 = 4;
 pub const CHECKPOINT_VERSION_MIRROR: u8 = 5;
 /// Checkpoint version of a partition that has or had objects in a bucket.
 pub const CHECKPOINT_VERSION_ARCHIVE: u8 = 6;
+/// Checkpoint version of a partition with the append times of copied records.
+pub const CHECKPOINT_VERSION_APPEND_TIMES: u8 = 7;
 
 #[derive(Serialize, Deserialize)]
 struct StoredPartition {
@@ -61,6 +63,8 @@ struct StoredPartition {
     frozen_queues: BTreeSet<u64>,
     #[serde(rename = "a", default, skip_serializing_if = "Archive::is_unused")]
     archive: Archive,
+    #[serde(rename = "g", default, skip_serializing_if = "AppendTimes::is_empty")]
+    append_times: AppendTimes,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -80,12 +84,13 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
         timestamp_ms: state.timestamp_ms,
         batches: state.batches.iter().map(|b| (b.sequence, b.records, b.base_offset)).collect(),
     };
-    // Only the restore of an archive freezes queues outside a mirror.
+    // Only a restore freezes queues outside a mirror.
     let is_archive_used =
         !machine.archive.is_unused() || (machine.mirror.is_unused() && !machine.queues.frozen().is_empty());
     let needs_level_3 = !machine.transactions.is_unused()
         || !machine.compaction.is_unused()
         || !machine.mirror.is_unused()
+        || !machine.append_times.is_empty()
         || is_archive_used;
     let stored = StoredPartition {
         log_start: machine.log_start,
@@ -102,9 +107,11 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
         mirror: machine.mirror.clone(),
         frozen_queues: machine.queues.frozen().clone(),
         archive: Archive::clone(&machine.archive),
+        append_times: AppendTimes::clone(&machine.append_times),
     };
 
     let version = match (machine.queues.is_upgraded(), stored.queues.is_empty()) {
+        _ if !stored.append_times.is_empty() => CHECKPOINT_VERSION_APPEND_TIMES,
         _ if is_archive_used => CHECKPOINT_VERSION_ARCHIVE,
         _ if !machine.mirror.is_unused() => CHECKPOINT_VERSION_MIRROR,
         _ if needs_level_3 => CHECKPOINT_VERSION_LEVEL_3,
@@ -120,9 +127,9 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
 pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     let damaged = |reason: String| Damaged { what: "partition checkpoint", why: reason };
     let (version, body) = bytes.split_first().ok_or_else(|| damaged("no data".into()))?;
-    if !(CHECKPOINT_VERSION..=CHECKPOINT_VERSION_ARCHIVE).contains(version) {
+    if !(CHECKPOINT_VERSION..=CHECKPOINT_VERSION_APPEND_TIMES).contains(version) {
         return Err(damaged(format!(
-            "unsupported format version {version} (this release reads up to {CHECKPOINT_VERSION_ARCHIVE}): \
+            "unsupported format version {version} (this release reads up to {CHECKPOINT_VERSION_APPEND_TIMES}): \
                  run the release that wrote it"
         )));
     }
@@ -188,6 +195,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
         loss: stored.loss,
         mirror: stored.mirror,
         archive: stored.archive.into(),
+        append_times: stored.append_times.into(),
         transactions,
         log_start,
         next_offset,

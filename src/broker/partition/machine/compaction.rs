@@ -53,8 +53,7 @@ pub struct TimedBatch {
 impl TimedBatch {
     /// Returns the offsets from the first record to the last.
     pub fn offsets(&self) -> Range<u64> {
-        let first = self.batch.header().base_offset.unsigned_abs();
-        first..first + u64::from(self.batch.header().last_offset_delta.unsigned_abs()) + 1
+        self.batch.offsets()
     }
 
     /// Appends the batch to those of a chunk.

@@ -13,13 +13,12 @@
 //! - A mirror gets records from its source only, and a partition in another role never does.
 //! - A role from older metadata never replaces one from newer metadata.
 
-use super::{
-    CommandRejection, PartitionMachine, Reply, Trim, epochs::EpochHistory, parse_batch, restore::SKIPPED_OFFSETS_MAX,
-};
+use super::{CommandRejection, PartitionMachine, Reply, Trim, epochs::EpochHistory, restore::SKIPPED_OFFSETS_MAX};
 use crate::queue::machine::{QueueCursor, QueueEffect};
 use bytes::Bytes;
 use highwater_protocol::{
     batch::Batch,
+    copy::AppendTimes,
     types::{
         decode, encode,
         mirror::{Divergence, MirrorRole},
@@ -98,6 +97,9 @@ pub enum MirrorStep {
     /// Replaces the cursors of work queues, by their ids, with the source's.
     #[serde(rename = "q")]
     Queues(Vec<(u64, QueueCursor)>),
+    /// Says when the source appended the newest records. It needs feature level 5, as do batches with gaps.
+    #[serde(rename = "a")]
+    AppendTimes(AppendTimes),
 }
 
 impl MirrorStep {
@@ -217,6 +219,7 @@ impl PartitionMachine {
                 let own_end = epoch.and_then(|epoch| self.mirror.source_epochs.end_of_epoch(epoch, self.next_offset));
                 self.mirror.edit().diverged_at = Some(own_end.map_or(self.next_offset, |(_, end)| end).min(offset));
             }
+            MirrorStep::AppendTimes(times) => drop(self.import_append_times(&times)),
             MirrorStep::Queues(cursors) => self.queues.import(cursors, self.log_position()).map_err(malformed)?,
         }
         Ok(Reply::Applied)
@@ -302,9 +305,10 @@ impl PartitionMachine {
         effects: &mut Vec<QueueEffect>,
     ) -> Result<Reply, CommandRejection> {
         let batch = Batch::trusted(body.clone())?;
+        let records = batch.copied_span()?;
         let outcome = batch.is_valid_marker().then(|| batch.marker_outcome()).flatten();
         if outcome.is_none() {
-            parse_batch(body)?;
+            batch.check_produced_or_transactional()?;
         }
 
         let header = batch.header();
@@ -318,7 +322,6 @@ impl PartitionMachine {
             return Ok(Reply::Applied);
         }
 
-        let records = batch.count();
         if i64::try_from(base_offset + u64::from(records)).is_err() {
             return Err(CommandRejection::OffsetOverflow { next_offset: base_offset, records });
         }

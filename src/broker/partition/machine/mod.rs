@@ -35,8 +35,8 @@ mod transactions;
 
 pub use archive::ARCHIVE;
 pub use checkpoint::{
-    CHECKPOINT_VERSION, CHECKPOINT_VERSION_ARCHIVE, CHECKPOINT_VERSION_LEVEL_3, CHECKPOINT_VERSION_MIRROR,
-    CHECKPOINT_VERSION_QUEUES, CHECKPOINT_VERSION_UPGRADED_QUEUES,
+    CHECKPOINT_VERSION, CHECKPOINT_VERSION_APPEND_TIMES, CHECKPOINT_VERSION_ARCHIVE, CHECKPOINT_VERSION_LEVEL_3,
+    CHECKPOINT_VERSION_MIRROR, CHECKPOINT_VERSION_QUEUES, CHECKPOINT_VERSION_UPGRADED_QUEUES,
 };
 pub use command::{
     EXPIRE_PRODUCERS, ExpireProducers, FORGET_PRODUCERS, PRODUCE, TRIM, Trim, forget_producers, produce,
@@ -49,7 +49,7 @@ pub use producers::{
     PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER, produce_after_gap, produce_allowing_unknown_producer,
 };
 pub use reply::{CommandRejection, Reply};
-pub use restore::{RESTORE_BATCH, SKIP_OFFSETS, START_AT, StartAt, restore_batch};
+pub use restore::{APPEND_TIMES, RESTORE_BATCH, SKIP_OFFSETS, START_AT, StartAt, restore_batch};
 pub use transactions::{BEGIN_TRANSACTION, END_TRANSACTION, begin_transaction, end_transaction};
 
 use crate::queue::machine::{LogPosition, QueueCursor, QueueEffect, Queues, REWRITE_SCHEDULED, STAGE_VERDICTS};
@@ -58,6 +58,7 @@ use compaction::Compaction;
 use epochs::EpochHistory;
 use highwater_protocol::{
     batch::{Batch, BatchError, Header, Producer},
+    copy::AppendTimes,
     types::decode,
 };
 use highwater_raft::machine::{Command, Damaged, EntryContext, Machine};
@@ -82,6 +83,8 @@ pub struct PartitionMachine {
     loss: Option<RecordsLost>,
     mirror: MirrorProgress,
     archive: Arc<archive::Archive>,
+    /// When restored and mirrored records were appended to their first log.
+    append_times: Arc<AppendTimes>,
 }
 
 impl PartitionMachine {
@@ -93,6 +96,27 @@ impl PartitionMachine {
     /// Returns the whole state of the partition's work queues.
     pub fn queue_state(&self) -> &Queues {
         &self.queues
+    }
+
+    /// Returns what copies carry beside the records: the cursors of the queues, and the times of copied records.
+    pub fn export(&self) -> (&BTreeMap<u64, QueueCursor>, &Arc<AppendTimes>) {
+        let Self {
+            queues,
+            append_times,
+            // These follow from the copied batches.
+            log_start: _,
+            next_offset: _,
+            producers: _,
+            transactions: _,
+            // These describe how this cluster stores them.
+            timestamp_ms: _,
+            epochs: _,
+            compaction: _,
+            loss: _,
+            mirror: _,
+            archive: _,
+        } = self;
+        (queues.cursors(), append_times)
     }
 
     /// Returns the extent of the log, and the time of its last entry.
@@ -211,6 +235,9 @@ impl PartitionMachine {
             self.transactions.trim(offset);
             self.compaction.trim(offset);
             self.trim_archive();
+            if !self.append_times.is_empty() {
+                Arc::make_mut(&mut self.append_times).trim(offset);
+            }
             self.queues.trim(offset, effects);
         }
         Ok(Reply::Trimmed { log_start: self.log_start })
@@ -256,6 +283,7 @@ impl PartitionMachine {
             COMPACTED_CHUNK => self.apply_chunk(at, &command.body),
             ARCHIVE => self.apply_archive(at, &command.body, effects),
             RESTORE_BATCH => self.append_restored(at, &command.body),
+            APPEND_TIMES => Ok(self.import_append_times(&decode(&command.body).map_err(malformed)?)),
             SKIP_OFFSETS => Ok(self.skip_offsets(decode(&command.body).map_err(malformed)?)),
             RECORDS_LOST => Ok(self.note_loss(decode(&command.body).map_err(malformed)?)),
             START_AT => Ok(self.start_at(decode(&command.body).map_err(malformed)?, effects)),

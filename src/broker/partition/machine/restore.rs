@@ -1,12 +1,13 @@
 //! The commands that restore a partition from a backup. Each has an effect only at one end offset of the log, so a
 //! repeated or late command changes nothing. They need feature level 3.
 
-use super::{CommandRejection, PartitionMachine, Reply, parse_batch};
+use super::{CommandRejection, PartitionMachine, Reply};
 use crate::queue::machine::QueueEffect;
 use bytes::Bytes;
-use highwater_protocol::{batch::Batch, types::encode};
+use highwater_protocol::{batch::Batch, copy::AppendTimes, types::encode};
 use highwater_raft::machine::{Command, EntryContext};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// Number that identifies the [`restore_batch`] command in the log.
 pub const RESTORE_BATCH: u8 = 14;
@@ -14,14 +15,21 @@ pub const RESTORE_BATCH: u8 = 14;
 pub const START_AT: u8 = 15;
 /// Number that identifies the command which skips offsets in the log.
 pub const SKIP_OFFSETS: u8 = 17;
+/// Number that identifies the [`append_times`] command in the log.
+pub const APPEND_TIMES: u8 = 18;
 
 /// The most offsets that one command skips. An entry has at most 4,096 commands, and must span fewer than 2^32 offsets.
 pub(crate) const SKIPPED_OFFSETS_MAX: u64 = 1 << 19;
 
 /// Returns the command that appends a batch if the base offset in its header is the end of the log. The batch's
-/// producer is neither checked nor remembered: its id may belong to another cluster.
+/// producer is neither checked nor remembered: its id may belong to another cluster. Gaps in it need feature level 5.
 pub fn restore_batch(batch: Bytes) -> Command {
     Command { kind: RESTORE_BATCH, body: batch }
+}
+
+/// Returns the command that says when the records of the log were first appended. It needs feature level 5.
+pub fn append_times(times: &AppendTimes) -> Command {
+    Command { kind: APPEND_TIMES, body: encode(times) }
 }
 
 /// Sets the offset of the first record, in a partition that has never had one. An entry must have no batches after this
@@ -68,16 +76,24 @@ impl PartitionMachine {
 
     pub(super) fn append_restored(&mut self, at: EntryContext, body: &Bytes) -> Result<Reply, CommandRejection> {
         let batch = Batch::trusted(body.clone())?;
+        let records = batch.copied_span()?;
         if !batch.is_gap_marker() {
-            parse_batch(body)?.check_produced()?;
+            batch.check_produced()?;
         }
         if u64::try_from(batch.header().base_offset) != Ok(self.next_offset) {
             return Ok(Reply::Applied);
         }
 
-        let records = batch.count();
         let base_offset = self.assign_offsets(at.term, records)?;
         Ok(Reply::Produced { base_offset, records, max_timestamp: batch.header().max_timestamp, duplicate: false })
+    }
+
+    /// Times that reach beyond the end of the log belong to batches that were not appended.
+    pub(super) fn import_append_times(&mut self, times: &AppendTimes) -> Reply {
+        if times.bounds().iter().all(|(end, _)| *end <= self.next_offset) {
+            Arc::make_mut(&mut self.append_times).append(times, self.next_offset);
+        }
+        Reply::Applied
     }
 
     pub(super) fn start_at(&mut self, StartAt { offset }: StartAt, effects: &mut Vec<QueueEffect>) -> Reply {
@@ -137,6 +153,27 @@ mod tests {
             assert_eq!(reopened, machine);
         }
         assert_eq!((machine.log_start(), machine.producer_count()), (START, 0));
+    }
+
+    #[test]
+    fn append_times_cover_only_stored_records_and_match_golden_files() {
+        let times_below = |end| {
+            let mut times = AppendTimes::default();
+            times.push(end, 1_000);
+            append_times(&times)
+        };
+        let mut machine = PartitionMachine::default();
+        for command in [two_records_at(0), times_below(2), times_below(4), two_records_at(2), times_below(2)] {
+            machine.apply(EntryContext { index: 1, term: 1, stamp_ms: 9_000 }, &command, &mut Vec::new());
+        }
+        assert_eq!(machine.append_times.bounds(), [(2, 1_000)]);
+
+        let mut reopened = PartitionMachine::default();
+        reopened.restore(&machine.checkpoint()).unwrap();
+        assert_eq!(reopened, machine);
+        let Command { kind, body } = times_below(2);
+        highwater_raft::testing::golden("machines/partition-append-times.hex", &[&[kind], &body[..]].concat());
+        highwater_raft::testing::golden("machines/partition-checkpoint-append-times.hex", &machine.checkpoint());
     }
 
     #[test]

@@ -25,7 +25,7 @@ impl TestLog {
             let base_offset = end_offset;
             end_offset += u64::from(batch.count());
             let (prefix, rest) = batch::patch_offset_and_epoch(batch.bytes(), base_offset, EPOCH);
-            ServedBatch { base_offset, end_offset, max_timestamp: 0, prefix, rest }
+            ServedBatch { base_offset, end_offset, max_timestamp: 0, appended_ms: 0, prefix, rest }
         };
         Self { partition, batches: batches.iter().map(serve).collect(), reads: Cell::new(0) }
     }

@@ -20,8 +20,8 @@ impl Broker {
 
     /// Returns a request's entries in the audit log.
     pub(crate) fn describe_request(&self, request: &Message) -> Vec<String> {
-        // A mirror sends this every second.
-        if request.kind() == Kind::MirrorOffsets && self.caller().principal().is_system() {
+        // A mirror sends these all the time.
+        if matches!(request.kind(), Kind::MirrorOffsets | Kind::ImportGroup) && self.caller().principal().is_system() {
             return Vec::new();
         }
         let name = |id| self.controller.metadata().name_of(id).map_or_else(|| id.to_string(), ToString::to_string);

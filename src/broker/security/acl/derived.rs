@@ -16,6 +16,7 @@ use highwater_protocol::{
     limits,
     types::{
         DEAD_LETTER_QUEUE, NAME_BYTES_MAX, kafka_group,
+        roles::TopicRole,
         security::{DerivedTopic, Effect, Operation, ResourceType},
     },
 };
@@ -112,8 +113,9 @@ impl<'a> Decision<'a> {
     fn role_of(&self, name: &'a str) -> Role<'a> {
         let settings = self.settings_of(name);
         let is_future = settings.is_none_or(Settings::is_restoring);
+        let is_plain = settings.and_then(TopicRole::stored) == Some(TopicRole::Plain);
         match DerivedTopic::of(name) {
-            Some(DerivedTopic::OfGroup(group)) => Role::OfGroup(group),
+            Some(DerivedTopic::OfGroup(group)) if !is_plain => Role::OfGroup(group),
             Some(DerivedTopic::HalfMessages(parent)) => Role::HalfMessages(parent),
             // An ordinary topic may have the name of a schedule, or of a dead-letter topic.
             Some(DerivedTopic::Schedule(parent)) if is_future || settings.is_some_and(Settings::has_schedule) => {
@@ -121,10 +123,11 @@ impl<'a> Decision<'a> {
             }
             Some(DerivedTopic::DeadLetters(stem)) => {
                 // Its queue may have been removed before topics had sources.
-                let is_of_earlier_release = settings.is_some_and(|it| {
-                    it.copy_sources().next().is_none()
-                        && it.queue_configs().any(|(group, _)| group.as_str() == DEAD_LETTER_QUEUE)
-                });
+                let is_of_earlier_release = !is_plain
+                    && settings.is_some_and(|it| {
+                        it.copy_sources().next().is_none()
+                            && it.queue_configs().any(|(group, _)| group.as_str() == DEAD_LETTER_QUEUE)
+                    });
                 let is_parent = |(topic, group): &(&str, &str)| {
                     let queue = self.settings_of(topic).and_then(|it| it.find_queue(&group.parse().ok()?));
                     queue.is_some_and(|queue| queue.spec.dead_letter.as_ref().is_none_or(|it| it.as_str() == name))

@@ -30,7 +30,14 @@ fn served(base_offset: u64, compression: Compression, records: &[(bool, usize)])
         builder.push(1_000 - timestamp, Some(b"key"), Some(&vec![b'v'; *len]), &headers).unwrap();
     }
     let (prefix, rest) = batch::patch_offset_and_epoch(builder.build().unwrap().bytes(), base_offset, EPOCH);
-    ServedBatch { base_offset, end_offset: base_offset + records.len() as u64, max_timestamp: 0, prefix, rest }
+    ServedBatch {
+        base_offset,
+        end_offset: base_offset + records.len() as u64,
+        max_timestamp: 0,
+        appended_ms: 0,
+        prefix,
+        rest,
+    }
 }
 
 fn bytes_of(served: &ServedBatch) -> bytes::Bytes {

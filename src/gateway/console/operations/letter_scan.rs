@@ -87,7 +87,8 @@ impl Operations {
     /// Returns the dead-letter topic of a queue, or else of a RocketMQ consumer group; `None` until it is created.
     async fn find_dead_letter_topic(&self, topic: &TopicName, queue: &GroupName) -> Result<Option<TopicName>> {
         let topics = self.all_topics().await?;
-        let queues = find_topic(&topics, topic).map(|topic| queues_of(&topic.settings)).unwrap_or_default();
+        let queues =
+            find_topic(&topics, topic).map(|topic| queues_of(&topic.name, &topic.settings)).unwrap_or_default();
         let spec = queues.into_iter().find(|(name, _)| name == queue).map(|(_, spec)| spec);
         let name = match &spec {
             Some(spec) => Some(spec.dead_letter_of(topic, queue)?),

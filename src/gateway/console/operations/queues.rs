@@ -5,7 +5,7 @@ use crate::console::model::*;
 use highwater_client::{self as client, Admin, NewQueue, QueueState};
 use highwater_protocol::{
     api::{QueueDetails, TopicMetadata},
-    types::{DEAD_LETTER_QUEUE, GroupName, QueueSpec, TopicName, settings::TopicSettings as _},
+    types::{DEAD_LETTER_QUEUE, GroupName, QueueSpec, TopicName, roles::TopicRole, settings::TopicSettings as _},
 };
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::timeout;
@@ -17,8 +17,11 @@ const SCHEDULE_RECORD_BYTES: usize = 1 << 10;
 type Partitions = Vec<(QueueState, QueueDetails)>;
 
 /// Returns the queues in a topic's settings, except those that track dead letters and scheduled records.
-pub(super) fn queues_of(settings: &[(String, String)]) -> Vec<(GroupName, QueueSpec)> {
-    let queues = settings.queues().filter(|(name, queue)| name.as_str() != DEAD_LETTER_QUEUE && !queue.is_schedule());
+pub(super) fn queues_of(topic: &TopicName, settings: &[(String, String)]) -> Vec<(GroupName, QueueSpec)> {
+    let lists_letters = |name: &GroupName| {
+        name.as_str() == DEAD_LETTER_QUEUE && TopicRole::of(topic.as_str(), settings) == TopicRole::DeadLetters
+    };
+    let queues = settings.queues().filter(|(name, queue)| !lists_letters(name) && !queue.is_schedule());
     queues.map(|(name, queue)| (name, queue.spec)).collect()
 }
 
@@ -32,7 +35,7 @@ impl Operations {
         let topics = self.all_topics().await?;
         let mut all = Vec::new();
         for topic in topics.iter() {
-            all.extend(queues_of(&topic.settings).into_iter().map(|(queue, spec)| (topic, queue, spec)));
+            all.extend(queues_of(&topic.name, &topic.settings).into_iter().map(|(queue, spec)| (topic, queue, spec)));
         }
         let (page, paging) = query.select(all, |(topic, queue, _)| format!("{} {queue}", topic.name))?;
 
@@ -87,7 +90,7 @@ impl Operations {
     pub(crate) async fn create_queue(&self, input: CreateQueue) -> Result<QueueCreation> {
         let name: GroupName = input.queue.parse()?;
         let topic = self.admin.describe_topic(&input.topic.parse()?).await?;
-        let created = !queues_of(&topic.settings).iter().any(|(existing, _)| *existing == name);
+        let created = !queues_of(&topic.name, &topic.settings).iter().any(|(existing, _)| *existing == name);
 
         let mut queue = NewQueue::new(name, [topic.name]);
         if let Some(attempts) = input.attempts {
@@ -140,7 +143,7 @@ impl Operations {
     pub(super) async fn find_queue(&self, topic: &str, queue: &str) -> Result<(TopicMetadata, GroupName, QueueSpec)> {
         let queue: GroupName = queue.parse()?;
         let topic = self.admin.describe_topic(&topic.parse()?).await?;
-        match queues_of(&topic.settings).into_iter().find(|(name, _)| *name == queue) {
+        match queues_of(&topic.name, &topic.settings).into_iter().find(|(name, _)| *name == queue) {
             Some((_, spec)) => Ok((topic, queue, spec)),
             None => {
                 Err(Error::not_found(format!("topic {} has no queue {queue}", topic.name), "create the queue first"))

@@ -175,7 +175,7 @@ fn summarize(topic: &TopicMetadata) -> TopicSummary {
         partitions: topic.partitions.len() as u64,
         replication_factor: topic.replication_factor,
         leaderless: topic.partitions.iter().filter(|partition| partition.leader.is_none()).count() as u64,
-        queues: queues_of(&topic.settings).into_iter().map(|(name, _)| name.to_string()).collect(),
+        queues: queues_of(&topic.name, &topic.settings).into_iter().map(|(name, _)| name.to_string()).collect(),
         stored_bytes: None,
         traffic: None,
     }

@@ -15,11 +15,9 @@ use crate::{
 };
 use futures_util::{FutureExt, task::AtomicWaker};
 use highwater_broker::{
+    quota::Pools,
     runtime::{Env, Phase},
-    security::{
-        auth::{GatewayProtocol, LOGIN_BYTES_MAX},
-        quota::Pools,
-    },
+    security::auth::{GatewayProtocol, LOGIN_BYTES_MAX},
 };
 use highwater_protocol::{clock, limits};
 use hyper::{server::conn::http2, service::service_fn};

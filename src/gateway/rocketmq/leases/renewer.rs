@@ -1,8 +1,7 @@
 //! Automatic renewal: keeps the messages of a push consumer invisible for as long as the consumer is connected.
 
-use super::{Leased, Receipt, Receive};
+use super::{Leased, Receipt, Receive, timed_renewer::TimedRenewer};
 use crate::rocketmq::{Context, Error, ErrorKind};
-use highwater_client::worker::TimedRenewer;
 use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     time::Duration,
@@ -10,6 +9,7 @@ use std::{
 
 /// The length of a lease, and so the longest delay of a redelivery after this node has died.
 const LEASE: Duration = Duration::from_secs(30);
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// The time after which a message is no longer renewed, as in RocketMQ.
 const HOLD_TIME_MAX: Duration = Duration::from_secs(3 * 3_600);
 /// The number of messages from which a consumer gets no more; each takes about 200 bytes here.
@@ -22,7 +22,7 @@ pub struct Renewer(TimedRenewer);
 impl Renewer {
     /// Starts to renew with the rights of `context`'s caller.
     pub fn new(context: &Context) -> Self {
-        Self(TimedRenewer::new(context.client(), LEASE, HOLD_TIME_MAX))
+        Self(TimedRenewer::new(context, RENEW_INTERVAL, HOLD_TIME_MAX))
     }
 
     /// Like [`receive`](super::receive), but ignores the request's invisible duration and renews the messages.

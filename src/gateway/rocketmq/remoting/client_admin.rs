@@ -8,7 +8,7 @@ use super::{
     topic_admin,
 };
 use crate::rocketmq::{Context, Error, ErrorKind, names};
-use highwater_broker::security::{auth::Resource, quota::overloaded_error};
+use highwater_broker::{quota::overloaded_error, security::auth::Resource};
 use highwater_protocol::{
     api::Binary,
     types::{NodeId, security::Operation},

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::tcp::{StreamEnded, WriteBatch};
 use highwater_broker::{
+    quota::Pools,
     runtime::{BytePermit, BytePool},
-    security::quota::Pools,
 };
 use highwater_protocol::limits;
 use std::cell::{Cell, RefCell};

@@ -12,10 +12,12 @@ mod page;
 mod query;
 mod reader;
 mod repeats;
+mod shared_fetch;
 
 use crate::rocketmq::groups as enabled;
 pub(super) use query::query;
 pub(in crate::rocketmq) use reader::{ReadAhead, State};
+use shared_fetch::PartitionRead;
 
 use super::{
     Command, Connection, Response, Status, membership,
@@ -26,7 +28,7 @@ use crate::{
     rocketmq::{Context, Error, ErrorKind, filter, names::Target, publish},
 };
 use bytes::Bytes;
-use highwater_client::{PartitionRead, Topic};
+use highwater_client::Topic;
 use highwater_protocol::{
     clock, limits,
     types::{GroupName, TopicName, TopicPartition, security::Operation},

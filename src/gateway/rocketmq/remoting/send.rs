@@ -24,7 +24,7 @@ use crate::rocketmq::{
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE};
 use bytes::Bytes;
-use highwater_broker::{runtime::BytePermit, security::quota::overloaded_error};
+use highwater_broker::{quota::overloaded_error, runtime::BytePermit};
 use highwater_client::Topic;
 use highwater_protocol::{
     clock,

@@ -25,11 +25,9 @@ use futures_util::{
 };
 use highwater_broker::{
     metrics::RequestProtocol,
+    quota::Pools,
     runtime::{BytePermit, Claim, Phase},
-    security::{
-        auth::{Caller, GatewayProtocol},
-        quota::Pools,
-    },
+    security::auth::{Caller, GatewayProtocol},
 };
 use highwater_protocol::{api::Kind, clock};
 use redirect::{CUT_OFF, Redirector};

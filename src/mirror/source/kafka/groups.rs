@@ -6,7 +6,7 @@ use crate::{
     source::{Group, GroupOffset, Groups},
 };
 use futures_util::{StreamExt as _, stream};
-use highwater_protocol::{construct, types::kafka_group::parse_group_id};
+use highwater_protocol::{api::GroupState, construct, types::kafka_group::parse_group_id};
 use kafka_wire::{
     ListGroupsRequest, OffsetFetchRequest, list_groups_response::ListedGroup,
     offset_fetch_request::OffsetFetchRequestGroup, offset_fetch_response::OffsetFetchResponseGroup,
@@ -98,6 +98,7 @@ fn add_group(groups: &mut Groups, listed: &[ListedGroup], group: OffsetFetchResp
 
     let bytes = offsets.iter().map(|it| size_of::<GroupOffset>() + it.topic.len() + it.metadata.len()).sum::<usize>();
     let bytes = bytes + size_of::<Group>() + name.as_str().len();
-    groups.groups.push(Group { name, has_members: !matches!(&*listed.group_state, "Empty" | "Dead"), offsets });
+    let state = GroupState { name, start: None, offsets: Vec::new(), config: None };
+    groups.groups.push(Group { state, has_members: !matches!(&*listed.group_state, "Empty" | "Dead"), offsets });
     bytes
 }

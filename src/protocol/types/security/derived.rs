@@ -1,6 +1,6 @@
 //! The names of topics that belong to a consumer group or to another topic, and take their rights from it.
 
-use crate::types::{GroupName, NameError, TopicName};
+use crate::types::{GroupName, NameError, TopicName, roles::TopicRole};
 
 const RETRY_SUFFIX: &str = ".rmq-retry";
 const DEAD_LETTER_SUFFIX: &str = ".rmq-dlq";
@@ -35,7 +35,7 @@ impl TopicName {
     }
 }
 
-/// The role that a topic has by its name.
+/// The topic or consumer group after which a topic may be named. Its settings decide whether it belongs to that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum DerivedTopic<'a> {
@@ -50,7 +50,20 @@ pub enum DerivedTopic<'a> {
 }
 
 impl<'a> DerivedTopic<'a> {
-    /// Returns the role of a topic; `None` for an ordinary one.
+    pub(crate) fn role_by_suffix(topic: &str) -> TopicRole {
+        match topic.rfind('.').map(|at| &topic[at..]) {
+            Some(DEAD_LETTER_SUFFIX | QUEUE_DEAD_LETTER_SUFFIX) => TopicRole::DeadLetters,
+            Some(RETRY_SUFFIX) => TopicRole::Retries,
+            _ => TopicRole::Plain,
+        }
+    }
+
+    /// Returns the default name for the dead letters of a queue, which is given as `TOPIC.GROUP`.
+    pub fn dead_letters_of(queue: impl std::fmt::Display) -> String {
+        format!("{queue}{QUEUE_DEAD_LETTER_SUFFIX}")
+    }
+
+    /// Splits a topic's name; `None` for an ordinary one.
     pub fn of(topic: &'a str) -> Option<Self> {
         let (stem, suffix) = topic.split_at(topic.rfind('.')?);
         match suffix {

@@ -15,7 +15,7 @@ use crate::{
 use highwater_protocol::{
     api::{Code, Kind, Refused},
     limits,
-    types::{GroupName, Position, QueueConfig, TopicId, TopicName, security::Operation},
+    types::{GroupName, Position, QueueConfig, TopicId, TopicName, security::DerivedTopic, security::Operation},
 };
 use std::collections::BTreeMap;
 
@@ -134,7 +134,7 @@ impl Broker {
                 settings.text(&DEAD_LETTER_TOPIC).parse::<TopicName>().ok().filter(|target| target != name);
             if wanted.spec.dead_letter_of(name, group).is_err() {
                 // The default name is too long.
-                wanted.spec.dead_letter = format!("{id}.dead").parse().ok();
+                wanted.spec.dead_letter = DerivedTopic::dead_letters_of(id).parse().ok();
             }
         }
         Some(FoundQueue { topic: name.clone(), partitions: topic.partitions.len(), current, wanted })

@@ -82,7 +82,10 @@ impl Schedule {
         if let Reply::Produced { base_offset, records, max_timestamp, .. } = reply {
             let (prefix, rest) = batch::patch_offset_and_epoch(&command.body, base_offset, 1);
             let end_offset = base_offset + u64::from(records);
-            self.log.insert(base_offset, ServedBatch { base_offset, end_offset, max_timestamp, prefix, rest });
+            self.log.insert(
+                base_offset,
+                ServedBatch { base_offset, end_offset, max_timestamp, appended_ms: 0, prefix, rest },
+            );
         }
         assert!(!matches!(reply, Reply::Rejected(_)), "{reply:?}");
         reply

@@ -4,6 +4,7 @@
 //! its slices are dropped.
 
 use super::Pulled;
+use super::shared_fetch::PartitionRead;
 use crate::rocketmq::{
     Error,
     message::Message,
@@ -14,7 +15,6 @@ use crate::rocketmq::{
 };
 use bytes::Bytes;
 use highwater_broker::runtime::{BytePermit, BytePool};
-use highwater_client::PartitionRead;
 use highwater_protocol::{
     api::FetchedPartition,
     batch::{self, Record},

@@ -13,7 +13,7 @@ use crate::rocketmq::{
     remoting::{Command, Connection, Response, Status, offsets::offset_at, stored},
 };
 use futures_util::future::join_all;
-use highwater_broker::{runtime::BytePermit, security::quota::overloaded_error};
+use highwater_broker::{quota::overloaded_error, runtime::BytePermit};
 use highwater_client::Topic;
 use highwater_protocol::{
     clock,

@@ -14,11 +14,12 @@ use super::{
     enabled::EnabledGroups,
     filters::Filters,
     page::{Layout, Page},
+    shared_fetch::{PartitionRead, ReadOutcome, SharedFetcher},
 };
 use crate::rocketmq::{Context, Error, ErrorKind, remoting::Connection};
 use bytes::Bytes;
 use highwater_broker::runtime::{BytePermit, BytePool, Claim};
-use highwater_client::{PartitionRead, ReadOutcome, SharedFetcher, Topic};
+use highwater_client::Topic;
 use highwater_protocol::{
     batch::{self, Compression, Record},
     clock, limits,
@@ -109,7 +110,7 @@ impl Reader {
             return reader.clone();
         }
 
-        let (fetcher, fetching) = context.client().shared_fetcher();
+        let (fetcher, fetching) = SharedFetcher::new(context.client());
         let pool = &context.shared().read_ahead.pool;
         let pool = pool.share("connection's read-ahead", pool.limit() / limits::POOL_SHARE);
         let reader = Rc::new(Self {

@@ -1,4 +1,7 @@
-//! The QUIC settings that depend on the network path, for clients and nodes alike.
+//! How clients and nodes alike use QUIC: congestion control, pings, and the settings that depend on the network path.
+
+mod congestion;
+pub mod ping;
 
 use crate::congestion::Settings;
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};

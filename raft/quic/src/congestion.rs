@@ -5,8 +5,8 @@
 //! reach CUBIC: its queue lengthens the round trip ([`RoundTrips`]), or it drops packets often or in bursts
 //! ([`Losses`]). Both allow for a path that reorders packets ([`Reordering`]).
 //!
-//! The window exceeds CUBIC's only for the ping of a stalled connection that pads its packets. A higher floor would
-//! add up over the connections that share a link.
+//! The window exceeds CUBIC's only for the next packet of a stalled connection ([`Flight`]). A higher floor would add up
+//! over the connections that share a link.
 
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
@@ -42,8 +42,10 @@ const PERIOD_MIN: Duration = Duration::from_secs(10);
 const PERIOD_ROUNDS_MIN: u32 = 100;
 /// The rate for which the window may grow with the round trip. A larger window only adds queueing.
 const BYTES_PER_MICROSECOND_MAX: u64 = 250;
-/// The time without sending after which a padded connection may send one packet beyond its window.
-const STALL_MAX: Duration = Duration::from_millis(900);
+/// The time without sending after which a connection may send one packet beyond its window.
+const STALL_MAX: Duration = Duration::from_secs(2);
+/// The same if it pads its packets, as the connections with a ping every second do.
+const PADDED_STALL_MAX: Duration = Duration::from_millis(900);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
@@ -168,10 +170,12 @@ impl Losses {
     }
 }
 
-/// What a connection that pads its packets has in flight. That includes its acknowledgements, to which the peer need
-/// not respond and for which no timer runs. If they filled the window, not even a ping would be sent again.
+/// What a connection has in flight. While that fills the window, quinn sends neither pings nor acknowledgements:
+/// - If all of it is lost, only probes follow, each after twice the wait of the one before. Where other connections keep
+///   a queue full, a few lost probes would silence the connection for a minute.
+/// - Padded acknowledgements count too. The peer need not respond to those, and no timer runs for them.
 #[derive(Clone, Copy, Debug)]
-struct PaddedFlight {
+struct Flight {
     bytes: u64,
     sent_at: Instant,
 }
@@ -184,7 +188,8 @@ struct LossTolerantCubic {
     round_trips: RoundTrips,
     reordering: Reordering,
     losses: Losses,
-    padded_flight: Option<PaddedFlight>,
+    flight: Flight,
+    stall_max: Duration,
     /// A limit of the window that shrinks by each byte lost to congestion. CUBIC alone gives up 30% per round trip
     /// however much was lost, so it would flood a narrow link for ten round trips after the initial window.
     recovery_window: u64,
@@ -202,7 +207,8 @@ impl LossTolerantCubic {
             round_trips: RoundTrips::new(now),
             reordering: Reordering::default(),
             losses: Losses::default(),
-            padded_flight: settings.pads_packets.then_some(PaddedFlight { bytes: 0, sent_at: now }),
+            flight: Flight { bytes: 0, sent_at: now },
+            stall_max: if settings.pads_packets { PADDED_STALL_MAX } else { STALL_MAX },
             recovery_window: u64::MAX,
         }
     }
@@ -226,15 +232,11 @@ impl LossTolerantCubic {
 
 impl Controller for LossTolerantCubic {
     fn on_sent(&mut self, now: Instant, bytes: u64, _: u64) {
-        if let Some(flight) = &mut self.padded_flight {
-            *flight = PaddedFlight { bytes: flight.bytes + bytes, sent_at: now };
-        }
+        self.flight = Flight { bytes: self.flight.bytes + bytes, sent_at: now };
     }
 
     fn on_end_acks(&mut self, _: Instant, in_flight: u64, _: bool, _: Option<u64>) {
-        if let Some(flight) = &mut self.padded_flight {
-            flight.bytes = in_flight;
-        }
+        self.flight.bytes = in_flight;
     }
 
     fn on_ack(&mut self, now: Instant, sent_at: Instant, bytes: u64, is_app_limited: bool, rtt: &RttEstimator) {
@@ -264,9 +266,10 @@ impl Controller for LossTolerantCubic {
     }
 
     fn window(&self) -> u64 {
-        let is_stalled = |flight: &PaddedFlight| tokio::time::Instant::from_std(flight.sent_at).elapsed() >= STALL_MAX;
-        let for_ping = self.padded_flight.filter(is_stalled).map_or(0, |flight| flight.bytes + self.window_min());
-        self.cubic.window().min(self.window_max()).max(for_ping)
+        let window = self.cubic.window().min(self.window_max());
+        let for_next_packet = self.flight.bytes + self.window_min();
+        let is_stalled = || tokio::time::Instant::from_std(self.flight.sent_at).elapsed() >= self.stall_max;
+        if for_next_packet > window && is_stalled() { for_next_packet } else { window }
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
@@ -402,6 +405,18 @@ mod tests {
 
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(controller.window(), 112 * PACKET);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_whose_whole_flight_is_lost_does_not_fall_silent() {
+        let now = tokio::time::Instant::now().into_std();
+        let mut controller = LossTolerantCubic::new(SETTINGS, now, MTU);
+        controller.on_sent(now, 110 * PACKET, 0);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(controller.window(), 100 * PACKET);
+
+        tokio::time::advance(Duration::from_secs(2)).await;
+        assert!(controller.window() > 111 * PACKET);
     }
 
     #[test]

@@ -3,11 +3,11 @@
 //! Any client may settle such a lease or change its length, and need not tell this one: the leader then refuses to
 //! renew it.
 
-use super::{TimedLease, renewer::renew_interval};
-use crate::{Client, RequestError};
+use crate::rocketmq::Context;
 use futures_util::future::join_all;
+use highwater_client::{Client, RequestError};
 use highwater_protocol::{
-    api::{SettleResult, Verdict},
+    api::{SettleResult, TimedLease, Verdict},
     clock, limits,
     types::GroupName,
 };
@@ -20,8 +20,7 @@ const FAREWELL_LEASE_MS: u64 = 1_000;
 
 /// The timed leases of one consumer. Dropping the last clone ends them.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
-pub struct TimedRenewer {
+pub(super) struct TimedRenewer {
     client: Client,
     held: Arc<Mutex<HeldLeases>>,
     /// Ends the task when the last clone is dropped.
@@ -42,33 +41,34 @@ struct Held {
 type Batch = (GroupName, Vec<TimedLease>);
 
 impl TimedRenewer {
-    /// Starts to renew leases of the length `lease`, each for at most `hold_time_max`.
-    pub fn new(client: &Client, lease: Duration, hold_time_max: Duration) -> Self {
+    /// Starts to renew leases within each `interval`, each for at most `hold_time_max`.
+    pub(super) fn new(context: &Context, interval: Duration, hold_time_max: Duration) -> Self {
+        let client = context.client();
         let (alive, dropped) = mpsc::channel(1);
         let held = Arc::new(Mutex::new(HeldLeases::new()));
-        let renewing = run(client.clone(), held.clone(), renew_interval(lease), hold_time_max, dropped);
-        client.inner.host.spawn(Box::pin(renewing));
+        let renewing = run(client.clone(), held.clone(), interval, hold_time_max, dropped);
+        highwater_client::Host::spawn(context.env(), Box::pin(renewing));
         Self { client: client.clone(), held, _alive: alive }
     }
 
     /// Returns the number of leases.
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.held.lock().len()
     }
 
     /// Adds the leases that a request has got.
-    pub fn add(&self, group: &GroupName, leases: impl Iterator<Item = TimedLease>, request: Option<u64>) {
+    pub(super) fn add(&self, group: &GroupName, leases: impl Iterator<Item = TimedLease>, request: Option<u64>) {
         let since = clock::now();
         self.held.lock().extend(leases.map(|lease| (lease, Held { group: group.clone(), since, request })));
     }
 
     /// Stops renewing a lease.
-    pub fn forget(&self, lease: TimedLease) {
+    pub(super) fn forget(&self, lease: TimedLease) {
         self.held.lock().remove(&lease);
     }
 
     /// Returns the records of a request whose response was lost to their queue, without counting an attempt.
-    pub async fn return_records(&self, request: u64) -> Result<(), RequestError> {
+    pub(super) async fn return_records(&self, request: u64) -> Result<(), RequestError> {
         let lost = batches(&self.held.lock(), |held| held.request == Some(request));
         for (group, leases) in lost {
             self.client.settle_leases(&group, leases.iter().map(|lease| (*lease, Verdict::Return)).collect()).await?;

@@ -1,5 +1,5 @@
-//! Independent long polls of single partitions, which share few fetch requests. A gateway needs this if its clients
-//! poll each partition on its own: a connection has too few streams for one request each.
+//! Independent long polls of single partitions, which share few fetch requests. RocketMQ's clients poll each partition
+//! on its own, and a connection has too few streams for one request each.
 //!
 //! **Invariants**
 //! - At most [`FETCHES_PER_NODE_MAX`] fetches are in flight to a node. At that limit, a new read joins the smallest
@@ -7,16 +7,12 @@
 //! - A fetch names a partition once. Reads of the same offset share its response.
 //! - Nothing is buffered here: a response goes to its reads at once.
 
-use super::{Admin, AdminError, Client, ClientState, RequestError, Topic};
-use crate::connection::{
-    cluster::{RETRY_BACKOFF, Route},
-    pool::unexpected_response,
-};
 use bytes::Bytes;
 use futures_util::{
     future::{AbortHandle, Abortable, BoxFuture, FutureExt as _},
     stream::{FuturesUnordered, StreamExt as _},
 };
+use highwater_client::{AdminError, Client, RequestError, Route, Routes, Topic};
 use highwater_protocol::{
     api::{Code, Fetch, FetchPartition, FetchedPartition, IsolationLevel, Message, Refused},
     clock,
@@ -25,6 +21,7 @@ use highwater_protocol::{
     types::{NodeId, Position, TopicPartition},
     wire::Frame,
 };
+use highwater_util::Backoff;
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -43,23 +40,23 @@ const PARKED_AFTER: Duration = Duration::from_millis(20);
 const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 /// Time after the end of its wait at which a read fails if no leader has served it.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
 
 /// A long poll of one partition.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
-pub struct PartitionRead {
+pub(super) struct PartitionRead {
     /// The topic to read.
-    pub topic: Arc<Topic>,
+    pub(super) topic: Arc<Topic>,
     /// The partition's number.
-    pub partition: u32,
+    pub(super) partition: u32,
     /// The offset at which the read starts.
-    pub offset: u64,
+    pub(super) offset: u64,
     /// The leader may leave out the records that do not match. The reader must apply the filter too.
-    pub filter: Option<Filter>,
+    pub(super) filter: Option<Filter>,
     /// Size limit of the batches, in bytes. The first is returned in full.
-    pub bytes_max: u32,
+    pub(super) bytes_max: u32,
     /// The time until which the read waits at the end of the partition.
-    pub wait_until: Instant,
+    pub(super) wait_until: Instant,
 }
 
 impl PartitionRead {
@@ -74,8 +71,7 @@ impl PartitionRead {
 
 /// The result of a [`PartitionRead`].
 #[derive(Debug)]
-#[doc(hidden)]
-pub enum ReadOutcome {
+pub(super) enum ReadOutcome {
     /// The leader's response and its batches, of which the first may begin below the offset. With a filter there may be
     /// no batches, but only a `next_offset`.
     Batches(FetchedPartition, Bytes),
@@ -97,31 +93,27 @@ struct Waiter {
 
 /// The handle through which reads are made.
 #[derive(Debug)]
-#[doc(hidden)]
-pub struct SharedFetcher {
-    admin: Admin,
+pub(super) struct SharedFetcher {
+    routes: Routes,
     /// Unbounded, but each read in progress has at most one entry.
     waiters: mpsc::UnboundedSender<Waiter>,
 }
 
-impl Client {
+impl SharedFetcher {
     /// Creates a fetcher, and the task that sends its requests. The task ends when the fetcher is dropped.
-    #[doc(hidden)]
-    pub fn shared_fetcher(&self) -> (SharedFetcher, impl Future<Output = ()> + use<>) {
+    pub(super) fn new(client: &Client) -> (Self, impl Future<Output = ()> + use<>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         let dispatcher = Dispatcher {
-            client: self.inner.clone(),
+            routes: Routes(client.clone()),
             nodes: Vec::new(),
             responses: FuturesUnordered::new(),
             last_id: 0,
         };
-        (SharedFetcher { admin: self.admin(), waiters: sender }, dispatcher.run(receiver))
+        (Self { routes: Routes(client.clone()), waiters: sender }, dispatcher.run(receiver))
     }
-}
 
-impl SharedFetcher {
     /// Reads from the partition's leader, and follows it through elections. Cancel safe.
-    pub async fn read(&self, read: &PartitionRead) -> Result<ReadOutcome, AdminError> {
+    pub(super) async fn read(&self, read: &PartitionRead) -> Result<ReadOutcome, AdminError> {
         let mut problem = None;
         let deadline = read.wait_until.max(clock::now()) + LEADER_TIMEOUT;
         let outcome = timeout_at(deadline, self.read_with_retries(read, &mut problem)).await;
@@ -136,18 +128,15 @@ impl SharedFetcher {
         read: &PartitionRead,
         problem: &mut Option<String>,
     ) -> Result<ReadOutcome, AdminError> {
-        let cluster = &self.admin.client().cluster;
         let mut backoff = RETRY_BACKOFF;
         loop {
-            if let Some(route) = cluster.route(read.topic_partition()) {
-                if let Some(outcome) = self.read_from(route, read, problem).await? {
-                    return Ok(outcome);
-                }
-            } else if let Some(refused) = cluster.unavailable_error(read.topic_partition()) {
-                return Err(read.rejected(refused));
+            if let Some(route) = self.routes.leader(read.topic_partition()).map_err(|refused| read.rejected(refused))?
+                && let Some(outcome) = self.read_from(route, read, problem).await?
+            {
+                return Ok(outcome);
             }
 
-            cluster.request_refresh();
+            self.routes.request_refresh();
             sleep(backoff.next_delay()).await;
         }
     }
@@ -181,21 +170,21 @@ impl SharedFetcher {
             }
         };
 
-        let cluster = &self.admin.client().cluster;
         match refused.code {
             Code::NotLeader | Code::UnknownPartition | Code::ShuttingDown => {
-                cluster.handle_rejection(read.topic_partition(), route, &refused);
+                self.routes.handle_rejection(read.topic_partition(), route, &refused);
             }
             // A new leader may not know its high watermark yet, so a lookup decides.
             Code::NotReady if high_watermark.is_some_and(|end| end < read.offset) => {
-                let offset_at = |position| Box::pin(self.admin.offset_at(&read.topic, read.partition, position));
+                let admin = self.routes.0.admin();
+                let offset_at = |position| Box::pin(admin.offset_at(&read.topic, read.partition, position));
                 let end = offset_at(Position::Latest).await?;
                 if end < read.offset {
                     return Ok(Some(ReadOutcome::OutOfRange(offset_at(Position::Earliest).await?..end)));
                 }
             }
             // The node's metadata may be older than the client's.
-            Code::UnknownTopic if cluster.has_topic(read.topic.id) => {}
+            Code::UnknownTopic if self.routes.has_topic(read.topic.id) => {}
             code if code.is_retriable() => {}
             _ => return Err(read.rejected(refused)),
         }
@@ -209,7 +198,7 @@ type Completion = Option<(NodeId, u64, Result<Frame, RequestError>)>;
 
 /// The task that combines reads into fetches.
 struct Dispatcher {
-    client: Arc<ClientState>,
+    routes: Routes,
     nodes: Vec<NodeFetches>,
     responses: FuturesUnordered<BoxFuture<'static, Completion>>,
     last_id: u64,
@@ -275,9 +264,9 @@ impl Dispatcher {
             self.last_id += 1;
             let id = self.last_id;
             let node = fetches.node;
-            let client = self.client.clone();
+            let routes = self.routes.clone();
             let timeout = Duration::from_millis(fetch.wait_ms_max.into()) + RESPONSE_TIMEOUT_MARGIN;
-            let request = async move { (node, id, client.cluster.call(node, fetch, timeout).await) };
+            let request = async move { (node, id, routes.call(node, fetch.into(), timeout).await) };
 
             let (abort, registration) = AbortHandle::new_pair();
             self.responses.push(Abortable::new(request, registration).map(Result::ok).boxed());
@@ -371,7 +360,7 @@ impl NodeFetches {
 fn split_by_partition(frame: Frame) -> Result<Vec<(FetchedPartition, Bytes)>, RequestError> {
     let mut body = frame.body();
     let Message::Fetched(fetched) = frame.message else {
-        return Err(unexpected_response("the node", "Fetch", &frame.message));
+        return Err(RequestError::Refused { refused: Refused::new(Code::Internal, "unexpected response to a fetch") });
     };
 
     let with_batches = |response: FetchedPartition| {

@@ -1,0 +1,45 @@
+//! A client's leaders and connections, for other crates that send requests of their own.
+
+use super::cluster::Route;
+use crate::{Client, RequestError};
+use highwater_protocol::{
+    api::{Message, Refused},
+    types::{NodeId, TopicId, TopicPartition},
+    wire::Frame,
+};
+use std::time::Duration;
+
+/// The routes of a client.
+#[derive(Clone, Debug)]
+pub struct Routes(pub Client);
+
+impl Routes {
+    /// Returns a partition's leader; `None` during an election. Fails if waiting does not help.
+    pub fn leader(&self, partition: TopicPartition) -> Result<Option<Route>, Refused> {
+        let cluster = &self.0.inner.cluster;
+        match cluster.route(partition) {
+            None => cluster.unavailable_error(partition).map_or(Ok(None), Err),
+            route => Ok(route),
+        }
+    }
+
+    /// Whether the newest metadata that the client has seen has the topic.
+    pub fn has_topic(&self, topic: TopicId) -> bool {
+        self.0.inner.cluster.has_topic(topic)
+    }
+
+    /// Avoids a leader that has rejected a request.
+    pub fn handle_rejection(&self, partition: TopicPartition, leader: Route, rejection: &Refused) {
+        self.0.inner.cluster.handle_rejection(partition, leader, rejection);
+    }
+
+    /// Makes the client watch for new leaders for a while.
+    pub fn request_refresh(&self) {
+        self.0.inner.cluster.request_refresh();
+    }
+
+    /// Sends a request to a node, once.
+    pub async fn call(&self, node: NodeId, request: Message, timeout: Duration) -> Result<Frame, RequestError> {
+        self.0.inner.cluster.call(node, request, timeout).await
+    }
+}

@@ -4,6 +4,7 @@
 //! `UPDATE_DOCS=1 cargo test --test contracts reference`. Hand-written tables must have a row for each name in the code.
 
 mod command_line;
+mod copies;
 mod limits;
 mod links;
 // Some of the process metrics exist only on Linux.

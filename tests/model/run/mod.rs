@@ -31,6 +31,7 @@ mod copies;
 mod groups;
 mod limits;
 mod logins;
+mod migration;
 mod mirror;
 mod observer;
 mod operator;
@@ -42,7 +43,7 @@ mod time;
 mod topics;
 
 pub use copies::check_copies;
-pub use tiering::has_evicted;
+pub use tiering::{has_evicted, is_tiered};
 
 use crate::{
     clients::{Client as _, amqp::Amqp, grpc::Grpc, http::Http, kafka::Kafka, native::Native, remoting::Remoting},
@@ -365,7 +366,8 @@ impl Run {
             AsTenant(action) => self.act_as_tenant(action).await,
 
             Mirror(action) => self.operate_mirror(action).await,
-            ReconfigureGroups => self.reconfigure_groups().await,
+            AwaitReverseMirror => self.await_reverse_mirror().await,
+            Migrate(copier) => Box::pin(self.migrate(*copier)).await,
             Move { targets, throttle } => self.start_moves(targets, *throttle).await,
             AlterMoves { moves, throttle } => self.alter_moves(moves, *throttle).await,
             SetReplicas(topic, count) => self.set_replicas(topic, *count).await,

@@ -25,7 +25,7 @@ pub fn has_evicted() -> bool {
 }
 
 /// Whether a seed's topics are tiered. A saved script needs such a seed only if it is about tiering.
-pub(super) fn is_tiered(seed: u64) -> bool {
+pub fn is_tiered(seed: u64) -> bool {
     // The modulus shares no factor with those that select the theme and the mirror.
     matches!(seed % 11, 0 | 3 | 4 | 7)
 }
@@ -72,7 +72,7 @@ impl Run {
     }
 
     /// A change that is refused is repeated after the next step.
-    async fn set_tiering(&mut self, name: &str, is_on: bool) {
+    pub(super) async fn set_tiering(&mut self, name: &str, is_on: bool) {
         let metadata = self.bed.cluster.node(highwater::NodeId(1)).unwrap().controller().metadata();
         let Some(topic) = metadata.topics.get(name).filter(|it| metadata.tiering_of(it.id).is_some() != is_on) else {
             return;

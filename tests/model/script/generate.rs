@@ -13,6 +13,7 @@ use crate::{
         NODES,
         access::{Acl, Operation, Resource, User},
         logins::{GUESTS, Proof},
+        migration::Copier,
         quotas::{Entity, Limit},
         record::Protocol,
         topics::NewTopic,
@@ -30,6 +31,7 @@ use std::collections::BTreeSet;
 
 /// The number of steps after the set-up.
 const STEPS: usize = 50;
+const STEPS_ON_COPY: usize = 8;
 /// One step of so many is not left to chance.
 const TURN_INTERVAL: usize = 5;
 /// The factor by which a theme favours its steps.
@@ -89,7 +91,7 @@ pub fn generate(seed: u64) -> Vec<Box<dyn ValueTree<Value = Step>>> {
     let mirrors = number / SEEDS_PER_MIRROR;
     let steps = match number % SEEDS_PER_MIRROR == SEEDS_PER_MIRROR - 1 {
         true => with_mirror(theme, mirrors),
-        false => without_mirror(theme, number - mirrors),
+        false => [without_mirror(theme, number - mirrors), on_a_copy(theme, seed)].concat(),
     };
 
     let mut runner = runner_for(seed);
@@ -117,6 +119,16 @@ fn without_mirror(theme: Theme, number: usize) -> Steps {
         _ => in_turn(kinds::byte_rates(), number / 2).next().unwrap(),
     };
     guests.into_iter().chain(tenant).chain(steps).chain([long_step, partly_forbidden(number)]).collect()
+}
+
+/// Returns the last steps of a script without a mirror, which it takes on a copy of its cluster.
+fn on_a_copy(theme: Theme, seed: u64) -> Steps {
+    let copier = match seed % 5 {
+        _ if crate::run::is_tiered(seed) => Copier::Bucket,
+        0 | 1 => Copier::Export,
+        _ => Copier::Backup,
+    };
+    [vec![Just(by_admin(Action::Migrate(copier))).boxed()], vec![any_step(theme); STEPS_ON_COPY]].concat()
 }
 
 /// Writes to a topic and adds a partition, while each of the quotas that cover it is in turn the only one reached.
@@ -190,7 +202,8 @@ fn with_mirror(theme: Theme, number: usize) -> Steps {
         let step = (proptest::option::weighted(0.3, lag), meanwhile).prop_map(move |(lag, meanwhile)| {
             let promotion =
                 MirrorAction::Promote(kind.clone(), lag.filter(|_| may_lag).into_iter().chain(meanwhile).collect());
-            let actions = [Action::Mirror(promotion)].into_iter().chain(has_moved.then_some(Action::ReconfigureGroups));
+            let actions =
+                [Action::Mirror(promotion)].into_iter().chain(has_moved.then_some(Action::AwaitReverseMirror));
             by_admin(Action::Series(actions.map(by_admin).collect()))
         });
         vec![step.boxed()]

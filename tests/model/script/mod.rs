@@ -337,8 +337,10 @@ pub enum Action {
     AsTenant(Box<Action>),
 
     Mirror(MirrorAction),
-    /// Gives the groups of a promoted cluster what a mirror does not copy.
-    ReconfigureGroups,
+    /// Lets a former primary copy the groups' offsets.
+    AwaitReverseMirror,
+    /// Copies the whole cluster to a new one, on which the script continues.
+    Migrate(crate::spec::migration::Copier),
 
     Move {
         targets: Vec<(Pick, Vec<u32>)>,

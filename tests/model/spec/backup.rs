@@ -8,6 +8,7 @@ use super::{
     producing::{Arrival, Source},
     queues::{Backlog, State},
     record::Record,
+    rocketmq::GroupConfig,
     topics::{Entry, Partition, Topic},
 };
 use anyhow::Result;
@@ -20,6 +21,7 @@ type Commits = Vec<(String, Commit)>;
 pub struct Backup {
     topics: Vec<(String, Topic, Commits)>,
     scheduled: Vec<Arrival>,
+    group_configs: Vec<(String, GroupConfig)>,
 }
 
 impl Backup {
@@ -54,6 +56,12 @@ impl Model {
                 .filter(|it| it.topic == name && it.source == Source::Schedule)
                 .cloned()
                 .collect(),
+            group_configs: self
+                .rocketmq_groups
+                .clone()
+                .into_iter()
+                .filter(|(group, _)| self.reads(group, name))
+                .collect(),
         }
     }
 
@@ -77,6 +85,13 @@ impl Model {
         let objections = Objections::default().add(Reason::Exists, self.topics.contains_key(name));
         if objections.add(Reason::Invalid, Truth::from(closes_cycle)).judge(answer)?.is_none() {
             return Ok(());
+        }
+
+        // A group keeps the config that it has, and gets none while it reads other topics.
+        for (group, config) in backup.group_configs.iter().filter(|_| with_groups) {
+            if !self.topics.keys().any(|topic| self.reads(group, topic)) {
+                self.rocketmq_groups.entry(group.clone()).or_insert(*config);
+            }
         }
 
         for (saved_name, saved, commits) in &backup.topics {
@@ -109,20 +124,32 @@ impl Model {
         Ok(())
     }
 
-    /// Committed records keep their offsets. Their ages count from the restore, and so do their attempts.
-    fn restored(&self, topic: &Topic, saved: &Partition, rename: &dyn Fn(Record) -> Record) -> Partition {
+    /// Committed records keep their offsets and ages, and jobs their attempts.
+    pub(super) fn restored(&self, topic: &Topic, saved: &Partition, rename: &dyn Fn(Record) -> Record) -> Partition {
         let mut partition = Partition { start: saved.start, end: saved.end, ..Partition::default() };
         for (&offset, entry) in saved.entries.iter().filter(|(_, entry)| self.is_committed(entry)) {
             let record = entry.record.clone().map(rename);
-            let entry = Entry { record, timestamp: entry.timestamp, arrived: self.now, ..Entry::default() };
+            let entry = Entry {
+                record,
+                timestamp: entry.timestamp,
+                arrived: entry.arrival_in_copy(self.now),
+                ..Entry::default()
+            };
             partition.entries.insert(offset, entry);
         }
 
         for (queue, saved) in &saved.backlogs {
             let mut backlog = Backlog::default();
-            for (offset, _) in saved.jobs.iter().filter(|(_, job)| job.state != State::Settled) {
+            for (offset, job) in saved.jobs.iter().filter(|(_, job)| job.state != State::Settled) {
                 let entry = partition.entries.get(offset).cloned().unwrap_or_default();
                 backlog.push(queue, &topic.queues[queue], *offset, entry);
+                let restored = backlog.jobs.get_mut(offset).unwrap();
+                restored.failures = job.failures;
+                restored.deliveries =
+                    Window { earliest: job.failures.min(job.deliveries.earliest), latest: job.deliveries.latest + 1 };
+                if let State::Waiting(ready) = job.state {
+                    restored.state = State::Waiting(ready);
+                }
             }
             partition.backlogs.insert(queue.clone(), backlog);
         }

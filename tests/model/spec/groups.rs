@@ -28,6 +28,13 @@ pub struct Committed {
     metadata: String,
 }
 
+impl Committed {
+    /// Notes that the partition starts again, without records.
+    pub(super) fn lose(&mut self) {
+        (self.offset, self.is_optional) = (Window::at(0), true);
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Commit {
     pub topic: String,

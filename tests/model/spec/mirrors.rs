@@ -1,6 +1,6 @@
 //! The promotion of a mirror (`guides/moving-from-kafka.md`, `operations/disaster-recovery.md`).
 
-use super::{Model, SECOND, groups::TopicPartition, logic::Window, moves::Placement, observation::TopicReport};
+use super::{Model, SECOND, groups::TopicPartition, logic::Window, observation::TopicReport};
 use anyhow::{Result, ensure};
 use std::collections::BTreeMap;
 
@@ -39,8 +39,8 @@ impl Model {
         times.filter(|due| due.latest > self.now.earliest).min_by_key(|due| due.earliest)
     }
 
-    /// Continues on the promoted mirror, which has these logs. Nothing changes but the placement, the progress of
-    /// compaction, and the ages of records, which may count from the time at which they were copied.
+    /// Continues on the promoted mirror, which has these logs. Nothing changes but the placement and the progress of
+    /// compaction.
     pub fn move_to_mirror(&mut self, copies: &BTreeMap<String, TopicReport>, was_compacted: impl Fn(&str) -> bool) {
         self.node_crashed();
         for (name, topic) in &mut self.topics {
@@ -48,19 +48,13 @@ impl Model {
             for (partition, copy) in
                 topic.partitions.iter_mut().zip(copies.get(name).into_iter().flat_map(|it| &it.logs))
             {
-                partition.placement = Placement::default();
                 if was_compacted(name) {
                     partition.entries.append(&mut partition.compacted);
                     (partition.entries, partition.compacted) = std::mem::take(&mut partition.entries)
                         .into_iter()
                         .partition(|(offset, _)| copy.entries.contains_key(offset));
                 }
-
-                let jobs = partition.backlogs.values_mut().flat_map(|backlog| backlog.jobs.values_mut());
-                for entry in partition.entries.values_mut().chain(jobs.map(|job| &mut job.entry)) {
-                    entry.arrived.latest = self.now.latest;
-                    entry.cleanup.seen_by_ms = None;
-                }
+                partition.copied(self.now);
             }
         }
     }

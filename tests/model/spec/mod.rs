@@ -16,6 +16,7 @@ pub mod groups;
 pub mod leases;
 pub mod logic;
 pub mod logins;
+pub mod migration;
 pub mod mirrors;
 pub mod moves;
 pub mod observation;

@@ -8,7 +8,7 @@ pub const SOURCE_PREFIX: &str = "copy.of.";
 /// The settings with which topics are tiered between the steps of a script. The model ignores them.
 pub const TIERING: [&str; 2] = ["remote.storage.enable", "local.retention.ms"];
 
-/// The settings of a topic, apart from its queues and sources.
+/// The settings of a topic, apart from its queues, sources and role.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings(pub BTreeMap<String, String>);
 
@@ -19,8 +19,12 @@ impl Settings {
     /// Reads the settings that the cluster shows. Kafka's clients may store one as `kafka.NAME`, where it applies
     /// unless `NAME` is set too.
     pub fn parse(shown: impl IntoIterator<Item = (String, String)>) -> Self {
-        let is_own =
-            |name: &str| !name.starts_with("queue.") && !name.starts_with(SOURCE_PREFIX) && !TIERING.contains(&name);
+        let is_own = |name: &str| {
+            !name.starts_with("queue.")
+                && !name.starts_with(SOURCE_PREFIX)
+                && !TIERING.contains(&name)
+                && name != "role"
+        };
         let mut shown = Vec::from_iter(shown.into_iter().filter(|(name, _)| is_own(name)));
         shown.sort_by_key(|(name, _)| !name.starts_with("kafka."));
         Self(shown.into_iter().map(|(name, value)| (name.trim_start_matches("kafka.").into(), value)).collect())
@@ -179,7 +183,7 @@ impl QueueOptions {
                     options.reads_uncommitted = value != "committed"
                 }
                 ("hold", value @ ("on" | "off")) => options.holds = value == "on",
-                ("id" | "share" | "starts", _) => {}
+                ("id" | "share" | "starts" | "protocol", _) => {}
                 _ => return None,
             }
         }

@@ -12,7 +12,7 @@ use crate::{
         groups::TopicPartition,
         logic::{Objections, Reason},
     },
-    testbed::{Call, Testbed},
+    testbed::Call,
 };
 use anyhow::{Context as _, Result, ensure};
 use highwater::{Admin, client::MirrorConfig};
@@ -23,7 +23,6 @@ use highwater_protocol::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    rc::Rc,
     time::Duration,
 };
 
@@ -109,15 +108,11 @@ impl Run {
     }
 
     async fn create_mirror(&mut self) -> Result<()> {
-        let cluster = self.bed.cluster.start_second_cluster().await;
-        cluster.advance_wall_clock(Duration::from_millis(self.bed.now_ms() - cluster.now_ms()));
-        let admin = cluster.client().await.admin();
+        let standby = self.start_second_cluster().await;
+        let admin = standby.bed.cluster.client().await.admin();
         let plan = admin.create_mirror(NAME, MirrorConfig::new(self.bed.cluster.url(), PATTERNS)).await?;
         ensure!(plan.blockers.is_empty(), "the cluster cannot be mirrored: {:?}", plan.blockers);
 
-        let mut standby = Run::new(&Rc::new(Testbed::beside(&self.bed, cluster)));
-        standby.http.tokens = self.http.tokens.clone();
-        standby.advertise();
         let created_ms = self.bed.now_ms();
         let (ids, copied, outdated, compacted) = Default::default();
         self.mirror =

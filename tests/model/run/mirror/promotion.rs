@@ -5,10 +5,7 @@ use crate::{
     clients::{Client as _, native::convert::parse},
     run::observer::unreadable,
     script::{GROUPS, GRPC_GROUPS, Promotion, Step},
-    spec::{
-        MINUTE, SECOND, gateway_queues::SHARE_GROUP, groups::TopicPartition, leases::Verdict, logic::Window,
-        mirrors::QUIET_MS, record::Protocol, transactions::Ending,
-    },
+    spec::{SECOND, groups::TopicPartition, leases::Verdict, logic::Window, mirrors::QUIET_MS, transactions::Ending},
     testbed::Call,
 };
 use anyhow::{Context as _, Result, ensure};
@@ -17,7 +14,7 @@ use highwater_protocol::{
     construct,
     types::security::SecurityMode,
 };
-use std::{collections::BTreeMap, mem::swap, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 use tokio::time::sleep;
 
 /// The time in which a switchover ends if it waits for nothing.
@@ -69,16 +66,6 @@ impl Run {
                 self.leave_standby(|_| true).await
             }
         }
-    }
-
-    /// Ends all that would add records by itself within the next minute.
-    async fn stop_clients(&mut self) -> Result<()> {
-        self.end_transactions(|_| true).await?;
-        self.release(|_| true).await?;
-        while let Some(due) = self.model.next_due().filter(|due| due.earliest < self.bed.now_ms() + MINUTE) {
-            self.skip(due.latest.saturating_sub(self.bed.now_ms())).await?;
-        }
-        Ok(())
     }
 
     async fn request_promotion(&mut self, promotion: api::Promotion) -> Result<api::MirrorPlan> {
@@ -209,18 +196,7 @@ impl Run {
         mirror.admin.throttle_moves(None, 0).await?;
         mirror.standby.native.reconnect();
 
-        // Connections and RocketMQ's recall handles belong to one cluster.
-        self.visits.clear();
-        self.cancellable.retain(|(via, ..)| *via == Protocol::Native);
-        let former = &mut mirror.standby;
-        swap(self, former);
-        swap(&mut self.model, &mut former.model);
-        swap(&mut self.trace, &mut former.trace);
-        swap(&mut self.cancellable, &mut former.cancellable);
-        swap(&mut self.backups, &mut former.backups);
-        swap(&mut self.issued, &mut former.issued);
-        self.trace.push(format!("  {} the script continues on {}", self.bed.now_ms(), self.bed.cluster.url()));
-        self.bed.call.set(Call::ADMIN);
+        self.continue_on(&mut mirror.standby);
 
         let (began_ms, snapshot) = self.read_cluster().await?;
         self.model.advance(Window { earliest: began_ms, latest: self.bed.now_ms() });
@@ -236,24 +212,18 @@ impl Run {
         self.list_quotas().await
     }
 
-    /// Lets a former primary copy the groups' offsets, and sets their configs again, which a mirror does not copy.
-    pub(in crate::run) async fn reconfigure_groups(&mut self) -> Result<()> {
+    pub(in crate::run) async fn await_reverse_mirror(&mut self) -> Result<()> {
         if self.mirror.is_some() {
             // See `former-primary-copies-a-rewound-offset.script`.
             self.wait_until(self.bed.now_ms() + 2 * SECOND).await?;
         }
+        // The deletion of a group is not copied.
         self.bed.call.set(Call::ADMIN);
         for group in GROUPS.into_iter().chain(GRPC_GROUPS) {
-            if let Some(config) = self.model.rocketmq_groups.get(group).copied() {
-                let answer = self.remoting.configure_group(group, config).await;
-                self.model.configure_group(self.caller(), group, config, &answer)?;
-            } else if self.model.topics_of(group).is_empty() {
-                // Only a former primary can have a config that has since been deleted.
+            if !self.model.rocketmq_groups.contains_key(group) && self.model.topics_of(group).is_empty() {
                 let _ = self.native.delete_group(group).await;
             }
         }
-        let config = self.model.share_config;
-        let answer = self.kafka.configure_share_group(SHARE_GROUP, config).await;
-        self.model.configure_share_group(self.caller(), SHARE_GROUP, config, &answer)
+        Ok(())
     }
 }

@@ -255,7 +255,8 @@ const FIRST_COMMAND_KINDS: [u8; 4] =
     [partition::PRODUCE, partition::TRIM, partition::EXPIRE_PRODUCERS, partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER];
 
 /// Command kinds of feature level 3 or higher that a partition knows before its queues are upgraded.
-const LATER_COMMAND_KINDS: [u8; 13] = [
+const LATER_COMMAND_KINDS: [u8; 14] = [
+    partition::APPEND_TIMES,
     partition::ARCHIVE,
     partition::MIRROR,
     partition::FORGET_PRODUCERS,
@@ -522,6 +523,23 @@ fn archived_partition_matches_golden_files() {
     assert_golden_format::<partition::PartitionMachine>("partition-archive", version, "", &other_kinds, &commands);
 }
 
+#[test]
+fn imported_state_matches_golden_files() {
+    let mut times = highwater_protocol::copy::AppendTimes::default();
+    times.push(4, 100);
+    times.push(10, 700);
+    let commands = [
+        partition::produce(batch_with_headers(&[&[][..]; 10], None).into_bytes()),
+        Command { kind: partition::APPEND_TIMES, body: highwater_protocol::types::encode(&times) },
+    ];
+    let other_kinds = [&FIRST_COMMAND_KINDS[..], &QUEUE_COMMAND_KINDS, &LATER_COMMAND_KINDS].concat();
+    let version = partition::CHECKPOINT_VERSION_APPEND_TIMES;
+    assert_golden_format::<partition::PartitionMachine>("partition-append-times", version, "", &other_kinds, &commands);
+
+    let start = coordinator::SetStartPosition { group: "billing".parse().unwrap(), start: Position::Earliest };
+    golden("machines/home-start-position.hex", &coordinator::Command::SetStartPosition(start).encode().body);
+}
+
 /// Returns a command with every kind of change, which leaves one entry of each kind in the state.
 fn security_command() -> Command {
     use highwater::types::security::{SecurityChange as S, *};
@@ -682,6 +700,7 @@ fn group_coordinator_encodes_commands_and_checkpoints_as_in_the_golden_files() {
             coordinator::TRANSACTION,
             coordinator::KAFKA_HEARTBEAT,
             coordinator::ENSURE_EMPTY_SHARE_GROUP,
+            coordinator::SET_START_POSITION,
         ],
         &commands,
     );

@@ -1,4 +1,4 @@
-from harness.scenario import TIERED, expect, known_fault, records
+from harness.scenario import TIERED, records
 from harness.waiting import eventually, wait_until
 
 
@@ -17,7 +17,6 @@ def test_evicted_records_are_read_only_while_the_bucket_is_available(new_cluster
     assert cluster.cli("consume orders --from earliest") == records(5000, 1000)
 
 
-@known_fault("a restore forgets the original's default retention, and the records are deleted")
 def test_restore_keeps_records_that_the_original_kept_for_ever(new_cluster, bucket):
     original = new_cluster(1, "retention.ms = -1", bucket=bucket)
     original.cli(f"topic create orders {TIERED}")
@@ -29,4 +28,4 @@ def test_restore_keeps_records_that_the_original_kept_for_ever(new_cluster, buck
     restored = new_cluster(1, "retention.ms = 5000", bucket=bucket)
     assert " 5000 " in restored.cli(f"archive restore {source}")
     wait_until("the original to count as stopped", lambda: restored.succeeds(f"archive take-over {source}"))
-    expect(not eventually(lambda: len(restored.read("orders")) < 5000, timeout=30), "records were deleted")
+    assert not eventually(lambda: len(restored.read("orders")) < 5000, timeout=30), "records were deleted"

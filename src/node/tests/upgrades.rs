@@ -58,6 +58,39 @@ async fn upgrade_is_finalized_on_request_once_all_nodes_run() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn finalizing_stores_the_roles_that_names_implied() {
+    run_local(async {
+        let world = upgraded_cluster().await;
+        let cases = [
+            ("orders", ("queue.jms", ""), "protocol=jms"),
+            ("prices", ("queue.jms.durable.a", ""), "protocol=jms"),
+            ("events", ("queue.pack", "dead=pack.rmq-dlq"), "protocol=rocketmq"),
+            ("pack.rmq-retry", ("retention.ms", "1000"), "role=retries"),
+            ("jobs.workers.dead", ("queue.dlq", ""), "role=dead-letters"),
+            ("orders.jms.dead", ("queue.dlq", ""), "protocol=dead-letters"),
+            ("invoices", ("max.batch.bytes", "17039360"), "jms.destination="),
+        ];
+        let admin = admin_of(world.node(0)).await;
+        let has = async |topic: &str, role: &str| {
+            let settings = admin.describe_topic(&topic.parse().unwrap()).await.unwrap().settings;
+            settings.iter().any(|(name, value)| format!("{name}={value}").contains(role))
+        };
+        for (topic, setting, role) in cases {
+            world.create_topic_with_settings(topic, 1, 3, &[setting]).await;
+            assert!(!has(topic, role).await, "{topic}");
+        }
+
+        admin.finalize_upgrade().await.unwrap();
+        assert_level(&world, FEATURE_LEVEL, DIRECTORY_VERSION).await;
+        for (topic, _, role) in cases {
+            assert!(has(topic, role).await, "{topic}");
+        }
+        assert!(!has("jobs", "protocol=").await && !has("jobs", "role=").await);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_that_once_ran_a_later_release_does_not_finalize_the_upgrade() {
     run_local(async {
         let mut world = upgraded_cluster().await;

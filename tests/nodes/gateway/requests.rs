@@ -124,7 +124,8 @@ async fn every_administrative_native_request_is_denied_without_manage() {
         denied.sort();
         denied.dedup();
         let expected = "AlterMirror AlterMoves AlterSecurity AlterTopic ApplyChange CloseConnections ConfigureGroup \
-                        CreateTopic DeleteGroup DeleteOffsets DeleteRecords DeleteTopic FinalizeUpgrade MirrorOffsets \
+                        CreateTopic DeleteGroup DeleteOffsets DeleteRecords DeleteTopic FinalizeUpgrade \
+                        ImportGroup ImportPartition MirrorOffsets \
                         PatchTopic PlanChange PlanRepair PurgeQueue Repair ResetGroup RestoreCluster RestoreOffsets \
                         RestoreQueue RestoreRecords SetThrottle StartScrub TransferLeader ValidateTopic";
         assert_eq!(denied.join(" "), expected);

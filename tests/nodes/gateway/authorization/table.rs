@@ -227,6 +227,15 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
             (api::MirrorOffsets { group, version: 1, takes_over: false, offsets }.into(), &[(Alter, Cluster)])
         }
 
+        K::ExportCluster => (api::ExportCluster::default().into(), &[(Describe, Topic)]),
+        K::ExportGroup => (api::ExportGroup { group }.into(), &[(Describe, Group)]),
+        K::ImportGroup => {
+            (api::ImportGroup { group, start: None, config: None, replaces: false }.into(), &[(Read, Group)])
+        }
+        K::ImportPartition => {
+            (api::ImportPartition { topic, partition, append_times: Default::default() }.into(), &[(Write, Topic)])
+        }
+
         K::DescribeArchive => (api::DescribeArchive { topic: name }.into(), &[(Describe, Topic)]),
         K::RestoreCluster => (api::RestoreCluster { step: api::ClusterRestoreStep::List }.into(), &[(Alter, Cluster)]),
 
@@ -257,7 +266,7 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
     };
 
     let shows = match kind {
-        K::Metadata => Some(scene.topic.to_string()),
+        K::Metadata | K::ExportCluster => Some(scene.topic.to_string()),
         K::ListGroups => Some(scene.group.to_string()),
         K::ClusterStatus => Some("topics: 1, partitions: 1".into()),
         _ => None,

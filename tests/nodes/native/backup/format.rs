@@ -55,6 +55,33 @@ async fn write_golden(cluster: &TestCluster, client: &Client) {
 }
 
 #[test]
+fn golden_backup_of_version_2_is_restored_with_the_gaps_in_its_batch() {
+    let golden = golden().with_file_name("v2");
+    if std::env::var_os("HIGHWATER_GOLDEN").is_some_and(|value| value == "write") && !golden.exists() {
+        TestCluster::builder().nodes(1).run(async |cluster| {
+            let client = cluster.client().await;
+            let topic = NewTopic::new(ORDERS).setting("cleanup.policy", "compact");
+            client.admin().create_topic(topic.setting("max.compaction.lag.ms", "1000")).await.unwrap();
+            send_all(&client, ["a", "b", "c", "b"].map(|key| Record::new(ORDERS, key).key(key)).into()).await;
+            sleep_secs(120).await;
+            client.admin().ensure_queue(highwater_client::NewQueue::new(BILLING, [ORDERS])).await.unwrap();
+            backup(&client, &golden).await;
+        });
+    }
+
+    let directory = tempfile::tempdir().unwrap();
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let client = cluster.client().await;
+        restore(&client, &golden, RestoreOptions::default()).await.unwrap();
+        assert_eq!(unsettled(&client, &BILLING, &ORDERS).await, [0, 2, 3]);
+        backup(&client, directory.path()).await;
+    });
+    let (original, copy) = (read_files(&golden), read_files(directory.path()));
+    assert!(String::from_utf8_lossy(&copy[MANIFEST]).contains(r#""version": 2"#));
+    assert_eq!(copy[BATCHES].len(), original[BATCHES].len());
+}
+
+#[test]
 fn golden_backup_is_restored_and_a_backup_of_the_result_has_the_same_format() {
     let directory = tempfile::tempdir().unwrap();
     if std::env::var_os("HIGHWATER_GOLDEN").is_some_and(|value| value == "write") && !golden().exists() {
@@ -77,10 +104,19 @@ fn golden_backup_is_restored_and_a_backup_of_the_result_has_the_same_format() {
 
     let comparable = |directory: &Path| {
         let files = read_files(directory);
-        let manifest = String::from_utf8(files[MANIFEST].clone()).unwrap();
-        let lines: Vec<_> = manifest.lines().filter(|line| !line.contains("created_ms")).map(str::to_owned).collect();
+        let mut manifest: serde_json::Value = serde_json::from_slice(&files[MANIFEST]).unwrap();
+        // Earlier releases skip the fields that were added since.
+        for (parent, field) in [
+            ("", "created_ms"),
+            ("", "defaults"),
+            ("", "warnings"),
+            ("/topics/0", "states"),
+            ("/topics/0/groups/0", "config"),
+        ] {
+            manifest.pointer_mut(parent).unwrap().as_object_mut().unwrap().remove(field);
+        }
         (
-            lines,
+            manifest,
             files
                 .into_iter()
                 .map(|(name, bytes)| (name, bytes.len()))

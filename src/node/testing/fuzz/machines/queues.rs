@@ -233,7 +233,9 @@ pub(super) fn check_invariants(before: &PartitionMachine, after: &PartitionMachi
     let is_upgraded = after.queue_state().is_upgraded();
     assert!(is_upgraded || !before.queue_state().is_upgraded(), "an upgrade should be permanent");
     match after.checkpoint()[0] {
-        partition::CHECKPOINT_VERSION_LEVEL_3 | partition::CHECKPOINT_VERSION_ARCHIVE => {}
+        partition::CHECKPOINT_VERSION_LEVEL_3
+        | partition::CHECKPOINT_VERSION_ARCHIVE
+        | partition::CHECKPOINT_VERSION_APPEND_TIMES => {}
         version => assert_eq!(version == partition::CHECKPOINT_VERSION_UPGRADED_QUEUES, is_upgraded),
     }
 

@@ -43,7 +43,7 @@ const PERIOD_ROUNDS_MIN: u32 = 100;
 /// The rate for which the window may grow with the round trip. A larger window only adds queueing.
 const BYTES_PER_MICROSECOND_MAX: u64 = 250;
 /// The time without sending after which a connection may send one packet beyond its window.
-const STALL_MAX: Duration = Duration::from_secs(2);
+pub(crate) const STALL_MAX: Duration = Duration::from_millis(400);
 /// The same if it pads its packets, as the connections with a ping every second do.
 const PADDED_STALL_MAX: Duration = Duration::from_millis(900);
 
@@ -412,10 +412,10 @@ mod tests {
         let now = tokio::time::Instant::now().into_std();
         let mut controller = LossTolerantCubic::new(SETTINGS, now, MTU);
         controller.on_sent(now, 110 * PACKET, 0);
-        tokio::time::advance(Duration::from_secs(1)).await;
+        tokio::time::advance(STALL_MAX / 2).await;
         assert_eq!(controller.window(), 100 * PACKET);
 
-        tokio::time::advance(Duration::from_secs(2)).await;
+        tokio::time::advance(STALL_MAX).await;
         assert!(controller.window() > 111 * PACKET);
     }
 

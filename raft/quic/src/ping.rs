@@ -38,6 +38,17 @@ pub async fn unanswered(connection: &Connection, timeout: RangeInclusive<Duratio
     silent(observe, timeout).await;
 }
 
+/// Lets a connection whose whole flight is lost send a packet as often as congestion control allows that. Never resolves.
+///
+/// By itself, quinn tries only a few times before its peer takes it for dead, and a full queue drops most packets.
+pub async fn retry_stalled_sends(connection: &Connection) {
+    loop {
+        tokio::time::sleep(crate::congestion::STALL_MAX).await;
+        // This wakes the connection's task, and changes nothing: there are no such streams.
+        connection.set_max_concurrent_uni_streams(0_u32.into());
+    }
+}
+
 /// `observe` returns the number of datagrams received, and the smoothed round trip.
 async fn silent(observe: impl Fn() -> (u64, Duration), timeout: RangeInclusive<Duration>) {
     let (shortest, longest) = timeout.into_inner();

@@ -10,7 +10,7 @@ use super::{
 use crate::{tls::ALPN_NATIVE, types::CauseTag};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use highwater_quic::ping::{shows_full_queue, unanswered};
+use highwater_quic::ping::{retry_stalled_sends, shows_full_queue, unanswered};
 use quinn::{
     ConnectionError, EndpointConfig, ReadError, TransportConfig, VarInt, WriteError,
     crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig},
@@ -179,7 +179,7 @@ struct Watchdog {
 }
 
 impl Watchdog {
-    fn spawn(connection: quinn::Connection, path: NetworkPath) -> Self {
+    fn spawn(connection: quinn::Connection, side: Side, path: NetworkPath) -> Self {
         let (stop, stopped) = oneshot::channel();
         let has_expired = Arc::new(AtomicBool::new(false));
         let watchdog = Self { has_expired: has_expired.clone(), _stop: stop };
@@ -195,6 +195,7 @@ impl Watchdog {
                 biased;
                 _ = stopped => {}
                 _ = connection.closed() => {}
+                () = retry_stalled_sends(&connection), if matches!((side, path), (Side::Client, NetworkPath::Remote)) => {}
                 () = unanswered(&connection, timeout) => {
                     has_expired.store(true, Relaxed);
                     connection.close(CLOSE_CODE_NORMAL, b"idle timeout");
@@ -229,7 +230,7 @@ impl QuicConnection {
     fn for_side(connection: quinn::Connection, side: Side) -> Self {
         let path = NetworkPath::for_address(connection.remote_address());
         let is_watched = matches!(side, Side::Client) || path == NetworkPath::Remote;
-        let watchdog = is_watched.then(|| Arc::new(Watchdog::spawn(connection.clone(), path)));
+        let watchdog = is_watched.then(|| Arc::new(Watchdog::spawn(connection.clone(), side, path)));
         Self { connection, side, receive_window: Arc::new(AtomicU32::new(CONNECTION_WINDOW)), watchdog }
     }
 

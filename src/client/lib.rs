@@ -113,8 +113,6 @@ pub use shutdown::{shut_down_all, shutdown_reserve};
 pub use stats::Stats;
 pub use trace::TraceContext;
 pub use transaction::Transaction;
-#[doc(hidden)]
-pub use worker::PushConsumer;
 pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};
 
 // Types that appear in responses, re-exported so that applications need not know the protocol.

@@ -525,7 +525,7 @@ fn archived_partition_matches_golden_files() {
 
 #[test]
 fn imported_state_matches_golden_files() {
-    let mut times = highwater_protocol::copy::AppendTimes::default();
+    let mut times = highwater_protocol::types::AppendTimes::default();
     times.push(4, 100);
     times.push(10, 700);
     let commands = [

@@ -1,6 +1,9 @@
 """What copies keep between clusters with different configs; see docs/reference/copies.md."""
 
+import time
+
 import pytest
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from harness.scenario import records
 from harness.waiting import wait_until
@@ -51,3 +54,60 @@ def test_native_queue_that_is_called_jms_stays_native(new_cluster, copy):
         cluster.cli("produce orders", "last\n")
         done = cluster.run("work", "orders", "-g", "jms", "--drain", "--", "cat")
         assert "last" in done and "foreign" not in done and "expired" not in done
+
+
+def test_job_that_has_expired_in_its_backup_is_not_run(new_cluster):
+    source, target = new_cluster(1, "retention.check_ms = 600000"), new_cluster(1, "retention.check_ms = 600000")
+    source.cli("topic create orders --set queue.jobs=ttl=1s")
+    source.cli("produce orders", "expired\n")
+    time.sleep(4)
+    by_backup(source, target)
+    assert target.run("work", "orders", "-g", "jobs", "--drain", "--", "cat") == ""
+
+
+def test_roles_of_a_copy_and_rejected_changes_leave_a_rollback_possible(new_cluster, binary, old_binary):
+    source, target = new_cluster(1), new_cluster(1, binary=old_binary)
+    source.cli("topic create orders --queue jobs --attempts 1")
+    source.cli("produce orders", "job\n")
+    source.attempt("work", "orders", "-g", "jobs", "--drain", "--", "false")
+    source.wait_until_holds("orders.jobs.dead", 1)
+    by_backup(source, target)
+
+    target.stop()
+    target.binary = binary
+    target.start()
+    by_export(source, target)
+    target.cli("topic alter orders --unset role")
+    for change in "orders --set role=nonsense", "missing --set role=plain", "orders --set restore.incomplete=00ff":
+        assert not target.succeeds(f"topic alter {change}")
+
+    target.stop()
+    target.binary = old_binary
+    target.start()
+    target.wait_until_holds("orders.jobs.dead", 1)
+
+
+def test_mirror_leaves_the_config_of_an_unrelated_group_and_says_so(new_cluster):
+    source, target = new_cluster(1), new_cluster(1)
+    name = "share.auto.offset.reset"
+    for cluster, topic, value in (source, "orders", "latest"), (target, "own", "earliest"):
+        cluster.cli(f"topic create {topic}")
+        change = ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
+        group = ConfigResource("group", "billing", incremental_configs=[change])
+        cluster.admin.incremental_alter_configs([group])[group].result()
+
+    target.cli(f"mirror create dr --topics orders --from {source.url}")
+    wait_until("a note", lambda: "billing" in target.attempt("mirror", "status").stdout)
+    assert target.admin.describe_configs([group])[group].result()[name].value == "earliest"
+
+
+def test_ordinary_topic_with_a_derived_name_does_not_inherit_acls(new_cluster):
+    cluster = new_cluster(1)
+    topics = ["orders", "orders.rmq-half", "orders.later", "orders.jobs.dead"]
+    for topic in topics:
+        cluster.cli(f"topic create {topic}")
+    cluster.cli("user create root", "a long password")
+    cluster.cli("acl add root --role admin")
+    cluster.cli("acl add ANONYMOUS --operation read --operation write --topic orders")
+    cluster.run("--user", "root", "security", "enforce", env={"HIGHWATER_PASSWORD": "a long password"})
+    assert [topic for topic in topics if cluster.succeeds(f"consume {topic} --from earliest")] == ["orders"]

@@ -144,22 +144,31 @@ def test_rotation_of_the_wal_does_not_make_a_slow_disk_stalled(new_cluster):
     assert "disk is stalled" not in cluster.log(1)
 
 
-def test_older_release_does_not_block_elections_with_slow_syncs(cluster, old_binary):
+def upgrade_all_but(old_node, new_cluster, binary, old_binary):
+    cluster = new_cluster(binary=old_binary)
+    cluster.node_binary[old_node], cluster.binary = old_binary, binary
+    for node in set(cluster.nodes) - {old_node}:
+        cluster.stop(node)
+        cluster.start(node)
+    cluster.cli(f"topic create orders --partitions {PARTITIONS}")
+    wait_until_settled(cluster)
+    return cluster
+
+
+def test_older_release_does_not_block_elections_with_slow_syncs(new_cluster, binary, old_binary):
+    cluster = upgrade_all_but(1, new_cluster, binary, old_binary)
     # The load keeps the disks busy, so each vote waits for two syncs.
     flow = Flow(cluster, "orders")
     cluster.slow_disks(sync_ms=300)
     cluster.stop(1)
-    cluster.node_binary[1] = old_binary
     cluster.start(1)
     is_unsafe = lambda: not cluster.succeeds("cluster safe-to-stop 2")
     wait_until("node 2 to stay safe to stop", lambda: not eventually(is_unsafe, timeout=20))
     assert flow.advances()
 
 
-def test_slow_disk_beside_an_older_release_is_no_quorum_for_a_stop(cluster, old_binary):
-    cluster.stop(2)
-    cluster.node_binary[2] = old_binary
-    cluster.start(2)
+def test_slow_disk_beside_an_older_release_is_no_quorum_for_a_stop(new_cluster, binary, old_binary):
+    cluster = upgrade_all_but(2, new_cluster, binary, old_binary)
     cluster.slow_disks(3, sync_ms=2000)
     wait_until("a refusal", lambda: "slow disk of node 3" in cluster.attempt("cluster", "safe-to-stop", 1).stderr)
     wait_until("the older node to be safe to stop", lambda: cluster.succeeds("cluster safe-to-stop 2"))

@@ -128,7 +128,8 @@ impl Broker {
             let metadata = self.controller.metadata();
             let cursors = saved.into_iter().filter_map(|(group, cursor)| {
                 let queue = metadata.topic(topic)?.settings.find_queue(&group)?;
-                (!queue.is_schedule() && cursor.mode() != QueueMode::Schedule).then_some((queue.spec.id, cursor))
+                (!queue.is_schedule() && cursor.mode() != QueueMode::Schedule)
+                    .then_some((queue.spec.id, cursor.without_leases()))
             });
             commands
                 .extend([ArchiveStep::RestoreQueues(cursors.collect()).command(), ArchiveStep::ThawQueues.command()]);
@@ -140,6 +141,11 @@ impl Broker {
             let applied = handle.restore(RestoreStep::Commands(vec![command]), BytePermit::for_internal_request());
             applied.await.map_err(|error| error.to_error_response())?;
         }
+
+        // Workers may start before the next periodic check, which also repeats a failed one.
+        let _ = handle
+            .expire_queue_records(&self.controller.metadata(), (&self.partitions, &self.env), self.env.now_ms())
+            .await;
         Ok(Done {})
     }
 

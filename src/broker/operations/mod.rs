@@ -379,7 +379,7 @@ impl Broker {
             Message::DeleteOffsets(delete) => self.delete_offsets(delete).await?.into(),
             Message::RestoreQueue(restore) => self.restore_queue(restore).await?.into(),
             Message::RestoreOffsets(restore) => self.restore_offsets(restore).await?.into(),
-            Message::ExportCluster(export) => self.export_cluster(export)?.into(),
+            Message::ExportCluster(export) => self.export_cluster(export).await?.into(),
             Message::ExportGroup(export) => self.export_group(&export.group).boxed().await?.into(),
             Message::ImportGroup(import) => self.import_group(import).boxed().await?.into(),
             Message::ValidateTopic(validate) => self.validate_topic(validate)?.into(),

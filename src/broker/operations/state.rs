@@ -30,7 +30,9 @@ impl Broker {
         ClusterState { defaults: self.default_settings(), ..self.controller.metadata().export(|_| true, true) }
     }
 
-    pub(super) fn export_cluster(&self, request: api::ExportCluster) -> Result<api::ExportedCluster, Refused> {
+    pub(super) async fn export_cluster(&self, request: api::ExportCluster) -> Result<api::ExportedCluster, Refused> {
+        // A new cluster reaches its level only a moment after its start.
+        self.controller.has_feature_level(STATE_COPIES_SINCE, COMMAND_TIMEOUT).await;
         let metadata = self.joined_metadata()?;
         let names = request.topics.map(BTreeSet::from_iter);
         let is_selected = |name: &TopicName| match &names {

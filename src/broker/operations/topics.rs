@@ -15,9 +15,10 @@ use highwater_protocol::{
     api::{self, Code, Done, Refused},
     clock, limits,
     types::{
-        NodeId, TopicId, TopicName, TopicPartition,
+        NodeId, RESTORE_SETTING, TopicId, TopicName, TopicPartition,
         kafka_config::find_config,
         queue_options::keep_other_queue_options,
+        roles::{ROLE_SETTING, TopicRole},
         security::{DerivedTopic, Operation},
         settings::{
             Setting, TopicSettings as _, is_queue_setting, normalize_setting, parse_queue_setting, stored_kafka_config,
@@ -234,8 +235,12 @@ impl Broker {
         if let Some(topic) = self.controller.metadata().topics.get(&name) {
             let changes: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect();
             check_compaction_lags(&topic.settings, &changes)?;
+            check_cluster_settings(&topic.settings, &changes)?;
             self.check_tiering(&changes)?;
             self.check_mirror_allows(topic.id, partitions, &settings)?;
+            // Naming a new setting finalizes an upgrade, even if nothing changes.
+            settings
+                .retain(|(name, value)| name != ROLE_SETTING || value.is_some() || topic.settings.get(name).is_some());
             super::on_demand::add_holds(&name, &topic.settings, &mut settings);
             settings.extend(self.source_of_former_schedule(&name, &topic.settings, &settings));
         }
@@ -406,4 +411,22 @@ fn to_topic_created(output: CommandOutput) -> Result<api::TopicCreated, Refused>
         }
         _ => Err(Refused::new(Code::Internal, "unexpected controller response to a creation: report this as a bug")),
     }
+}
+
+/// Rejects changes of the settings that the cluster maintains.
+fn check_cluster_settings(current: &Settings, changes: &[(&str, Option<&str>)]) -> Result<(), Refused> {
+    for change in changes {
+        let message = match *change {
+            (RESTORE_SETTING, Some(_)) if !current.is_restoring() => "only a restore sets restore.incomplete",
+            (ROLE_SETTING, Some("plain"))
+                if current.copy_sources().next().is_some()
+                    && TopicRole::stored(current).is_some_and(|role| role != TopicRole::Plain) =>
+            {
+                "the topic holds copies of other topics' records, so it keeps its role; unset its copy.of settings first"
+            }
+            _ => continue,
+        };
+        return Err(Refused::new(Code::BadSetting, message));
+    }
+    Ok(())
 }

@@ -21,7 +21,10 @@ use crate::{
     runtime::{Env, ReplySlot},
     transaction::machine::AbortedIndex,
 };
-use highwater_protocol::{copy::AppendTimes, limits, types::AckLevel};
+use highwater_protocol::{
+    limits,
+    types::{AckLevel, AppendTimes},
+};
 use highwater_raft::{group::Group, log::Directory};
 use highwater_util::Bug;
 use std::{

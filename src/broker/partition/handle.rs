@@ -30,8 +30,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     batch::{Batch, Producer},
-    copy::AppendTimes,
-    types::{AckLevel, Position, ProducerId, TopicPartition},
+    types::{AckLevel, AppendTimes, Position, ProducerId, TopicPartition},
 };
 use highwater_raft::{GroupId, ReplicaId, group::TransferError, log::Directory, machine::Command};
 use std::{

@@ -17,10 +17,8 @@ use bytes::Bytes;
 use futures_util::future::select_all;
 use highwater_protocol::{
     api::{self, FetchPartition, FetchedPartition, IsolationLevel, Refused},
-    clock,
-    copy::AppendTimes,
-    limits,
-    types::security::Operation,
+    clock, limits,
+    types::{AppendTimes, security::Operation},
 };
 use std::{sync::Arc, time::Duration};
 

@@ -76,12 +76,12 @@ impl StateCopier<'_> {
     }
 
     /// Imports a group's start position and config. Returns a note if the cluster does not take them.
-    pub async fn import_config(self, state: &GroupState) -> Result<Option<String>, AdminError> {
+    pub async fn import_config(self, state: &GroupState, replaces: bool) -> Result<Option<String>, AdminError> {
         let GroupState { name, start, config, offsets: _ } = state;
-        let replaces = self.1 == Copier::Mirror;
         let request = ImportGroup { group: name.clone(), start: *start, config: config.clone(), replaces };
         // A restore's offsets bring the start position to an older release too.
-        let is_needed = replaces || config.as_ref().is_some_and(|config| *config != GroupConfig::default());
+        let is_needed =
+            self.1 == Copier::Mirror || config.as_ref().is_some_and(|config| *config != GroupConfig::default());
         match self.0.call_coordinator(name, request).await {
             Err(error) if error.code() == Some(Code::Unsupported) && !is_needed => Ok(None),
             Err(error) if error.code().is_some_and(|code| !code.is_retriable()) => {
@@ -93,7 +93,7 @@ impl StateCopier<'_> {
 
     /// Like [`import_config`](Self::import_config), and also imports the offsets, whose topics are being restored.
     pub async fn restore_group(self, state: &GroupState) -> Result<Option<String>, AdminError> {
-        let note = self.import_config(state).await?;
+        let note = self.import_config(state, false).await?;
         let Some(start) = state.start else { return Ok(note) };
         for offsets in state.offsets.chunks(OFFSETS_PER_REQUEST) {
             let request = RestoreOffsets { group: state.name.clone(), start, offsets: offsets.to_vec() };

@@ -246,8 +246,17 @@ fn schedules_of(topic: &TopicName) -> Vec<TopicName> {
 impl From<TopicState> for SavedTopic {
     fn from(state: TopicState) -> Self {
         let TopicState { name, replication_factor, settings, id: _, partitions: _, creator: _, is_tiered: _ } = state;
-        let (partitions, groups, queues, states) = Default::default();
-        Self { name, replication_factor, settings: settings.into_iter().collect(), partitions, groups, queues, states }
+        let (partitions, groups, queues, states, roles) = Default::default();
+        Self {
+            name,
+            replication_factor,
+            settings: settings.into_iter().collect(),
+            partitions,
+            groups,
+            queues,
+            states,
+            roles,
+        }
     }
 }
 

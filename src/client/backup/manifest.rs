@@ -5,11 +5,11 @@ use super::{BackupSummary, TopicSummary};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use highwater_protocol::{
     api::{Binary, GroupConfig},
-    copy::{AppendTimes, Copier},
+    copy::Copier,
     limits,
     types::{
-        GroupName, Position, QueueConfig, TopicName, decode, encode, security::DerivedTopic,
-        settings::TopicSettings as _,
+        AppendTimes, GroupName, Position, QueueConfig, TopicName, decode, encode, roles::remove_roles,
+        security::DerivedTopic, settings::TopicSettings as _,
     },
 };
 use ring::digest::{Digest, SHA256};
@@ -49,6 +49,9 @@ pub(super) struct SavedTopic {
     /// The state of each partition. Releases before 0.1.4 neither write nor read it.
     #[serde(default)]
     pub(super) states: Vec<PartitionState>,
+    /// In the file, the settings that have roles. Releases before 0.1.4 would reject those in `settings`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) roles: BTreeMap<String, String>,
 }
 
 /// The content of an `ImportPartition` request, in Base64.
@@ -170,6 +173,15 @@ impl Manifest {
 }
 
 impl SavedTopic {
+    /// Returns the topic as the file has it.
+    pub(super) fn with_separate_roles(self) -> Self {
+        let mut settings = Vec::from_iter(self.settings.clone());
+        remove_roles(&mut settings);
+        let (settings, mut roles) = (BTreeMap::from_iter(settings), self.settings);
+        roles.retain(|name, value| settings.get(name) != Some(value));
+        Self { settings, roles, ..self }
+    }
+
     pub(super) fn summary(&self) -> TopicSummary {
         TopicSummary {
             topic: self.name.clone(),

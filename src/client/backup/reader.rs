@@ -74,7 +74,8 @@ impl Backup {
         let checksums = read_checksums(&checksums_path).await?;
         let checksum = checksum_of(&json);
         check_checksum(&path, &checksum, expected_checksum(&checksums, &checksums_path, MANIFEST_FILE)?)?;
-        let manifest: Manifest = serde_json::from_slice(&json).map_err(invalid)?;
+        let mut manifest: Manifest = serde_json::from_slice(&json).map_err(invalid)?;
+        manifest.topics.iter_mut().for_each(|topic| topic.settings.append(&mut topic.roles));
         manifest.validate().map_err(|problem| BackupError::damaged(&path, problem))?;
 
         for (index, topic) in manifest.topics.iter().enumerate() {

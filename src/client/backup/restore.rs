@@ -20,9 +20,9 @@ use crate::{Admin, AdminError, NewTopic, StateCopier};
 use futures_util::FutureExt as _;
 use highwater_protocol::{
     api::{CommitOffset, GroupState, RestoreQueue},
-    copy::{AppendTimes, Copier, OLD_TARGET_NOTE, RestoreSettings},
+    copy::{Copier, OLD_TARGET_NOTE, RestoreSettings},
     limits,
-    types::{TopicId, TopicName, TopicPartition},
+    types::{AppendTimes, TopicId, TopicName, TopicPartition},
 };
 use std::{collections::BTreeSet, path::Path};
 

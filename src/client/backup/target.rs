@@ -9,6 +9,7 @@ use highwater_protocol::{
         GroupName, TopicId, TopicName,
         cleanup::{CLEANUP_POLICY, CleanupPolicy},
         format_duration,
+        roles::{ROLE_SETTING, TopicRole},
         settings::{RETENTION_MS, Setting, TopicSettings as _, copy_source, is_queue_setting},
         tiering::REMOTE_STORAGE_ENABLE,
     },
@@ -56,8 +57,8 @@ impl Target<'_> {
         let records = expired.fold(0, u64::saturating_add).min(self.saved.records());
         (records > 0).then(|| {
             format!(
-                "up to {records} records of {} are older than {}, and expire now; to keep them, delete the topic and \
-                 restore it with --reset-age",
+                "up to {records} records of {} are older than {}, and expire now unless a queue holds them; to keep them, \
+                 delete the topic and restore it with --reset-age",
                 self.name,
                 format_duration(limit_ms)
             )
@@ -98,6 +99,10 @@ impl Admin {
             let mut settings: Vec<_> =
                 saved.settings.iter().filter(|(name, _)| !is_queue_setting(name)).map(rename_source).collect();
             settings.extend(queues.iter().map(|(group, config)| Setting::Queue(group, config).entry()));
+            let role = TopicRole::of(saved.name.as_str(), &saved.settings);
+            if TopicRole::of(name.as_str(), &settings[..]) != role {
+                settings.push((ROLE_SETTING.into(), role.name().into()));
+            }
             adapt_settings(&mut settings, &backup.manifest.defaults, &cluster.state.defaults, cluster.feature_level);
             let mut target = Target {
                 index,

@@ -15,10 +15,11 @@ use highwater_protocol::{
     api::{Code, Fetch, FetchPartition, FetchedPartition, IsolationLevel, ListOffsets, Message, OffsetQuery, Refused},
     batch::{self, Batch, BatchError, Builder, Compression},
     clock,
-    copy::{AppendTimes, Copier, OLD_SOURCE_NOTE},
+    copy::{Copier, OLD_SOURCE_NOTE},
     limits,
     types::{
-        Position, SCHEDULE_COPY_HEADER, TopicName, TopicPartition, parse_schedule_copy, settings::TopicSettings as _,
+        AppendTimes, Position, SCHEDULE_COPY_HEADER, TopicName, TopicPartition, parse_schedule_copy,
+        settings::TopicSettings as _,
     },
 };
 use ring::digest::{Context, SHA256};
@@ -136,7 +137,7 @@ impl Admin {
             }
         }
 
-        let topics = topics.into_iter().map(|topic| topic.saved).collect();
+        let topics = topics.into_iter().map(|topic| topic.saved.with_separate_roles()).collect();
         let version = if has_gaps { FORMAT_VERSION } else { 1 };
         let manifest = Manifest { version, created_ms, topics, defaults, warnings: warnings.into_iter().collect() };
         // A backup that a restore would reject must not succeed.

@@ -1,13 +1,13 @@
 //! A client's leaders and connections, for other crates that send requests of their own.
 
 use super::cluster::Route;
-use crate::{Client, RequestError};
+use crate::{Client, RequestError, Topic};
 use highwater_protocol::{
     api::{Message, Refused},
-    types::{NodeId, TopicId, TopicPartition},
+    types::{NodeId, TopicId, TopicName, TopicPartition},
     wire::Frame,
 };
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 /// The routes of a client.
 #[derive(Clone, Debug)]
@@ -26,6 +26,11 @@ impl Routes {
     /// Whether the newest metadata that the client has seen has the topic.
     pub fn has_topic(&self, topic: TopicId) -> bool {
         self.0.inner.cluster.has_topic(topic)
+    }
+
+    /// Returns a topic from the cached metadata.
+    pub fn known_topic(&self, name: &TopicName) -> Option<Arc<Topic>> {
+        self.0.inner.cluster.cached_topic(name)
     }
 
     /// Avoids a leader that has rejected a request.

@@ -9,6 +9,7 @@ use highwater_protocol::{
         GroupName, RESTORE_SETTING, TopicName,
         queue_options::{is_option_separator, normalize_option, parse_queue_options},
         queue_table::{FILTER, Purpose, QueueOption},
+        roles::{PROTOCOL_OPTION, ROLE_SETTING},
         settings::{is_queue_setting, normalize_setting, stored_value},
         text::{decode_text, describe_lookalike},
     },
@@ -38,7 +39,7 @@ pub(super) struct Entry<T> {
 }
 
 /// What the file states about one topic.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct FileTopic {
     pub(super) name: TopicName,
     pub(super) place: Place,
@@ -48,6 +49,16 @@ pub(super) struct FileTopic {
     pub(super) settings: Vec<Entry<String>>,
     /// The queues with their options. An empty value stands for the default.
     pub(super) queues: Vec<Entry<Vec<Entry<String>>>>,
+}
+
+impl FileTopic {
+    /// Removes the topic's role and the protocols of its queues. Returns whether it had any.
+    pub(super) fn remove_roles(&mut self) -> bool {
+        let remove =
+            |entries: &mut Vec<Entry<String>>, name| entries.extract_if(.., |entry| entry.name == name).count();
+        let protocols: usize = self.queues.iter_mut().map(|queue| remove(&mut queue.value, PROTOCOL_OPTION)).sum();
+        protocols + remove(&mut self.settings, ROLE_SETTING) > 0
+    }
 }
 
 /// A parsed topics file. Its other problems appear only when it is compared with a cluster.

@@ -9,7 +9,9 @@ use super::{
 use crate::{Admin, AdminError, ClusterChange, Code, NewTopic, StateCopier};
 use highwater_protocol::{
     Error,
+    api::ExportedCluster,
     copy::Copier,
+    limits::ROLES_SINCE,
     types::{
         QueueConfig, TopicName,
         queue_options::{join_queue, split_queue},
@@ -86,7 +88,8 @@ pub struct Plan {
 impl Plan {
     pub(super) async fn new(admin: &Admin, file: &TopicsFile) -> highwater_protocol::Result<Self> {
         let mut current = BTreeMap::new();
-        let cluster = StateCopier(admin, Copier::Export).export_cluster(None).await?.state;
+        let ExportedCluster { state: cluster, feature_level, .. } =
+            StateCopier(admin, Copier::Export).export_cluster(None).await?;
         current.extend(cluster.topics.into_iter().map(|topic| (topic.name.to_string(), Definition::new(topic))));
         let mut defaults = file.defaults.clone();
         defaults.retain(|setting| cluster.defaults.get(&setting.name) != Some(&setting.value));
@@ -96,7 +99,14 @@ impl Plan {
         let mut steps = BTreeMap::new();
         for topic in &file.topics {
             let name = topic.name.as_str();
-            let mut step = Step::new(topic, &defaults, current.get(name), merged.entry(name.to_owned()).or_default());
+            // An export has roles that nobody has asked for, and those must not finalize an upgrade.
+            let mut wanted = topic.clone();
+            let lacks_roles = feature_level < ROLES_SINCE && wanted.remove_roles();
+            let mut step = Step::new(&wanted, &defaults, current.get(name), merged.entry(name.to_owned()).or_default());
+            if lacks_roles {
+                let kept = Difference::new(name, Some(ROLE_SETTING.into()), Some("by name"), None);
+                step.differences.push(Difference { reason: Some("the upgrade is not finalized".into()), ..kept });
+            }
             step.validate(admin, topic, &mut problems).await?;
             steps.insert(name.to_owned(), step);
         }
@@ -184,8 +194,10 @@ impl Step {
             }
         }
 
-        let inherited =
-            defaults.iter().filter(|default| step.is_new && topic.settings.iter().all(|own| own.name != default.name));
+        let inherited = defaults.iter().filter(|default| {
+            (step.is_new || merged.settings.get(&default.name) == Some(&default.value))
+                && topic.settings.iter().all(|own| own.name != default.name)
+        });
         let settings: Vec<_> = topic.settings.iter().chain(inherited).cloned().collect();
         step.compare_settings(&settings, &mut merged.settings);
         for queue in &topic.queues {

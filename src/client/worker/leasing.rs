@@ -1,4 +1,4 @@
-//! Requests for records on behalf of a gateway, which decides when to ask and for how many.
+//! Requests for records on behalf of a node, which decides when to ask and for how many.
 //!
 //! **Invariant:** a leased record either reaches the caller, or goes back to its queue uncharged. A request therefore
 //! waits only with long polls, which lease nothing, and leases from one node at a time.
@@ -26,7 +26,7 @@ use tokio::{sync::oneshot, time::Instant};
 /// Delay before a request is repeated after a transient error.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time that a response may take beyond the time for which the request lets the leader wait.
-pub(super) const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 
 /// A request for records.
 #[expect(missing_debug_implementations, reason = "public only for the other crates")]
@@ -52,15 +52,17 @@ pub struct LeaseQuery {
 pub(super) type Shard = (NodeId, Vec<(TopicPartition, Route)>);
 
 /// A query that is being served.
-pub(super) struct Leasing {
+#[expect(missing_debug_implementations, reason = "public only for the other crates")]
+#[doc(hidden)]
+pub struct Leasing {
     pub(super) shared: Arc<WorkerState>,
-    pub(super) query: LeaseQuery,
+    pub query: LeaseQuery,
 }
 
 impl Leasing {
     /// Groups the partitions by their leaders, from a random one on so that none starves. Also returns whether every
     /// partition has a leader.
-    pub(super) fn shards(&self) -> (Vec<Shard>, bool) {
+    pub fn shards(&self) -> (Vec<Shard>, bool) {
         let mut partitions = Vec::new();
         for topic in &self.query.topics {
             let numbers = self.query.partition.map_or(0..topic.partitions, |only| only..only.saturating_add(1));
@@ -86,7 +88,7 @@ impl Leasing {
         (shards, is_complete)
     }
 
-    pub(super) fn build_request(&self, id: u64, (_, routes): &Shard, records_max: u32, wait: Duration) -> Acquire {
+    pub fn build_request(&self, id: u64, (_, routes): &Shard, records_max: u32, wait: Duration) -> Acquire {
         Acquire {
             group: self.query.group.clone(),
             partitions: routes.iter().map(|(partition, _)| (partition.topic, partition.partition)).collect(),
@@ -98,7 +100,7 @@ impl Leasing {
     }
 
     /// Waits until a node reports records or an error, and returns that node; `None` at the deadline.
-    pub(super) async fn watch(&self, shards: &[Shard], deadline: Instant) -> Option<NodeId> {
+    pub async fn watch(&self, shards: &[Shard], deadline: Instant) -> Option<NodeId> {
         let wait = Some(deadline.saturating_duration_since(clock::now())).filter(|wait| !wait.is_zero())?;
         let mut polls = FuturesUnordered::new();
         for shard in shards {

@@ -31,7 +31,7 @@ mod held;
 mod isolation;
 mod job;
 mod leasing;
-mod push;
+mod on_demand;
 mod renewer;
 mod rotation;
 mod settler;
@@ -43,9 +43,9 @@ pub use detached::DetachedJob;
 pub use error::WorkError;
 pub use job::{Job, Jobs};
 #[doc(hidden)]
-pub use leasing::LeaseQuery;
+pub use leasing::{LeaseQuery, Leasing};
 #[doc(hidden)]
-pub use push::PushConsumer;
+pub use on_demand::OnDemandWorker;
 pub(super) use settler::VERDICTS_PER_REQUEST_MAX;
 #[doc(hidden)]
 pub use timed::TimedLease;

@@ -1,4 +1,4 @@
-//! Timed leases, for gateways whose clients ask for records themselves and keep no state in a connection.
+//! Timed leases, for the checks of half messages, and for protocols that keep no state in a connection.
 //!
 //! Any client can settle or renew such a lease. It ends only by a verdict or at its time, which counts as a failure.
 

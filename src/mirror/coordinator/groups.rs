@@ -36,6 +36,8 @@ pub(crate) struct Copier {
     copied: BTreeMap<GroupName, u32>,
     /// A checksum of the start position and the config of each group, and why the group has not taken them.
     configs: BTreeMap<GroupName, (u32, Option<String>)>,
+    /// The groups whose configs this copier has written.
+    configured: BTreeSet<GroupName>,
     /// The groups that have offsets of their own here.
     kept: BTreeSet<GroupName>,
     refresh_at: Option<Instant>,
@@ -115,28 +117,40 @@ impl Copier {
         groups: &[Group],
         selection: &Selection,
     ) -> BTreeMap<GroupName, Error> {
+        let listed = BTreeSet::from_iter(groups.iter().map(|group| &group.state.name));
+        self.configured.retain(|name| listed.contains(name));
+        let metadata = mirror.node.metadata();
+        let is_standby = metadata.topics.values().all(|topic| metadata.mirrors.topics.contains_key(&topic.id))
+            || metadata.mirrors.attached_to(mirror.name).any(|(_, linked)| linked.was_primary);
+
         let mut known = std::mem::take(&mut self.configs);
         let mut changed = Vec::new();
         for Group { state, offsets, .. } in groups {
-            let is_selected = state.offsets.is_empty() || !offsets.is_empty() || selection.queues.contains(&state.name);
-            let checksum = crc32c::crc32c(&encode(&(state.start, &state.config)));
+            let reads_mirror = !offsets.is_empty() || selection.queues.contains(&state.name);
+            let is_selected = reads_mirror || state.offsets.is_empty();
+            // A cluster with topics of its own may have prepared an unrelated group of the same name.
+            let replaces = reads_mirror || is_standby || self.configured.contains(&state.name);
+            let checksum = crc32c::crc32c(&encode(&(state.start, &state.config, reads_mirror)));
             match known.remove_entry(&state.name).filter(|(_, (copied, _))| *copied == checksum) {
                 None if is_selected && (state.start.is_some() || state.config.is_some()) => {
-                    changed.push((state, checksum))
+                    changed.push((state, replaces, checksum))
                 }
                 unchanged => self.configs.extend(unchanged),
             }
         }
 
         let admin = mirror.node.client.admin();
-        let import = async |(state, checksum)| {
-            (StateCopier(&admin, copy::Copier::Mirror).import_config(state).await, state, checksum)
+        let import = async |(state, replaces, checksum)| {
+            (StateCopier(&admin, copy::Copier::Mirror).import_config(state, replaces).await, state, checksum)
         };
         let mut results = stream::iter(changed).map(import).buffer_unordered(CONCURRENT_GROUPS_MAX);
         let mut failures = BTreeMap::new();
         while let Some((result, GroupState { name, .. }, checksum)) = results.next().await {
             match result {
-                Ok(note) => drop(self.configs.insert(name.clone(), (checksum, note))),
+                Ok(note) => {
+                    self.configured.extend(note.is_none().then(|| name.clone()));
+                    self.configs.insert(name.clone(), (checksum, note));
+                }
                 Err(error) => drop(failures.insert(name.clone(), Error::local(format!("group {name}: {error}")))),
             }
         }

@@ -5,7 +5,7 @@
 
 use crate::Node;
 use highwater_broker::partition::{Handle, machine::MirrorStep};
-use highwater_protocol::{copy::AppendTimes, limits::STATE_COPIES_SINCE};
+use highwater_protocol::{limits::STATE_COPIES_SINCE, types::AppendTimes};
 use std::ops::Range;
 
 #[derive(Default)]

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use highwater_broker::partition::machine::{Gap, MirrorStep, mirror_batch};
 use highwater_protocol::{
     batch::{self, Batch, HEADER_LEN},
-    copy::AppendTimes,
     limits,
+    types::AppendTimes,
 };
 use highwater_raft::machine::Command;
 

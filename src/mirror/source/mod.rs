@@ -14,8 +14,7 @@ use crate::{
 use bytes::Bytes;
 use highwater_protocol::{
     api::{Binary, Divergence, GroupState, SourcePartition},
-    copy::AppendTimes,
-    types::{GroupName, TopicId, TopicName, TopicPartition, security::SecurityChange},
+    types::{AppendTimes, GroupName, TopicId, TopicName, TopicPartition, security::SecurityChange},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

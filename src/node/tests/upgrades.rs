@@ -65,9 +65,9 @@ async fn finalizing_stores_the_roles_that_names_implied() {
             ("orders", ("queue.jms", ""), "protocol=jms"),
             ("prices", ("queue.jms.durable.a", ""), "protocol=jms"),
             ("events", ("queue.pack", "dead=pack.rmq-dlq"), "protocol=rocketmq"),
-            ("pack.rmq-retry", ("retention.ms", "1000"), "role=retries"),
-            ("jobs.workers.dead", ("queue.dlq", ""), "role=dead-letters"),
-            ("orders.jms.dead", ("queue.dlq", ""), "protocol=dead-letters"),
+            ("mail.rmq-retry", ("retention.ms", "1000"), "role=retries"),
+            ("tasks.workers.dead", ("queue.dlq", ""), "role=dead-letters"),
+            ("alerts.jms.dead", ("queue.dlq", ""), "protocol=dead-letters"),
             ("invoices", ("max.batch.bytes", "17039360"), "jms.destination="),
         ];
         let admin = admin_of(world.node(0)).await;

@@ -4,10 +4,7 @@
 //! subscriber allows the node to push to it. A leader's epoch is its Raft term.
 
 use super::Refused;
-use crate::{
-    copy::AppendTimes,
-    types::{AckLevel, Position, ProducerId, TopicId},
-};
+use crate::types::{AckLevel, AppendTimes, Position, ProducerId, TopicId};
 use serde::{Deserialize, Serialize};
 
 /// Appends record batches to a partition; the frame's body holds the batches back to back.

@@ -3,7 +3,7 @@
 //! A coordinator is a Raft group that keeps the members and offsets of consumer groups. A group's generation counts its
 //! assignments.
 
-use super::{GroupClient, Refused};
+use super::{CommitOffset, GroupClient, Refused};
 use crate::types::{Generation, GroupName, MemberId, NodeId, Position, TopicId, TopicName};
 use serde::{Deserialize, Serialize};
 
@@ -191,26 +191,6 @@ pub struct Commit {
     /// Offsets to commit.
     #[serde(rename = "o", default)]
     pub offsets: Vec<CommitOffset>,
-}
-
-/// Committed offset of one partition.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommitOffset {
-    /// Id of the topic.
-    #[serde(rename = "t")]
-    pub topic: TopicId,
-    /// Number of the partition.
-    #[serde(rename = "p", default)]
-    pub partition: u32,
-    /// Next offset to consume.
-    #[serde(rename = "o", default)]
-    pub offset: u64,
-    /// Epoch of the leader that the last consumed record came from.
-    #[serde(rename = "l", default)]
-    pub leader_epoch: u64,
-    /// Free text that the client stores with the offset.
-    #[serde(rename = "m", default)]
-    pub metadata: String,
 }
 
 /// Response to [`Commit`]: the offsets that were rejected; all others are committed.

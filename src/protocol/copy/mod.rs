@@ -6,11 +6,9 @@
 //! **Invariant:** each step destructures its input without `..`. So a new field does not compile until it is exported or
 //! left out, and has a row in [`parts`]. The copiers' plans and the manual list the omissions from those rows.
 
-mod append_times;
 pub mod parts;
 mod settings;
 
-pub use append_times::AppendTimes;
 pub use settings::{RestoreSettings, adapt_settings};
 
 use crate::{
@@ -21,7 +19,7 @@ use parts::{Carried, Part};
 
 /// The note in the plan of a copy from a cluster that cannot export all of its state.
 pub const OLD_SOURCE_NOTE: &str = "the source runs a release before 0.1.4, so the age of records, the default retention \
-                                   and the configs of groups are not copied";
+                                   and the configs of groups are not copied, and backups of compacted topics are larger";
 /// The note in the plan of a copy to a cluster below [`STATE_COPIES_SINCE`](crate::limits::STATE_COPIES_SINCE).
 pub const OLD_TARGET_NOTE: &str = "until this cluster's upgrade to 0.1.4 is finalized, copies lose their roles and the \
                                    age of their records, backups lose the attempts of jobs, and compacted topics grow";

@@ -2,6 +2,7 @@
 //! valid.
 
 mod address;
+mod append_times;
 mod cause;
 #[doc(hidden)]
 pub mod cleanup;
@@ -31,6 +32,8 @@ pub mod setting_table;
 #[doc(hidden)]
 pub mod settings;
 #[doc(hidden)]
+pub mod state;
+#[doc(hidden)]
 pub mod text;
 #[doc(hidden)]
 pub mod tiering;
@@ -40,6 +43,8 @@ mod transaction;
 pub mod units;
 
 pub use address::Address;
+#[doc(hidden)]
+pub use append_times::AppendTimes;
 #[doc(hidden)]
 pub use cause::CauseTag;
 pub use dead_letter::DEAD_LETTER_QUEUE;

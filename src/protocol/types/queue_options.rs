@@ -86,8 +86,8 @@ pub fn join_queue(options: &BTreeMap<String, String>) -> String {
 /// Completes each change of an existing queue with the options that it does not name.
 pub fn keep_other_queue_options(current: &(impl TopicSettings + ?Sized), changes: &mut [SettingChange]) {
     for (name, value) in changes.iter_mut().filter(|(name, _)| is_queue_setting(name)) {
-        if let Some((old, new)) = current.value_of(name).zip(value.as_mut()) {
-            *new = merge_queue_options(old, new);
+        if let Some(new) = value {
+            *new = merge_queue_options(current.value_of(name).unwrap_or_default(), new);
         }
     }
 }

@@ -244,6 +244,7 @@ pub fn normalize_setting(name: &str, value: &str) -> Result<String, Expected> {
     match quantity.map(|quantity| quantity.parse(value)) {
         Some(Ok(number)) => Ok(number.to_string()),
         Some(Err(expected)) if value.starts_with(|c: char| c.is_ascii_digit()) => Err(expected),
+        _ if name == super::cleanup::MAX_COMPACTION_LAG_MS && value == UNLIMITED => Ok(i64::MAX.to_string()),
         // Such as `unlimited`; the controller checks it.
         _ => Ok(value.into()),
     }

@@ -757,8 +757,8 @@ fn group_config() -> GroupConfig {
     }
 }
 
-fn append_times() -> crate::copy::AppendTimes {
-    let mut times = crate::copy::AppendTimes::default();
+fn append_times() -> crate::types::AppendTimes {
+    let mut times = crate::types::AppendTimes::default();
     times.push(5, 1_000);
     times
 }

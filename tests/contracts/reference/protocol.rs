@@ -24,7 +24,7 @@ const SELF_EVIDENT: [&str; 11] = [
 fn wire_protocol_reference_page_matches_the_message_types_defined_in_code() {
     let sources = files("src/protocol/api", ".rs")
         .into_iter()
-        .chain(["mod", "mirror", "transaction"].map(|file| format!("src/protocol/types/{file}.rs")));
+        .chain(["mod", "mirror", "state", "transaction"].map(|file| format!("src/protocol/types/{file}.rs")));
     let sources = sources.chain(files("src/protocol/types/security", ".rs"));
     let mut source: Vec<_> = sources.flat_map(|path| declarations(&path)).collect();
     for declaration in source.iter_mut().filter(|it| STRING_TYPES.contains(&it.line.as_str())) {
@@ -115,6 +115,7 @@ fn describe_field_type(rust_type: &str, source: &[Declaration], types: &mut Vec<
         let name = part.trim_end_matches(|c: char| !c.is_alphanumeric());
         text += &match name {
             "Vec" => "array of ".into(),
+            "BTreeMap" => "map of ".into(),
             "Option" => "optional ".into(),
             "String" => "string".into(),
             "NonZeroU64" => "u64, not 0".into(),

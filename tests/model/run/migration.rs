@@ -63,7 +63,11 @@ impl Run {
         for name in names.iter().filter(|name| !name.starts_with(TENANT_PREFIX)) {
             self.set_tiering(name, true).await;
         }
-        self.wait_until(self.bed.now_ms() + ARCHIVING_MS).await?;
+        // The bucket lacks the latest progress, such as the expiry of a job.
+        let mut before = None;
+        while before.replace(self.model.extents()) != Some(self.model.extents()) {
+            self.wait_until(self.bed.now_ms() + ARCHIVING_MS).await?;
+        }
 
         let tiered = names.into_iter().filter(|name| self.bed.is_tiered(name)).collect();
         let source = self.bed.cluster.node(highwater::NodeId(1)).unwrap().controller().metadata().cluster_id.unwrap();

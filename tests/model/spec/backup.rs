@@ -33,8 +33,7 @@ impl Backup {
     pub fn has_same_content(&self, other: &Self) -> bool {
         let content = |backup: &Self| -> Vec<_> {
             let partitions = backup.topics.iter().flat_map(|(_, topic, _)| &topic.partitions);
-            let jobs = |it: &Partition| it.backlogs.values().map(|backlog| backlog.jobs.len()).sum::<usize>();
-            partitions.map(|it| (it.start, it.end, it.entries.len(), jobs(it))).collect()
+            partitions.map(Partition::extent).collect()
         };
         let commits = |backup: &Self| backup.topics.iter().map(|topic| topic.2.len()).sum::<usize>();
         content(self) == content(other) && commits(self) == commits(other) && self.scheduled == other.scheduled

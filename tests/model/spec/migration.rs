@@ -17,6 +17,9 @@ pub enum Copier {
     Export,
 }
 
+/// A partition's start and end, and the numbers of its entries and jobs.
+type Extent = (u64, u64, usize, usize);
+
 impl Model {
     /// Continues on a copy that has the records of some topics.
     pub fn migrate(&mut self, copier: Copier, with_records: &BTreeSet<String>, now: Window) {
@@ -65,13 +68,22 @@ impl Model {
         }
     }
 
+    /// Returns the extent of each partition.
+    pub fn extents(&self) -> Vec<Extent> {
+        self.topics.values().flat_map(|topic| &topic.partitions).map(Partition::extent).collect()
+    }
+
     /// Whether a group has an offset or a queue in a topic.
     pub(super) fn reads(&self, group: &str, topic: &str) -> bool {
-        self.topics_of(group).contains(topic) || self.topics[topic].queues.contains_key(group)
+        self.topics_of(group).contains(topic) || self.topics.get(topic).is_some_and(|it| it.queues.contains_key(group))
     }
 }
 
 impl Partition {
+    pub(super) fn extent(&self) -> Extent {
+        (self.start, self.end, self.entries.len(), self.backlogs.values().map(|backlog| backlog.jobs.len()).sum())
+    }
+
     /// Makes this the partition's copy in another cluster.
     pub(super) fn copied(&mut self, now: Window) {
         self.placement = Placement::default();

@@ -366,7 +366,7 @@ async fn broker_rejects_client_that_offers_incompatible_versions_or_skips_the_ha
         let node = test_node().await;
         let hello = |min, max| Message::from(Hello { version_min: min, version_max: max, client_name: "test".into() });
         let cases = [
-            (hello(4, 9), Code::UnsupportedVersion, "4 to 9"),
+            (hello(5, 9), Code::UnsupportedVersion, "5 to 9"),
             (hello(0, 0), Code::UnsupportedVersion, "0 to 0"),
             (hello(9, 1), Code::UnsupportedVersion, "9 to 1"),
             (api::Metadata::default().into(), Code::BadRequest, "expected Hello"),

@@ -114,7 +114,8 @@ fn producer_at_ten_times_its_quota_is_held_to_it_is_told_so_and_delays_no_other(
         set_quota(&client, QuotaKind::ProduceBytes, Some(QUOTA)).await;
 
         transferred.assert_held_to(QUOTA, 10).await;
-        assert!(worst_latency(&client).await <= 2 * undisturbed);
+        let disturbed = worst_latency(&client).await;
+        assert!(disturbed <= 2 * undisturbed, "{disturbed:?}, and {undisturbed:?} alone");
         assert!(noisy.throttled_time() > Duration::from_secs(10) && client.throttled_time().is_zero());
         assert_eq!((noisy.stats().produce_repeats, noisy.stats().connections_lost), (0, 0));
 

@@ -56,6 +56,24 @@ fn export_of_an_applied_file_recreates_the_topics_in_another_cluster() {
     });
     insta::assert_snapshot!(exported, @r#"
     # Topics, settings and work queues, for `highwater cluster apply`.
+    # Not copied:
+    # - the queues of share groups
+    # - the creators of topics
+    # - records with their offsets and ages
+    # - the states and attempts of jobs and scheduled records
+    # - the sequence numbers of producers
+    # - transactional ids and open transactions
+    # - the offsets and start positions of consumer groups
+    # - the configs of Kafka and RocketMQ groups
+    # - the members, locks, redelivery counts and idle times of groups
+    # - users, tokens, access keys, ACLs and quotas
+    # - the security mode
+    # - nodes, their configs and throttles, and the placement of replicas
+    # - mirrors
+
+    [defaults]
+    "retention.bytes" = "unlimited"
+    "retention.ms" = 604800000
 
     [topics.orders]
     partitions = 2

@@ -184,7 +184,7 @@ pub(crate) async fn jobs_and_scheduled_records_are_delivered_from_the_bucket(wor
 
 pub(crate) async fn dead_letters_stay_tiered_after_their_topic_is_deleted(world: World) -> Result<()> {
     let [dead, other] = ["orders.billing.dead", "orders2.billing.dead"].map(TopicName::from_static);
-    world.create(tiered(ORDERS)).await?;
+    world.create(tiered(ORDERS).setting("queue.billing", "")).await?;
     for topic in [&dead, &other] {
         world.create(NewTopic::new(topic.clone()).partitions(1)).await?;
     }

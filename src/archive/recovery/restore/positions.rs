@@ -37,8 +37,9 @@ impl Restore<'_> {
                     if cursor.is_none() || saved.end > end {
                         rewound.insert(format!("{group} on {}", topic.name));
                     }
-                    let cursor =
-                        cursor.map(|cursor| if saved.end > end { cursor.rewound_to(end) } else { cursor.clone() });
+                    let cursor = cursor.map(|cursor| {
+                        if saved.end > end { cursor.rewound_to(end) } else { cursor.clone().without_leases() }
+                    });
                     cursors.extend(new_id(group).zip(cursor));
                 }
                 imports.extend((!cursors.is_empty()).then_some((partition, ArchiveStep::RestoreQueues(cursors))));

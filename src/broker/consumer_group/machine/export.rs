@@ -3,9 +3,9 @@
 use super::{
     CoordinatorMachine, Group, GroupSpec, GroupType, KafkaOptions, OffsetAndMetadata, state::PartitionProgress,
 };
-use highwater_protocol::{
-    api::{CommitOffset, GroupConfig, GroupState},
-    types::{GroupName, TopicPartition},
+use highwater_protocol::types::{
+    GroupName, TopicPartition,
+    state::{CommitOffset, GroupConfig, GroupState},
 };
 
 impl CoordinatorMachine {

@@ -1,9 +1,9 @@
 //! The export of the metadata, for all copiers. `copy::parts` has a row for each field that is left out.
 
 use super::{Metadata, Topic};
-use highwater_protocol::{
-    api::{ClusterState, TopicState},
-    types::TopicName,
+use highwater_protocol::types::{
+    TopicName,
+    state::{ClusterState, TopicState},
 };
 
 impl Metadata {

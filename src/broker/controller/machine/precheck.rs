@@ -136,7 +136,10 @@ impl ControllerMachine {
 
         // A command that the machine rejects passes the other checks: the machine's own error is more precise.
         let mut after = self.scratch_copy(name);
-        after.execute(command.clone()).ok()?;
+        if let Err(rejection) = after.execute(command.clone()) {
+            // But it must not finalize an upgrade.
+            return self.feature_level_command_for(raw).and(Some(rejection));
+        }
 
         let many_replicas = (after.replicas_on_fullest_node() > limits::LOADED_REPLICAS_MAX)
             .then_some((MANY_REPLICAS, limits::MANY_REPLICAS_SINCE));

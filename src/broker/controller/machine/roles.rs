@@ -54,9 +54,11 @@ impl Settings {
 
         // A plain topic gets its role with its first dead letter.
         let stored =
-            TopicRole::stored(self).filter(|role| *role != TopicRole::Plain || self.copy_sources().next().is_none());
-        let role = stored.unwrap_or_else(|| TopicRole::implied(topic.as_str(), self));
-        if role != TopicRole::Plain {
+            TopicRole::stored(self).or_else(|| TopicRole::stored(before).filter(|role| *role == TopicRole::Plain));
+        let implied = TopicRole::implied(topic.as_str(), self);
+        let role =
+            stored.filter(|role| *role != TopicRole::Plain || self.copy_sources().next().is_none()).unwrap_or(implied);
+        if role != TopicRole::Plain || stored.is_some() {
             self.insert(ROLE_SETTING, role.name());
         }
 

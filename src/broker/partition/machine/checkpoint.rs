@@ -11,7 +11,10 @@ use super::{
 };
 use crate::queue::machine::{LogPosition, QueueCursor, Queues};
 use bytes::Bytes;
-use highwater_protocol::{copy::AppendTimes, limits, types::ProducerId};
+use highwater_protocol::{
+    limits,
+    types::{AppendTimes, ProducerId},
+};
 use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -18,9 +18,8 @@ use crate::queue::machine::{QueueCursor, QueueEffect};
 use bytes::Bytes;
 use highwater_protocol::{
     batch::Batch,
-    copy::AppendTimes,
     types::{
-        decode, encode,
+        AppendTimes, decode, encode,
         mirror::{Divergence, MirrorRole},
     },
 };

@@ -58,8 +58,7 @@ use compaction::Compaction;
 use epochs::EpochHistory;
 use highwater_protocol::{
     batch::{Batch, BatchError, Header, Producer},
-    copy::AppendTimes,
-    types::decode,
+    types::{AppendTimes, decode},
 };
 use highwater_raft::machine::{Command, Damaged, EntryContext, Machine};
 use highwater_util::Bug;

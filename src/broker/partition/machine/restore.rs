@@ -4,7 +4,10 @@
 use super::{CommandRejection, PartitionMachine, Reply};
 use crate::queue::machine::QueueEffect;
 use bytes::Bytes;
-use highwater_protocol::{batch::Batch, copy::AppendTimes, types::encode};
+use highwater_protocol::{
+    batch::Batch,
+    types::{AppendTimes, encode},
+};
 use highwater_raft::machine::{Command, EntryContext};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The queues of a mirrored partition. A *frozen* cursor is a copy of the source's: it delivers and forwards nothing,
 //! and changes only by being replaced. Queues that were added in this cluster work as usual.
 
-use super::{LogPosition, QueueCursor, Queues};
+use super::{DeliveryState, LogPosition, QueueCursor, Queues, RangeUpdate, RecordChange};
 use highwater_protocol::types::TopicId;
 use std::collections::BTreeSet;
 
@@ -64,6 +64,21 @@ impl Queues {
 }
 
 impl QueueCursor {
+    /// Gives all leased records back uncharged, for a restore: no worker of the original can settle them there.
+    #[must_use]
+    pub fn without_leases(self) -> Self {
+        let log = LogPosition { log_start: 0, next_offset: u64::MAX, timestamp_ms: 0 };
+        // The import rejects an invalid cursor.
+        let Ok(mut cursor) = self.clone().validate(log, true) else { return self };
+        cursor.drop_staged_verdicts(log);
+
+        let leased = cursor.unsettled_runs().filter(|(.., state)| matches!(state, DeliveryState::Leased { .. }));
+        for (first, end) in Vec::from_iter(leased.map(|(first, end, _)| (first, end))) {
+            cursor.apply_update(&RangeUpdate { first, end, change: RecordChange::Return }, log);
+        }
+        cursor
+    }
+
     /// Replaces the id of the topic to which the cursor's producer writes.
     pub fn map_target(&mut self, map: impl FnOnce(TopicId) -> TopicId) {
         if let Some(producer) = &mut self.dead_letter_producer {

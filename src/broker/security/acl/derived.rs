@@ -116,8 +116,10 @@ impl<'a> Decision<'a> {
         let is_plain = settings.and_then(TopicRole::stored) == Some(TopicRole::Plain);
         match DerivedTopic::of(name) {
             Some(DerivedTopic::OfGroup(group)) if !is_plain => Role::OfGroup(group),
-            Some(DerivedTopic::HalfMessages(parent)) => Role::HalfMessages(parent),
             // An ordinary topic may have the name of a schedule, or of a dead-letter topic.
+            Some(DerivedTopic::HalfMessages(parent)) if !is_plain || settings.is_some_and(Settings::has_schedule) => {
+                Role::HalfMessages(parent)
+            }
             Some(DerivedTopic::Schedule(parent)) if is_future || settings.is_some_and(Settings::has_schedule) => {
                 Role::Schedule(parent)
             }

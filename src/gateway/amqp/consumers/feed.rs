@@ -1,8 +1,8 @@
 //! Feeds: the places from which links get their messages.
 
-use super::{browser::Browser, mailbox::MailboxReader, receipt::Receipt, subscriber::Subscriber};
+use super::{browser::Browser, mailbox::MailboxReader, push::PushConsumer, receipt::Receipt, subscriber::Subscriber};
 use crate::amqp::{protocol::Error, wire::BURST_BYTES_MAX};
-use highwater_client::{Consumer, Delivery, PushConsumer, consumer::Builder};
+use highwater_client::{Consumer, Delivery, consumer::Builder};
 use highwater_protocol::types::{GroupName, Position, REPLAY_QUEUE_HEADER};
 use std::{collections::VecDeque, time::Duration};
 

@@ -19,6 +19,7 @@ mod browser;
 mod delivery;
 mod feed;
 mod mailbox;
+mod push;
 mod receipt;
 mod source;
 mod subscriber;

@@ -7,7 +7,7 @@
 //! | `topic`, and durable or `shared` | The subscription that the link's name stands for |
 //! | Absent | The existing durable subscription of the link's name, which clients attach to in order to delete it |
 
-use super::{browser::Browser, feed::Feed, mailbox::MailboxReader, subscriber::Subscriber};
+use super::{browser::Browser, feed::Feed, mailbox::MailboxReader, push::PushConsumer, subscriber::Subscriber};
 use crate::amqp::{
     Context, Link, address,
     message::{self, DestinationKind, ORIGIN_HEADER},
@@ -184,9 +184,10 @@ impl Opener<'_> {
             if let Some(filter) = &filter {
                 worker = worker.filter(filter.clone());
             }
-            worker.push_consumer()
+            worker.on_demand()
         };
-        Ok(Feed::queue(retry(Backoff::constant(NEW_QUEUE_RETRY_DELAY), is_retried, open).await?))
+        let worker = retry(Backoff::constant(NEW_QUEUE_RETRY_DELAY), is_retried, open).await?;
+        Ok(Feed::queue(PushConsumer::new(worker, self.client)))
     }
 
     /// Qpid JMS makes the names of its links unique by a suffix after `|`.

@@ -149,7 +149,7 @@ fn interrupted_restore_serves_no_clients_until_it_is_repeated() {
 }
 
 #[test]
-fn retention_counts_from_the_restore_and_ignores_the_age_of_the_backup() {
+fn restored_records_keep_their_age_unless_it_is_reset() {
     let directory = tempfile::tempdir().unwrap();
     let builder = TestCluster::builder().nodes(1).configure(|config| config.retention.check_ms = 1_000);
     builder.run(async |cluster| {
@@ -162,7 +162,13 @@ fn retention_counts_from_the_restore_and_ignores_the_age_of_the_backup() {
         sleep_secs(15).await;
         assert_eq!(ranges(&client, &ORDERS).await, [(6, 6)]);
 
-        restore(&client, directory.path(), as_copy()).await.unwrap();
+        let summary = restore(&client, directory.path(), as_copy()).await.unwrap();
+        assert!(summary.warnings[0].contains("--reset-age"), "{summary:?}");
+        sleep_secs(3).await;
+        assert_eq!(ranges(&client, &COPY).await, [(6, 6)]);
+
+        client.admin().delete_topic(&COPY).await.unwrap();
+        restore(&client, directory.path(), as_copy().reset_age()).await.unwrap();
         sleep_secs(5).await;
         assert_eq!(ranges(&client, &COPY).await, [(3, 6)]);
         sleep_secs(10).await;

@@ -167,7 +167,7 @@ async fn backup_that_contradicts_itself_is_rejected_despite_matching_checksums()
         (manifest.as_str(), repeated.as_str(), r#"invalid field "name""#),
         (r#""metadata": ""#, long_metadata.as_str(), r#"invalid field "groups""#),
         ("attempts=3", "attempts=3 colour=red", r#"invalid field "settings""#),
-        (r#""version": 1"#, r#""version": 2"#, "manifest.json has format version 2"),
+        (r#""version": 1"#, r#""version": 3"#, "manifest.json has format version 3"),
         (r#""version": 1"#, r#""version": 1, "later": []"#, "accepted"),
         (r#""end": 6"#, r#""end": 7"#, "partition0.batches ends at offset 6 instead of 7"),
         (r#""first_offset": 0"#, r#""first_offset": 1"#, "partition0.batches has a batch with offset 0 at offset 1"),

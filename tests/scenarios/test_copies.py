@@ -101,13 +101,29 @@ def test_mirror_leaves_the_config_of_an_unrelated_group_and_says_so(new_cluster)
     assert target.admin.describe_configs([group])[group].result()[name].value == "earliest"
 
 
-def test_ordinary_topic_with_a_derived_name_does_not_inherit_acls(new_cluster):
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_ordinary_topic_with_a_derived_name_does_not_inherit_acls(new_cluster, is_restored):
     cluster = new_cluster(1)
+    cluster.cli("topic create payroll")
+    cluster.cli(f"topic backup payroll {cluster.directory}/backup")
     topics = ["orders", "orders.rmq-half", "orders.later", "orders.jobs.dead"]
     for topic in topics:
-        cluster.cli(f"topic create {topic}")
+        cluster.cli(
+            f"topic restore {cluster.directory}/backup --as {topic}" if is_restored else f"topic create {topic}"
+        )
     cluster.cli("user create root", "a long password")
     cluster.cli("acl add root --role admin")
     cluster.cli("acl add ANONYMOUS --operation read --operation write --topic orders")
     cluster.run("--user", "root", "security", "enforce", env={"HIGHWATER_PASSWORD": "a long password"})
     assert [topic for topic in topics if cluster.succeeds(f"consume {topic} --from earliest")] == ["orders"]
+
+
+def test_mirror_takes_no_role_from_a_name(new_cluster):
+    source, target = new_cluster(1), new_cluster(1)
+    for topic in "orders", "orders.later", "pets.dead":
+        source.cli(f"topic create {topic}")
+    assert "orders.later" not in target.cli(f"mirror create dr --topics orders --from {source.url}")
+
+    target.cli(f"mirror create pets --topics pets.dead --from kafka://{source.config['bootstrap.servers']}")
+    wait_until("the copy", lambda: target.succeeds("topic describe pets.dead"))
+    assert "dead-letters" not in target.cli("topic describe pets.dead")

@@ -27,7 +27,7 @@ impl Broker {
         for (name, text) in &mut settings {
             mark_native(&create.name, &Settings::default(), is_destination, name, text);
         }
-        if settings.value_of(ROLE_SETTING).is_none() && self.only_looks_derived(&create) {
+        if settings.value_of(ROLE_SETTING).is_none() && self.only_looks_like_dead_letters(&create.name) {
             settings.push((ROLE_SETTING.into(), TopicRole::Plain.name().into()));
         }
 
@@ -51,14 +51,9 @@ impl Broker {
         if is_marked { AlterTopic { settings, ..alter } } else { alter }
     }
 
-    /// Whether a topic has the name for half messages without their schedule, or for the dead letters of a queue that does
-    /// not exist.
-    fn only_looks_derived(&self, create: &CreateTopic) -> bool {
-        let stem = match DerivedTopic::of(create.name.as_str()) {
-            Some(DerivedTopic::DeadLetters(stem)) => stem,
-            Some(DerivedTopic::HalfMessages(_)) => return !create.settings.has_schedule(),
-            _ => return false,
-        };
+    /// Whether a topic has the default name for the dead letters of a queue that does not exist.
+    fn only_looks_like_dead_letters(&self, name: &TopicName) -> bool {
+        let Some(DerivedTopic::DeadLetters(stem)) = DerivedTopic::of(name.as_str()) else { return false };
         let metadata = self.controller.metadata();
         let queue_at =
             |dot: usize| metadata.topics.get(&stem[..dot])?.settings.find_queue(&stem[dot + 1..].parse().ok()?);

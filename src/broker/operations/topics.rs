@@ -257,7 +257,10 @@ impl Broker {
         current: &Settings,
         changes: &[(String, Option<String>)],
     ) -> Option<(String, Option<String>)> {
-        let Some(DerivedTopic::Schedule(parent)) = DerivedTopic::of(name.as_str()) else { return None };
+        let Some(DerivedTopic::Schedule(parent) | DerivedTopic::HalfMessages(parent)) = DerivedTopic::of(name.as_str())
+        else {
+            return None;
+        };
         let ends_schedule = |(setting, value): &(String, Option<String>)| {
             let queue = value.as_ref().and_then(|value| parse_queue_setting(setting, value));
             is_queue_setting(setting) && queue.is_none_or(|(_, config)| !config.is_schedule())

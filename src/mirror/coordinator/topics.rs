@@ -14,7 +14,8 @@ use highwater_protocol::{
     copy::adapt_settings,
     types::{
         NodeId, TopicId, TopicName, encode,
-        settings::{RESTORE_SETTING, copy_source, parse_queue_setting},
+        roles::{ROLE_SETTING, TopicRole},
+        settings::{RESTORE_SETTING, TopicSettings as _, copy_source, parse_queue_setting},
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,7 +87,13 @@ pub(crate) async fn survey(mirror: &Mirror<'_>) -> Result<Vec<Surveyed>> {
     let inherited = mirror.source.read_settings(&mut topics).await?;
     let service = &mirror.node.service;
     let (defaults, level) = (service.broker.default_settings(), service.controller.feature_level());
-    topics.iter_mut().for_each(|topic| adapt_settings(&mut topic.settings, &inherited, &defaults, level));
+    for Topic { name, settings, .. } in &mut topics {
+        // In Kafka, no name implies a role.
+        if mirror.source.as_highwater().is_none() && TopicRole::of(name, &settings[..]) != TopicRole::Plain {
+            settings.push((ROLE_SETTING.into(), TopicRole::Plain.name().into()));
+        }
+        adapt_settings(settings, &inherited, &defaults, level);
+    }
 
     let metadata = mirror.node.metadata();
     Ok(topics.into_iter().map(|topic| Surveyed { edit: plan(mirror, &metadata, &topic), topic }).collect())
@@ -123,6 +130,8 @@ fn select(mirror: &Mirror<'_>, metadata: &Metadata, listed: Vec<Topic>) -> Vec<T
             let queues = topic.settings.iter().filter_map(|(name, value)| parse_queue_setting(name, value));
             let dead_letters = queues.filter_map(|(_, queue)| queue.spec.dead_letter);
             let schedules = [name.scheduled_records_topic(), name.half_messages_topic()].into_iter().flatten();
+            let schedules =
+                schedules.filter(|name| others.get(name.as_str()).is_some_and(|it| it.settings.has_schedule()));
             names.extend(dead_letters.chain(schedules).map(|name| name.to_string()));
             names.extend(copies.remove(name.as_str()).into_iter().flatten());
         }

@@ -46,6 +46,25 @@ async fn count_queues(cluster: &Cluster) -> usize {
 }
 
 #[test]
+fn durable_subscriber_keeps_its_messages_beside_a_restored_copy_of_its_topic() {
+    run(1, async |cluster: &Cluster| {
+        let client = cluster.connect(1).await;
+        client.detach(attach(&client, "audit", durable()).await.unwrap(), false).await.unwrap();
+        cluster.send_texts(1, "news", "topic", &["a"]).await;
+
+        let (admin, directory) = (cluster.native(1).admin(), tempfile::tempdir().unwrap());
+        admin.backup_topic(&"news".parse().unwrap(), directory.path(), drop).await.unwrap();
+        let as_copy = highwater_client::RestoreOptions::default().name("copy".parse().unwrap());
+        admin.restore_topic(directory.path(), &as_copy, drop).await.unwrap();
+
+        let link = attach(&client, "audit", durable()).await.unwrap();
+        assert_eq!(counted(&client.drain(link, 3).await.unwrap()), "a/0");
+        let copy = admin.describe_topic(&"copy".parse().unwrap()).await.unwrap();
+        assert!(copy.settings.iter().any(|(name, _)| name.starts_with("queue.jms.durable.")), "{copy:?}");
+    });
+}
+
+#[test]
 fn non_durable_subscriber_gets_later_messages_and_those_it_returns() {
     run(1, async |cluster: &Cluster| {
         let client = cluster.connect(1).await;

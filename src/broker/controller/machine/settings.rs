@@ -241,9 +241,14 @@ impl Settings {
         self.get(MAX_BATCH_BYTES).and_then(|value| value.parse().ok()).unwrap_or(limits::BATCH_BYTES_MAX)
     }
 
+    /// Returns the value of a numeric setting, or else the default in its row; `None` if that is unlimited.
+    pub fn number(&self, name: &str) -> Option<u64> {
+        self.get(name).or_else(|| SettingDef::find(name)?.default_value())?.parse().ok()
+    }
+
     /// How far a record's timestamp may be ahead of the broker's clock, milliseconds; `None` is unlimited.
     pub fn timestamp_after_max_ms(&self) -> Option<u64> {
-        self.get_limit(TIMESTAMP_AFTER_MAX_MS, Some(limits::TIMESTAMP_AFTER_MS_DEFAULT))
+        self.number(TIMESTAMP_AFTER_MAX_MS)
     }
 
     /// Returns the codec for producers that choose none themselves.

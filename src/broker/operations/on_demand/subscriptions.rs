@@ -112,12 +112,19 @@ impl SubscriptionId<'_> {
         self.queue(kind.namespace()[0])
     }
 
-    /// Finds the subscription in the newest metadata, among the kinds that share their names with `kind`.
-    async fn find(&self, broker: &Broker, kind: SubscriptionKind) -> Result<Option<Existing>, SubscriptionError> {
+    /// Finds the subscription in the newest metadata, among the kinds that share their names with `kind`. A restored
+    /// copy of its topic has it too, so the `requested` topic comes first.
+    async fn find(
+        &self,
+        broker: &Broker,
+        kind: SubscriptionKind,
+        requested: Option<&TopicName>,
+    ) -> Result<Option<Existing>, SubscriptionError> {
         broker.sync_metadata().await?;
         Ok(kind.namespace().iter().find_map(|&kind| {
             let queue = self.queue(kind);
-            let (topic, config) = broker.queues_named(&queue).into_iter().next()?;
+            let (topic, config) =
+                broker.queues_named(&queue).into_iter().min_by_key(|(topic, _)| Some(topic) != requested)?;
             Some(Existing { kind, queue, topic, filter: config.filter })
         }))
     }
@@ -164,7 +171,7 @@ impl Subscription {
         broker.check(Operation::Read, (&queue).into())?;
 
         let _lock = lock(broker, &key).await?;
-        let existing = id.find(broker, kind).await?;
+        let existing = id.find(broker, kind, Some(topic)).await?;
         if existing.as_ref().is_some_and(|existing| existing.kind != kind) {
             let problem = match kind {
                 SubscriptionKind::Durable => "exists as a shared subscription; unsubscribe, or use another name",
@@ -204,7 +211,7 @@ impl Subscription {
     pub async fn resume(broker: &Broker, id: &SubscriptionId<'_>) -> Result<Self, SubscriptionError> {
         let key = id.key(SubscriptionKind::Durable);
         let _lock = lock(broker, &key).await?;
-        let Some(Existing { kind, queue, topic, .. }) = id.find(broker, SubscriptionKind::Durable).await? else {
+        let Some(Existing { kind, queue, topic, .. }) = id.find(broker, SubscriptionKind::Durable, None).await? else {
             return Err(SubscriptionError::NotFound(id.describe("does not exist; check its name and the client id")));
         };
 

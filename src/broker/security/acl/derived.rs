@@ -117,7 +117,7 @@ impl<'a> Decision<'a> {
         match DerivedTopic::of(name) {
             Some(DerivedTopic::OfGroup(group)) if !is_plain => Role::OfGroup(group),
             // An ordinary topic may have the name of a schedule, or of a dead-letter topic.
-            Some(DerivedTopic::HalfMessages(parent)) if !is_plain || settings.is_some_and(Settings::has_schedule) => {
+            Some(DerivedTopic::HalfMessages(parent)) if is_future || settings.is_some_and(Settings::has_schedule) => {
                 Role::HalfMessages(parent)
             }
             Some(DerivedTopic::Schedule(parent)) if is_future || settings.is_some_and(Settings::has_schedule) => {

@@ -247,6 +247,8 @@ impl Controller for LossTolerantCubic {
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent_at: Instant, is_persistent: bool, lost_bytes: u64) {
+        // quinn reports its flight before it detects losses.
+        self.flight.bytes = self.flight.bytes.saturating_sub(lost_bytes);
         let window = self.cubic.window().min(self.window_max());
         let is_excessive = self.losses.on_loss(lost_bytes, window, self.mtu);
         let is_ecn_mark = lost_bytes == 0;
@@ -417,6 +419,18 @@ mod tests {
 
         tokio::time::advance(STALL_MAX).await;
         assert!(controller.window() > 111 * PACKET);
+    }
+
+    /// A full queue drops a burst as a whole, where it would take one packet.
+    #[tokio::test(start_paused = true)]
+    async fn stalled_connection_sends_no_burst_in_place_of_its_lost_packets() {
+        let now = tokio::time::Instant::now().into_std();
+        let mut controller = LossTolerantCubic::new(SETTINGS, now, MTU);
+        controller.on_sent(now, 100 * PACKET, 0);
+        controller.on_congestion_event(now, now, true, 90 * PACKET);
+
+        tokio::time::advance(STALL_MAX).await;
+        assert_eq!(controller.window(), 12 * PACKET);
     }
 
     #[test]

@@ -212,6 +212,8 @@ pub struct Machine {
     timing: Timing,
     peers: BTreeMap<NodeId, PeerState>,
     last_tick: Option<Instant>,
+    /// When an arbiter of this node was last stalled.
+    stalled_at: Option<Instant>,
 }
 
 struct PeerState {
@@ -243,6 +245,12 @@ const FAST_HEARTBEATS_WITHOUT_DATA_LANE_MAX: u32 = 12;
 /// The round trip for which a handshake gets one heartbeat more.
 const ROUND_TRIP_PER_HEARTBEAT: Duration = Duration::from_millis(15);
 
+/// The time after a stall of its own for which a node tolerates longer ones of its peers. When all nodes are short of
+/// CPU time, elections only add load.
+const OWN_STALL_MEMORY: Duration = Duration::from_secs(10);
+/// The factor by which those stalls may be longer.
+const OVERLOAD_TOLERANCE: u32 = 10;
+
 impl PeerState {
     fn lacks_data_lane(&self) -> bool {
         let late = self.heartbeats_without_data_lane.saturating_sub(FAST_HEARTBEATS_WITHOUT_DATA_LANE_MAX);
@@ -273,7 +281,7 @@ const PREVIOUS_BOOT_IDS_MAX: usize = 8;
 impl Machine {
     /// Creates a machine without peers.
     pub fn new(timing: Timing) -> Self {
-        Machine { timing, peers: BTreeMap::new(), last_tick: None }
+        Machine { timing, peers: BTreeMap::new(), last_tick: None, stalled_at: None }
     }
 
     /// Returns the liveness of all peers.
@@ -309,6 +317,12 @@ impl Machine {
             if std::mem::replace(&mut peer.packets, packets).is_some_and(|previous| packets > Some(previous)) {
                 peer.last_heartbeat = now;
             }
+        }
+    }
+
+    fn observe_own_health(&mut self, now: Instant, report: &HealthReport) {
+        if matches!(check_health(&self.timing, report), Some(Suspicion::Arbiter(_))) {
+            self.stalled_at = Some(now);
         }
     }
 
@@ -361,7 +375,12 @@ impl Machine {
         peer.excusable_until = now + HEARTBEAT_DELAY_MAX;
         peer.heartbeats_without_data_lane =
             if peer.has_data_lane { 0 } else { peer.heartbeats_without_data_lane.saturating_add(1) };
-        match check_health(&self.timing, &heartbeat.vouched).or(peer.lacks_data_lane().then_some(Suspicion::Silent)) {
+
+        let mut timing = self.timing;
+        if self.stalled_at.is_some_and(|at| now - at < OWN_STALL_MEMORY) {
+            timing.arbiter_age_max = timing.arbiter_age_max.saturating_mul(OVERLOAD_TOLERANCE);
+        }
+        match check_health(&timing, &heartbeat.vouched).or(peer.lacks_data_lane().then_some(Suspicion::Silent)) {
             Some(reason) => peer.suspect(reason),
             None => peer.liveness.state = State::Alive,
         }

@@ -166,6 +166,7 @@ impl DetectorTask {
             Input::Heard { from, beat } => self.sync_times.record(*from, sync_time(&beat.vouched)),
             Input::Tick => {
                 self.report = (self.options.vouch)();
+                self.machine.observe_own_health(now, &self.report);
                 self.node.into_iter().for_each(|node| self.sync_times.record(node, sync_time(&self.report)));
 
                 let network = self.rpc.network();
@@ -232,8 +233,9 @@ impl DetectorTask {
                 self.publish();
                 self.rpc.fail_pending(node);
                 // After a restart the new boot's HELLO ends the old connections; the current ones may already be the
-                // new boot's.
-                if loss == PeerLoss::Suspected(Suspicion::Silent) && !lacks_data_lane {
+                // new boot's. So may those of a peer that has sent no heartbeat yet, whose handshakes are just slow.
+                let has_sent_heartbeat = self.publisher.borrow().get(&node).is_some_and(|peer| peer.boot.is_some());
+                if loss == PeerLoss::Suspected(Suspicion::Silent) && has_sent_heartbeat && !lacks_data_lane {
                     self.rpc.network().disconnect(node, Lane::Data);
                     self.rpc.network().disconnect(node, Lane::Bulk);
                 }

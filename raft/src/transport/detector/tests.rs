@@ -131,6 +131,19 @@ fn failure_detector_suspects_peer_that_reports_a_stalled_thread_or_disk() {
 }
 
 #[test]
+fn node_with_a_recent_stall_of_its_own_tolerates_longer_ones_of_a_peer() {
+    let mut harness = Harness::new();
+    let stalled_for = |ms| HealthReport { arbiters: vec![MS * ms], flush: None };
+    harness.machine.observe_own_health(harness.start, &stalled_for(400));
+
+    for (at_ms, stall_ms, is_alive) in [(0, 2_000, true), (100, 3_001, false), (9_900, 400, true), (10_000, 400, false)]
+    {
+        harness.receive_heartbeat(at_ms, 1, stalled_for(stall_ms));
+        assert_eq!(harness.state() == State::Alive, is_alive, "at {at_ms} ms");
+    }
+}
+
+#[test]
 fn failure_detector_does_not_count_its_own_stall_as_silence_of_a_peer() {
     let mut harness = Harness::new();
     harness.receive_heartbeat(0, 1, HealthReport::default());
@@ -232,6 +245,34 @@ async fn failure_detector_notices_stalled_silent_and_restarted_peers() {
             let _restarted = start_node(&hub, 3, 2);
             assert!(nodes[0].wait_for_state(3, State::Alive).await < 500 * MS);
             assert_eq!(nodes[0].detector.liveness().borrow()[&NodeId(3)].boot, Some(BootId(2)));
+        })
+        .await;
+}
+
+#[derive(Default)]
+struct DisconnectCount(AtomicU64);
+
+impl crate::transport::Inbox for DisconnectCount {
+    fn message(&self, _: NodeId, _: BootId, _: Lane, _: Payload) {}
+    fn up(&self, _: NodeId, _: BootId, _: Lane) {}
+    fn down(&self, _: NodeId, _: Lane) {
+        self.0.fetch_add(1, Relaxed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn starting_node_keeps_its_new_data_lane_while_the_first_heartbeat_is_late() {
+    tokio::task::LocalSet::new()
+        .run_until(async {
+            let hub = Hub::new(3, Link::default());
+            let nodes = [start_node(&hub, 1, 1), start_node(&hub, 2, 1)];
+            nodes[1].detector.set_peers(BTreeSet::new());
+            let disconnects = Arc::new(DisconnectCount::default());
+            nodes[0].rpc.network().set_inbox(disconnects.clone());
+
+            nodes[0].wait_for_state(2, State::Suspected(Suspicion::Silent)).await;
+            tokio::time::sleep(100 * MS).await;
+            assert_eq!(disconnects.0.load(Relaxed), 0);
         })
         .await;
 }

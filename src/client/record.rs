@@ -72,7 +72,8 @@ impl Record {
     }
 
     /// Bytes that the record takes up in a producer's buffer.
-    pub(crate) fn buffer_size(&self) -> usize {
+    #[doc(hidden)]
+    pub fn buffer_size(&self) -> usize {
         const BOOKKEEPING_BYTES: usize = 56;
         BOOKKEEPING_BYTES + self.estimated_size()
     }

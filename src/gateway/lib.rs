@@ -47,6 +47,8 @@ pub mod native;
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 #[cfg_attr(not(all(feature = "kafka", feature = "rocketmq")), allow(dead_code, reason = "each has one kind of loop"))]
 mod pace;
+#[cfg(any(feature = "rocketmq", feature = "amqp"))]
+mod producer;
 mod request_metrics;
 mod revocation;
 #[cfg(feature = "rocketmq")]

@@ -1,7 +1,8 @@
 //! The schedules in which delayed messages wait, for the gateways that create them on demand.
 
+use crate::producer::{GatewayProducer, batch_bytes_max};
 use highwater_broker::{Broker, operations::on_demand::Due};
-use highwater_client::{Producer, Topic};
+use highwater_client::Topic;
 use highwater_protocol::{
     Error, ErrorKind, Result,
     limits::{CLOCK_SKEW_MS_MAX, SCHEDULE_AHEAD_MS_MAX},
@@ -21,7 +22,7 @@ pub(super) fn check_delivery_time(at_ms: u64, now_ms: u64) -> Result<()> {
 
 /// Returns a schedule of a topic, after creating or extending it if necessary. `broker` and `producer` are the caller's.
 pub(super) async fn find(
-    (broker, producer): (&Broker, &Producer),
+    (broker, producer): (&Broker, &GatewayProducer),
     (topic, partition): (&Topic, Option<u32>),
     due: Due,
 ) -> Result<Arc<Topic>> {
@@ -32,7 +33,7 @@ pub(super) async fn find(
             && schedule.settings.has_schedule()
             && schedule.partitions >= topic.partitions
             && schedule.partitions > partition.unwrap_or(0)
-            && schedule.batch_bytes_max() >= topic.batch_bytes_max()
+            && batch_bytes_max(schedule) >= batch_bytes_max(topic)
     };
     if let Some(schedule) = producer.known_topic(&name).filter(is_usable) {
         return Ok(schedule);

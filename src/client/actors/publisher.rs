@@ -227,7 +227,7 @@ async fn publish(producer: &Producer, topic: &Arc<Topic>, queued: QueuedRecord) 
     let QueuedRecord { record, admission, _counted, reply } = queued;
     // The topic is not looked up again: otherwise each record for a missing partition would cost a metadata refresh.
     let partition = record.partition;
-    let receipt = producer.send_to(topic.clone(), record).await;
+    let receipt = producer.send_to(topic.clone(), &[record], None).await;
     drop(admission);
     respond(producer, topic.name.clone(), partition, reply, receipt);
 }

@@ -1,7 +1,7 @@
 //! A client's leaders and connections, for other crates that send requests of their own.
 
 use super::cluster::Route;
-use crate::{Client, RequestError, Topic};
+use crate::{Client, LookupError, RequestError, Topic};
 use highwater_protocol::{
     api::{Message, Refused},
     types::{NodeId, TopicId, TopicName, TopicPartition},
@@ -31,6 +31,13 @@ impl Routes {
     /// Returns a topic from the cached metadata.
     pub fn known_topic(&self, name: &TopicName) -> Option<Arc<Topic>> {
         self.0.inner.cluster.cached_topic(name)
+    }
+
+    /// Looks up a topic, and refreshes its metadata if that was cached.
+    pub async fn current_topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
+        let cluster = &self.0.inner.cluster;
+        cluster.revalidate_topics(std::slice::from_ref(name)).await;
+        cluster.topic(name).await
     }
 
     /// Avoids a leader that has rejected a request.

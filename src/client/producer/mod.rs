@@ -8,7 +8,6 @@
 mod feeder;
 mod receipt;
 mod sender;
-mod together;
 mod window;
 
 #[cfg(feature = "node")]
@@ -27,13 +26,14 @@ use crate::connection::pool::{lock, unexpected_response};
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     api::{InitProducer, Message},
-    batch::{Compression, HEADER_LEN, partition_of_key},
+    batch::{BuildError, Compression, HEADER_LEN, partition_of_key},
     clock, limits,
     types::{AckLevel, TopicId, TopicPartition},
 };
 use parking_lot::Mutex;
 use receipt::Destination;
 use sender::{PartitionBuffer, PartitionSender};
+use smallvec::SmallVec;
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
@@ -219,19 +219,20 @@ impl Producer {
     /// Delivery errors are reported by the [`Receipt`].
     pub async fn send(&self, record: Record) -> Result<Receipt, SendError> {
         let record = self.prepare(record);
-        self.required_buffer_bytes(&record)?;
+        let records = std::slice::from_ref(&record);
+        self.required_buffer_bytes(records)?;
         let topic = self.lookup_topic(&record).await?;
         let bytes = record.estimated_size() + HEADER_LEN;
         if bytes <= limits::BATCH_BYTES_MAX as usize || bytes <= batch_bytes_max(&topic) as usize {
-            return self.send_to(topic, record).await;
+            return self.send_to(topic, records, None).await;
         }
 
         // The topic's limit may have been raised since its lookup.
         let cluster = &self.state.client.cluster;
         cluster.request_refresh();
-        match self.send_to(topic, record.clone()).await {
+        match self.send_to(topic, records, None).await {
             Err(SendError::Record(_)) if cluster.refresh().await.is_ok() => {
-                self.send_to(self.lookup_topic(&record).await?, record).await
+                self.send_to(self.lookup_topic(&record).await?, records, None).await
             }
             result => result,
         }
@@ -256,12 +257,12 @@ impl Producer {
         record.or_trace(from_hook.or_else(TraceContext::current)).resolve_delay(&*self.state.client.host)
     }
 
-    /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the entire buffer, or
-    /// the client is closed.
-    fn required_buffer_bytes(&self, record: &Record) -> Result<usize, SendError> {
-        let bytes = record.buffer_size();
+    /// Returns the bytes that records take in the buffer. Fails if they are larger than the entire buffer, or the client
+    /// is closed.
+    fn required_buffer_bytes(&self, records: &[Record]) -> Result<usize, SendError> {
+        let bytes = records.iter().map(Record::buffer_size).sum();
         let buffer_bytes = self.state.buffer_bytes;
-        if self.state.client.cluster.pool.is_closed() {
+        if let Some(record) = records.first().filter(|_| self.state.client.cluster.pool.is_closed()) {
             return Err(self.closed_client_error(record));
         }
         if bytes > buffer_bytes { Err(SendError::TooLarge { bytes, buffer_bytes }) } else { Ok(bytes) }
@@ -275,10 +276,18 @@ impl Producer {
         }
     }
 
-    /// Adds a record like [`send`](Self::send), for a topic that was looked up already: waits only for buffer space.
-    pub(crate) async fn send_to(&self, mut topic: Arc<Topic>, record: Record) -> Result<Receipt, SendError> {
+    /// Adds records to one batch for the partition of the first, and returns the receipt of that. Waits only for buffer
+    /// space; if the future is dropped meanwhile, no record was added.
+    #[doc(hidden)]
+    pub async fn send_to(
+        &self,
+        mut topic: Arc<Topic>,
+        records: &[Record],
+        compression: Option<Compression>,
+    ) -> Result<Receipt, SendError> {
         let state = &self.state;
-        let bytes = self.required_buffer_bytes(&record)?;
+        let first = records.first().ok_or(BuildError::Empty)?;
+        let bytes = self.required_buffer_bytes(records)?;
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
         let permit = match state.buffer_permits.clone().try_acquire_many_owned(permits) {
             Ok(permit) => permit,
@@ -296,13 +305,13 @@ impl Producer {
             }
         };
 
-        let buffer = state.partition_buffer(&topic, state.choose_partition(&topic, &record)?)?;
-        let record_ref = state.borrow_record(&record);
+        let buffer = state.partition_buffer(&topic, state.choose_partition(&topic, first)?)?;
+        let records: SmallVec<[_; 1]> = records.iter().map(|record| state.borrow_record(record)).collect();
 
         let (receipt, should_wake) = {
             let mut window = lock(&buffer.window);
             window.update_topic(&topic);
-            window.push(&record_ref, permit, clock::now())?
+            window.push_all(&records, compression, permit, clock::now())?
         };
         if should_wake {
             buffer.wake.notify_one();
@@ -602,7 +611,7 @@ mod tests {
 
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
         let record = RecordRef { timestamp: 0, key: None, value: None, headers: &[] };
-        let pushed = lock(&buffer.window).push(&record, permit, clock::now());
+        let pushed = lock(&buffer.window).push_all(&[record], None, permit, clock::now());
         assert_eq!(pushed.map(drop), Err(SendError::Closed));
     }
 

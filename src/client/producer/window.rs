@@ -223,19 +223,8 @@ impl SendWindow {
         }
     }
 
-    /// Adds a record to the open batch or to a new one; returns the record's receipt, and whether a batch may be due
-    /// for sending now.
-    pub(super) fn push(
-        &mut self,
-        record: &RecordRef<'_>,
-        permit: OwnedSemaphorePermit,
-        now: Instant,
-    ) -> Result<(Receipt, bool), SendError> {
-        self.push_all(std::slice::from_ref(record), None, permit, now)
-    }
-
-    /// Like [`push`](Self::push), but adds all of the records to one batch, or none of them, and returns the receipt of
-    /// the first. If they start a batch, `compression` overrides the window's.
+    /// Adds all of the records to the open batch or to a new one, or none of them. Returns the receipt of the first, and
+    /// whether a batch may be due for sending now. If they start a batch, `compression` overrides the window's.
     pub(super) fn push_all(
         &mut self,
         records: &[RecordRef<'_>],

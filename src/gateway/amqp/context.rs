@@ -2,7 +2,7 @@
 //! destinations, and the progress of its sends.
 
 use super::{Temporary, consumers::ConnectionState};
-use crate::Gateway;
+use crate::{Gateway, producer::GatewayProducer};
 use highwater_broker::{
     Broker,
     operations::ReplyOwner,
@@ -10,7 +10,7 @@ use highwater_broker::{
     runtime::{BytePermit, BytePool, Env, PhaseTracker},
     security::auth::{Caller, GatewayProtocol},
 };
-use highwater_client::{Client, Producer};
+use highwater_client::Client;
 use highwater_protocol::{
     api::{Refused, ReplyAddress},
     limits,
@@ -39,7 +39,7 @@ pub(super) struct Context {
     /// A random number that chooses the partition of messages without a group.
     partition_seed: u64,
     client: OnceCell<Client>,
-    producer: OnceCell<Producer>,
+    producer: OnceCell<GatewayProducer>,
     sends: Rc<Sends>,
     pub(super) reply_owner: ReplyOwner,
     /// The connection's temporary destinations, by the secrets of their addresses.
@@ -93,11 +93,9 @@ impl Context {
     }
 
     /// Returns the caller's idempotent producer.
-    pub(super) fn producer(&self) -> &Producer {
-        self.producer.get_or_init(|| {
-            let delivery_timeout = self.broker().extend_timeout(DELIVERY_TIMEOUT);
-            self.client().producer().for_remote_senders().delivery_timeout(delivery_timeout).build()
-        })
+    pub(super) fn producer(&self) -> &GatewayProducer {
+        self.producer
+            .get_or_init(|| GatewayProducer::new(self.client(), self.broker().extend_timeout(DELIVERY_TIMEOUT)))
     }
 
     /// Returns this node's broker, with the caller's rights.

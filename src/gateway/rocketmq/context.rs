@@ -1,9 +1,9 @@
 //! The handle through which a request reaches the cluster with the rights of its caller.
 
 use super::Shared;
-use crate::Gateway;
+use crate::{Gateway, producer::GatewayProducer};
 use highwater_broker::{Broker, quota::Pools, runtime::Env};
-use highwater_client::{Client, Producer};
+use highwater_client::Client;
 use highwater_protocol::types::{GroupName, TopicName};
 use std::{
     sync::{Arc, OnceLock},
@@ -22,7 +22,7 @@ struct State {
     broker: Broker,
     pools: Pools,
     client: OnceLock<Client>,
-    producer: OnceLock<Producer>,
+    producer: OnceLock<GatewayProducer>,
 }
 
 impl Context {
@@ -37,11 +37,10 @@ impl Context {
     }
 
     /// Returns the caller's idempotent producer.
-    pub(super) fn producer(&self) -> &Producer {
-        self.0.producer.get_or_init(|| {
-            let delivery_timeout = self.broker().extend_timeout(DELIVERY_TIMEOUT);
-            self.client().producer().for_remote_senders().delivery_timeout(delivery_timeout).build()
-        })
+    pub(super) fn producer(&self) -> &GatewayProducer {
+        self.0
+            .producer
+            .get_or_init(|| GatewayProducer::new(self.client(), self.broker().extend_timeout(DELIVERY_TIMEOUT)))
     }
 
     /// Returns this node's broker, with the caller's rights.

@@ -8,7 +8,7 @@ use super::{
     Context, Error, ErrorKind,
     message::{Message, Properties},
 };
-use crate::schedules;
+use crate::{producer::batch_bytes_max, schedules};
 use highwater_broker::{
     operations::on_demand::{Due, ROCKETMQ_BATCH_BYTES},
     quota::Backlog,
@@ -150,7 +150,7 @@ pub fn new_topic(name: TopicName, partitions: u32) -> NewTopic {
 
 /// Returns the size of the largest body that a producer may send to a topic, before compression.
 pub(super) fn body_bytes_max(topic: &Topic) -> usize {
-    let batch_bytes = topic.batch_bytes_max();
+    let batch_bytes = batch_bytes_max(topic);
     (if batch_bytes > ROCKETMQ_BATCH_BYTES { batch_bytes } else { BODY_BYTES_MAX }) as usize
 }
 

@@ -139,7 +139,7 @@ async fn produce(cluster: &Cluster, node: u32, records: &[Record]) {
     let client = cluster.client(node);
     let topic = client.topic(&ORDERS).await.unwrap();
     let producer = client.producer().build();
-    producer.send_together(topic, records).await.unwrap().await.unwrap();
+    producer.send_to(topic, records, None).await.unwrap().await.unwrap();
 }
 
 /// Creates `orders` with one partition and these tags, and connects to node 1.

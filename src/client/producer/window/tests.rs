@@ -50,7 +50,7 @@ fn send_and_reject(mut window: SendWindow, codes: &[Code]) -> (SendWindow, Recei
     let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
     let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
     let now = Instant::now();
-    let (receipt, _) = window.push(&record, permit, now).unwrap();
+    let (receipt, _) = window.push_all(&[record], None, permit, now).unwrap();
 
     for code in codes {
         let outgoing = window.take_next_batch(now).expect("the batch should be ready to send");
@@ -112,7 +112,7 @@ fn producer_ignores_ack_for_original_batch_after_splitting_and_resending_it() {
     let permits = Arc::new(Semaphore::new(4));
     let push = |window: &mut SendWindow, now| {
         let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
-        window.push(&record, permits.clone().try_acquire_owned().unwrap(), now).unwrap().0
+        window.push_all(&[record], None, permits.clone().try_acquire_owned().unwrap(), now).unwrap().0
     };
 
     let mut receipts = vec![push(&mut window, start)];
@@ -147,7 +147,7 @@ fn producer_increments_its_epoch_after_delivery_timeout_to_fence_the_expired_bat
     let mut now = Instant::now();
     let mut send_and_expire = |window: &mut SendWindow| {
         let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
-        drop(window.push(&record, permits.clone().try_acquire_owned().unwrap(), now).unwrap());
+        drop(window.push_all(&[record], None, permits.clone().try_acquire_owned().unwrap(), now).unwrap());
         let sent =
             window.take_next_batch(now).map(|outgoing| Batch::parse(outgoing.batch).unwrap().producer().unwrap());
         now += window.settings.delivery_timeout;
@@ -167,7 +167,9 @@ fn producer_increments_its_epoch_after_delivery_timeout_to_fence_the_expired_bat
 fn push_record(window: &mut SendWindow, now: Instant) -> (Receipt, bool) {
     static PERMITS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(100)));
     let permit = PERMITS.clone().try_acquire_owned().unwrap();
-    window.push(&RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] }, permit, now).unwrap()
+    window
+        .push_all(&[RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] }], None, permit, now)
+        .unwrap()
 }
 
 #[test]
@@ -216,7 +218,7 @@ async fn batch_waits_for_most_of_the_remote_senders_that_were_just_acknowledged(
         let push = |window: &mut SendWindow| {
             let permit = buffer.clone().try_acquire_owned().unwrap();
             let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
-            window.push(&record, permit, Instant::now()).unwrap().1
+            window.push_all(&[record], None, permit, Instant::now()).unwrap().1
         };
 
         (0..senders).for_each(|_| _ = push(&mut window));

@@ -154,7 +154,7 @@ impl Operations {
     pub(super) async fn inspect(&self, topic: &TopicMetadata, queue: &GroupName) -> Result<Partitions> {
         // The client knows the leaders only of topics that it has looked up.
         if self.client.topic(&topic.name).await?.id != topic.id {
-            self.producer.current_topic(&topic.name).await?;
+            client::Routes(self.client.clone()).current_topic(&topic.name).await?;
         }
         let request = self.admin.inspect_queue_in(queue, std::slice::from_ref(topic), client::QueueQuery::default());
         await_detail(request, || format!("a partition of {} has no leader that responds", topic.name)).await

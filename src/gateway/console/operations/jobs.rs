@@ -10,9 +10,11 @@ use highwater_protocol::{
     api::{AcquireOptions, SettleResult, Verdict},
     types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicId, TopicName, TopicPartition},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 const JOBS_MAX: u32 = 100;
+/// The time without a leader that is no outage yet.
+const LEADER_TRANSFER_TIME: Duration = Duration::from_millis(250);
 
 impl Operations {
     pub(crate) async fn acquire(&self, input: Acquire) -> Result<JobList> {
@@ -35,7 +37,8 @@ impl Operations {
         };
 
         let leased = self.client.lease_records(query).await?;
-        if leased.is_empty() {
+        if leased.is_empty() && self.check_available(&topic).await.is_err() {
+            tokio::time::sleep(LEADER_TRANSFER_TIME).await;
             self.check_available(&topic).await?;
         }
         let jobs = leased.into_iter().map(|(lease, record)| JobView {

@@ -249,7 +249,7 @@ impl<'a> ProblemReport<'a> {
             let Some((quantity, text)) = Quantity::of_key(key).zip(value.get_ref().as_str()) else { continue };
             match quantity.parse(text) {
                 Ok(number) => numbers.push(number.to_string()),
-                Err(_) if text == UNLIMITED => numbers.push("-1".into()),
+                Err(_) if text == UNLIMITED || text == "-1" => numbers.push("-1".into()),
                 Err(expected) => self.add_at_span(Some(value.span()), &format!("invalid value {text:?}; {expected}")),
             }
             values.push(value);

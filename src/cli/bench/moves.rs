@@ -12,7 +12,7 @@ use bytes::Bytes;
 use highwater_client::{Admin, ChangeOutcome, ChangePlan, Client, ClusterChange, Membership, PartitionTarget, Record};
 use highwater_protocol::{
     clock,
-    types::{NodeId, TopicName},
+    types::{NodeId, TopicName, units::Quantity},
 };
 use std::{path::PathBuf, process::ExitCode, rc::Rc, time::Duration};
 
@@ -35,7 +35,7 @@ pub(crate) struct MovesArgs {
     #[arg(long, value_delimiter = ',', default_value = "1,64", value_parser = positive_integer_parser(INFLIGHT_MAX))]
     inflight: Vec<usize>,
     /// Throttle under which the producers are measured, in bytes per second [default: the default of all moves]
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", value_parser = |text: &str| Quantity::Rate.parse(text))]
     throttle: Option<u64>,
     /// Number of times that the producers run with and without a move; the medians are compared
     #[arg(long, default_value_t = 5, value_parser = positive_integer_parser(1_000))]

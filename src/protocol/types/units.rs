@@ -75,7 +75,11 @@ impl Quantity {
 
 /// Parses a duration that names its unit, such as `5m` or `1h 30min`. Months are rejected: they have no fixed length.
 pub fn parse_duration_ms(text: &str) -> Result<u64, Expected> {
-    let span = text.parse::<Span>().ok().filter(|_| !text.starts_with('-'));
+    // A comma is a decimal point, so `1,000h` would be one hour.
+    let is_grouped = |part: &[u8]| part[1] == b',' && part.iter().filter(|byte| byte.is_ascii_digit()).count() == 4;
+    let is_valid = !text.starts_with('-') && !text.as_bytes().windows(5).any(is_grouped);
+
+    let span = text.parse::<Span>().ok().filter(|_| is_valid);
     let duration = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()).ok());
     let ms = duration.and_then(|duration| u64::try_from(duration.as_millis().unsigned_abs()).ok());
     ms.ok_or(Expected("a duration such as 30s, 10m or 2h"))
@@ -153,7 +157,7 @@ mod tests {
 
     #[test]
     fn negative_ambiguous_and_overflowing_quantities_are_rejected() {
-        for text in ["", ".", "-1", "-1m", "1.5", "1.2.3m", "m", "5é", "1 month", "99999999999TB", "1GB/s"] {
+        for text in ["", ".", "-1", "-1m", "1.5", "1.2.3m", "m", "5é", "1 month", "99999999999TB", "1GB/s", "1,000h"] {
             assert!(Quantity::Duration.parse(text).is_err() && Quantity::Size.parse(text).is_err(), "{text}");
         }
         assert!(parse_duration_ms("30").is_err());

@@ -12,8 +12,17 @@ use std::ops::Bound;
 impl Metadata {
     /// Returns how a topic is tiered; `None` if its records are not being archived.
     pub fn tiering_of(&self, id: TopicId) -> Option<Tiering> {
-        let (_, source) = self.tiering_source(self.name_of(id)?)?;
-        Tiering::read(|name| source.settings.get(name))
+        let name = self.name_of(id)?;
+        let read = |(_, source): (_, &Topic)| Tiering::read(|name| source.settings.get(name));
+        if let Some(source) = self.tiering_source(name) {
+            return read(source);
+        }
+
+        // The retries and dead letters of a consumer group, and their schedule, follow the first tiered original.
+        let topic = self.topics.get(name)?;
+        let (name, topic) = self.parent_of(name, topic).unwrap_or((name, topic));
+        let DerivedTopic::OfGroup(_) = DerivedTopic::of(name.as_str())? else { return None };
+        topic.settings.copy_sources().find_map(|original| read(self.tiering_source(&original.parse().ok()?)?))
     }
 
     /// Returns the topics that are tiered because `parent` is, each with the settings that keep it tiered on its own.

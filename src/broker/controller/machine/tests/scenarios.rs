@@ -446,3 +446,23 @@ fn leader_balancing_moves_leadership_only_to_preferred_leaders_that_are_alive() 
         ["1026: 3 to 1"]
         "#);
 }
+
+#[test]
+fn retries_and_dead_letters_of_a_group_are_tiered_like_their_originals() {
+    let mut machine = ControllerMachine::default();
+    machine.execute(bootstrap(&[1], 1)).unwrap();
+    let raise = RaiseFeatureLevel { level: highwater_protocol::limits::FEATURE_LEVEL };
+    machine.execute(Command::RaiseFeatureLevel(raise)).unwrap();
+
+    let topics = [
+        ("clicks", false),
+        ("orders remote.storage.enable=true", true),
+        ("billing.rmq-retry copy.of.clicks=true copy.of.orders=true", true),
+        ("billing.rmq-dlq copy.of.orders=true remote.storage.enable=false", false),
+        ("ads.rmq-dlq copy.of.clicks=true", false),
+    ];
+    for (id, (topic, is_tiered)) in (1..).zip(topics) {
+        machine.execute(parse_command(&format!("create {topic} id={id} p=1"))).unwrap();
+        assert_eq!(machine.metadata().tiering_of(TopicId([id; 16])).is_some(), is_tiered, "{topic}");
+    }
+}

@@ -20,10 +20,37 @@ def by_mirror(source, target):
     target.cli("mirror switchover dr")
 
 
+def by_failover(source, target):
+    target.cli(f"mirror create dr --topics orders --from {source.url}")
+    target.wait_until_holds("orders", len(source.read("orders")))
+    # No command shows when the state of the queues has been copied.
+    time.sleep(3)
+    source.kill()
+    target.cli("mirror promote dr --force")
+
+
 def by_export(source, target):
     file = source.directory / "topics.toml"
     file.write_text(source.cli("cluster export"))
     target.run("cluster", "apply", file)
+
+
+def restart(cluster, binary):
+    cluster.stop()
+    cluster.binary = binary
+    cluster.start()
+
+
+def set_share_start(cluster, value):
+    operation = AlterConfigOpType.SET if value else AlterConfigOpType.DELETE
+    change = ConfigEntry("share.auto.offset.reset", value, incremental_operation=operation)
+    group = ConfigResource("group", "billing", incremental_configs=[change])
+    cluster.admin.incremental_alter_configs([group])[group].result()
+
+
+def share_start(cluster):
+    group = ConfigResource("group", "billing")
+    return cluster.admin.describe_configs([group])[group].result()["share.auto.offset.reset"].value
 
 
 @pytest.mark.parametrize("copy", [by_backup, by_mirror, by_export])
@@ -56,12 +83,25 @@ def test_native_queue_that_is_called_jms_stays_native(new_cluster, copy):
         assert "last" in done and "foreign" not in done and "expired" not in done
 
 
-def test_job_that_has_expired_in_its_backup_is_not_run(new_cluster):
+@pytest.mark.parametrize("copy", [by_backup, by_failover])
+def test_copy_delivers_a_job_that_a_worker_of_the_source_has_leased(new_cluster, copy):
+    source, target = new_cluster(1), new_cluster(1)
+    source.cli("topic create orders --queue jobs --mode exclusive --attempts 1 --lease 1h")
+    source.cli("produce orders", "job\n")
+    started = source.directory / "started"
+    source.spawn("work", "orders", "-g", "jobs", "--", "sh", "-c", 'touch "$0"; sleep 60', started)
+    wait_until("the lease", started.exists)
+    copy(source, target)
+    assert "job" in target.run("work", "orders", "-g", "jobs", "--drain", "--", "cat")
+
+
+@pytest.mark.parametrize("copy", [by_backup, by_failover])
+def test_job_that_has_expired_in_its_copy_is_not_run(new_cluster, copy):
     source, target = new_cluster(1, "retention.check_ms = 600000"), new_cluster(1, "retention.check_ms = 600000")
     source.cli("topic create orders --set queue.jobs=ttl=1s")
     source.cli("produce orders", "expired\n")
     time.sleep(4)
-    by_backup(source, target)
+    copy(source, target)
     assert target.run("work", "orders", "-g", "jobs", "--drain", "--", "cat") == ""
 
 
@@ -73,32 +113,71 @@ def test_roles_of_a_copy_and_rejected_changes_leave_a_rollback_possible(new_clus
     source.wait_until_holds("orders.jobs.dead", 1)
     by_backup(source, target)
 
-    target.stop()
-    target.binary = binary
-    target.start()
+    restart(target, binary)
     by_export(source, target)
     target.cli("topic alter orders --unset role")
     for change in "orders --set role=nonsense", "missing --set role=plain", "orders --set restore.incomplete=00ff":
         assert not target.succeeds(f"topic alter {change}")
 
-    target.stop()
-    target.binary = old_binary
-    target.start()
+    restart(target, old_binary)
     target.wait_until_holds("orders.jobs.dead", 1)
 
 
 def test_mirror_leaves_the_config_of_an_unrelated_group_and_says_so(new_cluster):
     source, target = new_cluster(1), new_cluster(1)
-    name = "share.auto.offset.reset"
     for cluster, topic, value in (source, "orders", "latest"), (target, "own", "earliest"):
         cluster.cli(f"topic create {topic}")
-        change = ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
-        group = ConfigResource("group", "billing", incremental_configs=[change])
-        cluster.admin.incremental_alter_configs([group])[group].result()
+        set_share_start(cluster, value)
 
     target.cli(f"mirror create dr --topics orders --from {source.url}")
     wait_until("a note", lambda: "billing" in target.attempt("mirror", "status").stdout)
-    assert target.admin.describe_configs([group])[group].result()[name].value == "earliest"
+    assert share_start(target) == "earliest"
+
+
+def test_mirror_removes_the_last_config_of_a_group_without_offsets(new_cluster):
+    source, target = new_cluster(1), new_cluster(1)
+    source.cli("topic create orders")
+    target.cli(f"mirror create dr --topics orders --from {source.url}")
+    set_share_start(source, "earliest")
+    wait_until("the config", lambda: share_start(target) == "earliest")
+    set_share_start(source, None)
+    wait_until("its removal", lambda: share_start(target) == "latest")
+
+
+def test_former_primary_keeps_a_config_that_its_old_release_did_not_export(new_cluster, binary, old_binary):
+    source, target = new_cluster(1, binary=old_binary), new_cluster(1, binary=old_binary)
+    restart(target, binary)
+    source.cli("topic create orders")
+    source.cli("produce orders", records(10))
+    source.cli("consume orders -g billing --from earliest")
+    set_share_start(source, "earliest")
+    by_mirror(source, target)
+
+    restart(source, binary)
+    wait_until("a note", lambda: "billing" in source.attempt("mirror", "status").stdout)
+    assert share_start(source) == "earliest"
+
+
+def test_mirror_keeps_the_inherited_retention_after_its_source_is_rolled_back(new_cluster, binary, old_binary):
+    source, target = new_cluster(1, "retention.ms = -1", binary=old_binary), new_cluster(1)
+    source.cli("topic create orders")
+    restart(source, binary)
+    target.cli(f"mirror create dr --topics orders --from {source.url}")
+    wait_until("the copy", lambda: target.succeeds("topic describe orders"))
+
+    restart(source, old_binary)
+    source.cli("topic alter orders --set compression=zstd")
+    wait_until("the new setting", lambda: "zstd" in target.cli("topic describe orders"))
+    assert "retention.ms" in target.cli("cluster export").partition("[topics.orders")[2]
+    source.binary = binary
+    assert "the default retention" in source.cli("cluster export")
+
+
+def test_plan_shows_that_an_existing_topic_does_not_take_the_defaults_of_a_file(new_cluster):
+    source, target = new_cluster(1, 'retention.ms = "-1"'), new_cluster(1)
+    for cluster in source, target:
+        cluster.cli("topic create orders")
+    assert "only to new topics" in target.cli("cluster apply -", source.cli("cluster export"))
 
 
 @pytest.mark.parametrize("is_restored", [False, True])

@@ -142,10 +142,7 @@ impl Broker {
             applied.await.map_err(|error| error.to_error_response())?;
         }
 
-        // Workers may start before the next periodic check, which also repeats a failed one.
-        let _ = handle
-            .expire_queue_records(&self.controller.metadata(), (&self.partitions, &self.env), self.env.now_ms())
-            .await;
+        handle.expire_copied_records(&self.controller.metadata(), &self.partitions, &self.env).await;
         Ok(Done {})
     }
 

@@ -112,7 +112,8 @@ impl Broker {
         // Another node may have created the schedule a moment ago.
         if !exists() && self.sync_metadata().await.map(|()| !exists())? {
             let message = format!("the transaction does not exist in topic {}", id.topic);
-            return Err(Error::new(ErrorKind::NotFound, message));
+            return Err(Error::new(ErrorKind::NotFound, message)
+                .with_advice("if it began in another cluster, answer the check of its state"));
         }
 
         let purge = PurgeQueue {

@@ -14,7 +14,7 @@ use highwater_protocol::{
     api::{Binary, Code, PartitionStorage, Refused},
     types::{NodeId, TopicId, TopicPartition, decode, encode},
 };
-use highwater_raft::machine::Command;
+use highwater_raft::{env::Env, machine::Command};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -32,7 +32,12 @@ enum Request {
 }
 
 /// Serves [`Service::Archive`].
-pub(super) async fn handle_request(partitions: &Partitions, controller: &Controller, request: &[u8]) -> Bytes {
+pub(super) async fn handle_request(
+    partitions: &Partitions,
+    controller: &Controller,
+    env: &Env,
+    request: &[u8],
+) -> Bytes {
     match decode(request) {
         Ok(Request::Describe(topic, numbers)) => {
             let mut described = Vec::new();
@@ -44,7 +49,7 @@ pub(super) async fn handle_request(partitions: &Partitions, controller: &Control
             }
             encode(&described)
         }
-        Ok(Request::Restore(partition, step)) => encode(&restore(partitions, controller, partition, step).await),
+        Ok(Request::Restore(partition, step)) => encode(&restore(partitions, controller, env, partition, step).await),
         Err(_) => Bytes::new(),
     }
 }
@@ -52,6 +57,7 @@ pub(super) async fn handle_request(partitions: &Partitions, controller: &Control
 async fn restore(
     partitions: &Partitions,
     controller: &Controller,
+    env: &Env,
     partition: TopicPartition,
     step: Binary,
 ) -> Result<u64, Refused> {
@@ -59,8 +65,15 @@ async fn restore(
         controller.with_metadata(|it| it.topic(partition.topic).is_some_and(|it| it.settings.is_restoring()));
     let handle = partitions.find(partition).filter(|_| is_restoring);
     let handle = handle.ok_or_else(|| Refused::new(Code::NotReady, "the node does not know of the restore yet"))?;
-    let step = RestoreStep::Archive(Command { kind: ARCHIVE, body: step.0.into() });
-    handle.restore(step, BytePermit::for_internal_request()).await.map_err(|error| error.to_error_response())
+
+    let command = Command { kind: ARCHIVE, body: step.0.into() };
+    let thaws_queues = command.body == ArchiveStep::ThawQueues.command().body;
+    let applied = handle.restore(RestoreStep::Archive(command), BytePermit::for_internal_request());
+    let end = applied.await.map_err(|error| error.to_error_response())?;
+    if thaws_queues {
+        handle.expire_copied_records(&controller.metadata(), partitions, env).await;
+    }
+    Ok(end)
 }
 
 /// Describes the partitions of a topic whose leaders respond, in order.

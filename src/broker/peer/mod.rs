@@ -155,10 +155,11 @@ impl Server for PeerServer {
                 return Box::pin(async move { leadership::handle_transfer(&partitions, &request).await.into() });
             }
             Some(Service::Archive) => {
-                let (partitions, controller) = (self.partitions.clone(), self.controller.clone());
-                return Box::pin(
-                    async move { archive::handle_request(&partitions, &controller, &request).await.into() },
-                );
+                let (partitions, controller, env) =
+                    (self.partitions.clone(), self.controller.clone(), self.env.clone());
+                return Box::pin(async move {
+                    archive::handle_request(&partitions, &controller, &env, &request).await.into()
+                });
             }
             Some(Service::Entries) => {
                 let response = (self.entries)(request);

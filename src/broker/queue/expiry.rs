@@ -79,6 +79,12 @@ impl Index {
 }
 
 impl Handle {
+    /// Expires the overdue records of a restored or promoted partition, whose workers may start before the next periodic
+    /// check. That check also repeats a failed one.
+    pub async fn expire_copied_records(&self, metadata: &Metadata, partitions: &Partitions, env: &Env) {
+        let _ = self.expire_queue_records(metadata, (partitions, env), env.now_ms()).await;
+    }
+
     /// Expires the records whose time is over at `now_ms`, in all queues of a partition that this replica leads.
     pub async fn expire_queue_records(
         &self,

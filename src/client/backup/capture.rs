@@ -207,6 +207,10 @@ impl Admin {
         names.extend(self.list_all_groups().await?);
         names.extend(self.list_all_groups().await?);
 
+        // A share group may have only its config and its queues.
+        let cluster = StateCopier(self, Copier::Backup).export_cluster(Some(Vec::new())).await?;
+        names.extend(cluster.state.group_settings.into_keys());
+
         let exports = names.into_iter().map(|name| StateCopier(self, Copier::Backup).export_group(name).boxed());
         run_all(exports.collect(), REQUESTS_AT_ONCE).await
     }
@@ -268,7 +272,14 @@ fn group_in(topic: &CapturedTopic, GroupState { name, start, offsets, config }: 
         Some(SavedOffset { partition: commit.partition, offset, metadata: commit.metadata.clone() })
     });
     let offsets: Vec<_> = offsets.collect();
-    let config = config.clone().filter(|config| *config != GroupConfig::default());
+    let mut config = config.clone().filter(|config| *config != GroupConfig::default());
+    // A group that does not exist is saved only if it has a share group's queue.
+    let start = start.or_else(|| {
+        topic.saved.settings.queue(name).filter(|queue| queue.is_share_group)?;
+        config.as_mut()?.is_share_group = true;
+        Some(Position::Latest)
+    })?;
+
     let is_saved = !offsets.is_empty() || (config.is_some() && topic.saved.settings.has_queue(name));
-    is_saved.then_some(SavedGroup { name: name.clone(), start: (*start)?.to_string(), offsets, config })
+    is_saved.then_some(SavedGroup { name: name.clone(), start: start.to_string(), offsets, config })
 }

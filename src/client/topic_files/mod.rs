@@ -45,7 +45,7 @@ impl Admin {
     /// Fails if no node responds.
     pub async fn export_topics(&self) -> highwater_protocol::Result<Export> {
         let state = StateCopier(self, Copier::Export).export_cluster(None).await?.state;
-        let omitted = Copier::Export.omissions().into_iter().map(Into::into).collect();
+        let omitted = Copier::Export.omissions_of(&state);
         let mut export =
             Export { topics: BTreeMap::new(), defaults: state.defaults, omitted, being_restored: Vec::new() };
         for topic in state.topics {

@@ -200,6 +200,11 @@ impl Step {
         });
         let settings: Vec<_> = topic.settings.iter().chain(inherited).cloned().collect();
         step.compare_settings(&settings, &mut merged.settings);
+        for default in defaults.iter().filter(|default| !merged.settings.contains_key(&default.name)) {
+            let kept =
+                Difference::new(topic.name.as_str(), Some(default.name.clone()), Some("this cluster's default"), None);
+            step.differences.push(Difference { reason: Some("[defaults] applies only to new topics".into()), ..kept });
+        }
         for queue in &topic.queues {
             step.compare_queue(queue, &mut merged.queues);
         }

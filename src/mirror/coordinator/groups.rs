@@ -12,7 +12,7 @@ use crate::{
 };
 use futures_util::{StreamExt as _, stream};
 use highwater_broker::{controller::machine::Metadata, peer::watermarks::fetch_offset_ranges};
-use highwater_client::{GroupCoordinator, StateCopier};
+use highwater_client::{AdminError, GroupCoordinator, StateCopier};
 use highwater_protocol::{
     api::{CommitOffset, GroupState, Message, MirrorOffsets},
     clock, copy, limits,
@@ -38,6 +38,8 @@ pub(crate) struct Copier {
     configs: BTreeMap<GroupName, (u32, Option<String>)>,
     /// The groups whose configs this copier has written.
     configured: BTreeSet<GroupName>,
+    /// The groups whose configs at the source were not the default at their last copy.
+    customized: BTreeSet<GroupName>,
     /// The groups that have offsets of their own here.
     kept: BTreeSet<GroupName>,
     refresh_at: Option<Instant>,
@@ -48,7 +50,7 @@ impl Copier {
     pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>, is_final: bool) -> Result<Outcome> {
         let service = &mirror.node.service;
         let metadata = mirror.node.metadata();
-        let selection = selection(mirror);
+        let selection = Selection { customized: self.customized.clone(), ..selection(mirror) };
         let listed = mirror.source.groups(&selection, is_final).await?;
         if self.refresh_at.is_none_or(|time| clock::now() >= time) {
             self.refresh_at = Some(clock::now() + REFRESH_INTERVAL);
@@ -120,8 +122,9 @@ impl Copier {
         let listed = BTreeSet::from_iter(groups.iter().map(|group| &group.state.name));
         self.configured.retain(|name| listed.contains(name));
         let metadata = mirror.node.metadata();
-        let is_standby = metadata.topics.values().all(|topic| metadata.mirrors.topics.contains_key(&topic.id))
-            || metadata.mirrors.attached_to(mirror.name).any(|(_, linked)| linked.was_primary);
+        let was_primary = metadata.mirrors.attached_to(mirror.name).any(|(_, linked)| linked.was_primary);
+        let is_standby =
+            was_primary || metadata.topics.values().all(|topic| metadata.mirrors.topics.contains_key(&topic.id));
 
         let mut known = std::mem::take(&mut self.configs);
         let mut changed = Vec::new();
@@ -133,21 +136,29 @@ impl Copier {
             let checksum = crc32c::crc32c(&encode(&(state.start, &state.config, reads_mirror)));
             match known.remove_entry(&state.name).filter(|(_, (copied, _))| *copied == checksum) {
                 None if is_selected && (state.start.is_some() || state.config.is_some()) => {
-                    changed.push((state, replaces, checksum))
+                    // The source may never have received this cluster's config, since releases before 0.1.4 export none.
+                    let keeps_config = was_primary && !is_customized(state) && !self.customized.contains(&state.name);
+                    changed.push((state, replaces, keeps_config, checksum));
                 }
                 unchanged => self.configs.extend(unchanged),
             }
         }
 
         let admin = mirror.node.client.admin();
-        let import = async |(state, replaces, checksum)| {
-            (StateCopier(&admin, copy::Copier::Mirror).import_config(state, replaces).await, state, checksum)
+        let copier = StateCopier(&admin, copy::Copier::Mirror);
+        let import = async |(state, replaces, keeps_config, checksum)| match keeps_config {
+            true => (import_start(copier, state).await, state, checksum),
+            false => (copier.import_config(state, replaces).await, state, checksum),
         };
         let mut results = stream::iter(changed).map(import).buffer_unordered(CONCURRENT_GROUPS_MAX);
         let mut failures = BTreeMap::new();
-        while let Some((result, GroupState { name, .. }, checksum)) = results.next().await {
+        while let Some((result, state @ GroupState { name, .. }, checksum)) = results.next().await {
             match result {
                 Ok(note) => {
+                    match is_customized(state) {
+                        true => self.customized.insert(name.clone()),
+                        false => self.customized.remove(name),
+                    };
                     self.configured.extend(note.is_none().then(|| name.clone()));
                     self.configs.insert(name.clone(), (checksum, note));
                 }
@@ -156,6 +167,19 @@ impl Copier {
         }
         failures
     }
+}
+
+fn is_customized(group: &GroupState) -> bool {
+    group.config.as_ref().is_some_and(|config| !config.kafka.is_empty() || !config.rocketmq.is_empty())
+}
+
+/// Imports a group's start position, and its config unless that would overwrite one. Returns a note in that case.
+async fn import_start(copier: StateCopier<'_>, group: &GroupState) -> std::result::Result<Option<String>, AdminError> {
+    if copier.import_config(group, false).await?.is_none() {
+        return Ok(None);
+    }
+    copier.import_config(&GroupState { config: None, ..group.clone() }, true).await?;
+    copier.import_config(group, false).await
 }
 
 pub(crate) fn selection(mirror: &Mirror<'_>) -> Selection {

@@ -87,16 +87,32 @@ pub(crate) async fn survey(mirror: &Mirror<'_>) -> Result<Vec<Surveyed>> {
     let inherited = mirror.source.read_settings(&mut topics).await?;
     let service = &mirror.node.service;
     let (defaults, level) = (service.broker.default_settings(), service.controller.feature_level());
+    let metadata = mirror.node.metadata();
     for Topic { name, settings, .. } in &mut topics {
         // In Kafka, no name implies a role.
         if mirror.source.as_highwater().is_none() && TopicRole::of(name, &settings[..]) != TopicRole::Plain {
             settings.push((ROLE_SETTING.into(), TopicRole::Plain.name().into()));
         }
-        adapt_settings(settings, &inherited, &defaults, level);
+        if mirror.source.as_highwater().is_some() && inherited.is_empty() {
+            adapt_settings(settings, &longer_retention(&metadata, name, &defaults), &defaults, level);
+        } else {
+            adapt_settings(settings, &inherited, &defaults, level);
+        }
     }
 
-    let metadata = mirror.node.metadata();
     Ok(topics.into_iter().map(|topic| Surveyed { edit: plan(mirror, &metadata, &topic), topic }).collect())
+}
+
+/// Returns the copied settings with which a topic keeps more than with the `defaults`. They may be the defaults of a
+/// source that has been rolled back to a release that reports none.
+fn longer_retention(metadata: &Metadata, topic: &str, defaults: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let limit = |text: &str| text.parse().unwrap_or(u64::MAX);
+    let longer = |(name, default): (&String, &String)| {
+        let topic = metadata.topics.get(topic)?;
+        let value = topic.settings.get(name).filter(|value| limit(value) > limit(default))?;
+        metadata.mirrors.topics.get(&topic.id)?.settings.contains(name).then(|| (name.clone(), value.to_owned()))
+    };
+    defaults.iter().filter_map(longer).collect()
 }
 
 /// Returns the topics that match the patterns or are mirrored already, with their schedules and dead-letter topics.

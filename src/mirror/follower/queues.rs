@@ -71,7 +71,7 @@ impl QueueCopy {
             cursor.map_target(|target| {
                 linked.find(|(_, linked)| linked.source_id == target).map_or(target, |(id, _)| *id)
             });
-            imported.push((queue.id, cursor));
+            imported.push((queue.id, cursor.without_leases()));
         }
         Ok(Some((MirrorStep::Queues(imported), checksum)))
     }

@@ -249,7 +249,7 @@ impl Highwater {
         let copier = StateCopier(&self.admin, Copier::Mirror);
         let configured = copier.export_cluster(Some(Vec::new())).await.map_err(source_error)?.state.group_settings;
         let mut members: BTreeMap<_, _> =
-            configured.into_keys().chain(selection.queues.clone()).map(|name| (name, None)).collect();
+            configured.into_keys().chain(&selection.queues | &selection.customized).map(|name| (name, None)).collect();
         members.extend(listing.groups.into_iter().map(|summary| (summary.group, Some(summary.members))));
         members.retain(|name, _| !name.is_reserved());
 

@@ -110,6 +110,8 @@ pub(crate) struct Selection {
     pub(crate) topics: BTreeMap<TopicId, TopicName>,
     /// The share groups and RocketMQ groups that have queues in those.
     pub(crate) queues: BTreeSet<GroupName>,
+    /// The groups that had a config at the last copy. The source lists some of them only while they have one.
+    pub(crate) customized: BTreeSet<GroupName>,
 }
 
 /// The consumer groups of the source.

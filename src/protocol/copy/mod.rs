@@ -19,7 +19,8 @@ use parts::{Carried, Part};
 
 /// The note in the plan of a copy from a cluster that cannot export all of its state.
 pub const OLD_SOURCE_NOTE: &str = "the source runs a release before 0.1.4, so the age of records, the default retention \
-                                   and the configs of groups are not copied, and backups of compacted topics are larger";
+                                   and the configs of groups are not copied, and backups of compacted topics are larger; \
+                                   a shorter default on the target deletes records, so give the topics their own retention";
 /// The note in the plan of a copy to a cluster below [`STATE_COPIES_SINCE`](crate::limits::STATE_COPIES_SINCE).
 pub const OLD_TARGET_NOTE: &str = "until this cluster's upgrade to 0.1.4 is finalized, copies lose their roles and the \
                                    age of their records, backups lose the attempts of jobs, and compacted topics grow";
@@ -46,6 +47,16 @@ impl Copier {
             Carried::No => Some(part.name),
         };
         parts::ALL.iter().filter_map(omission).collect()
+    }
+
+    /// Lists what a copy of this cluster lacks.
+    pub fn omissions_of(self, source: &ClusterState) -> Vec<String> {
+        let of_old_source = "the default retention and the configs of RocketMQ groups, from a release before 0.1.4";
+        self.omissions()
+            .into_iter()
+            .chain(source.defaults.is_empty().then_some(of_old_source))
+            .map(Into::into)
+            .collect()
     }
 
     /// Returns the omissions as one note of a plan.

@@ -305,6 +305,9 @@ impl Run {
         let objections = if before.is_empty() && !is_jms { objections.optional() } else { objections };
         let answer = call!(self, browse(&topic, &queue, filter));
         let Some(got) = objections.judge(&answer)? else { return Ok(()) };
+        if is_jms {
+            self.model.use_jms_queue(&topic);
+        }
         self.judge_read(|model, caller| check_records(caller.via, got, &before, &records(model, Truth::is_certain)))
             .await
     }

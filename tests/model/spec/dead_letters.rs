@@ -83,7 +83,8 @@ impl Model {
             .with("dead-letter-attempts", job.failures);
         let letter = reason.into_iter().fold(letter, |letter, reason| letter.with("dead-letter-reason", reason));
         self.arrivals.push(Arrival { is_required, ..Arrival::copy(&target, letter, now) });
-        self.implicit_topics.insert(target, Topic::for_dead_letters(super::gateway_queues::is_of_jms(queue)));
+        let is_of_jms = self.topics[topic].queues[queue].is_of_jms;
+        self.implicit_topics.insert(target, Topic::for_dead_letters(is_of_jms));
     }
 
     /// Returns the dead-letter topic of a queue, or else of a RocketMQ consumer group.

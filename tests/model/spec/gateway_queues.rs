@@ -80,6 +80,9 @@ impl Model {
         if let Some((previous, _)) = previous {
             self.topics.get_mut(&previous).unwrap().remove_queue(queue);
         }
+        if caller.via == Protocol::Amqp && queue == JMS_QUEUE {
+            self.use_jms_queue(topic);
+        }
         let topic = self.topics.get_mut(topic).unwrap();
         if !topic.queues.contains_key(queue) {
             topic.set_queue(queue, QueueOptions { filter: filter.filter(|_| is_subscription(queue)), ..options });
@@ -109,13 +112,25 @@ impl Model {
     /// A JMS client that sends to a queue adds the work queue `jms` to its topic.
     pub(super) fn add_jms_queues(&mut self, caller: Caller, messages: &[Message]) {
         for Message { topic, .. } in messages.iter().filter(|it| it.record.is_for_queue()) {
-            if !self.on_topic(caller, Operation::Write, topic).refuses().is_possible()
-                && !self.topics[topic].queues.contains_key(JMS_QUEUE)
-            {
-                let options = self.options_of_gateway(Protocol::Amqp, topic, JMS_QUEUE).unwrap();
-                self.topics.get_mut(topic).unwrap().set_queue(JMS_QUEUE, options);
+            if !self.on_topic(caller, Operation::Write, topic).refuses().is_possible() {
+                self.use_jms_queue(topic);
             }
         }
+    }
+
+    /// Adds the work queue `jms` to a topic, or gives an existing one the rules of JMS.
+    pub fn use_jms_queue(&mut self, topic: &str) {
+        let defaults = self.options_of_gateway(Protocol::Amqp, topic, JMS_QUEUE).unwrap();
+        let topic = self.topics.get_mut(topic).unwrap();
+        let options = QueueOptions { is_of_jms: true, ..topic.queues.get(JMS_QUEUE).cloned().unwrap_or(defaults) };
+
+        let backlogs = topic.partitions.iter_mut().filter_map(|partition| partition.backlogs.get_mut(JMS_QUEUE));
+        for job in backlogs.flat_map(|backlog| backlog.jobs.values_mut()) {
+            if job.entry.record.as_ref().is_some_and(|record| !obeys_expiry(JMS_QUEUE, &options, record)) {
+                job.expiry_ms = None;
+            }
+        }
+        topic.set_queue(JMS_QUEUE, options);
     }
 
     /// Returns the mode of the queue that a consumer uses or creates.
@@ -132,7 +147,14 @@ impl Model {
             Protocol::Kafka => Some(self.share_config.applied_to(QueueOptions { backoff_ms: 0, ..defaults })),
             Protocol::Amqp => {
                 let start = if is_subscription(queue) { Start::Latest } else { Start::Earliest };
-                Some(QueueOptions { attempts: 10, backoff_ms: 0, has_priorities: true, start, ..defaults })
+                Some(QueueOptions {
+                    attempts: 10,
+                    backoff_ms: 0,
+                    has_priorities: true,
+                    is_of_jms: true,
+                    start,
+                    ..defaults
+                })
             }
             Protocol::Grpc => {
                 let is_new = self.starts_at_zero(topic).into_iter().all(Truth::is_possible);
@@ -169,14 +191,10 @@ pub(super) fn is_subscription(queue: &str) -> bool {
     queue.starts_with("jms.")
 }
 
-pub(super) fn is_of_jms(queue: &str) -> bool {
-    queue == JMS_QUEUE || is_subscription(queue)
-}
-
 /// Whether a record's expiry time means something to a queue: to native ones, and to those of JMS in its own messages.
 pub(super) fn obeys_expiry(queue: &str, options: &QueueOptions, record: &Record) -> bool {
     let is_of_rocketmq = options.dead == Some(format!("{queue}.rmq-dlq"));
-    match is_of_jms(queue) {
+    match options.is_of_jms {
         true => record.headers.contains_key("amqp-envelope"),
         false => ![SHARE_GROUP, LIST].contains(&queue) && !is_of_rocketmq,
     }

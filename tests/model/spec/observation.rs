@@ -226,7 +226,8 @@ fn check_settings(topic: &Topic, report: &TopicReport) -> Result<()> {
     }
 
     // A start can be stored as offsets. Which records a queue has shows where it has started.
-    let comparable = |options: &QueueOptions| QueueOptions { start: Start::Earliest, ..options.clone() };
+    let comparable =
+        |options: &QueueOptions| QueueOptions { start: Start::Earliest, is_of_jms: false, ..options.clone() };
     let expected = topic.queues.iter().map(|(name, options)| (name, Some(comparable(options))));
     let has_queues = queues.iter().map(|(name, options)| (name, options.as_ref().map(comparable))).eq(expected);
     let expected = (&topic.settings, &topic.queues);

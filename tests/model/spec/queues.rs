@@ -4,7 +4,7 @@
 use super::{
     Deadline, Model, Witness,
     access::{Caller, Operation},
-    gateway_queues::{is_of_jms, obeys_expiry},
+    gateway_queues::obeys_expiry,
     leases::{LeaseEnd, LeaseId},
     logic::{Answer, Objections, Reason, Truth, Window},
     record::{EXPIRY, Filter, Stored, TARGET_QUEUE},
@@ -42,7 +42,7 @@ pub struct Job {
     /// Whether it is a record for this queue.
     pub(super) is_wanted: bool,
     /// The time at which it expires in this queue.
-    expiry_ms: Option<u64>,
+    pub(super) expiry_ms: Option<u64>,
     /// The ways in which it may have left the queue.
     pub(super) exits: BTreeSet<Exit>,
 }
@@ -248,7 +248,7 @@ impl Model {
     pub(super) fn overdue_expiry(&self, options: &QueueOptions, partition: &Partition, queue: &str) -> Option<String> {
         let is_overdue = |(offset, job): &(&u64, &Job)| {
             let is_old = options.ttl_ms.is_some_and(|ms| self.has_outlived(&job.entry, ms).is_certain());
-            let own_expiry = job.own_expiry().filter(|_| is_of_jms(queue));
+            let own_expiry = job.own_expiry().filter(|_| options.is_of_jms);
             let is_old = is_old || own_expiry.is_some_and(|at| at.plus(super::SECOND).is_before(self.now).is_certain());
             let is_waiting = matches!(job.state, State::Waiting(_)) && **offset < partition.stable_end();
             **offset < partition.start || (is_old && is_waiting && job.entry.record.is_some())

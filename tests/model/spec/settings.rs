@@ -137,6 +137,8 @@ pub struct QueueOptions {
     pub has_priorities: bool,
     pub reads_uncommitted: bool,
     pub holds: bool,
+    /// Whether a JMS client has created or used the queue. Until then, one that is called `jms` is native.
+    pub is_of_jms: bool,
     pub filter: Option<Filter>,
 }
 
@@ -153,6 +155,7 @@ impl Default for QueueOptions {
             has_priorities: false,
             reads_uncommitted: false,
             holds: true,
+            is_of_jms: false,
             filter: None,
         }
     }

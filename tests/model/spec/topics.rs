@@ -101,7 +101,8 @@ impl Topic {
     }
 
     /// Adds a queue, or changes its options and keeps its records.
-    pub(super) fn set_queue(&mut self, name: &str, options: QueueOptions) {
+    pub(super) fn set_queue(&mut self, name: &str, mut options: QueueOptions) {
+        options.is_of_jms |= self.queues.get(name).is_some_and(|previous| previous.is_of_jms);
         for partition in &mut self.partitions {
             if !partition.backlogs.contains_key(name) {
                 partition.backlogs.insert(name.into(), Backlog::new(name, &options, partition));

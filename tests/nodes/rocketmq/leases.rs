@@ -211,6 +211,25 @@ fn fifo_group_gets_the_messages_of_a_key_in_order_although_they_are_acknowledged
 }
 
 #[test]
+fn group_config_applies_to_a_queue_that_was_created_from_an_older_export() {
+    run(3, async |cluster: &Cluster| {
+        let queue = format!("dead={}", GROUP.dead_letter_topic().unwrap());
+        let topic = highwater::client::NewTopic::new(TOPIC).setting(format!("queue.{GROUP}"), queue);
+        cluster.client(1).admin().create_topic(topic).await.unwrap();
+        let context = context(cluster, 1);
+        let config = serde_json::json!({ "consumeMessageOrderly": true });
+        groups::set_config(&context, &GROUP, config.as_object().cloned()).await.unwrap();
+        for _ in 0..2 {
+            publish(&context, Record::new(TOPIC, "order").key("a")).await;
+        }
+
+        let one = || Receive { count: 1, ..request(600, 10) };
+        assert_eq!(attempts(&receive(&context, one()).await), [(0, 1)]);
+        assert!(receive(&context, one()).await.is_empty());
+    });
+}
+
+#[test]
 fn fifo_messages_that_were_received_together_keep_their_order_under_a_new_leader() {
     run(3, async |cluster: &Cluster| {
         cluster.create_topic("orders", 1).await;

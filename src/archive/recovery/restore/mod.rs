@@ -122,7 +122,7 @@ pub(super) async fn run(
 
     let mut finished = report.borrow().clone();
     finished.is_done = true;
-    finished.omitted = Copier::Bucket.omissions().into_iter().map(Into::into).collect();
+    finished.omitted = Copier::Bucket.omissions_of(&saved);
     finished.clusters = vec![construct!(ArchivedCluster { id: source, written_ms: catalog.written_ms })];
     retry(async || service.bucket().put_value(Folder::Restored.name(cluster, &[source]), &finished).await).await?;
     report.replace(finished);

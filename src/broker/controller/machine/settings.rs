@@ -233,7 +233,7 @@ impl Settings {
 
     /// Returns the partition size in bytes up to which unsettled records outlast their retention; `None` is unlimited.
     pub fn retention_hold_bytes(&self) -> Option<u64> {
-        self.get_limit(RETENTION_HOLD_BYTES_SETTING, None)
+        self.number(RETENTION_HOLD_BYTES_SETTING)
     }
 
     /// The maximum size of a batch, in bytes.
@@ -248,7 +248,7 @@ impl Settings {
 
     /// How far a record's timestamp may be ahead of the broker's clock, milliseconds; `None` is unlimited.
     pub fn timestamp_after_max_ms(&self) -> Option<u64> {
-        self.number(TIMESTAMP_AFTER_MAX_MS)
+        self.get_limit(TIMESTAMP_AFTER_MAX_MS, Some(limits::TIMESTAMP_AFTER_MS_DEFAULT))
     }
 
     /// Returns the codec for producers that choose none themselves.

@@ -100,7 +100,10 @@ impl Broker {
         self.check(if settings.is_some() { Operation::AlterConfigs } else { Operation::Delete }, group.into())?;
         self.sync_metadata().await?;
         let mut queues = self.queues_named(group);
-        queues.retain(|(topic, config)| is_group_queue(topic, group, config));
+        queues.retain(|(topic, config)| {
+            is_group_queue(topic, group, config)
+                || (settings.is_some() && super::is_prepared_for(QueueProtocol::RocketMq, topic, group, config))
+        });
         if !queues.iter().all(|(topic, _)| self.check(Operation::Describe, topic.into()).is_ok()) {
             let message =
                 format!("consumer group {group} receives from a topic that this user may not describe; ask for an ACL");

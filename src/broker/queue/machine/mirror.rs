@@ -64,7 +64,7 @@ impl Queues {
 }
 
 impl QueueCursor {
-    /// Gives all leased records back uncharged, for a restore: no worker of the original can settle them there.
+    /// Gives all leased records back uncharged, for a copy: no worker of the original can settle them there.
     #[must_use]
     pub fn without_leases(self) -> Self {
         let log = LogPosition { log_start: 0, next_offset: u64::MAX, timestamp_ms: 0 };

@@ -157,8 +157,11 @@ impl Model {
     /// Judges the removal of an entry from a log that now starts at `start`.
     pub(super) fn check_removal(&self, offset: u64, entry: &Entry, start: u64) -> Result<()> {
         let Progress { expirable_until_ms, compactable_until_ms, .. } = entry.cleanup;
-        let (remover, until_ms) =
-            if offset < start { ("retention", expirable_until_ms) } else { ("compaction", compactable_until_ms) };
+        // The log start passes the gaps that compaction has left since the last observation.
+        let (remover, until_ms) = match offset < start {
+            true => ("retention", expirable_until_ms.max(compactable_until_ms)),
+            false => ("compaction", compactable_until_ms),
+        };
         ensure!(until_ms >= self.observed_ms, "{remover} has removed offset {offset}, which must stay: {entry:?}");
         Ok(())
     }

@@ -1,11 +1,14 @@
 //! Which topics are tiered. Schedules and dead-letter topics are created without settings, so they follow their parent.
 
 use super::{Metadata, Topic};
-use highwater_protocol::types::{
-    TopicId, TopicName,
-    roles::TopicRole,
-    security::DerivedTopic,
-    tiering::{REMOTE_STORAGE_ENABLE, TIERING_SETTINGS, Tiering},
+use highwater_protocol::{
+    limits::STATE_COPIES_SINCE,
+    types::{
+        TopicId, TopicName,
+        roles::TopicRole,
+        security::DerivedTopic,
+        tiering::{REMOTE_STORAGE_ENABLE, TIERING_SETTINGS, Tiering},
+    },
 };
 use std::ops::Bound;
 
@@ -13,26 +16,21 @@ impl Metadata {
     /// Returns how a topic is tiered; `None` if its records are not being archived.
     pub fn tiering_of(&self, id: TopicId) -> Option<Tiering> {
         let name = self.name_of(id)?;
-        let read = |(_, source): (_, &Topic)| Tiering::read(|name| source.settings.get(name));
-        if let Some(source) = self.tiering_source(name) {
-            return read(source);
-        }
-
-        // The retries and dead letters of a consumer group, and their schedule, follow the first tiered original.
-        let topic = self.topics.get(name)?;
-        let (name, topic) = self.parent_of(name, topic).unwrap_or((name, topic));
-        let DerivedTopic::OfGroup(_) = DerivedTopic::of(name.as_str())? else { return None };
-        topic.settings.copy_sources().find_map(|original| read(self.tiering_source(&original.parse().ok()?)?))
+        let (_, source) = self.tiering_source(name).or_else(|| self.tiered_original(name))?;
+        Tiering::read(|name| source.settings.get(name))
     }
 
     /// Returns the topics that are tiered because `parent` is, each with the settings that keep it tiered on its own.
-    pub(super) fn detach_tiering(&self, parent: &TopicName) -> Vec<(TopicName, Topic)> {
+    pub(super) fn detach_tiering(&self, parent: &TopicName, level: u32) -> Vec<(TopicName, Topic)> {
         let Some(source) = self.topics.get(parent).filter(|topic| self.tiering_of(topic.id).is_some()) else {
             return Vec::new();
         };
         let later = self.topics.range::<_, TopicName>((Bound::Excluded(parent), Bound::Unbounded));
         let derived = later.take_while(|(name, _)| name.as_str().starts_with(parent.as_str()));
         let followers = derived.filter(|(name, _)| self.tiering_source(name).is_some_and(|(name, _)| name == parent));
+        let of_groups = self.topics.iter().take_while(|_| level >= STATE_COPIES_SINCE).filter(|(name, _)| {
+            self.tiering_source(name).is_none() && self.tiered_original(name).is_some_and(|(name, _)| name == parent)
+        });
 
         let detach = |(name, topic): (&TopicName, &Topic)| {
             let mut topic = topic.clone();
@@ -41,7 +39,7 @@ impl Metadata {
             }
             Some((name.clone(), topic))
         };
-        followers.filter_map(detach).collect()
+        followers.chain(of_groups).filter_map(detach).collect()
     }
 
     /// Whether any topic is tiered. It takes a pass over all topics.
@@ -56,6 +54,16 @@ impl Metadata {
             (name, topic) = self.parent_of(name, topic)?;
         }
         Some((name, topic))
+    }
+
+    /// Returns the first tiered topic with records among a consumer group's retries or dead letters, or their schedule.
+    fn tiered_original(&self, name: &TopicName) -> Option<(&TopicName, &Topic)> {
+        let topic = self.topics.get(name)?;
+        let (name, topic) = self.parent_of(name, topic).unwrap_or((name, topic));
+        let DerivedTopic::OfGroup(_) = DerivedTopic::of(name.as_str())? else { return None };
+        let mut sources =
+            topic.settings.copy_sources().filter_map(|original| self.tiering_source(&original.parse().ok()?));
+        sources.find(|(_, source)| source.settings.get(REMOTE_STORAGE_ENABLE) == Some("true"))
     }
 
     fn parent_of(&self, name: &TopicName, topic: &Topic) -> Option<(&TopicName, &Topic)> {

@@ -111,7 +111,7 @@ impl ControllerMachine {
         }
 
         // Its dead-letter topics are kept, and so are their records in the bucket.
-        for (name, topic) in self.metadata.detach_tiering(&command.name) {
+        for (name, topic) in self.metadata.detach_tiering(&command.name, self.feature_level) {
             self.edit_metadata().topics.insert(name, topic);
         }
         Ok(Reply::TopicDeleted { id: self.remove_topic(&command.name) })

@@ -450,7 +450,7 @@ fn leader_balancing_moves_leadership_only_to_preferred_leaders_that_are_alive() 
 #[test]
 fn retries_and_dead_letters_of_a_group_are_tiered_like_their_originals() {
     let mut machine = ControllerMachine::default();
-    machine.execute(bootstrap(&[1], 1)).unwrap();
+    machine.apply(AT, &bootstrap(&[1], 1).encode(), &mut Vec::new());
     let raise = RaiseFeatureLevel { level: highwater_protocol::limits::FEATURE_LEVEL };
     machine.execute(Command::RaiseFeatureLevel(raise)).unwrap();
 
@@ -465,4 +465,7 @@ fn retries_and_dead_letters_of_a_group_are_tiered_like_their_originals() {
         machine.execute(parse_command(&format!("create {topic} id={id} p=1"))).unwrap();
         assert_eq!(machine.metadata().tiering_of(TopicId([id; 16])).is_some(), is_tiered, "{topic}");
     }
+
+    machine.execute(parse_command("delete orders")).unwrap();
+    assert!(machine.metadata().tiering_of(TopicId([3; 16])).is_some());
 }

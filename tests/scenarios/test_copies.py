@@ -41,9 +41,9 @@ def restart(cluster, binary):
     cluster.start()
 
 
-def set_share_start(cluster, value):
+def set_share_config(cluster, value, name="share.auto.offset.reset"):
     operation = AlterConfigOpType.SET if value else AlterConfigOpType.DELETE
-    change = ConfigEntry("share.auto.offset.reset", value, incremental_operation=operation)
+    change = ConfigEntry(name, value, incremental_operation=operation)
     group = ConfigResource("group", "billing", incremental_configs=[change])
     cluster.admin.incremental_alter_configs([group])[group].result()
 
@@ -127,7 +127,7 @@ def test_mirror_leaves_the_config_of_an_unrelated_group_and_says_so(new_cluster)
     source, target = new_cluster(1), new_cluster(1)
     for cluster, topic, value in (source, "orders", "latest"), (target, "own", "earliest"):
         cluster.cli(f"topic create {topic}")
-        set_share_start(cluster, value)
+        set_share_config(cluster, value)
 
     target.cli(f"mirror create dr --topics orders --from {source.url}")
     wait_until("a note", lambda: "billing" in target.attempt("mirror", "status").stdout)
@@ -138,9 +138,9 @@ def test_mirror_removes_the_last_config_of_a_group_without_offsets(new_cluster):
     source, target = new_cluster(1), new_cluster(1)
     source.cli("topic create orders")
     target.cli(f"mirror create dr --topics orders --from {source.url}")
-    set_share_start(source, "earliest")
+    set_share_config(source, "earliest")
     wait_until("the config", lambda: share_start(target) == "earliest")
-    set_share_start(source, None)
+    set_share_config(source, None)
     wait_until("its removal", lambda: share_start(target) == "latest")
 
 
@@ -150,8 +150,9 @@ def test_former_primary_keeps_a_config_that_its_old_release_did_not_export(new_c
     source.cli("topic create orders")
     source.cli("produce orders", records(10))
     source.cli("consume orders -g billing --from earliest")
-    set_share_start(source, "earliest")
+    set_share_config(source, "earliest")
     by_mirror(source, target)
+    set_share_config(target, "read_committed", "share.isolation.level")
 
     restart(source, binary)
     wait_until("a note", lambda: "billing" in source.attempt("mirror", "status").stdout)
@@ -171,6 +172,14 @@ def test_mirror_keeps_the_inherited_retention_after_its_source_is_rolled_back(ne
     assert "retention.ms" in target.cli("cluster export").partition("[topics.orders")[2]
     source.binary = binary
     assert "the default retention" in source.cli("cluster export")
+
+
+def test_plan_of_a_mirror_on_an_old_release_warns_of_its_retention(new_cluster, binary, old_binary):
+    source, target = new_cluster(1), new_cluster(1, binary=old_binary)
+    source.cli("topic create orders")
+    target.binary = binary
+    done = target.attempt("mirror", "create", "dr", "--topics", "orders", "--from", source.url)
+    assert done.returncode == 0 and "records are deleted" in done.stdout + done.stderr
 
 
 def test_plan_shows_that_an_existing_topic_does_not_take_the_defaults_of_a_file(new_cluster):

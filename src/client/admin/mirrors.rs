@@ -5,10 +5,11 @@ use futures_util::future::join_all;
 use highwater_protocol::{
     advice::{Advice as _, Reaction},
     api::{
-        AlterMirror, DescribeMirrors, Message, Metadata, MirrorChange, MirrorConfig, MirrorList, MirrorPlan,
-        MirrorStatus, Promotion,
+        AlterMirror, Code, DescribeMirrors, ExportCluster, Message, Metadata, MirrorChange, MirrorConfig, MirrorList,
+        MirrorPlan, MirrorStatus, Promotion,
     },
     clock,
+    copy::OLD_STANDBY_NOTE,
     error::RequestError,
     types::{NodeId, TopicName},
     wire::Frame,
@@ -111,6 +112,12 @@ impl Admin {
         self.change_mirror(name, MirrorChange::Delete(force)).await.map(drop)
     }
 
+    async fn lacks_state_copies(&self, node: NodeId) -> bool {
+        let export =
+            self.client.cluster.call(node, ExportCluster { topics: Some(Vec::new()) }, self.client.request_timeout);
+        export.await.is_err_and(|error| error.code() == Some(Code::Unsupported))
+    }
+
     /// Sends a change to one node at a time: it takes too long to be sent to another while the first works on it.
     #[doc(hidden)]
     pub async fn change_mirror(&self, name: &str, change: MirrorChange) -> Result<MirrorPlan, AdminError> {
@@ -119,7 +126,10 @@ impl Admin {
         loop {
             let node = self.learn_nodes().await?;
             match self.client.cluster.call(node, request.clone(), CHANGE_TIMEOUT).await {
-                Ok(Frame { message: Message::MirrorPlan(plan), .. }) => {
+                Ok(Frame { message: Message::MirrorPlan(mut plan), .. }) => {
+                    if !plan.topics.is_empty() && self.lacks_state_copies(node).await {
+                        plan.notes.push(OLD_STANDBY_NOTE.into());
+                    }
                     // Later requests then see the change.
                     self.record_version(self.describe_mirrors_at(node).await.map_or(0, |list| list.version));
                     return Ok(plan);

@@ -14,7 +14,7 @@ use futures_util::{StreamExt as _, stream};
 use highwater_broker::{controller::machine::Metadata, peer::watermarks::fetch_offset_ranges};
 use highwater_client::{AdminError, GroupCoordinator, StateCopier};
 use highwater_protocol::{
-    api::{CommitOffset, GroupState, Message, MirrorOffsets},
+    api::{CommitOffset, GroupConfig, GroupState, Message, MirrorOffsets},
     clock, copy, limits,
     types::{GroupName, QueueProtocol, TopicId, TopicPartition, encode},
 };
@@ -38,8 +38,8 @@ pub(crate) struct Copier {
     configs: BTreeMap<GroupName, (u32, Option<String>)>,
     /// The groups whose configs this copier has written.
     configured: BTreeSet<GroupName>,
-    /// The groups whose configs at the source were not the default at their last copy.
-    customized: BTreeSet<GroupName>,
+    /// The configs that the source had at their last copy, unless they were the default.
+    customized: BTreeMap<GroupName, GroupConfig>,
     /// The groups that have offsets of their own here.
     kept: BTreeSet<GroupName>,
     refresh_at: Option<Instant>,
@@ -50,7 +50,12 @@ impl Copier {
     pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>, is_final: bool) -> Result<Outcome> {
         let service = &mirror.node.service;
         let metadata = mirror.node.metadata();
-        let selection = Selection { customized: self.customized.clone(), ..selection(mirror) };
+        let mut selection = selection(mirror);
+        selection.customized.extend(self.customized.keys().cloned());
+        if was_primary(mirror) {
+            selection.customized.extend(metadata.group_settings.by_group().keys().cloned());
+        }
+
         let listed = mirror.source.groups(&selection, is_final).await?;
         if self.refresh_at.is_none_or(|time| clock::now() >= time) {
             self.refresh_at = Some(clock::now() + REFRESH_INTERVAL);
@@ -122,7 +127,7 @@ impl Copier {
         let listed = BTreeSet::from_iter(groups.iter().map(|group| &group.state.name));
         self.configured.retain(|name| listed.contains(name));
         let metadata = mirror.node.metadata();
-        let was_primary = metadata.mirrors.attached_to(mirror.name).any(|(_, linked)| linked.was_primary);
+        let was_primary = was_primary(mirror);
         let is_standby =
             was_primary || metadata.topics.values().all(|topic| metadata.mirrors.topics.contains_key(&topic.id));
 
@@ -136,9 +141,8 @@ impl Copier {
             let checksum = crc32c::crc32c(&encode(&(state.start, &state.config, reads_mirror)));
             match known.remove_entry(&state.name).filter(|(_, (copied, _))| *copied == checksum) {
                 None if is_selected && (state.start.is_some() || state.config.is_some()) => {
-                    // The source may never have received this cluster's config, since releases before 0.1.4 export none.
-                    let keeps_config = was_primary && !is_customized(state) && !self.customized.contains(&state.name);
-                    changed.push((state, replaces, keeps_config, checksum));
+                    let previous = was_primary.then(|| self.customized.get(&state.name).cloned().unwrap_or_default());
+                    changed.push((state, replaces, previous, checksum));
                 }
                 unchanged => self.configs.extend(unchanged),
             }
@@ -146,18 +150,18 @@ impl Copier {
 
         let admin = mirror.node.client.admin();
         let copier = StateCopier(&admin, copy::Copier::Mirror);
-        let import = async |(state, replaces, keeps_config, checksum)| match keeps_config {
-            true => (import_start(copier, state).await, state, checksum),
-            false => (copier.import_config(state, replaces).await, state, checksum),
+        let import = async |(state, replaces, previous, checksum)| match previous {
+            Some(previous) => (merge_config(copier, state, &previous).await, state, checksum),
+            None => (copier.import_config(state, replaces).await, state, checksum),
         };
         let mut results = stream::iter(changed).map(import).buffer_unordered(CONCURRENT_GROUPS_MAX);
         let mut failures = BTreeMap::new();
-        while let Some((result, state @ GroupState { name, .. }, checksum)) = results.next().await {
+        while let Some((result, GroupState { name, config, .. }, checksum)) = results.next().await {
             match result {
                 Ok(note) => {
-                    match is_customized(state) {
-                        true => self.customized.insert(name.clone()),
-                        false => self.customized.remove(name),
+                    match config.as_ref().filter(|config| !config.kafka.is_empty() || !config.rocketmq.is_empty()) {
+                        Some(config) => self.customized.insert(name.clone(), config.clone()),
+                        None => self.customized.remove(name),
                     };
                     self.configured.extend(note.is_none().then(|| name.clone()));
                     self.configs.insert(name.clone(), (checksum, note));
@@ -169,17 +173,31 @@ impl Copier {
     }
 }
 
-fn is_customized(group: &GroupState) -> bool {
-    group.config.as_ref().is_some_and(|config| !config.kafka.is_empty() || !config.rocketmq.is_empty())
+fn was_primary(mirror: &Mirror<'_>) -> bool {
+    mirror.node.metadata().mirrors.attached_to(mirror.name).any(|(_, linked)| linked.was_primary)
 }
 
-/// Imports a group's start position, and its config unless that would overwrite one. Returns a note in that case.
-async fn import_start(copier: StateCopier<'_>, group: &GroupState) -> std::result::Result<Option<String>, AdminError> {
-    if copier.import_config(group, false).await?.is_none() {
-        return Ok(None);
+/// Imports a group into a former primary, and removes only the configs that the source had at the `previous` copy. It may
+/// never have received the others, since releases before 0.1.4 export none. Returns a note if the clusters differ.
+async fn merge_config(
+    copier: StateCopier<'_>,
+    group: &GroupState,
+    previous: &GroupConfig,
+) -> std::result::Result<Option<String>, AdminError> {
+    let mut merged = group.clone();
+    if let Some(config) = &mut merged.config {
+        let own = copier.export_group(group.name.clone()).await?.config.unwrap_or_default();
+        for (name, value) in own.kafka.into_iter().filter(|(name, _)| !previous.kafka.contains_key(name)) {
+            config.kafka.entry(name).or_insert(value);
+        }
+        if config.rocketmq.is_empty() && previous.rocketmq.is_empty() {
+            config.rocketmq = own.rocketmq;
+        }
     }
-    copier.import_config(&GroupState { config: None, ..group.clone() }, true).await?;
-    copier.import_config(group, false).await
+
+    let kept =
+        || format!("group {} keeps configs that the primary lacks; set them there, or remove them here", group.name);
+    Ok(copier.import_config(&merged, true).await?.or_else(|| (merged != *group).then(kept)))
 }
 
 pub(crate) fn selection(mirror: &Mirror<'_>) -> Selection {

@@ -21,6 +21,10 @@ use parts::{Carried, Part};
 pub const OLD_SOURCE_NOTE: &str = "the source runs a release before 0.1.4, so the age of records, the default retention \
                                    and the configs of groups are not copied, and backups of compacted topics are larger; \
                                    a shorter default on the target deletes records, so give the topics their own retention";
+/// The note in the plan of a mirror that an earlier release runs.
+pub const OLD_STANDBY_NOTE: &str = "this cluster runs a release before 0.1.4, which copies neither the configs of groups nor \
+                                    the default retention; if its own is shorter, records are deleted after a promotion, \
+                                    so upgrade it or give the topics their own retention";
 /// The note in the plan of a copy to a cluster below [`STATE_COPIES_SINCE`](crate::limits::STATE_COPIES_SINCE).
 pub const OLD_TARGET_NOTE: &str = "until this cluster's upgrade to 0.1.4 is finalized, copies lose their roles and the \
                                    age of their records, backups lose the attempts of jobs, and compacted topics grow";

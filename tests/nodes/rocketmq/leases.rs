@@ -218,7 +218,7 @@ fn group_config_applies_to_a_queue_that_was_created_from_an_older_export() {
         cluster.client(1).admin().create_topic(topic).await.unwrap();
         let context = context(cluster, 1);
         let config = serde_json::json!({ "consumeMessageOrderly": true });
-        let change = groups::set_config(&context, &GROUP, config.as_object().cloned());
+        let change = async { groups::set_config(&context, &GROUP, config.as_object().cloned()).await };
         let settings = highwater_broker::operations::on_demand::GroupQueue { is_fifo: true, retries_max: 16 };
         context.broker().change_group_queues(&GROUP, Some(settings), change).await.unwrap();
         for _ in 0..2 {

@@ -98,6 +98,7 @@ def lints(options: Options) -> list[Part]:
         # `--all-targets` leaves out a test that runs only by name.
         f"{LINT} cargo check {WORKSPACE} --test cluster",
         lint_feature("client"),
+        lint_feature("node-core"),
     )
     api = [
         # An example brings in the dev-dependencies, so that all crates have the features that clippy has checked.

@@ -12,7 +12,7 @@ mod clocks;
 mod cluster_view;
 mod elections;
 mod gateway_requests;
-#[cfg(feature = "kafka")]
+#[cfg_attr(not(feature = "kafka"), allow(dead_code, unreachable_pub, reason = "the settings are only copied then"))]
 mod group_settings;
 mod groups;
 mod half_messages;

@@ -12,7 +12,7 @@
 //! **Invariant:** a voter that may be in sync is not throttled, since commits may wait for it.
 //!
 //! An append has no timeout: openraft would send it again, behind the original. It fails when its lane's pings fail, or
-//! when the failure detector suspects the follower's node.
+//! when the failure detector suspects the follower's node. The exception is [`STARTING_NODE_TIMEOUT`].
 
 use super::{
     codec::{Reply, Request},
@@ -48,6 +48,9 @@ use tokio::time::{Instant, Sleep};
 /// Delay between retries while a connection's send queue is full. Either the queue drains, or the connection and this
 /// stream end.
 const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
+/// The timeout of a stream's first append to a node that has sent no heartbeat yet. While they start, releases up to 0.1.3
+/// accept connections, and drop their messages.
+const STARTING_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of entries before the commit index that are sent to a voter without regard to the throttle.
 const UNTHROTTLED_ENTRIES: u64 = 32;
 
@@ -79,6 +82,7 @@ pub(super) struct AppendPipeline<'c, S> {
     /// Whether the next response is to a probe that this stream added, and that openraft does not know of.
     is_probing: bool,
     has_sent_entries: bool,
+    first_response_timer: Option<Pin<Box<Sleep>>>,
 }
 
 struct InFlightAppend {
@@ -113,6 +117,8 @@ impl<'c, S> AppendPipeline<'c, S> {
             throttle_delay: None,
             is_probing: false,
             has_sent_entries: false,
+            first_response_timer: (!shared.net.is_alive(client.node))
+                .then(|| Box::pin(tokio::time::sleep(STARTING_NODE_TIMEOUT))),
         }
     }
 
@@ -249,7 +255,12 @@ impl<'c, S> AppendPipeline<'c, S> {
             Err(error) => Poll::Ready(Err(error.clone().into())),
         };
 
-        let Poll::Ready(response) = response else { return None };
+        let response = match response {
+            Poll::Ready(response) => response,
+            Poll::Pending if self.first_response_timer.as_mut()?.as_mut().poll(cx).is_pending() => return None,
+            Poll::Pending => Err(CallError::TimedOut { node: self.client.node, after: STARTING_NODE_TIMEOUT }),
+        };
+        self.first_response_timer = None;
         Some((self.in_flight.pop_front()?, response))
     }
 

@@ -4,7 +4,16 @@ use super::{
     load_queues::{Replicas, start_groups, wait_until},
     world::{TestOwner, World, simulate},
 };
-use crate::transport::rpc::{APPEND, ELECT, VOTE};
+use crate::{
+    BootId, NodeId, Payload,
+    env::{Env, TaskSet},
+    transport::{
+        Peer,
+        detector::{self, Detector},
+        rpc::{APPEND, ELECT, ReplySender, Rpc, Service, VOTE},
+    },
+};
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// More Raft groups than a node loads at once.
@@ -123,5 +132,50 @@ fn restarted_replica_without_a_leader_applies_the_entries_that_a_peer_reports_as
 
         group.report_committed(crate::log::LogId { index: last.index + 5, ..last });
         world.wait_applied(1, 10).await;
+    });
+}
+
+/// Keeps the appends that it receives without a response. Heartbeats take the control lane.
+#[derive(Default)]
+struct UnansweredAppends(Mutex<Vec<ReplySender>>);
+
+impl Service for UnansweredAppends {
+    fn call(&self, _: NodeId, _: Payload, reply: ReplySender) {
+        if reply.is_expected() && !format!("{reply:?}").contains("control") {
+            self.0.lock().push(reply);
+        }
+    }
+}
+
+#[test]
+fn append_that_a_node_drops_before_its_first_heartbeat_is_repeated() {
+    simulate(1, async {
+        let mut world = World::start(1, 3).await;
+        let leader = world.wait_for_leader().await;
+        let (follower, starting) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        (1..=3).for_each(|node| world.crash(node));
+
+        let (env, boot) = (Env::simulated(1, 0, TaskSet::default()), BootId(99));
+        let rpc = Rpc::new(world.hub.join(NodeId(starting), boot, &env), env.clone());
+        let appends = Arc::new(UnansweredAppends::default());
+        rpc.serve(APPEND, appends.clone());
+        let peers = [leader, follower].map(NodeId);
+        rpc.network()
+            .set_peers(peers.map(|node| Peer { node, address: String::new(), control_address: String::new() }).into());
+        let options =
+            detector::Options { boot, timing: Default::default(), vouch: Arc::new(detector::HealthReport::default) };
+        let detector = Detector::start(options, &rpc, &env).unwrap();
+
+        world.restart(follower).await;
+        world.restart(leader).await;
+        world.sleep_ms(350).await;
+        let dropped = appends.0.lock().len();
+        assert!(dropped > 0);
+
+        detector.set_peers(peers.into());
+        world.sleep_ms(2_000).await;
+        assert_eq!(appends.0.lock().len(), dropped, "no suspicion has ended the call");
+        world.sleep_ms(2_000).await;
+        assert!(appends.0.lock().len() > dropped);
     });
 }

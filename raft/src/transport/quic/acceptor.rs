@@ -247,6 +247,9 @@ async fn read_stream(
     generation: u64,
     mut stream: RecvStream,
 ) -> Result<(), CloseReason> {
+    // A caller may wait for its response for as long as the connection lasts, so no message may be dropped.
+    shared.inbox.wait().await;
+
     let mut framer = Framer::new(shared.options.message_bytes_max(lane.lane));
     let mut bytes_since_yield = 0;
     while let Ok(Some(chunk)) = stream.read_chunk(YIELD_AFTER_BYTES, true).await {

@@ -65,7 +65,7 @@ use std::{
 };
 use tokio::{
     runtime::Handle,
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::{Notify, SetOnce, mpsc, oneshot, watch},
     time::timeout,
 };
 
@@ -236,7 +236,7 @@ struct NetworkState {
     env: Env,
     advertised: Peer,
     cluster_id: OnceLock<[u8; 16]>,
-    inbox: OnceLock<Arc<dyn Inbox>>,
+    inbox: SetOnce<Arc<dyn Inbox>>,
     links: ArcSwap<BTreeMap<NodeId, Arc<PeerLink>>>,
     /// Channels that pass new links to the two endpoint tasks (a handful per change of the cluster). The lock
     /// serialises changes of `links`.
@@ -244,7 +244,7 @@ struct NetworkState {
 }
 
 impl QuicNetwork {
-    /// Binds both sockets and starts accepting connections. Messages are dropped until `set_inbox`; listed peers are
+    /// Binds both sockets and starts accepting connections. Messages wait until `set_inbox`; listed peers are
     /// dialled after `set_peers`.
     pub async fn start(options: Options, env: Env) -> Result<Arc<QuicNetwork>, StartError> {
         Self::start_on(options, env, Vec::new()).await
@@ -290,7 +290,7 @@ impl QuicNetwork {
             env: env.clone(),
             advertised,
             cluster_id,
-            inbox: OnceLock::new(),
+            inbox: SetOnce::new(),
             links: ArcSwap::default(),
             endpoints: Mutex::new(vec![to_data, to_control]),
         });

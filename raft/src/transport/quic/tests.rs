@@ -103,6 +103,22 @@ async fn connect(a: &mut TestNode, b: &mut TestNode) {
     }
 }
 
+#[tokio::test]
+async fn message_that_arrives_before_the_inbox_is_set_is_delivered() {
+    let ca = TestCa::new();
+    let network = QuicNetwork::start(options(ca.identity("prod", 2), 2), Env::real()).await.unwrap();
+    let (inbox, events) = mpsc::unbounded_channel();
+    let mut starting = TestNode { network, events };
+    let mut running = start_node(ca.identity("prod", 1), 1).await;
+    running.network.set_peers(vec![starting.peer()]);
+    running.wait_for_event(&InboxEvent::Up(NodeId(2), BootId(2), Lane::Data)).await;
+
+    running.network.send(NodeId(2), Lane::Data, 0, Bytes::from("early").into()).unwrap();
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    starting.network.set_inbox(Arc::new(RecordingInbox(inbox)));
+    starting.wait_for_event(&InboxEvent::Message(NodeId(1), BootId(1), Lane::Data, "early".into())).await;
+}
+
 /// Starts a thread with a runtime, which runs until the returned sender is dropped.
 async fn start_runtime(name: &str) -> (Handle, oneshot::Sender<()>) {
     let (handle_sender, handle) = oneshot::channel();

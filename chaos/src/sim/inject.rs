@@ -92,6 +92,10 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
         Fault::Down { node, loses: OutageKind::Disk | OutageKind::SinceBackup } => roles.resolve(node),
         _ => None,
     };
+    // A node cannot crash while it starts, and would continue on the disk that it has lost.
+    while damaged_node.is_some_and(|node| world.is_starting(node) && world.may_damage(node)) {
+        sleep_ms(1).await;
+    }
     if damaged_node.is_some_and(|node| !world.may_damage(node)) {
         return false;
     }

@@ -85,7 +85,7 @@ async fn change_role(node: &Node, handle: &Handle) -> Result<()> {
     // If this node fails first, the check for orphaned transactions aborts them.
     if role == MirrorRole::Primary && !MirrorBug::TransactionsLeftOpen.is_injected() {
         handle.abort_open_transactions(node.service.env.now_ms()).await?;
-        handle.expire_copied_records(&metadata, &node.service.partitions, &node.service.env).await;
+        handle.expire_copied_records(&node.service.controller, &node.service.partitions, &node.service.env).await;
     }
     Ok(())
 }

@@ -3,11 +3,7 @@
 //! All partitions are checked at an interval, and those of a topic also when its settings of compaction change. Only
 //! whole files are deleted, so all replicas seal theirs after a round, and as the topic's segments would end in Kafka.
 
-use super::{
-    monitoring::storage_monitor::BusyTime,
-    replicas::ReplicaManager,
-    retention::{TrustedClock, delete_segments},
-};
+use super::{monitoring::storage_monitor::BusyTime, replicas::ReplicaManager, retention::delete_segments};
 use highwater_broker::{
     compaction::{Compactor, Destination, RoundError},
     config,
@@ -16,6 +12,7 @@ use highwater_broker::{
         machine::{Metadata, ReplicaState},
     },
     partition::{FetchError, Handle, Partitions, Role},
+    runtime::Env,
 };
 use highwater_protocol::{
     clock, limits,
@@ -33,7 +30,7 @@ const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn run(
     manager: ReplicaManager,
     controller: Controller,
-    trusted_clock: TrustedClock,
+    env: Env,
     compactor: Compactor,
     retention: config::Retention,
     busy: BusyTime,
@@ -41,7 +38,7 @@ pub(super) async fn run(
     let interval = Duration::from_millis(retention.check_ms.min(limits::COMPACTION_CHECK_MS_MAX));
     tokio::select! {
         biased;
-        () = compact_leaders(manager.partitions().clone(), controller.clone(), trusted_clock, compactor, interval, busy) => {}
+        () = compact_leaders(manager.partitions().clone(), controller.clone(), env, compactor, interval, busy) => {}
         _ = seal_segments(&manager, &controller, interval) => {}
     }
 }
@@ -90,7 +87,7 @@ async fn seal_segments(manager: &ReplicaManager, controller: &Controller, interv
 async fn compact_leaders(
     partitions: Partitions,
     controller: Controller,
-    trusted_clock: TrustedClock,
+    env: Env,
     mut compactor: Compactor,
     interval: Duration,
     busy: BusyTime,
@@ -136,7 +133,7 @@ async fn compact_leaders(
 
             let now_ms = match reading {
                 Some(now_ms) => now_ms,
-                None => *reading.insert(trusted_clock.read().await),
+                None => *reading.insert(controller.trusted_time(&env).await),
             };
             match compact(&mut compactor, (&controller, handle), &settings, now_ms).await {
                 Ok(false) => continue,

@@ -308,10 +308,8 @@ impl Startup {
             scheduling::run(startup.partitions.clone(), startup.controller.clone(), startup.env.clone())
         });
         let startup = self.clone();
-        let clock = retention::TrustedClock::new(self.controller.clone(), self.peer_client.clone(), self.env.clone());
-        let shared_clock = clock.clone();
         self.spawn_independent("retention", move || {
-            retention::run(parts().0, parts().1, parts().2, shared_clock.clone(), startup.config.retention.clone())
+            retention::run(parts().0, parts().1, parts().2, startup.env.clone(), startup.config.retention.clone())
         });
         let backlogs = storage_monitor::Backlogs::default();
         let (startup, busy) = (self.clone(), backlogs.compaction.clone());
@@ -324,7 +322,7 @@ impl Startup {
             super::compaction_timer::run(
                 startup.manager.clone(),
                 startup.controller.clone(),
-                clock.clone(),
+                startup.env.clone(),
                 compactor,
                 startup.config.retention.clone(),
                 busy.clone(),

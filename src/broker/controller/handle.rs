@@ -13,6 +13,7 @@ use super::{
     response::{CommandOutput, ExecuteError, ExecuteResponse},
 };
 use crate::{
+    peer::{clock_monitor::ClockMonitor, clocks::read_peer_clocks},
     replica::{self, ActorAddress, Leader, Leaders, ReplicaHandle, ReplicaIdentity},
     runtime::{Background, Delays, Env, PeerClient, ReplySlot, Service},
 };
@@ -74,6 +75,7 @@ pub(super) struct ControllerView {
     pub(super) peer_client: Arc<dyn PeerClient>,
     delays: Delays,
     background: Background,
+    clock_monitor: parking_lot::Mutex<ClockMonitor>,
     producer_id_block: Mutex<(i64, u64)>,
 }
 
@@ -130,6 +132,7 @@ impl Controller {
             replica_health: ReplicaHealth::default(),
             delays: peer_client.delays(),
             background: Background::default(),
+            clock_monitor: parking_lot::Mutex::default(),
             peer_client,
             producer_id_block: Mutex::new((0, 0)),
         }))
@@ -272,6 +275,14 @@ impl Controller {
     /// Returns the measured delays of the cluster. They extend each timeout that this handle is given.
     pub fn delays(&self) -> &Delays {
         &self.0.delays
+    }
+
+    /// Returns the time by which records may expire, in milliseconds since 1970; `None` if this node's clock is not
+    /// trusted. Each call reads the clocks of the other nodes.
+    pub async fn trusted_time(&self, env: &Env) -> Option<u64> {
+        let nodes = self.metadata().nodes.len();
+        let peer_clocks = read_peer_clocks(&*self.0.peer_client, env, nodes).await;
+        self.0.clock_monitor.lock().trusted_time(clock::now(), env.now_ms(), &peer_clocks)
     }
 
     /// Returns this node's background work.

@@ -142,7 +142,7 @@ impl Broker {
             applied.await.map_err(|error| error.to_error_response())?;
         }
 
-        handle.expire_copied_records(&self.controller.metadata(), &self.partitions, &self.env).await;
+        handle.expire_copied_records(&self.controller, &self.partitions, &self.env).await;
         Ok(Done {})
     }
 

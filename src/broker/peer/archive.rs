@@ -71,7 +71,7 @@ async fn restore(
     let applied = handle.restore(RestoreStep::Archive(command), BytePermit::for_internal_request());
     let end = applied.await.map_err(|error| error.to_error_response())?;
     if thaws_queues {
-        handle.expire_copied_records(&controller.metadata(), partitions, env).await;
+        handle.expire_copied_records(controller, partitions, env).await;
     }
     Ok(end)
 }

@@ -7,6 +7,7 @@
 //! groups, and [`clocks`] compares wall clocks.
 
 pub mod archive;
+pub(crate) mod clock_monitor;
 pub mod clocks;
 pub mod gossip;
 pub mod leadership;

@@ -9,7 +9,7 @@ use super::{
     records::{Disposition, RecordRules, RecordTableCache, ScannedRecord},
 };
 use crate::{
-    controller::machine::Metadata,
+    controller::{Controller, machine::Metadata},
     partition::{FetchError, Handle, Partitions},
     runtime::Env,
 };
@@ -81,8 +81,12 @@ impl Index {
 impl Handle {
     /// Expires the overdue records of a restored or promoted partition, whose workers may start before the next periodic
     /// check. That check also repeats a failed one.
-    pub async fn expire_copied_records(&self, metadata: &Metadata, partitions: &Partitions, env: &Env) {
-        let _ = self.expire_queue_records(metadata, (partitions, env), env.now_ms()).await;
+    pub async fn expire_copied_records(&self, controller: &Controller, partitions: &Partitions, env: &Env) {
+        if self.first_unsettled_offset().is_some()
+            && let Some(now_ms) = controller.trusted_time(env).await
+        {
+            let _ = self.expire_queue_records(&controller.metadata(), (partitions, env), now_ms).await;
+        }
     }
 
     /// Expires the records whose time is over at `now_ms`, in all queues of a partition that this replica leads.

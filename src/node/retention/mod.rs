@@ -17,11 +17,9 @@
 //! **Invariant:** nothing expires by an untrusted clock: a clock that most other nodes contradict, that no other node
 //! of the cluster can confirm, or that has just jumped.
 
-mod clock_check;
 mod idle_producers;
 
 use super::replicas::{HostedReplica, ReplicaManager};
-use clock_check::ClockMonitor;
 use futures_util::{StreamExt as _, stream};
 use highwater_broker::{
     config,
@@ -30,12 +28,11 @@ use highwater_broker::{
         Handle, Partitions, Role,
         machine::{ExpireProducers, Trim},
     },
-    peer::{clocks, watermarks},
+    peer::watermarks,
     runtime::{Env, PeerClient},
 };
 use highwater_protocol::{clock, limits, types::TopicPartition};
 use highwater_raft::GroupId;
-use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -50,34 +47,12 @@ const CONCURRENT_REPLICAS_MAX: usize = 128;
 const METADATA_SEGMENT_BYTES: u64 = 1 << 20;
 const METADATA_SEGMENT_CHECKPOINTS: u64 = 8;
 
-/// The wall clock, as far as it can be trusted. Clones share their earlier readings.
-#[derive(Clone)]
-pub(super) struct TrustedClock {
-    monitor: Arc<Mutex<ClockMonitor>>,
-    controller: Controller,
-    peer_client: Arc<dyn PeerClient>,
-    env: Env,
-}
-
-impl TrustedClock {
-    pub(super) fn new(controller: Controller, peer_client: Arc<dyn PeerClient>, env: Env) -> Self {
-        Self { monitor: Arc::default(), controller, peer_client, env }
-    }
-
-    /// Returns the time in milliseconds since 1970; `None` if the clock is not trusted.
-    pub(super) async fn read(&self) -> Option<u64> {
-        let nodes = self.controller.metadata().nodes.len();
-        let peer_clocks = clocks::read_peer_clocks(&*self.peer_client, &self.env, nodes).await;
-        self.monitor.lock().trusted_time(clock::now(), self.env.now_ms(), &peer_clocks)
-    }
-}
-
 /// Applies retention to every hosted replica, for as long as the node runs.
 pub(super) async fn run(
     manager: ReplicaManager,
     controller: Controller,
     peer_client: Arc<dyn PeerClient>,
-    clock: TrustedClock,
+    env: Env,
     retention: config::Retention,
 ) {
     let interval = Duration::from_millis(retention.check_ms);
@@ -87,7 +62,7 @@ pub(super) async fn run(
     let mut future_stamp = None;
     let mut idle_producers = idle_producers::IdleProducers::default();
     let round = async || {
-        let now_ms = clock.read().await;
+        let now_ms = controller.trusted_time(&env).await;
         let started = clock::now();
         manager.set_retention_started(Some(started));
 
@@ -97,7 +72,7 @@ pub(super) async fn run(
             false => BTreeMap::new(),
         };
         let (metadata, retention, leader_starts) = (&metadata, &retention, &leader_starts);
-        let reader = (manager.partitions(), &clock.env);
+        let reader = (manager.partitions(), &env);
         let apply = |hosted: HostedReplica| async move {
             let advanced = advance_log_start(&hosted, reader, metadata, retention, now_ms).await;
             let result = advanced.and(delete_segments(&hosted, leader_starts).await);

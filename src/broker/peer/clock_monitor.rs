@@ -1,14 +1,14 @@
 //! A plausibility check of this node's wall clock. Retention needs it, because records that a wrong clock expires are
 //! lost on all replicas.
 
-use highwater_broker::peer::clocks::PeerClocks;
+use super::clocks::PeerClocks;
 use highwater_protocol::{limits, types::NodeId};
 use highwater_util::Bug;
 use tokio::time::Instant;
 
 /// The reason why the wall clock is not trusted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum DistrustReason {
+enum DistrustReason {
     #[error(
         "the clock of node {node} is {} ms {} this node's, and no majority agrees with this node's clock",
         ahead_ms.unsigned_abs(),
@@ -23,7 +23,7 @@ pub(super) enum DistrustReason {
 
 /// A monitor that compares the wall clock with other nodes' clocks and with its own earlier readings.
 #[derive(Debug, Default)]
-pub(super) struct ClockMonitor {
+pub(crate) struct ClockMonitor {
     last_reading: Option<(Instant, u64)>,
     last_jump: Option<(Instant, i64)>,
     distrust: Option<DistrustReason>,
@@ -32,7 +32,7 @@ pub(super) struct ClockMonitor {
 impl ClockMonitor {
     /// Returns `now_ms`, the wall clock's reading at the instant `at`, if the clock can be trusted, and logs each
     /// change of that verdict.
-    pub(super) fn trusted_time(&mut self, at: Instant, now_ms: u64, peers: &PeerClocks) -> Option<u64> {
+    pub(crate) fn trusted_time(&mut self, at: Instant, now_ms: u64, peers: &PeerClocks) -> Option<u64> {
         let distrust = self.check(at, now_ms, peers);
         let same_kind =
             |one: &DistrustReason, other: &DistrustReason| std::mem::discriminant(one) == std::mem::discriminant(other);

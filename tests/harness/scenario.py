@@ -10,7 +10,7 @@ import pytest
 
 from harness.config import Config
 from harness.kafka import KafkaNodes
-from harness.programs import require_programs
+from harness.programs import attempt, output_of, require_programs
 from harness.tools import install, read_files
 from harness.waiting import wait_until
 
@@ -68,6 +68,15 @@ class Site(KafkaNodes):
             new = self.directory / "disk"
             new.write_text(f"{sync_ms * 1e3:.0f} {megabytes_per_second * 1e6:.0f}")
             new.replace(self.directory / f"disk-{node}")
+
+    def restart_with_clock(self, node: int, offset: str) -> None:
+        """Shifts a node's wall clock by an offset such as `+2h`. Its disk can no longer be slowed down."""
+        require_programs("faketime")
+        library = output_of(attempt(["faketime", "-m", "-f", offset, "printenv", "LD_PRELOAD"])).strip()
+        self.stop(node)
+        self.node_env[node] |= {"LD_PRELOAD": library, "FAKETIME": offset, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        self.start(node)
+        self.wait_until_healthy()
 
     def cli(self, line: str, stdin: str = "") -> str:
         """Like `run`, with the arguments as they are typed."""

@@ -265,6 +265,7 @@ def real_nodes(options: Options) -> list[Part]:
             "slow disks, cut links and copies",
             *NAMESPACES,
             GO,
+            tools.FAKETIME,
             arguments=f"--ignore=tests/{upgrade}",
             upgrades=True,
         ),

@@ -105,6 +105,17 @@ def test_job_that_has_expired_in_its_copy_is_not_run(new_cluster, copy):
     assert target.run("work", "orders", "-g", "jobs", "--drain", "--", "cat") == ""
 
 
+@pytest.mark.parametrize("copy", [by_backup, by_failover])
+def test_node_whose_clock_is_ahead_expires_no_job_of_a_copy(new_cluster, copy):
+    source, target = new_cluster(1), new_cluster(3)
+    target.restart_with_clock(2, "+2h")
+    source.cli("topic create orders --partitions 6 --set queue.jobs=ttl=1h")
+    for partition in range(6):
+        source.cli(f"produce orders --partition {partition}", "job\n")
+    copy(source, target)
+    assert target.run("work", "orders", "-g", "jobs", "--drain", "--", "cat").count("job") == 6
+
+
 def test_roles_of_a_copy_and_rejected_changes_leave_a_rollback_possible(new_cluster, binary, old_binary):
     source, target = new_cluster(1), new_cluster(1, binary=old_binary)
     source.cli("topic create orders --queue jobs --attempts 1")

@@ -56,8 +56,13 @@ class Store:
         """Reads from each segment, and looks up evenly spread times in each partition."""
         with kafka.Connection(self.cluster, 1) as connection:
             for offset in range(self.end_offset):
-                sizes = connection.fetch(TOPIC, PARTITIONS, offset, SEGMENT_BYTES * 3 // 2)
-                assert sum(size > SEGMENT_BYTES for size in sizes.values()) == len(PARTITIONS), f"offset {offset}"
+                # A connection's first responses are too small for a record of each partition.
+                unread = set(PARTITIONS)
+                while unread:
+                    sizes = connection.fetch(TOPIC, unread, offset, SEGMENT_BYTES * 3 // 2)
+                    read = {partition for partition, size in sizes.items() if size > SEGMENT_BYTES}
+                    assert read, f"offset {offset} of partitions {unread}"
+                    unread -= read
             for offset in range(self.end_offset - 1, 0, -max(1, self.end_offset // SEEKS_BY_TIME)):
                 found = connection.list_offsets(TOPIC, PARTITIONS, self.first_timestamp_ms + offset)
                 assert found == dict.fromkeys(PARTITIONS, offset)

@@ -54,6 +54,13 @@ impl RealDisk {
         }
     }
 
+    /// Opens an existing data directory without locking it, so a node may be using it. Nothing may be written.
+    pub fn for_reading(root: impl Into<PathBuf>) -> io::Result<Self> {
+        let root = root.into();
+        let lock = fs::File::open(&root).map_err(|e| with_path(e, "open", &root))?;
+        Ok(Self { root, lock })
+    }
+
     /// Lets another `RealDisk` open the directory while handles of this one still exist. Nothing may write through them
     /// any more.
     pub fn unlock(&self) -> io::Result<()> {

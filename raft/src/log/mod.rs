@@ -66,6 +66,7 @@ mod segment_cursor;
 mod segment_reader;
 mod segment_scan;
 mod segment_writer;
+mod set_aside;
 mod shared_reader;
 mod sharing;
 mod space;
@@ -90,6 +91,7 @@ pub use group::Group;
 pub use identity::DIRECTORY_VERSION;
 pub use scrub::ScrubPosition;
 pub use segment_cursor::Pacer;
+pub use set_aside::{SetAsideEntry, read_set_aside};
 
 use crate::Payload;
 use bytes::Bytes;

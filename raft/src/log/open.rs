@@ -77,7 +77,7 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
     }
     let (wal, recovered, jobs_rx) = create_first_wal_file(&context, recovered).await?;
     if existing_id.is_some() {
-        remove_orphaned_replicas(&*context.disk, &recovered.replay.groups).await?;
+        remove_orphaned_replicas(&context, &recovered.replay.groups).await?;
     }
 
     let jobs = wal.recycler_jobs.clone();
@@ -233,11 +233,19 @@ async fn create_first_wal_file(
 }
 
 /// Deletes the directories of replicas that were removed or replaced before a crash; those of faulty replicas stay.
-async fn remove_orphaned_replicas(disk: &dyn Disk, replayed: &BTreeMap<GroupId, ReplayedGroup>) -> io::Result<()> {
+async fn remove_orphaned_replicas(
+    context: &DirectoryContext,
+    replayed: &BTreeMap<GroupId, ReplayedGroup>,
+) -> io::Result<()> {
+    let disk = &*context.disk;
     for name in disk.list(GROUPS_DIR).await? {
         let path = format!("{GROUPS_DIR}/{name}");
         let Some(ReplicaKey { group, replica }) = segment::parse_replica_dir(&path) else { continue };
         if replayed.get(&group).is_none_or(|current| current.hard_state.replica != replica) {
+            if context.is_set_aside(ReplicaKey { group, replica }).await? {
+                keep_references(context, ReplicaKey { group, replica }).await?;
+                continue;
+            }
             tracing::info!(raft_group = %group, %replica, "deleting files of removed replica");
             disk.remove(&path).await?;
         }

@@ -88,7 +88,17 @@ impl SegmentCursor {
         position: u64,
         mode: ReadMode,
     ) -> io::Result<Self> {
-        let path = segment.path(owner);
+        Self::open_path(disk, owner, (segment.path(owner), is_open.then_some(segment.len)), position, mode).await
+    }
+
+    /// Like [`open`](Self::open), for any file with the layout of a segment, up to `end`.
+    pub(super) async fn open_path(
+        disk: &dyn Disk,
+        owner: ReplicaKey,
+        (path, end): (String, Option<u64>),
+        position: u64,
+        mode: ReadMode,
+    ) -> io::Result<Self> {
         let file = open_stored(disk, &path).await?;
         let len = file.len().await.map_err(into_damage)?;
         Ok(Self {
@@ -98,7 +108,7 @@ impl SegmentCursor {
             chunk_bytes: if matches!(mode, ReadMode::Prefixes) { PREFIX_CHUNK_BYTES } else { READ_CHUNK_BYTES },
             mode,
             position: position.max(SEGMENT_HEADER_LEN),
-            end: if is_open { segment.len.min(len) } else { len },
+            end: end.map_or(len, |end| end.min(len)),
             buffer: Bytes::new(),
             read_error: None,
             last_index: None,

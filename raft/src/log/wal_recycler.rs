@@ -163,6 +163,7 @@ impl WalRecycler {
             RecyclerJob::DeletePurgedSegments(shared, upto) => {
                 purge::delete_purged_segments(&context, shared, *upto).await
             }
+            RecyclerJob::DeleteReplicaFiles(owner) if context.is_set_aside(*owner).await? => Ok(()),
             RecyclerJob::DeleteReplicaFiles(owner) => {
                 context.references.remove(*owner, 0..u64::MAX);
                 context.indexes.remove_below(*owner, u64::MAX);

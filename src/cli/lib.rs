@@ -40,6 +40,7 @@ mod repair;
 mod schedule;
 mod security;
 mod serve;
+mod set_aside;
 mod signals;
 mod suggestions;
 mod target;

@@ -19,6 +19,9 @@ pub(super) struct Args {
     /// Also restart partitions and coordinators of which no replica survives, without their data
     #[arg(long, requires = "confirm")]
     allow_empty: bool,
+    /// Print the records of a replica that a repair has discarded, for `produce --json`; FILE is in DATA_DIR/set-aside
+    #[arg(long, value_name = "FILE", conflicts_with = "confirm")]
+    read_set_aside: Option<std::path::PathBuf>,
 }
 
 fn parse_plan_id(text: &str) -> Result<u32, &'static str> {
@@ -173,6 +176,9 @@ fn join(nodes: &[u32]) -> String {
 }
 
 pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
+    if let Some(file) = &args.read_set_aside {
+        return super::set_aside::print_records(file).await;
+    }
     let (plan, outcome) = context.with_client(async |client| plan_and_confirm(client.admin(), &args).await).await?;
     let report = Report::new(&plan, outcome.as_ref(), args.allow_empty);
     context.output.print_value(&report, || report.text())?;
@@ -277,6 +283,9 @@ impl Report {
             hints.push(format!("node {node} keeps a replica of Raft group {group} that the controller has forgotten"));
         }
         let Some(plan) = &self.plan else { return hints };
+        if self.confirmed {
+            hints.push("the nodes keep what they discard in DATA_DIR/set-aside, for a day by default".into());
+        }
 
         for LostRow { name, uncounted_from, .. } in &self.lost_records {
             hints.extend(uncounted_from.map(|first| {

@@ -88,13 +88,13 @@ pub use credentials::{Credentials, read_secret_file};
 pub use error::{ConnectError, ConsumeError, LookupError, ProduceError, SendError};
 pub use highwater_protocol::api::{
     AccessKeyInfo, BackgroundTask, Blocked, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember,
-    ClusterStatusAnswer as ClusterStatus, Code, DamagedRange, ErrorCode, GroupKind, GroupRepair, GroupSummary,
-    HealthReport, LostRecords, Membership, MoveList, NodeState, NodeStatus, OutOfSyncReason, OutOfSyncReplica,
-    PartitionMetadata, PartitionTarget, Problem, ProblemCause, QueueDetails, QueuePartition, RaftGroupHealth,
-    RaftGroupState, RecordDetails, RecordState, Refused, RepairPlan, ReplicaMove, ReplicaState, ReplicaStatus, Risk,
-    RiskCause, ScrubStatus, SecurityDescription, Stage, StopVerdict, StorageReport, Survivor, TaskProgress, TokenInfo,
-    TopicMetadata, TransactionDescription, TransactionList, TransactionState, UpgradeStatus, UserInfo, UserList,
-    WorkerLeases,
+    ClusterStatusAnswer as ClusterStatus, Code, DamagedRange, DeletedTopic, DeletedTopicList, ErrorCode, GroupKind,
+    GroupRepair, GroupSummary, HealthReport, LostRecords, Membership, MoveList, NodeState, NodeStatus, OutOfSyncReason,
+    OutOfSyncReplica, PartitionMetadata, PartitionTarget, Problem, ProblemCause, QueueDetails, QueuePartition,
+    RaftGroupHealth, RaftGroupState, RecordDetails, RecordState, Refused, RepairPlan, ReplicaMove, ReplicaState,
+    ReplicaStatus, Risk, RiskCause, ScrubStatus, SecurityDescription, Stage, StopVerdict, StorageReport, Survivor,
+    TaskProgress, TokenInfo, TopicMetadata, TransactionDescription, TransactionList, TransactionState, UpgradeStatus,
+    UserInfo, UserList, WorkerLeases,
 };
 pub use highwater_protocol::error::RequestError;
 pub use host::{Host, TokioHost};

@@ -141,7 +141,8 @@ pub struct Delivery {
 
 impl Delivery {
     /// Converts a record of a batch. Applications keep keys and headers, as in an index, so these are copied out of it.
-    pub(crate) fn from_stored(
+    #[doc(hidden)]
+    pub fn from_stored(
         topic: &TopicName,
         partition: u32,
         record: batch::Record,

@@ -26,6 +26,7 @@
 mod builder;
 mod cluster;
 mod compaction_timer;
+mod deleted_topics;
 mod directory_lock;
 pub mod embed;
 mod embedding;

@@ -10,7 +10,7 @@
 //! **Invariant:** a replica is opened again only after its previous actor has stopped. A late turn of that actor would
 //! publish older state than the new one.
 
-use super::{error::NodeError, restart_backoff::RestartTracker, sweep::Sweep};
+use super::{error::NodeError, recovery::set_aside, restart_backoff::RestartTracker, sweep::Sweep};
 use bytes::Bytes;
 use futures_util::{
     FutureExt as _,
@@ -69,6 +69,8 @@ pub(super) struct HostedReplica {
     pub(super) raft: Group,
     pub(super) handle: Option<Handle>,
     pub(super) replica_handle: ReplicaHandle,
+    /// Whether the replica's topic is deleted, and in its grace period.
+    pub(super) is_deleted: bool,
     purpose: GroupPurpose,
 }
 
@@ -266,8 +268,8 @@ impl ReplicaManager {
         let metadata = self.0.controller.metadata();
         let name = match metadata.groups.get(&group).map(|placement| placement.purpose) {
             Some(GroupPurpose::Partition(partition)) => metadata
-                .name_of(partition.topic)
-                .map(|topic| raft_group_name(group.0, Some(topic), partition.partition)),
+                .label_of(partition.topic)
+                .map(|topic| raft_group_name(group.0, Some(&topic), partition.partition)),
             None if group != controller::CONTROLLER_GROUP => None,
             _ => Some(raft_group_name(group.0, None, 0)),
         };
@@ -312,6 +314,7 @@ impl ReplicaManager {
     ) -> Result<Group, NodeError> {
         let state = self.0.clone();
         let name = self.name_of(group);
+        let is_deleted = state.controller.with_metadata(|metadata| metadata.is_deleted(purpose));
         let open = move || async move {
             let failures = state.failures.clone();
             let on_failed = Rc::new(move |reason| drop(failures.send(FailedReplica { group, replica, reason })));
@@ -336,12 +339,15 @@ impl ReplicaManager {
                         handle.limit_segments(
                             state.controller.with_metadata(|it| it.topic(topic)?.settings.compaction()),
                         );
-                        state.partitions.insert(handle.clone());
+                        match is_deleted {
+                            true => state.partitions.insert_deleted(handle.clone()),
+                            false => state.partitions.insert(handle.clone()),
+                        }
                     } else {
                         raft.keep_loaded();
                     }
                     replica_handle.set_consensus(Arc::new(raft.clone()));
-                    Ok(HostedReplica { replica, raft, handle, purpose, replica_handle })
+                    Ok(HostedReplica { replica, raft, handle, purpose, replica_handle, is_deleted })
                 }
                 Err(error) => {
                     replica_handle.close();
@@ -504,6 +510,7 @@ impl ReplicaManager {
         }
         self.close(group).await;
         if self.0.directory.group(group).is_none_or(|log| log.replica() != successor) {
+            set_aside::keep_if_discarded(&self.0.directory, &self.0.controller, group, &self.name_of(group)).await;
             self.0.host.remove(group).await.map_err(NodeError::Storage)?;
         }
         self.open(group, successor, purpose).await
@@ -583,6 +590,7 @@ impl ReplicaManager {
         let added = added.filter(|added| added.groups.keys().all(|group| self.0.directory.group(*group).is_none()));
         let (mut open, mut on_disk) = (BTreeMap::new(), BTreeMap::new());
         if added.is_none() {
+            self.follow_deletions(&metadata).await;
             open.extend(self.0.hosted.lock().iter().map(|(group, hosted)| (*group, hosted.replica)));
             let stored = self.0.directory.groups().into_iter();
             on_disk.extend(stored.map(|(group, replica, health)| (group, (replica, health))));
@@ -686,7 +694,50 @@ impl ReplicaManager {
         if deleted.len() > CONCURRENT_REMOVALS_MAX {
             self.0.reconcile_needed.notify_one();
         }
-        result.map(|()| Some(metadata))
+        // Replicas are opened by the newest metadata, in which their topic may be deleted or undeleted.
+        let is_current = self.0.controller.with_metadata(|newest| newest.deleted == metadata.deleted);
+        result.map(|()| is_current.then_some(metadata))
+    }
+
+    /// Closes the replicas of newly deleted topics, which ends their fetches and leases; they are then opened without
+    /// serving clients. Those of undeleted topics serve again at once.
+    async fn follow_deletions(&self, metadata: &Metadata) {
+        let mut deleted = Vec::new();
+        let mut undeleted = Vec::new();
+        for (group, hosted) in self.0.hosted.lock().iter_mut() {
+            let Some(handle) = &hosted.handle else { continue };
+            let topic = handle.partition().topic;
+            if !hosted.is_deleted && metadata.is_recoverable(topic) {
+                deleted.push((*group, hosted.replica, handle.clone()));
+            } else if hosted.is_deleted
+                && let Some(topic) = metadata.topic(topic)
+            {
+                hosted.is_deleted = false;
+                handle.limit_segments(topic.settings.compaction());
+                self.0.partitions.insert(handle.clone());
+                undeleted.push(hosted.raft.log());
+            }
+        }
+
+        undeleted.iter().for_each(|log| log.set_name(self.name_of(log.id())));
+        if !undeleted.is_empty() {
+            self.0.controller.leaders().notify_subscribers();
+        }
+        let close = |(group, replica, handle)| {
+            // The reopened replica must not publish lower watermarks while it replays its log.
+            self.lock_restart_tracker().keep_failed_replica_handle(group, replica, handle);
+            self.close_quietly(group)
+        };
+        stream::iter(deleted).for_each_concurrent(CONCURRENT_OPENS_MAX, close).await;
+    }
+
+    /// Closes a replica that may still get entries. Raft would log an error if no actor applied them.
+    async fn close_quietly(&self, group: GroupId) {
+        let raft = self.0.hosted.lock().get(&group).map(|hosted| hosted.raft.clone());
+        if let Some(raft) = raft.filter(|raft| !raft.role().borrow().leading) {
+            raft.close().await;
+        }
+        self.close(group).await;
     }
 
     async fn start_replica(
@@ -725,12 +776,8 @@ impl ReplicaManager {
             let group = *group;
             async move {
                 tracing::info!(raft_group = %self.name_of(group), "removing replica");
-                // A replica that has moved away still gets entries, and Raft logs an error if no actor applies them.
-                let raft = self.0.hosted.lock().get(&group).map(|hosted| hosted.raft.clone());
-                if let Some(raft) = raft.filter(|raft| !raft.role().borrow().leading) {
-                    raft.close().await;
-                }
-                self.close(group).await;
+                self.close_quietly(group).await;
+                set_aside::keep_if_discarded(&self.0.directory, &self.0.controller, group, &self.name_of(group)).await;
                 // A Raft group that has only moved away still has its leader.
                 if !self.0.controller.metadata().groups.contains_key(&group) {
                     self.0.controller.leaders().remove(group);

@@ -336,6 +336,8 @@ impl Startup {
         let startup = self.clone();
         self.spawn_restarting("disk monitor", move || crate::monitoring::disk_monitor::run(startup.clone()));
         let startup = self.clone();
+        self.spawn_restarting("grace periods", move || crate::deleted_topics::run(startup.clone()));
+        let startup = self.clone();
         self.spawn_restarting("catch-up monitor", move || catch_up::run(startup.clone()));
         let (startup, overdue) = (self.clone(), backlogs.overdue_scrub.clone());
         self.spawn_independent("scrubber", move || crate::scrubber::run(startup.clone(), overdue.clone()));

@@ -122,6 +122,8 @@ pub const PARTITIONS_DEFAULT: u32 = 1;
 pub const PARTITIONS_PER_TOPIC_MAX: u32 = 1_000;
 /// Maximum number of replicas on one node, whatever `topics.replicas_max` says.
 pub const REPLICAS_PER_NODE_MAX: u32 = 51_000;
+/// Maximum number of deleted topics in their grace period on one node; beyond it, the smallest are purged.
+pub const DELETED_TOPICS_PER_NODE_MAX: usize = 1_000;
 /// Highest default of `topics.replicas_max`, which a node derives from its memory. A node with more replicas takes
 /// minutes to restart.
 pub const REPLICAS_PER_NODE_DEFAULT: u32 = 10_100;
@@ -346,6 +348,8 @@ pub const ARCHIVE_SINCE: u32 = 4;
 pub const STATE_COPIES_SINCE: u32 = 5;
 /// Feature level from which the cluster stores the roles of topics and the protocols of queues.
 pub const ROLES_SINCE: u32 = 5;
+/// Feature level from which a deleted topic has a grace period.
+pub const UNDELETE_SINCE: u32 = 5;
 /// Maximum number of mirrors. Each has its own connections to every node of its source.
 pub const MIRRORS_MAX: usize = 100;
 /// Maximum size of the state of a partition's work queues that a mirror copies, in bytes. It is one log entry.

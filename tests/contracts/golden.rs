@@ -641,6 +641,7 @@ fn group_coordinator_encodes_commands_and_checkpoints_as_in_the_golden_files() {
             version: 3,
             updated: vec![(orders, topic_info("orders", 3)), (deleted, topic_info("gone", 1))],
             deleted: Vec::new(),
+            purged: None,
         }),
         join(Some("one"), Some(Position::Earliest)),
         C::Start(coordinator::Start {
@@ -678,7 +679,12 @@ fn group_coordinator_encodes_commands_and_checkpoints_as_in_the_golden_files() {
             offsets: vec![offset(0, 1)],
         }),
         C::Delete(coordinator::Delete { group: group("brief") }),
-        C::TopicsChanged(coordinator::TopicsChanged { version: 4, updated: Vec::new(), deleted: vec![deleted] }),
+        C::TopicsChanged(coordinator::TopicsChanged {
+            version: 4,
+            updated: Vec::new(),
+            deleted: vec![deleted],
+            purged: None,
+        }),
     ];
 
     let commands = commands.iter().map(C::encode).collect::<Vec<_>>();

@@ -87,6 +87,7 @@ fn reference_page_for_topic_settings_lists_every_setting() {
     for SettingDef { name, values, default, kafka, description, since: _ } in SETTINGS {
         let default = match default {
             Unset::Value(value) => value,
+            Unset::NodeConfig if !name.starts_with("retention.") => "the [node's](configuration.md#topics)",
             Unset::NodeConfig => "the [node's](configuration.md#retention)",
             Unset::Unmarked => "not set",
         };

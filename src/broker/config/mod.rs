@@ -228,6 +228,8 @@ pub struct Topics {
     pub loaded_replicas_max: u32,
     /// Whether a topic that a Kafka client requests is created when it does not exist.
     pub auto_create: bool,
+    /// Time for which a deleted topic can be undeleted, and what a repair discards is kept, in milliseconds.
+    pub delete_grace_ms: u64,
 }
 
 /// `[retention]`: age and size above which records are removed.
@@ -381,6 +383,7 @@ impl Default for Topics {
             replicas_max: 0,
             loaded_replicas_max: 0,
             auto_create: true,
+            delete_grace_ms: 86_400_000,
         }
     }
 }

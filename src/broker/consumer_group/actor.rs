@@ -33,7 +33,7 @@ use crate::{
 use highwater_protocol::{
     api::{self, Code, Refused},
     clock,
-    types::{Generation, GroupName, MemberId, TopicPartition},
+    types::{Generation, GroupName, MemberId, TopicId, TopicPartition},
 };
 use highwater_raft::machine::Machine;
 use kafka_members::PendingKafkaHeartbeat;
@@ -86,6 +86,8 @@ pub(super) struct LeaderState {
     /// removed.
     changed_members: BTreeSet<MemberKey>,
     proposed_topics_version: u64,
+    /// The topics in the updates that are in flight, each with the version of the last one.
+    proposed_topics: BTreeMap<TopicId, u64>,
     /// Groups with a recent reset, or a commit that came from no native member. That entry may not be applied yet, so
     /// the next `delete_idle_groups` skips these groups.
     recently_updated_groups: BTreeSet<GroupName>,
@@ -361,7 +363,7 @@ impl ReplicaLogic for CoordinatorLogic {
         let reply = match outcome {
             Outcome::Applied(_, Reply::Rejected(rejection)) => Err(convert::to_api_error(&rejection)),
             Outcome::Applied(_, reply) => Ok(Some(reply)),
-            Outcome::BarrierPassed => Ok(None),
+            Outcome::BarrierPassed => self.check_offsets_restored(machine, &slot).map(|()| None),
             Outcome::NoQuorum => {
                 Err(Refused::new(Code::NoQuorum, "the consumer group coordinator cannot reach a quorum; try again"))
             }

@@ -68,6 +68,10 @@ pub trait ClusterView: Send + Sync + 'static {
     fn metadata_version(&self) -> u64;
     /// Returns the metadata version and all topics.
     fn topics(&self) -> (u64, BTreeMap<TopicId, machine::TopicInfo>);
+    /// Whether a topic exists now.
+    fn has_topic(&self, topic: TopicId) -> bool;
+    /// Whether a topic neither exists nor can be undeleted.
+    fn is_purged(&self, topic: TopicId) -> bool;
     /// Subscribes to changes of the metadata version.
     fn subscribe(&self) -> watch::Receiver<u64>;
 }

@@ -4,7 +4,8 @@
 use super::{
     handle::ControllerView,
     machine::{
-        ALTER_TOPIC, AdminState, CREATE_TOPIC, Command, ControllerMachine, CreateTopic, DeleteTopic, Rejection, Reply,
+        ALTER_TOPIC, AdminState, CREATE_TOPIC, Command, ControllerMachine, CreateTopic, DeleteTopic, GRACE_PERIOD,
+        GracePeriod, Rejection, Reply,
     },
     response::{CommandOutput, ExecuteError, ExecuteResponse, rejection_to_api_error},
 };
@@ -60,7 +61,7 @@ impl ControllerLogic {
     /// Proposes a command, or rejects it if it fails the leader's checks.
     fn execute(&mut self, machine: &ControllerMachine, status: &RaftStatus, request: Request, out: &mut Outbox<Self>) {
         let Request::Execute(command, slot) = request;
-        if !status.ready && [CREATE_TOPIC, ALTER_TOPIC].contains(&command.kind) {
+        if !status.ready && [CREATE_TOPIC, ALTER_TOPIC, GRACE_PERIOD].contains(&command.kind) {
             // Commands of the previous leader may not be applied yet, and the precheck would miss them.
             return slot.respond(Err(ExecuteError::NotLeader { leader: status.leader }));
         }
@@ -132,7 +133,10 @@ impl ControllerLogic {
     /// Remembers a topic's id as soon as its deletion is proposed, because a delayed creation of the topic may follow
     /// immediately.
     fn record_deletion(&mut self, machine: &ControllerMachine, command: &RawCommand) {
-        if let Some(Ok(Command::DeleteTopic(DeleteTopic { name, id }))) = Command::decode(command) {
+        if let Some(Ok(Command::DeleteTopic(topic) | Command::GracePeriod(GracePeriod::Delete { topic, .. }))) =
+            Command::decode(command)
+        {
+            let DeleteTopic { name, id } = topic;
             let id = id.or_else(|| machine.metadata().topics.get(&name).map(|topic| topic.id));
             self.retire_ids(id);
         }

@@ -6,8 +6,8 @@
 use super::{
     actor::{ControllerLogic, Request},
     machine::{
-        ALTER_TOPIC, AllocateProducerIds, CREATE_TOPIC, Command, ControllerMachine, Metadata, RaiseFeatureLevel, Reply,
-        SetNodeRack, VotersChanged,
+        ALTER_TOPIC, AllocateProducerIds, CREATE_TOPIC, Command, ControllerMachine, Deletion, GracePeriod, Metadata,
+        PurgeCause, RaiseFeatureLevel, Reply, SetNodeRack, VotersChanged,
     },
     replica_health::ReplicaHealth,
     response::{CommandOutput, ExecuteError, ExecuteResponse},
@@ -315,6 +315,23 @@ impl Controller {
     /// every command is safe to repeat.
     pub async fn execute(&self, command: Command, timeout: Duration) -> Result<CommandOutput, ExecuteError> {
         self.execute_and_wait(command, timeout).await.map(|response| response.output)
+    }
+
+    /// Ends the grace period of deleted topics, and logs that.
+    pub async fn purge(&self, deletions: &[&Deletion], cause: PurgeCause) -> Result<(), ExecuteError> {
+        if deletions.is_empty() {
+            return Ok(());
+        }
+        let ids = deletions.iter().map(|deletion| deletion.topic.id).collect();
+        self.execute(Command::GracePeriod(GracePeriod::Purge(ids, cause)), COMMAND_TIMEOUT).await?;
+
+        for Deletion { name, topic, .. } in deletions {
+            match cause.is_early() {
+                true => tracing::warn!(topic = %name, id = %topic.id, %cause, "purged deleted topic early"),
+                false => tracing::info!(topic = %name, id = %topic.id, %cause, "purged deleted topic"),
+            }
+        }
+        Ok(())
     }
 
     /// Waits until this node's snapshot reflects every command that was committed before the call.

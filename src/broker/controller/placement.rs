@@ -89,7 +89,8 @@ pub(super) fn rack_overlap(nodes: &BTreeMap<NodeId, NodeLoad>, node: NodeId, mem
     members.iter().filter(|member| **member != node && rack_of(member) == Some(rack)).count()
 }
 
-/// Computes the load of each node that is not being removed, from the placement of all groups but the controller's.
+/// Computes the load of each node that is not being removed, from the placement of all groups but those of the
+/// controller and of deleted topics.
 pub fn node_loads(metadata: &Metadata, avoid: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeLoad> {
     let mut loads = empty_loads(metadata);
     loads.retain(|id, load| {
@@ -97,7 +98,9 @@ pub fn node_loads(metadata: &Metadata, avoid: &BTreeSet<NodeId>) -> BTreeMap<Nod
         metadata.nodes.get(id).is_some_and(|node| node.state != AdminState::Removing)
     });
     for (_, group) in metadata.groups.iter().filter(|(id, _)| id.0 != highwater_protocol::limits::CONTROLLER_GROUP) {
-        count_group(&mut loads, group, u32::saturating_add);
+        if !metadata.is_deleted(group.purpose) {
+            count_group(&mut loads, group, u32::saturating_add);
+        }
     }
     loads
 }

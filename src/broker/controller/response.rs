@@ -172,8 +172,10 @@ pub(crate) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
         Rejection::PartitionQuota { .. } => {
             return Refused::with_error_code(ErrorCode::STORAGE_QUOTA_EXCEEDED, message);
         }
-        Rejection::NotBootstrapped => Code::NotReady,
-        Rejection::TopicExists { .. } | Rejection::TopicIdExists { .. } => Code::TopicExists,
+        Rejection::NotBootstrapped | Rejection::DeletionChanged => Code::NotReady,
+        Rejection::TopicExists { .. } | Rejection::TopicIdExists { .. } | Rejection::NameTaken { .. } => {
+            Code::TopicExists
+        }
         Rejection::TopicDeleted { .. } | Rejection::UnknownTopic { .. } => Code::UnknownTopic,
         Rejection::TooFewNodes { .. }
         | Rejection::PartitionCountDecrease { .. }
@@ -194,6 +196,7 @@ pub(crate) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
         | Rejection::LastNode { .. }
         | Rejection::InvalidReassignment { .. }
         | Rejection::InvalidSecurityChange { .. }
+        | Rejection::NameTooLongForSchedule
         | Rejection::DirectoryFenced
         | Rejection::DirectoryMismatch { .. }
         | Rejection::Malformed { .. }

@@ -91,9 +91,14 @@ impl ClusterHealth {
         self.nodes.get(&node).copied().unwrap_or(NodeState::Unreachable)
     }
 
-    /// Assesses all Raft groups.
+    /// Assesses all Raft groups but those of deleted topics.
     pub fn groups(&self) -> impl Iterator<Item = RaftGroupHealth> {
-        self.metadata.groups.iter().map(|(group, placement)| self.assess(*group, placement))
+        let live = self.metadata.groups.iter().filter(|(_, placement)| !self.metadata.is_deleted(placement.purpose));
+        live.map(|(group, placement)| self.assess(*group, placement))
+    }
+
+    fn monitored_groups(&self) -> impl Iterator<Item = (&GroupId, &Placement)> {
+        self.metadata.groups.iter().filter(|(_, placement)| self.metadata.affects_health(placement))
     }
 
     /// Assesses a partition; `None` if it does not exist.
@@ -133,7 +138,11 @@ impl ClusterHealth {
     pub fn report(&self, topic: Option<&TopicName>) -> HealthReport {
         let is_unhealthy = |group: &RaftGroupHealth| group.state != RaftGroupState::Ok;
         let groups = match topic {
-            None => self.groups().filter(is_unhealthy).collect(),
+            None => self
+                .monitored_groups()
+                .map(|(id, placement)| self.assess(*id, placement))
+                .filter(is_unhealthy)
+                .collect(),
             Some(name) => {
                 let partitions = self.metadata.topics.get(name).into_iter().flat_map(|topic| &topic.partitions);
                 partitions.filter_map(|group| self.group(*group)).filter(is_unhealthy).collect()
@@ -253,7 +262,7 @@ impl ClusterHealth {
             reporter,
             may_be_stale: !self.node_state(reporter).can_serve() || !reports.has_started(reporter),
             covers_links: true,
-            blockers: self.metadata.groups.iter().filter_map(blocker).collect(),
+            blockers: self.monitored_groups().filter_map(blocker).collect(),
             problems: self
                 .problems()
                 .into_iter()
@@ -329,7 +338,7 @@ fn exclude(health: &mut RaftGroupHealth, reason: OutOfSyncReason, is_excluded: i
 /// Returns the topic and the number of a partition; no topic for the controller and the coordinators.
 fn locate(metadata: &Metadata, placement: &Placement) -> (Option<TopicName>, u32) {
     match placement.purpose {
-        GroupPurpose::Partition(at) => (metadata.name_of(at.topic).cloned(), at.partition),
+        GroupPurpose::Partition(at) => (metadata.label_of(at.topic), at.partition),
         GroupPurpose::Controller | GroupPurpose::Coordinator => (None, 0),
     }
 }

@@ -29,7 +29,8 @@ impl ClusterHealth {
         let unnamed: Vec<_> = unnamed.map(|(group, _)| construct!(DamagedRange { node, group: group.0 })).collect();
 
         let with_topic = |range: DamagedRange| {
-            let placement = self.metadata.groups.get(&GroupId(range.group))?;
+            let placement = self.metadata.groups.get(&GroupId(range.group));
+            let placement = placement.filter(|placement| self.metadata.affects_health(placement))?;
             let (topic, partition) = locate(&self.metadata, placement);
             placement.hosted_by(node).map(|_| construct!(DamagedRange { topic, partition, ..range }))
         };

@@ -9,7 +9,7 @@ use super::{COMMAND_TIMEOUT, moves::running_moves};
 use crate::{
     Broker,
     controller::{
-        machine::{AdminState, Command, GroupMove, Metadata, Reassign, SetAdminState},
+        machine::{AdminState, Command, GroupMove, Metadata, PurgeCause, Reassign, SetAdminState},
         planner::{Facts, Plan, PlannedMove, Planner, Refusal},
     },
     health::describe_move,
@@ -92,7 +92,8 @@ impl Broker {
             let group = GroupId(group);
             listed.insert(group);
             // The topic was deleted, or an earlier attempt of this request has started the move.
-            let current = metadata.groups.get(&group).map(|placement| placement.target_nodes());
+            let placement = metadata.groups.get(&group).filter(|placement| !metadata.is_deleted(placement.purpose));
+            let current = placement.map(|placement| placement.target_nodes());
             let Some(current) = current.filter(|current| *current != to) else { continue };
 
             if current != from {
@@ -114,7 +115,12 @@ impl Broker {
         let command = match change {
             ClusterChange::Drain(node) => set_state(node, AdminState::Draining, plan),
             ClusterChange::Activate(node) => set_state(node, AdminState::Active, plan),
-            ClusterChange::Remove(node) => set_state(node, AdminState::Removing, plan),
+            ClusterChange::Remove(node) => {
+                let immovable = planner.immovable_deleted_topics(node);
+                let purged = self.controller.purge(&immovable, PurgeCause::NodeRemoval(node)).await;
+                purged.map_err(|error| error.to_api_error())?;
+                set_state(node, AdminState::Removing, plan)
+            }
             _ if moves == 0 => return Ok(construct!(ChangeAccepted { version: metadata.version, moves })),
             _ => Command::Reassign(plan),
         };

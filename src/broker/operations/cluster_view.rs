@@ -36,6 +36,14 @@ impl ClusterView for Controller {
         self.metadata().version
     }
 
+    fn has_topic(&self, topic: TopicId) -> bool {
+        self.with_metadata(|metadata| metadata.name_of(topic).is_some())
+    }
+
+    fn is_purged(&self, topic: TopicId) -> bool {
+        self.with_metadata(|metadata| metadata.name_of(topic).is_none() && !metadata.is_recoverable(topic))
+    }
+
     fn topics(&self) -> (u64, BTreeMap<TopicId, TopicInfo>) {
         let metadata = self.metadata();
         let topics = metadata.topics.iter().map(|(name, topic)| {

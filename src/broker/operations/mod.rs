@@ -10,6 +10,7 @@ mod changes;
 mod claims;
 mod clocks;
 mod cluster_view;
+mod deleted_topics;
 mod elections;
 mod gateway_requests;
 #[cfg_attr(not(feature = "kafka"), allow(dead_code, unreachable_pub, reason = "the settings are only copied then"))]
@@ -71,10 +72,7 @@ pub use transactions::{TransactionRequest, TransactionResponse};
 use crate::{
     config::Config,
     consumer_group::Groups,
-    controller::{
-        CommandOutput, Controller,
-        machine::{Command, DeleteTopic},
-    },
+    controller::{CommandOutput, Controller, machine::Command},
     metrics::Metrics,
     partition::{
         Handle, Partitions, ProduceError, Role, Watermarks,
@@ -371,10 +369,10 @@ impl Broker {
             Message::FindBlockingTransaction(find) => self.find_blocking_transaction(find).await?.into(),
             Message::CreateTopic(create) => self.create_topic(self.creation_with_roles(create).await).await?.into(),
             Message::AlterTopic(alter) => self.alter_topic(self.alteration_with_roles(alter).await).await?.into(),
-            Message::DeleteTopic(delete) => {
-                self.execute_command(Command::DeleteTopic(DeleteTopic { name: delete.name, id: delete.id })).await?;
-                Done {}.into()
-            }
+            Message::DeleteTopic(delete) => self.delete_topic(delete).boxed().await?.into(),
+            Message::ListDeletedTopics(_) => self.list_deleted_topics().boxed().await?.into(),
+            Message::UndeleteTopic(undelete) => self.undelete_topic(undelete).boxed().await?.into(),
+            Message::PurgeTopic(purge) => self.purge_topic(purge).boxed().await?.into(),
             Message::DeleteRecords(delete) => self.delete_records(&delete).await?.into(),
             Message::DeleteOffsets(delete) => self.delete_offsets(delete).await?.into(),
             Message::RestoreQueue(restore) => self.restore_queue(restore).await?.into(),

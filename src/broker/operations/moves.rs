@@ -36,6 +36,10 @@ impl Broker {
 
         let mut running: Vec<_> = running_moves(&metadata).collect();
         running.retain(|(_, placement, _)| match placement.purpose {
+            // The move of a deleted topic matters only to a removal that waits for it.
+            purpose if metadata.is_deleted(purpose) => {
+                placement.nodes().iter().any(|node| !metadata.is_active(*node)) && self.may_list_partition_of(None)
+            }
             GroupPurpose::Partition(partition) => self.may_list(partition.topic.into()),
             GroupPurpose::Controller | GroupPurpose::Coordinator => self.may_list_partition_of(None),
         });

@@ -38,7 +38,7 @@ impl Broker {
         construct!(Coverage {
             cluster_nodes: metadata.nodes.len() as u64,
             // The other Raft groups are the coordinators and the controller.
-            cluster_partitions: (metadata.groups.len() as u64).saturating_sub(metadata.coordinators + 1),
+            cluster_partitions: metadata.topics.values().map(|topic| topic.partitions.len() as u64).sum(),
             cluster_coordinators: metadata.coordinators,
             led_partitions: activity.latest_interval().map_or(0, |interval| interval.led_partitions),
             lag_coordinators: activity.readers.load().coordinators.clone(),
@@ -73,6 +73,7 @@ impl Broker {
         let value = |setting: &SettingDef| match setting.name {
             settings::RETENTION_MS => limit(own.retention_ms(retention.ms.0)),
             settings::RETENTION_BYTES => limit(own.retention_bytes(retention.bytes.0)),
+            settings::DELETE_GRACE_MS => own.delete_grace_ms(self.config.topics.delete_grace_ms).to_string(),
             // A topic may inherit these.
             tiering::REMOTE_STORAGE_ENABLE => tiered.is_some().to_string(),
             tiering::LOCAL_RETENTION_MS => limit(tiered.and_then(|tiering| tiering.local_ms)),

@@ -131,7 +131,7 @@ impl Broker {
             let purpose = metadata.groups.get(group).map(|placement| placement.purpose);
             let topic_partition =
                 if let Some(GroupPurpose::Partition(topic_partition)) = purpose { Some(topic_partition) } else { None };
-            let topic = topic_partition.and_then(|topic_partition| metadata.name_of(topic_partition.topic).cloned());
+            let topic = topic_partition.and_then(|topic_partition| metadata.label_of(topic_partition.topic));
             let partition = topic_partition.map_or(0, |topic_partition| topic_partition.partition);
             api::ReplicaStatus { group: group.0, topic, partition, node, replica, state }
         };
@@ -165,6 +165,9 @@ impl Broker {
             }
         }
 
+        unhealthy.retain(|replica| {
+            metadata.groups.get(&GroupId(replica.group)).is_none_or(|placement| metadata.affects_health(placement))
+        });
         unhealthy
     }
 

@@ -18,6 +18,8 @@ type HandleMap = BTreeMap<TopicPartition, Handle>;
 pub struct Partitions {
     replicas: Arc<Replicas>,
     record_tables: RecordTableCache,
+    /// The replicas of deleted topics in their grace period, which serve no requests and get no background work.
+    deleted: Arc<Mutex<HandleMap>>,
 }
 
 struct Replicas {
@@ -51,7 +53,11 @@ impl Replicas {
 impl Partitions {
     /// Creates an empty map whose work queues share a cache of `cache_bytes`.
     pub fn with_queue_cache(cache_bytes: usize) -> Self {
-        Self { replicas: Arc::default(), record_tables: RecordTableCache::with_capacity(cache_bytes) }
+        Self {
+            replicas: Arc::default(),
+            deleted: Arc::default(),
+            record_tables: RecordTableCache::with_capacity(cache_bytes),
+        }
     }
 
     /// Returns the local replica of a partition, if there is one.
@@ -75,8 +81,19 @@ impl Partitions {
         self.replicas.change(handle.partition(), |map| drop(map.insert(handle.partition(), handle.clone())));
     }
 
+    /// Adds the handle of a deleted topic's replica, which `find` and `all` do not return.
+    pub fn insert_deleted(&self, handle: Handle) {
+        self.deleted.lock().insert(handle.partition(), handle);
+    }
+
+    /// Like [`find`](Self::find), but also finds the replica of a deleted topic.
+    pub(crate) fn find_even_if_deleted(&self, partition: TopicPartition) -> Option<Handle> {
+        self.find(partition).or_else(|| self.deleted.lock().get(&partition).cloned())
+    }
+
     /// Removes the handle of a partition's replica.
     pub fn remove(&self, partition: TopicPartition) {
+        self.deleted.lock().remove(&partition);
         self.replicas.change(partition, |map| drop(map.remove(&partition)));
     }
 }

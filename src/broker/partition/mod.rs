@@ -16,6 +16,7 @@ mod mirror;
 pub(crate) mod observe;
 mod restore;
 pub(crate) mod serve;
+pub mod set_aside;
 mod tail;
 mod transactions;
 mod waiters;

@@ -1,6 +1,7 @@
 //! `highwater topic`: creates, lists, describes, alters, moves and deletes topics.
 
 mod archive;
+mod deletion;
 mod placement;
 mod queue_options;
 
@@ -18,8 +19,8 @@ use super::{
 };
 use futures_util::StreamExt as _;
 use highwater_client::{
-    Admin, AdminError, ClusterChange, Code, HealthReport, NewTopic, OutOfSyncReason, OutOfSyncReplica,
-    PartitionMetadata, RaftGroupHealth, RaftGroupState, Refused, TopicMetadata,
+    Admin, AdminError, ClusterChange, HealthReport, NewTopic, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata,
+    RaftGroupHealth, RaftGroupState, Refused, TopicMetadata,
 };
 use highwater_protocol::types::{
     GroupName, Position, QueueConfig, QueueMode, QueueSpec, TopicName,
@@ -28,10 +29,7 @@ use highwater_protocol::types::{
 };
 use queue_options::{QueueOptions, print_filter_warnings};
 use serde::Serialize;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    process::ExitCode,
-};
+use std::{collections::BTreeMap, process::ExitCode};
 
 /// Maximum number of queues whose options a row of `topic list` shows; above it, the row shows their number.
 const LISTED_QUEUES_MAX: usize = 8;
@@ -66,7 +64,11 @@ pub(super) enum Command {
     },
     /// List all topics
     #[command(alias = "ls")]
-    List,
+    List {
+        /// List the deleted topics that can be undeleted, with their deadlines
+        #[arg(long)]
+        deleted: bool,
+    },
     /// Show a topic's partitions, leaders, replicas and offsets
     Describe {
         /// Topic name
@@ -112,10 +114,9 @@ pub(super) enum Command {
     },
     /// Delete a topic with all its records, work queues and scheduled records; dead-letter topics are kept
     #[command(alias = "rm")]
-    Delete {
-        /// Topic name
-        topic: TopicName,
-    },
+    Delete(deletion::DeleteArgs),
+    /// Bring back a deleted topic with its records, work queues, scheduled records and committed offsets
+    Undelete(deletion::UndeleteArgs),
 }
 
 fn parse_setting(text: &str) -> Result<(String, String), String> {
@@ -361,7 +362,8 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             };
             context.print_hint(|| format!("next: ... | highwater produce {topic}, then {next_command}"));
         }
-        Command::List => {
+        Command::List { deleted: true } => deletion::list(context, &admin).await?,
+        Command::List { deleted: false } => {
             let topics = admin.topics().await.map_err(super::error_with_advice)?;
             super::security::warn_if_anonymous(&admin).await;
             let report = health::if_supported(admin.cluster_health().await)?;
@@ -445,20 +447,8 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 format!("deleted the records of {topic}/{partition} before offset {before}")
             })?;
         }
-        Command::Delete { topic } => {
-            let before = admin.topics().await.map_err(super::error_with_advice)?;
-            admin.delete_topic(&topic).await.map_err(|error| match error.code() {
-                Some(Code::UnknownTopic) => {
-                    anyhow::anyhow!("topic {topic} does not exist; list the topics with `highwater topic list`")
-                }
-                _ => super::error_with_advice(error),
-            })?;
-
-            context
-                .output
-                .print_value(&serde_json::json!({ "deleted": topic.as_str() }), || format!("topic {topic} deleted"))?;
-            deletion_notices(&before, &topic).into_iter().for_each(output::eprint_line);
-        }
+        Command::Delete(args) => deletion::delete(context, &admin, args).await?,
+        Command::Undelete(args) => deletion::undelete(context, &admin, args).await?,
     }
     Ok(())
 }
@@ -511,30 +501,6 @@ async fn warn_about_consumer_groups(admin: &Admin, topic: &TopicName, queues: Ve
 /// Returns the work queues that a topic's `queue.GROUP` settings define.
 pub(super) fn queues_of_topic(topic: &TopicMetadata) -> impl Iterator<Item = (GroupName, QueueSpec)> {
     topic.settings.queues().map(|(group, queue)| (group, queue.spec))
-}
-
-/// Returns notices for the user after a topic is deleted: its dead-letter topics stay, and the topic that held its
-/// scheduled records is deleted too. `before` lists all topics as they were before the deletion.
-fn deletion_notices(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
-    let queues = before.iter().filter(|known| known.name == *topic).flat_map(queues_of_topic);
-    let queues = queues.filter(|(_, queue)| queue.mode != QueueMode::Schedule);
-    let dead_letter_topics: BTreeSet<_> =
-        queues.filter_map(|(group, queue)| queue.dead_letter_of(topic, &group).ok()).collect();
-
-    let schedule = topic.scheduled_records_topic().ok();
-    let mut notices = Vec::new();
-    for other in before {
-        let name = &other.name;
-        if dead_letter_topics.contains(name) {
-            notices.push(format!(
-                "dead-letter topic {name} was kept; if you recreate {topic} with the same queue, the old dead letters \
-                 will be listed for it"
-            ));
-        } else if Some(name) == schedule.as_ref() && other.settings.has_schedule() {
-            notices.push(format!("schedule topic {name} was also deleted, with its scheduled records"));
-        }
-    }
-    notices
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod archive;
 mod clients;
 mod cluster;
 mod dead_letters;
+mod deleted_topics;
 pub(crate) mod differences;
 mod explain;
 mod groups;

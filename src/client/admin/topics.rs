@@ -1,14 +1,12 @@
-//! Administration: creates, changes, describes and deletes topics.
+//! Administration: creates, changes and describes topics.
 
 use super::{
     Admin, AdminError, RETRY_DELAY, differences::Differences, expect_done, is_unsupported, unexpected_response_error,
 };
-use crate::{LookupError, RequestError, Topic};
+use crate::{LookupError, Topic};
 use highwater_protocol::{
     api::PatchTopic,
-    api::{
-        AlterTopic, Code, CreateTopic, DeleteRecords, DeleteTopic, ErrorCode, Message, Metadata, Refused, TopicMetadata,
-    },
+    api::{AlterTopic, Code, CreateTopic, DeleteRecords, ErrorCode, Message, Metadata, Refused, TopicMetadata},
     clock,
     types::queue_options::keep_other_queue_options,
     types::{
@@ -190,7 +188,7 @@ impl Admin {
 
     /// Looks up a topic that was just created, and retries until the request timeout: nodes that lag behind or have
     /// restarted may not know the topic yet.
-    async fn wait_for_topic(&self, topic: TopicName) -> Result<Arc<Topic>, LookupError> {
+    pub(super) async fn wait_for_topic(&self, topic: TopicName) -> Result<Arc<Topic>, LookupError> {
         let started = clock::now();
         loop {
             match self.client.cluster.topic(&topic).await {
@@ -201,33 +199,6 @@ impl Admin {
                 }
                 found => return found,
             }
-        }
-    }
-
-    /// Deletes a topic with all its records; a topic that is created under the same name meanwhile stays.
-    ///
-    /// # Errors
-    /// Returns [`AdminError::Request`] if no node responds or the request is rejected, for example with
-    /// [`Code::UnknownTopic`].
-    pub async fn delete_topic(&self, name: &TopicName) -> Result<(), AdminError> {
-        let id = match self.describe_topic(name).await {
-            Ok(topic) => Some(topic.id),
-            // The node may lag behind and not know the topic yet.
-            Err(_) => self.client.cluster.cached_topic(name).map(|topic| topic.id),
-        };
-
-        let response = self.client.cluster.call_mutating(DeleteTopic { name: name.clone(), id }).await;
-        self.client.cluster.request_refresh();
-
-        match response {
-            Ok(frame) => expect_done("DeleteTopic", &frame),
-            // An earlier attempt, whose response was lost, deleted it.
-            Err(RequestError::Refused { refused: rejection })
-                if id.is_some() && rejection.code == Code::UnknownTopic =>
-            {
-                Ok(())
-            }
-            Err(error) => Err(error.into()),
         }
     }
 

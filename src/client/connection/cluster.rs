@@ -190,7 +190,10 @@ impl MetadataCache {
     fn remove_topic(&mut self, name: &TopicName) -> bool {
         let Some(topic) = self.topics.remove(name) else { return false };
         self.tracked_topics.remove(name);
-        self.routes.retain(|partition, _| partition.topic != topic.id);
+        // The topic may have been undeleted under another name.
+        if self.topics.values().all(|other| other.id != topic.id) {
+            self.routes.retain(|partition, _| partition.topic != topic.id);
+        }
         true
     }
 }

@@ -140,7 +140,7 @@ fn spread_over_racks(metadata: &Metadata, voters: &mut [NodeId], spare: &[NodeId
 }
 
 /// Moves the partitions off a node that is being removed if its plan has missed them, as it does those of a topic that
-/// was created between planning and starting the removal.
+/// was created between planning and starting the removal, and those of deleted topics.
 async fn move_remaining_partitions(controller: &Controller, peer_client: &dyn PeerClient) -> Result<(), String> {
     let metadata = controller.metadata();
     let keeps_partition = |node: &NodeId| {
@@ -155,10 +155,13 @@ async fn move_remaining_partitions(controller: &Controller, peer_client: &dyn Pe
         if controller.metadata().version != metadata.version {
             break;
         }
-        match Planner::new(&metadata, &facts).remove_node(node) {
+        let planner = Planner::new(&metadata, &facts);
+        let of_deleted_topics = planner.move_deleted_topics(node);
+        match planner.remove_node(node) {
             Ok(plan) => {
                 let moves = plan.moves.into_iter().map(|it| GroupMove { group: it.group, from: it.from, to: it.to });
-                execute(controller, Command::Reassign(Reassign { moves: moves.collect(), throttle: None })).await?;
+                let moves = moves.chain(of_deleted_topics).collect();
+                execute(controller, Command::Reassign(Reassign { moves, throttle: None })).await?;
             }
             Err(reason) => result = Err(format!("the removal of node {node} is blocked: {reason}")),
         }

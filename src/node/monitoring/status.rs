@@ -109,8 +109,7 @@ impl NodeHealth {
         super::health_metrics::sample_storage(&health, &self.controller, &storage, &metrics.storage);
 
         let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-        let partitions: Vec<_> =
-            self.manager.hosted_replicas().into_values().filter_map(|hosted| hosted.handle).collect();
+        let partitions: Vec<_> = self.manager.partitions().all().values().cloned().collect();
         let led = partitions.iter().filter(|handle| handle.watermarks().role == Role::Leader).count();
         metrics.partitions_hosted.set(gauge(partitions.len() as u64));
         let unhealthy = self.controller.replica_health().problems_of(self.controller.node()).len();

@@ -57,7 +57,7 @@ pub(super) fn plan(
         // An open replica still has the effect of the entries on its state.
         replicas.sort_by_key(|(_, replica)| !replica.is_open);
         let (topic, partition) = match placement.purpose {
-            GroupPurpose::Partition(it) => (metadata.name_of(it.topic).cloned(), it.partition),
+            GroupPurpose::Partition(it) => (metadata.label_of(it.topic), it.partition),
             // Its later entries depend on the ids that each one has assigned.
             _ if group == CONTROLLER_GROUP => continue,
             _ => (None, 0),
@@ -111,6 +111,7 @@ pub(super) fn by_replica(planned: &[LostRecords]) -> impl Iterator<Item = (NodeI
 /// Replaces this node's damaged entries within the ascending `ranges` by placeholders.
 pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64, u64)]) -> io::Result<()> {
     let log = node.directory.group(group).ok_or_else(|| io::Error::other("the replica has been removed"))?;
+    super::set_aside::keep_damage(node, &log, ranges).await;
     let is_open = node.manager.is_hosted(group);
     if is_open {
         log.roll().await;

@@ -18,6 +18,7 @@ mod peer_copies;
 mod plan;
 pub(crate) mod rollback_detection;
 mod segment_repair;
+pub(crate) mod set_aside;
 mod survey;
 
 pub(super) use follow::check_not_fenced;
@@ -75,6 +76,8 @@ pub(super) fn service() -> (ServiceHandler, Inbox) {
 pub(super) fn spawn(startup: &Startup, inbox: Inbox) {
     let node = startup.clone();
     startup.spawn_restarting("recovery follower", move || follow::run(node.clone()));
+    let node = startup.clone();
+    startup.spawn_restarting("set-aside data", move || set_aside::run(node.clone()));
 
     let (manager, directory) = (startup.manager.clone(), startup.directory.clone());
     let peers =

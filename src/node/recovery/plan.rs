@@ -89,7 +89,7 @@ impl<'a> Plan<'a> {
 impl LostGroup<'_> {
     fn describe(&self, metadata: &Metadata) -> GroupRepair {
         let (topic, partition) = match self.placement.purpose {
-            GroupPurpose::Partition(it) => (metadata.name_of(it.topic).cloned(), it.partition),
+            GroupPurpose::Partition(it) => (metadata.label_of(it.topic), it.partition),
             GroupPurpose::Controller | GroupPurpose::Coordinator => (None, 0),
         };
         let survivors = self.survivors.iter().map(|(node, replica)| {
@@ -169,6 +169,10 @@ impl<'a> Cluster<'a> {
     fn plan_group(&self, group: GroupId, placement: &'a Placement) -> Option<LostGroup<'a>> {
         let survivors = survivors(self.reports, group, |it| group == CONTROLLER_GROUP || self.has_its_directory(it));
         let best = survivors.first().copied();
+        // Nothing is gained by restarting a deleted partition without its records.
+        if best.is_none() && self.metadata.is_deleted(placement.purpose) {
+            return None;
+        }
         if self.has_majority(group, placement, best.map(|(_, replica)| replica)) {
             return None;
         }

@@ -171,7 +171,7 @@ async fn advance_log_start(
 ) -> io::Result<()> {
     let Some(handle) = &hosted.handle else { return Ok(()) };
     let watermarks = handle.watermarks();
-    if watermarks.role != Role::Leader || !watermarks.ready {
+    if watermarks.role != Role::Leader || !watermarks.ready || hosted.is_deleted {
         return Ok(());
     }
 

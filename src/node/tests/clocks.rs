@@ -164,3 +164,31 @@ async fn produce_errors_for_future_timestamp_and_oversized_batch_name_the_exceed
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn deleted_topic_outlasts_a_wrong_clock_on_any_one_node() {
+    run_local(async {
+        let world = World::new(3, 75).await;
+        let topic = world.create_topic("alpha", 1, 3).await;
+        tokio::time::sleep(secs(5)).await;
+        let is_recoverable = || world.node(0).controller().metadata().is_recoverable(topic);
+
+        world.servers[0].env.jump_clock(-30 * DAY_MS);
+        let caller = highwater_broker::security::auth::Caller::in_process();
+        let delete = api::DeleteTopic { name: "alpha".parse().unwrap(), id: None };
+        world.node(0).gateway().broker().for_caller(caller).handle_request(delete.into()).await.unwrap();
+        world.servers[0].env.jump_clock(30 * DAY_MS);
+
+        for server in &world.servers {
+            for jump_ms in [30 * DAY_MS, -30 * DAY_MS] {
+                server.env.jump_clock(jump_ms);
+                tokio::time::sleep(secs(5)).await;
+                assert!(is_recoverable());
+            }
+        }
+        world.servers.iter().for_each(|server| server.env.jump_clock(DAY_MS));
+        tokio::time::sleep(secs(5)).await;
+        assert!(!is_recoverable());
+    })
+    .await;
+}

@@ -191,3 +191,19 @@ async fn raft_settings_change_one_node_at_a_time_under_load() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn deleted_topic_has_no_grace_period_before_an_upgrade_is_finalized_and_says_so() {
+    run_local(async {
+        let world = upgraded_cluster().await;
+        let admin = admin_of(world.node(0)).await;
+        let jobs = "jobs".parse().unwrap();
+        admin.delete_topic(&jobs).await.unwrap();
+
+        let list = admin.deleted_topics().await.unwrap();
+        assert!(list.topics.is_empty() && list.warnings[0].contains("finalized upgrade"), "{list:?}");
+        assert!(admin.undelete_topic(&jobs, None, None).await.unwrap_err().to_string().contains("finalized upgrade"));
+        assert_level(&world, 3, 2).await;
+    })
+    .await;
+}

@@ -14,7 +14,9 @@ use super::{
     *,
 };
 use crate::{
-    limits::{ARCHIVE_SINCE, MIRRORS_SINCE, SECURITY_CHANGES_MAX, STATE_COPIES_SINCE, STORAGE_QUOTAS_SINCE},
+    limits::{
+        ARCHIVE_SINCE, MIRRORS_SINCE, SECURITY_CHANGES_MAX, STATE_COPIES_SINCE, STORAGE_QUOTAS_SINCE, UNDELETE_SINCE,
+    },
     types::security::Operation::{Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write},
 };
 use bytes::{BufMut, BytesMut};
@@ -224,6 +226,21 @@ messages! {
     DeleteOffsets = 61 {
         0, Counted, Manage, Group(Delete, &m.group).and(m.partitions.iter().map(|(topic, _)| TopicById(Read, *topic))),
         [format!("delete offsets of consumer group {}: {}", m.group, names.partitions(&m.partitions))],
+    },
+    /// Requests the deleted topics that can be undeleted.
+    ListDeletedTopics = 62 { UNDELETE_SINCE, Counted, Use, PerItem, [] },
+    /// Response to `ListDeletedTopics`.
+    DeletedTopicList = 63,
+    /// Brings back a deleted topic.
+    UndeleteTopic = 64 {
+        UNDELETE_SINCE, Counted, ChangeMetadata,
+        Topic(Delete, &m.name).and((m.new_name != m.name).then_some(Topic(Read, &m.name)).into_iter()),
+        [format!("undelete topic {} as {}", m.name, m.new_name)],
+    },
+    /// Deletes a topic irrevocably.
+    PurgeTopic = 65 {
+        UNDELETE_SINCE, Counted, ChangeMetadata, Topic(Delete, &m.name),
+        [format!("purge {}topic {}", if m.is_deleted { "deleted " } else { "" }, m.name)],
     },
     /// Requests the health of nodes and Raft groups.
     DescribeHealth = 70 { HEALTH_REPORTS_SINCE, Counted, Use, m.topic.as_ref().map_or(PerItem, TopicOrCluster), [] },

@@ -78,7 +78,7 @@ pub struct TopicCreated {
     pub replication_factor: u32,
 }
 
-/// Deletes a topic with all its records.
+/// Deletes a topic with all its records. It can be undeleted during its grace period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteTopic {
     /// Name of the topic.

@@ -52,6 +52,7 @@ pub(super) const SECURITY: Part = part("users, tokens, access keys, ACLs and quo
 pub(super) const SECURITY_MODE: Part = part("the security mode", [No, Yes, No, No]);
 pub(super) const PLACEMENT: Part = part("nodes, their configs and throttles, and the placement of replicas", [No; 4]);
 pub(super) const MIRRORS: Part = part("mirrors", [No; 4]);
+pub(super) const DELETED_TOPICS: Part = part("deleted topics in their grace period", [No; 4]);
 
 /// All parts.
 pub const ALL: &[Part] = &[
@@ -71,4 +72,5 @@ pub const ALL: &[Part] = &[
     SECURITY_MODE,
     PLACEMENT,
     MIRRORS,
+    DELETED_TOPICS,
 ];

@@ -178,6 +178,14 @@ impl TopicId {
     }
 }
 
+impl TopicId {
+    /// Parses the text that `Display` writes.
+    #[doc(hidden)]
+    pub fn from_text(text: &str) -> Option<Self> {
+        uuid::Uuid::try_parse(text).ok().map(|id| Self(id.into_bytes()))
+    }
+}
+
 impl fmt::Display for TopicId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         uuid::Uuid::from_bytes(self.0).fmt(f)

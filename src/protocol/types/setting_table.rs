@@ -12,7 +12,7 @@ use super::{
     tiering::*,
     units::Quantity,
 };
-use crate::limits::{ARCHIVE_SINCE, LARGE_BATCH_BYTES_MAX, QUEUE_HOLD_SINCE, ROLES_SINCE};
+use crate::limits::{ARCHIVE_SINCE, LARGE_BATCH_BYTES_MAX, QUEUE_HOLD_SINCE, ROLES_SINCE, UNDELETE_SINCE};
 
 /// Maximum length of the address in `jms.destination`, in bytes.
 pub const JMS_ADDRESS_BYTES_MAX: usize = 1_024;
@@ -46,7 +46,7 @@ pub enum Values {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unset {
     Value(&'static str),
-    /// The key of the same name in the node's config.
+    /// The corresponding key in the node's config.
     NodeConfig,
     /// Nothing: the setting marks some topics, and is not suggested for others.
     Unmarked,
@@ -69,6 +69,14 @@ pub const SETTINGS: &[SettingDef] = &[
         since: 0,
         kafka: Some(config("compression.type", Type::String, "producer", Mapping::Native(COMPRESSION))),
         description: "The codec of native producers that choose none",
+    },
+    SettingDef {
+        name: DELETE_GRACE_MS,
+        values: Values::Duration(0),
+        default: Unset::NodeConfig,
+        since: UNDELETE_SINCE,
+        kafka: None,
+        description: "The time for which the topic can be undeleted after its deletion",
     },
     SettingDef {
         name: DELETE_RETENTION_MS,

@@ -20,6 +20,7 @@ const KAFKA_PREFIX: &str = "kafka.";
 
 // The settings that code names. `setting_table` describes them.
 pub const RETENTION_MS: &str = "retention.ms";
+pub const DELETE_GRACE_MS: &str = "delete.grace.ms";
 pub const RETENTION_BYTES: &str = "retention.bytes";
 pub const RETENTION_HOLD_SETTING: &str = "retention.hold";
 pub const RETENTION_HOLD_BYTES_SETTING: &str = "retention.hold.bytes";

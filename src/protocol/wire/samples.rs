@@ -337,6 +337,21 @@ pub fn samples() -> Vec<Message> {
         Purged { records: 3 }.into(),
         DeleteRecords { topic: TOPIC, partition: 1, offset: 70 }.into(),
         DeleteOffsets { group: group(), partitions: vec![(TOPIC, 1)] }.into(),
+        ListDeletedTopics {}.into(),
+        DeletedTopicList {
+            topics: vec![DeletedTopic {
+                name: name(),
+                id: TOPIC,
+                partitions: 3,
+                deleted_at_ms: Some(5),
+                deadline_ms: Some(9),
+            }],
+            warnings: vec!["node 2 is low on disk space".into()],
+            purged_early: vec![(name(), "node 2 was low on disk space".into())],
+        }
+        .into(),
+        UndeleteTopic { name: name(), id: Some(TOPIC), new_name: name() }.into(),
+        PurgeTopic { name: name(), id: Some(TOPIC), is_deleted: true }.into(),
         DescribeHealth { topic: "orders".parse().ok() }.into(),
         HealthReport {
             mirror_problems: Vec::new(),

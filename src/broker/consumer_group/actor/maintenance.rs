@@ -6,7 +6,10 @@ use crate::{
     consumer_group::machine::{self, Command, CoordinatorMachine, TransactionCommand},
     replica::Outbox,
 };
-use highwater_protocol::limits;
+use highwater_protocol::{
+    api::{Code, ReadGroup, Refused},
+    limits,
+};
 
 impl CoordinatorLogic {
     /// Proposes to delete groups unused since `before_ms`. Records a use now for groups that have no recorded use, and
@@ -45,6 +48,29 @@ impl CoordinatorLogic {
         }
     }
 
+    /// Fails a read of a group's offsets while the machine lacks those of an undeleted topic. A consumer with none
+    /// would reset its position.
+    pub(super) fn check_offsets_restored(
+        &self,
+        machine: &CoordinatorMachine,
+        read: &PendingRequest,
+    ) -> Result<(), Refused> {
+        use PendingRequest::{Describe, Export, Offsets, Read};
+        let (Offsets(group, _) | Describe(group, ..) | Export(group, _) | Read(ReadGroup { group, .. }, _)) = read
+        else {
+            return Ok(());
+        };
+        let mut retained = machine.group(group).into_iter().flat_map(machine::Group::retained_partitions);
+        let is_behind = machine.topics_version() < self.view.metadata_version();
+        if is_behind && retained.any(|partition| self.view.has_topic(partition.topic)) {
+            return Err(Refused::new(
+                Code::NotReady,
+                "the offsets of an undeleted topic are being restored; try again",
+            ));
+        }
+        Ok(())
+    }
+
     /// Proposes the differences between the cluster's topics and the machine's. The first update is proposed even if
     /// there are no topics: otherwise the machine would take the first topic for one that predates its groups, and they
     /// would skip that topic's first records.
@@ -59,20 +85,28 @@ impl CoordinatorLogic {
             return;
         }
 
+        // An update in flight may delete a topic that has been undeleted since, so its topics are stated again.
+        term.proposed_topics.retain(|_, version| *version > machine.topics_version());
         let (version, topics) = self.view.topics();
         let updated: Vec<_> = topics
             .iter()
-            .filter(|(id, info)| machine.topics().get(id) != Some(info))
+            .filter(|(id, info)| machine.topics().get(id) != Some(info) || term.proposed_topics.contains_key(id))
             .map(|(id, topic_info)| (*id, topic_info.clone()))
             .collect();
-        let deleted: Vec<_> = machine.topics().keys().filter(|id| !topics.contains_key(id)).copied().collect();
+        let in_flight = term.proposed_topics.keys().filter(|id| !machine.topics().contains_key(id));
+        let known = machine.topics().keys().chain(in_flight);
+        let deleted: Vec<_> = known.filter(|id| !topics.contains_key(id)).copied().collect();
+        let retained = deleted.iter().copied().chain(machine.retained_topics());
+        let purged: Vec<_> = retained.filter(|id| self.view.is_purged(*id)).collect();
 
-        if updated.is_empty() && deleted.is_empty() && machine.topics_version() > 0 {
+        if updated.is_empty() && deleted.is_empty() && purged.is_empty() && machine.topics_version() > 0 {
             return;
         }
 
         term.proposed_topics_version = version;
-        let command = machine::TopicsChanged { version, updated, deleted };
+        term.proposed_topics.extend(updated.iter().map(|(id, _)| id).chain(&deleted).map(|id| (*id, version)));
+        let purged = (self.view.feature_level() >= limits::UNDELETE_SINCE).then_some(purged);
+        let command = machine::TopicsChanged { version, updated, deleted, purged };
         outbox.propose(Command::TopicsChanged(command).encode(), PendingRequest::TopicUpdate);
     }
 }

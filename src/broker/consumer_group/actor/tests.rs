@@ -6,10 +6,7 @@ use crate::{
     consumer_group::{classic, machine::TopicInfo},
     replica::Leaders,
 };
-use highwater_protocol::{
-    api, limits,
-    types::{NodeId, TopicId},
-};
+use highwater_protocol::{api, limits, types::NodeId};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tokio::sync::watch;
 
@@ -47,6 +44,14 @@ impl ClusterView for StaticClusterView {
     fn topics(&self) -> (u64, BTreeMap<TopicId, TopicInfo>) {
         self.topics_calls.fetch_add(1, Relaxed);
         (self.version, self.topics.clone())
+    }
+
+    fn has_topic(&self, topic: TopicId) -> bool {
+        self.topics.contains_key(&topic)
+    }
+
+    fn is_purged(&self, _: TopicId) -> bool {
+        false
     }
 
     fn subscribe(&self) -> watch::Receiver<u64> {
@@ -159,6 +164,7 @@ async fn coordinator_at_its_metadata_limit_rejects_commits_that_would_add_metada
             version: 1,
             updated: vec![(topic, topic_info)],
             deleted: vec![],
+            purged: None,
         }),
     );
 
@@ -350,6 +356,7 @@ fn deleting_a_committed_offset_also_deletes_its_metadata() {
         version: 1,
         updated: vec![(topic, topic_info)],
         deleted: vec![],
+        purged: None,
     }));
 
     let at = |partition| TopicPartition { topic, partition };

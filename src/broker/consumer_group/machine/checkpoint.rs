@@ -24,6 +24,8 @@ struct Checkpoint<'a> {
     groups: Cow<'a, BTreeMap<GroupName, Group>>,
     #[serde(rename = "t", default)]
     topics: Cow<'a, BTreeMap<TopicId, TopicInfo>>,
+    #[serde(rename = "d", default, skip_serializing_if = "BTreeMap::is_empty")]
+    retained_topics: Cow<'a, BTreeMap<TopicId, u32>>,
     #[serde(rename = "v", default)]
     topics_version: u64,
     #[serde(rename = "a", default)]
@@ -46,6 +48,7 @@ pub(super) fn write(machine: &CoordinatorMachine) -> Bytes {
     let checkpoint = Checkpoint {
         groups: Cow::Borrowed(&machine.groups),
         topics: Cow::Borrowed(&machine.topics),
+        retained_topics: Cow::Borrowed(&machine.retained_topics),
         topics_version: machine.topics_version,
         last_group_id: machine.last_group_id,
         last_member_id: machine.last_member_id,
@@ -105,6 +108,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<CoordinatorMachine, Damaged> {
         groups,
         topics,
         topic_ids,
+        retained_topics: checkpoint.retained_topics.into_owned(),
         topics_version,
         last_group_id,
         last_member_id,

@@ -301,6 +301,9 @@ pub struct TopicsChanged {
     /// Topics that were deleted; all groups lose their offsets in them.
     #[serde(rename = "g", default)]
     pub deleted: Vec<TopicId>,
+    /// From feature level 5 on, the topics that cannot be undeleted. The offsets in other deleted topics are retained.
+    #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
+    pub purged: Option<Vec<TopicId>>,
 }
 
 /// Any command of a coordinator.

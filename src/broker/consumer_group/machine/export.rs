@@ -20,6 +20,7 @@ impl CoordinatorMachine {
             kafka_options: KafkaOptions { id, retention_ms },
             settings,
             group_type,
+            retained: _,
             // The members join a copy anew.
             generation: _,
             members: _,

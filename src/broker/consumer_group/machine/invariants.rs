@@ -43,6 +43,10 @@ impl CoordinatorMachine {
             "no partition is granted or revoked in a future generation",
         )?;
         require(
+            group.retained.keys().all(|partition| self.retained_topics.contains_key(&partition.topic)),
+            "a purged topic leaves no offsets",
+        )?;
+        require(
             group.progress.keys().all(|partition| self.topics.contains_key(&partition.topic)),
             "a deleted topic leaves no offsets",
         )

@@ -76,6 +76,8 @@ pub struct CoordinatorMachine {
     topics: BTreeMap<TopicId, TopicInfo>,
     /// Topic ids by name; derived from `topics`.
     topic_ids: BTreeMap<TopicName, TopicId>,
+    /// The deleted topics that can be undeleted, with their numbers of partitions.
+    retained_topics: BTreeMap<TopicId, u32>,
     topics_version: u64,
     last_group_id: u64,
     last_member_id: u64,

@@ -147,6 +147,9 @@ pub struct Group {
     pub(super) owners: BTreeMap<TopicPartition, PartitionOwner>,
     #[serde(rename = "c", default)]
     pub(super) progress: BTreeMap<TopicPartition, PartitionProgress>,
+    /// The progress in deleted topics, which returns if they are undeleted.
+    #[serde(rename = "d", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) retained: BTreeMap<TopicPartition, PartitionProgress>,
     /// The last time that the group had a member, or a commit or reset by a non-member, in milliseconds since 1970; 0
     /// if no entry recorded such a time. Only the coordinator's leader reads it, to remove unused groups.
     #[serde(rename = "u", default, skip_serializing_if = "is_unset")]
@@ -180,6 +183,7 @@ impl Group {
             target: BTreeMap::new(),
             owners: BTreeMap::new(),
             progress: BTreeMap::new(),
+            retained: BTreeMap::new(),
             last_used_ms: 0,
             kafka_options: KafkaOptions::default(),
             locks: BTreeMap::new(),

@@ -1,7 +1,10 @@
 //! The coordinator's copy of the cluster's topic list. Assignments must follow from the log alone, so partition counts
 //! are in the log too.
 
-use super::{CoordinatorMachine, Effect, Group, GroupType, OffsetAndMetadata, Reply, TopicInfo, TopicsChanged};
+use super::{
+    CoordinatorMachine, Effect, Group, GroupType, OffsetAndMetadata, Reply, TopicInfo, TopicsChanged,
+    state::PartitionProgress,
+};
 use highwater_protocol::{
     limits,
     types::{GroupName, TopicId, TopicName, TopicPartition},
@@ -27,8 +30,13 @@ impl CoordinatorMachine {
         group.group_type.is_classic() && (!group.members.is_empty() || group.generation > self.generation_floor)
     }
 
+    /// Iterates over the deleted topics whose offsets are retained.
+    pub fn retained_topics(&self) -> impl Iterator<Item = TopicId> {
+        self.retained_topics.keys().copied()
+    }
+
     pub(super) fn topics_changed(&mut self, command: TopicsChanged, effects: &mut Vec<Effect>) -> Reply {
-        let TopicsChanged { version, updated, deleted } = command;
+        let TopicsChanged { version, updated, deleted, purged } = command;
         if version <= self.topics_version {
             return Reply::TopicsUpdated { version: self.topics_version };
         }
@@ -42,12 +50,19 @@ impl CoordinatorMachine {
             self.remove_topic(topic, &mut changed_topics);
         }
         for (topic, info) in updated {
+            // Earlier releases drop offsets at once, even those of a renamed topic that follows in this command.
+            if purged.is_none() {
+                self.purge_topics(&[topic]);
+            }
             let growth = self.upsert_topic(topic, info, &mut changed_topics);
             changed_topics.insert(topic);
             for group in self.groups.values_mut().filter(|_| !is_first_update) {
                 group.init_added_partitions(&growth, &self.topics);
             }
         }
+
+        let purged = purged.unwrap_or_else(|| changed_topics.iter().copied().collect());
+        self.purge_topics(&purged);
 
         let is_affected = |group: &Group| {
             let consumed = group.target.keys().chain(group.owners.keys()).any(|p| changed_topics.contains(&p.topic));
@@ -75,31 +90,65 @@ impl CoordinatorMachine {
             self.remove_topic(other, changed_topics);
         }
 
-        let from = before.map_or(0, |before| before.partitions);
+        let from = before.map_or_else(|| self.restore_progress(topic), |before| before.partitions);
         let to = info.partitions.min(limits::PARTITIONS_PER_TOPIC_MAX).max(from);
         self.topic_ids.insert(info.name.clone(), topic);
         self.topics.insert(topic, TopicInfo { name: info.name, partitions: to });
         TopicGrowth { topic, from, to }
     }
 
-    /// Removes a deleted topic and all groups' offsets in it. A topic's id is never reused, so those offsets cannot be
-    /// needed again.
+    /// Removes a deleted topic, and retains the groups' progress in it.
     fn remove_topic(&mut self, topic: TopicId, changed_topics: &mut BTreeSet<TopicId>) {
         let Some(info) = self.topics.remove(&topic) else { return };
         self.topic_ids.remove(&info.name);
+        self.retained_topics.insert(topic, info.partitions);
         changed_topics.insert(topic);
 
         for group in self.groups.values_mut() {
-            group.progress.retain(|partition, progress| {
-                let stays = partition.topic != topic;
-                self.metadata_bytes -= if stays { 0 } else { progress.metadata_bytes() };
-                stays
-            });
+            self.metadata_bytes -= move_progress(topic, &mut group.progress, &mut group.retained);
+        }
+    }
+
+    /// Restores the progress in an undeleted topic, and returns its former number of partitions; 0 for a new topic.
+    fn restore_progress(&mut self, topic: TopicId) -> u32 {
+        let Some(partitions) = self.retained_topics.remove(&topic) else { return 0 };
+        for group in self.groups.values_mut() {
+            self.metadata_bytes += move_progress(topic, &mut group.retained, &mut group.progress);
+        }
+        partitions.min(limits::PARTITIONS_PER_TOPIC_MAX)
+    }
+
+    /// Drops the retained progress in these topics.
+    fn purge_topics(&mut self, topics: &[TopicId]) {
+        if topics.iter().filter_map(|topic| self.retained_topics.remove(topic)).count() > 0 {
+            for group in self.groups.values_mut() {
+                group.retained.retain(|partition, _| self.retained_topics.contains_key(&partition.topic));
+            }
         }
     }
 }
 
+type Progress = BTreeMap<TopicPartition, PartitionProgress>;
+
+/// Moves the progress in a topic, and returns the bytes of its metadata.
+fn move_progress(topic: TopicId, from: &mut Progress, to: &mut Progress) -> u64 {
+    let mut bytes = 0;
+    from.retain(|partition, progress| {
+        if partition.topic == topic {
+            bytes += progress.metadata_bytes();
+            to.insert(*partition, std::mem::take(progress));
+        }
+        partition.topic != topic
+    });
+    bytes
+}
+
 impl Group {
+    /// Iterates over the deleted partitions in which the group's progress is retained.
+    pub fn retained_partitions(&self) -> impl Iterator<Item = TopicPartition> {
+        self.retained.keys().copied()
+    }
+
     /// Commits offset 0 for partitions added to a topic that the group uses, whatever the group's start position: all
     /// their records are newer than the group.
     fn init_added_partitions(&mut self, growth: &TopicGrowth, topics: &BTreeMap<TopicId, TopicInfo>) {

@@ -290,7 +290,10 @@ impl CoordinatorMachine {
         for key in self.transactions.keys.remove(&marker.producer).unwrap_or_default() {
             // The topic or the group may have been deleted meanwhile.
             let offset = self.transactions.unstage(&key, marker.producer, marker.outcome);
-            if let Some(offset) = offset.filter(|offset| self.validate_offset(offset).is_ok())
+            let Some((offset, group)) = offset.zip(self.groups.get_mut(&key.0)) else { continue };
+            if self.retained_topics.contains_key(&offset.partition.topic) {
+                group.retained.entry(offset.partition).or_default().commit(offset);
+            } else if self.validate_offset(&offset).is_ok()
                 && let Some(group) = self.groups.get_mut(&key.0)
             {
                 let progress = group.progress.entry(offset.partition).or_default();

@@ -1,7 +1,7 @@
 //! Checkpoint format of the controller's state: a version byte, then an rmp-serde map. Maps are ordered, so equal
 //! states give equal bytes.
 
-use super::{ControllerMachine, Metadata};
+use super::{ControllerMachine, Deletion, Metadata};
 use crate::controller::placement::node_loads;
 use bytes::Bytes;
 use highwater_protocol::limits;
@@ -67,11 +67,15 @@ pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
     }
 
     metadata.names = metadata.topics.iter().map(|(name, topic)| (topic.id, name.clone())).collect();
-    if metadata.names.len() != metadata.topics.len() {
-        return Err(damaged("two topics have the same id".into()));
+    for (_, deletion) in std::mem::take(&mut metadata.deleted.deletions) {
+        metadata.deleted.insert(deletion);
     }
 
-    for (name, topic) in &metadata.topics {
+    let mut ids = BTreeSet::new();
+    for (name, topic) in metadata.topics.iter().chain(metadata.deleted.iter().flat_map(Deletion::topics)) {
+        if !ids.insert(topic.id) {
+            return Err(damaged("two topics have the same id".into()));
+        }
         if let Some(group) = topic.partitions.iter().find(|group| !metadata.groups.contains_key(*group)) {
             return Err(damaged(format!("topic {name} refers to unknown Raft group {group}")));
         }

@@ -5,8 +5,8 @@
 //! the controller's Raft group.
 
 use super::{
-    ALTER_GROUP_SETTINGS, AlterGroupSettings, CHANGE_SECURITY, ChangeSecurity, EDIT_MIRROR, EditMirror, RECOVER,
-    Recover, cluster_command::*, metadata::Addresses,
+    ALTER_GROUP_SETTINGS, AlterGroupSettings, CHANGE_SECURITY, ChangeSecurity, EDIT_MIRROR, EditMirror, GRACE_PERIOD,
+    GracePeriod, RECOVER, Recover, cluster_command::*, metadata::Addresses,
 };
 use highwater_protocol::types::{NodeId, TopicId, TopicName, decode, encode};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId, machine::Command as RawCommand};
@@ -208,6 +208,8 @@ pub enum Command {
     AlterTopic(AlterTopic),
     /// See [`DeleteTopic`].
     DeleteTopic(DeleteTopic),
+    /// See [`GracePeriod`].
+    GracePeriod(GracePeriod),
     /// See [`ReplicaFaulty`].
     ReplicaFaulty(ReplicaFaulty),
     /// See [`ReplicaCaughtUp`].
@@ -253,6 +255,7 @@ impl Command {
             Self::CreateTopic(command) => (CREATE_TOPIC, encode(command)),
             Self::AlterTopic(command) => (ALTER_TOPIC, encode(command)),
             Self::DeleteTopic(command) => (DELETE_TOPIC, encode(command)),
+            Self::GracePeriod(command) => (GRACE_PERIOD, encode(command)),
             Self::ReplicaFaulty(command) => (REPLICA_FAULTY, encode(command)),
             Self::ReplicaCaughtUp(command) => (REPLICA_CAUGHT_UP, encode(command)),
             Self::VotersChanged(command) => (VOTERS_CHANGED, encode(command)),
@@ -282,6 +285,7 @@ impl Command {
             CREATE_TOPIC => decode(&raw.body).map(Self::CreateTopic),
             ALTER_TOPIC => decode(&raw.body).map(Self::AlterTopic),
             DELETE_TOPIC => decode(&raw.body).map(Self::DeleteTopic),
+            GRACE_PERIOD => decode(&raw.body).map(Self::GracePeriod),
             REPLICA_FAULTY => decode(&raw.body).map(Self::ReplicaFaulty),
             REPLICA_CAUGHT_UP => decode(&raw.body).map(Self::ReplicaCaughtUp),
             VOTERS_CHANGED => decode(&raw.body).map(Self::VotersChanged),

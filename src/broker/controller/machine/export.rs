@@ -14,6 +14,7 @@ impl Metadata {
             security,
             group_settings,
             mirrors,
+            deleted: _,
             // The cluster's identity, its nodes and the placement of its replicas.
             version: _,
             cluster_id: _,

@@ -3,7 +3,7 @@
 //! A *group* is a Raft group here. A replica whose data is lost or damaged is *faulty*. Its *replacement* is a new
 //! replica on the same node, which copies the log as a learner and then takes the faulty one's place among the voters.
 
-use super::{AllGroupSettings, Mirrors, Reassignment, Recoveries, Security, settings::Settings};
+use super::{AllGroupSettings, DeletedTopics, Mirrors, Reassignment, Recoveries, Security, settings::Settings};
 use highwater_protocol::types::{NodeId, TopicId, TopicName, TopicPartition};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId};
 use imbl::{OrdMap, ordmap::DiffItem};
@@ -301,6 +301,9 @@ pub struct Metadata {
     /// Topics by name.
     #[serde(rename = "t", default)]
     pub topics: OrdMap<TopicName, Topic>,
+    /// The deleted topics that can be undeleted.
+    #[serde(rename = "d", default, skip_serializing_if = "DeletedTopics::is_unused")]
+    pub deleted: DeletedTopics,
     /// All Raft groups: controller, coordinators, partitions.
     #[serde(rename = "g", default)]
     pub groups: OrdMap<GroupId, Placement>,
@@ -339,7 +342,8 @@ impl Metadata {
             DiffItem::Add(id, placement) => Some((*id, placement.clone())),
             DiffItem::Update { .. } | DiffItem::Remove(..) => None,
         });
-        let groups = added.collect::<Option<_>>().filter(|_| earlier.recoveries == self.recoveries)?;
+        let is_rest_unchanged = earlier.recoveries == self.recoveries && earlier.deleted.keys == self.deleted.keys;
+        let groups = added.collect::<Option<_>>().filter(|_| is_rest_unchanged)?;
         Some(Self { groups, ..self.clone() })
     }
 

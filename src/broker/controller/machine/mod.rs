@@ -18,7 +18,9 @@
 mod checkpoint;
 mod cluster_command;
 mod command;
+mod deleted_topics;
 mod export;
+mod grace_period;
 mod group_settings;
 mod invariants;
 mod metadata;
@@ -50,6 +52,8 @@ pub use command::{
     RaiseFeatureLevel, RegisterNode, ReplicaCaughtUp, ReplicaFaulty, SET_CATCH_UP_RATE, Seed, SetCatchUpRate,
     VOTERS_CHANGED, VotersChanged,
 };
+pub use deleted_topics::{DeletedTopics, Deletion, EarlyPurge, PurgeCause};
+pub use grace_period::{GRACE_PERIOD, GracePeriod};
 pub use group_settings::{ALTER_GROUP_SETTINGS, AllGroupSettings, AlterGroupSettings};
 pub use metadata::{Addresses, AdminState, GroupPurpose, Metadata, Node, Placement, Replica, ReplicaState, Topic};
 pub use mirror_edit::{EDIT_MIRROR, EditMirror, FollowTopic, MirrorEdit};
@@ -140,6 +144,7 @@ impl ControllerMachine {
     fn apply_command(&mut self, raw: &RawCommand) -> Result<Reply, Rejection> {
         // Below their feature level, commands are as unknown as they are to the replicas of older releases.
         let required_level = match raw.kind {
+            GRACE_PERIOD => limits::UNDELETE_SINCE,
             CHANGE_SECURITY => limits::SECURITY_SINCE,
             ALTER_GROUP_SETTINGS => limits::KAFKA_GROUPS_SINCE,
             EDIT_MIRROR => limits::MIRRORS_SINCE,
@@ -168,6 +173,7 @@ impl ControllerMachine {
             Command::CreateTopic(command) => self.create_topic(command),
             Command::AlterTopic(command) => self.alter_topic(command),
             Command::DeleteTopic(command) => self.delete_topic(&command),
+            Command::GracePeriod(command) => self.apply_grace_period(command),
             Command::ReplicaFaulty(command) => self.mark_faulty(command),
             Command::ReplicaCaughtUp(command) => self.mark_caught_up(command),
             Command::VotersChanged(command) => self.record_voters(&command),

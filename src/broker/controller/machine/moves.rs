@@ -107,7 +107,7 @@ impl ControllerMachine {
     }
 
     /// Sets the replication factor of the topics of these Raft groups, where all partitions agree on it.
-    fn update_replication_factors(&mut self, groups: impl Iterator<Item = GroupId>) {
+    pub(super) fn update_replication_factors(&mut self, groups: impl Iterator<Item = GroupId>) {
         let mut names = BTreeSet::new();
         for placement in groups.filter_map(|group| self.metadata.groups.get(&group)) {
             if let GroupPurpose::Partition(partition) = placement.purpose {

@@ -5,14 +5,14 @@
 //! up to some level.
 
 use super::{
-    AdminState, CLUSTER_COMMANDS, Command, ControllerMachine, Metadata, RaiseFeatureLevel, RegisterNode, Rejection,
-    Reply, Topic,
+    AdminState, CLUSTER_COMMANDS, Command, ControllerMachine, GracePeriod, Metadata, RaiseFeatureLevel, RegisterNode,
+    Rejection, Reply, Topic,
     settings::{feature_gate, value_feature_gate},
 };
 use crate::controller::{placement::node_loads, queue_checks::TopicChange};
 use highwater_protocol::{
     limits,
-    types::{NodeId, TopicName},
+    types::{NodeId, TopicId, TopicName},
 };
 use highwater_raft::machine::Command as RawCommand;
 use std::{collections::BTreeSet, sync::Arc};
@@ -125,6 +125,9 @@ impl ControllerMachine {
                 let owner = nodes.find(|(id, known)| *id != node && known.directory == Some(*directory))?;
                 return Some(Rejection::DirectoryMismatch { owner: *owner.0, node: *node });
             }
+            Command::GracePeriod(GracePeriod::Undelete { id, name, .. }) => {
+                return self.check_undeletion(*id, name, &command, capacity_of).err();
+            }
             Command::CreateTopic(create) => &create.name,
             Command::AlterTopic(alter) => &alter.name,
             _ => return None,
@@ -189,7 +192,32 @@ impl ControllerMachine {
             TopicChange { name, settings, before: &self.metadata, after: topic }.check()?;
             self.metadata.check_partition_quotas(name, topic)?;
         }
+        self.check_capacity(after, capacity_of)
+    }
 
+    /// Checks that a deleted topic and its schedules could be created now.
+    fn check_undeletion(
+        &self,
+        id: TopicId,
+        name: &TopicName,
+        command: &Command,
+        capacity_of: impl Fn(NodeId) -> Option<u32>,
+    ) -> Result<(), Rejection> {
+        let mut after = self.clone();
+        after.execute(command.clone())?;
+        let Some(deletion) = self.metadata.deleted.get(id) else { return Ok(()) };
+
+        let mut before = Metadata::clone(&self.metadata);
+        for (name, topic) in deletion.renamed(name)? {
+            let settings = topic.settings.iter().map(|(name, _)| name).collect();
+            TopicChange { name: &name, settings, before: &before, after: &topic }.check()?;
+            before.check_partition_quotas(&name, &topic)?;
+            before.topics.insert(name, topic);
+        }
+        self.check_capacity(&after, capacity_of)
+    }
+
+    fn check_capacity(&self, after: &Self, capacity_of: impl Fn(NodeId) -> Option<u32>) -> Result<(), Rejection> {
         for (node, load) in after.loads.iter().filter(|(node, load)| self.loads.get(*node) != Some(*load)) {
             if let Some(replica_capacity) = capacity_of(*node).filter(|capacity| load.replicas > *capacity) {
                 return Err(Rejection::InsufficientMemory { node: *node, replica_capacity });
@@ -225,7 +253,6 @@ fn feature_level_for_queue_count(topic: &Topic) -> Option<(&'static str, u32)> {
 mod tests {
     use super::*;
     use crate::controller::machine::{Addresses, AlterTopic, CreateTopic, tests::bootstrap};
-    use highwater_protocol::types::TopicId;
     use highwater_raft::{
         DirectoryId,
         machine::{EntryContext, Machine as _},

@@ -170,7 +170,7 @@ impl ControllerMachine {
             return;
         }
 
-        if group != CONTROLLER_GROUP {
+        if group != CONTROLLER_GROUP && !self.metadata.is_deleted(placement.purpose) {
             count_group(&mut self.loads, before, u32::saturating_sub);
             count_group(&mut self.loads, &placement, u32::saturating_add);
         }

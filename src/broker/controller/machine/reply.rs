@@ -138,6 +138,18 @@ pub enum Rejection {
         /// The topic's name.
         name: TopicName,
     },
+    /// A deleted topic cannot return under a name that another topic has.
+    #[error("another topic has the name {name}")]
+    NameTaken {
+        /// The name.
+        name: TopicName,
+    },
+    /// The new name of a deleted topic leaves no room for the names of its schedules.
+    #[error("the name is too long for a topic with scheduled records or half messages")]
+    NameTooLongForSchedule,
+    /// The command rests on an outdated state of a deleted topic.
+    #[error("the deleted topic changed while this request was in flight")]
+    DeletionChanged,
     /// No such topic.
     #[error("topic {name} does not exist")]
     UnknownTopic {
@@ -333,7 +345,7 @@ fn format_cycle(cycle: &[(TopicName, GroupName)]) -> String {
 impl Advice for Rejection {
     fn reaction(&self) -> Reaction {
         match self {
-            Self::NotBootstrapped => Reaction::Retry { after_ms: 200 },
+            Self::NotBootstrapped | Self::DeletionChanged => Reaction::Retry { after_ms: 200 },
             _ => Reaction::Reject,
         }
     }
@@ -358,6 +370,9 @@ impl Advice for Rejection {
             Self::TopicExists { .. } => "choose another name, or alter the topic".into(),
             Self::TopicIdExists { .. } => "generate a new topic id".into(),
             Self::TopicDeleted { .. } => "create the topic again if you still need it".into(),
+            Self::NameTaken { .. } => "undelete the topic under another name (--as NAME), or delete the other".into(),
+            Self::NameTooLongForSchedule => "choose a shorter name".into(),
+            Self::DeletionChanged => "try again".into(),
             Self::UnknownTopic { .. } => "check the name, or create the topic".into(),
             Self::TooFewNodes { nodes, .. } => {
                 format!("use a replication factor of {nodes} or less, or start more nodes")

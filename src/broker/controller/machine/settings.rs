@@ -21,8 +21,9 @@ use highwater_protocol::{
         queue_table::QUEUES_SINCE,
         setting_table::SettingDef,
         settings::{
-            LOG_APPEND_TIME, RETENTION_HOLD_BYTES_SETTING, Setting, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_TYPE,
-            TopicSettings, is_kafka_setting, is_queue_setting, kafka_setting, parse_queue_setting, queue_group,
+            DELETE_GRACE_MS, LOG_APPEND_TIME, RETENTION_HOLD_BYTES_SETTING, Setting, TIMESTAMP_AFTER_MAX_MS,
+            TIMESTAMP_TYPE, TopicSettings, is_kafka_setting, is_queue_setting, kafka_setting, parse_queue_setting,
+            queue_group,
         },
     },
 };
@@ -172,6 +173,11 @@ impl Settings {
     /// if the topic has no such setting.
     pub fn retention_bytes(&self, default: Option<u64>) -> Option<u64> {
         self.get_limit(RETENTION_BYTES, default)
+    }
+
+    /// Returns the grace period after the topic's deletion, in milliseconds. `default` is from the node's config.
+    pub fn delete_grace_ms(&self, default: u64) -> u64 {
+        self.get(DELETE_GRACE_MS).map_or(default, |ms| ms.parse().unwrap_or(0))
     }
 
     /// Returns how the topic removes records. A stored `kafka.cleanup.policy` has never had an effect.

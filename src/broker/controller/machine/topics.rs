@@ -1,8 +1,8 @@
 //! Creation, alteration and deletion of topics.
 
 use super::{
-    AdminState, AlterTopic, ControllerMachine, CreateTopic, DeleteTopic, GroupPurpose, Placement, Rejection, Reply,
-    Settings, Topic,
+    AdminState, AlterTopic, ControllerMachine, CreateTopic, DeleteTopic, Deletion, GroupPurpose, Placement, Rejection,
+    Reply, Settings, Topic,
 };
 use crate::controller::placement::{count_group, place};
 use highwater_protocol::{
@@ -10,7 +10,10 @@ use highwater_protocol::{
     types::{NodeId, QueueMode, TopicId, TopicName, TopicPartition, cleanup::COMPACTION_SINCE},
 };
 use highwater_raft::GroupId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 impl ControllerMachine {
     pub(super) fn create_topic(&mut self, command: CreateTopic) -> Result<Reply, Rejection> {
@@ -19,7 +22,9 @@ impl ControllerMachine {
         match self.metadata.topics.get(&name) {
             Some(topic) if topic.id == id => return Ok(topic_created_reply(topic)),
             Some(_) => return Err(Rejection::TopicExists { name }),
-            None if self.metadata.names.contains_key(&id) => return Err(Rejection::TopicIdExists { id }),
+            None if self.metadata.names.contains_key(&id) || self.metadata.is_recoverable(id) => {
+                return Err(Rejection::TopicIdExists { id });
+            }
             None => {}
         }
 
@@ -82,6 +87,13 @@ impl ControllerMachine {
     }
 
     pub(super) fn delete_topic(&mut self, command: &DeleteTopic) -> Result<Reply, Rejection> {
+        let deletion = self.detach_with_schedules(command)?;
+        self.drop_groups(&deletion);
+        Ok(Reply::TopicDeleted { id: deletion.topic.id })
+    }
+
+    /// Removes a topic and its schedules, except for their Raft groups.
+    pub(super) fn detach_with_schedules(&mut self, command: &DeleteTopic) -> Result<Deletion, Rejection> {
         let id_matches = |topic: &Topic| command.id.is_none_or(|id| id == topic.id);
         if !self.metadata.topics.get(&command.name).is_some_and(id_matches) {
             return Err(Rejection::UnknownTopic { name: command.name.clone() });
@@ -93,10 +105,11 @@ impl ControllerMachine {
             let mut queues = topic.settings.queues().map(|(_, queue)| queue);
             queues.any(|queue| queue.mode == QueueMode::Schedule && queue.dead_letter.as_ref() == Some(&command.name))
         };
+        let mut schedules = Vec::new();
         if let Ok(schedule) = command.name.scheduled_records_topic()
             && self.metadata.topics.get(&schedule).is_some_and(is_schedule)
         {
-            self.remove_topic(&schedule);
+            schedules.push(self.detach_one(&schedule));
         }
         let waits_for_commit =
             |topic: &Topic| topic.settings.queue_configs().any(|(_, queue)| queue.waits_for_commit());
@@ -107,27 +120,41 @@ impl ControllerMachine {
                 .get(&half_messages)
                 .is_some_and(|topic| is_schedule(topic) && waits_for_commit(topic))
         {
-            self.remove_topic(&half_messages);
+            schedules.push(self.detach_one(&half_messages));
         }
 
         // Its dead-letter topics are kept, and so are their records in the bucket.
         for (name, topic) in self.metadata.detach_tiering(&command.name, self.feature_level) {
             self.edit_metadata().topics.insert(name, topic);
         }
-        Ok(Reply::TopicDeleted { id: self.remove_topic(&command.name) })
+        let (name, topic) = self.detach_one(&command.name);
+        let version = self.metadata.version;
+        Ok(Deletion { name, topic, schedules, version, started_ms: None, grace_ms: 0, markers: Vec::new() })
     }
 
-    fn remove_topic(&mut self, name: &TopicName) -> TopicId {
-        let mut loads = std::mem::take(&mut self.loads);
+    fn detach_one(&mut self, name: &TopicName) -> (TopicName, Topic) {
         let metadata = self.edit_metadata();
         let topic = metadata.topics.remove(name).expect("the caller checked that the topic exists");
         metadata.names.remove(&topic.id);
         metadata.mirrors.topics.remove(&topic.id);
-        for placement in topic.partitions.iter().filter_map(|group| metadata.groups.remove(group)) {
-            count_group(&mut loads, &placement, u32::saturating_sub);
+        self.count_topic(&topic, u32::saturating_sub);
+        (name.clone(), topic)
+    }
+
+    /// Removes the Raft groups of detached topics. The caller raises the metadata's version, which must rise as it does
+    /// on the replicas of earlier releases.
+    pub(super) fn drop_groups(&mut self, deletion: &Deletion) {
+        let metadata = Arc::make_mut(&mut self.metadata);
+        for group in deletion.groups() {
+            metadata.groups.remove(&group);
         }
-        self.loads = loads;
-        topic.id
+    }
+
+    /// Adds a topic to the loads of its nodes or subtracts it, depending on `change`.
+    pub(super) fn count_topic(&mut self, topic: &Topic, change: fn(u32, u32) -> u32) {
+        for placement in topic.partitions.iter().filter_map(|group| self.metadata.groups.get(group)) {
+            count_group(&mut self.loads, placement, change);
+        }
     }
 
     fn resolve_replication_factor(&self, requested: u32) -> Result<u32, Rejection> {

@@ -16,9 +16,12 @@ impl Planner<'_> {
             return Err(Refusal::LastNode { node });
         }
         for (group, placement) in &self.metadata.groups {
-            if placement.hosted_by(node).is_some() {
+            if placement.hosted_by(node).is_some() && !self.metadata.is_deleted(placement.purpose) {
                 self.check_quorum(*group, placement)?;
             }
+        }
+        for deletion in self.immovable_deleted_topics(node) {
+            self.warnings.push(format!("deleted topic {} has no majority, so the removal purges it", deletion.name));
         }
         self.set_fill_limits();
 

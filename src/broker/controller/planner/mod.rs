@@ -7,6 +7,7 @@
 //! * The cost of a plan is proportional to the number of partitions.
 
 mod changes;
+mod deleted_topics;
 mod facts;
 mod rebalance;
 mod refusal;

@@ -3,11 +3,15 @@
 //!
 //! **Invariant:** a participant never decides alone. A transaction is an orphan only if its coordinator, confirmed by a
 //! quorum, has it neither open nor ending.
+//!
+//! A deleted topic must not delay a transaction, so the controller stores the markers that it does not take at once. It
+//! gets them before it is undeleted.
 
 use super::{TransactionRequest, TransactionResponse, peers::Recipient};
 use crate::{
     Broker,
     consumer_group::MarkerDelivery,
+    controller::machine::{self as controller, Deletion, GracePeriod},
     metrics::TransactionLabel,
     operations::COMMAND_TIMEOUT,
     partition::machine::{MirrorRole, Reply},
@@ -17,7 +21,8 @@ use crate::{
 use futures_util::{StreamExt as _, future::join_all, stream};
 use highwater_protocol::{
     api::{Code, ErrorCode, Refused},
-    types::{NodeId, ProducerId, TopicPartition, TransactionOutcome, security::Operation},
+    limits,
+    types::{NodeId, ProducerId, TopicId, TopicPartition, TransactionOutcome, security::Operation},
 };
 use highwater_raft::{GroupId, observe::reached};
 use highwater_util::Backoff;
@@ -88,25 +93,14 @@ impl Broker {
     async fn send_until_applied(&self, marker: Marker, recipients: Vec<Recipient>) {
         let unmarked = RefCell::new(recipients);
         let attempt = || async {
-            let mut by_leader = BTreeMap::<Option<NodeId>, Vec<_>>::new();
-            for recipient in unmarked.take() {
-                by_leader.entry(self.leader_of_recipient(recipient)).or_default().push(recipient);
-            }
-
-            let send = async |(node, recipients): (Option<NodeId>, Vec<Recipient>)| match self
-                .call_node(node, TransactionRequest::Mark(marker, recipients.clone()))
-                .await
-            {
-                Ok(TransactionResponse::Unmarked(unmarked)) => unmarked,
-                Ok(_) | Err(_) => recipients,
-            };
-            let mut recipients = join_all(by_leader.into_iter().map(send)).await.concat();
+            let mut recipients = self.send_marker(marker, unmarked.take()).await;
 
             // Outdated metadata may lack a new topic, whose records would then be aborted as an orphan's.
             let is_unknown = |recipient: &Recipient| self.raft_group_of(*recipient).is_none();
             if recipients.iter().any(is_unknown) && self.controller.sync(COMMAND_TIMEOUT).await.is_ok() {
                 recipients.retain(|recipient| !is_unknown(recipient));
             }
+            let recipients = self.defer_marker(marker, recipients).await;
             let count = recipients.len();
             unmarked.replace(recipients);
             if count == 0 {
@@ -118,9 +112,64 @@ impl Broker {
         let _ = self.controller.background().work("end transactions").retry(RETRY_BACKOFF, |_| true, attempt).await;
     }
 
+    /// Sends a marker once, and returns the recipients that may not have applied it.
+    async fn send_marker(&self, marker: Marker, recipients: Vec<Recipient>) -> Vec<Recipient> {
+        let mut by_leader = BTreeMap::<Option<NodeId>, Vec<_>>::new();
+        for recipient in recipients {
+            by_leader.entry(self.leader_of_recipient(recipient)).or_default().push(recipient);
+        }
+
+        let send = async |(node, recipients): (Option<NodeId>, Vec<Recipient>)| match self
+            .call_node(node, TransactionRequest::Mark(marker, recipients.clone()))
+            .await
+        {
+            Ok(TransactionResponse::Unmarked(unmarked)) => unmarked,
+            Ok(_) | Err(_) => recipients,
+        };
+        join_all(by_leader.into_iter().map(send)).await.concat()
+    }
+
+    /// Has the controller store a marker for the partitions of deleted topics, and returns the remaining recipients.
+    async fn defer_marker(&self, marker: Marker, recipients: Vec<Recipient>) -> Vec<Recipient> {
+        let mut remaining = Vec::new();
+        let mut by_topic = BTreeMap::<TopicId, Vec<_>>::new();
+        for recipient in recipients {
+            match self.as_deleted_partition(recipient) {
+                Some(partition) => by_topic.entry(partition.topic).or_default().push(partition),
+                None => remaining.push(recipient),
+            }
+        }
+
+        for partitions in by_topic.into_values() {
+            let defer = controller::Command::GracePeriod(GracePeriod::DeferMarker(marker, partitions.clone()));
+            if self.execute_command(defer).await.is_err() {
+                remaining.extend(partitions.into_iter().map(Recipient::Partition));
+            }
+        }
+        remaining
+    }
+
+    /// Sends a deleted topic the markers that the controller has stored, and returns whether it has applied them all.
+    pub(in crate::operations) async fn send_deferred_markers(&self, deletion: &Deletion) -> bool {
+        for (marker, partitions) in &deletion.markers {
+            let recipients = partitions.iter().copied().map(Recipient::Partition).collect();
+            if !self.send_marker(*marker, recipients).await.is_empty() {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn as_deleted_partition(&self, recipient: Recipient) -> Option<TopicPartition> {
+        let Recipient::Partition(partition) = recipient else { return None };
+        self.controller.with_metadata(|metadata| metadata.is_recoverable(partition.topic)).then_some(partition)
+    }
+
     fn raft_group_of(&self, recipient: Recipient) -> Option<GroupId> {
         match recipient {
-            Recipient::Partition(partition) => self.controller.with_metadata(|metadata| metadata.group_of(partition)),
+            Recipient::Partition(partition) => self.controller.with_metadata(|metadata| {
+                metadata.group_of(partition).or_else(|| metadata.deleted.group_of(partition))
+            }),
             Recipient::Coordinator(group) => Some(GroupId(group)),
         }
     }
@@ -136,7 +185,7 @@ impl Broker {
                 match recipient {
                     Recipient::Coordinator(group) => self.groups.resolve_offsets(GroupId(group), marker).await.is_ok(),
                     Recipient::Partition(partition) => {
-                        let Some(handle) = self.partitions.find(partition) else { return false };
+                        let Some(handle) = self.partitions.find_even_if_deleted(partition) else { return false };
                         let reply = handle.end_transaction(&marker, self.env.now_ms()).await;
                         reply.is_ok_and(|reply| !matches!(reply, Reply::Rejected(_)))
                     }
@@ -175,11 +224,17 @@ impl Broker {
     }
 
     /// Aborts a transaction in these recipients if it is an orphan, and returns whether it is.
-    async fn abort_if_orphan(&self, ticket: Ticket, recipients: Vec<Recipient>) -> Result<bool, Refused> {
+    async fn abort_if_orphan(&self, ticket: Ticket, mut recipients: Vec<Recipient>) -> Result<bool, Refused> {
         let node = self.transaction_coordinator(&ticket.producer.id);
         let response = self.call_node(node, TransactionRequest::IsUnfinished(ticket.clone())).await?;
         if response != TransactionResponse::Unfinished(false) {
             return Ok(false);
+        }
+
+        // This node may not know yet that a topic is deleted, and that the controller has its marker.
+        if self.controller.feature_level() >= limits::UNDELETE_SINCE {
+            self.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())?;
+            recipients.retain(|recipient| self.as_deleted_partition(*recipient).is_none());
         }
 
         // If the transaction has only just ended, its own marker has arrived, and this one is ignored.

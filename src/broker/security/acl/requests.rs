@@ -119,7 +119,7 @@ impl Broker {
         values.try_for_each(|(name, value)| self.check_forwarding(&alter.name, name, value))
     }
 
-    fn check_may_create(&self, topic: &TopicName) -> Result<(), Refused> {
+    pub(crate) fn check_may_create(&self, topic: &TopicName) -> Result<(), Refused> {
         let may_create_all = self.acls_allow(Operation::Create, Resource::Cluster);
         self.check(Operation::Create, if may_create_all { Resource::Cluster } else { topic.into() })
     }
@@ -140,7 +140,7 @@ impl Broker {
 
     /// Checks a setting if it configures a work queue or schedule. The broker will move records from `topic` to the
     /// queue's target, and create that topic if necessary, so the caller must have the rights to do that itself.
-    fn check_forwarding(&self, topic: &TopicName, setting: &str, value: &str) -> Result<(), Refused> {
+    pub(crate) fn check_forwarding(&self, topic: &TopicName, setting: &str, value: &str) -> Result<(), Refused> {
         let Some((group, target, mode)) = parse_queue(topic, setting, value) else { return Ok(()) };
         let metadata = self.controller.metadata();
         // The owner of a topic may change the other options of a queue whose target is not its own.
@@ -185,6 +185,7 @@ pub(crate) fn check_reserved_names(request: &Message) -> Result<(), Refused> {
             it.settings.iter().try_for_each(|(name, value)| check_queue(name, Some(value)))?;
             check(&it.name)
         }
+        Message::UndeleteTopic(undelete) if undelete.new_name != undelete.name => check(&undelete.new_name),
         Message::AlterTopic(it) | Message::PatchTopic(api::PatchTopic { changes: it }) => {
             it.settings.iter().try_for_each(|(name, value)| check_queue(name, value.as_deref()))
         }

@@ -31,6 +31,9 @@ pub(super) fn common() -> Vec<Endpoint> {
         GET "/topics/{topic}" topic "Describe a topic";
         PATCH "/topics/{topic}" alter_topic "Change a topic's settings, or add partitions";
         DELETE "/topics/{topic}" delete_topic "Delete a topic";
+        GET "/deleted-topics" deleted_topics "List the deleted topics that can be undeleted";
+        POST "/deleted-topics/{topic}/undelete" undelete_topic "Bring back a deleted topic";
+        DELETE "/deleted-topics/{topic}" purge_deleted_topic "End the grace period of a deleted topic";
         GET "/topics/{topic}/history" topic_history "Get a topic's recent traffic";
         GET "/topics/{topic}/readers" topic_readers "List the consumer groups of a topic";
         GET "/topics/{topic}/settings" topic_settings "List the values of a topic's settings that apply";

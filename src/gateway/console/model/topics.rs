@@ -74,6 +74,8 @@ inputs! {
         topic: String,
         /// The topic's name again.
         confirm: String,
+        /// Whether to free its space at once, so that it cannot be undeleted.
+        purge: Option<bool>,
     }
 }
 

@@ -5,6 +5,7 @@ mod access;
 mod activity;
 mod cluster;
 mod dead_letters;
+mod deleted_topics;
 mod groups;
 mod jobs;
 mod letter_scan;

@@ -164,7 +164,10 @@ impl Operations {
     pub(crate) async fn delete_topic(&self, input: DeleteTopic) -> Result<Done> {
         let name: TopicName = input.topic.parse()?;
         check_confirmed(Some(&input.confirm), name.as_str())?;
-        self.admin.delete_topic(&name).await?;
+        match input.purge {
+            Some(true) => self.admin.purge_topic(&name).await?,
+            _ => self.admin.delete_topic(&name).await?,
+        }
         Ok(Done {})
     }
 }

@@ -491,6 +491,7 @@ impl FuzzedMachine for CoordinatorMachine {
                 version,
                 updated: vec![topic_entry(0), topic_entry(1)],
                 deleted: Vec::new(),
+                purged: None,
             })
         };
         let join = |member_index: Option<usize>| {
@@ -618,7 +619,7 @@ impl FuzzedMachine for CoordinatorMachine {
                 let n = input.below(4);
                 let topic_entry = (TopicId([input.u8() % 4; 16]), topic_info(n, u32::from(input.u8() % 12)));
                 let deleted = if choice & 32 == 0 { Vec::new() } else { vec![TopicId([input.u8() % 4; 16])] };
-                C::TopicsChanged(group::TopicsChanged { version, updated: vec![topic_entry], deleted })
+                C::TopicsChanged(group::TopicsChanged { version, updated: vec![topic_entry], deleted, purged: None })
             }
         };
         command.encode()

@@ -191,6 +191,7 @@ impl Simulation {
                         version: self.topics_version,
                         updated: set,
                         deleted: Vec::new(),
+                        purged: None,
                     })
                     .encode(),
                 );
@@ -204,6 +205,7 @@ impl Simulation {
                         version: self.topics_version,
                         updated: Vec::new(),
                         deleted: gone,
+                        purged: None,
                     })
                     .encode(),
                 );

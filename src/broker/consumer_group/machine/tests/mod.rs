@@ -98,7 +98,7 @@ fn parse_command(line: &str) -> Command {
             };
             let deleted = words[2..].iter().filter_map(|word| word.strip_prefix('-')).map(topic_id).collect();
             let updated = words[2..].iter().filter_map(topic_info).collect();
-            Command::TopicsChanged(TopicsChanged { version: words[1].parse().unwrap(), updated, deleted })
+            Command::TopicsChanged(TopicsChanged { version: words[1].parse().unwrap(), updated, deleted, purged: None })
         }
         other => panic!("unknown command: {other}"),
     }

@@ -119,7 +119,12 @@ impl Simulation {
         self.topics_version += 1;
         let topic_info = TopicInfo { name: "orders".parse().unwrap(), partitions: PARTITIONS };
         let set = vec![(self.topic, topic_info)];
-        self.apply(Command::TopicsChanged(TopicsChanged { version: self.topics_version, updated: set, deleted }));
+        self.apply(Command::TopicsChanged(TopicsChanged {
+            version: self.topics_version,
+            updated: set,
+            deleted,
+            purged: None,
+        }));
     }
 
     fn topic_partition(&self, partition: u32) -> TopicPartition {

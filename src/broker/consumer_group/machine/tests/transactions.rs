@@ -26,7 +26,10 @@ fn apply(machine: &mut CoordinatorMachine, command: &Raw) -> Reply {
 fn new_machine() -> CoordinatorMachine {
     let updated = vec![(PARTITION.topic, TopicInfo { name: "orders".parse().unwrap(), partitions: 1 })];
     let mut machine = CoordinatorMachine::default();
-    apply(&mut machine, &Command::TopicsChanged(TopicsChanged { version: 1, updated, deleted: Vec::new() }).encode());
+    apply(
+        &mut machine,
+        &Command::TopicsChanged(TopicsChanged { version: 1, updated, deleted: Vec::new(), purged: None }).encode(),
+    );
     machine
 }
 
@@ -174,4 +177,35 @@ fn invariants_of_a_coordinator_detect_an_offset_of_a_deleted_topic() {
 
     machine.topics.clear();
     assert_eq!(machine.check_invariants(), Err("a deleted topic leaves no offsets"));
+}
+
+#[test]
+fn offsets_of_a_deleted_topic_follow_its_transactions_and_names_until_it_is_purged() {
+    let (own, other) = (PARTITION.topic, TopicId([0; 16]));
+    let change = |version, updated: &[(TopicId, &str)], deleted: &[TopicId], purged: &[TopicId]| {
+        let updated = updated.iter().map(|(id, name)| (*id, TopicInfo { name: name.parse().unwrap(), partitions: 1 }));
+        let (updated, deleted, purged) = (updated.collect(), deleted.to_vec(), Some(purged.to_vec()));
+        Command::TopicsChanged(TopicsChanged { version, updated, deleted, purged }).encode()
+    };
+    let commit = transaction::Marker { outcome: TransactionOutcome::Commit, ..ticket(7, 1).abort_marker() };
+
+    let mut machine = new_machine();
+    for command in [stage(ticket(7, 1), 9), change(2, &[], &[own], &[]), TransactionCommand::Resolve(commit).encode()] {
+        apply(&mut machine, &command);
+    }
+    golden("machines/home-grace-command.hex", &change(2, &[], &[own], &[other]).body);
+    golden("machines/home-grace-checkpoint-v2.hex", &machine.checkpoint());
+
+    for (command, expected) in [
+        (change(3, &[], &[], &[]), None),
+        (change(4, &[(own, "orders")], &[], &[]), Some(9)),
+        // The coordinator has missed the time between a deletion and an undeletion under another name.
+        (change(5, &[(other, "orders"), (own, "old")], &[], &[]), Some(9)),
+        (change(6, &[], &[own], &[own]), None),
+        (change(7, &[(own, "old")], &[], &[]), None),
+    ] {
+        machine.restore(&machine.checkpoint()).unwrap();
+        apply(&mut machine, &command);
+        assert_eq!(machine.group(&GROUP).unwrap().committed(PARTITION).map(|committed| committed.offset), expected);
+    }
 }

@@ -12,6 +12,7 @@ macro_rules! check {
     };
 }
 
+mod deleted_topics;
 mod group_settings;
 mod moves;
 mod properties;

@@ -114,7 +114,7 @@ fn retention_by_size_and_age_deletes_segments_on_every_node() {
     assert!(first > 0 && stored_bytes_max >= RETENTION_BYTES, "the log starts at {first}");
     support::wait_until("the segments stay deleted", || is_within_limit().then_some(()));
 
-    cluster.run(&["topic", "delete", "many"]);
+    cluster.run(&["topic", "delete", "many", "--purge"]);
     support::wait_until("a deleted topic leaves no segment", || bytes().iter().all(|bytes| *bytes == 0).then_some(()));
 
     // By age: everything is deleted, the open segment included.

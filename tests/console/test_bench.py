@@ -169,7 +169,7 @@ class Benchmark:
             [topic] = wait_until("the load starts", lambda: self.api.call("GET", "/topics", {"search": "bench"})["items"])
             wait_until("records arrive", lambda: self.api.call("GET", f"/topics/{topic['name']}")["records"])
             yield topic["name"]
-        self.api.call("DELETE", f"/topics/{topic['name']}", {"confirm": topic["name"]})
+        self.api.call("DELETE", f"/topics/{topic['name']}", {"confirm": topic["name"], "purge": True})
 
     def count_records(self, topic: str) -> float:
         return float(sum(it["end_offset"] for it in self.api.call("GET", f"/topics/{topic}")["partitions"]["items"]))

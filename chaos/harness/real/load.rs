@@ -124,7 +124,7 @@ impl Load {
     async fn delete_topic(&self) -> anyhow::Result<()> {
         self.record_topic_listing(|exists| exists).await?;
         let operation = Operation::Delete { topic: self.topic.to_string() };
-        self.run_admin_operation(operation, self.client.admin().delete_topic(&self.topic)).await?;
+        self.run_admin_operation(operation, self.client.admin().purge_topic(&self.topic)).await?;
         self.record_topic_listing(|exists| !exists).await
     }
 
@@ -446,7 +446,7 @@ impl Load {
     async fn delete_topic_and_group(&self) -> anyhow::Result<()> {
         let admin = self.client.admin();
         let group = self.consumer_group_name()?;
-        admin.delete_topic(&self.topic).await?;
+        admin.purge_topic(&self.topic).await?;
         // The group's members stopped with the run, but their sessions expire only a little later.
         while let Err(error) = admin.delete_group(&group).await {
             if error.code() == Some(Code::UnknownGroup) {

@@ -55,7 +55,7 @@ async fn measure(context: &CommandContext, args: &AclsArgs, cluster: &LocalClust
                 side.push(rate);
 
                 client.disconnect().await;
-                admin.delete_topic(&TOPIC).await.map_err(error_with_advice)?;
+                admin.purge_topic(&TOPIC).await.map_err(error_with_advice)?;
             }
         }
 

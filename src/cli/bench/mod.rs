@@ -299,7 +299,7 @@ async fn with_temp_topics(
 
 /// Deletes the topic, if it was created.
 async fn delete_temp_topic(admin: &Admin, name: &TopicName) -> anyhow::Result<()> {
-    match admin.delete_topic(name).await {
+    match admin.purge_topic(name).await {
         Err(error) if error.code() == Some(Code::UnknownTopic) => Ok(()),
         deleted => deleted.map_err(super::error_with_advice),
     }

@@ -93,7 +93,7 @@ async fn measure(context: &CommandContext, args: &RoutingArgs, cluster: &LocalCl
 
             let is_same_leader = admin.describe_topic(&TOPIC).await?.partitions[0].leader == leader;
             anyhow::ensure!(is_same_leader, "the leader changed during the measurement; run it on an idle machine");
-            admin.delete_topic(&TOPIC).await.map_err(error_with_advice)?;
+            admin.purge_topic(&TOPIC).await.map_err(error_with_advice)?;
         }
 
         let records = samples.values.iter().chain(&samples.baselines).sum::<f64>() * args.seconds as f64;

@@ -69,7 +69,7 @@ def test_producing(tmp_path: Path, scale: float) -> None:
                 sustained.append(megabytes / (time.monotonic() - started))
                 remark = f"with tiering; {shares[-1]:.0%} archived at the end, {sustained[-1]:.0f} MB/s with the rest"
             print(f"        {rate:.0f} MB/s {remark}", flush=True)
-            nodes.run("topic", "delete", topic)
+            nodes.run("topic", "delete", topic, "--purge")
     lines.unlink()
     shutil.rmtree(nodes.directory / "bucket")
 

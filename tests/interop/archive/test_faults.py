@@ -134,6 +134,6 @@ def test_deleted_topic(s3: Seaweed) -> None:
         write_history(nodes)
         folder = f"/topics/{nodes.json('topic', 'describe', 'orders')['id']}/"
         assert s3.objects(folder), list(s3.objects())
-        nodes.run("topic", "delete", "orders")
+        nodes.run("topic", "delete", "orders", "--purge")
         wait_until("an empty folder", lambda: not s3.objects(folder))
         nodes.assert_holds("kept", HISTORY)

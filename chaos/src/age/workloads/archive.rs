@@ -63,7 +63,7 @@ pub(super) async fn tiered_topics(mut life: Life) -> Result<()> {
             let stored = count_records(&client, topic).await?;
             ensure!(expected.contains(&stored), "{topic} has {stored} records instead of {expected:?}");
         }
-        admin.delete_topic(&passing).await?;
+        admin.purge_topic(&passing).await?;
     }
     Ok(())
 }

@@ -51,7 +51,7 @@ async fn open_all_pipelines(client: &Client) -> Result<()> {
     for partition in 0..partitions {
         client.publish(Record::new(WIDE, "value").partition(partition)).await?;
     }
-    client.admin().delete_topic(&WIDE).await?;
+    client.admin().purge_topic(&WIDE).await?;
     Ok(())
 }
 

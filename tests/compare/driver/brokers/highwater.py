@@ -48,8 +48,10 @@ class Highwater(Broker):
         execute([self.binary, "cert", "ca", "--out", "certs"], self.env, self.data)
         for node in NODES:
             execute([self.binary, "cert", "node", "--out", "certs", "--node", str(node + 1), "--host", self.hosts[node].address], self.env, self.data)
+        # Each case deletes its topic, whose space the next one needs. A baseline before 0.1.4 lacks the key.
+        purging = "topics = { delete_grace_ms = 0 }\n" if b"delete_grace_ms" in self.binary.read_bytes() else ""
         for node in NODES:
-            self.spawn(f"node{node}", node, [self.binary, "serve", "--config", self.write(f"node{node}.toml", self.config(node))], self.env)
+            self.spawn(f"node{node}", node, [self.binary, "serve", "--config", self.write(f"node{node}.toml", self.config(node) + purging)], self.env)
         self.wait_until_success("a healthy cluster", lambda: self.run_client("cluster status"))
 
     def run_client(self, arguments: str, url_options: str = "", seconds: int = 0) -> str:

@@ -161,6 +161,10 @@ fn cli_dlq_commands_affect_only_the_named_queue_when_queues_share_a_dead_letter_
     assert_eq!(run_json(&cluster, "group list"), json!([queue]));
 
     assert_prints(&cluster, "topic delete b", 0, "dead-letter topic bad was kept");
+    assert_prints(&cluster, "topic list --deleted", 0, "KEPT UNTIL");
+    assert_prints(&cluster, "topic undelete b --as old-b", 0, "topic b undeleted as old-b");
+    assert_prints(&cluster, "topic delete old-b --purge", 0, "topic old-b purged");
+    assert_prints(&cluster, "topic undelete old-b", 1, "no deleted topic old-b");
     run(&cluster, "topic create b --set queue.workers=dead=bad");
     produce(&cluster, "b", "x:new\n");
     drain_queue(&cluster, "b", "true");

@@ -10,7 +10,7 @@ from console.described import DescribedApi
 from harness import wait_until
 
 PAGES = ["/", "/topology", "/topics", "/groups", "/queues", "/mirrors", "/clients", "/quotas", "/users", "/acls"]
-LISTS = ["/cluster", "/cluster/partitions", "/cluster/moves", "/topics", "/groups", "/queues"]
+LISTS = ["/cluster", "/cluster/partitions", "/cluster/moves", "/topics", "/deleted-topics", "/groups", "/queues"]
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 
 

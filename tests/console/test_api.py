@@ -67,8 +67,19 @@ class NodeApi(unittest.TestCase):
         history = lambda: self.api.call("GET", "/cluster/history")["samples"]
         wait_until("a sample shows the records", lambda: any(it["produce_records_per_s"] for it in history()))
         self.use_activity()
-        self.api.call("DELETE", "/topics/orders", {"confirm": "orders"})
+        self.use_deletion()
         self.assertEqual(self.api.succeeded, {it["operationId"] for _, _, it in self.api.operations()})
+
+    def use_deletion(self):
+        call = self.api.call
+        deleted = lambda: [it["name"] for it in call("GET", "/deleted-topics")["items"]]
+        call("DELETE", "/topics/orders", {"confirm": "orders"})
+        self.assertIn("orders", deleted())
+        call("POST", "/deleted-topics/orders/undelete", {"new_name": "old"})
+        call("DELETE", "/topics/old", {"confirm": "old"})
+        call("DELETE", "/deleted-topics/old", {"confirm": "old"})
+        call("DELETE", "/topics/jobs", {"confirm": "jobs", "purge": True})
+        self.assertFalse({"orders", "old", "jobs"} & set(deleted()))
 
     def use_activity(self):
         call = self.api.call

@@ -35,6 +35,8 @@ const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Http, "GET /mirrors, PUT /mirrors/{mirror}, PATCH /mirrors/{mirror}, DELETE /mirrors/{mirror}", MIRRORS),
     (Http, "POST /mirrors/{mirror}/pause, POST /mirrors/{mirror}/resume", MIRRORS),
     (Http, "POST /mirrors/{mirror}/promote, POST /mirrors/{mirror}/resync", MIRRORS),
+    (Native, "ListDeletedTopics, UndeleteTopic, PurgeTopic", UNMODELLED),
+    (Http, "GET /deleted-topics, POST /deleted-topics/{topic}/undelete, DELETE /deleted-topics/{topic}", UNMODELLED),
     (Native, "FinalizeUpgrade", UNMODELLED),
     (Native, "DescribeArchive, RestoreCluster", ARCHIVE),
     (Native, "OpenReplyDestination, ReceiveReplies, SendReply, CloseReplyDestination", REPLIES),

@@ -52,6 +52,7 @@ fn temporary_destination_ends_with_its_link_or_its_connection() {
         drop(owner);
         sleep(SECOND).await;
         assert_eq!(condition_of(other.send(links[1], &message, None).await), condition::NOT_FOUND);
+        assert!(cluster.native(1).admin().deleted_topics().await.unwrap().topics.is_empty());
         for address in [abandoned.as_str(), "ID:of-another-broker"] {
             assert_eq!(condition_of(other.sender(address, "temporary-queue").await), condition::NOT_FOUND);
         }

@@ -1,6 +1,7 @@
 //! Tests of authorization on whole nodes: a table of all native requests, revocation, and switching enforcement on.
 
 mod audit;
+mod deleted_topics;
 mod hidden;
 mod revocation;
 mod routed;

@@ -125,9 +125,9 @@ async fn every_administrative_native_request_is_denied_without_manage() {
         denied.dedup();
         let expected = "AlterMirror AlterMoves AlterSecurity AlterTopic ApplyChange CloseConnections ConfigureGroup \
                         CreateTopic DeleteGroup DeleteOffsets DeleteRecords DeleteTopic FinalizeUpgrade \
-                        ImportGroup ImportPartition MirrorOffsets \
-                        PatchTopic PlanChange PlanRepair PurgeQueue Repair ResetGroup RestoreCluster RestoreOffsets \
-                        RestoreQueue RestoreRecords SetThrottle StartScrub TransferLeader ValidateTopic";
+                        ImportGroup ImportPartition MirrorOffsets PatchTopic PlanChange PlanRepair \
+                        PurgeQueue PurgeTopic Repair ResetGroup RestoreCluster RestoreOffsets \
+                        RestoreQueue RestoreRecords SetThrottle StartScrub TransferLeader UndeleteTopic ValidateTopic";
         assert_eq!(denied.join(" "), expected);
     })
     .await;

@@ -70,6 +70,7 @@ fn export_of_an_applied_file_recreates_the_topics_in_another_cluster() {
     # - the security mode
     # - nodes, their configs and throttles, and the placement of replicas
     # - mirrors
+    # - deleted topics in their grace period
 
     [defaults]
     "retention.bytes" = "unlimited"

@@ -163,3 +163,19 @@ fn due_message_is_checked_on_time_after_many_that_are_not_due() {
         assert_eq!(checks.unwrap().into_iter().map(|check| check.id).collect::<Vec<_>>(), [due]);
     });
 }
+
+#[test]
+fn half_message_returns_with_its_undeleted_topic() {
+    run(1, async |cluster: &Cluster| {
+        cluster.create_topic("orders", 1).await;
+        let context = context(cluster, 1);
+        let id = prepare(&context, Record::new(TOPIC, "half"), 0).await;
+
+        context.client().admin().delete_topic(&TOPIC).await.unwrap();
+        assert!(transactions::end(&context, &id, Decision::Commit).await.is_err());
+        context.client().admin().undelete_topic(&TOPIC, None, None).await.unwrap();
+        assert!(visible(&context).await.is_empty());
+        transactions::end(&context, &id, Decision::Commit).await.unwrap();
+        assert_eq!(visible(&context).await.len(), 1);
+    });
+}

@@ -82,6 +82,11 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
             (api::ValidateTopic { create: None, alter }.into(), &[(Alter, Topic), (AlterConfigs, Topic)])
         }
         K::DeleteTopic => (api::DeleteTopic { name, id: None }.into(), &[(Delete, Topic)]),
+        K::PurgeTopic => (api::PurgeTopic { name, id: None, is_deleted: false }.into(), &[(Delete, Topic)]),
+        K::ListDeletedTopics => (api::ListDeletedTopics {}.into(), &[(Describe, Topic)]),
+        K::UndeleteTopic => {
+            (api::UndeleteTopic { new_name: name.clone(), name, id: None }.into(), &[(Delete, Topic), (Create, Topic)])
+        }
         K::DeleteRecords => (api::DeleteRecords { topic, partition, offset: 1 }.into(), &[(Delete, Topic)]),
 
         K::FindGroup => (api::FindGroup { group }.into(), &[(Describe, Group)]),
@@ -266,7 +271,7 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
     };
 
     let shows = match kind {
-        K::Metadata | K::ExportCluster => Some(scene.topic.to_string()),
+        K::Metadata | K::ListDeletedTopics | K::ExportCluster => Some(scene.topic.to_string()),
         K::ListGroups => Some(scene.group.to_string()),
         K::ClusterStatus => Some("topics: 1, partitions: 1".into()),
         _ => None,
@@ -300,6 +305,9 @@ impl Fixture {
         assert_eq!(self.produce(Caller::in_process(), id).await.kind(), Kind::Produced);
         if !is_about_queue(kind) {
             self.request(&Caller::in_process(), commit(group.clone(), vec![commit_offset(id)])).await.unwrap();
+        }
+        if kind == Kind::ListDeletedTopics {
+            self.request(&Caller::in_process(), api::DeleteTopic { name: topic(&name), id: None }).await.unwrap();
         }
         Scene { topic: topic(&name), id, group }
     }

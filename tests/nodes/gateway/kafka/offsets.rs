@@ -187,3 +187,18 @@ fn kafka_group_forgets_the_offsets_of_a_deleted_topic_and_reads_added_partitions
         assert_eq!(all.iter().map(|it| (it.0, it.1)).collect::<Vec<_>>(), [(0, 1), (1, 2), (2, 0)]);
     });
 }
+
+#[test]
+fn kafka_group_has_its_offsets_again_in_an_undeleted_topic() {
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        let admin = fixture.native.admin();
+        assert_eq!(kafka.commit_all(&Member::outside("billing"), [1, 2, 3, 4]).await, [0; 4]);
+
+        admin.delete_topic(&topic("refunds")).await.unwrap();
+        sleep_ms(100).await;
+        admin.undelete_topic(&topic("refunds"), None, None).await.unwrap();
+        sleep_ms(100).await;
+        assert_eq!(kafka.committed("billing").await, [1, 2, 3, 4]);
+    });
+}

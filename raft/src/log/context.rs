@@ -11,6 +11,7 @@ use super::{
     jobs::RecyclerJob,
     references::ReferenceIndex,
     state::SharedGroupState,
+    summary::{Durability, Summary, SummaryFiles},
     wal_files::{LiveWalFiles, SpareFiles},
 };
 use crate::{
@@ -104,6 +105,7 @@ pub(super) struct DirectoryContext {
     pub(super) references: ReferenceIndex,
     pub(super) indexes: IndexCache,
     pub(super) damage: DamageState,
+    pub(super) summaries: SummaryFiles,
     /// The version in the file `directory`.
     pub(super) format_version: AtomicU16,
     pub(super) recycler_jobs: OnceLock<mpsc::WeakUnboundedSender<RecyclerJob>>,
@@ -132,6 +134,7 @@ impl DirectoryContext {
             references: ReferenceIndex::default(),
             indexes: IndexCache::default(),
             damage: DamageState::default(),
+            summaries: SummaryFiles::default(),
             format_version: format_version.into(),
             recycler_jobs: OnceLock::new(),
             groups: Mutex::default(),
@@ -148,6 +151,19 @@ impl DirectoryContext {
         if let Some(jobs) = self.recycler_jobs.get().and_then(mpsc::WeakUnboundedSender::upgrade) {
             let _ = jobs.send(job);
         }
+    }
+
+    /// Has the recycler write a summary, in place of any that still waits.
+    pub(super) fn submit_summary(&self, summary: Summary, durability: Durability) {
+        if !self.summaries.replace_unsaved(summary, durability) {
+            self.submit_job(RecyclerJob::SaveSummary);
+        }
+    }
+
+    pub(super) async fn save_summary(&self) -> io::Result<()> {
+        // A slow disk needs its syncs for the WAL.
+        let durability_max = if self.gauges.was_last_flush_slow() { Durability::Unsynced } else { Durability::Synced };
+        self.summaries.save(&*self.disk, self.id, durability_max).await
     }
 
     /// Stops the directory permanently. Only the first storage error is kept.

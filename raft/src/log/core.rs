@@ -4,7 +4,7 @@
 //! still needed elsewhere, so that the file can be used again. WAL files are identified by a *sequence* number.
 
 use super::{
-    Done,
+    Done, LogId,
     context::DirectoryContext,
     io::{closed_error, completion_channel},
     jobs::RecyclerJob,
@@ -46,6 +46,10 @@ pub(super) struct AppendOp {
     pub(super) shared: Arc<SharedGroupState>,
     pub(super) first: u64,
     pub(super) end: u64,
+    /// Term of the first entry.
+    pub(super) term: u64,
+    /// The first entry of each further term, unless the entries are carried forward.
+    pub(super) later_terms: Vec<LogId>,
     pub(super) epoch: u32,
     /// Sequence of the retiring WAL file from which the entries are copied; `None` for new entries.
     pub(super) carried_from: Option<u64>,

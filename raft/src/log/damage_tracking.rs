@@ -4,9 +4,11 @@ use super::{
     Damage, Directory, Group, PeerCopies, ReadError,
     context::DirectoryContext,
     state::{GroupState, SharedGroupState},
+    wal_files,
 };
 use crate::{GroupId, observe};
 use std::{
+    collections::BTreeMap,
     ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
@@ -27,6 +29,20 @@ impl DirectoryContext {
         self.damage.found.fetch_add(1, Relaxed);
         self.damage.repaired.fetch_add(1, Relaxed);
         tracing::warn!(reason, "a file is damaged; replacing it from local data");
+    }
+
+    /// Logs and counts the WAL files that a start has found damaged. They count as repaired only if nothing is missing.
+    pub(super) fn report_damaged_wal_files(&self, problems: &BTreeMap<u64, String>, has_faulty_groups: bool) {
+        let is_repaired = !has_faulty_groups && self.damage.groups.lock().is_empty();
+        for (sequence, reason) in problems {
+            tracing::error!(file = wal_files::path(*sequence), reason, is_repaired, "WAL is damaged");
+            self.damage.found.fetch_add(1, Relaxed);
+            self.damage.repaired.fetch_add(is_repaired.into(), Relaxed);
+            // The entries of faulty replicas would not be carried forward.
+            if !has_faulty_groups {
+                self.replace_damaged_wal_file(*sequence);
+            }
+        }
     }
 
     /// Records that the base checkpoint of the segment that begins at `first` is damaged, unless the segment is gone.

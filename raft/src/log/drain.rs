@@ -279,6 +279,8 @@ pub(super) fn enqueue_carried(
             shared: shared.clone(),
             first,
             end: first + wal_entries.len() as u64,
+            term: wal_entries[0].header.id.term,
+            later_terms: Vec::new(),
             epoch: state.epoch,
             carried_from: Some(wal_entries[0].file),
             entry_positions: encoded.entries.iter().map(|entry| entry.position).collect(),

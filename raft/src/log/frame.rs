@@ -20,7 +20,7 @@ pub(super) const FRAME_ALIGN: u64 = BLOCK;
 pub(super) const FRAME_HEADER_LEN: usize = 32;
 pub(super) const DESCRIPTOR_LEN: usize = 40;
 const FOOTER_LEN: usize = 20;
-const MAGIC: u32 = 0x4657_5748;
+pub(super) const MAGIC: u32 = 0x4657_5748;
 /// Version of the frame format. Version 2 added the records `GROUP_FAULTY` and `APPLIED`; version 1 is read too.
 pub(super) const VERSION: u16 = 2;
 /// Flag of a seal: an empty frame, which only proves that the frame before it was synced.

@@ -108,6 +108,9 @@ impl Group {
             return self.update_state(done, |_| Record::Truncate { next: u64::MAX });
         };
 
+        let term = first.term;
+        let term_changes = entries.windows(2).filter(|pair| pair[0].term != pair[1].term);
+        let later_terms = term_changes.map(|pair| LogId { term: pair[1].term, index: pair[1].index }).collect();
         let first = first.index;
         let end = last.index + 1;
         let encoded = entry::encode(self.shared.owner, entries);
@@ -125,6 +128,8 @@ impl Group {
             shared: self.shared.clone(),
             first,
             end,
+            term,
+            later_terms,
             epoch: state.epoch,
             carried_from: None,
             parts: encoded.parts,
@@ -336,6 +341,12 @@ impl Group {
     /// Returns the id of the last applied entry; right after a start, that of the last entry stored in segments.
     pub fn applied(&self) -> Option<LogId> {
         self.shared.state().applied
+    }
+
+    /// Returns the index of an entry that an earlier process had applied, as late as is known, and the next offset
+    /// after it.
+    pub fn offset_before_restart(&self) -> Option<(u64, u64)> {
+        self.shared.state().offset_before_restart
     }
 
     /// Sets a segment boundary after the entry `base.last`; `base` becomes the base checkpoint of the next segment.

@@ -37,6 +37,8 @@ pub(super) enum RecyclerJob {
     Repair(Arc<SharedGroupState>, Replacement, mpsc::Sender<io::Result<()>>),
     /// Continues in a new WAL file and retires all others, because one of them is damaged.
     ReplaceWal,
+    /// Writes the [summary](super::summary) that waits in the context.
+    SaveSummary,
     /// Writes the file `directory` again.
     RestoreIdentity,
     /// Raises the version in the file `directory` to this one.

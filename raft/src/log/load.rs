@@ -6,13 +6,13 @@
 use super::{
     Checkpoint, Damage, LogId, checkpoint,
     context::DirectoryContext,
-    entry::ReplicaKey,
+    entry::{EntryHeader, ReplicaKey},
     io::{TEMPORARY_SUFFIX, into_damage, is_damage, is_out_of_space},
     purge,
     record::SegmentProgress,
     reference_table,
     references::ReferenceList,
-    replay::{NO_FILE, ReplayedEntry, ReplayedGroup},
+    replay::{ReplayedEntry, ReplayedGroup},
     segment::{self, DAMAGED_SUFFIX, Segment, SegmentRange},
     state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
     wal_files,
@@ -65,11 +65,12 @@ pub(super) async fn load_group(
         return Ok(Err(format!("the open segment begins after the last entry in segments, {:?}", state.moved)));
     }
     state.damaged_bases.extend(stored.lost_base.map(|first| (first, "the oldest checkpoint is missing".into())));
-    stored.remove_obsolete_files(&state).await?;
-    stored.load_references(&state, files).await?;
+    // A checkpoint past the end shows that the WAL has lost records, so the files that it does not know must stay.
     if let Err(reason) = load_restart_checkpoint(context, owner, &stored.names, &mut state).await? {
         return Ok(Err(reason));
     }
+    stored.remove_obsolete_files(&state).await?;
+    stored.load_references(&state, files).await?;
     state.debug_assert_invariants();
 
     let mut suspects: Vec<_> = stored.suspects.iter().filter_map(|index| state.segment_range_of(*index)).collect();
@@ -259,6 +260,7 @@ fn build_state(replayed: ReplayedGroup, segments: Vec<Segment>) -> GroupState {
     state.start_offset = first_retained.unwrap_or(&state.segments[0]).offset;
     state.vote = hard.vote;
     state.applied_before_restart = hard.applied;
+    state.offset_before_restart = hard.outline.applied_offset;
     state.purged = hard.purged;
     state.terms.extend(hard.purged);
 
@@ -286,9 +288,9 @@ fn build_state(replayed: ReplayedGroup, segments: Vec<Segment>) -> GroupState {
         let ReplayedEntry { header, file, position, is_damaged } = replayed;
         state.slots.push_back(EntrySlot { header, epoch: 0, location, payload: None, stamp: None, is_damaged });
         if is_damaged {
-            state.wal_damage.get_or_insert_with(|| match file {
-                NO_FILE => "the entries are missing from the write-ahead log".into(),
-                _ => format!("{}: entry at byte {position} is corrupt", wal_files::path(file)),
+            state.wal_damage.get_or_insert_with(|| match header == EntryHeader::damaged(header.id) {
+                true => "the entries are missing from the write-ahead log".into(),
+                false => format!("{}: entry at byte {position} is corrupt", wal_files::path(file)),
             });
         }
     }

@@ -19,6 +19,7 @@ use super::{
     replay::ReplayedGroup,
     segment::{self, SegmentRange},
     state::SharedGroupState,
+    summary_schedule::SummarySchedule,
     verify::{self, Cause},
     wal::WalWriter,
     wal_files,
@@ -70,11 +71,8 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
 
     let recovered = recover(&*disk, id, existing_id.is_none(), &env).await?;
     let context = Arc::new(DirectoryContext::new((id, version), disk, options, env));
+    context.summaries.slot.store(recovered.summary_slot, Relaxed);
     context.damage.is_only_copy.store(recovered.replay.is_only_copy(), Relaxed);
-    for reason in &recovered.replay.salvaged {
-        context.report_replaced_file(reason);
-        tracing::error!(reason, "no other node has a copy; continuing without the damaged part of the WAL");
-    }
     let (wal, recovered, jobs_rx) = create_first_wal_file(&context, recovered).await?;
     if existing_id.is_some() {
         remove_orphaned_replicas(&context, &recovered.replay.groups).await?;
@@ -99,6 +97,8 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
     if context.has_space_to_reclaim() {
         let _ = jobs.send(RecyclerJob::Reclaim);
     }
+
+    context.report_damaged_wal_files(&recovered.replay.damaged_files, !faulty.is_empty());
 
     let metadata = wal.metadata.clone();
     context.update_free_bytes();
@@ -205,6 +205,7 @@ async fn create_first_wal_file(
         sequence,
         file,
         rotation,
+        summaries: SummarySchedule::new(),
         position: 0,
         sync_seq: recovered.sync_seq,
         digest: recovered.digest,
@@ -221,9 +222,12 @@ async fn create_first_wal_file(
     wal.metadata.insert(START_COUNT_KEY.into(), Bytes::copy_from_slice(&starts.to_be_bytes()));
 
     let tail_file = recovered.tail_file;
-    let (old_locations, records) = recovered.take_tail_as_records();
+    let (old_locations, mut records) = recovered.take_tail_as_records();
+    let tail_len = records.len();
+    records.extend(recovered.replay.restate());
     let positions = wal.write_first_frame(&records).await?;
     recovered.update_entry_locations(&old_locations, tail_file, sequence, &positions);
+    recovered.replay.locate_restated(&records[tail_len..], sequence, &positions[tail_len..]);
 
     // The previous start wrote only the frame that has now been copied. This one may fail as early.
     if let Some(position) = recovered.obsolete_files.iter().position(|file| *file == tail_file) {

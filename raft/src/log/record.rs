@@ -7,7 +7,7 @@
 //! point* is the last entry that Raft has dropped. The *open* segment is a group's last one, which is still being
 //! written.
 
-use super::{Checkpoint, LogId, entry::INDEX_UPPER_BOUND};
+use super::{Checkpoint, LogId, entry::INDEX_UPPER_BOUND, outline::Outline};
 use crate::{GroupId, ReplicaId};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::collections::BTreeMap;
@@ -96,6 +96,8 @@ pub(super) struct HardState {
     /// Last entry known to be applied. Not encoded in the table: each WAL file repeats it in an `Applied` record after
     /// the table.
     pub(super) applied: Option<LogId>,
+    /// Not encoded in the table, but in a [summary](super::summary).
+    pub(super) outline: Outline,
 }
 
 /// Table with the hard state of all groups: the first record of each WAL file.
@@ -112,6 +114,11 @@ pub(super) struct StateTable {
 }
 
 impl HardState {
+    /// Returns the index after the last entry in segments.
+    pub(super) fn moved_end(&self) -> u64 {
+        self.moved.as_ref().map_or(0, |moved| moved.upto.index + 1)
+    }
+
     /// Last entry that the group is known to have applied.
     pub(super) fn last_known_applied(&self) -> Option<LogId> {
         self.applied.max(self.moved.as_ref().map(|moved| moved.upto))
@@ -132,15 +139,15 @@ impl HardState {
                 self.purged = Some(checkpoint.last);
                 self.moved = Some(SegmentProgress::reset_after(checkpoint.last, checkpoint.offset));
             }
-            Record::MovedToSegments(moved) => self.moved = Some(moved.clone()),
+            Record::MovedToSegments(moved) => {
+                self.moved = Some(moved.clone());
+                self.outline.forget_before(moved.upto.index);
+            }
             Record::Faulty(reason) => drop(self.faulty.get_or_insert_with(|| reason.clone())),
             Record::Applied(upto) => self.applied = self.applied.max(Some(*upto)),
             Record::Create(replica) => *self = HardState { replica: *replica, ..HardState::default() },
-            Record::Truncate { .. }
-            | Record::Remove
-            | Record::Metadata { .. }
-            | Record::Retired { .. }
-            | Record::Table(_) => {}
+            Record::Truncate { next } => self.outline.truncate(*next),
+            Record::Remove | Record::Metadata { .. } | Record::Retired { .. } | Record::Table(_) => {}
         }
     }
 }
@@ -220,24 +227,24 @@ impl Record {
     }
 }
 
-fn put_id(out: &mut BytesMut, id: LogId) {
+pub(super) fn put_id(out: &mut BytesMut, id: LogId) {
     out.put_u64_le(id.term);
     out.put_u64_le(id.index);
 }
 
-fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+pub(super) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32_le(u32::try_from(bytes.len()).expect("field length fits in u32"));
     out.extend_from_slice(bytes);
 }
 
-fn put_option<T>(out: &mut BytesMut, value: Option<&T>, put: impl FnOnce(&mut BytesMut, &T)) {
+pub(super) fn put_option<T>(out: &mut BytesMut, value: Option<&T>, put: impl FnOnce(&mut BytesMut, &T)) {
     out.put_u8(u8::from(value.is_some()));
     if let Some(value) = value {
         put(out, value);
     }
 }
 
-fn put_count(out: &mut BytesMut, count: usize) {
+pub(super) fn put_count(out: &mut BytesMut, count: usize) {
     out.put_u32_le(u32::try_from(count).expect("count fits in u32"));
 }
 
@@ -279,7 +286,7 @@ pub(super) fn read_checkpoint(reader: &mut FieldReader) -> Option<Checkpoint> {
     })
 }
 
-fn put_table(out: &mut BytesMut, table: &StateTable) {
+pub(super) fn put_table(out: &mut BytesMut, table: &StateTable) {
     for pairs in [&table.files, &table.damage_locations] {
         put_count(out, pairs.len());
         for (file, position) in pairs {
@@ -305,7 +312,7 @@ fn put_table(out: &mut BytesMut, table: &StateTable) {
     }
 }
 
-fn read_table(reader: &mut FieldReader) -> Option<StateTable> {
+pub(super) fn read_table(reader: &mut FieldReader) -> Option<StateTable> {
     let files = reader.pairs()?;
     let damage_locations = reader.pairs()?;
 
@@ -317,7 +324,7 @@ fn read_table(reader: &mut FieldReader) -> Option<StateTable> {
         let faulty = reader.option(FieldReader::string)?;
         let purged = reader.option(FieldReader::id)?;
         let moved = reader.option(read_segment_progress)?;
-        groups.insert(group, HardState { replica, vote, faulty, purged, moved, applied: None });
+        groups.insert(group, HardState { replica, vote, faulty, purged, moved, ..HardState::default() });
     }
 
     let mut metadata = BTreeMap::new();
@@ -354,7 +361,7 @@ impl FieldReader {
     fn pairs(&mut self) -> Option<Vec<(u64, u64)>> {
         (0..self.u32()?).map(|_| Some((self.u64()?, self.u64()?))).collect()
     }
-    fn option<T>(&mut self, read_value: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
+    pub(super) fn option<T>(&mut self, read_value: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
         Some(if self.u8()? == 0 { None } else { Some(read_value(self)?) })
     }
 }

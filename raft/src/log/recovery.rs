@@ -1,7 +1,7 @@
 //! Recovery of the write-ahead log at start.
 //!
 //! ```text
-//!  newest file whose first frame is a table ─▶ which older files are live, and where each ends
+//!  the newest table, of a file or of the summary ─▶ which older files are live, and where each ends
 //!  older files, ascending ─▶ replay; all of it was synced, so invalid data is damage
 //!  newest file            ─▶ replay; an invalid last frame is a torn write and is discarded
 //!                            a valid last frame may not be synced yet, so its effects are copied to a new file
@@ -20,9 +20,11 @@ use super::{
     OpenError,
     frame::{self, CrcSeed},
     io::read_medium,
+    outline::Outline,
     record::{NO_GROUP, Record, StateTable, kind},
     replay::{Replay, ReplayedEntry},
     scan::{FileScan, ScanElement, ScannedFrame, scan_frames},
+    summary::Summary,
     wal::EncodedRecord,
     wal_files,
 };
@@ -34,8 +36,11 @@ use crate::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    ops::Range,
     sync::Arc,
 };
+
+const NEWEST_FILE_MISSING: &str = "the newest file is missing";
 
 /// Result of reading the write-ahead log.
 pub(super) struct RecoveredWal {
@@ -54,6 +59,8 @@ pub(super) struct RecoveredWal {
     pub(super) obsolete_files: Vec<u64>,
     /// Sequences of the shared files.
     pub(super) shared_files: Vec<u64>,
+    /// The file that the next summary may overwrite.
+    pub(super) summary_slot: usize,
     pub(super) spares: Vec<String>,
 }
 
@@ -116,6 +123,7 @@ pub(super) async fn recover(
         next_sequence: sequences.last().map_or(1, |s| s + 1),
         sync_seq: 0,
         digest: 0,
+        summary_slot: 0,
         obsolete_files: Vec::new(),
         shared_files,
         spares,
@@ -126,93 +134,132 @@ pub(super) async fn recover(
         return Ok(recovered);
     }
 
-    let Some((mut scan, file, table)) = find_newest_file(disk, id, &sequences, &mut recovered.replay).await? else {
-        let why = format!("none of its {} files starts with a valid state table", sequences.len());
-        return Err(OpenError::Damaged { file: "the write-ahead log".into(), why });
-    };
-    // A file that has lost its end looks like one whose last write was torn. The first frame has synced its length.
-    let len = file.len().await?;
-    if len < wal_files::initial_len(&table.metadata, scan.sequence) && scan.elements.len() > 1 {
-        scan.note_unreadable(&[len / BLOCK * BLOCK]);
-    }
-    recovered.replay_older_files(disk, id, &sequences, &scan, &table).await?;
-    recovered.replay_newest_file(&mut scan, file);
+    let (summary, slot) = Summary::read(disk, id).await?.unzip();
+    recovered.summary_slot = slot.unwrap_or(0);
+    let (base, table, newest) = scan_newest_files(disk, id, &sequences, summary.as_ref()).await?;
+    recovered.replay.summary.clone_from(&summary);
+    recovered.replay.later_replicas.extend(table.groups.iter().map(|(group, state)| (*group, state.replica)));
+    recovered.replay.known_damage.extend(&table.damage_locations);
 
     // Each file's name was durable before the next file was created, so none may be missing up to the newest name.
     let recorded_newest = wal_files::newest_sequence(disk, id).await?;
-    let highest_sequence = recorded_newest.into_iter().chain(sequences.last().copied()).max().unwrap_or(0);
-    if let Some(missing) =
-        (scan.sequence + 1..=highest_sequence).find(|sequence| sequences.binary_search(sequence).is_err())
-    {
-        recovered.replay.report_lost_state(missing, 0, "the newest file is missing");
-    }
+    let highest_sequence = recorded_newest.into_iter().chain(sequences.last().copied()).fold(base, u64::max);
     recovered.next_sequence = highest_sequence + 1;
+
+    let needed_from = newest.iter().map(|(scan, _)| first_needed_sequence(scan)).max().unwrap_or(0);
+    let mut lacks_older_file = false;
+    for &(sequence, end) in table.files.iter().filter(|(sequence, _)| (needed_from..base).contains(sequence)) {
+        if !sequences.contains(&sequence) {
+            lacks_older_file = true;
+            recovered.report_missing_files(sequence..sequence + 1, "the file is missing");
+            continue;
+        }
+        let (mut scan, file) = scan_file(disk, id, sequence).await?;
+        summary.iter().for_each(|summary| scan.compare_with(summary));
+        recovered.replay.replay_file(&scan, Some(end));
+        recovered.files.push((sequence, file, end));
+    }
+
+    let mut next = base;
+    let last_used = newest.iter().rfind(|(scan, _)| !scan.elements.is_empty()).map(|(scan, _)| scan.sequence);
+    for (mut scan, file) in newest {
+        recovered.report_missing_files(next..scan.sequence, NEWEST_FILE_MISSING);
+        lacks_older_file |= next < scan.sequence && !scan.elements.is_empty();
+        next = scan.sequence + 1;
+        let is_last = last_used == Some(scan.sequence);
+        recovered.replay_newest_file(&mut scan, file, is_last);
+    }
+    recovered.report_missing_files(next..highest_sequence + 1, NEWEST_FILE_MISSING);
+
+    let replay = &mut recovered.replay;
+    replay.advance_to((u64::MAX, 0));
+    // The older file may have been retired, by lost records that also said where its entries are now.
+    replay.lacks_state |=
+        lacks_older_file && replay.directory_fault.is_some() && replay.new_damage.iter().any(|(file, _)| *file >= base);
+    replay.finish(|| DirectoryId(env.random_u64()));
+    replay.rescue_entries(disk, &sequences).await?;
+    replay.mark_lost_ends();
+    set_outlines(replay, summary.as_ref());
 
     let live: Vec<u64> = recovered.files.iter().map(|(sequence, ..)| *sequence).collect();
     recovered.obsolete_files = sequences.into_iter().filter(|sequence| !live.contains(sequence)).collect();
-    recovered.replay.finish(|| DirectoryId(env.random_u64()));
     Ok(recovered)
 }
 
-/// Finds the newest file that starts with a table. Later files are empty, or their first frame is damaged.
-async fn find_newest_file(
+/// Finds the newest table, in the summary or at the start of a file. Returns the sequence of its file, the table, and
+/// the files from there on, ascending. The later ones are empty, or their first frame is damaged.
+async fn scan_newest_files(
     disk: &dyn Disk,
     id: DirectoryId,
     sequences: &[u64],
-    replay: &mut Replay,
-) -> Result<Option<(FileScan, Arc<dyn File>, StateTable)>, OpenError> {
-    for sequence in sequences.iter().rev() {
-        let (scan, file) = scan_file(disk, id, *sequence).await?;
-        let first = match scan.elements.first() {
-            Some(ScanElement::Frame(frame)) if frame.position == 0 => frame.hard_state_table(),
-            _ => None,
+    summary: Option<&Summary>,
+) -> Result<(u64, StateTable, Vec<(FileScan, Arc<dyn File>)>), OpenError> {
+    let mut scans = Vec::new();
+    for &sequence in
+        sequences.iter().rev().filter(|sequence| summary.is_none_or(|summary| summary.sequence <= **sequence))
+    {
+        let (mut scan, file) = scan_file(disk, id, sequence).await?;
+        let summary = summary.filter(|summary| summary.sequence == sequence);
+        match (summary, &scan.elements[..]) {
+            (Some(summary), _) => scan.compare_with(summary),
+            // A first frame that is torn was never part of the log, table or not.
+            (None, [ScanElement::Frame(frame)]) if !frame.is_intact() => scan.elements.clear(),
+            (None, _) => {}
+        }
+
+        let first = scan.frames().next().filter(|frame| frame.position == 0).and_then(ScannedFrame::hard_state_table);
+        let table = match (summary, first) {
+            (Some(summary), _) => summary.table.clone(),
+            (None, Some(Record::Table(table))) => table,
+            (None, _) => {
+                scans.insert(0, (scan, file));
+                continue;
+            }
         };
 
-        match first {
-            Some(Record::Table(table)) => {
-                // A first frame that is torn was never part of the log, table or not.
-                let torn =
-                    scan.elements.len() == 1 && matches!(&scan.elements[0], ScanElement::Frame(f) if !f.is_intact());
-                if !torn {
-                    replay.known_damage.extend(&table.damage_locations);
-                    return Ok(Some((scan, file, table)));
-                }
-            }
-            _ if matches!(scan.elements[..], [ScanElement::Gap { .. }] | [_, _, ..]) => {
-                replay.report_lost_state(*sequence, 0, "first frame is corrupt");
-            }
-            _ => {}
+        // A file that has lost its end looks like one whose last write was torn. The first frame has synced its length.
+        let len = file.len().await?;
+        if len < wal_files::initial_len(&table.metadata, sequence) && scan.elements.len() > 1 {
+            scan.note_unreadable(&[len / BLOCK * BLOCK]);
         }
+        scans.insert(0, (scan, file));
+        return Ok((sequence, table, scans));
     }
-    Ok(None)
+
+    summary.map(|summary| (summary.sequence, summary.table.clone(), scans)).ok_or_else(|| {
+        let why = format!("none of its {} files starts with a valid state table", sequences.len());
+        OpenError::Damaged { file: "the write-ahead log".into(), why }
+    })
+}
+
+/// Gives each group the outline of its replayed entries.
+fn set_outlines(replay: &mut Replay, summary: Option<&Summary>) {
+    for (id, group) in replay.healthy_groups() {
+        let stored = summary.and_then(|summary| summary.table.groups.get(&id));
+        let stored = stored.filter(|stored| stored.replica == group.hard_state.replica);
+        let mut outline = Outline::default();
+        outline.note_applied(stored.and_then(|stored| stored.outline.applied_offset));
+        group.entries.iter().for_each(|(index, entry)| outline.append(entry.header.id, index + 1));
+        group.hard_state.outline = outline;
+    }
 }
 
 impl RecoveredWal {
-    async fn replay_older_files(
-        &mut self,
-        disk: &dyn Disk,
-        id: DirectoryId,
-        sequences: &[u64],
-        newest: &FileScan,
-        table: &StateTable,
-    ) -> Result<(), OpenError> {
-        let needed_from = first_needed_sequence(newest);
-        for (sequence, end) in table.files.iter().filter(|(s, _)| *s >= needed_from) {
-            if !sequences.contains(sequence) {
-                self.replay.report_directory_damage(*sequence, 0, "the file is missing");
-                continue;
-            }
-            let (scan, file) = scan_file(disk, id, *sequence).await?;
-            self.replay.replay_file(&scan, Some(*end));
-            self.files.push((*sequence, file, *end));
+    /// Reports both ends of the files, since the summary may cover only the first.
+    fn report_missing_files(&mut self, sequences: Range<u64>, reason: &str) {
+        if !sequences.is_empty() {
+            self.replay.report_directory_damage(sequences.start, 0, reason);
+            self.replay.report_directory_damage(sequences.end - 1, u64::MAX - 1, reason);
         }
-        Ok(())
     }
 
-    fn replay_newest_file(&mut self, scan: &mut FileScan, file: Arc<dyn File>) {
-        let mut synced_end = None;
+    /// Replays a file whose end no table has recorded. Only the last such file can have a tail.
+    fn replay_newest_file(&mut self, scan: &mut FileScan, file: Arc<dyn File>, is_last: bool) {
+        let synced_below = self.replay.summary.as_ref().map_or((0, 0), Summary::limit);
+        let mut is_end_synced = !is_last;
         if let Some(ScanElement::Frame(frame)) = scan.elements.last()
             && !frame.is_intact()
+            && (scan.sequence, frame.position) >= synced_below
         {
             tracing::info!(
                 file = scan.sequence,
@@ -220,28 +267,23 @@ impl RecoveredWal {
                 "discarding torn WAL frame, which was never acknowledged"
             );
             self.sync_seq = frame.sync_seq;
-            synced_end = Some(frame.position);
+            is_end_synced = true;
             scan.elements.pop();
         }
 
         self.replay.replay_file(scan, None);
-        let mut frames =
-            scan.elements.iter().filter_map(|it| if let ScanElement::Frame(it) = it { Some(it) } else { None });
-        let Some(last) = frames.next_back() else { return };
+        let Some(last) = scan.frames().next_back() else { return };
         self.sync_seq = self.sync_seq.max(last.sync_seq);
         self.digest = last.digest;
-        if let Some(ScanElement::Gap { .. }) = scan.elements.last() {
+        if is_end_synced || !last.is_intact() || matches!(scan.elements.last(), Some(ScanElement::Gap { .. })) {
             return self.files.push((scan.sequence, file, last.end));
         }
 
         // Even an empty last frame is left out: if a power loss took it later, the file would look truncated.
-        let end = synced_end.unwrap_or(last.position);
-        if end == last.position {
-            self.tail = tail_records(last);
-            self.tail_file = scan.sequence;
-        }
-        if end > 0 {
-            self.files.push((scan.sequence, file, end));
+        self.tail = tail_records(last);
+        self.tail_file = scan.sequence;
+        if last.position > 0 {
+            self.files.push((scan.sequence, file, last.position));
         }
     }
 
@@ -331,9 +373,8 @@ fn split_into_contiguous_runs<'k>(entries: impl Iterator<Item = &'k ReplayedEntr
 }
 
 fn first_needed_sequence(newest: &FileScan) -> u64 {
-    let frames =
-        newest.elements.iter().filter_map(|e| if let ScanElement::Frame(frame) = e { Some(frame) } else { None });
-    let records = frames.flat_map(|f| f.descriptors.iter().enumerate().map(move |(i, (item, _))| (f, i, item.kind)));
+    let records =
+        newest.frames().flat_map(|f| f.descriptors.iter().enumerate().map(move |(i, (item, _))| (f, i, item.kind)));
     let retired =
         records.filter(|(_, _, kind)| *kind == kind::WAL_FILES_RETIRED).filter_map(
             |(frame, i, _)| match Record::decode(kind::WAL_FILES_RETIRED, frame.control_records.get(&i)?.clone())? {

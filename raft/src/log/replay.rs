@@ -4,12 +4,13 @@
 //! A damaged entry does not make its group faulty as long as its term is known.
 
 use super::{
-    LogId,
+    Entry, LogId,
     entry::{self, ENTRY_HEADER_LEN, EntryHeader, ReplicaKey},
     record::{HardState, Record, StateTable, kind},
     scan::{FileScan, ParsedRecord, ScanElement, ScannedFrame, describe_record, group_of},
+    summary::Summary,
 };
-use crate::{DirectoryId, GroupId};
+use crate::{DirectoryId, GroupId, ReplicaId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +32,12 @@ pub(super) struct Replay {
     pub(super) directory_fault: Option<String>,
     /// Whether that damage may have taken the hard state of whole groups.
     pub(super) lacks_state: bool,
-    /// The faults that were [taken back](super::salvage).
-    pub(super) salvaged: Vec<String>,
+    /// The first problem of each damaged WAL file, apart from damage to single entries.
+    pub(super) damaged_files: BTreeMap<u64, String>,
+    /// The replicas in the newest table, for records that follow a damaged table or a damaged creation.
+    pub(super) later_replicas: BTreeMap<GroupId, ReplicaId>,
+    /// The summary, until the replay has reached its limit.
+    pub(super) summary: Option<Summary>,
 }
 
 #[derive(Default)]
@@ -45,6 +50,12 @@ pub(super) struct ReplayedGroup {
     pub(super) is_unknown: bool,
     /// Whether this replay has made the group faulty.
     pub(super) is_newly_faulty: bool,
+    /// Whether damage of unknown extent follows the group's last append.
+    pub(super) may_lack_end: bool,
+    /// Whether the replica is known only from the summary, so that a later replay would skip its entries.
+    pub(super) lacks_creation: bool,
+    /// The missing entries that were [found](super::rescue) outside valid frames.
+    pub(super) rescued: BTreeMap<u64, Entry>,
 }
 
 /// Header and location of an entry that the replay found in a WAL file.
@@ -62,6 +73,10 @@ pub(super) const NO_FILE: u64 = 0;
 pub(super) const UNKNOWN_TERM: u64 = u64::MAX;
 
 impl ReplayedEntry {
+    pub(super) fn missing(id: LogId) -> Self {
+        Self { header: EntryHeader::damaged(id), file: NO_FILE, position: 0, is_damaged: true }
+    }
+
     /// Whether `next` directly follows this entry, by index and by position in the same file.
     pub(super) fn directly_precedes(&self, next: &ReplayedEntry) -> bool {
         let next_index = self.header.id.index + 1;
@@ -71,6 +86,14 @@ impl ReplayedEntry {
 }
 
 impl Replay {
+    pub(super) fn healthy_groups(&mut self) -> impl Iterator<Item = (GroupId, &mut ReplayedGroup)> {
+        self.groups.iter_mut().filter(|(_, group)| group.hard_state.faulty.is_none()).map(|(id, group)| (*id, group))
+    }
+
+    fn note_damaged_file(&mut self, (file, position): (u64, u64), problem: &str) {
+        self.damaged_files.entry(file).or_insert_with(|| format!("at byte {position}: {problem}"));
+    }
+
     /// Replays the frames of a file, up to the byte position `limit` if there is one. Damage makes the groups concerned
     /// faulty.
     pub(super) fn replay_file(&mut self, scan: &FileScan, limit: Option<u64>) {
@@ -85,7 +108,7 @@ impl Replay {
                     end = frame.end;
                 }
                 ScanElement::Gap { position } => {
-                    self.report_directory_damage(scan.sequence, *position, "corrupt frame followed by valid frames")
+                    self.report_directory_damage(scan.sequence, *position, "frames are corrupt or missing")
                 }
             }
         }
@@ -99,12 +122,9 @@ impl Replay {
 
     /// `is_superseded` says that a later file restates the hard state.
     fn replay_frame(&mut self, file: u64, frame: &ScannedFrame, is_superseded: bool) {
-        if !frame.is_footer_valid {
-            tracing::warn!(
-                file,
-                position = frame.position,
-                "WAL frame has an invalid footer but valid header and records"
-            );
+        self.advance_to((file, frame.position));
+        if !frame.is_footer_valid || frame.is_corrected {
+            self.note_damaged_file((file, frame.position), "a frame has wrong bits");
         }
         for (i, (item, start)) in frame.descriptors.iter().enumerate() {
             let is_dispensable = match item.kind {
@@ -116,11 +136,9 @@ impl Replay {
                 _ => false,
             };
             match is_dispensable && frame.invalid_records.contains(&i) {
-                true => tracing::warn!(
-                    file,
-                    position = frame.position + start,
-                    "skipping a corrupt WAL record that is not needed"
-                ),
+                true => {
+                    self.note_damaged_file((file, frame.position + start), "a record that is not needed is corrupt")
+                }
                 false => self.replay_record(file, frame, i),
             }
         }
@@ -133,6 +151,13 @@ impl Replay {
         // other.
         let position = frame.position + start;
         let group = group_of(item);
+        if let Some(group) = group.filter(|group| !self.groups.contains_key(group))
+            && let Some(replica) = self.later_replicas.get(&group)
+        {
+            let replayed = self.groups.entry(group).or_default();
+            replayed.hard_state.replica = *replica;
+            replayed.may_lack_end = self.directory_fault.is_some();
+        }
         let replica = group.and_then(|g| self.groups.get(&g)).map(|g| g.hard_state.replica);
         let parsed = if frame.invalid_records.contains(&i) { None } else { frame.parse_record(i, replica) };
 
@@ -208,7 +233,10 @@ impl Replay {
                 let entry = |(header, position)| ReplayedEntry { header, file, position, is_damaged: false };
                 replayed.add_entries(is_carried, entries.into_iter().map(entry));
             }
-            ParsedRecord::Record(Record::Remove) => drop(self.groups.remove(&group)),
+            ParsedRecord::Record(Record::Remove) => {
+                self.groups.remove(&group);
+                self.later_replicas.remove(&group);
+            }
             ParsedRecord::Record(record) => replayed.apply_record(record),
         }
     }
@@ -228,7 +256,7 @@ impl Replay {
         for (group, hard_state) in table.groups {
             let replayed = self.groups.entry(group).or_default();
             if replayed.hard_state.replica != hard_state.replica {
-                *replayed = ReplayedGroup::default();
+                *replayed = ReplayedGroup { may_lack_end: self.directory_fault.is_some(), ..ReplayedGroup::default() };
             }
             let faulty = replayed.hard_state.faulty.take();
             let applied = replayed.hard_state.applied;
@@ -246,21 +274,24 @@ impl Replay {
             return;
         }
         self.new_damage.push(location);
+        self.note_damaged_file(location, &reason);
         let replayed = self.groups.entry(group).or_default();
         replayed.is_newly_faulty |= replayed.hard_state.faulty.is_none();
         replayed.hard_state.faulty.get_or_insert(reason);
     }
 
     /// Reports damage that may have taken the hard state of whole groups.
-    pub(super) fn report_lost_state(&mut self, file: u64, position: u64, reason: &str) {
+    fn report_lost_state(&mut self, file: u64, position: u64, reason: &str) {
         self.lacks_state |= !self.known_damage.contains(&(file, position));
         self.report_directory_damage(file, position, reason);
     }
 
     /// Reports damage after which no group of the directory can be trusted.
     pub(super) fn report_directory_damage(&mut self, file: u64, position: u64, reason: &str) {
+        self.advance_to((file, position));
         if !self.known_damage.contains(&(file, position)) {
-            tracing::error!(file, position, reason, "WAL is damaged");
+            self.note_damaged_file((file, position), reason);
+            self.groups.values_mut().for_each(|group| group.may_lack_end = true);
             self.new_damage.push((file, position));
             self.directory_fault.get_or_insert_with(|| format!("WAL file {file:016x} at {position}: {reason}"));
         }
@@ -269,13 +300,13 @@ impl Replay {
     /// Finishes the replay and marks groups that must not be opened as faulty. After damage to the directory as a whole
     /// it is unknown which replicas were created in it, so the directory gets a new id, which `new_id` returns.
     pub(super) fn finish(&mut self, new_id: impl FnOnce() -> DirectoryId) {
-        self.salvage();
+        let salvaged = self.salvage();
         if let Some(reason) = &self.directory_fault {
             self.metadata.insert(DAMAGE_REASON_KEY.into(), reason.clone().into());
             self.metadata.insert(REASSIGNED_DIRECTORY_ID_KEY.into(), Bytes::copy_from_slice(&new_id().0.to_be_bytes()));
         }
-        for replayed in self.groups.values_mut() {
-            if let Some(reason) = &self.directory_fault {
+        for (group, replayed) in &mut self.groups {
+            if let Some(reason) = self.directory_fault.as_ref().filter(|_| !salvaged.contains(group)) {
                 replayed.hard_state.faulty.get_or_insert_with(|| reason.clone());
             } else if let Some(index) = replayed.first_missing_index() {
                 replayed
@@ -308,15 +339,23 @@ impl Replay {
 }
 
 impl ReplayedGroup {
+    /// Returns the index after the last entry.
+    pub(super) fn end(&self) -> u64 {
+        self.entries.keys().next_back().map_or(self.hard_state.moved_end(), |last| last + 1)
+    }
+
     fn add_entries(&mut self, is_carried: bool, entries: impl Iterator<Item = ReplayedEntry>) {
         let mut entries = entries.peekable();
         if !is_carried && let Some(first) = entries.peek() {
             self.entries.split_off(&first.header.id.index);
+            self.may_lack_end = false;
         }
         for entry in entries {
             // The original of a carried entry is the better copy, for as long as its file is live.
-            if !entry.is_damaged || self.entries.get(&entry.header.id.index).is_none_or(|original| original.is_damaged)
-            {
+            let LogId { term, index } = entry.header.id;
+            let is_original =
+                |other: &ReplayedEntry| !other.is_damaged && [other.header.id.term, UNKNOWN_TERM].contains(&term);
+            if !entry.is_damaged || !self.entries.get(&index).is_some_and(is_original) {
                 self.entries.insert(entry.header.id.index, entry);
             }
         }
@@ -364,7 +403,7 @@ impl ReplayedGroup {
 
     /// Returns the index of the first gap in the entries that follow the segments; `None` when there is no gap.
     pub(super) fn first_missing_index(&self) -> Option<u64> {
-        let first = self.hard_state.moved.as_ref().map_or(0, |m| m.upto.index + 1);
+        let first = self.hard_state.moved_end();
         (first..).zip(self.entries.keys()).find(|(expected, index)| expected != *index).map(|(expected, _)| expected)
     }
 }

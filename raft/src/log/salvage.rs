@@ -1,29 +1,66 @@
-//! Recovery of a data directory that has the only replica of all its groups.
+//! Recovery of replicas without peers, from damage that no [summary](super::summary) covers.
 //!
 //! Damage to the WAL whose extent is unknown normally makes replicas faulty, since they may have lost a vote or a
 //! promise. A replica without peers has promised nothing, and nothing could replace it. So it keeps what can be read,
-//! and the entries that it is known to lack count as [damaged](super::damage).
+//! and the entries that it may lack count as [damaged](super::damage).
 
 use super::{
     Directory, Group, LogId,
-    entry::EntryHeader,
-    replay::{NO_FILE, Replay, ReplayedEntry, ReplayedGroup, UNKNOWN_TERM},
+    jobs::RecyclerJob,
+    replay::{Replay, ReplayedEntry, ReplayedGroup, UNKNOWN_TERM},
 };
-use bytes::Bytes;
-use std::{io, sync::atomic::Ordering::Relaxed};
+use crate::{GroupId, clock};
+use bytes::{Buf, Bytes};
+use std::{collections::BTreeSet, io, sync::atomic::Ordering::Relaxed, time::Duration};
+use tokio::sync::oneshot;
 
 /// Metadata key whose value is not empty while the directory's groups have no other replicas.
 const ONLY_COPY_KEY: &str = "log.only";
+/// Metadata key of the ids of the groups that have no other replica, in a directory that has other groups too.
+const SOLE_REPLICAS_KEY: &str = "log.sole";
+/// The group through which the owner repairs the others, and which therefore cannot wait for a repair itself.
+pub(super) const ROOT_GROUP: GroupId = GroupId(0);
+const CHECKPOINT_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Most entries that a group can lack. WAL files hold fewer.
 const MISSING_ENTRIES_MAX: u64 = 1 << 24;
 
 impl Directory {
     /// Records whether no group of this directory has a replica elsewhere. Durable on return.
     pub async fn set_only_copy(&self, is_only_copy: bool) -> io::Result<()> {
-        let value = Bytes::from_static(if is_only_copy { &[1] } else { &[] });
-        match self.metadata(ONLY_COPY_KEY).unwrap_or_default() == value {
+        self.update_metadata(ONLY_COPY_KEY, Bytes::from_static(if is_only_copy { &[1] } else { &[] })).await
+    }
+
+    /// Records the groups that have no replica elsewhere. Durable on return. They stay readable when damage gives the
+    /// directory a new [id](Self::id). The list may be outdated by then, so the owner must not let them vote unasked.
+    pub async fn set_sole_replicas(&self, groups: &[GroupId]) -> io::Result<()> {
+        self.update_metadata(SOLE_REPLICAS_KEY, groups.iter().flat_map(|group| group.0.to_be_bytes()).collect()).await
+    }
+
+    async fn update_metadata(&self, key: &str, value: Bytes) -> io::Result<()> {
+        match self.metadata(key).unwrap_or_default() == value {
             true => Ok(()),
-            false => self.set_metadata(ONLY_COPY_KEY, value).await,
+            false => self.set_metadata(key, value).await,
+        }
+    }
+
+    /// While the directory is the only copy, checkpoints group 0 whenever it has applied entries, so that it can start
+    /// without the WAL's entries. Returns at once if there is no such group. Cancel safe.
+    pub async fn keep_root_checkpointed(&self) {
+        while let Some(group) = self.group(ROOT_GROUP)
+            && self.metadata(ONLY_COPY_KEY).is_some_and(|value| !value.is_empty())
+        {
+            let advanced = group.shared.applied_advanced.notified();
+            let started = clock::now();
+            let context = &group.core.context;
+            if !context.is_low_on_space() && !context.gauges.has_slow_syncs() {
+                let (done, saved) = oneshot::channel();
+                group.request_checkpoint();
+                context.submit_job(RecyclerJob::Barrier(done));
+                let _ = saved.await;
+            }
+            // Most of the recycler's time is left for other work.
+            tokio::time::sleep(CHECKPOINT_PAUSE_MIN.max(4 * (clock::now() - started))).await;
+            advanced.await;
         }
     }
 }
@@ -40,19 +77,37 @@ impl Replay {
         self.metadata.get(ONLY_COPY_KEY).is_some_and(|value| !value.is_empty())
     }
 
-    /// Takes back the faults that this replay has found, if the directory is the only copy and all its replicas are
-    /// known.
-    pub(super) fn salvage(&mut self) {
-        if !self.is_only_copy() || self.lacks_state || self.groups.values().any(|group| group.is_unknown) {
-            return;
+    /// Takes back the faults that this replay has found in replicas without peers, and returns their groups.
+    pub(super) fn salvage(&mut self) -> BTreeSet<GroupId> {
+        let mut salvaged = BTreeSet::new();
+        if self.lacks_state {
+            return salvaged;
+        }
+        if self.is_only_copy() && !self.groups.values().any(|group| group.is_unknown) {
+            self.directory_fault = None;
+            salvaged.extend(self.groups.keys());
+        } else if let (Some(_), Some(sole)) = (&self.directory_fault, self.metadata.get(SOLE_REPLICAS_KEY)) {
+            salvaged.extend(sole.chunks_exact(8).map(|mut id| GroupId(id.get_u64())));
+            salvaged.retain(|id| self.groups.get(id).is_some_and(|group| !group.is_unknown));
         }
 
-        self.salvaged.extend(self.directory_fault.take());
-        for group in self.groups.values_mut() {
-            if group.is_newly_faulty {
-                self.salvaged.extend(group.hard_state.faulty.take());
-            }
+        for (_, group) in self.groups.iter_mut().filter(|(id, _)| salvaged.contains(*id)) {
+            group.hard_state.faulty.take_if(|_| group.is_newly_faulty);
             group.mark_missing_entries();
+        }
+        salvaged
+    }
+
+    /// Ends each salvaged log that may have lost its end with a damaged entry, which stands for all that followed. The
+    /// loss is then reported, and no offset is assigned, until an operator accepts it.
+    pub(super) fn mark_lost_ends(&mut self) {
+        for (_, group) in self.healthy_groups().filter(|(id, group)| group.may_lack_end && *id != ROOT_GROUP) {
+            let last = group.entries.values().next_back().map(|entry| entry.header.id);
+            let term = last.or(group.hard_state.last_known_applied()).map_or(0, |last| last.term);
+            // The first entry holds only the members of the group.
+            for index in group.end()..=group.end().max(1) {
+                group.entries.insert(index, ReplayedEntry::missing(LogId { term, index }));
+            }
         }
     }
 }
@@ -62,7 +117,7 @@ impl ReplayedGroup {
     fn mark_missing_entries(&mut self) {
         let Some(mut previous) = self.hard_state.moved.as_ref().map(|moved| moved.upto).or_else(|| {
             // The first entry holds the members of the group.
-            self.entries.get(&0).filter(|first| !first.is_damaged).map(|first| first.header.id)
+            self.entries.get(&0).filter(|first| first.header.id.term != UNKNOWN_TERM).map(|first| first.header.id)
         }) else {
             return;
         };
@@ -70,8 +125,7 @@ impl ReplayedGroup {
         let Some(last) = last.filter(|last| last.saturating_sub(previous.index) < MISSING_ENTRIES_MAX) else { return };
 
         for index in previous.index + 1..=last {
-            let header = EntryHeader::damaged(LogId { term: UNKNOWN_TERM, index });
-            let missing = ReplayedEntry { header, file: NO_FILE, position: 0, is_damaged: true };
+            let missing = ReplayedEntry::missing(LogId { term: UNKNOWN_TERM, index });
             let id = &mut self.entries.entry(index).or_insert(missing).header.id;
             if id.term == UNKNOWN_TERM {
                 id.term = self.hard_state.applied.filter(|applied| applied.index == index).unwrap_or(previous).term;

@@ -4,10 +4,11 @@
 //! if its CRC matches.
 
 use super::{
-    LogId,
+    LogId, correction,
     entry::{self, EntryHeader, ReplicaKey},
     frame::{self, CrcSeed, FRAME_ALIGN, FrameHeader, ParsedHeader, RecordDescriptor},
     record::{NO_GROUP, Record, kind},
+    summary::Summary,
 };
 use crate::{GroupId, ReplicaId};
 use bytes::Bytes;
@@ -41,6 +42,8 @@ pub(super) struct ScannedFrame {
     /// Indexes into `descriptors` of the records that do not verify.
     pub(super) invalid_records: Vec<usize>,
     pub(super) is_footer_valid: bool,
+    /// Whether a wrong bit was [corrected](correction).
+    pub(super) is_corrected: bool,
     /// Bytes of the records that hold no entries (votes, truncations and so on), by their index in `descriptors`.
     pub(super) control_records: BTreeMap<usize, Bytes>,
     /// Bytes of the records that hold entries, by their index in `descriptors`.
@@ -52,8 +55,30 @@ pub(super) struct ScannedFrame {
 impl FileScan {
     /// Whether the file has frames and all of them verify.
     pub(super) fn is_intact(&self) -> bool {
-        let is_intact = |element: &ScanElement| matches!(element, ScanElement::Frame(frame) if frame.is_intact());
+        let is_intact = |element: &ScanElement| matches!(element, ScanElement::Frame(frame) if frame.is_intact() && !frame.is_corrected);
         !self.elements.is_empty() && self.elements.iter().all(is_intact)
+    }
+
+    pub(super) fn frames(&self) -> impl DoubleEndedIterator<Item = &ScannedFrame> {
+        self.elements
+            .iter()
+            .filter_map(|element| if let ScanElement::Frame(frame) = element { Some(frame) } else { None })
+    }
+
+    /// Adds gaps if the file lacks frames that `summary` knows of. Damage that reaches the end of the summary may go on
+    /// after it.
+    pub(super) fn compare_with(&mut self, summary: &Summary) {
+        let has_its_end = |frame: &ScannedFrame| frame.is_footer_valid || frame.invalid_records.is_empty();
+        let is_at_end =
+            |frame: &ScannedFrame| frame.position == summary.end || (frame.end == summary.end && has_its_end(frame));
+        if summary.sequence != self.sequence || self.frames().any(is_at_end) {
+            return;
+        }
+
+        let readable_end = self.frames().map(|frame| frame.end).rfind(|end| *end <= summary.end).unwrap_or(0);
+        self.elements.push(ScanElement::Gap { position: readable_end });
+        self.elements.extend((!summary.is_final).then_some(ScanElement::Gap { position: summary.end }));
+        self.elements.sort_by_key(ScanElement::position);
     }
 
     /// Adds a gap if one of the `unreadable` blocks is where the file seems to end, or to be torn. Synced frames may
@@ -86,25 +111,32 @@ pub(super) fn scan_frames(seed: CrcSeed, sequence: u64, bytes: &Bytes) -> FileSc
     let mut previous: Option<(u64, u32)> = None;
 
     while position < bytes.len() {
-        match frame::parse(seed, &bytes[position..]) {
-            ParsedHeader::Valid(header) if follows_previous(previous, &header) => {
-                previous = Some((header.sync_seq, header.digest()));
-                let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
-                let frame_bytes = bytes.slice(position..position.saturating_add(size).min(bytes.len()));
-                scan.elements.push(ScanElement::Frame(read_frame(seed, position as u64, &header, &frame_bytes)));
-                position = position.saturating_add(size);
+        let read = |header: FrameHeader| {
+            let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
+            let frame_bytes = bytes.slice(position..position.saturating_add(size).min(bytes.len()));
+            follows_previous(previous, &header).then(|| read_frame(seed, position as u64, &header, &frame_bytes))
+        };
+        let frame = match frame::parse(seed, &bytes[position..]) {
+            ParsedHeader::Valid(header) => read(header),
+            ParsedHeader::Invalid => {
+                let corrected = correction::correct_header(seed, &bytes[position..]).and_then(read);
+                corrected.filter(ScannedFrame::is_intact).map(|frame| ScannedFrame { is_corrected: true, ..frame })
             }
             ParsedHeader::UnsupportedVersion(version) => {
                 scan.unsupported_version = Some(version);
                 return scan;
             }
-            ParsedHeader::Valid(_) | ParsedHeader::Invalid => {
-                let last_sync_seq = previous.map_or(0, |(sync_seq, _)| sync_seq);
-                let Some(later) = find_later_frame(seed, bytes, position, last_sync_seq) else { return scan };
-                scan.elements.push(ScanElement::Gap { position: position as u64 });
-                previous = None;
-                position = later;
-            }
+        };
+
+        if let Some(frame) = frame {
+            previous = Some((frame.sync_seq, frame.digest));
+            position = usize::try_from(frame.end).unwrap_or(usize::MAX);
+            scan.elements.push(ScanElement::Frame(frame));
+        } else {
+            let last_sync_seq = previous.take().map_or(0, |(sync_seq, _)| sync_seq);
+            let Some(later) = find_later_frame(seed, bytes, position, last_sync_seq) else { return scan };
+            scan.elements.push(ScanElement::Gap { position: position as u64 });
+            position = later;
         }
     }
     scan
@@ -136,6 +168,7 @@ fn read_frame(seed: CrcSeed, position: u64, header: &FrameHeader, frame_bytes: &
         descriptors: header.records().collect(),
         invalid_records: Vec::new(),
         is_footer_valid: header.is_footer_valid(seed, frame_bytes),
+        is_corrected: false,
         control_records: BTreeMap::new(),
         entry_records: BTreeMap::new(),
         damaged_records: BTreeMap::new(),
@@ -155,6 +188,13 @@ fn read_frame(seed: CrcSeed, position: u64, header: &FrameHeader, frame_bytes: &
                 }
             }
             record => {
+                if let Some(corrected) =
+                    record.as_ref().and_then(|record| correction::correct_record(seed, item, record))
+                {
+                    frame.is_corrected = true;
+                    frame.control_records.insert(i, corrected);
+                    continue;
+                }
                 frame.invalid_records.push(i);
                 frame.damaged_records.insert(i, record.unwrap_or_default());
             }

@@ -113,6 +113,8 @@ pub(super) struct GroupState {
     pub(super) applied: Option<LogId>,
     /// Last entry that an earlier process had applied, as far as the WAL knows.
     pub(super) applied_before_restart: Option<LogId>,
+    /// See [`Group::offset_before_restart`](super::Group::offset_before_restart).
+    pub(super) offset_before_restart: Option<(u64, u64)>,
     /// The next offset after `applied`.
     pub(super) next_offset: u64,
     /// Index of the entry in the first slot; without slots, the index of the next entry to be appended.
@@ -170,6 +172,11 @@ impl GroupState {
 
     pub(super) fn next_index(&self) -> u64 {
         self.first + self.slots.len() as u64
+    }
+
+    /// Returns the index of the last applied entry, and the next offset after it.
+    pub(super) fn applied_offset(&self) -> Option<(u64, u64)> {
+        self.applied.map(|applied| (applied.index, self.next_offset))
     }
 
     pub(super) fn slot(&self, index: u64) -> Option<&EntrySlot> {

@@ -22,6 +22,8 @@ use super::{
     jobs::RecyclerJob,
     record::{HardState, NO_GROUP, Record, StateTable, kind},
     state::{EntrySlot, SharedGroupState},
+    summary::{Durability, Summary},
+    summary_schedule::SummarySchedule,
     wal_files,
     wal_rotation::Rotation,
 };
@@ -64,6 +66,7 @@ pub(super) struct WalWriter {
     pub(super) sequence: u64,
     pub(super) file: Arc<dyn File>,
     pub(super) rotation: Rotation,
+    pub(super) summaries: SummarySchedule,
     /// Byte position of the next frame in the current file.
     pub(super) position: u64,
     pub(super) sync_seq: u64,
@@ -156,12 +159,17 @@ impl WalWriter {
         let mut received = Vec::new();
         loop {
             if pending.is_empty() {
+                let summary_at = self.summaries.next(self.sync_seq).filter(|_| sealed).map(|(at, _)| at);
                 let count = tokio::select! {
                     biased;
                     count = ops.recv_many(&mut received, FRAME_RECORDS_MAX) => count,
                     Some(()) = OptionFuture::from(seal_at.map(tokio::time::sleep_until)) => {
                         seal_at = self.seal_or_probe(sealed).await?.map(|interval| clock::now() + interval);
                         sealed = true;
+                        continue;
+                    }
+                    Some(()) = OptionFuture::from(summary_at.map(tokio::time::sleep_until)) => {
+                        self.summarize();
                         continue;
                     }
                 };
@@ -179,7 +187,11 @@ impl WalWriter {
             let (batch, stop_op) = take_batch(pending);
             if !batch.is_empty() {
                 self.flush(batch).await?;
-                seal_at = Some(clock::now() + self.context.options.seal_after);
+                let now = clock::now();
+                if self.summaries.is_overdue(now) {
+                    self.summarize();
+                }
+                seal_at = Some(now + self.context.options.seal_after);
                 sealed = false;
             }
 
@@ -192,11 +204,23 @@ impl WalWriter {
                 Some(WalOp { done, .. }) => {
                     self.seal(sealed).await?;
                     self.rotation.finish(&self.context).await?;
+                    self.context.submit_summary(Summary { is_final: true, ..self.summary() }, Durability::Synced);
                     done(Ok(()));
                     return Ok(());
                 }
             }
         }
+    }
+
+    fn summarize(&mut self) {
+        if let Some((_, durability)) = self.summaries.next(self.sync_seq) {
+            self.context.submit_summary(self.summary(), durability);
+            self.summaries.note_taken(self.sync_seq, durability, self.groups.len());
+        }
+    }
+
+    fn summary(&self) -> Summary {
+        Summary { sequence: self.sequence, end: self.position, is_final: false, table: self.state_table() }
     }
 
     /// Seals an idle log or probes its disk, and returns when to do so again. Without probes, nothing would show that an
@@ -340,6 +364,7 @@ impl WalWriter {
             let (Some(shared), Some(hard_state)) = (shared.upgrade(), groups.get_mut(group)) else { return false };
             let (applied, last, removed) = {
                 let state = shared.state();
+                hard_state.outline.note_applied(state.applied_offset().filter(|_| !state.removed));
                 (state.applied, state.last, state.removed)
             };
             if !removed && applied > hard_state.last_known_applied() {
@@ -360,7 +385,7 @@ impl WalWriter {
             .filter(|(_, hard_state)| hard_state.applied > hard_state.moved.as_ref().map(|moved| moved.upto));
         let applied = applied.filter_map(|(group, hard_state)| Some((*group, hard_state.applied?)));
         let applied = applied.map(|(group, upto)| EncodedRecord::from_record(Some(group), &Record::Applied(upto)));
-        std::iter::once(self.hard_state_table_record()).chain(applied).collect()
+        std::iter::once(EncodedRecord::from_record(None, &Record::Table(self.state_table()))).chain(applied).collect()
     }
 
     fn is_rotation_due(&mut self, records: usize, body_len: u64) -> bool {
@@ -382,16 +407,15 @@ impl WalWriter {
         Ok(preamble)
     }
 
-    fn hard_state_table_record(&self) -> EncodedRecord {
+    fn state_table(&self) -> StateTable {
         let files = self.context.files.end_positions().into_iter();
         let files = files.filter(|(sequence, end)| *sequence >= self.retired_below && *end > 0).collect();
-        let table = StateTable {
+        StateTable {
             files,
             damage_locations: self.damage_locations.clone(),
             groups: self.groups.clone(),
             metadata: self.metadata.clone(),
-        };
-        EncodedRecord::from_record(None, &Record::Table(table))
+        }
     }
 
     /// Asks the recycler to free the oldest files, after a switch to a new file (`rotated`) or when there are too many
@@ -454,8 +478,12 @@ impl WalWriter {
     }
 
     fn complete_append(&mut self, append: AppendOp, start: u64, done: Done) {
-        let AppendOp { shared, first, end, epoch, carried_from, entry_positions, len, .. } = append;
-        shared.state().set_wal_locations(first, &entry_positions, epoch, carried_from, self.sequence, start);
+        let AppendOp { shared, first, end, term, later_terms, epoch, carried_from, entry_positions, len, .. } = append;
+        let applied_offset = {
+            let mut state = shared.state();
+            state.set_wal_locations(first, &entry_positions, epoch, carried_from, self.sequence, start);
+            state.applied_offset()
+        };
         done(Ok(()));
 
         let ends = entry_positions.iter().skip(1).chain([&len]);
@@ -466,6 +494,11 @@ impl WalWriter {
         }
 
         if carried_from.is_none() {
+            if let Some(HardState { outline, .. }) = self.groups.get_mut(&shared.owner.group) {
+                outline.append(LogId { term, index: first }, end);
+                later_terms.into_iter().for_each(|first| outline.append(first, end));
+                outline.note_applied(applied_offset);
+            }
             self.applying.entry(shared.owner.group).or_insert_with(|| Arc::downgrade(&shared));
             let bytes = len + (end - first) * size_of::<EntrySlot>() as u64;
             self.cache.add(shared, first, end, epoch, usize::try_from(bytes).unwrap_or(usize::MAX));
@@ -473,6 +506,7 @@ impl WalWriter {
     }
 
     fn apply_record(&mut self, group: Option<GroupId>, record: &Record) {
+        self.summaries.note_record(group, record);
         match (group, record) {
             (Some(group), Record::Remove) => drop(self.groups.remove(&group)),
             (Some(group), Record::Create(_)) => self.groups.entry(group).or_default().apply(record),

@@ -46,8 +46,11 @@ pub(super) struct WalRecycler {
 
 /// Whether a job may run between the steps of retiring a file. Retention and new WAL files depend on these.
 fn is_urgent(job: &RecyclerJob) -> bool {
-    use RecyclerJob::{CreateSpare, DeletePurgedSegments, DeleteReplicaFiles, PersistInstall, Roll};
-    matches!(job, CreateSpare | DeletePurgedSegments(..) | DeleteReplicaFiles(_) | PersistInstall(..) | Roll(..))
+    use RecyclerJob::{CreateSpare, DeletePurgedSegments, DeleteReplicaFiles, PersistInstall, Roll, SaveSummary};
+    matches!(
+        job,
+        CreateSpare | DeletePurgedSegments(..) | DeleteReplicaFiles(_) | PersistInstall(..) | Roll(..) | SaveSummary
+    )
 }
 
 impl WalRecycler {
@@ -190,6 +193,7 @@ impl WalRecycler {
                     if is_out_of_space(&it) || it.kind() == io::ErrorKind::InvalidInput { Ok(()) } else { Err(it) }
                 })
             }
+            RecyclerJob::SaveSummary => context.save_summary().await,
             RecyclerJob::ReplaceWal => self.replace_wal().await,
             RecyclerJob::RestoreIdentity => {
                 identity::store(&*context.disk, context.id, context.format_version.load(Relaxed)).await

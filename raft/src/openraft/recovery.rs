@@ -62,7 +62,18 @@ impl RaftHost {
                 next = checkpoint.last.index + 1;
             }
             loop {
-                let entries = log.read(next, u64::MAX, 1 << 20).await?;
+                let entries = match log.read(next, u64::MAX, 1 << 20).await {
+                    Ok(entries) => entries,
+                    // A repair gives up the entries that no peer supplies.
+                    Err(error) => {
+                        (_, next) = log
+                            .damaged()
+                            .into_iter()
+                            .find(|(first, end)| (*first..*end).contains(&next))
+                            .ok_or(error)?;
+                        continue;
+                    }
+                };
                 let Some(last) = entries.last() else { return Ok(sets) };
                 next = last.index + 1;
                 if let Some(entry) = entries.into_iter().rfind(|entry| entry.kind == MEMBERSHIP)

@@ -140,6 +140,7 @@ pub(super) async fn crash_with_damaged_votes(world: &mut World, nodes: &[usize],
     for n in nodes {
         world.crash(*n);
         flip_wal_bit(world, *n, VOTE);
+        world.servers[*n].disk.lose_wal_summaries();
     }
 }
 
@@ -207,7 +208,7 @@ async fn corrupt_vote_in_wal_causes_only_the_affected_replica_to_be_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_wal_frame_metadata_causes_all_local_replicas_to_be_replaced() {
+async fn damaged_wal_frame_metadata_without_a_summary_causes_all_local_replicas_to_be_replaced() {
     run_local(async {
         let (mut world, partition) = start_cluster_with_partition(23).await;
         let expected = produce_padded(&world, partition, 0, 20, 10).await;
@@ -226,7 +227,8 @@ async fn damaged_wal_frame_metadata_causes_all_local_replicas_to_be_replaced() {
                 Some((path, position / 4_096 * 4_096 + 20))
             })
             .unwrap();
-        disk.flip_bit(&path, position, 1);
+        (1..3).for_each(|bit| disk.flip_bit(&path, position, bit));
+        disk.lose_wal_summaries();
 
         world.start(1).await;
         within_secs(60, world.node(1).serving()).await;

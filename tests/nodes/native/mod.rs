@@ -316,6 +316,7 @@ fn assert_offline_partition_is_reported(seed: u64, leader_survives: bool) {
         let in_flight = producer.send(Record::new(orders(), "in flight")).await.unwrap();
         for node in &damaged {
             corrupt_record(&cluster, *node, b"the last vote");
+            cluster.disk(*node).lose_wal_summaries();
             cluster.start(*node).await;
         }
 

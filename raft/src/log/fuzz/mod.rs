@@ -472,6 +472,7 @@ pub(super) fn sample_records() -> Vec<Record> {
         terms: vec![id],
     };
     let hard_state = HardState {
+        outline: Default::default(),
         replica: OWNER.replica,
         vote: Some(Bytes::from_static(b"vote")),
         faulty: Some("why".into()),

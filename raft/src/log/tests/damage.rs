@@ -58,7 +58,7 @@ async fn corrupt_wal_entry_stays_damaged_across_restarts_until_it_is_replaced() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn replica_with_a_corrupt_vote_stays_faulty_across_restarts() {
+async fn replica_with_a_corrupt_vote_and_no_summary_stays_faulty_across_restarts() {
     run_local(async {
         let mut node = node_with_two_groups(true).await;
         let directory = node.open().await;
@@ -67,6 +67,7 @@ async fn replica_with_a_corrupt_vote_stays_faulty_across_restarts() {
         node.kill();
         let file = node.wal_files().pop().unwrap();
         node.disk.flip_bit(&file, node.find_in_file(&file, b"the last vote").unwrap(), 3);
+        node.disk.lose_wal_summaries();
 
         for _ in 0..3 {
             let directory = node.open().await;
@@ -116,12 +117,13 @@ async fn corrupt_last_wal_frame_counts_as_torn_write_only_if_no_sync_marker_foll
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupt_wal_frame_header_makes_all_replicas_on_the_node_faulty() {
+async fn corrupt_wal_frame_header_without_a_summary_makes_all_replicas_on_the_node_faulty() {
     run_local(async {
         let mut node = node_with_two_groups(true).await;
         let file = node.wal_files().pop().unwrap();
         let position = node.find_in_file(&file, &payload_of(2, 900)).unwrap();
-        node.disk.flip_bit(&file, position / 4096 * 4096 + 20, 1);
+        (1..3).for_each(|bit| node.disk.flip_bit(&file, position / 4096 * 4096 + 20, bit));
+        node.disk.lose_wal_summaries();
 
         for _ in 0..2 {
             let directory = node.open().await;
@@ -179,7 +181,7 @@ async fn flipping_a_bit_in_synced_wal_data_never_causes_silent_data_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wal_recovery_marks_replicas_faulty_when_oldest_wal_file_is_missing() {
+async fn wal_recovery_marks_replicas_faulty_when_oldest_wal_file_and_summary_are_missing() {
     run_local(async {
         let mut node = TestNode::new(5);
         let directory = node.open_with(Options { wal_files_max: 100, ..small_options() }).await;
@@ -191,6 +193,7 @@ async fn wal_recovery_marks_replicas_faulty_when_oldest_wal_file_is_missing() {
         wait_for_seal().await;
 
         node.kill();
+        node.disk.lose_wal_summaries();
         let oldest = node.wal_files().remove(0);
         crate::disk::Disk::remove(&*node.disk, &oldest).await.unwrap();
         assert!(matches!(health(&node.open().await, GROUP_A), Health::Faulty(_)));

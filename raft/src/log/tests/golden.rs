@@ -67,6 +67,21 @@ fn encoding_of_pointer_to_newest_wal_file_v1_matches_golden_file() {
 }
 
 #[test]
+fn encoding_of_wal_summary_v1_matches_golden_file() {
+    let first = LogId { term: 2, index: 6 };
+    let outline = outline::Outline { terms: vec![first], end: 9, applied_offset: Some((6, 40)) };
+    let state = record::HardState { replica: OWNER.replica, applied: Some(first), outline, ..Default::default() };
+    let table =
+        record::StateTable { files: vec![(7, 8192)], groups: [(OWNER.group, state)].into(), ..Default::default() };
+    let summary = summary::Summary { sequence: 7, end: 8192, is_final: true, table };
+
+    let encoded = summary.encode(DirectoryId(0x1234));
+    assert_golden("summary-v1.hex", &encoded);
+    assert_eq!(summary::Summary::decode(DirectoryId(0x1234), &encoded), Some(summary));
+    assert_eq!(summary::Summary::decode(DirectoryId(0x1235), &encoded), None);
+}
+
+#[test]
 fn encoding_of_checkpoint_file_v1_matches_golden_file() {
     assert_golden("checkpoint-v1.hex", &checkpoint::encode(OWNER, &sample_checkpoint()));
     assert_eq!(checkpoint::VERSION, 1);

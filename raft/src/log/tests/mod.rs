@@ -20,6 +20,7 @@ mod sharing_on_real_disk;
 mod slow_syncs;
 mod spares;
 mod startup_reads;
+mod wal_damage;
 
 use super::{io::completion_channel, *};
 use crate::{

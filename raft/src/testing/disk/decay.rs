@@ -52,6 +52,14 @@ impl SimDisk {
         sectors.map(|sector| sector * SECTOR_BYTES as u64..(sector + 1) * SECTOR_BYTES as u64).collect()
     }
 
+    /// Removes the summaries of the WAL, so that a start cannot tell the extent of damage.
+    pub fn lose_wal_summaries(&self) {
+        self.files()
+            .iter()
+            .filter(|(path, _)| path.starts_with("wal/summary"))
+            .for_each(|(path, _)| self.lose_file(path));
+    }
+
     /// Removes the name of a file, durably. Open handles stay usable.
     pub fn lose_file(&self, path: &str) {
         let mut state = self.state();

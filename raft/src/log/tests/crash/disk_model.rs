@@ -28,6 +28,9 @@ struct Inode {
     synced: Vec<u8>,
     /// Rises with each sync, so that states with different synced bytes differ.
     version: u64,
+    /// Whether the file has summaries of the WAL, whose many unsynced writes would multiply the states. They all survive
+    /// here: the newest summary demands the most of the WAL, and a torn one is ignored.
+    is_summary: bool,
     unsynced: Vec<(u64, FileChange)>,
 }
 
@@ -101,7 +104,17 @@ impl DiskModel {
 
     pub(super) fn apply_step(&mut self, step: &Step) {
         self.step_count += 1;
+        if let Step::Named(NameChange::Link(path, inode)) = step {
+            self.inodes.entry(*inode).or_default().is_summary = path.starts_with("wal/summary");
+        }
+        let is_summary = |inode| self.inodes.get(inode).is_some_and(|inode| inode.is_summary);
         match step {
+            Step::Wrote { inode, position, bytes } if is_summary(inode) => {
+                let inode = self.inodes.entry(*inode).or_default();
+                inode.version = self.step_count;
+                write_into(&mut inode.synced, *position, bytes);
+            }
+            Step::Synced { inode, .. } if is_summary(inode) => {}
             Step::Wrote { inode, position, bytes } => {
                 let change = FileChange::Write(*position, bytes.clone());
                 self.inodes.entry(*inode).or_default().unsynced.push((self.step_count, change));

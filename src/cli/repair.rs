@@ -83,6 +83,9 @@ impl LostRow {
             (Some(_), None) if ranges.is_empty() => "no retained records".into(),
             (Some(_), None) => format!("offsets {}", ranges.join(", ")),
         };
+        let lost = it.aborted_from.iter().fold(lost, |lost, first| {
+            format!("{lost}; the transaction that begins at offset {first}, whose outcome is unknown")
+        });
         let unreachable_nodes = it.unreachable.iter().map(|node| node.0).collect();
         let uncounted_from = it.uncounted_from.filter(|_| it.topic.is_some());
         Self { name: it.name(), group: it.group, node: it.node.0, offsets, uncounted_from, lost, unreachable_nodes }
@@ -290,8 +293,8 @@ impl Report {
         for LostRow { name, uncounted_from, .. } in &self.lost_records {
             hints.extend(uncounted_from.map(|first| {
                 format!(
-                    "later records of {name} may get lower offsets; to miss none, reset its consumer groups to {first}; \
-                     a transaction that was open there may get another outcome"
+                    "the records of {name} from offset {first} on move to higher, unused offsets; consumers may read \
+                     them again"
                 )
             }));
         }

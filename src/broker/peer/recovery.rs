@@ -1,6 +1,9 @@
 //! The requests with which nodes plan and carry out a repair. `node::recovery` serves them.
 
-use crate::runtime::{PeerClient, Service};
+use crate::{
+    runtime::{PeerClient, Service},
+    transaction::machine::{Marker, Ticket},
+};
 use highwater_protocol::{
     api::{self, Code, Refused, RepairPlan},
     types::{NodeId, decode, encode},
@@ -32,6 +35,21 @@ pub enum Request {
     /// `Result<(), String>`.
     #[serde(rename = "d")]
     DropEntries(GroupId, Vec<(u64, u64)>),
+    /// Requests what the node's replica of a coordinator knows of a transaction. The response is an `Option<Outcome>`;
+    /// that of a release before 0.1.4 is empty.
+    #[serde(rename = "t")]
+    Outcome(Ticket),
+}
+
+/// The state of a transaction, according to the log of its coordinator.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Outcome {
+    /// Its participants will still get a marker.
+    #[serde(rename = "u")]
+    Unfinished,
+    /// It has ended with this marker.
+    #[serde(rename = "e")]
+    Ended(Marker),
 }
 
 /// Asks node `to` for the plan of a repair, and to carry it out if `confirmation` names it.

@@ -150,7 +150,8 @@ async fn restart_groups(node: &Startup, metadata: &Metadata) -> io::Result<bool>
         }
     }
 
-    let restarts = stream::iter(due).map(|restart| restart_replica(node, restart, None));
+    let restarts = stream::iter(due)
+        .map(async |restart| restart_replica(node, restart, super::outcomes::lost_markers(node, restart).await).await);
     let results: Vec<_> = restarts.buffered(CONCURRENT_RESTARTS_MAX).collect().await;
     results.into_iter().collect::<io::Result<()>>().map(|()| is_finished)
 }

@@ -5,9 +5,12 @@
 //! | the replica | placeholder | effect on the state machine |
 //! |---|---|---|
 //! | has a checkpoint after the entries | [`Entry::LOST_PAYLOAD`] | None. A replica that replays the log continues from such a checkpoint. |
-//! | cannot open without them | a proposal that replaces the entry | The entries are skipped, on every replica alike. |
+//! | cannot open without them | a proposal with [`substitutes`] | The entries are skipped, on every replica alike. |
 
-use super::survey::{NodeReport, ReplicaReport};
+use super::{
+    substitutes::{self, Substitute},
+    survey::{NodeReport, ReplicaReport},
+};
 use crate::startup::Startup;
 use bytes::Bytes;
 use highwater_broker::{
@@ -20,10 +23,10 @@ use highwater_broker::{
 };
 use highwater_protocol::{api::LostRecords, construct, types::NodeId};
 use highwater_raft::{
-    GroupId, Payload,
+    GroupId,
     group::RaftHost,
     log::{self, Applied, Damage, Entry, Stamp},
-    machine,
+    machine::{self, Command},
 };
 use serde::{Deserialize, Serialize};
 use std::{io, ops::Range};
@@ -42,6 +45,9 @@ pub(super) struct DamageReport {
     /// The offset at which the entries begin, if the number of their records is unknown.
     #[serde(rename = "u", default)]
     pub(super) uncounted_from: Option<u64>,
+    /// The first offset of each transaction whose outcome is lost with the entries.
+    #[serde(rename = "a", default)]
+    pub(super) aborted_from: Vec<u64>,
 }
 
 /// Returns the damaged entries of each group in `groups` that none of its reachable replicas can supply.
@@ -84,6 +90,7 @@ pub(super) fn plan(
                 entries: damage.entries,
                 offsets: damage.offsets.clone(),
                 uncounted_from: damage.uncounted_from,
+                aborted_from: damage.aborted_from.clone(),
                 unreachable,
             }));
         }
@@ -116,8 +123,10 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
     if is_open {
         log.roll().await;
     }
-    let is_partition =
-        matches!(node.controller.metadata().groups.get(&group).map(|it| it.purpose), Some(GroupPurpose::Partition(_)));
+    let substitutes = substitutes_for(node, &log).await?;
+    if !substitutes.iter().all(|substitute| covers(ranges.iter().copied(), substitute.entries.clone())) {
+        return Err(io::Error::other("other damaged entries have yet to be replaced from a peer"));
+    }
 
     let mut placeholders = Vec::new();
     let is_planned =
@@ -132,9 +141,17 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
             placeholders.push(first_entry(node, &log));
             damage.entries.start = 1;
         }
-        placeholders.extend(placeholders_for(&log, &damage, |term| match has_checkpoint {
-            true => Bytes::from_static(Entry::LOST_PAYLOAD).into(),
-            false => replacing_proposal(&log, &damage, term, is_partition),
+        let commands = match substitutes.iter().find(|substitute| substitute.entries.end == damage.entries.end) {
+            Some(substitute) => substitute.commands(&log),
+            None => Vec::from_iter(is_partition(node, group).then(|| loss_notice(&log, &damage))),
+        };
+        placeholders.extend(placeholders_for(&damage, |index| {
+            let entry = replacing_entry(&log, index, if index + 1 == damage.entries.end { &commands } else { &[] });
+            if has_checkpoint {
+                Entry { payload: Bytes::from_static(Entry::LOST_PAYLOAD).into(), ..entry }
+            } else {
+                entry
+            }
         }));
     }
 
@@ -142,6 +159,16 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
     highwater_raft::observe::reached("lost entries dropped");
     node.manager.request_reconcile();
     Ok(())
+}
+
+fn is_partition(node: &Startup, group: GroupId) -> bool {
+    matches!(node.controller.metadata().groups.get(&group).map(|it| it.purpose), Some(GroupPurpose::Partition(_)))
+}
+
+/// Returns the substitutes that a replica needs: none, unless it is a partition that cannot open.
+pub(super) async fn substitutes_for(node: &Startup, log: &log::Group) -> io::Result<Vec<Substitute>> {
+    let is_closed = log.has_damage_after_checkpoint() && !node.manager.is_hosted(log.id());
+    if is_closed && is_partition(node, log.id()) { substitutes::plan(node, log).await } else { Ok(Vec::new()) }
 }
 
 /// Returns a replacement for the first entry of a log, which names the group's voters.
@@ -154,11 +181,9 @@ fn first_entry(node: &Startup, log: &log::Group) -> Applied {
 }
 
 /// Returns a placeholder for each damaged entry. The first has the offsets of all.
-fn placeholders_for(log: &log::Group, damage: &Damage, payload: impl Fn(u64) -> Payload) -> Vec<Applied> {
-    let terms = log.terms();
+fn placeholders_for(damage: &Damage, entry: impl Fn(u64) -> Entry) -> Vec<Applied> {
     let Range { start: mut offset, end: offset_end } = damage.offsets.clone().unwrap_or_default();
     let placeholder = |index| {
-        let term = terms.iter().rfind(|first| first.index <= index).or(terms.first()).map_or(0, |first| first.term);
         let stamp = Stamp {
             index,
             offset: std::mem::replace(&mut offset, offset_end),
@@ -166,16 +191,24 @@ fn placeholders_for(log: &log::Group, damage: &Damage, payload: impl Fn(u64) -> 
             max_timestamp: -1,
             note: Bytes::new(),
         };
-        Applied { entry: Entry { index, term, kind: PROPOSAL_KIND, payload: payload(term) }, stamp }
+        Applied { entry: entry(index), stamp }
     };
     damage.entries.clone().map(placeholder).collect()
 }
 
-/// Returns a proposal that tells the state machine of the loss, so that it accepts the entries that were written after it.
-fn replacing_proposal(log: &log::Group, damage: &Damage, term: u64, is_partition: bool) -> Payload {
-    let lost = RecordsLost {
-        last_index: log.last().map_or(0, |last| last.index),
-        next_offset: damage.offsets.as_ref().map(|offsets| offsets.end),
-    };
-    machine::encode(term, ProposalSequence::AFTER_LOSS, 0, &Vec::from_iter(is_partition.then(|| lost.command())))
+/// Returns a proposal in the place of a lost entry, after which the entries that followed it are accepted.
+pub(super) fn replacing_entry(log: &log::Group, index: u64, commands: &[Command]) -> Entry {
+    let term = log.term_of(index).or_else(|| Some(log.terms().first()?.term)).unwrap_or(0);
+    Entry {
+        index,
+        term,
+        kind: PROPOSAL_KIND,
+        payload: machine::encode(term, ProposalSequence::AFTER_LOSS, 0, commands),
+    }
+}
+
+/// Returns the command that tells a mirror of the loss.
+fn loss_notice(log: &log::Group, damage: &Damage) -> Command {
+    let next_offset = damage.offsets.as_ref().map(|offsets| offsets.end);
+    RecordsLost { last_index: log.last().map_or(0, |last| last.index), next_offset }.command()
 }

@@ -14,11 +14,14 @@
 pub(crate) mod entries_service;
 mod follow;
 mod lost_records;
+mod outcomes;
 mod peer_copies;
 mod plan;
+mod replay;
 pub(crate) mod rollback_detection;
 mod segment_repair;
 pub(crate) mod set_aside;
+mod substitutes;
 mod survey;
 
 pub(super) use follow::check_not_fenced;
@@ -100,6 +103,7 @@ async fn serve(node: Startup, inbox: Rc<Mutex<Inbox>>) {
             Ok(Request::Fenced) => encode(&follow::fenced_directories(&node.directory)),
             Ok(Request::Survey) => encode(&survey::local_report(&node).await),
             Ok(Request::EndOffsets(groups)) => encode(&survey::local_end_offsets(&node, &groups).await),
+            Ok(Request::Outcome(ticket)) => encode(&outcomes::find_local(&node, &ticket).await),
             Ok(Request::Repair(confirmation, forwards)) => encode(&repair(&node, confirmation, forwards).await),
             Ok(Request::DropEntries(group, ranges)) => {
                 encode(&lost_records::drop_entries(&node, group, &ranges).await.map_err(|error| error.to_string()))

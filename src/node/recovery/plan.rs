@@ -73,9 +73,9 @@ impl<'a> Plan<'a> {
         let lost_records = lost_records::plan(metadata, reports, damaged.into_iter());
 
         let id = crc32c::crc32c(&encode(&(metadata.cluster_id, &command, &lost_nodes)));
-        let id = lost_records
-            .iter()
-            .fold(id, |id, it| crc32c::crc32c_append(id, &encode(&(it.group, it.entries, &it.unreachable))));
+        let id = lost_records.iter().fold(id, |id, it| {
+            crc32c::crc32c_append(id, &encode(&(it.group, it.entries, &it.unreachable, &it.aborted_from)))
+        });
         construct!(RepairPlan {
             id,
             groups: self.0.iter().map(|lost| lost.describe(metadata)).collect(),

@@ -41,8 +41,27 @@ const FETCHED_BYTES_MAX: usize = 32 << 20;
 pub(super) async fn run(manager: ReplicaManager, directory: Directory, peers: Arc<PeerReader>) {
     tokio::join!(
         report_problems(&manager, &directory, &peers.controller),
-        repair_replicas(&manager, &directory, &peers)
+        repair_replicas(&manager, &directory, &peers),
+        protect_sole_replicas(&manager, &directory, &peers.controller)
     );
+}
+
+/// Prepares the replicas that no peer can repair for damage to the WAL.
+async fn protect_sole_replicas(manager: &ReplicaManager, directory: &Directory, controller: &Controller) {
+    let mut versions = controller.watch_metadata_version();
+    while versions.changed().await.is_ok() {
+        let metadata = controller.metadata();
+        let hosted = metadata.hosted_by(controller.node()).filter(|_| metadata.nodes.len() > 1);
+        let sole = hosted.filter(|(group, placement, _)| placement.replicas.len() == 1 && *group != CONTROLLER_GROUP);
+        let sole: Vec<_> = sole.map(|(group, ..)| group).collect();
+        drop(metadata);
+        // The storage monitor handles errors.
+        let _ = directory.set_sole_replicas(&sole).await;
+
+        // The controller's entries cannot be given up. This lasts for as long as the node is alone.
+        directory.keep_root_checkpointed().await;
+        tokio::time::sleep(sweep::pause_after(manager.hosted_count(), Duration::ZERO)).await;
+    }
 }
 
 async fn report_problems(manager: &ReplicaManager, directory: &Directory, controller: &Controller) {

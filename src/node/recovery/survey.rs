@@ -3,7 +3,11 @@
 //! Without a majority, a restarted replica applies nothing beyond its checkpoint. The state at the end of a log is
 //! therefore found by replaying the log into a scratch state machine.
 
-use super::lost_records::DamageReport;
+use super::{
+    lost_records::{self, DamageReport},
+    replay::replay,
+    substitutes::Substitute,
+};
 use crate::startup::Startup;
 use futures_util::{StreamExt as _, future::join_all, stream};
 use highwater_broker::{
@@ -13,7 +17,6 @@ use highwater_broker::{
     },
     partition::machine::PartitionMachine,
     peer::recovery::Request,
-    replica::ProposalSequence,
     runtime::Service,
 };
 use highwater_protocol::{
@@ -24,10 +27,9 @@ use highwater_protocol::{
 use highwater_raft::{
     DirectoryId, GroupId, ReplicaId,
     log::{self, Damage},
-    machine::{self, EntryContext, Machine},
 };
 use serde::{Deserialize, Serialize};
-use std::{io, sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 /// Time after which a node that sends neither heartbeats nor a response counts as unreachable.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
@@ -104,11 +106,25 @@ async fn replica_report(node: &Startup, group: GroupId, id: ReplicaId) -> Replic
         report.last = log.last().map(|last| (last.term, last.index));
         report.first_index = log.purged().map_or(0, |purged| purged.index + 1);
         report.is_open = node.manager.is_hosted(group);
+        let substitutes = lost_records::substitutes_for(node, &log).await.unwrap_or_default();
         for damage in log.damage().into_iter().filter(|damage| !damage.entries.is_empty()) {
-            report.damage.push(damage_report(node, &log, damage).await);
+            report.damage.push(match substitutes.iter().find(|substitute| substitute.entries == damage.entries) {
+                Some(substitute) => substitute_report(substitute, damage),
+                None => damage_report(node, &log, damage).await,
+            });
         }
     }
     report
+}
+
+fn substitute_report(substitute: &Substitute, Damage { entries, offsets, .. }: Damage) -> DamageReport {
+    let Range { start, end } = offsets.unwrap_or(substitute.offsets.clone());
+    DamageReport {
+        entries: (entries.start, entries.end),
+        offsets: Vec::from_iter((substitute.is_counted && start < end).then_some((start, end))),
+        uncounted_from: (!substitute.is_counted).then_some(start),
+        aborted_from: substitute.aborted_from.clone(),
+    }
 }
 
 async fn damage_report(node: &Startup, log: &log::Group, Damage { entries, offsets, .. }: Damage) -> DamageReport {
@@ -202,38 +218,4 @@ pub(super) async fn add_end_offsets(node: &Startup, plan: &mut RepairPlan) {
 
 fn intact_log(node: &Startup, group: GroupId) -> Option<log::Group> {
     node.directory.group(group).filter(|log| log.fault().is_none())
-}
-
-/// Returns the state that a replica would have if its log were committed up to the index `end`.
-async fn replay<M: Machine + Default>(log: &log::Group, end: u64) -> io::Result<M> {
-    let mut state = M::default();
-    let mut sequence = ProposalSequence::default();
-    let mut next = 0;
-    if let Some(checkpoint) = log.newest_checkpoint().await? {
-        next = checkpoint.last.index + 1;
-        if !checkpoint.machine.is_empty() {
-            let (stored, bytes) = ProposalSequence::split_from(checkpoint.machine).map_err(io::Error::other)?;
-            state.restore(&bytes).map_err(io::Error::other)?;
-            sequence = stored;
-        }
-    }
-
-    let end = log.last().map_or(0, |last| last.index + 1).min(end);
-    loop {
-        let entries = log.read(next, end, 1 << 20).await?;
-        let Some(last) = entries.last() else { return Ok(state) };
-        next = last.index + 1;
-
-        for entry in &entries {
-            // Raft's own entries do not decode.
-            let Ok((header, commands)) = machine::decode(&entry.payload) else { continue };
-            if sequence.admit(entry.term, &header) {
-                let at = EntryContext { index: entry.index, term: entry.term, stamp_ms: sequence.stamp_ms };
-                for command in &commands {
-                    state.apply(at, command, &mut Vec::new());
-                }
-            }
-        }
-        tokio::task::yield_now().await;
-    }
 }

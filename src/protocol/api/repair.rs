@@ -68,9 +68,12 @@ pub struct LostRecords {
     /// The first offset, and the offset after the last, of each range of records that the entries hold.
     #[serde(rename = "o", default)]
     pub offsets: Vec<(u64, u64)>,
-    /// The first lost offset, if the number of lost records is unknown. Later records may then move to lower offsets.
+    /// The first lost offset, if the number of lost records is unknown. Later records then move to unused offsets.
     #[serde(rename = "c", default)]
     pub uncounted_from: Option<u64>,
+    /// The first offset of each transaction whose outcome is lost. The repair aborts it in this partition.
+    #[serde(rename = "x", default, skip_serializing_if = "Vec::is_empty")]
+    pub aborted_from: Vec<u64>,
     /// Nodes of the Raft group that did not respond, and may have an intact copy.
     #[serde(rename = "u", default)]
     pub unreachable: Vec<NodeId>,

@@ -1,8 +1,7 @@
 //! Replay of a log in which a repair has replaced lost entries, because no checkpoint after them was left.
 //!
 //! The entries that followed were accepted once, so the gaps in their producers' sequences must not reject them now.
-//! Where the number of lost records is unknown, those gaps also stand in for it. Later records then keep their offsets
-//! if one idempotent producer wrote the lost records and the next ones.
+//! Where the command has no next offset, as from release 0.1.3, those gaps also stand in for the number of lost records.
 
 use super::{PartitionMachine, Reply};
 use highwater_protocol::{batch::Producer, types::encode};

@@ -50,7 +50,7 @@ pub use producers::{
 };
 pub use reply::{CommandRejection, Reply};
 pub use restore::{APPEND_TIMES, RESTORE_BATCH, SKIP_OFFSETS, START_AT, StartAt, restore_batch};
-pub use transactions::{BEGIN_TRANSACTION, END_TRANSACTION, begin_transaction, end_transaction};
+pub use transactions::{BEGIN_TRANSACTION, END_TRANSACTION, TransactionStep, begin_transaction, end_transaction};
 
 use crate::queue::machine::{LogPosition, QueueCursor, QueueEffect, Queues, REWRITE_SCHEDULED, STAGE_VERDICTS};
 use bytes::Bytes;

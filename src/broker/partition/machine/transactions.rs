@@ -19,7 +19,7 @@ use crate::{
 use bytes::Bytes;
 use highwater_protocol::{
     batch::{Batch, Compression, Header, Producer},
-    types::{AbortedTransaction, ProducerId, TransactionOutcome, TransactionalProducer, encode},
+    types::{AbortedTransaction, ProducerId, TransactionOutcome, TransactionalProducer, decode, encode},
 };
 use highwater_raft::machine::{Command, EntryContext};
 use serde::{Deserialize, Serialize};
@@ -55,6 +55,45 @@ fn parse_marker(batch: &Batch) -> Option<Marker> {
         number: header.base_offset.cast_unsigned(),
         outcome: batch.marker_outcome()?,
     })
+}
+
+/// The part of a command in a transaction, from which a repair infers what lost entries held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TransactionStep {
+    /// The ticket with this number.
+    Begin(u64),
+    /// A batch of this producer epoch.
+    Batch(u16),
+    /// The marker with this number.
+    End(u64),
+}
+
+impl TransactionStep {
+    /// Returns the command's producer and step, if it is part of a transaction.
+    pub fn of(Command { kind, body }: &Command) -> Option<(ProducerId, Self)> {
+        match *kind {
+            BEGIN_TRANSACTION => {
+                decode::<Ticket>(body).ok().map(|ticket| (ticket.producer.producer, Self::Begin(ticket.number)))
+            }
+            END_TRANSACTION => parse_marker(&Batch::trusted(body.clone()).ok()?)
+                .map(|marker| (marker.producer, Self::End(marker.number))),
+            super::PRODUCE | super::PRODUCE_ALLOWING_UNKNOWN_PRODUCER | super::PRODUCE_AFTER_GAP => {
+                let producer = Header::read(body).ok().filter(Header::is_transactional)?.producer()?;
+                Some((producer.id, Self::Batch(producer.epoch)))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the transaction's number, which a batch does not have.
+    pub fn number(self) -> Option<u64> {
+        if let Self::Begin(number) | Self::End(number) = self { Some(number) } else { None }
+    }
+
+    /// Returns the producer epoch of a batch.
+    pub fn batch_epoch(self) -> Option<u16> {
+        if let Self::Batch(epoch) = self { Some(epoch) } else { None }
+    }
 }
 
 /// The transactions of one partition.

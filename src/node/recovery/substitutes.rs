@@ -1,0 +1,237 @@
+//! The commands that take the place of lost entries in a partition that cannot open without them. They need feature
+//! level 4.
+//!
+//! **Invariants**
+//! - No offset goes to another record. The later records keep their offsets if the lost ones can be counted, and
+//!   otherwise move above all offsets that were in use.
+//! - A transaction that has lost its marker gets its coordinator's outcome. If that is lost too, its records are
+//!   reported as given up, and never get the outcome of another transaction.
+
+use super::{
+    lost_records::replacing_entry,
+    outcomes,
+    replay::{Replay, for_each_entry},
+};
+use crate::startup::Startup;
+use highwater_broker::{
+    partition::machine::{self, CommandRejection, MirrorRole, PartitionMachine, RecordsLost, Reply, TransactionStep},
+    peer::recovery::Outcome,
+    transaction::machine::{Marker, Ticket},
+};
+use highwater_protocol::{
+    batch::Batch,
+    types::{ProducerId, TransactionalProducer},
+};
+use highwater_raft::{
+    log::{self, Damage, Entry},
+    machine::{Command, decode},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    ops::Range,
+};
+
+/// The number of offsets that are skipped if the last one in use is unknown: more than the WAL's files hold records.
+const SKIPPED_OFFSETS: u64 = 1_000_000_000;
+/// The transactional id of a transaction that has lost its ticket. Batches and markers do not name theirs.
+const UNKNOWN_ID: &str = "__lost";
+
+/// What takes the place of one range of lost entries.
+#[derive(Default)]
+pub(super) struct Substitute {
+    pub(super) entries: Range<u64>,
+    /// The offsets that it takes.
+    pub(super) offsets: Range<u64>,
+    /// Whether those are exactly the offsets of the lost records.
+    pub(super) is_counted: bool,
+    /// The first offset of each transaction that is aborted because its outcome is unknown.
+    pub(super) aborted_from: Vec<u64>,
+    /// The lost markers and tickets.
+    transactions: Vec<Command>,
+    /// The number of those markers that take an offset.
+    markers: u64,
+}
+
+impl Substitute {
+    /// Returns the commands for the last of the entries.
+    pub(super) fn commands(&self, log: &log::Group) -> Vec<Command> {
+        // Readers pass a gap only by a batch at its end.
+        let gap_marker = (self.markers == 0 && !self.offsets.is_empty()).then(|| self.offsets.end - 1);
+        let next_offset = gap_marker.or(Some(self.offsets.end - self.markers));
+        let lost = RecordsLost { last_index: log.last().map_or(0, |last| last.index), next_offset };
+        let gap_marker = gap_marker.map(|offset| machine::restore_batch(Batch::gap_marker(offset).into_bytes()));
+        [lost.command()].into_iter().chain(gap_marker).chain(self.transactions.iter().cloned()).collect()
+    }
+}
+
+/// A replay of the partition in which the lost entries take as few offsets as possible.
+struct Planner<'a> {
+    node: &'a Startup,
+    log: &'a log::Group,
+    replay: Replay<PartitionMachine>,
+    /// What each producer does after the first loss, with the index of the entry.
+    steps: BTreeMap<ProducerId, Vec<(u64, TransactionStep)>>,
+    /// The transactions, by producer and number, whose marker may have been in an earlier range.
+    deferred: BTreeSet<(ProducerId, u64)>,
+    /// The number of offsets that the replay lacks at the entry of [`log::Group::offset_before_restart`].
+    missing_offsets: Option<u64>,
+    /// Whether an intact entry may take another number of offsets than it did before the loss.
+    has_diverged: bool,
+}
+
+/// Returns the substitutes for the damage after a partition's newest checkpoint, ascending. A mirror has none: its
+/// offsets and markers are those of its source.
+pub(super) async fn plan(node: &Startup, log: &log::Group) -> io::Result<Vec<Substitute>> {
+    let mut replay = Replay::<PartitionMachine>::new(log.newest_checkpoint().await?)?;
+    let mut damage = log.damage();
+    damage.retain(|damage| damage.entries.end > damage.entries.start.max(replay.next));
+    let Some(first) = damage.first() else { return Ok(Vec::new()) };
+    for_each_entry(log, replay.next..first.entries.start, |entry| replay.apply(entry, |_, _, _| ())).await?;
+    if replay.state.mirror().role == MirrorRole::Mirror {
+        return Ok(Vec::new());
+    }
+
+    let intact_ends = damage.iter().skip(1).map(|next| next.entries.start).chain([u64::MAX]);
+    let ranges: Vec<_> = damage.iter().zip(intact_ends).collect();
+    let mut steps = BTreeMap::<_, Vec<_>>::new();
+    for (damage, intact_end) in &ranges {
+        let add_steps = |entry: &Entry| {
+            let commands = decode(&entry.payload).map(|(_, commands)| commands).unwrap_or_default();
+            for (producer, step) in commands.iter().filter_map(TransactionStep::of) {
+                steps.entry(producer).or_default().push((entry.index, step));
+            }
+        };
+        for_each_entry(log, damage.entries.end..*intact_end, add_steps).await?;
+    }
+
+    let mut planner =
+        Planner { node, log, replay, steps, deferred: BTreeSet::new(), missing_offsets: None, has_diverged: false };
+    let mut substitutes = Vec::new();
+    for (damage, intact_end) in ranges {
+        substitutes.push(planner.substitute(damage, intact_end).await);
+        for_each_entry(log, damage.entries.end..intact_end, |entry| planner.apply_intact(entry)).await?;
+    }
+    planner.assign_offsets(&mut substitutes);
+    Ok(substitutes)
+}
+
+impl Planner<'_> {
+    /// Plans and applies the substitute for `damage`, after which the entries below `intact_end` are intact.
+    async fn substitute(&mut self, damage: &Damage, intact_end: u64) -> Substitute {
+        let mut substitute = Substitute::default();
+        let mut producers: BTreeSet<_> = self.steps.keys().copied().collect();
+        producers.extend(self.replay.state.open_transactions().keys());
+        for producer in producers {
+            self.add_transactions(&mut substitute, producer, damage.entries.end..intact_end).await;
+        }
+
+        let start = self.replay.state.next_offset();
+        // The first entry of a log has no records.
+        let known_end = damage.offsets.as_ref().map(|offsets| offsets.end).or((damage.entries.end == 1).then_some(0));
+        if known_end.is_some_and(|end| end < start + substitute.markers) {
+            // The markers cannot have been in this range.
+            substitute = Substitute::default();
+        }
+        substitute.entries = damage.entries.clone();
+        substitute.offsets = start..known_end.unwrap_or(start + substitute.markers);
+        substitute.is_counted = known_end.is_some();
+
+        let entry = replacing_entry(self.log, damage.entries.end - 1, &substitute.commands(self.log));
+        self.replay.apply(&entry, |_, _, _| ());
+        self.count_missing_offsets(entry.index);
+        substitute
+    }
+
+    /// Adds the marker and the ticket that a producer has lost just before the entries `intact`.
+    async fn add_transactions(&mut self, substitute: &mut Substitute, producer: ProducerId, intact: Range<u64>) {
+        let steps = self.steps.get(&producer).into_iter().flatten().filter(|(index, _)| *index >= intact.start);
+        let batch_epoch =
+            steps.clone().next().filter(|(index, _)| *index < intact.end).and_then(|(_, step)| step.batch_epoch());
+        let next = steps.copied().find(|(_, step)| step.number().is_some());
+        let is_next_after_loss = intact.end < next.map_or(u64::MAX, |(index, _)| index);
+
+        if let Some(open) = self.replay.state.open_transactions().get(&producer) {
+            let Ticket { producer: TransactionalProducer { epoch, .. }, number } = open.ticket;
+            // Its marker takes an offset only if it has records.
+            self.has_diverged |= open.first_offset.is_none();
+            if next.is_some_and(|(_, step)| step.number() <= Some(number)) {
+                return;
+            }
+            if batch_epoch == Some(epoch) && is_next_after_loss {
+                self.deferred.insert((producer, number));
+                return;
+            }
+
+            // In Kafka's first protocol, the epoch does not tell the batches of two transactions apart.
+            let is_ambiguous = |marker: Marker| marker.epoch == epoch && self.deferred.contains(&(producer, number));
+            let marker = match outcomes::find(self.node, &open.ticket).await {
+                Some(Outcome::Unfinished) if next.is_none() => return,
+                Some(Outcome::Ended(marker)) if !is_ambiguous(marker) => marker,
+                _ => {
+                    substitute.aborted_from.extend(open.first_offset);
+                    open.ticket.abort_marker()
+                }
+            };
+            substitute.markers += u64::from(open.first_offset.is_some());
+            substitute.transactions.push(machine::end_transaction(&marker, self.replay.state.timestamp_ms()));
+        }
+
+        match (batch_epoch, next.filter(|_| !is_next_after_loss)) {
+            (Some(epoch), Some((_, TransactionStep::End(number)))) => {
+                let id = UNKNOWN_ID.parse().expect("the id is valid");
+                let ticket = Ticket { producer: TransactionalProducer { id, producer, epoch }, number };
+                substitute.transactions.push(machine::begin_transaction(&ticket));
+            }
+            // The marker took no offset if its transaction only settled jobs.
+            (None, Some((_, TransactionStep::End(_)))) => self.has_diverged |= !self.replay.state.queues().is_empty(),
+            _ => {}
+        }
+    }
+
+    fn apply_intact(&mut self, entry: &Entry) {
+        use CommandRejection::{NotEnlisted, TransactionOpen};
+        self.replay.apply(entry, |_, command, reply| {
+            let names_offset =
+                matches!(command.kind, machine::RECORDS_LOST | machine::RESTORE_BATCH | machine::SKIP_OFFSETS);
+            self.has_diverged |=
+                names_offset || matches!(reply, Reply::Rejected(NotEnlisted { .. } | TransactionOpen { .. }));
+        });
+        self.count_missing_offsets(entry.index);
+    }
+
+    fn count_missing_offsets(&mut self, index: u64) {
+        if let Some((_, offset)) =
+            self.log.offset_before_restart().filter(|(known, _)| *known == index && !self.has_diverged)
+        {
+            self.missing_offsets = offset.checked_sub(self.replay.state.next_offset());
+        }
+    }
+
+    /// Widens the substitutes whose records were not counted.
+    fn assign_offsets(&self, substitutes: &mut [Substitute]) {
+        let (known_index, known_offset) = self.log.offset_before_restart().unwrap_or_default();
+        let mut uncounted: Vec<_> = substitutes.iter_mut().filter(|substitute| !substitute.is_counted).collect();
+        let before_known = uncounted.partition_point(|substitute| substitute.entries.start <= known_index);
+
+        // The missing offsets cannot be divided among several ranges.
+        let missing = self.missing_offsets.filter(|missing| before_known == 1 || *missing == 0);
+        let counted = missing.map_or(0, |_| before_known);
+        let unused_from = match known_index + 1 == self.replay.next {
+            true => known_offset,
+            false => known_offset.max(self.replay.state.next_offset()) + SKIPPED_OFFSETS,
+        };
+
+        let mut shift = 0;
+        for (position, substitute) in uncounted.iter_mut().enumerate() {
+            let Range { start, end } = substitute.offsets;
+            substitute.is_counted = position < counted;
+            let new_end = match substitute.is_counted {
+                true => end + missing.unwrap_or(0),
+                false => unused_from.max(end + shift),
+            };
+            substitute.offsets = start + shift..new_end;
+            shift = new_end - end;
+        }
+    }
+}

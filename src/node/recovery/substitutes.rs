@@ -16,6 +16,7 @@ use crate::startup::Startup;
 use highwater_broker::{
     partition::machine::{self, CommandRejection, MirrorRole, PartitionMachine, RecordsLost, Reply, TransactionStep},
     peer::recovery::Outcome,
+    queue::machine::{RangeUpdate, RecordChange, UpdateRecords},
     transaction::machine::{Marker, Ticket},
 };
 use highwater_protocol::{
@@ -51,6 +52,8 @@ pub(super) struct Substitute {
     transactions: Vec<Command>,
     /// The number of those markers that take an offset.
     markers: u64,
+    /// The work queues that skip the offsets at once. They would otherwise visit each of them.
+    queues: Vec<u64>,
 }
 
 impl Substitute {
@@ -61,7 +64,10 @@ impl Substitute {
         let next_offset = gap_marker.or(Some(self.offsets.end - self.markers));
         let lost = RecordsLost { last_index: log.last().map_or(0, |last| last.index), next_offset };
         let gap_marker = gap_marker.map(|offset| machine::restore_batch(Batch::gap_marker(offset).into_bytes()));
-        [lost.command()].into_iter().chain(gap_marker).chain(self.transactions.iter().cloned()).collect()
+        let skip = RangeUpdate { first: self.offsets.start, end: self.offsets.end, change: RecordChange::Skip };
+        let queues = self.queues.iter().filter(|_| !self.is_counted && !self.offsets.is_empty());
+        let skips = queues.map(|queue| UpdateRecords { queue: *queue, updates: vec![skip.clone()] }.command());
+        [lost.command()].into_iter().chain(gap_marker).chain(self.transactions.iter().cloned()).chain(skips).collect()
     }
 }
 
@@ -136,6 +142,8 @@ impl Planner<'_> {
         substitute.entries = damage.entries.clone();
         substitute.offsets = start..known_end.unwrap_or(start + substitute.markers);
         substitute.is_counted = known_end.is_some();
+        let upgraded = self.replay.state.queues().iter().filter(|(_, cursor)| cursor.is_upgraded());
+        substitute.queues = upgraded.map(|(queue, _)| *queue).collect();
 
         let entry = replacing_entry(self.log, damage.entries.end - 1, &substitute.commands(self.log));
         self.replay.apply(&entry, |_, _, _| ());

@@ -36,7 +36,7 @@ mod uploader;
 
 pub use bucket::{Bucket, BucketError};
 pub use cache::BlockCache;
-pub use format::fuzz;
+pub use format::{fuzz, intact_blocks};
 
 use futures_util::future::{join, join4};
 use highwater_broker::{

@@ -32,6 +32,25 @@ impl From<rmp_serde::decode::Error> for FormatError {
     }
 }
 
+/// Returns the intact blocks of an object with records or of a pack, for the simulation's checker.
+pub fn intact_blocks(name: &str, bytes: &Bytes, key_file: &str) -> Option<Vec<Bytes>> {
+    let size = bytes.len() as u64;
+    let keys = keys::Keys::parse(key_file).unwrap_or_default();
+    let (seal, footer) = container::read_trailer(name, size, bytes, &keys).ok()?;
+    let open = |part: std::ops::Range<u64>| {
+        seal.open(part.start, bytes.slice(usize::try_from(part.start).ok()?..usize::try_from(part.end).ok()?)).ok()
+    };
+
+    let footer = open(footer)?;
+    Some(match names::parse_object(name) {
+        Some((_, id)) => {
+            let blocks = records::decode_index(id, size, &footer).ok()?.blocks;
+            blocks.into_iter().filter_map(|block| open(block.position)).collect()
+        }
+        None => pack::decode_index(size, &footer).ok()?.into_iter().filter_map(|(_, part)| open(part)).collect(),
+    })
+}
+
 /// Fuzz target for all decoders. They get the input itself, since a fuzzer cannot pass a checksum.
 pub fn fuzz(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);

@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use std::{cell::RefCell, collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
+pub use highwater_archive::intact_blocks;
+
 thread_local! {
     static BUCKETS: RefCell<BTreeMap<String, SimBucket>> = RefCell::default();
 }

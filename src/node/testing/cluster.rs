@@ -9,7 +9,7 @@ use highwater_protocol::types::{NodeId, TopicName};
 use highwater_raft::{
     env::{Env, TaskSet},
     testing::{
-        disk::{SimDisk, SimLimits},
+        disk::{DiskSnapshot, SimDisk, SimLimits},
         network::{Hub, Timing},
     },
 };
@@ -315,15 +315,24 @@ impl TestCluster {
         }
     }
 
+    /// Puts a snapshot back on the disk of a node that is down.
+    #[doc(hidden)]
+    pub fn restore_disk(&self, node: NodeId, snapshot: &DiskSnapshot) {
+        if let Some(slot) = self.0.slots.borrow_mut().get_mut(&node) {
+            slot.server.disk = slot.server.disk.restart_from(snapshot, slot.server.env.clone());
+        }
+    }
+
     /// Returns the reason, such as a storage error, if a node stopped by itself and was not started again.
     pub fn stopped(&self, node: NodeId) -> Option<String> {
         self.0.slots.borrow()[&node].stop_reason.clone()
     }
 
-    /// Starts a second cluster like this one, which stops with it. Its nodes have the addresses `node-101` and so on.
+    /// Starts a second cluster like this one, which stops with it. The numbers in its addresses are 100 higher.
     #[doc(hidden)]
     pub async fn start_second_cluster(&self) -> Self {
-        let config = Builder { seed: self.0.env.random_u64(), address_offset: 100, ..self.0.config.clone() };
+        let address_offset = self.0.config.address_offset + 100;
+        let config = Builder { seed: self.0.env.random_u64(), address_offset, ..self.0.config.clone() };
         let second = Self(Rc::new(ClusterState::new(config)));
         self.0.second.replace(Some(second.clone()));
         second.start_all().await;

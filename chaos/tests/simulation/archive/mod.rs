@@ -1,6 +1,7 @@
 //! Tiered storage on simulated clusters, with a simulated store. `tests/interop/archive` uses a real S3 server.
 
 mod faults;
+mod operator;
 mod records;
 mod restore;
 mod simulation;
@@ -16,6 +17,7 @@ use highwater::{
         bucket::{self, SimBucket, StoreFaults},
     },
 };
+use highwater_raft::testing::disk::DiskSnapshot;
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 use tokio::time::{sleep, timeout};
 
@@ -177,6 +179,36 @@ impl World {
         self.cluster.start(node).await;
     }
 
+    fn stop(&self) {
+        self.cluster.nodes().for_each(|node| self.cluster.kill(node));
+    }
+
+    /// Restarts the nodes so that they upload full objects only, and the newest records are in packs.
+    async fn upload_rarely(&self) {
+        for node in self.cluster.nodes() {
+            self.cluster.configure(node, |config| config.archive.object_age_ms = 3_600_000);
+            self.restart(node).await;
+        }
+    }
+
+    /// Starts the nodes that are down, and a client that knows nothing of their earlier state.
+    async fn start(&mut self) {
+        self.client.close();
+        futures_util::future::join_all(self.cluster.nodes().map(|node| self.cluster.start(node))).await;
+        self.client = self.cluster.client().await;
+    }
+
+    fn snapshot(&self) -> Vec<DiskSnapshot> {
+        self.cluster.nodes().map(|node| self.cluster.disk(node).snapshot()).collect()
+    }
+
+    async fn return_to(&mut self, disks: &[DiskSnapshot]) {
+        self.stop();
+        sleep(secs(1)).await;
+        self.cluster.nodes().zip(disks).for_each(|(node, disk)| self.cluster.restore_disk(node, disk));
+        self.start().await;
+    }
+
     fn cluster_id(&self) -> u64 {
         let node = self.cluster.nodes().find_map(|node| self.cluster.node(node)).unwrap();
         node.controller().metadata().cluster_id.unwrap()
@@ -184,8 +216,12 @@ impl World {
 
     /// Starts another cluster with the same bucket.
     async fn second(&self) -> Self {
-        let second = self.cluster.start_second_cluster().await;
-        second.advance_wall_clock(Duration::from_millis(self.cluster.now_ms().saturating_sub(second.now_ms())));
+        Self::after(&self.cluster).await
+    }
+
+    async fn after(first: &TestCluster) -> Self {
+        let second = first.start_second_cluster().await;
+        second.advance_wall_clock(Duration::from_millis(first.now_ms().saturating_sub(second.now_ms())));
         Self::new(second).await
     }
 

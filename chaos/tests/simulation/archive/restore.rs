@@ -29,24 +29,12 @@ impl World {
         Ok(self.client.admin().restore_cluster(source, |_| ()).await?)
     }
 
-    fn stop(&self) {
-        self.cluster.nodes().for_each(|node| self.cluster.kill(node));
-    }
-
     /// Begins a transaction, and writes one record to `orders`.
     async fn begin(&self, number: u64) -> Result<Transaction> {
         let mut transaction = self.client.transaction();
         transaction.send(Record::new(ORDERS, value(number))).await?;
         transaction.write_records().await?;
         Ok(transaction)
-    }
-
-    /// Restarts the nodes so that they upload full objects only, and the newest records are in packs.
-    async fn upload_rarely(&self) {
-        for node in self.cluster.nodes() {
-            self.cluster.configure(node, |config| config.archive.object_age_ms = 3_600_000);
-            self.restart(node).await;
-        }
     }
 }
 

@@ -206,6 +206,7 @@ async fn create_first_wal_file(
         file,
         rotation,
         summaries: SummarySchedule::new(),
+        last_seals: None,
         position: 0,
         sync_seq: recovered.sync_seq,
         digest: recovered.digest,

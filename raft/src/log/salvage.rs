@@ -8,6 +8,7 @@ use super::{
     Directory, Group, LogId,
     jobs::RecyclerJob,
     replay::{Replay, ReplayedEntry, ReplayedGroup, UNKNOWN_TERM},
+    summary::ROOT_GROUP,
 };
 use crate::{GroupId, clock};
 use bytes::{Buf, Bytes};
@@ -18,8 +19,6 @@ use tokio::sync::oneshot;
 const ONLY_COPY_KEY: &str = "log.only";
 /// Metadata key of the ids of the groups that have no other replica, in a directory that has other groups too.
 const SOLE_REPLICAS_KEY: &str = "log.sole";
-/// The group through which the owner repairs the others, and which therefore cannot wait for a repair itself.
-pub(super) const ROOT_GROUP: GroupId = GroupId(0);
 const CHECKPOINT_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Most entries that a group can lack. WAL files hold fewer.
 const MISSING_ENTRIES_MAX: u64 = 1 << 24;

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(super) struct FileScan {
     pub(super) sequence: u64,
+    file_bytes: u64,
     pub(super) elements: Vec<ScanElement>,
     /// Format version of a frame from a later release, which stopped the scan.
     pub(super) unsupported_version: Option<u16>,
@@ -71,7 +72,12 @@ impl FileScan {
         let has_its_end = |frame: &ScannedFrame| frame.is_footer_valid || frame.invalid_records.is_empty();
         let is_at_end =
             |frame: &ScannedFrame| frame.position == summary.end || (frame.end == summary.end && has_its_end(frame));
-        if summary.sequence != self.sequence || self.frames().any(is_at_end) {
+        // A file that lacks only its last seals has all that is known to be acknowledged. No crash shortens a file.
+        let lacks_only_seals = !summary.is_final
+            && self.file_bytes >= summary.end
+            && matches!(self.elements.last(), Some(ScanElement::Frame(last))
+                if last.is_intact() && (summary.seals_from..summary.end).contains(&last.end));
+        if summary.sequence != self.sequence || lacks_only_seals || self.frames().any(is_at_end) {
             return;
         }
 
@@ -106,7 +112,7 @@ impl ScanElement {
 
 /// Finds and verifies the frames in `bytes`, the content of the WAL file with the number `sequence`.
 pub(super) fn scan_frames(seed: CrcSeed, sequence: u64, bytes: &Bytes) -> FileScan {
-    let mut scan = FileScan { sequence, ..FileScan::default() };
+    let mut scan = FileScan { sequence, file_bytes: bytes.len() as u64, ..FileScan::default() };
     let mut position = 0usize;
     let mut previous: Option<(u64, u32)> = None;
 

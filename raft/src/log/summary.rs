@@ -15,7 +15,7 @@ use super::{
     record::{FieldReader, StateTable, put_bytes, put_count, put_id, put_option, put_table, read_table},
     wal_files::WAL_DIR,
 };
-use crate::{DirectoryId, disk::Disk};
+use crate::{DirectoryId, GroupId, disk::Disk};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::{
@@ -23,6 +23,8 @@ use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
 };
 
+/// The group through which the owner repairs the others, and which therefore cannot wait for a repair itself.
+pub(super) const ROOT_GROUP: GroupId = GroupId(0);
 const MAGIC: u32 = 0x5357_5748;
 const VERSION: u32 = 1;
 /// The files with summaries. One is overwritten in place until it is synced, and then the other, so a power loss leaves
@@ -40,6 +42,8 @@ pub(super) struct Summary {
     /// The WAL file, and the byte position in it, up to which the summary reaches.
     pub(super) sequence: u64,
     pub(super) end: u64,
+    /// The position from which the frames up to `end` are only seals.
+    pub(super) seals_from: u64,
     /// Whether the directory was closed, so that the file has no later frames.
     pub(super) is_final: bool,
     pub(super) table: StateTable,
@@ -55,6 +59,7 @@ impl Summary {
         let mut body = BytesMut::new();
         body.put_u64_le(self.sequence);
         body.put_u64_le(self.end);
+        body.put_u64_le(self.seals_from);
         body.put_u8(self.is_final.into());
         put_table(&mut body, &self.table);
         for hard_state in self.table.groups.values() {
@@ -85,8 +90,13 @@ impl Summary {
             return None;
         }
 
-        let mut summary =
-            Self { sequence: body.u64()?, end: body.u64()?, is_final: body.u8()? != 0, table: read_table(&mut body)? };
+        let mut summary = Self {
+            sequence: body.u64()?,
+            end: body.u64()?,
+            seals_from: body.u64()?,
+            is_final: body.u8()? != 0,
+            table: read_table(&mut body)?,
+        };
         for hard_state in summary.table.groups.values_mut() {
             hard_state.applied = body.option(FieldReader::id)?;
             hard_state.outline = Outline {

@@ -1,6 +1,9 @@
 //! When the WAL thread takes a [summary](super::summary), which the recycler then writes.
 
-use super::{record::Record, salvage::ROOT_GROUP, summary::Durability};
+use super::{
+    record::Record,
+    summary::{Durability, ROOT_GROUP},
+};
 use crate::{GroupId, clock};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -48,11 +51,11 @@ impl SummarySchedule {
     /// Makes a summary due after a record without which a start could not use the segments.
     pub(super) fn note_record(&mut self, group: Option<GroupId>, record: &Record) {
         match record {
-            Record::Retired { .. } => self.next_durability = Durability::Synced,
+            Record::Retired { .. } => {}
             Record::MovedToSegments(_) if group == Some(ROOT_GROUP) => {}
             _ => return,
         }
-        self.is_urgent = true;
+        (self.is_urgent, self.next_durability) = (true, Durability::Synced);
     }
 
     pub(super) fn note_taken(&mut self, sync_seq: u64, durability: Durability, groups: usize) {

@@ -67,6 +67,8 @@ pub(super) struct WalWriter {
     pub(super) file: Arc<dyn File>,
     pub(super) rotation: Rotation,
     pub(super) summaries: SummarySchedule,
+    /// The flush of the last seal, and the position of the first one that no other frame has followed until then.
+    pub(super) last_seals: Option<(u64, u64)>,
     /// Byte position of the next frame in the current file.
     pub(super) position: u64,
     pub(super) sync_seq: u64,
@@ -219,8 +221,18 @@ impl WalWriter {
         }
     }
 
+    fn seals_from(&self) -> u64 {
+        self.last_seals.filter(|(sync_seq, _)| *sync_seq == self.sync_seq).map_or(self.position, |(_, first)| first)
+    }
+
     fn summary(&self) -> Summary {
-        Summary { sequence: self.sequence, end: self.position, is_final: false, table: self.state_table() }
+        Summary {
+            sequence: self.sequence,
+            end: self.position,
+            seals_from: self.seals_from(),
+            is_final: false,
+            table: self.state_table(),
+        }
     }
 
     /// Seals an idle log or probes its disk, and returns when to do so again. Without probes, nothing would show that an
@@ -349,7 +361,9 @@ impl WalWriter {
         if rotated {
             records = self.rotate().await?;
         }
+        let seals_from = self.seals_from();
         self.write_frame(&records.iter().map(EncodedRecord::as_frame_record).collect::<Vec<_>>()).await?;
+        self.last_seals = (!rotated).then_some((self.sync_seq, seals_from));
         self.schedule_recycler_jobs(rotated);
         self.context.update_free_bytes();
         Ok(())

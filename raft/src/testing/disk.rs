@@ -365,6 +365,8 @@ impl SimDisk {
         let mut state = next.state();
         state.inodes =
             snapshot.content.iter().map(|(id, content)| (*id, Inode::synced_with(content.clone()))).collect();
+        // The snapshot may be of another disk.
+        state.last_inode = snapshot.content.keys().copied().fold(state.last_inode, u64::max);
         (state.names, state.durable_names) = (snapshot.names.clone(), snapshot.names.clone());
         state.pending_names.clear();
         drop(state);

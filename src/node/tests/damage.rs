@@ -253,7 +253,13 @@ async fn single_node_with_a_damaged_wal_keeps_its_other_records_after_a_repair()
             drop_lost_record(&world, 0, lost as u64).await;
             world.crash(0);
             world.start(0).await;
-            assert_eq!(values(&read(&world.wait_for_leader(partition).await.1, 0).await), expected);
+            let mut batches = read(&world.wait_for_leader(partition).await.1, 0).await;
+            // A marker takes the place of the lost record.
+            batches.retain(|served| {
+                let batch = Batch::trusted([&served.prefix[..], &served.rest[..]].concat().into()).unwrap();
+                !batch.header().is_control()
+            });
+            assert_eq!(values(&batches), expected);
         })
         .await;
     }

@@ -73,7 +73,7 @@ fn encoding_of_wal_summary_v1_matches_golden_file() {
     let state = record::HardState { replica: OWNER.replica, applied: Some(first), outline, ..Default::default() };
     let table =
         record::StateTable { files: vec![(7, 8192)], groups: [(OWNER.group, state)].into(), ..Default::default() };
-    let summary = summary::Summary { sequence: 7, end: 8192, is_final: true, table };
+    let summary = summary::Summary { sequence: 7, end: 8192, seals_from: 4_096, is_final: true, table };
 
     let encoded = summary.encode(DirectoryId(0x1234));
     assert_golden("summary-v1.hex", &encoded);

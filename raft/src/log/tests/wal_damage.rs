@@ -94,9 +94,7 @@ async fn write_history(seed: u64, stop: Stop, is_only_copy: bool) -> (Files, Log
 /// Damages a WAL file. Returns the location, and whether the damage ends before the summary does.
 fn inject(files: &mut Files, fault: Fault, env: &Env) -> (String, bool) {
     let random = |limit: usize| usize::try_from(env.random_below(limit as u64)).unwrap();
-    let id = identity::decode(&files[identity::PATH].clone().into()).unwrap().0;
-    let summaries = summary::PATHS.map(|path| summary::Summary::decode(id, &files.get(path)?.clone().into()));
-    let summary = summaries.into_iter().flatten().max_by_key(summary::Summary::limit).unwrap();
+    let summary = newest_summary(files);
     let (sequence, end) = summary.table.files[random(summary.table.files.len())];
     let path = wal_files::path(sequence);
     let file = files.get_mut(&path).unwrap();
@@ -109,6 +107,10 @@ fn inject(files: &mut Files, fault: Fault, env: &Env) -> (String, bool) {
         Fault::Bit => file[position] ^= 1 << random(8),
         Fault::ZeroedSector => file[sector..sector + 512].fill(0),
         Fault::GarbledBlock => file[block..block + 4096].fill_with(|| env.random_u64().to_le_bytes()[0]),
+        // Zeros from the last seals on look like a crash that followed them.
+        Fault::ZeroedEnd if sequence == summary.sequence && !summary.is_final => {
+            file[block.min(usize::try_from(summary.seals_from).unwrap() - 4096)..].fill(0);
+        }
         Fault::ZeroedEnd => file[block..].fill(0),
         Fault::Truncation => file.truncate(block + if block as u64 + 4096 < end { position - block } else { 0 }),
         Fault::MissingFile => drop(files.remove(&path)),
@@ -195,4 +197,21 @@ async fn wrong_bit_in_a_frame_directory_or_state_table_is_corrected_without_a_su
         assert_eq!((stats.damage_found, stats.damage_repaired), (1, 1), "byte {byte}");
         run_local(check_starts(files, &logs, true, false, &format!("byte {byte}"))).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_that_loses_only_the_last_seals_costs_no_replica() {
+    let (mut files, mut logs) = run_local(write_history(1, Stop::Crash, false)).await;
+    let summary = newest_summary(&files);
+    assert!(summary.seals_from < summary.end);
+    files.get_mut(&wal_files::path(summary.sequence)).unwrap()[usize::try_from(summary.seals_from).unwrap()..].fill(0);
+    // As if the node had crashed before it wrote these.
+    logs.values_mut().for_each(|(_, entries)| drop(entries.pop()));
+    run_local(check_starts(files, &logs, true, false, "lost seals")).await;
+}
+
+fn newest_summary(files: &Files) -> summary::Summary {
+    let id = identity::decode(&files[identity::PATH].clone().into()).unwrap().0;
+    let summaries = summary::PATHS.map(|path| summary::Summary::decode(id, &files.get(path)?.clone().into()));
+    summaries.into_iter().flatten().max_by_key(summary::Summary::limit).unwrap()
 }

@@ -289,6 +289,14 @@ groups:
           summary: "{{ $labels.instance }} has {{ $value }} problems with the bucket"
           description: "`highwater cluster status` names them. Records that cannot be uploaded stay on the disks."
 
+      - alert: HighwaterArchiveNotRestorable
+        expr: time() - (highwater_archive_restorable_timestamp_seconds != 0) > 900
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The bucket has no complete recovery point of the last 15 minutes for {{ $labels.instance }}"
+          description: "Uploads are behind, or an object or a key is missing. See `highwater cluster status`."
+
       # Keep the threshold well above archive.recovery_interval_ms.
       - alert: HighwaterArchiveManifestStale
         expr: time() - (highwater_archive_manifest_timestamp_seconds > 0) > 900

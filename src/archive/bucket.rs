@@ -1,13 +1,14 @@
 //! A node's bucket: the store with timeouts, metrics and keys, and what its requests have shown of the bucket's health.
 
 use crate::{
+    deletion::{self, Permit},
     format::{
         FormatError,
         container::{self, Salt, Seal, Writer, Written},
-        keys::Keys,
         names, records,
     },
     health::Findings,
+    recovery::Catalogs,
     store::{self, Listed, Store, StoreError, StoreFuture, progress::Link},
 };
 use bytes::Bytes;
@@ -22,13 +23,14 @@ use highwater_broker::{
     },
     runtime::Env,
 };
+use highwater_client::EncryptionKeys as Keys;
 use highwater_protocol::types::{TopicPartition, decode, encode};
 use highwater_util::ArchiveBug;
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     ops::Range,
     sync::{
         Arc,
@@ -62,7 +64,7 @@ pub enum BucketError {
         name: String,
         /// What is wrong with it.
         problem: String,
-        /// Whether its bytes are wrong. Otherwise, this node lacks its key or its format version.
+        /// Whether its bytes are wrong. Otherwise, this node lacks its key, its format version or access to it.
         is_damaged: bool,
     },
 }
@@ -74,12 +76,29 @@ impl BucketError {
         Self::Unreadable { name: name.into(), problem: error.to_string(), is_damaged }
     }
 
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Self::Unavailable(_))
+    }
+
+    /// Whether no node could read the object.
+    pub(crate) fn is_loss(&self) -> bool {
+        matches!(self, Self::Missing(_) | Self::Unreadable { is_damaged: true, .. })
+    }
+
     /// Converts the error of a read from an object.
     pub(crate) fn for_reader(&self, Object { id, start, .. }: &Object) -> FetchError {
         match self {
             Self::Unavailable(reason) => FetchError::archive_unavailable(reason),
             _ => FetchError::archive_damaged(*start, format_args!("{self} (offsets {start} to {})", id.end - 1)),
         }
+    }
+}
+
+/// Turns an object that is missing or unreadable into `None`.
+pub(crate) fn if_readable<T>(result: Result<T, BucketError>) -> Result<Option<T>, BucketError> {
+    match result {
+        Err(error) if error.is_transient() => Err(error),
+        result => Ok(result.ok()),
     }
 }
 
@@ -95,8 +114,11 @@ struct Shared {
     metrics: Metrics,
     findings: Findings,
     link: Link,
-    /// The cluster's id, once most of its nodes are known to use this bucket.
+    catalogs: Catalogs,
+    /// The cluster's archive id, once most of its nodes are known to use this bucket.
     registered: watch::Sender<Option<u64>>,
+    /// The last term in which this node has found that a partition agrees with the bucket.
+    agreed: Mutex<BTreeMap<TopicPartition, u64>>,
     /// The objects whose uploads are not committed or given up yet.
     uploading: Mutex<BTreeSet<ObjectId>>,
     /// Identifies this process in the names of its manifests and packs.
@@ -146,6 +168,8 @@ impl Bucket {
                 metrics,
                 findings: Findings::default(),
                 link: Link::default(),
+                catalogs: Catalogs::default(),
+                agreed: Mutex::default(),
                 registered: watch::Sender::new(None),
                 uploading: Mutex::default(),
                 writer: env.random_u64(),
@@ -170,7 +194,7 @@ impl Bucket {
     pub fn reload(&self) -> Result<(), String> {
         let config = self.config();
         let keys = read_keys(config)?;
-        if !keys.contains_all(&self.0.keys.lock()) {
+        if self.0.keys.lock().ids().any(|loaded| keys.ids().all(|id| id != loaded)) {
             return Err("archive.key_file lacks a loaded key; put it back, or restart if no object needs it".into());
         }
 
@@ -195,15 +219,15 @@ impl Bucket {
     /// # Errors
     /// The error of the first request that fails.
     pub async fn probe(&self) -> Result<(), BucketError> {
-        let folder = format!("doctor/{:016x}", self.env().random_u64());
-        let name = format!("{folder}/probe");
+        let (folder, permit) = deletion::probe(self.env().random_u64());
+        let name = permit.name().to_owned();
         self.put_value(name.clone(), &name).await?;
         let read = async {
             let listed = self.list(&folder).await?.pop().ok_or_else(|| BucketError::Missing(name.clone()))?;
             self.get_value::<String>(&listed).await
         };
         let read = read.await;
-        self.delete(&name).await.and(read.map(drop))
+        self.delete(&permit).await.and(read.map(drop))
     }
 
     pub(crate) fn config(&self) -> &config::Archive {
@@ -226,8 +250,36 @@ impl Bucket {
         &self.0.findings
     }
 
+    pub(crate) fn catalogs(&self) -> &Catalogs {
+        &self.0.catalogs
+    }
+
+    pub(crate) fn has_key(&self, key_id: u64) -> bool {
+        key_id == 0 || self.0.keys.lock().ids().any(|id| id == key_id)
+    }
+
     pub(crate) fn set_registered(&self, cluster: u64) {
         self.0.registered.send_replace(Some(cluster));
+    }
+
+    /// Forgets what held for the cluster's former archive id.
+    pub(crate) fn unregister(&self) {
+        self.0.registered.send_replace(None);
+        self.0.agreed.lock().clear();
+        self.findings().reset();
+    }
+
+    /// Whether the leader of this term may write and delete the partition's objects.
+    pub(crate) fn agrees(&self, partition: TopicPartition, term: u64) -> bool {
+        self.0.agreed.lock().get(&partition) == Some(&term)
+    }
+
+    pub(crate) fn edit_agreed(&self, edit: impl FnOnce(&mut BTreeMap<TopicPartition, u64>)) {
+        edit(&mut self.0.agreed.lock());
+    }
+
+    pub(crate) fn writer_id(&self) -> u64 {
+        self.0.writer
     }
 
     pub(crate) fn is_registered(&self) -> bool {
@@ -295,9 +347,29 @@ impl Bucket {
         Ok(())
     }
 
-    /// Stores an object whose footer is `value`.
-    pub(crate) async fn put_value(&self, name: String, value: &impl Serialize) -> Result<(), BucketError> {
-        self.put(self.writer(name).finish(encode(value).into())).await
+    /// Stores an object whose footer is `value`, and returns its size.
+    pub(crate) async fn put_value(&self, name: String, value: &impl Serialize) -> Result<u64, BucketError> {
+        let written = self.writer(name).finish(encode(value).into());
+        let bytes = written.bytes;
+        self.put(written).await.map(|()| bytes)
+    }
+
+    /// Names a new object, and returns the guard that protects it from the sweeper. A restore has the term 0.
+    pub(crate) fn begin_upload(
+        &self,
+        partition: TopicPartition,
+        term: u64,
+        Range { start: first, end }: Range<u64>,
+    ) -> Result<(ObjectId, Box<dyn Send>), BucketError> {
+        let unregistered = || BucketError::Unavailable("most nodes have not registered in the bucket yet".into());
+        let cluster = self.0.registered.borrow().ok_or_else(unregistered)?;
+        if term > 0 && !self.agrees(partition, term) {
+            return Err(BucketError::Unavailable("the partition is not known to agree with the bucket".into()));
+        }
+
+        let id = ObjectId { first, end, cluster, term, attempt: self.env().random_u64() };
+        self.0.uploading.lock().insert(id);
+        Ok((id, Box::new(UploadGuard(self.clone(), id))))
     }
 
     /// Stores an object with records, under a new name.
@@ -307,21 +379,24 @@ impl Bucket {
         term: u64,
         contents: ObjectContents,
     ) -> Result<Upload, BucketError> {
-        let unregistered = || BucketError::Unavailable("most nodes have not registered in the bucket yet".into());
-        let cluster = self.0.registered.borrow().ok_or_else(unregistered)?;
-        let Range { start: first, end } = contents.offsets;
-        let id = ObjectId { first, end, cluster, term, attempt: self.env().random_u64() };
-        if contents.batches.is_empty() {
-            return Ok(Upload { object: Object { id, start: first, ..Object::default() }, guard: Box::new(()) });
-        }
+        let (id, guard) = self.begin_upload(partition, term, contents.offsets.clone())?;
+        Ok(Upload { object: self.put_records(partition, id, contents).await?, guard })
+    }
 
-        self.0.uploading.lock().insert(id);
-        let guard = Box::new(UploadGuard(self.clone(), id));
+    pub(crate) async fn put_records(
+        &self,
+        partition: TopicPartition,
+        id: ObjectId,
+        contents: ObjectContents,
+    ) -> Result<Object, BucketError> {
+        if contents.batches.is_empty() {
+            return Ok(Object { id, start: id.first, ..Object::default() });
+        }
         let writer = self.writer(names::object(partition, id));
         let (written, object) = self.env().compute(move || records::encode_object(writer, id, contents)).await;
         match self.put(written).await {
             Err(error) if !ArchiveBug::UploadNotAwaited.is_injected() => Err(error),
-            _ => Ok(Upload { object, guard }),
+            _ => Ok(object),
         }
     }
 
@@ -388,7 +463,8 @@ impl Bucket {
         Ok(folders.iter().filter_map(|folder| names::parse_hex(folder)).collect())
     }
 
-    pub(crate) async fn delete(&self, name: &str) -> Result<(), BucketError> {
+    pub(crate) async fn delete(&self, permit: &Permit) -> Result<(), BucketError> {
+        let name = permit.name();
         self.request(("delete", name), REQUEST_TIMEOUT, |store| store.delete(name)).await
     }
 

@@ -1,8 +1,8 @@
-//! What is wrong with a node's bucket, for its status and its metrics; and the scrubber's samples of the objects.
+//! What is wrong with a node's bucket, and up to when it could restore the node's partitions, for status and metrics.
 
-use crate::{BucketError, POLL_INTERVAL, Service, leader_term};
-use highwater_broker::partition::machine::archive::{ArchiveStep, Object, ObjectId};
-use highwater_protocol::{clock, types::TopicPartition};
+use crate::{BucketError, POLL_INTERVAL, Service, store::Listed};
+use highwater_broker::partition::machine::archive::{Object, ObjectId};
+use highwater_protocol::{clock, limits::ARCHIVE_REPAIR_SINCE, types::TopicPartition};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -13,12 +13,8 @@ const FAILURES_LIFETIME: Duration = Duration::from_secs(180);
 /// The number of unreadable objects that a node remembers, and how many of them its status names.
 const DAMAGED_MAX: usize = 1_000;
 const DAMAGED_NAMED_MAX: usize = 3;
-/// The interval at which those are read again, since an operator may have put them back.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which a failed read is repeated. Its reader may be gone, and nothing else would end the report.
 const REREAD_INTERVAL: Duration = Duration::from_secs(3);
-/// The most objects that one scrub samples.
-const SAMPLES_MAX: u64 = 1_000;
 
 /// A part of the service that reports at most one problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +23,8 @@ pub(crate) enum Reporter {
     Uploader,
     Manifests,
     Sweeper,
+    Fork,
+    Scrub,
 }
 
 #[derive(Default)]
@@ -40,17 +38,57 @@ struct State {
     /// The object of the last read, if that has failed.
     failed_read: Option<String>,
     damaged: BTreeMap<(TopicPartition, ObjectId), Damage>,
+    /// The time up to which this node's manifests are complete; `None` unless the cluster uses the bucket.
+    saved_ms: Option<u64>,
+    /// This node's manifests and packs that a restore would read.
+    saved: Vec<Listed>,
 }
 
 #[derive(Clone)]
-struct Damage {
-    object: Object,
+pub(crate) struct Damage {
+    pub(crate) partition: TopicPartition,
+    pub(crate) object: Object,
     /// The block that could not be read, unless that was the index.
-    block: Option<usize>,
-    error: BucketError,
+    pub(crate) block: Option<usize>,
+    pub(crate) error: BucketError,
 }
 
 impl Findings {
+    pub(crate) fn reset(&self) {
+        self.0.lock().problems.clear();
+    }
+
+    pub(crate) fn has_failed_read(&self) -> bool {
+        self.0.lock().failed_read.is_some()
+    }
+
+    pub(crate) fn has_problem(&self, reporter: Reporter) -> bool {
+        self.0.lock().problems.contains_key(&reporter)
+    }
+
+    /// Records what the last round has saved. Without any objects, the next round saves everything again.
+    pub(crate) fn set_saved(&self, time_ms: u64, objects: Vec<Listed>) {
+        let state = &mut *self.0.lock();
+        (state.saved_ms, state.saved) = (Some(time_ms), objects);
+    }
+
+    pub(crate) fn saved(&self) -> Vec<Listed> {
+        self.0.lock().saved.clone()
+    }
+
+    /// Returns the known damage, ordered by partition.
+    pub(crate) fn damaged(&self) -> Vec<Damage> {
+        self.0.lock().damaged.values().cloned().collect()
+    }
+
+    pub(crate) fn is_damaged(&self, partition: TopicPartition, id: ObjectId) -> bool {
+        self.0.lock().damaged.contains_key(&(partition, id))
+    }
+
+    pub(crate) fn forget_damage(&self, partition: TopicPartition, id: ObjectId) {
+        self.0.lock().damaged.remove(&(partition, id));
+    }
+
     pub(crate) fn set(&self, reporter: Reporter, problem: Option<String>) {
         let problems = &mut self.0.lock().problems;
         match problem {
@@ -77,112 +115,53 @@ impl Findings {
         }
     }
 
+    /// Returns whether there is room for more.
     pub(crate) fn record_damage(
         &self,
         partition: TopicPartition,
         object: Object,
         block: Option<usize>,
         error: &BucketError,
-    ) {
+    ) -> bool {
         let damaged = &mut self.0.lock().damaged;
-        if !matches!(error, BucketError::Unavailable(_)) && damaged.len() < DAMAGED_MAX {
-            damaged.insert((partition, object.id), Damage { object, block, error: error.clone() });
+        if !error.is_transient() && damaged.len() < DAMAGED_MAX {
+            damaged.insert((partition, object.id), Damage { partition, object, block, error: error.clone() });
         }
+        damaged.len() < DAMAGED_MAX
     }
 }
 
 /// Keeps the node's report and metrics current, for as long as the node runs.
 pub(crate) async fn publish(service: &Service) {
     let background = service.controller.background();
-    futures_util::future::join3(
+    futures_util::future::join(
         background
             .periodic_from_now("publish the bucket's problems", POLL_INTERVAL, async || service.publish_problems()),
-        background.periodic("check damaged objects", RECHECK_INTERVAL, async || service.recheck_damage().await),
         background.periodic("repeat a failed read", REREAD_INTERVAL, async || service.repeat_failed_read().await),
     )
     .await;
 }
 
 impl Service {
-    /// Verifies the index and one block of the objects of the partitions that this node leads, or of a random sample of
-    /// them. Afterwards, the node's report names those that are missing or damaged.
-    pub async fn scrub(&self) {
-        let mut samples = Vec::new();
-        let mut seen = 0;
-        let random_below = |limit| self.bucket().env().random_below(limit);
-        for (partition, handle) in self.partitions.all().iter().filter(|(_, handle)| leader_term(handle).is_some()) {
-            for object in handle.archive().iter().flat_map(|it| it.objects()).filter(|object| object.bytes > 0) {
-                seen += 1;
-                if seen <= SAMPLES_MAX {
-                    samples.push((*partition, *object));
-                } else if let Some(sample) = usize::try_from(random_below(seen)).ok().and_then(|at| samples.get_mut(at))
-                {
-                    *sample = (*partition, *object);
-                }
-            }
-        }
-
-        for (partition, object) in samples {
-            if let Err(BucketError::Unavailable(error)) = self.verify(partition, object, None).await {
-                tracing::warn!(%error, "the scrub has left out the archive");
-                break;
-            }
-        }
-        self.publish_problems();
-    }
-
-    /// Reads an object's index, and this block or else a random one.
-    async fn verify(
-        &self,
-        partition: TopicPartition,
-        object: Object,
-        mut block: Option<usize>,
-    ) -> Result<(), BucketError> {
-        let read = async {
-            let open = self.cache.download_index(partition, object).await?;
-            let count = open.index.blocks.len();
-            let random = || usize::try_from(self.bucket().env().random_below(count as u64)).unwrap_or(0);
-            let number = *block.insert(block.filter(|number| *number < count).unwrap_or_else(random));
-            self.cache.download_block(&open, number).await.map(drop)
-        };
-        let result = read.await;
-        result.inspect_err(|error| self.bucket().findings().record_damage(partition, object, block, error))
-    }
-
     async fn repeat_failed_read(&self) {
         let Some(name) = self.bucket().findings().0.lock().failed_read.clone() else { return };
         let _ = self.bucket().get(&name, 0..1).await;
     }
 
-    async fn recheck_damage(&self) {
-        let findings = self.bucket().findings();
-        let damaged = findings.0.lock().damaged.clone();
-        for ((partition, id), Damage { object, block, .. }) in damaged {
-            match self.verify(partition, object, block).await {
-                Ok(()) => drop(findings.0.lock().damaged.remove(&(partition, id))),
-                Err(BucketError::Unavailable(_)) => return,
-                Err(error) => {
-                    // The disks still have the records, so they can be uploaded again.
-                    let handle = self
-                        .partitions
-                        .find(partition)
-                        .filter(|it| it.local_start() <= object.start.max(it.watermarks().log_start));
-                    if let Some(handle) = handle.filter(|handle| leader_term(handle).is_some()) {
-                        tracing::warn!(partition = %handle.name(), %error, "uploading local records again");
-                        let _ = handle.change_archive(&ArchiveStep::Release).await;
-                    }
-                }
-            }
-        }
-    }
-
-    fn publish_problems(&self) {
+    pub(crate) fn publish_problems(&self) {
         let problems = self.problems();
+        let restorable_ms = {
+            let state = self.bucket().findings().0.lock();
+            state.saved_ms.map(|saved_ms| if state.damaged.is_empty() { saved_ms } else { 0 })
+        };
         let metrics = &self.bucket().metrics().archive;
         metrics.problems.set(i64::try_from(problems.len()).unwrap_or(i64::MAX));
+        let seconds = |time_ms: u64| if time_ms == 0 { -1 } else { (time_ms / 1_000).cast_signed() };
+        metrics.restorable_timestamp_seconds.set(restorable_ms.map_or(0, seconds));
         metrics.cache_bytes.set(i64::try_from(self.cache.bytes()).unwrap_or(i64::MAX));
 
         let has_changed = self.controller.replica_health().edit_storage(self.controller.node(), |report| {
+            report.restorable_ms = restorable_ms;
             std::mem::replace(&mut report.archive_problems, problems.clone()).len() != problems.len()
         });
         if has_changed {
@@ -202,25 +181,31 @@ impl Service {
         });
         let mut problems: Vec<_> = failing.into_iter().chain(state.problems.values().cloned()).collect();
 
-        let is_in_use = |partition, id| {
-            self.partitions.find(partition).and_then(|it| it.archive()).is_some_and(|it| it.contains(id))
-        };
-        state.damaged.retain(|(partition, id), _| is_in_use(*partition, *id));
+        state.damaged.retain(|(partition, id), _| {
+            let handle = self.partitions.find(*partition).filter(|handle| handle.watermarks().log_start < id.end);
+            handle.and_then(|handle| handle.archive()).is_some_and(|archive| archive.find(*id).is_some())
+        });
         for ((partition, id), damage) in state.damaged.iter().take(DAMAGED_NAMED_MAX) {
-            let name = self.partitions.find(*partition).map(|handle| handle.name()).unwrap_or_default();
-            let remedy = match damage.error {
-                BucketError::Unreadable { is_damaged: false, .. } => {
-                    "give this node the keys and the release of the node that wrote it".into()
-                }
-                _ => {
-                    format!("put it back from a copy, or run `highwater topic delete-records` with --before {}", id.end)
-                }
+            let Some(handle) = self.partitions.find(*partition) else { continue };
+            let name = handle.name();
+            let remedy = if !damage.error.is_loss() {
+                "give this node the keys, the release and the access of the node that wrote it"
+            } else if self.controller.finalized_level() < ARCHIVE_REPAIR_SINCE {
+                "put it back from a copy, or run `highwater cluster finalize-upgrade` so that it can be replaced"
+            } else if crate::damage::is_local(&handle, &damage.object) {
+                "its records are on the disks, and will be uploaded again"
+            } else {
+                "put it back from a copy, or run `highwater repair` to skip the records that have no other copy"
             };
             let (first, last) = (damage.object.start, id.end - 1);
             problems.push(format!("{} (offsets {first} to {last} of {name}); {remedy}", damage.error));
         }
         if state.damaged.len() > DAMAGED_NAMED_MAX {
-            problems.push(format!("{} more objects are missing or damaged", state.damaged.len() - DAMAGED_NAMED_MAX));
+            let bound = if state.damaged.len() < DAMAGED_MAX { "" } else { "at least " };
+            problems.push(format!(
+                "{bound}{} more objects are missing or unreadable",
+                state.damaged.len() - DAMAGED_NAMED_MAX
+            ));
         }
         problems
     }

@@ -11,13 +11,19 @@
 //! | `bucket` | | timeouts, metrics and encryption for all other modules |
 //! | `cache` | for readers | downloads blocks, and reads ahead |
 //! | `registration` | on each node | checks that the nodes share the bucket |
+//! | `lineage` | | which cluster descends from which, and owns whose objects |
+//! | `lists`, `inventory` | | the objects that a partition lists, and those that the bucket has |
+//! | `comparison` | on each new leader | compares its state with the bucket, and adopts records or forks the archive |
 //! | `uploader` | on a partition's leader | uploads and evicts its records |
-//! | `recovery` | on each node | saves what a restore needs, and restores a cluster |
-//! | `sweeper` | on the leaders | deletes the objects that nothing refers to |
-//! | `health` | on each node | reports problems, and samples the objects for the scrubber |
+//! | `recovery` | on each node | saves what a restore needs, and restores a cluster or a topic |
+//! | `sweeper`, `deletion` | on the leaders | deletes the objects that nothing refers to |
+//! | `damage` | on a partition's leader | verifies objects, and replaces damaged ones |
+//! | `health` | on each node | reports problems, and the point that can be restored |
 //!
-//! **Invariant:** no object with records is ever overwritten, and a cluster deletes only below its own prefix and those
-//! that an operator has made it take over.
+//! **Invariants**
+//! - No object with records is ever overwritten.
+//! - The objects below one id belong to one history.
+//! - A cluster deletes only below its own id, and below those that an operator has made it take over.
 //!
 //! **May use:** `highwater-broker` and `highwater-client`. It knows no gateway.
 
@@ -26,8 +32,14 @@
 
 mod bucket;
 mod cache;
+mod comparison;
+mod damage;
+mod deletion;
 mod format;
 mod health;
+mod inventory;
+mod lineage;
+mod lists;
 mod recovery;
 mod registration;
 pub mod store;
@@ -36,21 +48,25 @@ mod uploader;
 
 pub use bucket::{Bucket, BucketError};
 pub use cache::BlockCache;
+pub use comparison::SurvivingState;
 pub use format::{fuzz, intact_blocks};
 
-use futures_util::future::{join, join4};
+use futures_util::future::{join, join3, join5};
 use highwater_broker::{
     Broker,
     consumer_group::Groups,
     controller::{COMMAND_TIMEOUT, Controller, machine::Metadata},
-    partition::{Handle, Partitions, Role},
+    partition::{FetchError, Handle, Partitions, Role, Unavailable, machine::archive::ArchiveStep},
     runtime::PeerClient,
 };
 use highwater_client::Client;
+use highwater_protocol::limits::ARCHIVE_REPAIR_SINCE;
 use std::{sync::Arc, time::Duration};
 
 /// Interval at which tasks compare what they do with the metadata and the leaderships.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which they poll for what takes only a moment.
+const SHORT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The parts of a node that its archive service works with.
 #[derive(Clone)]
@@ -76,17 +92,60 @@ pub struct Service {
 impl Service {
     /// Runs the service until the future is dropped. Before the cluster's first tiered topic, it makes one request.
     pub async fn run(self) {
-        let saved = recovery::SavedRevisions::default();
         let archive = async {
-            let cluster = registration::wait_until_used(&self).await;
-            let after_registration = async {
-                self.bucket().wait_until_registered().await;
-                join(recovery::save_periodically(&self, cluster, &saved), sweeper::run(&self, cluster, &saved)).await;
-            };
-            join(join(registration::run(&self, cluster), uploader::run(&self)), after_registration).await;
+            loop {
+                let cluster = self.archive_id_other_than(None).await;
+                tokio::select! {
+                    biased;
+                    _ = self.archive_id_other_than(Some(cluster)) => self.bucket().unregister(),
+                    () = Box::pin(self.write_below(cluster)) => return,
+                }
+            }
         };
         let expiry = self.cache.expire_periodically(&self.partitions);
-        join4(recovery::serve(&self), health::publish(&self), Box::pin(archive), expiry).await;
+        join5(recovery::serve(&self), health::publish(&self), Box::pin(damage::run(&self)), archive, expiry).await;
+    }
+
+    async fn archive_id_other_than(&self, known: Option<u64>) -> u64 {
+        let mut versions = self.controller.watch_metadata_version();
+        loop {
+            // The metadata of an old checkpoint may lack a fork.
+            let current =
+                |metadata: &Metadata| metadata.archive_id().filter(|_| self.controller.has_caught_up(metadata));
+            match self.controller.with_metadata(current) {
+                Some(id) if Some(id) != known => return id,
+                Some(_) if versions.changed().await.is_ok() => {}
+                _ => tokio::time::sleep(SHORT_POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn write_below(&self, cluster: u64) {
+        registration::wait_until_used(self, cluster).await;
+        self.bucket().findings().set_saved(0, Vec::new());
+        let (saved, seen) = Default::default();
+        let after_registration = async {
+            self.bucket().wait_until_registered().await;
+            let saves = Box::pin(recovery::save_periodically(self, cluster, &saved, &seen));
+            join(saves, Box::pin(sweeper::run(self, cluster, &saved, &seen))).await;
+        };
+        join3(registration::run(self, cluster), uploader::run(self), after_registration).await;
+    }
+
+    /// Returns the partitions that this node leads and that use the bucket, each with its term.
+    fn led_partitions(&self) -> Vec<(Handle, u64)> {
+        let (metadata, hosted) = (self.metadata(), self.partitions.all());
+        let led = hosted.values().filter_map(|handle| Some((handle, leader_term(handle)?)));
+        let uses_bucket = |(handle, _): &(&Handle, u64)| {
+            handle.archive().is_some() || metadata.tiering_of(handle.partition().topic).is_some()
+        };
+        led.filter(uses_bucket).map(|(handle, term)| (handle.clone(), term)).collect()
+    }
+
+    /// Fails while a node may still return to a release that cannot replace or adopt objects.
+    async fn check_upgraded(&self) -> Result<(), PartitionError> {
+        let is_upgraded = self.controller.has_feature_level(ARCHIVE_REPAIR_SINCE, COMMAND_TIMEOUT).await;
+        if is_upgraded { Ok(()) } else { Err(PartitionError::NotUpgraded) }
     }
 
     fn bucket(&self) -> &Bucket {
@@ -106,4 +165,32 @@ impl Service {
 fn leader_term(handle: &Handle) -> Option<u64> {
     let watermarks = handle.watermarks();
     (watermarks.role == Role::Leader && watermarks.ready).then_some(watermarks.epoch)
+}
+
+/// The reason why a leader's work with the bucket has failed.
+#[derive(Debug, thiserror::Error)]
+enum PartitionError {
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error(transparent)]
+    Read(#[from] FetchError),
+    #[error(transparent)]
+    Unavailable(#[from] Unavailable),
+    #[error("the partition has changed meanwhile")]
+    Outdated,
+    #[error("the cluster's upgrade is not finalized; run `highwater cluster finalize-upgrade`")]
+    NotUpgraded,
+    #[error("{0}; nothing of it is saved or deleted until the cluster has a new id in the bucket: {1}")]
+    Diverged(String, String),
+    #[error(
+        "the bucket lacks the partition's first and last object, such as {0}; check archive.url and that a directory is \
+         mounted, or run `highwater repair`"
+    )]
+    ObjectsMissing(String),
+    #[error("the bucket lacks this node's marker {0}; check that a directory is mounted, or restart the node")]
+    MarkerMissing(String),
+}
+
+async fn commit(handle: &Handle, step: &ArchiveStep) -> Result<(), PartitionError> {
+    if handle.change_archive(step).await? { Ok(()) } else { Err(PartitionError::Outdated) }
 }

@@ -4,9 +4,10 @@
 //! wrong URL, or a directory that is not shared, cannot split a partition's archive.
 
 use crate::{
-    Bucket, BucketError, POLL_INTERVAL, Service,
+    BucketError, POLL_INTERVAL, Service,
     format::names::{self, Folder},
     health::Reporter,
+    lineage::{Ancestry, Descent, taken_over},
 };
 use highwater_broker::{controller::machine::GroupPurpose, partition::Role};
 use highwater_protocol::{clock, types::NodeId};
@@ -20,12 +21,13 @@ const MARKER_TIMEOUT: Duration = Duration::from_secs(15);
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
 const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits until the cluster has a tiered topic, or has had one. Returns the cluster's id.
-pub(crate) async fn wait_until_used(service: &Service) -> u64 {
-    let mut versions = service.controller.watch_metadata_version();
-    let _ = versions.wait_for(|_| service.controller.with_metadata(|metadata| metadata.cluster_id.is_some())).await;
-    let cluster = service.metadata().cluster_id.unwrap_or_default();
+/// Waits until the cluster has a tiered topic, or has had one.
+pub(crate) async fn wait_until_used(service: &Service, cluster: u64) {
+    if service.metadata().cluster_id != Some(cluster) {
+        return;
+    }
 
+    let mut versions = service.controller.watch_metadata_version();
     let has_topics = async {
         // A restored topic may have objects without being tiered.
         let has_objects = || service.partitions.all().values().any(|handle| handle.archive().is_some());
@@ -48,8 +50,8 @@ pub(crate) async fn wait_until_used(service: &Service) -> u64 {
     };
     tokio::select! {
         biased;
-        () = has_topics => cluster,
-        () = has_markers => cluster,
+        () = has_topics => {}
+        () = has_markers => {}
     }
 }
 
@@ -102,6 +104,17 @@ pub(crate) fn marker_name(service: &Service, cluster: u64) -> String {
     Folder::Nodes.name(cluster, &[service.controller.node().0.into()])
 }
 
+/// Checks that the bucket responds, and is not an empty mount point, before an object is taken for lost.
+pub(crate) async fn check_marker(service: &Service) -> Result<(), BucketError> {
+    let name = marker_name(service, service.metadata().archive_id().unwrap_or_default());
+    match service.bucket().get(&name, 0..1).await {
+        Err(BucketError::Missing(_)) => Err(BucketError::Unavailable(format!(
+            "the bucket lacks this node's marker {name}; check archive.url and that a directory is mounted"
+        ))),
+        result => result.map(drop),
+    }
+}
+
 /// Stores this node's marker, or returns why the node must leave the bucket alone.
 async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>, BucketError> {
     let bucket = service.bucket();
@@ -127,7 +140,9 @@ async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>,
              archive.key_file, or else delete the marker"
         )));
     }
-    bucket.put_value(name, &service.cluster_name).await.map(|()| None)
+    let former: Vec<_> = service.metadata().archive_ids().skip_while(|id| *id != cluster).skip(1).collect();
+    Ancestry::record(bucket, cluster, &former, Descent::Fork).await?;
+    bucket.put_value(name, &service.cluster_name).await.map(|_| None)
 }
 
 /// Whether a partition on this node lists an object that this cluster has written.
@@ -140,7 +155,7 @@ async fn has_stored_objects(service: &Service, cluster: u64) -> bool {
     let (metadata, deadline) = (service.metadata(), clock::now() + service.controller.delays().extend(REPLAY_TIMEOUT));
     for (_, placement, _) in metadata.hosted_by(service.controller.node()) {
         let GroupPurpose::Partition(partition) = placement.purpose else { continue };
-        while !has_replayed(partition) && clock::now() < deadline {
+        while !metadata.is_recoverable(partition.topic) && !has_replayed(partition) && clock::now() < deadline {
             tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
         }
     }
@@ -148,21 +163,6 @@ async fn has_stored_objects(service: &Service, cluster: u64) -> bool {
     let hosted = service.partitions.all();
     let mut archives = hosted.values().filter_map(|handle| handle.archive());
     archives.any(|archive| archive.objects().iter().any(|object| object.id.cluster == cluster && object.bytes > 0))
-}
-
-/// Returns the clusters that have taken over a cluster's objects.
-pub(crate) async fn successors(bucket: &Bucket, cluster: u64) -> Result<Vec<u64>, BucketError> {
-    let markers = bucket.list(&Folder::Successor.of(cluster)).await?;
-    Ok(markers.iter().filter_map(|marker| names::parse_numbers(&marker.name)).map(|[successor]| successor).collect())
-}
-
-/// Returns a problem if the objects of this cluster belong to another one.
-pub(crate) async fn taken_over(bucket: &Bucket, cluster: u64) -> Result<Option<String>, BucketError> {
-    Ok(successors(bucket, cluster).await?.first().map(|successor| {
-        format!(
-            "cluster {successor:016x} has taken over this cluster's objects, and may delete them; stop this cluster"
-        )
-    }))
 }
 
 async fn read_markers(service: &Service, cluster: u64, registered: &mut BTreeSet<NodeId>) -> Result<(), BucketError> {

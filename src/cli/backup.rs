@@ -5,7 +5,10 @@ use super::{
     output::{self, format_count, pluralize},
     time,
 };
-use highwater_client::{BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup};
+use anyhow::Context as _;
+use highwater_client::{
+    BackupProgress, BackupStage, BackupSummary, EncryptionKeys, RestoreOptions, TopicSummary, verify_encrypted_backup,
+};
 use highwater_protocol::{
     copy::Copier,
     types::{Position, TopicName},
@@ -22,6 +25,9 @@ pub(super) struct BackupArgs {
     /// Directory for the backup; must be new or empty
     #[arg(value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     directory: PathBuf,
+    /// Encrypt the backup with the first key in this file, which has the format of archive.key_file
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    key_file: Option<PathBuf>,
 }
 
 #[derive(clap::Args)]
@@ -44,12 +50,23 @@ pub(super) struct RestoreArgs {
     /// Only verify the backup; needs no cluster
     #[arg(long)]
     dry_run: bool,
+    /// File with the key of an encrypted backup
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    key_file: Option<PathBuf>,
+}
+
+fn read_keys(path: Option<PathBuf>) -> anyhow::Result<EncryptionKeys> {
+    let Some(path) = path else { return Ok(EncryptionKeys::default()) };
+    let read = || anyhow::Ok(EncryptionKeys::parse(&std::fs::read_to_string(&path)?)?);
+    read().with_context(|| format!("cannot use the key file {}", path.display()))
 }
 
 pub(super) async fn backup(context: &CommandContext, args: BackupArgs) -> anyhow::Result<ExitCode> {
+    let keys = read_keys(args.key_file)?;
     let client = context.connect().await?;
     let display = ProgressDisplay::new();
-    let result = client.admin().backup_topic(&args.topic, &args.directory, |progress| display.show(progress)).await;
+    let show = |progress| display.show(progress);
+    let result = client.admin().backup_topic_encrypted(&args.topic, &args.directory, &keys, show).await;
     display.bar.finish_and_clear();
     client.disconnect().await;
     let summary = result.map_err(error_with_advice)?;
@@ -64,16 +81,17 @@ pub(super) async fn backup(context: &CommandContext, args: BackupArgs) -> anyhow
 }
 
 pub(super) async fn restore(context: &CommandContext, args: RestoreArgs) -> anyhow::Result<ExitCode> {
-    let RestoreArgs { directory, name, replication_factor, no_groups, reset_age, dry_run } = args;
+    let RestoreArgs { directory, name, replication_factor, no_groups, reset_age, dry_run, key_file } = args;
+    let keys = read_keys(key_file)?;
     let display = ProgressDisplay::new();
     if dry_run {
-        let result = verify_backup(&directory, |progress| display.show(progress)).await;
+        let result = verify_encrypted_backup(&directory, &keys, |progress| display.show(progress)).await;
         display.bar.finish_and_clear();
         print_summary(context, &result.map_err(error_with_advice)?, &format!("{} is intact", directory.display()))?;
         return Ok(ExitCode::SUCCESS);
     }
 
-    let mut options = name.into_iter().fold(RestoreOptions::default(), RestoreOptions::name);
+    let mut options = name.into_iter().fold(RestoreOptions::default().keys(keys), RestoreOptions::name);
     options = replication_factor.into_iter().fold(options, RestoreOptions::replication_factor);
     if reset_age {
         options = options.reset_age();

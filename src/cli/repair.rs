@@ -1,6 +1,8 @@
 //! `highwater repair`: shows what is left of Raft groups without a majority, and the records without an intact copy.
 //! On confirmation it continues from what is left.
 
+mod bucket;
+
 use super::{
     CommandContext, error_with_advice,
     output::{self, Row},
@@ -16,7 +18,7 @@ pub(super) struct Args {
     /// Carry out the plan with this id; acknowledged writes that no survivor has are lost
     #[arg(long, value_name = "PLAN", value_parser = parse_plan_id)]
     confirm: Option<u32>,
-    /// Also restart partitions and coordinators of which no replica survives, without their data
+    /// Also restart partitions and coordinators of which no replica survives, with only the records in the bucket
     #[arg(long, requires = "confirm")]
     allow_empty: bool,
     /// Print the records of a replica that a repair has discarded, for `produce --json`; FILE is in DATA_DIR/set-aside
@@ -39,6 +41,8 @@ struct Report {
     orphans: Vec<OrphanRow>,
     offsets_beyond_end: Vec<OffsetRow>,
     all_offsets_checked: Option<bool>,
+    #[serde(flatten)]
+    bucket: bucket::BucketReport,
 }
 
 #[derive(Serialize)]
@@ -134,8 +138,8 @@ impl GroupRow {
 
     fn new(group: &GroupRepair, restarted: bool) -> Self {
         let may_lose = match (&group.topic, group.survivors.is_empty(), group.end_offset()) {
-            (Some(_), true, _) => "all records".into(),
-            (Some(_), false, Some(end)) => format!("records from offset {end}"),
+            (Some(_), true, None | Some(0)) => "all records".into(),
+            (Some(_), _, Some(end)) => format!("records from offset {end}"),
             (Some(_), false, None) => "the latest records".into(),
             (None, ..) if group.group == highwater_protocol::limits::CONTROLLER_GROUP => {
                 "the latest changes to topics and nodes".into()
@@ -189,8 +193,7 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
         context.print_hint(|| hint);
     }
 
-    let is_repaired =
-        report.raft_groups.iter().all(|group| group.restarted) && (report.confirmed || report.lost_records.is_empty());
+    let is_repaired = report.raft_groups.iter().all(|group| group.restarted) && (report.confirmed || plan.is_empty());
     Ok(if is_repaired { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -241,6 +244,7 @@ impl Report {
             orphans: plan.orphans.iter().map(|(node, group)| OrphanRow { node: node.0, group: *group }).collect(),
             offsets_beyond_end: offsets.collect(),
             all_offsets_checked: outcome.map(|outcome| outcome.all_offsets_checked),
+            bucket: bucket::BucketReport::new(plan),
         }
     }
 
@@ -255,11 +259,12 @@ impl Report {
             true => format!("dropped {count}\n\n{table}"),
             false => format!("plan {plan}: {count} without an intact copy; nothing was changed\n\n{table}"),
         };
-        match (self.raft_groups.is_empty(), self.lost_records.is_empty()) {
-            (true, _) => lost,
-            (false, true) => self.raft_groups_text(plan),
-            (false, false) => format!("{}\n\n{lost}", self.raft_groups_text(plan)),
-        }
+        let parts = [
+            (!self.raft_groups.is_empty()).then(|| self.raft_groups_text(plan)),
+            self.bucket.text(plan, self.confirmed),
+            (!self.lost_records.is_empty()).then_some(lost),
+        ];
+        Vec::from_iter(parts.into_iter().flatten()).join("\n\n")
     }
 
     fn raft_groups_text(&self, plan: &str) -> String {
@@ -311,7 +316,10 @@ impl Report {
         if !self.confirmed {
             hints.push("if a missing node or disk can be brought back, do that instead: nothing is lost then".into());
             hints.push(format!("otherwise make sure that they stay off, and run `highwater repair --confirm {plan}`"));
-            hints.extend(has_empty.then(|| "add --allow-empty to restart groups without a survivor, empty".into()));
+            hints
+                .extend(has_empty.then(|| {
+                    "add --allow-empty to restart groups without a survivor, empty or from the bucket".into()
+                }));
             return hints;
         }
 

@@ -135,7 +135,7 @@ impl Classify for BackupError {
             Self::Io { .. } => ErrorKind::Io,
             Self::NotEmpty { .. } | Self::TopicExists { .. } => ErrorKind::AlreadyExists,
             Self::Incomplete { .. } | Self::Damaged { .. } => ErrorKind::Damaged,
-            Self::UnsupportedVersion { .. } => ErrorKind::Unsupported,
+            Self::UnsupportedVersion { .. } | Self::UnknownKey { .. } => ErrorKind::Unsupported,
             Self::ScheduleOvertaken { .. } => ErrorKind::OutOfRange,
             Self::Restoring { .. } => ErrorKind::Conflict,
             Self::Schedule { .. } | Self::TooFewNodes { .. } | Self::Name(_) => ErrorKind::Invalid,

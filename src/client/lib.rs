@@ -71,7 +71,8 @@ pub use admin::{
 #[doc(hidden)]
 pub use admin::{GroupCoordinator, StateCopier};
 pub use backup::{
-    BackupError, BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup,
+    BackupError, BackupProgress, BackupStage, BackupSummary, EncryptionKeys, InvalidKeyFile, RestoreOptions,
+    TopicSummary, verify_backup, verify_encrypted_backup,
 };
 pub use browse::Browse;
 pub use connection::cluster::Topic;
@@ -121,7 +122,7 @@ pub use highwater_protocol::api::{
     TopicReader, TopicSizes,
 };
 pub use highwater_protocol::api::{
-    ArchiveDescription, ArchivedCluster, ClusterRestore, PartitionStorage, RecoveryPoint,
+    ArchiveDescription, ArchivedCluster, ArchivedRecords, ClusterRestore, LostObject, PartitionStorage, RecoveryPoint,
 };
 pub use highwater_protocol::api::{
     MirrorConfig, MirrorPlan, MirrorState, MirrorStatus, MirroredPartition, MirroredTopic, Promotion, PromotionMode,

@@ -512,8 +512,11 @@ impl Builder {
         if let Some(bucket) = bucket {
             let background = controller.background().clone();
             let reloads = broker.watch_reloads();
+            let credentials = highwater_protocol::tls::FileWatcher::new(Vec::from_iter(
+                startup.config.archive.credentials_file.clone(),
+            ));
             startup.spawn_restarting("archive reloader", move || {
-                reload::archive_files(reloads.clone(), bucket.clone(), background.clone())
+                reload::archive_files(reloads.clone(), credentials.clone(), bucket.clone(), background.clone())
             });
         }
         let data_dir = (!env.is_simulated()).then(|| startup.config.node.data_dir.clone());

@@ -173,8 +173,10 @@ async fn compact(
 ) -> Result<bool, RoundError> {
     let allows_gaps = async { controller.has_feature_level(limits::BATCH_GAPS_SINCE, FEATURE_LEVEL_TIMEOUT).await };
     let destination = match controller.with_metadata(|metadata| metadata.tiering_of(handle.partition().topic)) {
-        Some(_) => Destination::Bucket,
-        None => Destination::Log,
+        Some(tiering) if tiering.local_ms.or(tiering.local_bytes).is_some() || handle.has_evicted_records() => {
+            Destination::Bucket
+        }
+        _ => Destination::Log,
     };
     match compactor.compact(handle, (settings, destination), now_ms, allows_gaps).await {
         Err(

@@ -60,12 +60,13 @@ pub(crate) async fn peer_certificates(
 #[cfg(feature = "archive")]
 pub(crate) async fn archive_files(
     mut requests: tokio::sync::watch::Receiver<()>,
+    mut credentials: FileWatcher,
     bucket: highwater_archive::Bucket,
     background: Background,
 ) {
     let mut reload = Reload::new(&background, "reload the [archive] files");
     while requests.has_changed().is_ok() {
-        reload.due(requests.changed()).await;
+        reload.due(futures_util::future::select(Box::pin(requests.changed()), Box::pin(credentials.changed()))).await;
         if reload.record(&bucket.reload()) {
             tracing::info!("reloaded the [archive] files");
         }

@@ -344,6 +344,8 @@ pub const ACCESS_KEYS_MAX: usize = 10_000;
 pub const MIRRORS_SINCE: u32 = 4;
 /// Feature level from which topics can be tiered.
 pub const ARCHIVE_SINCE: u32 = 4;
+/// Feature level from which an archive can be forked, and its objects replaced, adopted and collected in lists.
+pub const ARCHIVE_REPAIR_SINCE: u32 = 5;
 /// Feature level from which restores and mirrors keep the age of records, the attempts of jobs, and batches with gaps.
 pub const STATE_COPIES_SINCE: u32 = 5;
 /// Feature level from which the cluster stores the roles of topics and the protocols of queues.

@@ -682,6 +682,7 @@ fn client_backup_errors() -> Vec<client::BackupError> {
         BackupError::Incomplete { path: path("manifest.json") },
         BackupError::Damaged { path: path("topic0-partition3.batches"), problem: "is missing".into() },
         BackupError::UnsupportedVersion { path: path("manifest.json"), version: 2 },
+        BackupError::UnknownKey { path: path("manifest.json"), key_id: 7 },
         BackupError::Schedule { topic: "orders.later".parse().unwrap(), destination: topic() },
         BackupError::ScheduleOvertaken { topic: "orders.later".parse().unwrap(), partition: 3 },
         BackupError::TopicExists { topic: topic() },

@@ -494,7 +494,7 @@ fn mirrored_partition_and_offsets_match_golden_files() {
 
 #[test]
 fn archived_partition_matches_golden_files() {
-    use partition::archive::{ArchiveStep as S, Object, ObjectId};
+    use partition::archive::{Adoption, ArchiveStep as S, ListSummary, Object, ObjectId, Replacement};
     let object = |first, end| Object {
         id: ObjectId { first, end, cluster: 0x1234, term: 3, attempt: 77 },
         start: first,
@@ -502,8 +502,7 @@ fn archived_partition_matches_golden_files() {
         max_timestamp: 1_000,
         oldest_ms: 1_500,
         newest_ms: 2_000,
-        compacted_ms: None,
-        has_tombstones: false,
+        ..Object::default()
     };
     // They leave a compacted object and one that is partly evicted.
     let commands = [
@@ -521,6 +520,17 @@ fn archived_partition_matches_golden_files() {
     let other_kinds = [&FIRST_COMMAND_KINDS[..], &QUEUE_COMMAND_KINDS, &LATER_COMMAND_KINDS].concat();
     let version = partition::CHECKPOINT_VERSION_ARCHIVE;
     assert_golden_format::<partition::PartitionMachine>("partition-archive", version, "", &other_kinds, &commands);
+
+    let list = Object {
+        key_id: 9,
+        list: Some(ListSummary { bytes: 200, count: 2, cluster: 0x1234, digest: 7 }),
+        ..object(0, 20)
+    };
+    let objects = vec![object(0, 10), object(10, 20), Object { is_partial: true, ..object(20, 30) }];
+    let replace = S::Replace(Replacement { term: 3, old: vec![objects[0].id, objects[1].id], new: vec![list] });
+    let commands = [S::Adopt(Adoption { next_offset: 0, start: 5, objects }).command(), replace.command()];
+    let version = partition::CHECKPOINT_VERSION_APPEND_TIMES;
+    assert_golden_format::<partition::PartitionMachine>("partition-object-lists", version, "", &other_kinds, &commands);
 }
 
 #[test]

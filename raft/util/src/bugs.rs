@@ -249,6 +249,14 @@ bugs! {
         UploadInFlightDeleted = "upload-in-flight-deleted",
         /// An object is deleted although the newest manifest lists it.
         DeletedBeforeManifest = "deleted-before-manifest",
+        /// A repair does not take records from the bucket.
+        RepairIgnoresBucket = "repair-ignores-bucket",
+        /// A restore gives topics the default retention of the new nodes.
+        DefaultsNotRestored = "defaults-not-restored",
+        /// A cluster deletes objects that one of its descendants uses.
+        DescendantsIgnored = "descendants-ignored",
+        /// A node saves and sweeps without comparing its state with the bucket.
+        BucketNotCompared = "bucket-not-compared",
         /// A restored cluster deletes objects of the original.
         OriginalSwept = "original-swept",
     }

@@ -7,7 +7,10 @@
 use crate::{BucketError, format::container::Seal};
 use highwater_broker::partition::{
     archive::ObjectIndex,
-    machine::{archive::ObjectId, compaction::TimedBatch},
+    machine::{
+        archive::{Object, ObjectId},
+        compaction::TimedBatch,
+    },
 };
 use highwater_protocol::{clock, types::TopicPartition};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -21,13 +24,14 @@ const INDEX_LIFETIME: Duration = Duration::from_secs(600);
 /// Estimated memory of an entry without its value.
 const ENTRY_BYTES: u64 = 1 << 10;
 
-/// An object's block with this number, or else its index.
+/// An object's block with this number, or else its index or its members.
 pub(super) type Key = (TopicPartition, ObjectId, Option<usize>);
 
 #[derive(Clone)]
 pub(super) enum Value {
     Index(Arc<ObjectIndex>, Arc<Seal>),
     Block(Arc<[TimedBatch]>),
+    Members(Arc<[Object]>),
 }
 
 pub(super) type Outcome = Option<Result<Value, BucketError>>;
@@ -85,6 +89,11 @@ impl Entries {
             return None;
         }
         Some(entry.outcome.subscribe())
+    }
+
+    /// Returns the time since an entry's download began, or since its last use.
+    pub(super) fn age(&self, key: Key) -> Duration {
+        self.entries.get(&key).map_or(Duration::ZERO, |entry| entry.used_at.elapsed())
     }
 
     pub(super) fn can_read_ahead(&self, bytes: u64) -> bool {

@@ -1,20 +1,20 @@
 //! Reads of archived records, through a cache of blocks in memory. One download of a block serves all readers, and
 //! outlives those that give up. A reader that finishes a block has the next ones fetched ahead.
 
+mod download;
 mod entries;
 mod window;
 
-use crate::{
-    Bucket, BucketError,
-    format::{container::Seal, names, records},
-};
+use crate::{Bucket, BucketError, SHORT_POLL_INTERVAL, format::container::Seal, lists};
 use entries::{Entries, Key, Outcome, Value};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use highwater_broker::{
     controller::Controller,
     partition::{
         self, FetchError, Partitions,
-        archive::{ArchivedOffset, Block, BucketFuture, ObjectContents, ObjectIndex, Upload},
+        archive::{
+            ArchivedOffset, Block, BucketFuture, DOWNLOAD_WAIT_MAX, Download, ObjectContents, ObjectIndex, Upload,
+        },
         machine::{archive::Object, compaction::TimedBatch},
     },
 };
@@ -55,7 +55,7 @@ pub(crate) struct OpenObject {
 }
 
 impl OpenObject {
-    fn block_at(&self, offset: u64) -> usize {
+    pub(crate) fn block_at(&self, offset: u64) -> usize {
         self.index.blocks.partition_point(|block| block.offsets.end <= offset).min(self.index.blocks.len() - 1)
     }
 
@@ -84,7 +84,7 @@ impl BlockCache {
     pub(crate) async fn expire_periodically(&self, partitions: &Partitions) {
         let is_in_use = |partition, object| {
             let archive = partitions.find(partition).and_then(|handle| handle.archive());
-            archive.is_some_and(|archive| archive.contains(object))
+            archive.is_some_and(|archive| archive.find(object).is_some())
         };
         let expire = async || self.0.entries.lock().expire(is_in_use);
         self.0.controller.background().periodic("expire cached blocks", EXPIRY_INTERVAL, expire).await;
@@ -92,36 +92,6 @@ impl BlockCache {
 
     pub(crate) fn bytes(&self) -> u64 {
         self.0.entries.lock().bytes()
-    }
-
-    /// Reads an object's index from the bucket, whatever is cached.
-    pub(crate) async fn download_index(
-        &self,
-        partition: TopicPartition,
-        object: Object,
-    ) -> Result<OpenObject, BucketError> {
-        let name = names::object(partition, object.id);
-        let (seal, footer) = self.bucket().get_footer(&name, object.bytes).await?;
-        let index = records::decode_index(object.id, object.bytes, &footer);
-        let index = index.map_err(|error| BucketError::unreadable(&name, error))?;
-        Ok(OpenObject { partition, object, index: Arc::new(index), seal: Arc::new(seal) })
-    }
-
-    /// Reads a block from the bucket, whatever is cached.
-    pub(crate) async fn download_block(&self, open: &OpenObject, block: usize) -> Result<Vec<TimedBatch>, BucketError> {
-        let name = names::object(open.partition, open.object.id);
-        let (block, seal) = (open.index.blocks[block].clone(), open.seal.clone());
-        let sealed = self.bucket().get(&name, block.position.clone()).await?;
-
-        let is_foreign =
-            self.0.controller.with_metadata(|metadata| metadata.cluster_id != Some(open.object.id.cluster));
-        let decode = move || {
-            let mut batches = records::decode_block(&block, seal.open(block.position.start, sealed)?)?;
-            batches.iter_mut().filter(|_| is_foreign).for_each(records::reset_epoch);
-            Ok(batches)
-        };
-        let decoded: Result<_, crate::format::FormatError> = self.bucket().env().compute(decode).await;
-        decoded.map_err(|error| BucketError::unreadable(&name, error))
     }
 
     /// Returns the window, if the store is behind a network: a directory reports no arriving bytes.
@@ -155,6 +125,7 @@ impl BlockCache {
         });
     }
 
+    /// Requests an object's index, or a list's members.
     fn request_index(
         &self,
         entries: &mut Entries,
@@ -165,6 +136,11 @@ impl BlockCache {
         entries.find(key).unwrap_or_else(|| {
             let cache = self.clone();
             let download = async move {
+                if object.list.is_some() {
+                    let members = lists::members(cache.bucket(), partition, object).await?;
+                    let bytes = size_of_val(&members[..]) as u64;
+                    return Ok((Value::Members(members.into()), bytes));
+                }
                 let OpenObject { index, seal, .. } = cache.download_index(partition, object).await?;
                 let bytes = size_of_val(&index.blocks[..]) + size_of_val(&index.aborted[..]);
                 Ok((Value::Index(index, seal), bytes as u64))
@@ -203,9 +179,24 @@ impl BlockCache {
         Ok(to_open(partition, object, value).expect("the entry of an index has one"))
     }
 
+    async fn load_members(&self, partition: TopicPartition, object: Object) -> Result<Arc<[Object]>, BucketError> {
+        if object.list.is_none() {
+            return Ok(Arc::new([object]));
+        }
+        let outcome = self.request_index(&mut self.0.entries.lock(), partition, object);
+        let Value::Members(members) = wait(outcome).await? else { unreachable!("the entry of a list has its members") };
+        self.0.entries.lock().touch((partition, object.id, None), true);
+        Ok(members)
+    }
+
+    /// Returns the object that holds an offset.
+    async fn resolve(&self, at: &ArchivedOffset) -> Result<Object, BucketError> {
+        Ok(members_from(&self.load_members(at.partition, at.object).await?, at.offset)[0])
+    }
+
     /// Returns the block that holds an offset, with its number.
     async fn load(&self, at: &ArchivedOffset) -> Result<(OpenObject, usize, Arc<[TimedBatch]>), BucketError> {
-        let open = self.open(at.partition, at.object).await?;
+        let open = self.open(at.partition, self.resolve(at).await?).await?;
         let block = open.block_at(at.offset);
         let outcome = self.request_block(&mut self.0.entries.lock(), &open, block, 0);
         let Value::Block(batches) = wait(outcome).await? else { unreachable!("the entry of a block has one") };
@@ -235,8 +226,23 @@ impl BlockCache {
 
     /// Requests the `depth` blocks from `offset` on, as far as the budget allows. A missing index counts as one.
     fn read_ahead(&self, entries: &mut Entries, at: &ArchivedOffset, offset: u64, depth: usize) {
+        let mut objects = Vec::new();
+        for (_, &object) in at.archive.evicted_from(offset).filter(|(_, object)| object.bytes > 0) {
+            if objects.len() >= depth {
+                break;
+            }
+            match object.list.map(|_| self.request_index(entries, at.partition, object).borrow().clone()) {
+                None => objects.push(object),
+                Some(Some(Ok(Value::Members(members)))) => {
+                    objects.extend(members_from(&members, offset).iter().take(depth))
+                }
+                Some(_) => break,
+            }
+        }
+
         let mut remaining = depth;
-        for (start, &object) in at.archive.evicted_from(offset).filter(|(_, object)| object.bytes > 0) {
+        for object in objects {
+            let start = object.start.max(offset);
             if remaining == 0 || !entries.can_read_ahead(0) {
                 return;
             }
@@ -255,6 +261,11 @@ impl BlockCache {
             }
         }
     }
+}
+
+/// Returns the members from the one that holds `offset` on; at least the last.
+fn members_from(members: &[Object], offset: u64) -> &[Object] {
+    &members[members.partition_point(|member| member.id.end <= offset).min(members.len() - 1)..]
 }
 
 fn block_bytes(block: &Block) -> u64 {
@@ -297,12 +308,24 @@ async fn stalled(bucket: &Bucket) {
 }
 
 impl partition::archive::Bucket for BlockCache {
-    fn is_cached(&self, at: &ArchivedOffset) -> bool {
+    fn download_state(&self, at: &ArchivedOffset) -> Download {
+        let is_failing = self.bucket().findings().has_failed_read();
         let mut entries = self.0.entries.lock();
-        let mut outcome = |key| entries.find(key).and_then(|outcome| outcome.borrow().clone());
-        let Some(index) = outcome((at.partition, at.object.id, None)) else { return false };
-        let open = index.ok().and_then(|value| to_open(at.partition, at.object, value));
-        open.is_none_or(|open| outcome(open.key(open.block_at(at.offset))).is_some())
+        let (mut object, mut block, mut end) = (at.object, None, 0);
+        loop {
+            let key = (at.partition, object.id, block);
+            match entries.find(key).and_then(|outcome| outcome.borrow().clone()) {
+                None if is_failing || entries.age(key) > DOWNLOAD_WAIT_MAX => return Download::Slow,
+                None => return Download::Pending,
+                Some(Err(error)) => return Download::Failed(error.for_reader(&object)),
+                Some(Ok(Value::Block(_))) => return Download::Done(end),
+                Some(Ok(Value::Members(members))) => object = members_from(&members, at.offset)[0],
+                Some(Ok(Value::Index(index, seal))) => {
+                    let open = OpenObject { partition: at.partition, object, index, seal };
+                    end = open.index.blocks[*block.insert(open.block_at(at.offset))].offsets.end;
+                }
+            }
+        }
     }
 
     fn download(&self, at: ArchivedOffset) -> BoxFuture<'static, ()> {
@@ -317,7 +340,15 @@ impl partition::archive::Bucket for BlockCache {
 
     fn read(&self, at: ArchivedOffset, bytes_max: usize) -> BucketFuture<(Vec<TimedBatch>, u64)> {
         let cache = self.clone();
-        async move { for_reader(cache.bucket(), at.object, cache.read_block(&at, bytes_max)).await }.boxed()
+        Box::pin(async move {
+            let at = ArchivedOffset { object: for_reader(cache.bucket(), at.object, cache.resolve(&at)).await?, ..at };
+            for_reader(cache.bucket(), at.object, cache.read_block(&at, bytes_max)).await
+        })
+    }
+
+    fn members(&self, partition: TopicPartition, object: Object) -> BucketFuture<Arc<[Object]>> {
+        let cache = self.clone();
+        async move { for_reader(cache.bucket(), object, cache.load_members(partition, object)).await }.boxed()
     }
 
     fn index(&self, partition: TopicPartition, object: Object) -> BucketFuture<Arc<ObjectIndex>> {
@@ -327,7 +358,14 @@ impl partition::archive::Bucket for BlockCache {
 
     fn upload(&self, partition: TopicPartition, term: u64, contents: ObjectContents) -> BucketFuture<Upload> {
         let bucket = self.bucket().clone();
-        async move { bucket.upload(partition, term, contents).await.map_err(FetchError::archive_unavailable) }.boxed()
+        Box::pin(async move {
+            // A new leader has yet to compare its log with the bucket.
+            let started = highwater_protocol::clock::now();
+            while !bucket.agrees(partition, term) && started.elapsed() < READ_TIMEOUT {
+                tokio::time::sleep(SHORT_POLL_INTERVAL).await;
+            }
+            bucket.upload(partition, term, contents).await.map_err(FetchError::archive_unavailable)
+        })
     }
 
     fn object_bytes(&self) -> u64 {

@@ -7,7 +7,7 @@
 //! ```
 //! **Invariant:** a part is valid only at its position in the object of its name.
 
-use super::{FormatError, keys::Keys};
+use super::{FormatError, Keys};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use std::ops::Range;
@@ -25,21 +25,33 @@ pub(crate) type Salt = [u8; SALT_BYTES];
 pub(crate) enum Seal {
     /// The checksum of the name and the salt, which those of the parts continue.
     Checksum(u32),
-    Cipher(Box<LessSafeKey>),
+    /// The id of the operator's key, and the object's own key.
+    Cipher(u64, Box<LessSafeKey>),
 }
 
 impl Seal {
     fn new(name: &str, salt: &[u8], key_id: u64, keys: &Keys) -> Result<Self, FormatError> {
         match key_id {
             0 => Ok(Self::Checksum(crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), salt))),
-            _ => Ok(Self::Cipher(Box::new(keys.find(key_id).ok_or(FormatError::UnknownKey)?.for_object(name, salt)))),
+            _ => {
+                let key = keys.derive(key_id, name, salt).ok_or(FormatError::UnknownKey)?;
+                Ok(Self::Cipher(key_id, Box::new(key)))
+            }
+        }
+    }
+
+    /// Returns 0 if the object is not encrypted.
+    pub(crate) fn key_id(&self) -> u64 {
+        match self {
+            Self::Checksum(_) => 0,
+            Self::Cipher(key_id, _) => *key_id,
         }
     }
 
     fn close(&self, position: u64, mut part: Vec<u8>) -> Bytes {
         match self {
             Self::Checksum(seed) => part.put_u32(checksum(*seed, position, &part)),
-            Self::Cipher(key) => {
+            Self::Cipher(_, key) => {
                 key.seal_in_place_append_tag(nonce(position), Aad::empty(), &mut part)
                     .expect("a part is far below 64 GB");
             }
@@ -55,7 +67,7 @@ impl Seal {
                 let is_intact = checksum(*seed, position, contents) == u32::from_be_bytes(*stored);
                 if is_intact { Ok(part.slice(..contents.len())) } else { Err(FormatError::Checksum) }
             }
-            Self::Cipher(key) => {
+            Self::Cipher(_, key) => {
                 let mut part = Vec::from(part);
                 let opened = key.open_in_place(nonce(position), Aad::empty(), &mut part);
                 let len = opened.map_err(|_| FormatError::Checksum)?.len();
@@ -80,7 +92,7 @@ fn nonce(position: u64) -> Nonce {
 pub(crate) struct Writer {
     name: String,
     salt: Salt,
-    key_id: u64,
+    pub(super) key_id: u64,
     seal: Seal,
     parts: Vec<Bytes>,
     len: u64,
@@ -96,7 +108,7 @@ pub(crate) struct Written {
 impl Writer {
     /// `salt` must be random if there are keys.
     pub(crate) fn new(name: String, keys: &Keys, salt: Salt) -> Self {
-        let key_id = keys.current().map_or(0, |key| key.id);
+        let key_id = keys.ids().next().unwrap_or(0);
         let seal = Seal::new(&name, &salt, key_id, keys).expect("the current key is among the keys");
         Self { name, salt, key_id, seal, parts: Vec::new(), len: 0 }
     }

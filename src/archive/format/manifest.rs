@@ -4,7 +4,10 @@
 //! deposed leader's manifest changes nothing, however late it arrives.
 
 use highwater_broker::queue::machine::QueueCursor;
-use highwater_protocol::{api::Binary, types::TopicPartition};
+use highwater_protocol::{
+    api::Binary,
+    types::{TopicId, TopicPartition},
+};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +26,20 @@ pub(crate) struct Entry {
     /// The value in MessagePack.
     #[serde(rename = "b")]
     pub(crate) body: Binary,
+    /// Accompanies [`Key::Cluster`], except from release 0.1.3.
+    #[serde(rename = "h", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) history: Option<TopicHistory>,
+}
+
+/// Tells a deleted topic from one that a cluster has lost.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TopicHistory {
+    /// The version of the cluster's metadata.
+    #[serde(rename = "v")]
+    pub(crate) version: u64,
+    /// The tiered topics that it has deleted; `None` below the feature level that records them.
+    #[serde(rename = "d")]
+    pub(crate) deleted: Option<Vec<TopicId>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -71,6 +88,9 @@ pub(crate) struct Tail {
     /// The size of the records.
     #[serde(rename = "b")]
     pub(crate) bytes: u64,
+    /// When the last record in a pack was appended, in milliseconds since 1970.
+    #[serde(rename = "n", skip_serializing_if = "Option::is_none")]
+    pub(crate) newest_ms: Option<u64>,
 }
 
 /// The state of a partition's work queues.
@@ -82,4 +102,12 @@ pub(crate) struct SavedQueues {
     /// The cursors by the ids of their queues.
     #[serde(rename = "c")]
     pub(crate) cursors: Vec<(u64, QueueCursor)>,
+}
+
+impl SavedQueues {
+    /// Returns a queue's cursor for a log that ends at `end`.
+    pub(crate) fn cursor_at(&self, queue: u64, end: u64) -> Option<QueueCursor> {
+        let (_, cursor) = self.cursors.iter().find(|(id, _)| *id == queue)?;
+        Some(if self.end > end { cursor.rewound_to(end) } else { cursor.clone().without_leases() })
+    }
 }

@@ -1,7 +1,6 @@
 //! The names and the bytes of everything in the bucket. `docs/reference/archive-format.md` describes them.
 
 pub(crate) mod container;
-pub(crate) mod keys;
 pub(crate) mod manifest;
 pub(crate) mod names;
 pub(crate) mod pack;
@@ -11,6 +10,7 @@ mod tests;
 
 use bytes::Bytes;
 use highwater_broker::partition::machine::{archive::ObjectId, compaction::decode_batches};
+use highwater_client::EncryptionKeys as Keys;
 use highwater_protocol::types::decode;
 
 /// The reason why an object cannot be used. It completes the sentence "object NAME is ...".
@@ -35,7 +35,7 @@ impl From<rmp_serde::decode::Error> for FormatError {
 /// Returns the intact blocks of an object with records or of a pack, for the simulation's checker.
 pub fn intact_blocks(name: &str, bytes: &Bytes, key_file: &str) -> Option<Vec<Bytes>> {
     let size = bytes.len() as u64;
-    let keys = keys::Keys::parse(key_file).unwrap_or_default();
+    let keys = Keys::parse(key_file).unwrap_or_default();
     let (seal, footer) = container::read_trailer(name, size, bytes, &keys).ok()?;
     let open = |part: std::ops::Range<u64>| {
         seal.open(part.start, bytes.slice(usize::try_from(part.start).ok()?..usize::try_from(part.end).ok()?)).ok()
@@ -55,7 +55,7 @@ pub fn intact_blocks(name: &str, bytes: &Bytes, key_file: &str) -> Option<Vec<By
 pub fn fuzz(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let size = data.len() as u64;
-    if let Ok((seal, footer)) = container::read_trailer("name", size, &bytes, &keys::Keys::default()) {
+    if let Ok((seal, footer)) = container::read_trailer("name", size, &bytes, &Keys::default()) {
         assert!(footer.start <= footer.end && footer.end <= size);
         let _ = seal.open(footer.start, bytes.clone());
     }

@@ -12,6 +12,8 @@ pub(crate) enum Folder {
     Packs,
     /// A marker from each node that uses the bucket.
     Nodes,
+    /// A marker for each cluster whose objects this one may use.
+    Ancestors,
     /// The report of the restore from each other cluster.
     Restored,
     /// A marker for each cluster whose objects this one has taken over.
@@ -27,6 +29,7 @@ impl Folder {
             Self::Manifests => "manifests",
             Self::Packs => "packs",
             Self::Nodes => "nodes",
+            Self::Ancestors => "ancestors",
             Self::Restored => "restored",
             Self::Owned => "owned",
             Self::Successor => "successor",

@@ -82,6 +82,7 @@ pub(crate) fn encode_object(mut writer: Writer, id: ObjectId, contents: ObjectCo
         ));
     }
 
+    let key_id = writer.key_id;
     let written = writer.finish(encode(&footer).into());
     let object = Object {
         id,
@@ -90,8 +91,9 @@ pub(crate) fn encode_object(mut writer: Writer, id: ObjectId, contents: ObjectCo
         max_timestamp: footer.blocks.iter().map(|block| block.2).max().unwrap_or(-1),
         oldest_ms,
         newest_ms: footer.blocks.iter().map(|block| block.3).max().unwrap_or(0),
-        compacted_ms: None,
         has_tombstones: contents.has_tombstones,
+        key_id,
+        ..Object::default()
     };
     (written, object)
 }
@@ -118,14 +120,19 @@ pub(crate) fn decode_block(block: &Block, bytes: Bytes) -> Result<Vec<TimedBatch
     batches.ok_or_else(|| FormatError::Malformed("a block does not match the index".into()))
 }
 
-/// Gives a batch of another cluster the leader epoch 0. Kafka's consumers would wait for this cluster to reach its epoch.
-pub(crate) fn reset_epoch(timed: &mut TimedBatch) {
-    set_offset(timed, timed.offsets().start);
+/// Lowers the leader epoch of a batch from another history. Kafka's consumers would wait for this one to reach it.
+pub(crate) fn limit_epoch(timed: &mut TimedBatch, epoch_max: u64) {
+    if epoch_of(timed) > epoch_max {
+        set_position(timed, timed.offsets().start, u32::try_from(epoch_max).unwrap_or(0));
+    }
 }
 
-/// Gives a batch this offset, and the leader epoch 0.
-pub(crate) fn set_offset(timed: &mut TimedBatch, offset: u64) {
-    let (prefix, rest) = patch_offset_and_epoch(timed.batch.bytes(), offset, 0);
+pub(crate) fn epoch_of(timed: &TimedBatch) -> u64 {
+    u64::try_from(timed.batch.header().partition_leader_epoch).unwrap_or(0)
+}
+
+pub(crate) fn set_position(timed: &mut TimedBatch, offset: u64, epoch: u32) {
+    let (prefix, rest) = patch_offset_and_epoch(timed.batch.bytes(), offset, epoch);
     if let Ok(batch) = Batch::trusted([prefix, rest].concat().into()) {
         timed.batch = batch;
     }

@@ -2,7 +2,6 @@
 
 use super::{
     container::{Writer, Written, read_trailer},
-    keys::Keys,
     manifest::{Entry, Key, Manifest, SavedQueues, Tail},
     pack::Slice,
     *,
@@ -136,10 +135,15 @@ fn manifest() -> Manifest {
         (Key::Cluster, encode(&ClusterState { topics: vec![topic], ..ClusterState::default() })),
         (Key::Offsets(1), encode(&[(); 0])),
         (Key::Objects(PARTITION), encode(&[object])),
-        (Key::Tail(PARTITION), encode(&Tail { log_start: 12, start: 20, end: 25, rounds: Some((4, 6)), bytes: 900 })),
+        (
+            Key::Tail(PARTITION),
+            encode(&Tail { log_start: 12, start: 20, end: 25, rounds: Some((4, 6)), bytes: 900, newest_ms: None }),
+        ),
         (Key::Queues(PARTITION), encode(&SavedQueues { end: 22, cursors: vec![(64, Default::default())] })),
     ];
-    Manifest { entries: entries.map(|(key, body)| Entry { key, term: 3, body: Binary(body.into()) }).into() }
+    Manifest {
+        entries: entries.map(|(key, body)| Entry { key, term: 3, body: Binary(body.into()), history: None }).into(),
+    }
 }
 
 #[test]
@@ -153,7 +157,7 @@ fn manifest_matches_its_golden_file_and_is_read_back() {
 fn key_file_names_the_line_that_is_no_key() {
     assert!(Keys::parse(&format!("# rotated in May\r\n{}\r\n\r\n{}", "AB".repeat(32), "cd".repeat(32))).is_ok());
     for text in ["", "a password", &"a".repeat(63), &"a".repeat(66)] {
-        assert!(Keys::parse(text).is_err_and(|problem| problem.contains("openssl rand")), "{text}");
+        assert!(Keys::parse(text).is_err_and(|problem| problem.to_string().contains("openssl rand")), "{text}");
     }
 }
 

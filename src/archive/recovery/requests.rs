@@ -3,14 +3,18 @@
 
 use super::{
     last_written_ms,
-    restore::{self, refusal},
+    restore::{self, Scope, refusal},
+    take_over::{Newer, take_over},
 };
-use crate::{Service, format::names::Folder, registration::successors};
+use crate::{
+    Service,
+    format::names::Folder,
+    lineage::{Ancestry, Descent, successor},
+};
 use futures_util::{FutureExt as _, StreamExt as _, future::LocalBoxFuture, stream::FuturesUnordered};
 use highwater_protocol::{
-    api::{ArchivedCluster, ClusterRestore, ClusterRestoreStep, Code, Message, Refused},
+    api::{ArchivedCluster, ClusterRestore, ClusterRestoreStep, Message, Refused},
     construct,
-    types::format_duration,
 };
 use std::{
     cell::{Cell, RefCell},
@@ -21,14 +25,10 @@ use tokio::sync::watch;
 
 /// The longest time for which a request waits for the end of a restore.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// The time for which a take-over waits for the registration, which a new cluster begins during its restore.
-const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of rounds without a manifest after which a cluster counts as stopped.
-const SILENT_ROUNDS_MIN: u64 = 3;
 
 /// A restore that this node has started.
 struct Job {
-    source: u64,
+    request: (u64, Scope),
     report: RefCell<ClusterRestore>,
     outcome: watch::Sender<Option<Result<(), Refused>>>,
     /// Whether a request has got the outcome. The next one starts anew.
@@ -47,18 +47,24 @@ pub(crate) async fn serve(service: &Service) {
             Some(request) = requests.recv() => request,
             else => return,
         };
-        let (Message::RestoreCluster(request), Some(cluster)) = (request, service.metadata().cluster_id) else {
+        let (Message::RestoreCluster(request), Some(cluster)) = (request, service.metadata().archive_id()) else {
             continue;
         };
 
+        let mut restore = |request: (u64, Scope)| {
+            job.take_if(|job| job.is_reported.get() || (job.request != request && job.outcome.borrow().is_some()));
+            let job = job.get_or_insert_with(|| start(service, cluster, request.clone(), &mut running));
+            progress(job.clone(), request).boxed_local()
+        };
         let work = match request.step {
             ClusterRestoreStep::List => list(service, cluster).boxed_local(),
-            ClusterRestoreStep::TakeOver(source) => take_over(service, cluster, source).boxed_local(),
-            ClusterRestoreStep::Restore(source) => {
-                job.take_if(|job| job.is_reported.get() || (job.source != source && job.outcome.borrow().is_some()));
-                let job = job.get_or_insert_with(|| start(service, cluster, source, &mut running));
-                progress(job.clone(), source).boxed_local()
+            ClusterRestoreStep::TakeOver(source) => take_over(service, cluster, source, Newer::Keep).boxed_local(),
+            ClusterRestoreStep::TakeOverAndDiscard(source) => {
+                take_over(service, cluster, source, Newer::Discard).boxed_local()
             }
+            ClusterRestoreStep::Restore(source) => restore((source, Scope::Cluster(Descent::Restore))),
+            ClusterRestoreStep::Drill(source) => restore((source, Scope::Cluster(Descent::Drill))),
+            ClusterRestoreStep::RestoreTopic(source, topic, name) => restore((source, Scope::Topic(topic, name))),
         };
         running.push(work.map(|result| drop(response.send(result.map(Message::from)))).boxed_local());
     }
@@ -67,20 +73,24 @@ pub(crate) async fn serve(service: &Service) {
 fn start<'a>(
     service: &'a Service,
     cluster: u64,
-    source: u64,
+    request: (u64, Scope),
     running: &mut FuturesUnordered<LocalBoxFuture<'a, ()>>,
 ) -> Rc<Job> {
     let job = Rc::new(Job {
-        source,
+        request,
         report: RefCell::default(),
         outcome: watch::Sender::new(None),
         is_reported: Cell::new(false),
     });
     let own = job.clone();
     running.push(Box::pin(async move {
-        let result = restore::run(service, cluster, source, &own.report).await;
+        let (source, scope) = &own.request;
+        let result = match scope {
+            Scope::Cluster(descent) => restore::cluster(service, cluster, *source, *descent, &own.report).await,
+            Scope::Topic(topic, name) => restore::topic(service, *source, topic, name, &own.report).await,
+        };
         match &result {
-            Ok(()) => tracing::info!(source = format_args!("{source:016x}"), "the cluster is restored from the bucket"),
+            Ok(()) => tracing::info!(source = format_args!("{source:016x}"), ?scope, "restored from the bucket"),
             Err(error) => tracing::warn!(error = error.message, "the restore from the bucket has failed"),
         }
         own.outcome.send_replace(Some(result));
@@ -88,9 +98,12 @@ fn start<'a>(
     job
 }
 
-async fn progress(job: Rc<Job>, source: u64) -> Result<ClusterRestore, Refused> {
-    if job.source != source {
-        return Err(refusal(format!("cluster {:016x} is being restored here", job.source)));
+async fn progress(job: Rc<Job>, request: (u64, Scope)) -> Result<ClusterRestore, Refused> {
+    if job.request != request {
+        return Err(refusal(format!(
+            "another restore from cluster {:016x} is running here; wait for it",
+            job.request.0
+        )));
     }
     let _ = tokio::time::timeout(PROGRESS_INTERVAL, job.outcome.subscribe().wait_for(Option::is_some)).await;
     let outcome = job.outcome.borrow().clone();
@@ -113,46 +126,18 @@ async fn list(service: &Service, own: u64) -> Result<ClusterRestore, Refused> {
             None => None,
         };
         let written_ms = last_written_ms(bucket, id).await?;
-        clusters.push(construct!(ArchivedCluster { id, name, written_ms, is_current: id == own }));
+        let Ancestry { ancestors, descent, is_incomplete } = Ancestry::load(bucket, id).await?;
+        clusters.push(construct!(ArchivedCluster {
+            id,
+            name,
+            written_ms,
+            is_current: id == own,
+            ancestors,
+            is_incomplete,
+            is_drill: descent == Descent::Drill,
+            successor: successor(bucket, id).await?,
+        }));
     }
     clusters.sort_by_key(|cluster| cluster.written_ms);
     Ok(construct!(ClusterRestore { clusters }))
-}
-
-async fn take_over(service: &Service, cluster: u64, source: u64) -> Result<ClusterRestore, Refused> {
-    let bucket = service.bucket();
-    let Some(report) = restore::finished(service, cluster, source).await? else {
-        return Err(refusal(format!("this cluster was not restored from cluster {source:016x}")));
-    };
-    let successors = successors(bucket, source).await?;
-    if let Some(other) = successors.iter().find(|successor| **successor != cluster) {
-        return Err(refusal(format!("cluster {other:016x} has taken over these objects already")));
-    }
-
-    let now_ms = bucket.env().now_ms();
-    let written_ms = last_written_ms(bucket, source).await?;
-    let silent_ms = now_ms.saturating_sub(written_ms.unwrap_or(0));
-    let required_ms = SILENT_ROUNDS_MIN * bucket.config().recovery_interval_ms;
-    if silent_ms < required_ms {
-        let [silent, required] = [silent_ms, required_ms].map(format_duration);
-        return Err(refusal(format!(
-            "cluster {source:016x} wrote to the bucket {silent} ago, and may be running; stop it for good, and wait {required}"
-        )));
-    }
-    if successors.is_empty() && report.clusters.iter().any(|restored| restored.written_ms < written_ms) {
-        return Err(refusal(format!(
-            "cluster {source:016x} has run since it was restored here, and its newer records would be deleted; restore it \
-             into a new cluster"
-        )));
-    }
-    if service.controller.delays().timeout(REGISTRATION_TIMEOUT, bucket.wait_until_registered()).await.is_err() {
-        return Err(match service.metadata().has_tiered_topic() {
-            true => Refused::new(Code::NotReady, "the nodes have not registered in the bucket yet: try again"),
-            false => refusal("this cluster has no tiered topic, so it does not use the bucket; tier a topic first"),
-        });
-    }
-
-    bucket.put_value(Folder::Successor.name(source, &[cluster]), &()).await?;
-    bucket.put_value(Folder::Owned.name(cluster, &[source, now_ms]), &()).await?;
-    Ok(construct!(ClusterRestore { is_done: true }))
 }

@@ -6,16 +6,21 @@
 //!   their processing has written are saved too, on whichever node, so a restore repeats work and skips none.
 //!   The exceptions are reported as problems: uploads that are behind, or that a long transaction holds back.
 //! - Each entry is saved again once per `delete_delay_ms`, so that old manifests can be deleted.
+//! - A leader saves nothing before it has compared its state with the bucket, and never less than its predecessor.
 
+use super::{SavedLog, verify::check_presence};
 use crate::{
-    BucketError, Service,
+    BucketError, PartitionError, SHORT_POLL_INTERVAL, Service,
+    comparison::{SeenTopics, compare_cluster},
     format::{
-        manifest::{Entry, Key, Manifest, SavedQueues, Tail},
+        manifest::{Entry, Key, Manifest, SavedQueues, Tail, TopicHistory},
         names::Folder,
         pack::{Slice, encode_pack},
     },
     health::Reporter,
     leader_term,
+    lineage::Ancestry,
+    store::Listed,
     uploader::contents::{read_batches, total_bytes},
 };
 use highwater_broker::{controller::CONTROLLER_GROUP, partition::Handle};
@@ -23,13 +28,23 @@ use highwater_protocol::{
     api::Binary,
     clock,
     copy::Copier,
-    types::{RESTORE_SETTING, TopicPartition, encode},
+    limits::ARCHIVE_REPAIR_SINCE,
+    types::{TopicPartition, encode},
 };
+use highwater_raft::GroupId;
 use serde::Serialize;
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
+use tokio::time::Instant;
 
 /// The longest wait before a failed round is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The longest time for which a round waits for new leaders to compare their logs with the bucket.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of rounds for which an open transaction may hold back a recovery point before that is a problem.
 const HELD_ROUNDS_MAX: u32 = 3;
 
@@ -39,8 +54,19 @@ pub(crate) type SavedRevisions = RefCell<BTreeMap<TopicPartition, u64>>;
 /// What the stored manifests of this process hold.
 #[derive(Clone, Default)]
 struct Saved {
-    /// The term of each entry, and a checksum or a revision of its value.
-    entries: BTreeMap<Key, (u64, u64)>,
+    /// The term of each entry, a checksum or a revision of its value, and the round that has saved it.
+    entries: BTreeMap<Key, (u64, u64, u64)>,
+    /// The entries that only one manifest has. The next repeats them, so that a restore survives damage to either.
+    single: BTreeSet<Key>,
+    /// The manifests and the packs that are still needed, by their rounds.
+    manifests: Vec<(u64, Listed)>,
+    packs: Vec<(u64, Listed)>,
+    /// The time up to which everything is saved, in milliseconds since 1970.
+    complete_ms: u64,
+    /// The controller and the coordinators that agree with the bucket, with their terms.
+    compared: Vec<(GroupId, u64)>,
+    /// Why they are not saved.
+    obstacle: Option<String>,
     tails: BTreeMap<TopicPartition, (u64, Tail)>,
     /// Positions that have been read, each with its term and the end of the log that it refers to.
     positions: BTreeMap<Key, (u64, u64, Rc<[u8]>)>,
@@ -49,6 +75,16 @@ struct Saved {
 }
 
 impl Saved {
+    /// Forgets the manifests and packs that no entry needs, and returns the others.
+    fn needed(&mut self) -> Vec<Listed> {
+        let rounds: BTreeSet<_> = self.entries.values().map(|(.., round)| *round).collect();
+        let last = self.manifests.last().map(|(round, _)| *round);
+        self.manifests.retain(|(round, _)| rounds.contains(round) || Some(*round) == last);
+        let spans: BTreeSet<_> = self.tails.values().filter_map(|(_, tail)| tail.rounds).collect();
+        self.packs.retain(|(round, _)| spans.iter().any(|(first, last)| (first..=last).contains(&round)));
+        self.manifests.iter().chain(&self.packs).map(|(_, listed)| listed.clone()).collect()
+    }
+
     fn problem(&self, service: &Service) -> Option<String> {
         let (partition, (offset, _)) = self.held.iter().find(|(_, (_, rounds))| *rounds > HELD_ROUNDS_MAX)?;
         let name = service.partitions.find(*partition)?.name();
@@ -57,7 +93,7 @@ impl Saved {
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn save_periodically(service: &Service, cluster: u64, revisions: &SavedRevisions) {
+pub(crate) async fn save_periodically(service: &Service, cluster: u64, revisions: &SavedRevisions, seen: &SeenTopics) {
     let bucket = service.bucket();
     let interval = Duration::from_millis(bucket.config().recovery_interval_ms);
     let delete_delay = Duration::from_millis(bucket.config().delete_delay_ms);
@@ -71,29 +107,43 @@ pub(crate) async fn save_periodically(service: &Service, cluster: u64, revisions
             saved.entries.clear();
         }
 
-        let (writer, number) = bucket.next_round();
-        let round = Round {
-            service,
-            cluster,
-            writer,
-            number,
-            earlier: &saved,
-            next: Saved::default(),
-            entries: Vec::new(),
-            pack: Pack::default(),
+        let is_compared =
+            || service.led_partitions().iter().all(|(handle, term)| bucket.agrees(handle.partition(), *term));
+        while !is_compared() && started.elapsed() < interval.min(COMPARISON_TIMEOUT) {
+            tokio::time::sleep(SHORT_POLL_INTERVAL).await;
+        }
+
+        let round = async {
+            check_presence(bucket, cluster).await?;
+            if bucket.findings().saved().is_empty() {
+                saved = Saved::default();
+            }
+            let (writer, number) = bucket.next_round();
+            let next = Saved { manifests: saved.manifests.clone(), packs: saved.packs.clone(), ..Saved::default() };
+            let (entries, pack) = Default::default();
+            let round = Round { service, cluster, writer, number, started, earlier: &saved, next, entries, pack };
+            // The packs of a longer round could be taken for those of a failed one.
+            let timed_out = || BucketError::Unavailable("it takes longer than archive.delete_delay_ms".into());
+            tokio::time::timeout(delete_delay, round.run(seen)).await.unwrap_or_else(|_| Err(timed_out()))
         };
-        // The packs of a longer round could be taken for those of a failed one.
-        let timed_out = || BucketError::Unavailable("it takes longer than archive.delete_delay_ms".into());
-        match tokio::time::timeout(delete_delay, round.run()).await.unwrap_or_else(|_| Err(timed_out())) {
+        match round.await {
+            // The scrub has found damage meanwhile.
+            Ok(_) if !saved.manifests.is_empty() && bucket.findings().saved().is_empty() => {}
             Ok(next) => {
-                let revision = |(key, (_, revision)): (&Key, &(u64, u64))| match key {
+                let revision = |(key, (_, revision, _)): (&Key, &(u64, u64, u64))| match key {
                     Key::Objects(partition) => Some((*partition, *revision)),
                     _ => None,
                 };
                 revisions.replace(next.entries.iter().filter_map(revision).collect());
                 (saved, failures) = (next, 0);
-                bucket.findings().set(Reporter::Manifests, saved.problem(service));
-                tokio::time::sleep_until(started + interval).await;
+                bucket.findings().set_saved(saved.complete_ms, saved.needed());
+                bucket.findings().set(Reporter::Manifests, saved.obstacle.clone().or_else(|| saved.problem(service)));
+                let pause = if saved.obstacle.is_some() || saved.complete_ms == 0 {
+                    interval.min(RETRY_DELAY)
+                } else {
+                    interval
+                };
+                tokio::time::sleep_until(started + pause).await;
             }
             Err(error) => {
                 failures += 1;
@@ -118,6 +168,7 @@ struct Round<'a> {
     cluster: u64,
     writer: u64,
     number: u64,
+    started: Instant,
     earlier: &'a Saved,
     next: Saved,
     entries: Vec<Entry>,
@@ -125,59 +176,100 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    async fn run(mut self) -> Result<Saved, BucketError> {
-        let service = self.service;
-        let started_ms = service.bucket().env().now_ms();
-        for (coordinator, term, groups) in service.groups.export_all().await {
-            let groups: Vec<_> = groups.into_iter().map(|group| group.carried_by(Copier::Bucket)).collect();
-            self.save_position(Key::Offsets(coordinator.0), u64::MAX);
-            self.next.positions.insert(Key::Offsets(coordinator.0), (term, 0, encode(&groups)[..].into()));
-        }
-
-        let metadata = service.metadata();
-        let is_archived =
-            |handle: &&Handle| handle.archive().is_some() || metadata.tiering_of(handle.partition().topic).is_some();
-        let handles: Vec<_> = service
-            .partitions
-            .all()
-            .values()
-            .filter(|it| leader_term(it).is_some())
-            .filter(is_archived)
-            .cloned()
-            .collect();
-        for handle in handles {
-            self.save_partition(&handle, metadata.tiering_of(handle.partition().topic).is_some()).await?;
-        }
-        self.store_pack().await?;
-
-        // A new leader's metadata may lag behind that which its predecessor has saved.
-        let leader = service.controller.leaders().get(CONTROLLER_GROUP).filter(|_| service.leads_controller());
-        if let Some(leader) = leader {
-            let is_saved = self.earlier.entries.get(&Key::Cluster).is_some_and(|(term, _)| *term == leader.epoch);
-            if is_saved || service.controller.sync(crate::COMMAND_TIMEOUT).await.is_ok() {
-                let mut state = service.broker.export_for_bucket().carried_by(Copier::Bucket);
-                state.topics.iter_mut().for_each(|topic| topic.settings.retain(|(name, _)| name != RESTORE_SETTING));
-                self.save_value(Key::Cluster, leader.epoch, &state);
+    async fn run(mut self, seen: &SeenTopics) -> Result<Saved, BucketError> {
+        let (service, bucket) = (self.service, self.service.bucket());
+        let started_ms = bucket.env().now_ms();
+        self.next.complete_ms = started_ms;
+        match self.restore_in_progress().await? {
+            Some(source) => self.hold_back(Some(format!(
+                "the restore is incomplete; unless it is running, run `highwater archive restore {source:016x}` again"
+            ))),
+            None => {
+                self.save_cluster(seen).await?;
+                for (handle, term) in service.led_partitions() {
+                    let complete_ms = self.save_partition(&handle, term).await?;
+                    self.next.complete_ms = self.next.complete_ms.min(complete_ms.unwrap_or(self.earlier.complete_ms));
+                }
+                self.store_pack().await?;
             }
         }
 
         // Even an empty manifest shows that the cluster is running.
         let name = Folder::Manifests.name(self.cluster, &[started_ms, self.writer, self.number]);
-        service.bucket().put_value(name, &Manifest { entries: self.entries }).await?;
-        service.bucket().metrics().archive.manifest_timestamp_seconds.set((started_ms / 1_000).cast_signed());
+        let bytes = bucket.put_value(name.clone(), &Manifest { entries: self.entries }).await?;
+        self.next.manifests.push((self.number, Listed { name, bytes }));
+        bucket.metrics().archive.manifest_timestamp_seconds.set((started_ms / 1_000).cast_signed());
         Ok(self.next)
     }
 
-    /// Adds an entry, unless one with this term and fingerprint is saved.
-    fn save(&mut self, key: Key, term: u64, fingerprint: u64, body: impl FnOnce() -> Vec<u8>) {
-        self.next.entries.insert(key, (term, fingerprint));
-        if self.earlier.entries.get(&key) != Some(&(term, fingerprint)) {
-            self.entries.push(Entry { key, term, body: Binary(body()) });
+    fn hold_back(&mut self, obstacle: Option<String>) {
+        self.next.complete_ms = self.earlier.complete_ms;
+        self.next.obstacle = obstacle;
+    }
+
+    /// Returns the cluster that is being restored here. Until that is done, its own manifests are the better source.
+    async fn restore_in_progress(&self) -> Result<Option<u64>, BucketError> {
+        let metadata = self.service.metadata();
+        let marks: BTreeSet<_> = metadata.topics.values().filter_map(super::restore::mark_of).collect();
+        if marks.is_empty() {
+            return Ok(None);
         }
+        let ancestry = Ancestry::load(self.service.bucket(), self.cluster).await?;
+        Ok(ancestry.ancestors.first().copied().filter(|source| marks.contains(source)))
+    }
+
+    /// Saves the state of the coordinators and of the controller, as far as this node leads them.
+    async fn save_cluster(&mut self, seen: &SeenTopics) -> Result<(), BucketError> {
+        let service = self.service;
+        let coordinators = service.groups.export_all().await;
+        let leader = service.controller.leaders().get(CONTROLLER_GROUP).filter(|_| service.leads_controller());
+        let controller = leader.map(|leader| (CONTROLLER_GROUP, leader.epoch));
+        let led: Vec<_> = coordinators.iter().map(|(group, term, _)| (*group, *term)).chain(controller).collect();
+
+        let new: Vec<_> = led.iter().copied().filter(|led| !self.earlier.compared.contains(led)).collect();
+        if !new.is_empty() {
+            let catalog = service.bucket().catalog(self.cluster, clock::now()).await?;
+            if let Err(error) = compare_cluster(service, self.cluster, &catalog, &new, seen).await {
+                self.hold_back((!matches!(error, PartitionError::Outdated)).then(|| error.to_string()));
+                return Ok(());
+            }
+        }
+        self.next.compared = led;
+
+        for (coordinator, term, groups) in coordinators {
+            let groups: Vec<_> = groups.into_iter().map(|group| group.carried_by(Copier::Bucket)).collect();
+            self.save_position(Key::Offsets(coordinator.0), u64::MAX);
+            self.next.positions.insert(Key::Offsets(coordinator.0), (term, 0, encode(&groups)[..].into()));
+        }
+        if let Some((_, term)) = controller {
+            let records_deletions = service.controller.feature_level() >= ARCHIVE_REPAIR_SINCE;
+            let body = encode(&service.broker.export_for_bucket().carried_by(Copier::Bucket));
+            let metadata = service.metadata();
+            seen.add(&metadata);
+            let deleted = records_deletions.then(|| Vec::from_iter(metadata.archive.deleted.iter().copied()));
+            let checksum = fingerprint(&[&body[..], &encode(&deleted)].concat());
+            if let Some(entry) = self.save(Key::Cluster, term, checksum, || body.into()) {
+                entry.history = Some(TopicHistory { version: metadata.version, deleted });
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds an entry and returns it, unless one with this term and fingerprint is saved twice.
+    fn save(&mut self, key: Key, term: u64, fingerprint: u64, body: impl FnOnce() -> Vec<u8>) -> Option<&mut Entry> {
+        let saved = self.earlier.entries.get(&key).filter(|saved| (saved.0, saved.1) == (term, fingerprint));
+        self.next.single.extend(saved.is_none().then_some(key));
+        let saved = saved.filter(|_| !self.earlier.single.contains(&key));
+        self.next.entries.insert(key, saved.copied().unwrap_or((term, fingerprint, self.number)));
+        if saved.is_some() {
+            return None;
+        }
+        self.entries.push(Entry { key, term, body: Binary(body()), history: None });
+        self.entries.last_mut()
     }
 
     fn save_bytes(&mut self, key: Key, term: u64, body: &[u8]) {
-        self.save(key, term, (body.len() as u64) << 32 | u64::from(crc32c::crc32c(body)), || body.to_vec());
+        self.save(key, term, fingerprint(body), || body.to_vec());
     }
 
     fn save_value(&mut self, key: Key, term: u64, value: &impl Serialize) {
@@ -196,17 +288,22 @@ impl Round<'_> {
         *end <= saved_end
     }
 
-    async fn save_partition(&mut self, handle: &Handle, is_tiered: bool) -> Result<(), BucketError> {
-        let partition = handle.partition();
-        let Some(term) = leader_term(handle) else { return Ok(()) };
+    /// Returns the time up to which the partition's records are saved, if it has saved them.
+    async fn save_partition(&mut self, handle: &Handle, term: u64) -> Result<Option<u64>, BucketError> {
+        let (bucket, partition) = (self.service.bucket(), handle.partition());
+        if !bucket.agrees(partition, term) {
+            return Ok(None);
+        }
+        let is_tiered =
+            self.service.controller.with_metadata(|metadata| metadata.tiering_of(partition.topic).is_some());
         let state = handle.inspect(|it| {
             let cursors = it.export().0.iter().map(|(id, cursor)| (*id, cursor.clone())).collect();
             let queues = SavedQueues { end: it.next_offset(), cursors };
             (it.archive().clone(), it.log_start(), it.last_stable(), it.compacted_end(), queues)
         });
-        let Ok((archive, log_start, last_stable, compacted_end, queues)) = state.await else { return Ok(()) };
+        let Ok((archive, log_start, last_stable, compacted_end, queues)) = state.await else { return Ok(None) };
         if leader_term(handle) != Some(term) {
-            return Ok(());
+            return Ok(None);
         }
 
         // The packs that are needed begin anew with each upload, so that the older ones can be deleted.
@@ -223,6 +320,15 @@ impl Round<'_> {
             self.extend_tail(handle, term, &mut tail, queues.end).await?;
         }
 
+        // An earlier entry may have more: records that cannot be read here, or whose survivors of compaction are not
+        // uploaded yet.
+        if is_tiered && (start < compacted_end || (tail.end < queues.end && tail.rounds.is_none())) {
+            let catalog = bucket.catalog(self.cluster, self.started).await?;
+            if SavedLog::new(&catalog, self.cluster, partition)?.end() > start {
+                return Ok(None);
+            }
+        }
+
         if is_tiered && (last_stable..queues.end).contains(&tail.end) {
             let earlier = self.earlier.held.get(&partition).filter(|(offset, _)| *offset == tail.end);
             self.next.held.insert(partition, (tail.end, earlier.map_or(1, |(_, rounds)| rounds.saturating_add(1))));
@@ -234,7 +340,10 @@ impl Round<'_> {
         if self.save_position(Key::Queues(partition), tail.end) && !queues.cursors.is_empty() {
             self.next.positions.insert(Key::Queues(partition), (term, queues.end, encode(&queues)[..].into()));
         }
-        Ok(())
+
+        let last_object = archive.objects().iter().rfind(|object| object.id.end <= start && object.bytes > 0);
+        let newest_ms = tail.newest_ms.or(last_object.map(|object| object.newest_ms));
+        Ok(Some(if is_tiered && tail.end < queues.end { newest_ms.unwrap_or(0) } else { u64::MAX }))
     }
 
     async fn extend_tail(&mut self, handle: &Handle, term: u64, tail: &mut Tail, end: u64) -> Result<(), BucketError> {
@@ -244,7 +353,7 @@ impl Round<'_> {
             return Ok(());
         };
         // The uploader reports records that cannot be read.
-        let Ok(contents) = read_batches(handle, tail.end..end, bytes_max.min(object_bytes)).await else {
+        let Ok(contents) = read_batches(handle, tail.end..end, bytes_max).await else {
             return Ok(());
         };
         if contents.offsets.is_empty() {
@@ -254,6 +363,8 @@ impl Round<'_> {
         let bytes = total_bytes(&contents.batches);
         tail.end = contents.offsets.end;
         tail.bytes += bytes;
+        tail.newest_ms =
+            contents.batches.last().filter(|last| last.offsets().end == tail.end).map(|last| last.appended_ms);
         tail.rounds = Some((tail.rounds.map_or(self.number, |(first, _)| first), self.number));
         self.pack.slices.push(Slice { partition: handle.partition(), term, contents });
         self.pack.bytes += bytes;
@@ -268,6 +379,12 @@ impl Round<'_> {
         }
         let bucket = self.service.bucket();
         let writer = bucket.writer(Folder::Packs.name(self.cluster, &[self.writer, self.number, number]));
-        bucket.put(bucket.env().compute(move || encode_pack(writer, slices)).await).await
+        let written = bucket.env().compute(move || encode_pack(writer, slices)).await;
+        self.next.packs.push((self.number, Listed { name: written.name.clone(), bytes: written.bytes }));
+        bucket.put(written).await
     }
+}
+
+fn fingerprint(body: &[u8]) -> u64 {
+    (body.len() as u64) << 32 | u64::from(crc32c::crc32c(body))
 }

@@ -1,11 +1,11 @@
-//! Collects the records of partitions from the packs of another cluster.
+//! Collects the records of partitions from packs.
 
 use crate::{
     Bucket, BucketError,
     format::{
         names::{self, Folder},
         pack::{self, Slice},
-        records::{reset_epoch, set_offset},
+        records::set_position,
     },
     store::Listed,
     uploader::contents::append,
@@ -16,7 +16,10 @@ use highwater_protocol::{
     batch::Batch,
     types::{AbortedTransaction, ProducerId, TopicPartition, TransactionOutcome},
 };
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
 
 const CONCURRENT_READS_MAX: usize = 4;
 
@@ -33,10 +36,14 @@ pub(super) struct WantedTail {
 pub(super) struct Packs(Vec<(u64, u64, Listed)>);
 
 impl Packs {
-    pub(super) async fn list(bucket: &Bucket, cluster: u64) -> Result<Self, BucketError> {
+    pub(super) async fn list(bucket: &Bucket, clusters: impl IntoIterator<Item = u64>) -> Result<Self, BucketError> {
         let parse =
             |listed: Listed| names::parse_numbers(&listed.name).map(|[writer, round, _]| (writer, round, listed));
-        Ok(Self(bucket.list(&Folder::Packs.of(cluster)).await?.into_iter().filter_map(parse).collect()))
+        let mut packs = Vec::new();
+        for cluster in BTreeSet::from_iter(clusters) {
+            packs.extend(bucket.list(&Folder::Packs.of(cluster)).await?.into_iter().filter_map(parse));
+        }
+        Ok(Self(packs))
     }
 
     /// Extends each tail as far as its slices are consecutive. Returns the errors of the packs that cannot be read.
@@ -65,11 +72,10 @@ impl Packs {
                     continue;
                 }
             };
-            for Slice { partition, term, mut contents } in slices {
+            for Slice { partition, term, contents } in slices {
                 let Some(tail) = tails.get_mut(&partition) else { continue };
                 let is_its_own = (tail.writer, tail.term) == (writer, term) && tail.rounds.contains(&round);
                 if is_its_own && contents.offsets.start <= tail.contents.offsets.end {
-                    contents.batches.iter_mut().for_each(reset_epoch);
                     append(&mut tail.contents, contents);
                 }
             }
@@ -78,8 +84,9 @@ impl Packs {
     }
 }
 
-/// Lists the aborted transactions of a tail, and appends an abort marker for each one that is open at its end.
-pub(super) fn end_transactions(tail: &mut ObjectContents) {
+/// Lists the aborted transactions of a tail, and appends an abort marker for each one that is open at its end. Returns
+/// the first offsets of those.
+pub(crate) fn end_transactions(tail: &mut ObjectContents) -> Vec<u64> {
     let mut open = BTreeMap::new();
     for timed in tail.batches.iter().filter(|timed| timed.batch.header().is_transactional()) {
         let (header, offset) = (timed.batch.header(), timed.offsets().start);
@@ -94,19 +101,20 @@ pub(super) fn end_transactions(tail: &mut ObjectContents) {
     }
 
     let appended_ms = tail.batches.last().map_or(0, |last| last.appended_ms);
-    for (producer, (first_offset, epoch)) in open {
+    for (&producer, &(first_offset, epoch)) in &open {
         let batch = Batch::marker(producer, epoch, TransactionOutcome::Abort, appended_ms.cast_signed());
         let mut marker = TimedBatch { batch, appended_ms, compacted_ms: None };
-        set_offset(&mut marker, tail.offsets.end);
+        set_position(&mut marker, tail.offsets.end, 0);
         tail.batches.push(marker);
         tail.aborted.push(AbortedTransaction { producer, first_offset, marker_offset: tail.offsets.end });
         tail.offsets.end += 1;
     }
     tail.aborted.sort_unstable_by_key(|row| row.first_offset);
+    open.into_values().map(|(first_offset, _)| first_offset).collect()
 }
 
 /// Reads the blocks of a pack that may have slices of these partitions, with one request.
-async fn read(
+pub(super) async fn read(
     bucket: &Bucket,
     pack: &Listed,
     partitions: RangeInclusive<TopicPartition>,

@@ -14,8 +14,13 @@ use highwater_broker::{
 };
 use highwater_protocol::types::{display::escape, time_from_ms};
 use object_store::{
-    ObjectStore, ObjectStoreExt as _, RetryConfig, aws::AmazonS3Builder, azure::MicrosoftAzureBuilder,
-    gcp::GoogleCloudStorageBuilder, local::LocalFileSystem, path::Path, prefix::PrefixStore,
+    ObjectStore, ObjectStoreExt as _, RetryConfig,
+    aws::{AmazonS3Builder, Checksum},
+    azure::MicrosoftAzureBuilder,
+    gcp::GoogleCloudStorageBuilder,
+    local::LocalFileSystem,
+    path::Path,
+    prefix::PrefixStore,
 };
 use std::{
     error::Error,
@@ -81,10 +86,7 @@ fn build(config: &Archive, location: BucketLocation<'_>) -> Result<Arc<dyn Objec
             below(LocalFileSystem::new_with_prefix(path).map(|it| it.with_fsync(true).with_automatic_cleanup(true)), "")
         }
         BucketLocation::S3 { bucket, prefix } => {
-            let mut builder = credentials::for_s3(AmazonS3Builder::new(), config, &variables)?;
-            builder = builder.with_bucket_name(bucket).with_disable_bulk_delete(true);
-            builder = config.endpoint.iter().fold(builder, AmazonS3Builder::with_endpoint);
-            builder = config.region.iter().fold(builder, AmazonS3Builder::with_region);
+            let builder = credentials::for_s3(s3_builder(config, bucket, &variables), config, &variables)?;
             below(builder.with_retry(retry).with_http_connector(http()?).build(), prefix)
         }
         BucketLocation::Google { bucket, prefix } => {
@@ -99,6 +101,28 @@ fn build(config: &Archive, location: BucketLocation<'_>) -> Result<Arc<dyn Objec
             below(builder.with_retry(retry).with_http_connector(http()?).build(), prefix)
         }
     }
+}
+
+fn s3_builder(config: &Archive, bucket: &str, variables: credentials::Variables<'_>) -> AmazonS3Builder {
+    // The client adds the bucket's name to the provider's host, but not to another one.
+    let endpoint = config.endpoint.as_ref().map(|url| {
+        let prefix = format!("://{bucket}.");
+        if config.virtual_hosted && !url.contains(&prefix) { url.replacen("://", &prefix, 1) } else { url.clone() }
+    });
+    let region = config.region.clone().or_else(|| ["AWS_REGION", "AWS_DEFAULT_REGION"].into_iter().find_map(variables));
+    let checksum = config.checksums.unwrap_or(endpoint.is_none()).then_some(Checksum::SHA256);
+
+    let mut builder = AmazonS3Builder::new().with_bucket_name(bucket).with_disable_bulk_delete(true);
+    builder = builder.with_virtual_hosted_style_request(config.virtual_hosted);
+    builder = endpoint.into_iter().fold(builder, AmazonS3Builder::with_endpoint);
+    builder = region.into_iter().fold(builder, AmazonS3Builder::with_region);
+    builder = checksum.into_iter().fold(builder, AmazonS3Builder::with_checksum_algorithm);
+    config.kms_key.iter().fold(builder, AmazonS3Builder::with_sse_kms_encryption)
+}
+
+/// Whether the body of a response with the status 404 has the error code for a missing bucket.
+fn lacks_bucket(body: &str) -> bool {
+    ["<Code>NoSuchBucket<", "<Code>ContainerNotFound<"].iter().any(|code| body.contains(code))
 }
 
 /// Describes an error, with its root cause if the message lacks that.
@@ -144,7 +168,9 @@ impl Store for Remote {
             match store.get_range(&path, range.clone()).await {
                 Ok(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
                 Ok(_) => Err(StoreError::Truncated),
-                Err(object_store::Error::NotFound { .. }) => Err(StoreError::Missing),
+                Err(object_store::Error::NotFound { source, .. }) if !lacks_bucket(&source.to_string()) => {
+                    Err(StoreError::Missing)
+                }
                 Err(_) if store.head(&path).await.is_ok_and(|it| it.size < range.end) => Err(StoreError::Truncated),
                 Err(error) => Err(failed(error)),
             }
@@ -212,6 +238,23 @@ fn delete_staged_files(folder: &std::path::Path, before: SystemTime) -> io::Resu
 mod tests {
     use super::*;
     use futures_util::TryStreamExt as _;
+
+    #[test]
+    fn s3_options_reach_the_client() {
+        let value = |config: &Archive, key: &str| {
+            let variables = |name: &str| (name == "AWS_REGION").then(|| "eu-west-1".into());
+            s3_builder(config, "logs", &variables).get_config_value(&key.parse().unwrap()).unwrap_or_default()
+        };
+        let keys = ["region", "checksum_algorithm", "virtual_hosted_style_request", "endpoint", "aws_sse_kms_key_id"];
+        let mut config = Archive::default();
+        assert_eq!(keys.map(|key| value(&config, key)), ["eu-west-1", "sha256", "false", "", ""]);
+
+        (config.region, config.virtual_hosted, config.kms_key) = (Some("own".into()), true, Some("alias/a".into()));
+        for endpoint in ["http://localhost:9", "http://logs.localhost:9"] {
+            config.endpoint = Some(endpoint.into());
+            assert_eq!(keys.map(|key| value(&config, key)), ["own", "", "true", "http://logs.localhost:9", "alias/a"]);
+        }
+    }
 
     #[tokio::test]
     async fn directory_store_tells_missing_from_truncated_objects_and_deletes_partial_writes() {

@@ -8,19 +8,21 @@
 //! - The records in memory take at most [`OBJECTS_IN_MEMORY`] objects.
 
 pub(crate) mod contents;
+mod eviction;
 mod policy;
 mod repair;
 
 use crate::{
-    BucketError, POLL_INTERVAL, Service, format::names, health::Reporter, leader_term, registration::marker_name,
+    BucketError, POLL_INTERVAL, PartitionError, Service, commit, comparison, format::names, health::Reporter,
+    leader_term, registration::marker_name,
 };
 use contents::{append, read_contents, total_bytes};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use highwater_broker::{
     metrics::label_largest,
     partition::{
-        FetchError, Handle, Unavailable,
-        machine::archive::{Archive, ArchiveStep},
+        FetchError, Handle,
+        machine::archive::{Archive, ArchiveStep, ObjectId},
     },
     runtime::Work,
 };
@@ -28,6 +30,7 @@ use highwater_protocol::{
     clock,
     types::{TopicId, TopicPartition, display::format_bytes},
 };
+use highwater_raft::group::TERMS_PER_ERA;
 use policy::Policy;
 use std::{
     cell::{Cell, RefCell},
@@ -45,25 +48,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const BEHIND_AFTER: Duration = Duration::from_secs(60);
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 
-#[derive(Debug, thiserror::Error)]
-enum UploadError {
-    #[error(transparent)]
-    Bucket(#[from] BucketError),
-    #[error(transparent)]
-    Read(#[from] FetchError),
-    #[error(transparent)]
-    Unavailable(#[from] Unavailable),
-    #[error("the partition has changed during the upload")]
-    Outdated,
-    #[error(
-        "the bucket lacks the partition's first and last object, such as {0}; check archive.url and that a directory is \
-         mounted, or run `highwater topic delete-records`"
-    )]
-    ObjectsMissing(String),
-    #[error("the bucket lacks this node's marker {0}; check that a directory is mounted, or restart the node")]
-    MarkerMissing(String),
-}
-
 /// What a partition's last step has seen. It needs no further one until that changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Inputs {
@@ -71,6 +55,8 @@ struct Inputs {
     log_start: u64,
     high_watermark: u64,
     revision: u64,
+    agrees: bool,
+    lost_end: u64,
 }
 
 /// The state of one partition in one term.
@@ -87,16 +73,20 @@ struct Progress {
     pending_bytes: Cell<u64>,
     /// The first of their offsets, and when its record was appended.
     oldest: Cell<Option<(u64, u64)>>,
+    /// The last objects, each with the time until which it counts as just uploaded, in milliseconds since 1970.
+    recent_uploads: RefCell<Vec<(ObjectId, u64)>>,
     due_since: Cell<Option<Instant>>,
-    error: RefCell<Option<UploadError>>,
+    error: RefCell<Option<PartitionError>>,
     /// Present while steps fail.
     failing: Cell<Option<Work>>,
 }
 
 impl Progress {
     fn is_behind(&self) -> bool {
-        matches!(*self.error.borrow(), Some(UploadError::ObjectsMissing(_) | UploadError::MarkerMissing(_)))
-            || self.due_since.get().is_some_and(|since| since.elapsed() >= BEHIND_AFTER)
+        matches!(
+            *self.error.borrow(),
+            Some(PartitionError::ObjectsMissing(_) | PartitionError::MarkerMissing(_) | PartitionError::Diverged(..))
+        ) || self.due_since.get().is_some_and(|since| since.elapsed() >= BEHIND_AFTER)
     }
 }
 
@@ -137,6 +127,9 @@ fn due_steps<'a>(service: &'a Service, led: &mut BTreeMap<TopicPartition, Rc<Pro
 
     let hosted = service.partitions.all();
     led.retain(|partition, progress| hosted.get(partition).and_then(leader_term) == Some(progress.term));
+    service
+        .bucket()
+        .edit_agreed(|agreed| agreed.retain(|partition, _| comparison::is_kept(&metadata, partition.topic)));
     let (now, now_ms) = (clock::now(), service.bucket().env().now_ms());
     let mut topic: Option<(TopicId, Option<Policy>, bool)> = None;
     let mut steps = Vec::new();
@@ -164,8 +157,14 @@ fn due_steps<'a>(service: &'a Service, led: &mut BTreeMap<TopicPartition, Rc<Pro
         let progress = led.entry(*partition).or_insert_with(|| Rc::new(Progress { term, ..Progress::default() }));
         let watermarks = handle.watermarks();
         let revision = archive.map_or(0, |archive| archive.revision());
-        let inputs =
-            Inputs { policy, log_start: watermarks.log_start, high_watermark: watermarks.high_watermark, revision };
+        let inputs = Inputs {
+            policy,
+            log_start: watermarks.log_start,
+            high_watermark: watermarks.high_watermark,
+            revision,
+            agrees: service.bucket().agrees(*partition, term),
+            lost_end: eviction::lost_end(handle),
+        };
 
         let is_due = progress.inputs.get() != Some(inputs) || now_ms >= progress.wake_ms.get();
         if is_due && progress.retry_at.get().is_none_or(|at| now >= at) && !progress.is_running.replace(true) {
@@ -204,10 +203,6 @@ fn report(service: &Service, led: &BTreeMap<TopicPartition, Rc<Progress>>) {
     service.bucket().findings().set(Reporter::Uploader, problem);
 }
 
-async fn commit(handle: &Handle, step: &ArchiveStep) -> Result<(), UploadError> {
-    if handle.change_archive(step).await? { Ok(()) } else { Err(UploadError::Outdated) }
-}
-
 /// Everything that is due in one partition.
 struct Step<'a> {
     service: &'a Service,
@@ -238,28 +233,33 @@ impl Step<'_> {
         progress.is_running.set(false);
     }
 
-    async fn work(&self, memory: &Semaphore) -> Result<(), UploadError> {
+    async fn work(&self, memory: &Semaphore) -> Result<(), PartitionError> {
         let Self { service, handle, progress, .. } = self;
+        if self.policy.is_some() {
+            let pending_bytes = handle.log()?.bytes_from(self.archived_end()).await;
+            progress.pending_bytes.set(pending_bytes.map_err(|error| FetchError::Io { reason: error.to_string() })?);
+        }
+        if !service.bucket().agrees(handle.partition(), progress.term) {
+            let since = clock::now();
+            let _permit = memory.acquire().await;
+            Box::pin(comparison::admit(service, handle, progress.term, since)).await?;
+        }
         if !progress.has_no_gap.get() {
             repair::close_gap(service, handle, progress.term).await?;
             progress.has_no_gap.set(true);
         }
         let Some(policy) = self.policy else {
             progress.pending_bytes.set(0);
-            let last = handle.archive().and_then(|archive| archive.objects().last().copied());
-            let log_start = handle.watermarks().log_start;
-            let has_local_copy = last.is_some_and(|object| object.start.max(log_start) >= handle.local_start());
-            return if has_local_copy { commit(handle, &ArchiveStep::Release).await } else { Ok(()) };
+            return self.release().await;
         };
 
-        let pending_bytes = handle.log()?.bytes_from(self.archived_end()).await;
-        progress.pending_bytes.set(pending_bytes.map_err(|error| FetchError::Io { reason: error.to_string() })?);
         let is_current = || {
             let tiering = service.controller.with_metadata(|metadata| metadata.tiering_of(handle.partition().topic));
             tiering.map(|tiering| Policy::new(service.bucket().config(), tiering)) == Some(policy)
         };
         loop {
             self.evict(policy).await?;
+            self.update_lists().await?;
             if !is_current() || !self.is_upload_due(policy).await? {
                 return Ok(());
             }
@@ -285,28 +285,14 @@ impl Step<'_> {
         self.progress.wake_ms.set(self.progress.wake_ms.get().min(time_ms));
     }
 
-    async fn evict(&self, policy: Policy) -> Result<(), UploadError> {
-        let Some(archive) = self.handle.archive() else { return Ok(()) };
-        let now_ms = self.service.bucket().env().now_ms();
-        let (mut offset, next_ms) = policy.eviction(&archive, self.progress.pending_bytes.get(), now_ms);
-        if highwater_util::ArchiveBug::EvictedBeforeUpload.is_injected() {
-            offset = u64::MAX;
-        }
-        self.wake_by(next_ms);
-        if offset > self.handle.local_start() {
-            commit(&self.handle, &ArchiveStep::Evict(offset)).await
-        } else {
-            Ok(())
-        }
-    }
-
-    async fn is_upload_due(&self, policy: Policy) -> Result<bool, UploadError> {
+    async fn is_upload_due(&self, policy: Policy) -> Result<bool, PartitionError> {
         let (start, watermarks) = (self.archived_end(), self.handle.watermarks());
         if start >= watermarks.high_watermark {
             self.progress.pending_bytes.set(0);
         }
         let age_ms = policy.upload_age_ms(self.progress.pending_bytes.get());
-        if start >= watermarks.last_stable || age_ms == 0 || start < self.handle.compacted_end() {
+        let urgent_end = self.handle.compacted_end().max(eviction::lost_end(&self.handle));
+        if start >= watermarks.last_stable || age_ms == 0 || start < urgent_end {
             return Ok(start < watermarks.last_stable);
         }
 
@@ -325,7 +311,7 @@ impl Step<'_> {
         Ok(is_due)
     }
 
-    async fn upload(&self, policy: Policy, bytes_max: u64) -> Result<(), UploadError> {
+    async fn upload(&self, policy: Policy, bytes_max: u64) -> Result<(), PartitionError> {
         let Self { service, handle, progress, .. } = self;
         let state = handle.inspect(|it| {
             (
@@ -341,16 +327,27 @@ impl Step<'_> {
         // An object is compacted as a whole, or not at all.
         let end = if start < compacted_end { compacted_end } else { last_stable };
 
-        let mut contents = read_contents(handle, start..end, bytes_max).await?;
+        let mut contents = match read_contents(handle, start..end, bytes_max).await {
+            Err(error @ FetchError::Corrupt { .. }) if start >= compacted_end => {
+                Box::pin(repair::read_from_packs(service, handle, start..end)).await?.ok_or(error)?
+            }
+            read => read?,
+        };
         if contents.offsets.is_empty() || leader_term(handle) != Some(progress.term) {
-            return Err(UploadError::Outdated);
+            return Err(PartitionError::Outdated);
         }
         let bytes = total_bytes(&contents.batches);
         let is_complete = contents.offsets.end == last_stable;
 
-        // A restored object may list an abort beyond its end, where this cluster has written other records.
-        let cluster = service.metadata().cluster_id;
-        let restored = archive.objects().iter().rfind(|it| Some(it.id.cluster) != cluster || it.id.term == 0);
+        // A restored or adopted object may list an abort beyond its end, where this cluster has written other records.
+        let cluster = service.metadata().archive_id();
+        let era_start = (progress.term - progress.term % TERMS_PER_ERA).max(1);
+        let restored = archive.objects().iter().rfind(|object| {
+            Some(object.id.cluster) != cluster
+                || object.id.term < era_start
+                || object.is_partial
+                || object.list.is_some()
+        });
         let lowest = log.log_start.max(compacted_end).max(restored.map_or(0, |object| object.id.end));
         let merge_from = policy.merge_from(archive.objects(), bytes, lowest, start);
         if let Some(first) = merge_from
@@ -366,12 +363,15 @@ impl Step<'_> {
         self.find_earlier_object(&archive).await?;
         commit(handle, &ArchiveStep::Upload(upload.object, sequence)).await?;
         drop(upload.guard);
+        let (now_ms, mut recent) = (service.bucket().env().now_ms(), progress.recent_uploads.borrow_mut());
+        recent.retain(|(_, until)| now_ms < *until);
+        recent.push((upload.object.id, now_ms + service.bucket().config().recovery_interval_ms));
         progress.pending_bytes.set(if is_complete { 0 } else { progress.pending_bytes.get().saturating_sub(bytes) });
         Ok(())
     }
 
     /// Checks that the bucket is still the one with the partition's objects, and not an empty mount point, for example.
-    async fn find_earlier_object(&self, archive: &Archive) -> Result<(), UploadError> {
+    async fn find_earlier_object(&self, archive: &Archive) -> Result<(), PartitionError> {
         let mut stored = archive.objects().iter().filter(|object| object.bytes > 0);
         let mut missing = None;
         for object in [stored.next_back(), stored.next()].into_iter().flatten() {
@@ -382,12 +382,12 @@ impl Step<'_> {
             }
         }
         if let Some(name) = missing {
-            return Err(UploadError::ObjectsMissing(name));
+            return Err(PartitionError::ObjectsMissing(name));
         }
 
         let bucket = self.service.bucket();
         match bucket.get(&marker_name(self.service, bucket.wait_until_registered().await), 0..1).await {
-            Err(BucketError::Missing(name)) => Err(UploadError::MarkerMissing(name)),
+            Err(BucketError::Missing(name)) => Err(PartitionError::MarkerMissing(name)),
             result => Ok(result.map(drop)?),
         }
     }

@@ -1,30 +1,25 @@
-//! Closes the gap between a partition's archive and its log.
+//! Takes the records for an upload from the bucket, where the log lacks them.
 //!
 //! A new replica copies only the entries that its leader still has, and learns from them which objects hold the records
 //! before. If a repair makes it the only voter before that, it lacks both. The objects are still in the bucket.
 
-use super::{UploadError, commit, contents::append};
-use crate::{BucketError, Service, format::names};
-use highwater_broker::partition::{
-    Handle,
-    archive::ObjectContents,
-    machine::archive::{ArchiveStep, Object},
-};
-use std::cmp::Reverse;
+use super::contents::append;
+use crate::{BucketError, PartitionError, Service, commit, inventory::Stored, recovery::SavedLog};
+use highwater_broker::partition::{Handle, archive::ObjectContents, machine::archive::ArchiveStep};
+use highwater_protocol::clock;
+use std::{cmp::Reverse, ops::Range};
 
-pub(super) async fn close_gap(service: &Service, handle: &Handle, term: u64) -> Result<(), UploadError> {
+/// Closes the gap between a partition's archive and its log.
+pub(super) async fn close_gap(service: &Service, handle: &Handle, term: u64) -> Result<(), PartitionError> {
     let first_stored = handle.log()?.start_offset();
     if handle.floor().await? >= first_stored {
         return Ok(());
     }
 
-    let (cluster, partition) = (service.metadata().cluster_id.unwrap_or_default(), handle.partition());
-    let listed = service.bucket().list(&names::partition_folder(cluster, partition)).await?;
-    let to_object = |it: crate::store::Listed| {
-        Some(Object { id: names::parse_object(&it.name)?.1, bytes: it.bytes, ..Object::default() })
-    };
-    let mut objects: Vec<_> = listed.into_iter().filter_map(to_object).collect();
-    objects.sort_by_key(|object| Reverse((object.id.term, object.id.end)));
+    let partition = handle.partition();
+    let Stored(mut objects) = Stored::list(service.bucket(), partition, service.metadata().archive_ids()).await?;
+    let age = |cluster| service.metadata().archive_ids().position(|id| id == cluster);
+    objects.sort_by_cached_key(|object| (age(object.id.cluster), Reverse((object.id.term, object.id.end))));
 
     let is_copy = handle.mirror_progress().is_some() || !handle.append_times().is_empty();
     loop {
@@ -35,7 +30,11 @@ pub(super) async fn close_gap(service: &Service, handle: &Handle, term: u64) -> 
 
         let mut contents = ObjectContents { offsets: start..start, ..ObjectContents::default() };
         for object in objects.iter().filter(|object| (object.id.first..object.id.end).contains(&start)) {
-            match download(service, handle, *object, first_stored).await {
+            let download = async {
+                let open = service.cache.download_index(partition, *object).await?;
+                service.cache.download_contents(&open, start..first_stored).await
+            };
+            match download.await {
                 // The survivors of compaction cannot stand among records that are not compacted, except in a copy.
                 Ok(found) if !is_copy && found.batches.iter().any(|timed| timed.batch.has_gaps()) => {}
                 Ok(found) => {
@@ -62,14 +61,19 @@ pub(super) async fn close_gap(service: &Service, handle: &Handle, term: u64) -> 
     }
 }
 
-/// Reads the records of an object that lie below `end`.
-async fn download(service: &Service, handle: &Handle, object: Object, end: u64) -> Result<ObjectContents, BucketError> {
-    let open = service.cache.download_index(handle.partition(), object).await?;
-    let offsets = object.id.first..object.id.end.min(end);
-    let mut contents = ObjectContents { offsets, aborted: open.index.aborted.clone(), ..ObjectContents::default() };
-    for block in 0..open.index.blocks.len() {
-        let batches = service.cache.download_block(&open, block).await?;
-        contents.batches.extend(batches.into_iter().filter(|timed| timed.offsets().end <= end));
-    }
-    Ok(contents)
+/// Returns the first of these stable records as far as packs have them, for a log that is damaged there.
+pub(super) async fn read_from_packs(
+    service: &Service,
+    handle: &Handle,
+    offsets: Range<u64>,
+) -> Result<Option<ObjectContents>, PartitionError> {
+    let bucket = service.bucket();
+    let cluster = bucket.wait_until_registered().await;
+    let saved = SavedLog::new(&*bucket.catalog(cluster, clock::now()).await?, cluster, handle.partition())?;
+    let mut contents = saved.read_tail(bucket, offsets.start).await?;
+    contents.batches.retain(|timed| timed.offsets().end <= offsets.end);
+    let Some(last) = contents.batches.last() else { return Ok(None) };
+    contents.offsets.end = last.offsets().end;
+    contents.aborted = handle.aborted_transactions(contents.offsets.clone()).await?;
+    Ok(Some(contents))
 }

@@ -136,7 +136,7 @@ impl Handle {
         }
 
         let search = async {
-            let start = self.find_block(object, start, |block| block.newest_ms >= cutoff_ms).await.ok()??;
+            let start = self.find_block(object, start, |_, newest_ms| newest_ms >= cutoff_ms).await.ok()??;
             let (batches, _) = self.read_object(object, start, usize::MAX).await.ok()??;
             Some(first_since(&batches, start, cutoff_ms))
         };

@@ -18,7 +18,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Destination {
     /// The partition's Raft log.
     Log,
-    /// The bucket. The compacted records leave the disks, whatever the topic's local retention.
+    /// The bucket. The compacted records leave the disks at once.
     Bucket,
 }
 

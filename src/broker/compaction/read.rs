@@ -152,9 +152,9 @@ impl Handle {
         Err(self.not_ready())
     }
 
-    /// Returns an offset from which a scan soon finds the first record with at least this timestamp, if there is one.
-    pub(crate) async fn find_time(&self, timestamp: i64) -> Result<Option<u64>, FetchError> {
-        let mut offset = self.watermarks().log_start;
+    /// Returns an offset from which a scan soon finds the first record from `from` on with at least this timestamp.
+    pub(crate) async fn find_time(&self, from: u64, timestamp: i64) -> Result<Option<u64>, FetchError> {
+        let mut offset = from.max(self.watermarks().log_start);
         loop {
             let location = match self.is_plain() {
                 true => Location::Dirty(offset),
@@ -162,7 +162,7 @@ impl Handle {
             };
             match location {
                 Location::Object(start, object) => {
-                    match self.find_block(object, start, |block| block.max_timestamp >= timestamp).await? {
+                    match self.find_block(object, start, |max_timestamp, _| max_timestamp >= timestamp).await? {
                         Some(start) => return Ok(Some(start)),
                         None => offset = object.id.end,
                     }

@@ -15,8 +15,14 @@ pub struct Archive {
     pub url: Option<String>,
     /// URL of the server, if it is not the provider's.
     pub endpoint: Option<String>,
-    /// Region of an S3 bucket. Default: `us-east-1`.
+    /// Region of an S3 bucket. Default: `AWS_REGION`, `AWS_DEFAULT_REGION`, or else `us-east-1`.
     pub region: Option<String>,
+    /// Whether the name of an S3 bucket is part of the host name, instead of the path.
+    pub virtual_hosted: bool,
+    /// Whether uploads to S3 carry a SHA-256 checksum. Default: unless `endpoint` is set.
+    pub checksums: Option<bool>,
+    /// Id of the KMS key with which S3 encrypts new objects. Default: the bucket's own setting.
+    pub kms_key: Option<String>,
     /// CA certificates that verify the server. Default: those of the operating system.
     pub ca: Option<PathBuf>,
     /// Where the credentials come from. Only a directory does without.
@@ -66,6 +72,9 @@ impl Default for Archive {
             url: None,
             endpoint: None,
             region: None,
+            virtual_hosted: false,
+            checksums: None,
+            kms_key: None,
             ca: None,
             credentials: None,
             credentials_file: None,
@@ -105,7 +114,11 @@ impl Archive {
     fn check_access(&self, location: Option<BucketLocation<'_>>) -> Result<(), (&'static str, &'static str)> {
         let has_server_keys = self.endpoint.is_some() || self.region.is_some() || self.credentials.is_some();
         let is_url = |text: &String| ["http://", "https://"].iter().any(|scheme| text.starts_with(scheme));
+        let has_s3_keys = self.virtual_hosted || self.checksums.is_some() || self.kms_key.is_some();
         match location {
+            _ if has_s3_keys && !matches!(location, Some(BucketLocation::S3 { .. })) => {
+                Err(("url", "virtual_hosted, checksums and kms_key need a url that begins with s3://"))
+            }
             None if has_server_keys || self.key_file.is_some() => Err(("url", "[archive] needs url")),
             Some(BucketLocation::Directory(_)) if has_server_keys => Err((
                 "url",
@@ -142,6 +155,8 @@ impl Archive {
             url: Some("s3://bucket/highwater".into()),
             endpoint: Some("https://s3.example.org".into()),
             region: Some("us-east-1".into()),
+            checksums: Some(true),
+            kms_key: Some("alias/highwater".into()),
             ca: Some("s3-ca.pem".into()),
             credentials: Some(CredentialSource::File),
             credentials_file: Some("s3-credentials".into()),
@@ -193,6 +208,7 @@ mod tests {
             ("url = 'my-bucket'\ncredentials = 'environment'", Some("url")),
             ("url = 's3://b'\ncredentials = 'file'", Some("credentials")),
             ("url = 's3://b'\ncredentials = 'environment'\nendpoint = 'host:9000'", Some("endpoint")),
+            ("url = 'archive'\nkms_key = 'alias/a'", Some("url")),
             ("key_file = 'key'", Some("url")),
             ("url = 'archive'\ndelete_delay_ms = 0", Some("delete_delay_ms")),
         ] {

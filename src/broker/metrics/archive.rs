@@ -27,6 +27,7 @@ pub struct ArchiveMetrics {
     pub pending_bytes: Gauge,
     pub cache_bytes: Gauge,
     pub manifest_timestamp_seconds: Gauge,
+    pub restorable_timestamp_seconds: Gauge,
     pub problems: Gauge,
 }
 
@@ -41,8 +42,11 @@ impl ArchiveMetrics {
         let help = "Bytes of tiered partitions led by this node that are not archived yet, and so must stay on disk";
         registry.register("archive_pending_bytes", help, self.pending_bytes.clone());
         registry.register("archive_cache_bytes", "Memory that downloaded records take", self.cache_bytes.clone());
-        let help = "Time of this node's last manifest, up to which a restore gets its partitions; 0 before the first";
+        let help = "Time of this node's last manifest; 0 before the first";
         registry.register("archive_manifest_timestamp_seconds", help, self.manifest_timestamp_seconds.clone());
+        let help =
+            "Time up to which the partitions led by this node can be restored; -1 if there is none, 0 without tiering";
+        registry.register("archive_restorable_timestamp_seconds", help, self.restorable_timestamp_seconds.clone());
         let help = "Problems with the bucket that this node reports, such as failing uploads or damaged objects";
         registry.register("archive_problems", help, self.problems.clone());
     }

@@ -26,11 +26,13 @@ use std::{
 
 /// The longest time that a step may take to commit.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest time for which archived records hold up the local ones of a queue or a schedule.
+pub const DOWNLOAD_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A node's access to the objects of its partitions.
 pub trait Bucket: Send + Sync {
-    /// Whether a read at `at` would have its result at once.
-    fn is_cached(&self, at: &ArchivedOffset) -> bool;
+    /// Returns the state of the download that a read at `at` needs.
+    fn download_state(&self, at: &ArchivedOffset) -> Download;
 
     /// Starts the download that a read at `at` needs, and returns a future for its end. The download outlives the future.
     fn download(&self, at: ArchivedOffset) -> BoxFuture<'static, ()>;
@@ -42,11 +44,27 @@ pub trait Bucket: Send + Sync {
     /// Reads an object's index.
     fn index(&self, partition: TopicPartition, object: Object) -> BucketFuture<Arc<ObjectIndex>>;
 
+    /// Returns the members of an object list, or else the object itself.
+    fn members(&self, partition: TopicPartition, object: Object) -> BucketFuture<Arc<[Object]>>;
+
     /// Stores a new object, whose name carries the leader's `term`.
     fn upload(&self, partition: TopicPartition, term: u64, contents: ObjectContents) -> BucketFuture<Upload>;
 
     /// Returns the size at which an object is full, in bytes.
     fn object_bytes(&self) -> u64;
+}
+
+/// The state of the download of a block.
+#[derive(Debug)]
+pub enum Download {
+    /// It has not begun, or only a moment ago.
+    Pending,
+    /// It has taken more than [`DOWNLOAD_WAIT_MAX`] so far, or the last request to the bucket has failed.
+    Slow,
+    /// It has failed, and is repeated after a moment.
+    Failed(FetchError),
+    /// The block is in memory, and ends at this offset.
+    Done(u64),
 }
 
 /// The result of a request to a [`Bucket`].
@@ -57,7 +75,7 @@ pub type BucketFuture<T> = BoxFuture<'static, Result<T, FetchError>>;
 pub struct ArchivedOffset {
     /// The partition.
     pub partition: TopicPartition,
-    /// The object that holds the offset.
+    /// The object that holds the offset, or its list.
     pub object: Object,
     /// The offset.
     pub offset: u64,
@@ -158,7 +176,11 @@ impl Handle {
     /// Whether a read from `offset` would wait for the bucket. Sessions reserve no memory for such a read, so that a
     /// slow bucket holds up no others.
     pub(crate) fn needs_download(&self, offset: u64) -> bool {
-        self.find_evicted(offset).is_some_and(|(bucket, at)| !bucket.is_cached(&at))
+        matches!(self.download_state(offset), Download::Pending | Download::Slow)
+    }
+
+    pub(crate) fn download_state(&self, offset: u64) -> Download {
+        self.find_evicted(offset).map_or(Download::Done(u64::MAX), |(bucket, at)| bucket.download_state(&at))
     }
 
     /// Starts the download that a read from `offset` needs, and returns a future for its end.
@@ -189,16 +211,27 @@ impl Handle {
         }
     }
 
-    /// Returns the first offset from `start` on in a block of the object that `accepts`.
+    /// Returns the first offset from `start` on in a block of the object that `accepts`, by its highest timestamp and the
+    /// time of its last append.
     pub(crate) async fn find_block(
         &self,
         object: Object,
         start: u64,
-        accepts: impl Fn(&Block) -> bool,
+        accepts: impl Fn(i64, u64) -> bool,
     ) -> Result<Option<u64>, FetchError> {
-        let index = self.bucket()?.index(self.partition(), object).await?;
-        let found = index.blocks.iter().find(|block| block.offsets.end > start && accepts(block));
-        Ok(found.map(|block| block.offsets.start.max(start)))
+        for member in self.bucket()?.members(self.partition(), object).await?.iter() {
+            if member.id.end <= start || !accepts(member.max_timestamp, member.newest_ms) {
+                continue;
+            }
+            let start = start.max(member.start);
+            let index = self.bucket()?.index(self.partition(), *member).await?;
+            let is_accepted =
+                |block: &&Block| block.offsets.end > start && accepts(block.max_timestamp, block.newest_ms);
+            if let Some(block) = index.blocks.iter().find(is_accepted) {
+                return Ok(Some(block.offsets.start.max(start)));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the aborted transactions that overlap the evicted ones among `offsets`, and the offset up to which those
@@ -220,8 +253,11 @@ impl Handle {
                 return Err(FetchError::NotReady { epoch: self.watermarks().epoch });
             }
             end = object.id.end;
-            if object.bytes > 0 {
-                let index = self.bucket()?.index(self.partition(), *object).await?;
+            for member in self.bucket()?.members(self.partition(), *object).await?.iter() {
+                if member.bytes == 0 || !member.overlaps(&(start..offsets.end)) {
+                    continue;
+                }
+                let index = self.bucket()?.index(self.partition(), *member).await?;
                 let overlaps = |row: &&AbortedTransaction| row.first_offset < offsets.end && row.marker_offset >= start;
                 aborted.extend(index.aborted.iter().filter(overlaps));
             }
@@ -263,7 +299,7 @@ impl Handle {
             partition: self.partition().partition,
             local_bytes: self.bytes_on_disk().await,
             archived_bytes: archive.bytes(),
-            objects: archive.objects().iter().filter(|object| object.bytes > 0).count() as u64,
+            objects: archive.count(),
             local_start: self.local_start(),
             archived_end: archive.objects().first().map(|_| archive.end(self.watermarks().log_start)),
         })

@@ -447,24 +447,34 @@ impl Handle {
         let mut low = 0;
         let mut high = i64::MAX;
         while low + 1 < high {
-            let middle = low + (high - low) / 2;
-            match self.find_time(middle).await.map_err(|error| self.unless_gone(error))? {
+            let middle = low.midpoint(high);
+            match self.find_time(0, middle).await.map_err(|error| self.unless_gone(error))? {
                 Some(_) => low = middle,
                 None => high = middle,
             }
         }
 
-        self.first_record_at(low).await
+        // The indexes also count the deleted records of the first entry or block.
+        let (mut found, mut probe) = (None, std::mem::replace(&mut low, -1));
+        while low < probe {
+            match self.first_record_at(probe).await? {
+                Some(record) => (found, low) = (Some(record), record.1),
+                None => high = probe,
+            }
+            probe = if high > low.saturating_add(1) { low.midpoint(high) } else { low };
+        }
+        Ok(found)
     }
 
     /// Returns the offset and timestamp of the first record whose timestamp is at least `timestamp`, as Kafka does.
     pub async fn first_record_at(&self, timestamp: i64) -> Result<Option<(u64, i64)>, FetchError> {
         let watermarks = self.watermarks();
-        let found = self.find_time(timestamp).await.map_err(|error| self.unless_gone(error))?;
-        let Some(entry) = found else { return Ok(None) };
-
-        let mut offset = entry.max(watermarks.log_start);
-        while offset < watermarks.high_watermark {
+        let mut offset = watermarks.log_start;
+        while let Some(entry) = self.find_time(offset, timestamp).await.map_err(|error| self.unless_gone(error))? {
+            offset = offset.max(entry);
+            if offset >= watermarks.high_watermark {
+                break;
+            }
             let served = match self.read(offset, TIMESTAMP_SEARCH_READ_BYTES) {
                 ReadResult::Cached(served) => served,
                 ReadResult::FromDisk(served) => served.await?,

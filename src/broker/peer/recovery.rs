@@ -27,6 +27,15 @@ pub enum Request {
     /// Requests the offsets at which the logs of these partitions end.
     #[serde(rename = "e")]
     EndOffsets(Vec<GroupId>),
+    /// Requests what the bucket has beyond the node's replicas of these partitions, as an `Option<ArchivedRecords>` each.
+    #[serde(rename = "b")]
+    ArchivedRecords(Vec<GroupId>),
+    /// Requests the list of the `LostObject`s that the node knows of.
+    #[serde(rename = "o")]
+    LostObjects,
+    /// Has the node give up those of these objects whose partitions it leads. The response is a `Result<usize, String>`.
+    #[serde(rename = "k")]
+    SkipObjects(Vec<api::LostObject>),
     /// An operator's request for a plan, or to confirm one, and how often it was passed on. The response is a
     /// `Result<RepairPlan, Refused>`.
     #[serde(rename = "r")]

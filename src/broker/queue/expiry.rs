@@ -3,6 +3,7 @@
 //! as far as they alone hold retention back.
 //!
 //! **Invariant:** a leader reads each unsettled record once for its expiry time, and an idle partition causes no reads.
+//! Of the records that were in the bucket before it read them, it reads only those at the front of the queue.
 
 use super::{
     machine::Queues,
@@ -10,7 +11,7 @@ use super::{
 };
 use crate::{
     controller::{Controller, machine::Metadata},
-    partition::{FetchError, Handle, Partitions},
+    partition::{FetchError, Handle, Partitions, archive::DOWNLOAD_WAIT_MAX},
     runtime::Env,
 };
 use highwater_protocol::types::{GroupName, QueueConfig, QueueProtocol};
@@ -51,21 +52,23 @@ struct Index {
     epoch: u64,
     /// The ids of the queues that have been told of all expired ranges.
     queues: BTreeSet<u64>,
-    /// The offset below which all messages are read.
+    /// The offset below which all messages are read, apart from those in `archived`.
     scanned: u64,
+    archived: Range<u64>,
     /// The end of each range of messages, by their expiry time and first offset.
     ranges: BTreeMap<(u64, u64), u64>,
 }
 
 impl Index {
-    /// Adds the next records, by their expiry times.
-    fn extend(&mut self, times_ms: impl Iterator<Item = Option<u64>>) {
+    /// Adds the records from `offset` on, by their expiry times, and returns their end.
+    fn extend(&mut self, mut offset: u64, times_ms: impl Iterator<Item = Option<u64>>) -> u64 {
         let times_ms: Vec<_> = times_ms.map(|time_ms| time_ms?.checked_next_multiple_of(PRECISION_MS)).collect();
         for equal in times_ms.chunk_by(PartialEq::eq) {
-            let first = self.scanned;
-            self.scanned += equal.len() as u64;
-            self.ranges.extend(equal[0].map(|time_ms| ((time_ms, first), self.scanned)));
+            let first = offset;
+            offset += equal.len() as u64;
+            self.ranges.extend(equal[0].map(|time_ms| ((time_ms, first), offset)));
         }
+        offset
     }
 
     /// Removes the ranges that have expired by `now_ms`, and returns them.
@@ -204,6 +207,12 @@ impl Handle {
         }
         index.queues = starts.keys().copied().collect();
         index.scanned = index.scanned.max(first_unsettled);
+        if index.scanned < self.evicted_end() {
+            let start = if index.archived.is_empty() { index.scanned } else { index.archived.start };
+            index.archived = start..self.evicted_end();
+            index.scanned = index.archived.end;
+        }
+        index.archived.start = index.archived.start.max(first_unsettled);
         if index.ranges.len() >= RANGES_MAX {
             index.ranges.retain(|_, end| *end > first_unsettled);
         }
@@ -215,9 +224,25 @@ impl Handle {
             }
             // After an error, the next check continues here. Consumers report unreadable records.
             match records.scan(self, index.scanned, SCAN_BYTES, &rules, env).await {
-                Ok(scanned) if !scanned.is_empty() => index.extend(scanned.iter().map(expiry_of)),
+                Ok(scanned) if !scanned.is_empty() => {
+                    index.scanned = index.extend(index.scanned, scanned.iter().map(expiry_of))
+                }
                 _ => break,
             }
+        }
+
+        // An archived message is read once all before it have left the queue or expired. A delivery checks the others.
+        let mut is_at_front = index.archived.start == first_unsettled;
+        for _ in 0..SCANS_MAX {
+            let offset = index.archived.start;
+            if !is_at_front || index.archived.is_empty() || index.ranges.len() >= RANGES_MAX {
+                break;
+            }
+            let scan = tokio::time::timeout(DOWNLOAD_WAIT_MAX, records.scan(self, offset, SCAN_BYTES, &rules, env));
+            let Ok(Ok(scanned)) = scan.await else { break };
+            index.archived.start = index.extend(offset, scanned.iter().map(expiry_of));
+            is_at_front =
+                !scanned.is_empty() && scanned.iter().all(|record| expiry_of(record).is_some_and(|ms| ms <= now_ms));
         }
 
         let expired: Arc<[_]> = index.take_expired(now_ms).into();
@@ -242,8 +267,9 @@ mod tests {
 
     #[test]
     fn messages_expire_once_and_never_early_and_neighbours_share_a_range() {
-        let mut index = Index { scanned: 10, ..Index::default() };
-        index.extend([Some(1_001), Some(2_000), None, Some(500), Some(u64::MAX), Some(2_001)].into_iter());
+        let mut index = Index::default();
+        index.scanned =
+            index.extend(10, [Some(1_001), Some(2_000), None, Some(500), Some(u64::MAX), Some(2_001)].into_iter());
 
         assert_eq!(index.take_expired(1_999), [(13, 14, Disposition::Expired)]);
         assert_eq!(index.take_expired(2_000), [(10, 12, Disposition::Expired)]);

@@ -29,7 +29,7 @@ mod requests;
 mod retries;
 pub mod scheduling;
 
-pub(crate) use backlog::{Demand, Scan};
+pub(crate) use backlog::{Demand, Readable, Scan};
 pub(crate) use expiry::ExpiryTimes;
 pub(crate) use leader::{CompletedProposal, LeaderQueues, PendingProposal, Replica};
 pub use requests::{Availability, DescribeRequest, LeaseGrant, Watch};

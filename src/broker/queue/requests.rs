@@ -121,6 +121,8 @@ pub struct LeaseGrant {
     pub suspect: Option<Suspect>,
     /// Without leases: the offset from which the leader needs a scan before it can deliver.
     pub scan_from: Option<u64>,
+    /// Without leases: the offset of the next record, which is in the bucket.
+    pub download_from: Option<u64>,
     /// Without leases: whether a request for records would have got some.
     pub is_available: bool,
 }

@@ -10,6 +10,7 @@ use crate::{
 };
 use highwater_client::{HealthReport, StorageReport, TaskProgress};
 use highwater_protocol::limits;
+use highwater_protocol::types::{format_duration, time_from_ms};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -105,6 +106,7 @@ pub(super) struct StorageRow {
     behind: Vec<&'static str>,
     low_on_inodes: bool,
     archive_problems: Vec<String>,
+    restorable_ms: Option<u64>,
     rebuild: Option<ProgressRow>,
     scrub: Option<ProgressRow>,
     last_scrub_ms: Option<u64>,
@@ -122,6 +124,7 @@ impl From<&StorageReport> for StorageRow {
             behind: it.behind.iter().map(|task| task.name()).collect(),
             low_on_inodes: it.is_low_on_inodes,
             archive_problems: it.archive_problems.clone(),
+            restorable_ms: it.restorable_ms,
             rebuild: it.rebuild.map(Into::into),
             scrub: it.scrub.progress.map(Into::into),
             last_scrub_ms: it.scrub.completed_ms,
@@ -134,7 +137,14 @@ pub(super) fn describe_nodes(report: &HealthReport) -> String {
     let throttle = report.catch_up_throttle.map(|rate| format!(" (throttle: {})", format_throttle(rate)));
     let throttle = throttle.unwrap_or_default();
 
-    let mut text = String::new();
+    let mut text = match report.restorable_ms() {
+        None => String::new(),
+        Some(0) => "\nbucket: no complete recovery point is known".into(),
+        Some(time_ms) => {
+            let age = time_from_ms(time_ms.cast_signed()).elapsed().unwrap_or_default();
+            format!("\nbucket: restorable up to {} ago", format_duration(age.as_secs().max(1) * 1_000))
+        }
+    };
     for storage in &report.storage {
         let mut notes: Vec<_> = storage.behind.iter().map(|task| task.problem().to_owned()).collect();
         notes.extend(storage.is_low_on_inodes.then(|| "the file system is low on inodes".into()));

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 pub(crate) struct DeleteArgs {
     /// Topic name
     topic: TopicName,
-    /// Free the space at once; the topic cannot be undeleted. If no topic has the name, purges the deleted one
+    /// Free the space at once; the topic cannot be undeleted. With --id, purges a deleted one
     #[arg(long)]
     purge: bool,
     /// Purge the deleted topic with this id, and never a topic that exists
@@ -87,11 +87,9 @@ pub(super) async fn delete(context: &CommandContext, admin: &Admin, args: Delete
         admin.purge_deleted_topic(&topic, id).await.map_err(error_with_advice)?;
     } else {
         before = admin.topics().await.map_err(error_with_advice)?;
-        let mut result = if purge { admin.purge_topic(&topic).await } else { admin.delete_topic(&topic).await };
-        if purge && result.as_ref().is_err_and(is_unknown) {
-            result = admin.purge_deleted_topic(&topic, None).await;
-        }
+        let result = if purge { admin.purge_topic(&topic).await } else { admin.delete_topic(&topic).await };
         result.map_err(|error| match is_unknown(&error) {
+            true if purge => anyhow::anyhow!("topic {topic} does not exist; to purge a deleted one, add its --id"),
             true => anyhow::anyhow!("topic {topic} does not exist; list the topics with `highwater topic list`"),
             false => error_with_advice(error),
         })?;

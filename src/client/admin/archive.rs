@@ -40,7 +40,8 @@ impl Admin {
     }
 
     /// Restores the cluster with the id `source` from the bucket, and returns each partition's recovery point. This
-    /// cluster must have no topics of its own. The objects of `source` are read where they are, and never changed.
+    /// cluster must have no topics of its own. The objects of `source` are read where they are. No other cluster
+    /// deletes them while this one lists them.
     ///
     /// The restore continues if the future is dropped. After a failure, another call continues where this one stopped;
     /// after a success, it returns the same report.
@@ -52,9 +53,44 @@ impl Admin {
         source: u64,
         on_progress: impl Fn(&ClusterRestore),
     ) -> Result<ClusterRestore, AdminError> {
+        self.run_restore(ClusterRestoreStep::Restore(source), on_progress).await
+    }
+
+    /// Like [`restore_cluster`](Self::restore_cluster), but `source` goes on deleting the objects that it does not need.
+    ///
+    /// # Errors
+    /// The same as for [`restore_cluster`](Self::restore_cluster).
+    pub async fn restore_cluster_as_drill(
+        &self,
+        source: u64,
+        on_progress: impl Fn(&ClusterRestore),
+    ) -> Result<ClusterRestore, AdminError> {
+        self.run_restore(ClusterRestoreStep::Drill(source), on_progress).await
+    }
+
+    /// Copies a topic of the cluster `source`, which may be this one, from the bucket into a new topic called `name`. It
+    /// gets the same offsets, settings and positions, and objects of its own. After a failure, another call continues.
+    ///
+    /// # Errors
+    /// The same as for [`restore_cluster`](Self::restore_cluster); also if `name` is taken.
+    pub async fn restore_archived_topic(
+        &self,
+        source: u64,
+        topic: &TopicName,
+        name: &TopicName,
+        on_progress: impl Fn(&ClusterRestore),
+    ) -> Result<ClusterRestore, AdminError> {
+        self.run_restore(ClusterRestoreStep::RestoreTopic(source, topic.clone(), name.clone()), on_progress).await
+    }
+
+    async fn run_restore(
+        &self,
+        step: ClusterRestoreStep,
+        on_progress: impl Fn(&ClusterRestore),
+    ) -> Result<ClusterRestore, AdminError> {
         let mut node = None;
         loop {
-            let report = self.send_restore_step(&mut node, ClusterRestoreStep::Restore(source)).await?;
+            let report = self.send_restore_step(&mut node, step.clone()).await?;
             on_progress(&report);
             if report.is_done {
                 return Ok(report);
@@ -62,13 +98,22 @@ impl Admin {
         }
     }
 
-    /// Lets this cluster delete the objects of the cluster from which it was restored, once it no longer needs them.
+    /// Lets this cluster delete the objects of a cluster from which it descends, once it no longer needs them.
     /// `source` can neither run nor be restored afterwards.
     ///
     /// # Errors
-    /// Fails if this cluster was not restored from `source`, or that has written to the bucket recently.
+    /// Fails if this cluster does not descend from `source`, or that has written to the bucket recently, or may have
+    /// records that this cluster never had.
     pub async fn take_over_archive(&self, source: u64) -> Result<(), AdminError> {
         self.send_restore_step(&mut None, ClusterRestoreStep::TakeOver(source)).await.map(drop)
+    }
+
+    /// Like [`take_over_archive`](Self::take_over_archive), but **the records that only `source` has are deleted**.
+    ///
+    /// # Errors
+    /// Fails if this cluster does not descend from `source`, or that has written to the bucket recently.
+    pub async fn take_over_archive_and_discard_newer(&self, source: u64) -> Result<(), AdminError> {
+        self.send_restore_step(&mut None, ClusterRestoreStep::TakeOverAndDiscard(source)).await.map(drop)
     }
 
     /// Sends a step to `node` for as long as that responds, since a restore runs on one node.
@@ -83,7 +128,8 @@ impl Admin {
                 Some(node) => node,
                 None => self.learn_nodes().await?,
             };
-            let error = match self.client.cluster.call(target, RestoreCluster { step }, BUCKET_TIMEOUT).await {
+            let request = RestoreCluster { step: step.clone() };
+            let error = match self.client.cluster.call(target, request, BUCKET_TIMEOUT).await {
                 Ok(Frame { message: Message::ClusterRestore(report), .. }) => {
                     *node = Some(target);
                     return Ok(report);

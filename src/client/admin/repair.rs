@@ -21,7 +21,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum WithoutSurvivor {
     /// They stay unavailable.
     Skip,
-    /// They continue empty: a partition from offset 0, a coordinator without consumer groups.
+    /// They continue empty: a partition with only the records in the bucket, a coordinator without consumer groups.
     ContinueEmpty,
 }
 

@@ -42,6 +42,14 @@ pub enum BackupError {
         /// What is wrong with it.
         problem: String,
     },
+    /// The backup is encrypted with a key that was not given.
+    #[error("{} is encrypted with a key that was not given (id {key_id:016x})", path.display())]
+    UnknownKey {
+        /// The manifest.
+        path: PathBuf,
+        /// The id of the key.
+        key_id: u64,
+    },
     /// The backup has a format that this release does not know.
     #[error("{} has format version {version}, which this release cannot read", path.display())]
     UnsupportedVersion {
@@ -129,6 +137,7 @@ impl Advice for BackupError {
             Self::NotEmpty { .. } => "specify a new or empty directory".into(),
             Self::Incomplete { .. } => "check the path, or take the backup again".into(),
             Self::Damaged { .. } => "copy the directory again from its origin, or use another backup".into(),
+            Self::UnknownKey { .. } => "specify the file with the backup's key, with --key-file".into(),
             Self::UnsupportedVersion { .. } => "use the release that took the backup, or a later one".into(),
             Self::Schedule { destination, .. } => format!("back up {destination} instead"),
             Self::ScheduleOvertaken { .. } => "take the backup again".into(),

@@ -16,8 +16,10 @@ use ring::digest::{Digest, SHA256};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The newest version, which only a backup that has batches with gaps needs.
+/// The newest version of a plain manifest, which only a backup that has batches with gaps needs.
 pub(super) const FORMAT_VERSION: u64 = 2;
+/// The version of an [`Envelope`].
+pub(super) const ENCRYPTED_VERSION: u64 = 3;
 pub(super) const MANIFEST_FILE: &str = "manifest.json";
 /// The file with the checksums of all others, in the format of `sha256sum`.
 pub(super) const CHECKSUMS_FILE: &str = "SHA256SUMS";
@@ -36,6 +38,19 @@ pub(super) struct Manifest {
     /// What this backup lacks, beyond what all do.
     #[serde(default)]
     pub(super) warnings: Vec<String>,
+    /// In an encrypted backup, the checksums of the other files by their names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) checksums: BTreeMap<String, String>,
+}
+
+/// The manifest's file in an encrypted backup.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Envelope {
+    pub(super) version: u64,
+    /// In hexadecimal digits.
+    pub(super) key_id: String,
+    /// The manifest as an encrypted file, in Base64.
+    pub(super) encrypted: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -11,6 +11,8 @@
 
 mod capture;
 mod error;
+mod file;
+mod keys;
 mod leader;
 mod letters;
 mod manifest;
@@ -21,8 +23,9 @@ mod upload;
 mod writer;
 
 pub use error::BackupError;
+pub use keys::{EncryptionKeys, InvalidKeyFile};
 pub(super) use leader::Leader;
-pub use reader::verify_backup;
+pub use reader::{verify_backup, verify_encrypted_backup};
 pub use restore::RestoreOptions;
 
 use highwater_protocol::types::TopicName;

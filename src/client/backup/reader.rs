@@ -1,15 +1,16 @@
 //! Reads a backup, and checks everything that it reads: sizes, checksums, and the offsets of the batches.
 
 use super::{
-    BackupError, BackupProgress, BackupStage, BackupSummary, OnProgress, ProgressCounter,
-    manifest::{CHECKSUMS_FILE, FORMAT_VERSION, MANIFEST_FILE, Manifest, checksum_of, partition_file, to_hex},
+    BackupError, BackupProgress, BackupStage, BackupSummary, EncryptionKeys, OnProgress, ProgressCounter,
+    file::{BackupKey, Codec},
+    manifest::{CHECKSUMS_FILE, ENCRYPTED_VERSION, Envelope, MANIFEST_FILE, Manifest, checksum_of, partition_file},
 };
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::{Bytes, BytesMut};
 use highwater_protocol::{
     batch::{self, Batch, BatchError, Header},
     limits,
 };
-use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
@@ -34,7 +35,20 @@ pub async fn verify_backup(
     directory: &Path,
     on_progress: impl Fn(BackupProgress) + Sync,
 ) -> Result<BackupSummary, BackupError> {
-    let backup = Backup::open(directory).await?;
+    verify_encrypted_backup(directory, &EncryptionKeys::default(), on_progress).await
+}
+
+/// Like [`verify_backup`], for a backup that is encrypted with one of `keys`. If it is not encrypted, the summary has a
+/// warning.
+///
+/// # Errors
+/// Those of [`verify_backup`], and [`BackupError::UnknownKey`].
+pub async fn verify_encrypted_backup(
+    directory: &Path,
+    keys: &EncryptionKeys,
+    on_progress: impl Fn(BackupProgress) + Sync,
+) -> Result<BackupSummary, BackupError> {
+    let backup = Backup::open(directory, keys).await?;
     backup.verify(&on_progress).await?;
     Ok(backup.summary)
 }
@@ -42,6 +56,7 @@ pub async fn verify_backup(
 /// A backup whose manifest is intact, and whose files have the right sizes.
 pub(super) struct Backup {
     directory: PathBuf,
+    key: BackupKey,
     pub(super) manifest: Manifest,
     pub(super) summary: BackupSummary,
     /// The checksums by the names of their files.
@@ -49,7 +64,7 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    pub(super) async fn open(directory: &Path) -> Result<Self, BackupError> {
+    pub(super) async fn open(directory: &Path, keys: &EncryptionKeys) -> Result<Self, BackupError> {
         #[derive(Deserialize)]
         struct Version {
             version: u64,
@@ -66,15 +81,25 @@ impl Backup {
         let invalid =
             |error: serde_json::Error| BackupError::damaged(&path, format!("is not a valid manifest: {error}"));
         let Version { version } = serde_json::from_slice(&json).map_err(invalid)?;
-        if !(1..=FORMAT_VERSION).contains(&version) {
+        if !(1..=ENCRYPTED_VERSION).contains(&version) {
             return Err(BackupError::UnsupportedVersion { path, version });
         }
 
         let checksums_path = directory.join(CHECKSUMS_FILE);
-        let checksums = read_checksums(&checksums_path).await?;
+        let mut checksums = read_checksums(&checksums_path).await?;
         let checksum = checksum_of(&json);
         check_checksum(&path, &checksum, expected_checksum(&checksums, &checksums_path, MANIFEST_FILE)?)?;
+        let (key, json) = match version {
+            ENCRYPTED_VERSION => decrypt_manifest(&path, &serde_json::from_slice(&json).map_err(invalid)?, keys)?,
+            _ => (None, json),
+        };
         let mut manifest: Manifest = serde_json::from_slice(&json).map_err(invalid)?;
+        checksums.append(&mut manifest.checksums);
+        if key.is_none() && keys.ids().next().is_some() {
+            manifest
+                .warnings
+                .push("the backup is not encrypted, so anyone with access to it could have written it".into());
+        }
         manifest.topics.iter_mut().for_each(|topic| topic.settings.append(&mut topic.roles));
         manifest.validate().map_err(|problem| BackupError::damaged(&path, problem))?;
 
@@ -89,7 +114,7 @@ impl Backup {
                 }
             }
         }
-        Ok(Self { directory: directory.to_owned(), summary: manifest.summary(&checksum), manifest, checksums })
+        Ok(Self { directory: directory.to_owned(), key, summary: manifest.summary(&checksum), manifest, checksums })
     }
 
     /// Reads all batches once.
@@ -119,7 +144,7 @@ impl Backup {
             remaining: saved.first_offset..saved.end,
             gap_offsets: saved.gap_offsets,
             allows_gaps: true,
-            digest: Context::new(&SHA256),
+            codec: Codec::new(&name, &self.key),
             checksum: self.checksums.get(&name).cloned().unwrap_or_default(),
         })
     }
@@ -149,7 +174,7 @@ pub(super) struct PartitionReader {
     gap_offsets: u64,
     /// Whether batches may have gaps between their records. Otherwise they are split there.
     pub(super) allows_gaps: bool,
-    digest: Context,
+    codec: Codec,
     checksum: String,
 }
 
@@ -172,7 +197,7 @@ impl PartitionReader {
                 let problem = format!("ends at offset {first} instead of {}", self.remaining.end);
                 return Err(BackupError::damaged(&self.path, problem));
             }
-            return check_checksum(&self.path, &to_hex(self.digest.clone().finish()), &self.checksum).map(|()| None);
+            return check_checksum(&self.path, &self.codec.checksum(), &self.checksum).map(|()| None);
         }
 
         let mut len = batch_len(&self.buffer).map_err(|error| self.invalid_batch(&error))?;
@@ -188,7 +213,6 @@ impl PartitionReader {
         }
 
         let mut bytes = self.buffer.split_to(len).freeze();
-        self.digest.update(&bytes);
         let mut records = 0;
         for batch in batch::split_trusted(bytes.clone()) {
             let batch = batch.and_then(Batch::checked_copy);
@@ -221,9 +245,11 @@ impl PartitionReader {
     async fn fill_buffer(&mut self, len: usize) -> Result<(), BackupError> {
         self.buffer.reserve(len.saturating_sub(self.buffer.len()));
         while self.buffer.len() < len {
-            if self.file.read_buf(&mut self.buffer).await.map_err(BackupError::io(&self.path))? == 0 {
+            let mut stored = Vec::with_capacity(CHUNK_BYTES);
+            if self.file.read_buf(&mut stored).await.map_err(BackupError::io(&self.path))? == 0 {
                 break;
             }
+            self.codec.decode(&stored, &mut self.buffer).map_err(|_| altered(&self.path))?;
         }
         Ok(())
     }
@@ -231,6 +257,25 @@ impl PartitionReader {
     fn invalid_batch(&self, error: &BatchError) -> BackupError {
         BackupError::damaged(&self.path, format!("has an invalid batch at offset {}: {error}", self.remaining.start))
     }
+}
+
+fn decrypt_manifest(
+    path: &Path,
+    envelope: &Envelope,
+    keys: &EncryptionKeys,
+) -> Result<(BackupKey, Vec<u8>), BackupError> {
+    let key_id = u64::from_str_radix(&envelope.key_id, 16).map_err(|_| altered(path))?;
+    if keys.ids().all(|id| id != key_id) {
+        return Err(BackupError::UnknownKey { path: path.into(), key_id });
+    }
+    let (key, mut json) = (Some((keys.clone(), key_id)), BytesMut::new());
+    let stored = BASE64_STANDARD.decode(&envelope.encrypted).map_err(|_| altered(path))?;
+    Codec::new(MANIFEST_FILE, &key).decode(&stored, &mut json).map_err(|_| altered(path))?;
+    Ok((key, json.into()))
+}
+
+fn altered(path: &Path) -> BackupError {
+    BackupError::damaged(path, "has changed since it was encrypted")
 }
 
 /// Returns the size that the batch at the start of `bytes` claims to have, if a batch can be that large.

@@ -34,6 +34,7 @@ pub struct RestoreOptions {
     pub(super) replication_factor: Option<u32>,
     skips_groups: bool,
     resets_age: bool,
+    keys: super::EncryptionKeys,
 }
 
 impl RestoreOptions {
@@ -58,6 +59,12 @@ impl RestoreOptions {
     /// Lets retention and the `ttl` of queues count from the restore. By default, records keep their age.
     pub fn reset_age(mut self) -> Self {
         self.resets_age = true;
+        self
+    }
+
+    /// Sets the keys of an encrypted backup. If it is not encrypted, the summary has a warning.
+    pub fn keys(mut self, keys: super::EncryptionKeys) -> Self {
+        self.keys = keys;
         self
     }
 
@@ -100,7 +107,7 @@ impl Admin {
         options: &RestoreOptions,
         on_progress: OnProgress<'_>,
     ) -> Result<BackupSummary, BackupError> {
-        let backup = Backup::open(directory).await?;
+        let backup = Backup::open(directory, &options.keys).await?;
         let cluster = StateCopier(self, Copier::Backup).export_cluster(Some(Vec::new())).await?;
         let (targets, skipped_topics) = self.plan_restore(&backup, options, &cluster).await?;
         backup.verify(on_progress).await?;

@@ -1,15 +1,19 @@
 //! Takes a backup: copies the captured offsets to files, and then writes the checksums and the manifest.
 
 use super::{
-    BackupError, BackupProgress, BackupStage, BackupSummary, OnProgress, PARTITIONS_AT_ONCE, ProgressCounter,
+    BackupError, BackupProgress, BackupStage, BackupSummary, EncryptionKeys, OnProgress, PARTITIONS_AT_ONCE,
+    ProgressCounter,
     capture::CapturedTopic,
+    file::{BackupKey, Codec},
     leader::Leader,
     manifest::{
-        CHECKSUMS_FILE, FORMAT_VERSION, MANIFEST_FILE, Manifest, SavedPartition, checksum_of, partition_file, to_hex,
+        CHECKSUMS_FILE, ENCRYPTED_VERSION, Envelope, FORMAT_VERSION, MANIFEST_FILE, Manifest, SavedPartition,
+        checksum_of, partition_file,
     },
     run_all,
 };
 use crate::{Admin, AdminError, StateCopier, connection::pool::unexpected_response};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::FutureExt as _;
 use highwater_protocol::{
     api::{Code, Fetch, FetchPartition, FetchedPartition, IsolationLevel, ListOffsets, Message, OffsetQuery, Refused},
@@ -22,14 +26,7 @@ use highwater_protocol::{
         settings::TopicSettings as _,
     },
 };
-use ring::digest::{Context, SHA256};
-use std::{
-    collections::BTreeSet,
-    io,
-    ops::Range,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{collections::BTreeSet, io, ops::Range, path::Path, time::Duration};
 use tokio::{
     fs::{self, File},
     io::{AsyncSeekExt as _, AsyncWriteExt as _},
@@ -62,13 +59,29 @@ impl Admin {
         directory: &Path,
         on_progress: impl Fn(BackupProgress) + Sync,
     ) -> Result<BackupSummary, BackupError> {
-        self.backup_to_directory(topic, directory, &on_progress).await
+        self.backup_to_directory(topic, directory, &None, &on_progress).await
+    }
+
+    /// Like [`backup_topic`](Self::backup_topic), and encrypts all files with the first of `keys`, if there is one.
+    ///
+    /// # Errors
+    /// The same as for [`backup_topic`](Self::backup_topic).
+    pub async fn backup_topic_encrypted(
+        &self,
+        topic: &TopicName,
+        directory: &Path,
+        keys: &EncryptionKeys,
+        on_progress: impl Fn(BackupProgress) + Sync,
+    ) -> Result<BackupSummary, BackupError> {
+        let key = keys.ids().next().map(|id| (keys.clone(), id));
+        self.backup_to_directory(topic, directory, &key, &on_progress).await
     }
 
     async fn backup_to_directory(
         &self,
         topic: &TopicName,
         directory: &Path,
+        key: &BackupKey,
         on_progress: OnProgress<'_>,
     ) -> Result<BackupSummary, BackupError> {
         check_empty(directory).await?;
@@ -90,7 +103,7 @@ impl Admin {
         }
         files.push(PARTIAL_MANIFEST_FILE.to_owned());
 
-        let written = self.write_backup(topics, created_ms, directory, on_progress).await;
+        let written = self.write_backup(topics, created_ms, directory, key, on_progress).await;
         if written.is_err() {
             for file in files {
                 // The first error is the one to report.
@@ -105,6 +118,7 @@ impl Admin {
         mut topics: Vec<CapturedTopic>,
         created_ms: i64,
         directory: &Path,
+        key: &BackupKey,
         on_progress: OnProgress<'_>,
     ) -> Result<BackupSummary, BackupError> {
         let defaults = StateCopier(self, Copier::Backup).export_cluster(Some(Vec::new())).await?.state.defaults;
@@ -115,19 +129,19 @@ impl Admin {
         let progress = ProgressCounter::new(BackupStage::Saving, records, on_progress);
 
         // The schedule and the dead-letter topics go first: they delete their records soon after these have left.
-        let mut checksums = String::new();
+        let mut files = Vec::new();
         let mut has_gaps = false;
         for index in (1..topics.len()).chain([0]) {
             let topic = &mut topics[index];
             let mut copies = Vec::new();
             for (partition, _) in (0..).zip(&topic.saved.partitions) {
-                let path = directory.join(partition_file(index, partition));
-                copies.push(self.copy_partition(topic, partition, path, &progress).boxed());
+                let file = (directory, partition_file(index, partition));
+                copies.push(self.copy_partition(topic, partition, file, key, &progress).boxed());
             }
             let copies = run_all(copies, PARTITIONS_AT_ONCE).await?;
 
             for (partition, copy) in (0..).zip(copies) {
-                checksums += &format!("{}  {}\n", copy.checksum, partition_file(index, partition));
+                files.push((partition_file(index, partition), copy.checksum));
                 topic.saved.partitions[partition as usize] = copy.saved;
                 topic.saved.states[partition as usize].append_times = copy.append_times;
                 has_gaps |= copy.has_gaps;
@@ -139,13 +153,21 @@ impl Admin {
 
         let topics = topics.into_iter().map(|topic| topic.saved.with_separate_roles()).collect();
         let version = if has_gaps { FORMAT_VERSION } else { 1 };
-        let manifest = Manifest { version, created_ms, topics, defaults, warnings: warnings.into_iter().collect() };
+        let checksums = files.iter().filter(|_| key.is_some()).cloned().collect();
+        let manifest =
+            Manifest { version, created_ms, topics, defaults, warnings: warnings.into_iter().collect(), checksums };
         // A backup that a restore would reject must not succeed.
         manifest.validate().map_err(|problem| BackupError::damaged(&directory.join(MANIFEST_FILE), problem))?;
         let mut json = serde_json::to_vec_pretty(&manifest).expect("encoding a manifest to memory cannot fail");
+        if let Some((_, id)) = key {
+            let encrypted = BASE64_STANDARD.encode(Codec::new(MANIFEST_FILE, key).encode(&json));
+            let envelope = Envelope { version: ENCRYPTED_VERSION, key_id: format!("{id:016x}"), encrypted };
+            json = serde_json::to_vec_pretty(&envelope).expect("encoding a manifest to memory cannot fail");
+        }
         json.push(b'\n');
         let checksum = checksum_of(&json);
-        checksums += &format!("{checksum}  {MANIFEST_FILE}\n");
+        files.push((MANIFEST_FILE.into(), checksum.clone()));
+        let checksums = Vec::from_iter(files.iter().map(|(file, checksum)| format!("{checksum}  {file}\n"))).concat();
 
         write_synced(&directory.join(CHECKSUMS_FILE), checksums.as_bytes()).await?;
         write_synced(&directory.join(PARTIAL_MANIFEST_FILE), &json).await?;
@@ -157,13 +179,15 @@ impl Admin {
         &self,
         topic: &CapturedTopic,
         partition: u32,
-        path: PathBuf,
+        (directory, name): (&Path, String),
+        key: &BackupKey,
         progress: &ProgressCounter<'_>,
     ) -> Result<PartitionCopy, BackupError> {
         let mut leader = Leader::new(self, &topic.saved.name, TopicPartition { topic: topic.id, partition });
         let mut saved = topic.saved.partitions[partition as usize];
+        let path = directory.join(&name);
         let mut file = File::create_new(&path).await.map_err(BackupError::io(&path))?;
-        let mut digest = Context::new(&SHA256);
+        let mut codec = Codec::new(&name, key);
         let mut cancelled = Vec::new();
         let mut append_times = AppendTimes::default();
         let mut has_gaps = false;
@@ -187,7 +211,7 @@ impl Admin {
                     saved.deleted_records += start - saved.log_start;
                     saved = SavedPartition { first_offset: start, log_start: start, bytes: 0, gap_offsets: 0, ..saved };
                     truncate(&mut file).await.map_err(BackupError::io(&path))?;
-                    digest = Context::new(&SHA256);
+                    codec = Codec::new(&name, key);
                     offset = start;
                     continue;
                 }
@@ -240,15 +264,15 @@ impl Admin {
                 extensions_left = extensions_left.saturating_sub(1);
             }
 
+            let bytes = codec.encode(&bytes);
             // The write continues in the background during the next fetch.
             file.write_all(&bytes).await.map_err(BackupError::io(&path))?;
-            digest.update(&bytes);
             saved.bytes += bytes.len() as u64;
             progress.add(offset - first, bytes.len());
         }
 
         sync(&mut file).await.map_err(BackupError::io(&path))?;
-        Ok(PartitionCopy { saved, checksum: to_hex(digest.finish()), cancelled, append_times, has_gaps })
+        Ok(PartitionCopy { saved, checksum: codec.checksum(), cancelled, append_times, has_gaps })
     }
 }
 

@@ -16,6 +16,7 @@ use highwater_broker::{
 };
 use highwater_protocol::{
     advice::Advice as _,
+    clock,
     types::{NodeId, decode, encode},
 };
 use highwater_raft::{DirectoryId, Payload, group::TERMS_PER_ERA, log::Directory};
@@ -109,16 +110,18 @@ async fn ask_peer(node: &Startup, peer: NodeId) -> Result<bool, NodeError> {
 async fn follow_metadata(node: &Startup) -> Result<(), NodeError> {
     let mut versions = node.controller.watch_metadata_version();
     let mut finished_plan = None;
+    let mut begun = clock::now();
     let mut work = node.controller.background().work("restart Raft groups after a repair");
     loop {
         let metadata = node.controller.metadata();
         if metadata.recoveries.plan == finished_plan {
             let Ok(()) = versions.changed().await else { return Ok(()) };
+            begun = clock::now();
             continue;
         }
 
         record_fenced(&node.directory, &metadata.recoveries.fenced).await?;
-        let is_finished = restart_groups(node, &metadata).await;
+        let is_finished = restart_groups(node, &metadata, begun).await;
         work.record(&is_finished);
         if is_finished.unwrap_or(false) {
             warn_of_orphans(node, &metadata);
@@ -130,10 +133,11 @@ async fn follow_metadata(node: &Startup) -> Result<(), NodeError> {
 }
 
 /// Carries out the restarts that name this node. Returns whether none remains.
-async fn restart_groups(node: &Startup, metadata: &Metadata) -> io::Result<bool> {
+#[cfg_attr(not(feature = "archive"), expect(unused_variables, reason = "only the bucket is waited for"))]
+async fn restart_groups(node: &Startup, metadata: &Metadata, begun: tokio::time::Instant) -> io::Result<bool> {
     let mut is_finished = true;
     let mut due = Vec::new();
-    let _guard = node.manager.lock_changes().await;
+    let guard = node.manager.lock_changes().await;
     for restart in metadata.recoveries.restarts.iter().filter(|restart| restart.node == node.controller.node()) {
         let placement = metadata.groups.get(&restart.group);
         if placement.zip(restart.replica).is_none_or(|(placement, id)| placement.replica(id).is_none()) {
@@ -150,9 +154,15 @@ async fn restart_groups(node: &Startup, metadata: &Metadata) -> io::Result<bool>
         }
     }
 
+    #[cfg(feature = "archive")]
+    let tiered =
+        due.extract_if(.., |restart| super::bucket::tiered_partition(metadata, restart.group).is_some()).collect();
     let restarts = stream::iter(due)
         .map(async |restart| restart_replica(node, restart, super::outcomes::lost_markers(node, restart).await).await);
     let results: Vec<_> = restarts.buffered(CONCURRENT_RESTARTS_MAX).collect().await;
+    drop(guard);
+    #[cfg(feature = "archive")]
+    super::bucket::restart_partitions(node, metadata, tiered, begun).await?;
     results.into_iter().collect::<io::Result<()>>().map(|()| is_finished)
 }
 

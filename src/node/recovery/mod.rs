@@ -11,6 +11,8 @@
 //!
 //! **Invariant:** nothing here starts without a [`Repair`](api::Repair) request that names the current plan.
 
+#[cfg(feature = "archive")]
+mod bucket;
 pub(crate) mod entries_service;
 mod follow;
 mod lost_records;
@@ -108,7 +110,9 @@ async fn serve(node: Startup, inbox: Rc<Mutex<Inbox>>) {
             Ok(Request::DropEntries(group, ranges)) => {
                 encode(&lost_records::drop_entries(&node, group, &ranges).await.map_err(|error| error.to_string()))
             }
-            Err(_) => Bytes::new(),
+            #[cfg(feature = "archive")]
+            Ok(request) => Box::pin(bucket::respond(&node, request)).await,
+            _ => Bytes::new(),
         });
     };
     requests.for_each_concurrent(CONCURRENT_REQUESTS_MAX, respond).await;
@@ -143,13 +147,23 @@ async fn repair(node: &Startup, confirmation: Option<api::Repair>, forwards: u8)
     }
 
     let mut description = plan.describe(&metadata, &reports);
+    #[cfg(feature = "archive")]
+    bucket::add_lost_objects(node, &reports, &mut description).await;
     let has_empty_groups = description.groups.iter().any(|group| group.survivors.is_empty());
     match confirmation {
-        None => survey::add_end_offsets(node, &mut description).await,
+        None => {
+            survey::add_end_offsets(node, &mut description).await;
+            #[cfg(feature = "archive")]
+            bucket::add_archived_records(node, &metadata, &mut description).await;
+        }
         Some(api::Repair { plan: id, allow_empty }) if id == description.id && !description.is_empty() => {
+            #[cfg(feature = "archive")]
+            bucket::skip_lost_objects(node, &reports, &description.lost_objects).await?;
             drop_lost_records(node, &metadata, &description.lost_records).await?;
             let recover = plan.to_command(id, allow_empty);
-            if !recover.restarts.is_empty() || description.lost_records.is_empty() {
+            if !recover.restarts.is_empty()
+                || (description.lost_records.is_empty() && description.lost_objects.is_empty())
+            {
                 execute(node, recover).await?;
             }
             if !description.lost_records.is_empty() && node.controller.feature_level() < LOST_RECORDS_SINCE {

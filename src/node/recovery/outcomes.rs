@@ -85,11 +85,17 @@ pub(super) async fn lost_markers(node: &Startup, restart: Restart) -> Option<Pay
     let log = node.directory.group(restart.group).filter(|_| matches!(purpose, GroupPurpose::Partition(_)))?;
     let state = replay::<PartitionMachine>(&log, u64::MAX).await.ok()?;
 
+    let markers = markers_for(node, &state).await;
+    (!markers.is_empty()).then(|| machine::encode(restart.term, 1, state.timestamp_ms(), &markers))
+}
+
+/// Returns the markers of those open transactions that have ended.
+pub(super) async fn markers_for(node: &Startup, state: &PartitionMachine) -> Vec<machine::Command> {
     let mut markers = Vec::new();
     for open in state.open_transactions().values() {
         if let Some(Outcome::Ended(marker)) = find(node, &open.ticket).await {
             markers.push(end_transaction(&marker, state.timestamp_ms()));
         }
     }
-    (!markers.is_empty()).then(|| machine::encode(restart.term, 1, state.timestamp_ms(), &markers))
+    markers
 }

@@ -138,8 +138,8 @@ async fn damage_report(node: &Startup, log: &log::Group, Damage { entries, offse
     if let Some(handle) = node.manager.hosted_replica(log.id()).and_then(|hosted| hosted.handle) {
         let chunks = handle.inspect(move |machine| machine.offsets_in_chunks(entries)).await.unwrap_or_default();
         report.offsets.extend(chunks.into_iter().map(|offsets| (offsets.start, offsets.end)));
-        // Older records are deleted, or served from chunks.
-        offsets.start = offsets.start.max(handle.watermarks().log_start).max(handle.compacted_end());
+        // Older records are deleted, or served from objects or chunks.
+        offsets.start = offsets.start.max(handle.local_start()).max(handle.compacted_end());
     }
     report.offsets.extend((!offsets.is_empty()).then_some((offsets.start, offsets.end)));
     report
@@ -216,6 +216,6 @@ pub(super) async fn add_end_offsets(node: &Startup, plan: &mut RepairPlan) {
     join_all(requests).await;
 }
 
-fn intact_log(node: &Startup, group: GroupId) -> Option<log::Group> {
+pub(super) fn intact_log(node: &Startup, group: GroupId) -> Option<log::Group> {
     node.directory.group(group).filter(|log| log.fault().is_none())
 }

@@ -1,6 +1,6 @@
 //! Messages about tiered storage: what a topic has in the bucket, and the restore of a cluster from there.
 
-use crate::types::TopicName;
+use crate::types::{TopicId, TopicName};
 use serde::{Deserialize, Serialize};
 
 /// Requests the local and the archived size of a topic's partitions.
@@ -56,7 +56,7 @@ pub struct RestoreCluster {
 }
 
 /// A step of [`RestoreCluster`]. The numbers are ids of clusters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterRestoreStep {
     /// Lists the clusters in the bucket.
     #[serde(rename = "l")]
@@ -64,9 +64,18 @@ pub enum ClusterRestoreStep {
     /// Starts the restore on the responding node, unless it is running or done, and returns its progress.
     #[serde(rename = "r")]
     Restore(u64),
-    /// Makes this cluster the owner of the objects of the cluster from which it was restored.
+    /// Makes this cluster the owner of the objects of one from which it descends.
     #[serde(rename = "t")]
     TakeOver(u64),
+    /// Like `Restore`, but the original may still delete the objects.
+    #[serde(rename = "d")]
+    Drill(u64),
+    /// Like `TakeOver`, and gives up the records that only the other cluster has.
+    #[serde(rename = "f")]
+    TakeOverAndDiscard(u64),
+    /// Like `Restore`, but copies only the topic with the first name, into a new one with the second.
+    #[serde(rename = "o")]
+    RestoreTopic(u64, TopicName, TopicName),
 }
 
 /// Response to [`RestoreCluster`].
@@ -115,6 +124,18 @@ pub struct ArchivedCluster {
     /// Whether this is the responding cluster.
     #[serde(rename = "o", default)]
     pub is_current: bool,
+    /// The clusters whose objects it may use, beginning with the one from which it was restored or forked.
+    #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
+    pub ancestors: Vec<u64>,
+    /// Whether the restore into this cluster has begun, but not finished.
+    #[serde(rename = "u", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
+    /// Whether that restore is a drill.
+    #[serde(rename = "d", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_drill: bool,
+    /// The cluster that has taken over its objects.
+    #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<u64>,
 }
 
 /// How far a partition was restored.
@@ -136,12 +157,48 @@ pub struct RecoveryPoint {
     /// Time at which the last restored record was appended, in milliseconds since 1970; absent if there is none.
     #[serde(rename = "a", default)]
     pub appended_ms: Option<u64>,
+    /// Number of open transactions that the restore has aborted. Their markers have the last offsets.
+    #[serde(rename = "x", default, skip_serializing_if = "crate::types::is_zero")]
+    pub aborted_transactions: u64,
+    /// Id of the original topic; absent if an earlier attempt or release 0.1.3 has restored it.
+    #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
+    pub topic_id: Option<TopicId>,
 }
 
 impl RecoveryPoint {
     /// Creates the recovery point of a partition without records.
     #[doc(hidden)]
     pub fn empty(topic: TopicName, partition: u32) -> Self {
-        Self { topic, partition, log_start: 0, end: 0, appended_ms: None }
+        Self { topic, partition, log_start: 0, end: 0, appended_ms: None, aborted_transactions: 0, topic_id: None }
     }
+}
+
+/// What the bucket has of a partition that is to be repaired, beyond its best survivor.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ArchivedRecords {
+    /// The first offset, and the offset after the last; absent if they are unknown.
+    #[serde(rename = "o", default)]
+    pub offsets: Option<(u64, u64)>,
+    /// Why the partition may have to continue without these records; absent if it gets them.
+    #[serde(rename = "p", default)]
+    pub problem: Option<String>,
+    /// Number of transactions that are open at their end, and are aborted.
+    #[serde(rename = "x", default)]
+    pub aborted_transactions: u64,
+}
+
+/// A missing or damaged object whose records are on no disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LostObject {
+    /// The partition, such as `orders/2`.
+    #[serde(rename = "p", default)]
+    pub partition: String,
+    /// The first offset, and the offset after the last. Records in intact blocks and in other objects are kept.
+    #[serde(rename = "o", default)]
+    pub offsets: (u64, u64),
+    /// Name of the object.
+    #[serde(rename = "n", default)]
+    pub name: String,
 }

@@ -41,9 +41,16 @@ pub(super) fn throttle(set: &api::SetThrottle) -> String {
 }
 
 pub(super) fn cluster_restore(restore: &api::RestoreCluster) -> Option<String> {
-    match restore.step {
+    match &restore.step {
         api::ClusterRestoreStep::List => None,
         api::ClusterRestoreStep::Restore(id) => Some(format!("restore cluster {id:016x} from the bucket")),
+        api::ClusterRestoreStep::Drill(id) => Some(format!("restore cluster {id:016x} from the bucket, as a drill")),
+        api::ClusterRestoreStep::RestoreTopic(id, topic, name) => {
+            Some(format!("restore topic {topic} of cluster {id:016x} from the bucket as {name}"))
+        }
+        api::ClusterRestoreStep::TakeOverAndDiscard(id) => {
+            Some(format!("take over the objects of cluster {id:016x}, and discard its newer records"))
+        }
         api::ClusterRestoreStep::TakeOver(id) => Some(format!("take over the objects of cluster {id:016x}")),
     }
 }

@@ -208,6 +208,11 @@ impl HealthReport {
         });
         of_nodes.chain(self.damage.iter().map(ToString::to_string))
     }
+
+    /// Returns the earliest [`restorable_ms`](StorageReport::restorable_ms) of the reporting nodes.
+    pub fn restorable_ms(&self) -> Option<u64> {
+        self.storage.iter().filter_map(|storage| storage.restorable_ms).min()
+    }
 }
 
 /// State of a node.

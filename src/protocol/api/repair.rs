@@ -3,7 +3,7 @@
 //! A repair takes two requests. [`PlanRepair`] changes nothing; [`Repair`] carries out exactly that plan, or nothing.
 //! Any node serves them, even one that has not joined its cluster, and both may be repeated.
 
-use super::raft_group_name;
+use super::{ArchivedRecords, LostObject, raft_group_name};
 use crate::types::{NodeId, TopicName};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +34,9 @@ pub struct RepairPlan {
     /// disk.
     #[serde(rename = "o", default)]
     pub orphans: Vec<(NodeId, u64)>,
+    /// Objects in the bucket that are missing or damaged. The repair leaves gaps for what it cannot read.
+    #[serde(rename = "b", default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_objects: Vec<LostObject>,
     /// Damaged records of which no reachable replica has an intact copy. The repair leaves gaps in their place.
     #[serde(rename = "r", default, skip_serializing_if = "Vec::is_empty")]
     pub lost_records: Vec<LostRecords>,
@@ -42,7 +45,7 @@ pub struct RepairPlan {
 impl RepairPlan {
     /// Whether there is nothing to repair.
     pub fn is_empty(&self) -> bool {
-        self.groups.is_empty() && self.lost_records.is_empty()
+        self.groups.is_empty() && self.lost_records.is_empty() && self.lost_objects.is_empty()
     }
 }
 
@@ -102,6 +105,9 @@ pub struct GroupRepair {
     /// Nodes that should host the group.
     #[serde(rename = "n", default)]
     pub nodes: Vec<NodeId>,
+    /// The records that only the bucket has.
+    #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
+    pub archived: Option<ArchivedRecords>,
     /// Intact replicas on reachable nodes, the most recent log first. The group continues from the first.
     #[serde(rename = "s", default)]
     pub survivors: Vec<Survivor>,
@@ -115,7 +121,10 @@ impl GroupRepair {
 
     /// Returns the offset at which a partition continues, if it is known.
     pub fn end_offset(&self) -> Option<u64> {
-        self.topic.as_ref().and(self.survivors.first().map_or(Some(0), |best| best.end_offset))
+        let adopted =
+            self.archived.as_ref().and_then(|archived| archived.offsets.filter(|_| archived.problem.is_none()));
+        let stored = self.survivors.first().map_or(Some(0), |best| best.end_offset);
+        self.topic.as_ref().and(adopted.map(|(_, end)| end).or(stored))
     }
 }
 

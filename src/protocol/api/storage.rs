@@ -65,6 +65,10 @@ pub struct StorageReport {
     /// Problems with the bucket that need attention.
     #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
     pub archive_problems: Vec<String>,
+    /// Time up to which the bucket can restore the partitions that the node leads, in milliseconds since 1970. It is 0
+    /// if an object or a key is missing, or nothing was checked yet; absent if the cluster does not use a bucket.
+    #[serde(rename = "t", default, skip_serializing_if = "Option::is_none")]
+    pub restorable_ms: Option<u64>,
 }
 
 /// Work that a node does in the background.

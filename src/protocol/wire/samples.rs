@@ -406,6 +406,7 @@ pub fn samples() -> Vec<Message> {
         DescribeStorage {}.into(),
         StorageReport {
             archive_problems: Vec::new(),
+            restorable_ms: None,
             node: NodeId(2),
             damaged_ranges: 2,
             lost_ranges: 1,
@@ -425,7 +426,9 @@ pub fn samples() -> Vec<Message> {
         PlanRepair {}.into(),
         RepairPlan {
             id: 0x5f3a_09c1,
+            lost_objects: Vec::new(),
             groups: vec![GroupRepair {
+                archived: None,
                 group: 1_024,
                 topic: "orders".parse().ok(),
                 partition: 2,
@@ -614,7 +617,13 @@ pub fn samples() -> Vec<Message> {
         RestoreCluster { step: ClusterRestoreStep::Restore(7) }.into(),
         ClusterRestore {
             omitted: Vec::new(),
-            clusters: vec![ArchivedCluster { id: 7, name: Some("shop".into()), written_ms: Some(9), is_current: true }],
+            clusters: vec![ArchivedCluster {
+                id: 7,
+                name: Some("shop".into()),
+                written_ms: Some(9),
+                is_current: true,
+                ..ArchivedCluster::default()
+            }],
             is_done: true,
             partitions_done: 1,
             partitions_total: 2,
@@ -625,6 +634,8 @@ pub fn samples() -> Vec<Message> {
                 log_start: 5,
                 end: 70,
                 appended_ms: Some(8),
+                aborted_transactions: 0,
+                topic_id: None,
             }],
             notes: vec!["fewer replicas".into()],
         }

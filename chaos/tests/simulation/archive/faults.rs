@@ -22,10 +22,6 @@ tests! {
     3: repair_during_the_catch_up_of_the_survivor_keeps_the_archive,
 }
 
-fn failing(operation: &'static str, part: &'static str) -> StoreFaults {
-    StoreFaults { failing_percent: 100, only: Some((operation, part)), ..StoreFaults::default() }
-}
-
 /// Makes the next upload take 9 s, and waits until it has begun. Its object appears after half of that time.
 async fn begin_slow_upload(world: &World, begin: impl Future<Output = Result<()>>) -> Result<()> {
     world.bucket.set_faults(StoreFaults { latency: secs(9), only: Some(("put", RECORDS)), ..StoreFaults::default() });

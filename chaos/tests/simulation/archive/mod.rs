@@ -1,7 +1,12 @@
 //! Tiered storage on simulated clusters, with a simulated store. `tests/interop/archive` uses a real S3 server.
 
+mod comparison;
+mod damage;
 mod faults;
+mod history;
+mod lineage;
 mod operator;
+mod readers;
 mod records;
 mod restore;
 mod simulation;
@@ -23,10 +28,13 @@ use tokio::time::{sleep, timeout};
 
 const URL: &str = "bucket";
 const ORDERS: TopicName = TopicName::from_static("orders");
+const COPY: TopicName = TopicName::from_static("copy");
 const BILLING: GroupName = GroupName::from_static("billing");
 const TIERED: &str = "remote.storage.enable";
 /// What the names of objects with records contain.
 const RECORDS: &str = "/topics/";
+/// The time in which a change of positions is saved.
+const TWO_ROUNDS: Duration = Duration::from_secs(3);
 /// The time in which an unused object is deleted.
 const TWO_SWEEPS: Duration = Duration::from_secs(12);
 
@@ -37,6 +45,7 @@ fn configure(config: &mut Config) {
     config.archive.recovery_interval_ms = 1_000;
     config.archive.delete_delay_ms = 3_000;
     config.retention.check_ms = 1_000;
+    config.topics.delete_grace_ms = 0;
 }
 
 /// Runs a scenario, which may be one that has to detect an injected bug.
@@ -58,6 +67,10 @@ macro_rules! tests {
     };
 }
 use tests;
+
+fn failing(operation: &'static str, part: &'static str) -> StoreFaults {
+    StoreFaults { failing_percent: 100, only: Some((operation, part)), ..StoreFaults::default() }
+}
 
 fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -110,7 +123,7 @@ impl World {
 
     /// Checks the numbers of the records in `orders`.
     async fn expect(&self, expected: impl IntoIterator<Item = u64>) -> Result<()> {
-        let found: Vec<_> = read(&self.client, &ORDERS).await?.iter().map(|(.., value)| number_of(value)).collect();
+        let found = self.numbers(&ORDERS).await?;
         ensure!(found == Vec::from_iter(expected), "found the records {found:?}");
         Ok(())
     }
@@ -174,6 +187,15 @@ impl World {
         healthy.with_context(|| format!("{problems:?}"))
     }
 
+    async fn restorable_ms(&self) -> u64 {
+        self.client.admin().cluster_health().await.ok().and_then(|report| report.restorable_ms()).unwrap_or(0)
+    }
+
+    /// Returns the numbers of a topic's records.
+    async fn numbers(&self, topic: &TopicName) -> Result<Vec<u64>> {
+        Ok(read(&self.client, topic).await?.iter().map(|(.., value)| number_of(value)).collect())
+    }
+
     async fn restart(&self, node: NodeId) {
         self.cluster.lose_power(node);
         self.cluster.start(node).await;
@@ -210,8 +232,13 @@ impl World {
     }
 
     fn cluster_id(&self) -> u64 {
-        let node = self.cluster.nodes().find_map(|node| self.cluster.node(node)).unwrap();
-        node.controller().metadata().cluster_id.unwrap()
+        let nodes = self.cluster.nodes().filter_map(|node| self.cluster.node(node));
+        nodes
+            .map(|node| node.controller().metadata())
+            .max_by_key(|metadata| metadata.version)
+            .unwrap()
+            .archive_id()
+            .unwrap()
     }
 
     /// Starts another cluster with the same bucket.
@@ -249,7 +276,14 @@ fn every_injected_bug_is_detected() {
     let _alone = INJECTION.write();
     for bug in ArchiveBug::ALL {
         bug.set_injected(true);
+        if matches!(bug, RepairIgnoresBucket | DefaultsNotRestored | DescendantsIgnored | BucketNotCompared) {
+            let name = bug.name();
+            println!("{name}: {:.300}", operator::failures(0..100).next().expect(name));
+            bug.set_injected(false);
+            continue;
+        }
         let result = run_on(3, 1, async |world| match bug {
+            RepairIgnoresBucket | DefaultsNotRestored | DescendantsIgnored | BucketNotCompared => unreachable!(),
             EvictedBeforeUpload | UploadNotAwaited => {
                 faults::records_stay_on_disk_while_their_uploads_fail(world).await
             }

@@ -21,16 +21,13 @@ tests! {
     3: interrupted_restore_continues_and_its_cluster_can_be_restored_too,
 }
 
-/// The time in which a change of positions is saved.
-const TWO_ROUNDS: Duration = Duration::from_secs(3);
-
 impl World {
     pub(crate) async fn restore(&self, source: u64) -> Result<ClusterRestore> {
         Ok(self.client.admin().restore_cluster(source, |_| ()).await?)
     }
 
     /// Begins a transaction, and writes one record to `orders`.
-    async fn begin(&self, number: u64) -> Result<Transaction> {
+    pub(crate) async fn begin(&self, number: u64) -> Result<Transaction> {
         let mut transaction = self.client.transaction();
         transaction.send(Record::new(ORDERS, value(number))).await?;
         transaction.write_records().await?;
@@ -127,11 +124,13 @@ pub(crate) async fn drill_leaves_the_original_untouched_until_it_is_taken_over(w
     let refused = drill.client.admin().take_over_archive(source).await.err().context("the original is running")?;
     ensure!(refused.to_string().contains("may be running"), "{refused}");
     world.expect(0..60).await?;
+    world.produce(60..61).await?;
+    sleep(TWO_ROUNDS).await;
 
     world.stop();
     sleep(secs(5)).await;
     let refused = drill.client.admin().take_over_archive(source).await.err().context("the drill is outdated")?;
-    ensure!(refused.to_string().contains("has run since"), "{refused}");
+    ensure!(refused.to_string().contains("offsets 60 to 60 of orders/0"), "{refused}");
 
     let successor = drill.second().await;
     successor.restore(source).await?;

@@ -3,11 +3,14 @@
 use super::{CONCURRENT_REQUESTS_MAX, Restore, retry};
 use crate::{
     BucketError,
-    format::{
-        manifest::{Key, Tail},
-        names::{self, Folder},
+    bucket::if_readable,
+    format::{names::Folder, records::limit_epoch},
+    inventory::{self, Stored, clusters_of},
+    lists::{self, Expanded},
+    recovery::{
+        SavedLog,
+        tails::{Packs, end_transactions},
     },
-    recovery::tails::{Packs, WantedTail, end_transactions},
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use highwater_broker::{
@@ -19,7 +22,7 @@ use highwater_broker::{
 };
 use highwater_protocol::{
     api::{RecoveryPoint, Refused, TopicState},
-    types::{TopicName, TopicPartition},
+    types::TopicPartition,
 };
 use std::{
     cell::Cell,
@@ -34,48 +37,32 @@ const OBJECTS_PER_STEP: usize = 4_096;
 /// The end of each partition's log.
 pub(super) type Ends = BTreeMap<TopicPartition, u64>;
 
-/// What the manifests say of a partition.
+/// A partition of this cluster, and what the bucket has for it.
 struct Plan<'a> {
-    name: &'a TopicName,
-    partition: TopicPartition,
-    log_start: u64,
-    /// They cover the log from its start.
-    objects: Vec<Object>,
-    tail: Tail,
-}
-
-impl Plan<'_> {
-    fn objects_end(&self) -> u64 {
-        self.objects.last().map_or(self.log_start, |last| last.id.end)
-    }
+    topic: &'a TopicState,
+    target: TopicPartition,
+    saved: SavedLog,
 }
 
 impl Restore<'_> {
     pub(super) async fn restore_partitions(&self, topics: &[TopicState]) -> Result<Ends, Refused> {
         let bucket = self.service.bucket();
-        let all = topics.iter().flat_map(|topic| (0..topic.partitions).map(move |partition| (topic, partition)));
-        let mut plans: Vec<_> = all.map(|(topic, partition)| self.plan(topic, partition)).collect::<Result<_, _>>()?;
-        // Packs have this order.
-        plans.sort_by_key(|plan| plan.partition);
-        self.note(
-            "these objects are missing, and readers will stop at them",
-            retry(async || self.missing_objects(&plans).await).await?,
-        );
-
-        let packs = retry(async || Packs::list(bucket, self.source).await).await?;
+        let plans = retry(async || self.plan(topics).await).await?;
+        let packs = retry(async || Packs::list(bucket, plans.iter().map(|plan| plan.saved.cluster)).await).await?;
         let (mut ends, mut unreadable, mut incomplete) = (Ends::new(), BTreeSet::new(), Vec::new());
         let mut rest = &plans[..];
         while !rest.is_empty() {
             let mut bytes = 0_u64;
             let fits = |plan: &&Plan<'_>| {
-                bytes = bytes.saturating_add(plan.tail.bytes);
+                bytes = bytes.saturating_add(plan.saved.tail.bytes);
                 bytes <= TAIL_BYTES_MAX
             };
             let plans;
             (plans, rest) = rest.split_at(rest.iter().take_while(fits).count().max(1));
 
-            let tails: Cell<BTreeMap<_, _>> =
-                Cell::new(plans.iter().filter_map(|plan| Some((plan.partition, self.wanted_tail(plan)?))).collect());
+            let wanted =
+                |Plan { saved, .. }: &Plan<'_>| Some((saved.partition, saved.wanted_tail(saved.objects_end())?));
+            let tails: Cell<BTreeMap<_, _>> = Cell::new(plans.iter().filter_map(wanted).collect());
             let fill = async || {
                 let mut filled = tails.take();
                 let result = packs.fill(bucket, &mut filled).await;
@@ -84,17 +71,18 @@ impl Restore<'_> {
             };
             unreadable.extend(retry(fill).await?.iter().map(ToString::to_string));
             let mut tails = tails.into_inner();
-            for plan in plans {
-                let end = tails.get(&plan.partition).map_or(plan.objects_end(), |tail| tail.contents.offsets.end);
-                incomplete.extend((end < plan.tail.end).then(|| format!("{}/{}", plan.name, plan.partition.partition)));
-            }
-            tails.values_mut().for_each(|tail| end_transactions(&mut tail.contents));
 
-            let restores = plans.iter().map(|plan| self.restore_partition(plan, tails.remove(&plan.partition)));
-            let points: Vec<_> = stream::iter(restores).buffered(CONCURRENT_REQUESTS_MAX).try_collect().await?;
+            let restores = plans.iter().map(|plan| {
+                self.restore_partition(plan, tails.remove(&plan.saved.partition).map(|tail| tail.contents))
+            });
+            // A copy holds whole objects in memory.
+            let concurrency = if self.original.is_some() { 2 } else { CONCURRENT_REQUESTS_MAX };
+            let points: Vec<_> = stream::iter(restores).buffered(concurrency).try_collect().await?;
 
             for (plan, point) in plans.iter().zip(points) {
-                ends.insert(plan.partition, point.end);
+                let is_incomplete = point.end < plan.saved.tail.end + point.aborted_transactions;
+                incomplete.extend(is_incomplete.then(|| format!("{}/{}", point.topic, point.partition)));
+                ends.insert(plan.target, point.end);
                 self.report.borrow_mut().partitions.push(point);
             }
         }
@@ -105,65 +93,108 @@ impl Restore<'_> {
         Ok(ends)
     }
 
-    fn plan<'a>(&self, topic: &'a TopicState, partition: u32) -> Result<Plan<'a>, BucketError> {
-        let partition = TopicPartition { topic: topic.id, partition };
-        let tail: Tail = self.catalog.get(Key::Tail(partition))?.unwrap_or_default();
-        let mut objects: Vec<Object> = self.catalog.get(Key::Objects(partition))?.unwrap_or_default();
-        objects.retain(|object| object.id.end > tail.log_start);
+    /// Compares the manifests with the stored objects. The plans have the order of the packs.
+    async fn plan<'a>(&self, topics: &'a [TopicState]) -> Result<Vec<Plan<'a>>, BucketError> {
+        let bucket = self.service.bucket();
+        let mut plans = Vec::new();
+        for topic in topics {
+            for target in (0..topic.partitions).map(|partition| TopicPartition { topic: topic.id, partition }) {
+                plans.push(Plan {
+                    topic,
+                    target,
+                    saved: SavedLog::new(self.catalog, self.source, self.origin(target))?,
+                });
+            }
+        }
+        plans.sort_by_key(|plan| plan.saved.partition);
 
-        // What compaction has brought back to the disks of a topic that is no longer tiered is lost.
-        let last_hole = objects.windows(2).rposition(|pair| pair[0].id.end < pair[1].start);
-        objects.drain(..last_hole.map_or(0, |before| before + 1));
-        let log_start = objects.first().map_or(0, |first| first.start).max(tail.log_start);
-        Ok(Plan { name: &topic.name, partition, log_start, objects, tail })
-    }
-
-    fn wanted_tail(&self, plan: &Plan<'_>) -> Option<WantedTail> {
-        let found = self.catalog.newest.get(&Key::Tail(plan.partition))?;
-        let (first, last) = plan.tail.rounds?;
-        let contents = ObjectContents { offsets: plan.objects_end()..plan.objects_end(), ..ObjectContents::default() };
-        Some(WantedTail { writer: found.writer, term: found.entry.term, rounds: first..=last, contents })
-    }
-
-    /// Returns the names of the objects that the bucket does not list with their sizes.
-    async fn missing_objects(&self, plans: &[Plan<'_>]) -> Result<Vec<String>, BucketError> {
-        let objects = plans.iter().flat_map(|plan| plan.objects.iter().map(|it| ((plan.partition, it.id), it.bytes)));
-        let mut missing: BTreeSet<_> = objects.filter(|(_, bytes)| *bytes > 0).collect();
-        for cluster in missing.iter().map(|((_, id), _)| id.cluster).collect::<BTreeSet<_>>() {
-            let visit = |listed: crate::store::Listed| {
-                if let Some(object) = names::parse_object(&listed.name) {
-                    missing.remove(&(object, listed.bytes));
+        let clusters = |saved: &SavedLog| clusters_of(&saved.objects).into_iter().chain([saved.cluster]);
+        let mut digests = BTreeMap::<_, u64>::new();
+        for cluster in BTreeSet::from_iter(plans.iter().flat_map(|plan| clusters(&plan.saved))) {
+            let visit = |listed| {
+                if let Some((partition, object)) = inventory::parse(&listed) {
+                    let digest = digests.entry(partition).or_default();
+                    *digest = digest.wrapping_add(object.digest());
                 }
             };
-            self.service.bucket().for_each(&Folder::Topics.of(cluster), visit).await?;
+            bucket.for_each(&Folder::Topics.of(cluster), visit).await?;
         }
-        Ok(missing.into_iter().map(|((partition, id), _)| names::object(partition, id)).collect())
+
+        let differs = |Plan { saved, .. }: &&mut Plan<'_>| {
+            digests.get(&saved.partition).copied().unwrap_or(0) != lists::digest(&saved.objects)
+                || saved.objects.iter().any(|object| !bucket.has_key(object.key_id))
+        };
+        let checks = stream::iter(plans.iter_mut().filter(differs)).map(|plan| self.check_objects(plan));
+        let problems: Vec<_> = checks.buffered(CONCURRENT_REQUESTS_MAX).try_collect().await?;
+        self.note("these objects are missing or unreadable", problems.into_iter().flatten());
+        Ok(plans)
     }
 
-    async fn restore_partition(&self, plan: &Plan<'_>, tail: Option<WantedTail>) -> Result<RecoveryPoint, Refused> {
-        let tail = tail.map(|tail| tail.contents).filter(|contents| !contents.offsets.is_empty());
-        let mut point = RecoveryPoint::empty(plan.name.clone(), plan.partition.partition);
-        point.log_start = plan.log_start;
-        point.end = tail.as_ref().map_or(plan.objects_end(), |tail| tail.offsets.end);
-        let last_object = plan.objects.iter().rfind(|object| object.bytes > 0).map(|object| object.newest_ms);
-        point.appended_ms =
-            tail.as_ref().and_then(|tail| tail.batches.last()).map(|last| last.appended_ms).or(last_object);
+    /// Adds the objects that are newer than the manifest, and describes those that readers will stop at.
+    async fn check_objects(&self, Plan { topic, target, saved }: &mut Plan<'_>) -> Result<Option<String>, BucketError> {
+        let (bucket, partition) = (self.service.bucket(), saved.partition);
+        let stored =
+            Stored::list(bucket, partition, clusters_of(&saved.objects).into_iter().chain([saved.cluster])).await?;
+        let is_plain =
+            self.service.metadata().topic(target.topic).is_some_and(|topic| topic.settings.compaction().is_none());
+        if is_plain && topic.is_tiered {
+            saved.extend(&self.service.cache, &stored.0).await?;
+        }
 
-        if point.end > 0 && self.unfinished.contains(&plan.partition.topic) {
-            let mut objects = plan.objects.clone();
-            if let Some(tail) = tail {
-                objects.push(
-                    retry(async || self.service.bucket().upload(plan.partition, 0, tail.clone()).await).await?.object,
-                );
+        let Expanded { objects, unreadable } = Expanded::load(bucket, partition, &saved.objects).await?;
+        let absent = objects
+            .iter()
+            .filter(|object| object.list.is_none())
+            .filter_map(|object| stored.check(bucket, partition, object).err());
+        let mut errors = unreadable.into_iter().map(|(_, error)| error).chain(absent);
+        Ok(errors
+            .next()
+            .map(|first| format!("{} of {}/{} ({first})", errors.count() + 1, topic.name, partition.partition)))
+    }
+
+    async fn restore_partition(&self, plan: &Plan<'_>, tail: Option<ObjectContents>) -> Result<RecoveryPoint, Refused> {
+        let (bucket, saved, target) = (self.service.bucket(), &plan.saved, plan.target);
+        let mut tail = tail.unwrap_or_default();
+        tail.batches.iter_mut().for_each(|timed| limit_epoch(timed, 0));
+        let mut point = RecoveryPoint::empty(plan.topic.name.clone(), target.partition);
+        // The source may have saved more since an earlier attempt finished the topic, so a take-over cannot rely on it.
+        point.topic_id = self.unfinished.contains(&target.topic).then_some(saved.partition.topic);
+        point.aborted_transactions = end_transactions(&mut tail).len() as u64;
+        point.log_start = saved.log_start;
+        point.end = tail.offsets.end.max(saved.objects_end());
+        let last_object = saved.objects.iter().rfind(|object| object.bytes > 0).map(|object| object.newest_ms);
+        point.appended_ms = tail.batches.last().map(|last| last.appended_ms).or(last_object);
+
+        if point.end > 0 && self.unfinished.contains(&target.topic) {
+            let mut objects = match self.original {
+                Some(_) => self.copy_objects(saved, target).await.map(|()| Vec::new())?,
+                None => self.collect_in_lists(plan).await?,
+            };
+            if !tail.offsets.is_empty() {
+                objects.push(retry(async || bucket.upload(target, 0, tail.clone()).await).await?.object);
             }
             // A log without records still gets its start.
             for objects in objects.chunks(OBJECTS_PER_STEP).chain(objects.is_empty().then_some(&[][..])) {
-                point.end =
-                    self.send(plan.partition, &ArchiveStep::RestoreObjects(plan.log_start, objects.to_vec())).await?;
+                point.end = self.send(target, &ArchiveStep::RestoreObjects(saved.log_start, objects.to_vec())).await?;
             }
         }
         self.report.borrow_mut().partitions_done += 1;
         Ok(point)
+    }
+
+    /// Returns a partition's objects, with lists in place of the long runs that release 0.1.3 saves.
+    async fn collect_in_lists(&self, plan: &Plan<'_>) -> Result<Vec<Object>, Refused> {
+        let mut objects = plan.saved.objects.clone();
+        while let Some(positions) = lists::next_to_collect(&objects, u64::MAX).filter(|_| plan.topic.is_tiered)
+            && self.service.check_upgraded().await.is_ok()
+        {
+            let store = async || {
+                if_readable(lists::store(self.service.bucket(), plan.target, 0, &objects[positions.clone()]).await)
+            };
+            let Some(list) = retry(store).await? else { break };
+            objects.splice(positions, [list.object]);
+        }
+        Ok(objects)
     }
 
     /// Commits a step in a partition, and returns the end of its log.

@@ -29,17 +29,14 @@ impl Restore<'_> {
             let metadata = self.service.metadata();
             let new_id = |group| Some(metadata.topic(topic.id)?.settings.queue(group)?.id);
             for partition in (0..topic.partitions).map(|partition| TopicPartition { topic: topic.id, partition }) {
-                let saved: SavedQueues = self.catalog.get(Key::Queues(partition))?.unwrap_or_default();
+                let saved: SavedQueues = self.catalog.get(Key::Queues(self.origin(partition)))?.unwrap_or_default();
                 let end = ends.get(&partition).copied().unwrap_or(0);
                 let mut cursors = Vec::new();
                 for (group, config) in queues.iter().filter(|_| end > 0) {
-                    let cursor = saved.cursors.iter().find(|(id, _)| *id == config.spec.id).map(|(_, cursor)| cursor);
+                    let cursor = saved.cursor_at(config.spec.id, end);
                     if cursor.is_none() || saved.end > end {
                         rewound.insert(format!("{group} on {}", topic.name));
                     }
-                    let cursor = cursor.map(|cursor| {
-                        if saved.end > end { cursor.rewound_to(end) } else { cursor.clone().without_leases() }
-                    });
                     cursors.extend(new_id(group).zip(cursor));
                 }
                 imports.extend((!cursors.is_empty()).then_some((partition, ArchiveStep::RestoreQueues(cursors))));
@@ -66,6 +63,13 @@ impl Restore<'_> {
         let mut groups: Vec<GroupState> = Vec::new();
         for key in self.catalog.newest.keys().filter(|key| matches!(key, Key::Offsets(_))) {
             groups.extend(self.catalog.get::<Vec<GroupState>>(*key)?.into_iter().flatten());
+        }
+        if let Some((original, copy)) = self.original.zip(self.unfinished.first()) {
+            for GroupState { offsets, .. } in &mut groups {
+                offsets.retain(|commit| commit.topic == original);
+                offsets.iter_mut().for_each(|commit| commit.topic = *copy);
+            }
+            groups.retain(|group| !group.offsets.is_empty());
         }
         for GroupState { offsets, config, .. } in &mut groups {
             offsets.retain_mut(|commit| {

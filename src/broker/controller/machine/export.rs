@@ -18,6 +18,7 @@ impl Metadata {
             // The cluster's identity, its nodes and the placement of its replicas.
             version: _,
             cluster_id: _,
+            archive: _,
             coordinators: _,
             nodes: _,
             groups: _,

@@ -3,7 +3,9 @@
 //! A *group* is a Raft group here. A replica whose data is lost or damaged is *faulty*. Its *replacement* is a new
 //! replica on the same node, which copies the log as a learner and then takes the faulty one's place among the voters.
 
-use super::{AllGroupSettings, DeletedTopics, Mirrors, Reassignment, Recoveries, Security, settings::Settings};
+use super::{
+    AllGroupSettings, ArchiveRecord, DeletedTopics, Mirrors, Reassignment, Recoveries, Security, settings::Settings,
+};
 use highwater_protocol::types::{NodeId, TopicId, TopicName, TopicPartition};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId};
 use imbl::{OrdMap, ordmap::DiffItem};
@@ -313,6 +315,9 @@ pub struct Metadata {
     /// The record of repairs after a lost majority.
     #[serde(rename = "y", default, skip_serializing_if = "Recoveries::is_empty")]
     pub recoveries: Recoveries,
+    /// The record of the cluster's archive.
+    #[serde(rename = "a", default, skip_serializing_if = "ArchiveRecord::is_empty")]
+    pub archive: ArchiveRecord,
     /// Users, tokens, ACLs and quotas.
     #[serde(rename = "s", default, skip_serializing_if = "Security::is_unused")]
     pub security: Security,

@@ -15,6 +15,7 @@
 //! Out of scope: leadership and liveness (nodes observe those themselves), and the start of replicas (each node
 //! compares [`Metadata::hosted_by`] with the replicas it hosts).
 
+mod archive;
 mod checkpoint;
 mod cluster_command;
 mod command;
@@ -44,6 +45,7 @@ mod tests;
 mod tiering;
 mod topics;
 
+pub use archive::{ArchiveRecord, FORK_ARCHIVE, ForkArchive};
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use cluster_command::*;
 pub use command::{
@@ -144,6 +146,7 @@ impl ControllerMachine {
     fn apply_command(&mut self, raw: &RawCommand) -> Result<Reply, Rejection> {
         // Below their feature level, commands are as unknown as they are to the replicas of older releases.
         let required_level = match raw.kind {
+            FORK_ARCHIVE => limits::ARCHIVE_REPAIR_SINCE,
             GRACE_PERIOD => limits::UNDELETE_SINCE,
             CHANGE_SECURITY => limits::SECURITY_SINCE,
             ALTER_GROUP_SETTINGS => limits::KAFKA_GROUPS_SINCE,
@@ -187,6 +190,7 @@ impl ControllerMachine {
             Command::SetNodeRates(SetNodeRates { node, send, receive }) => {
                 self.edit_node(node, |node| (node.send_rate, node.receive_rate) = (send, receive))
             }
+            Command::ForkArchive(command) => Ok(self.fork_archive(command)),
             Command::ChangeSecurity(command) => self.change_security(command),
             Command::AlterGroupSettings(command) => Ok(self.alter_group_settings(command)),
             Command::SetCatchUpRate(SetCatchUpRate { rate }) => {

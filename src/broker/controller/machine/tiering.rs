@@ -28,7 +28,7 @@ impl Metadata {
         let later = self.topics.range::<_, TopicName>((Bound::Excluded(parent), Bound::Unbounded));
         let derived = later.take_while(|(name, _)| name.as_str().starts_with(parent.as_str()));
         let followers = derived.filter(|(name, _)| self.tiering_source(name).is_some_and(|(name, _)| name == parent));
-        let of_groups = self.topics.iter().take_while(|_| level >= STATE_COPIES_SINCE).filter(|(name, _)| {
+        let copies = self.topics.iter().take_while(|_| level >= STATE_COPIES_SINCE).filter(|(name, _)| {
             self.tiering_source(name).is_none() && self.tiered_original(name).is_some_and(|(name, _)| name == parent)
         });
 
@@ -39,7 +39,7 @@ impl Metadata {
             }
             Some((name.clone(), topic))
         };
-        followers.chain(of_groups).filter_map(detach).collect()
+        followers.chain(copies).filter_map(detach).collect()
     }
 
     /// Whether any topic is tiered. It takes a pass over all topics.
@@ -56,13 +56,12 @@ impl Metadata {
         Some((name, topic))
     }
 
-    /// Returns the first tiered topic with records among a consumer group's retries or dead letters, or their schedule.
+    /// Returns the first tiered topic with records among these retries or dead letters, or their schedule.
     fn tiered_original(&self, name: &TopicName) -> Option<(&TopicName, &Topic)> {
         let topic = self.topics.get(name)?;
-        let (name, topic) = self.parent_of(name, topic).unwrap_or((name, topic));
-        let DerivedTopic::OfGroup(_) = DerivedTopic::of(name.as_str())? else { return None };
-        let mut sources =
-            topic.settings.copy_sources().filter_map(|original| self.tiering_source(&original.parse().ok()?));
+        let parent = self.parent_of(name, topic).map(|(_, parent)| parent);
+        let originals = [topic].into_iter().chain(parent).flat_map(|topic| topic.settings.copy_sources());
+        let mut sources = originals.filter_map(|original| self.tiering_source(&original.parse().ok()?));
         sources.find(|(_, source)| source.settings.get(REMOTE_STORAGE_ENABLE) == Some("true"))
     }
 

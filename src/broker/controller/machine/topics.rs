@@ -133,6 +133,7 @@ impl ControllerMachine {
     }
 
     fn detach_one(&mut self, name: &TopicName) -> (TopicName, Topic) {
+        self.record_deletion_for_archive(name);
         let metadata = self.edit_metadata();
         let topic = metadata.topics.remove(name).expect("the caller checked that the topic exists");
         metadata.names.remove(&topic.id);

@@ -1,11 +1,14 @@
 //! Acquire requests: lease records from the partitions' leaders, read them, and wait for records if there are none.
 
-use super::{Leaseholder, PartitionQueue, QueueAccess, check_partition_count, parse_filter};
+use super::{Leaseholder, PartitionQueue, QueueAccess, check_partition_count, downloads, parse_filter};
 use crate::{
     Broker,
-    partition::Unavailable,
+    partition::{
+        FetchError, Unavailable,
+        archive::{DOWNLOAD_WAIT_MAX, Download},
+    },
     queue::{
-        Availability, Demand, LeaseGrant, LeaseRequest, Requester, Scan,
+        Availability, Demand, LeaseGrant, LeaseRequest, Readable, Requester, Scan,
         machine::{LeaseHolder, LeaseKind},
         records::{Disposition, LeasedRecordsToSend, RecordRules},
     },
@@ -58,6 +61,8 @@ struct Acquisition {
     records_left: u64,
     bytes_left: usize,
     response: AcquireResponse,
+    /// Whether a partition was left out because its next record is not downloaded.
+    awaits_download: bool,
 }
 
 impl Broker {
@@ -112,6 +117,7 @@ impl Broker {
         let mut candidates: Vec<_> =
             (0..queues.len()).filter(|index| is_leasing && may_have_records(&queues[*index])).collect();
         let mut has_waited = false;
+        let mut download_backoff = highwater_util::Backoff::new(downloads::POLL_INTERVAL, DOWNLOAD_WAIT_MAX / 4);
         loop {
             if is_leasing && !candidates.is_empty() && !self.meter.admit_read().await {
                 return Ok(acquisition.response);
@@ -127,6 +133,18 @@ impl Broker {
                 acquisition.serve(queue).await?;
                 if is_leasing && (acquisition.records_left == 0 || acquisition.bytes_left == 0) {
                     break;
+                }
+            }
+            // Other clients take an empty response for an empty queue. A block needs a list, an index and itself.
+            let overtime = if acquisition.takes_turns() { Duration::ZERO } else { 3 * DOWNLOAD_WAIT_MAX };
+            if std::mem::take(&mut acquisition.awaits_download)
+                && acquisition.response.header.partitions.is_empty()
+                && clock::now() < deadline + overtime
+            {
+                tokio::time::sleep(download_backoff.next_delay()).await;
+                if is_leasing {
+                    candidates.extend((0..queues.len()).filter(|index| may_have_records(&queues[*index])));
+                    continue;
                 }
             }
             if !acquisition.response.header.partitions.is_empty() || queues.is_empty() || clock::now() >= deadline {
@@ -211,6 +229,7 @@ impl Acquisition {
             filter: worker_filter.as_ref().map(|_| filter.as_str().into()),
             holds_suspect: *holds_suspect,
             consumer: *consumer,
+            readable: Readable::default(),
         };
         let name_end = (0..=limits::QUEUE_WORKER_NAME_BYTES_MAX).rfind(|end| worker.is_char_boundary(*end));
         let bytes_max = if acquire.bytes_max == 0 { limits::FETCH_BYTES_MAX } else { acquire.bytes_max };
@@ -235,9 +254,15 @@ impl Acquisition {
             records_left: u64::from(acquire.records_max).min(limits::QUEUE_SETTLED_MAX as u64),
             bytes_left: broker.meter.limit_response_bytes(bytes_max.min(limits::FETCH_BYTES_MAX)) as usize,
             response: AcquireResponse::default(),
+            awaits_download: false,
             broker,
             connection,
         })
+    }
+
+    /// Whether the client is a native worker, which takes records from any partition, and polls those that had none.
+    fn takes_turns(&self) -> bool {
+        self.holder.kind.is_heartbeat() && self.holder.consumer.is_none()
     }
 
     fn respond_without_records(&mut self, TopicPartition { topic, partition }: TopicPartition, error: Option<Refused>) {
@@ -270,7 +295,13 @@ impl Acquisition {
         let watches = queues.iter().enumerate().map(|(index, queue)| {
             let token = self.broker.id_counter.fetch_add(1, Relaxed) + 1;
             let watch = queue.handle.watch(queue.id(), self.requester.clone(), token, deadline);
-            watch.notified().map(move |notification| (index, notification))
+            async move {
+                let notification = watch.notified().await;
+                if notification.is_ok() && queue.handle.evicted_end() > 0 {
+                    Box::pin(self.connection.await_download(queue)).await;
+                }
+                (index, notification)
+            }
         });
         let mut watches: FuturesUnordered<_> = watches.collect();
 
@@ -352,10 +383,11 @@ impl Acquisition {
         let mut scan_end = handle.watermarks().high_watermark;
         let mut read_error = None;
         let is_pushing = self.holder.consumer.is_some() && self.records_left > 0;
+        let mut readable = Readable { local_start: handle.evicted_end(), ..Readable::default() };
 
         for round in 0..ROUNDS_MAX {
             let is_last_round = round + 1 == ROUNDS_MAX;
-            let request = LeaseRequest {
+            let mut request = LeaseRequest {
                 requester: self.requester.clone(),
                 holder: self.holder.clone(),
                 config: queue.config.clone(),
@@ -364,8 +396,45 @@ impl Acquisition {
                 is_last_round,
                 has_scanned: round > 0,
             };
+            request.requester.demand.readable = readable.clone();
             let grant = handle.acquire(queue.id(), request).await;
             let grant = grant.map_err(|error| self.broker.unavailable_error(queue, &error))?;
+            let archived = grant.download_from.or(grant.scan_from).filter(|from| *from < readable.local_start);
+            if round == 0 && readable.local_start > 0 && archived.is_none() {
+                self.connection.forget_download(queue);
+            }
+            if let Some(from) = archived {
+                let error = match self.connection.request_download(queue, from, self.takes_turns()) {
+                    Download::Done(end) => {
+                        readable.downloaded = from..end;
+                        None
+                    }
+                    Download::Pending => {
+                        self.awaits_download = true;
+                        return Ok(None);
+                    }
+                    Download::Slow => Some(FetchError::archive_unavailable("the records are still being downloaded")),
+                    Download::Failed(error) => Some(error),
+                };
+                if let Some(error) = error {
+                    // A push consumer's application expects its messages in order.
+                    if is_pushing && grant.download_from.is_some() {
+                        return Err(error.to_error_response());
+                    }
+                    // An error would make a worker pause the whole node. Status reports a bucket that is unavailable.
+                    self.awaits_download = true;
+                    let is_reported = is_pushing || matches!(error, FetchError::Corrupt { .. });
+                    read_error = is_reported.then(|| error.to_error_response()).or(read_error);
+                    match grant.scan_from {
+                        Some(from) => scan_end = from,
+                        None => readable.skips_archive = true,
+                    }
+                    continue;
+                }
+                if grant.download_from.is_some() {
+                    continue;
+                }
+            }
             if let Some(from) = grant.scan_from {
                 match self.scan(queue, from).await {
                     // A queue with priorities scans ahead. The records before unreadable ones are still delivered.

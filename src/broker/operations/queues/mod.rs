@@ -4,6 +4,7 @@
 //! rejected, to the record.
 
 mod acquire;
+mod downloads;
 mod lookup;
 #[cfg(feature = "kafka")]
 pub(super) mod share;
@@ -41,6 +42,7 @@ pub struct Leaseholder(Arc<LeaseholderState>);
 struct LeaseholderState {
     owner: u64,
     partitions: Mutex<BTreeMap<TopicPartition, Handle>>,
+    archived: Mutex<downloads::ArchivedQueues>,
 }
 
 impl Leaseholder {
@@ -111,7 +113,7 @@ impl Broker {
     /// Creates the owner of a new connection's leases.
     pub fn new_leaseholder(&self) -> Leaseholder {
         let owner = self.id_counter.fetch_add(1, Relaxed) + 1;
-        Leaseholder(Arc::new(LeaseholderState { owner, partitions: Mutex::default() }))
+        Leaseholder(Arc::new(LeaseholderState { owner, partitions: Mutex::default(), archived: Mutex::default() }))
     }
 
     /// Checks the rights for a use of a queue. Dead-letter queues and schedules have the same names on all topics, so

@@ -32,7 +32,7 @@ pub const CHECKPOINT_VERSION_LEVEL_3: u8 = 4;
 pub const CHECKPOINT_VERSION_MIRROR: u8 = 5;
 /// Checkpoint version of a partition that has or had objects in a bucket.
 pub const CHECKPOINT_VERSION_ARCHIVE: u8 = 6;
-/// Checkpoint version of a partition with the append times of copied records.
+/// Checkpoint version of a partition with the append times of copied records, or with object lists.
 pub const CHECKPOINT_VERSION_APPEND_TIMES: u8 = 7;
 
 #[derive(Serialize, Deserialize)]
@@ -113,8 +113,9 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
         append_times: AppendTimes::clone(&machine.append_times),
     };
 
+    let has_object_lists = machine.archive.objects().iter().any(|object| object.list.is_some());
     let version = match (machine.queues.is_upgraded(), stored.queues.is_empty()) {
-        _ if !stored.append_times.is_empty() => CHECKPOINT_VERSION_APPEND_TIMES,
+        _ if !stored.append_times.is_empty() || has_object_lists => CHECKPOINT_VERSION_APPEND_TIMES,
         _ if is_archive_used => CHECKPOINT_VERSION_ARCHIVE,
         _ if !machine.mirror.is_unused() => CHECKPOINT_VERSION_MIRROR,
         _ if needs_level_3 => CHECKPOINT_VERSION_LEVEL_3,

@@ -53,6 +53,24 @@ pub(crate) struct Demand {
     pub(crate) holds_suspect: bool,
     /// The worker's id if it is a push consumer.
     pub(crate) consumer: Option<ConsumerId>,
+    pub(crate) readable: Readable,
+}
+
+/// The records that a request can read without waiting for the bucket.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Readable {
+    pub(crate) local_start: u64,
+    pub(crate) downloaded: std::ops::Range<u64>,
+    /// Whether local records overtake archived ones.
+    pub(crate) skips_archive: bool,
+}
+
+impl Readable {
+    /// Returns the end of the readable records that begin at `offset`.
+    fn end_from(&self, offset: u64) -> Option<u64> {
+        let end = if self.downloaded.contains(&offset) { self.downloaded.end } else { offset };
+        if end >= self.local_start { Some(u64::MAX) } else { (end > offset).then_some(end) }
+    }
 }
 
 /// The records that one filter matches.
@@ -198,13 +216,14 @@ impl Backlog {
         let mut taken_priority = None;
         while remaining > 0
             && let Some(Candidate { kind, priority, first, end }) = self.next_candidate(demand, kinds, accepts_suspect)
+            && let Some(readable_end) = demand.readable.end_from(first)
         {
             let is_suspect = matches!(kind, Kind::Suspect | Kind::Alone);
             // A response that is cut for its size keeps the lowest offsets, so it must not mix priorities.
             if *taken_priority.get_or_insert(priority) != priority {
                 break;
             }
-            let end = end.min(first + if is_suspect { 1 } else { remaining });
+            let end = end.min(readable_end).min(first + if is_suspect { 1 } else { remaining });
 
             // The cursor is ahead of this index during a turn: entries are applied first, and their effects last.
             if cursor.segments(first, end).any(|(.., state)| !is_due(state, now_ms)) {
@@ -258,9 +277,19 @@ impl Backlog {
         taken.sort_unstable();
     }
 
+    /// Returns the offset of the next record, if that has to be downloaded first.
+    pub(super) fn next_download(&self, demand: &Demand, kinds: &[Kind]) -> Option<u64> {
+        if demand.readable.local_start == 0 {
+            return None;
+        }
+        let next = self.next_candidate(demand, kinds, !demand.holds_suspect)?.first;
+        demand.readable.end_from(next).is_none().then_some(next)
+    }
+
     fn next_candidate(&self, demand: &Demand, kinds: &[Kind], accepts_suspect: bool) -> Option<Candidate> {
         let ready = self.ready_for(demand)?;
-        let first = |kind| ready.first(demand.consumer, kind);
+        let from = if demand.readable.skips_archive { demand.readable.local_start } else { 0 };
+        let first = |kind| ready.first(demand.consumer, kind, from);
         if accepts_suspect && let Some(suspect) = first(Kind::Suspect).or_else(|| first(Kind::Alone)) {
             return Some(suspect);
         }

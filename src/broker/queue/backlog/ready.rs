@@ -72,17 +72,19 @@ impl ReadyRecords {
     }
 
     /// Returns the lowest offsets among the records of this kind that have the highest priority, in the shared lane
-    /// and in the worker's `own`.
-    pub(super) fn first(&self, own: Lane, kind: Kind) -> Option<Candidate> {
-        let candidates = self.first_in(None, kind).into_iter().chain(own.and_then(|_| self.first_in(own, kind)));
+    /// and in the worker's `own`. Those below `from` do not count.
+    pub(super) fn first(&self, own: Lane, kind: Kind, from: u64) -> Option<Candidate> {
+        let candidates =
+            self.first_in(None, kind, from).into_iter().chain(own.and_then(|_| self.first_in(own, kind, from)));
         candidates.min_by_key(|candidate| (Reverse(candidate.priority), candidate.first))
     }
 
-    fn first_in(&self, lane: Lane, kind: Kind) -> Option<Candidate> {
-        let ((.., Reverse(priority)), set) =
-            self.sets.range((lane, kind, Reverse(u8::MAX))..=(lane, kind, Reverse(0))).next()?;
-        let (first, end) = set.at_or_after(0)?;
-        Some(Candidate { kind, priority: *priority, first, end })
+    fn first_in(&self, lane: Lane, kind: Kind, from: u64) -> Option<Candidate> {
+        let mut sets = self.sets.range((lane, kind, Reverse(u8::MAX))..=(lane, kind, Reverse(0)));
+        sets.find_map(|((.., Reverse(priority)), set)| {
+            let (first, end) = set.at_or_after(from)?;
+            Some(Candidate { kind, priority: *priority, first: first.max(from), end })
+        })
     }
 
     #[cfg(test)]

@@ -127,6 +127,10 @@ impl Queue {
             return slot.respond(Ok(LeaseGrant { is_available, ..LeaseGrant::default() }));
         }
 
+        if let download_from @ Some(_) = self.backlog.next_download(&demand, kinds) {
+            return slot.respond(Ok(LeaseGrant { download_from, ..LeaseGrant::default() }));
+        }
+
         self.activate(cursor, owner);
         if let Some(active) = &mut self.active {
             active.demand.filter.clone_from(&demand.filter);

@@ -187,6 +187,8 @@ impl Scanner<'_> {
         let mut scanned = ScannedSource { is_indexed: source.zone.is_some(), batches: Vec::new() };
         if let Some(zone) = source.zone {
             self.change.removed.push(zone.first);
+            // The part that was not read keeps the bounds of the whole.
+            self.change.added.extend((zone.first < source.first).then_some(Zone { end: source.first, ..zone }));
             scanned.batches.extend(batches.iter().filter_map(|served| self.scan_batch(source, served, zone)));
             return scanned;
         }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     controller::Controller,
-    partition::{FetchError, Handle, Role, Unavailable},
+    partition::{FetchError, Handle, Role, Unavailable, archive::DOWNLOAD_WAIT_MAX},
     queue::machine::{Queues, RangeUpdate, RecordChange, ScheduleIndex, UpdateRecords, schedule::rewrite_scheduled},
     runtime::{Env, Work},
 };
@@ -25,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const BACKLOG_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), POLL_INTERVAL);
 /// The delay after a failed pass.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// While the bucket holds up due records: the wait for them in each attempt. Their downloads outlast it.
+const ARCHIVE_RETRY_TIMEOUT: Duration = Duration::from_millis(50);
 /// The timeout of each command that a pass writes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest interval between two checks for records that hold back retention.
@@ -71,6 +73,8 @@ pub(super) struct Scheduler {
     work: Work,
     /// `None` if the next step is to check.
     last_retention_check: Option<Instant>,
+    /// Whether the last read of archived records has failed, or taken too long.
+    is_archive_stalled: bool,
 }
 
 impl Scheduler {
@@ -92,6 +96,7 @@ impl Scheduler {
             local_index: Arc::default(),
             backlog_backoff: BACKLOG_BACKOFF,
             last_retention_check: Some(clock::now()),
+            is_archive_stalled: false,
         }
     }
 
@@ -102,10 +107,19 @@ impl Scheduler {
                 Ok(()) => self.work.succeed(),
                 Err(error) => {
                     self.work.fail(format_args!("{}: {error}", self.handle.name()));
+                    // The next step reports a failure that lasts.
+                    while self.is_archive_stalled && self.pass_over_local_records().await.unwrap_or(false) {}
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
+    }
+
+    /// Lets due records on the disks overtake those in the bucket. Returns whether more work can be done at once.
+    async fn pass_over_local_records(&mut self) -> Result<bool, PassError> {
+        let readable_from = self.handle.evicted_end();
+        let snapshot = self.snapshot(move |view| ScheduleView { readable_from, ..*view }.select_due()).await?;
+        Ok(!snapshot.selection.sources.is_empty() && self.pass(snapshot).await?)
     }
 
     fn is_current(&self) -> bool {
@@ -188,7 +202,15 @@ impl Scheduler {
             let index = if is_upgraded { cursor.schedule_index() } else { &*local_index };
             // Any other queue of the topic would take the copies for new records.
             let can_rewrite = is_upgraded && has_space && queues.cursors().len() == 1;
-            let view = ScheduleView { index, cursor, high_watermark, now_ms, can_rewrite, limits: PassLimits::DEFAULT };
+            let view = ScheduleView {
+                index,
+                cursor,
+                high_watermark,
+                readable_from: 0,
+                now_ms,
+                can_rewrite,
+                limits: PassLimits::DEFAULT,
+            };
 
             let next_due_ms = index.zones().earliest_first().next().map(|zone| zone.earliest.due_ms);
             Some(Snapshot { selection: select(&view), is_upgraded, next_due_ms, is_backlogged: view.is_backlogged() })
@@ -212,7 +234,16 @@ impl Scheduler {
         };
 
         let queue = self.queue;
-        let batches = read::read_sources(&self.handle, &selection, PassLimits::DEFAULT).await?;
+        let read = read::read_sources(&self.handle, &selection, PassLimits::DEFAULT);
+        let batches = if selection.sources.iter().any(|source| source.first < self.handle.evicted_end()) {
+            let timeout = if self.is_archive_stalled { ARCHIVE_RETRY_TIMEOUT } else { DOWNLOAD_WAIT_MAX };
+            let slow = || Err(FetchError::archive_unavailable("due records are still being downloaded"));
+            let result = tokio::time::timeout(timeout, read).await.unwrap_or_else(|_| slow());
+            self.is_archive_stalled = result.is_err();
+            result?
+        } else {
+            read.await?
+        };
         let plan = self.env.compute(move || plan::plan(queue, &selection, batches, PassLimits::DEFAULT)).await;
         // Without copies a plan is small, and other partitions need not wait for this one's quorum.
         let _permit = permit.filter(|_| !plan.copies.is_empty());

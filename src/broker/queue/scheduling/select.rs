@@ -82,6 +82,8 @@ pub(super) struct ScheduleView<'a> {
     pub(super) index: &'a ScheduleIndex,
     pub(super) cursor: &'a QueueCursor,
     pub(super) high_watermark: u64,
+    /// The offset below which due records are left for later, because the bucket does not deliver them.
+    pub(super) readable_from: u64,
     pub(super) now_ms: u64,
     pub(super) can_rewrite: bool,
     pub(super) limits: PassLimits,
@@ -100,6 +102,9 @@ impl ScheduleView<'_> {
             selection.release_before = DueKey { due_ms: self.now_ms.saturating_add(1), id: 0 };
             let mut cost = 0;
             for zone in self.index.zones().earliest_first().take_while(|zone| zone.earliest.due_ms <= self.now_ms) {
+                if zone.end <= self.readable_from {
+                    continue;
+                }
                 if self.is_full(&selection, cost) {
                     (selection.release_before, selection.is_partial) = (zone.earliest, true);
                     break;
@@ -118,7 +123,9 @@ impl ScheduleView<'_> {
     pub(super) fn select_pinning(&self, retention: Retention) -> Selection {
         let mut selection = self.empty_selection();
         let zones = || self.index.zones().overlapping(0, u64::MAX);
-        let Some(oldest) = zones().next().filter(|_| self.can_rewrite) else { return selection };
+        let Some(oldest) = zones().next().filter(|_| self.can_rewrite && self.readable_from == 0) else {
+            return selection;
+        };
 
         let end_position = self.index.end_position();
         let next_positions = zones().skip(1).map(|zone| zone.position).chain([end_position]);
@@ -164,7 +171,11 @@ impl ScheduleView<'_> {
             now_ms: self.now_ms,
             sources: Vec::new(),
             release_before: DueKey::default(),
-            rewriting: if self.can_rewrite { Rewriting::IfCheaper } else { Rewriting::Never },
+            rewriting: if self.can_rewrite && self.readable_from == 0 {
+                Rewriting::IfCheaper
+            } else {
+                Rewriting::Never
+            },
             is_partial: false,
         }
     }
@@ -174,8 +185,9 @@ impl ScheduleView<'_> {
     }
 
     fn source_of(&self, zone: &Zone) -> Source {
-        let outstanding = self.cursor.outstanding(zone.first, zone.end).collect();
-        Source { first: zone.first, end: zone.end, zone: Some(*zone), outstanding }
+        let first = zone.first.max(self.readable_from);
+        let outstanding = self.cursor.outstanding(first, zone.end).collect();
+        Source { first, end: zone.end, zone: Some(*zone), outstanding }
     }
 
     /// Estimates the bytes that rewriting a zone writes. Which zones the cancelled copies are in is not known.

@@ -3,7 +3,7 @@
 //! `HIGHWATER_GOLDEN=write` writes the golden backup if it is missing.
 
 use super::*;
-use highwater_client::verify_backup;
+use highwater_client::{EncryptionKeys, verify_backup, verify_encrypted_backup};
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 const MANIFEST: &str = "manifest.json";
@@ -79,6 +79,39 @@ fn golden_backup_of_version_2_is_restored_with_the_gaps_in_its_batch() {
     let (original, copy) = (read_files(&golden), read_files(directory.path()));
     assert!(String::from_utf8_lossy(&copy[MANIFEST]).contains(r#""version": 2"#));
     assert_eq!(copy[BATCHES].len(), original[BATCHES].len());
+}
+
+#[test]
+fn encrypted_backup_hides_its_contents_needs_its_key_and_takes_no_file_of_another() {
+    let keys = |digits: &[&str]| {
+        EncryptionKeys::parse(&Vec::from_iter(digits.iter().map(|digit| digit.repeat(64))).join("\r\n")).unwrap()
+    };
+    let (encrypted, directory) = (golden().with_file_name("v3"), tempfile::tempdir().unwrap());
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let client = cluster.client().await;
+        let plain = restore(&client, &golden(), RestoreOptions::default().keys(keys(&["a"]))).await.unwrap();
+        assert!(plain.warnings.concat().contains("not encrypted"));
+        let is_new = std::env::var_os("HIGHWATER_GOLDEN").is_some_and(|value| value == "write") && !encrypted.exists();
+        for directory in [directory.path()].into_iter().chain(is_new.then_some(&*encrypted)) {
+            client.admin().backup_topic_encrypted(&ORDERS, directory, &keys(&["a"]), drop).await.unwrap();
+        }
+
+        for (name, directory) in [("new", directory.path()), ("golden", &encrypted)] {
+            let name = TopicName::from_static(name);
+            assert!(rejection(directory).await.contains("a key that was not given"));
+            restore(&client, directory, RestoreOptions::default().name(name.clone()).keys(keys(&["b", "a"])))
+                .await
+                .unwrap();
+            assert_eq!(records(&client, &name).await, records(&client, &ORDERS).await);
+        }
+        let text =
+            String::from_utf8_lossy(&Vec::from_iter(read_files(directory.path()).into_values()).concat()).into_owned();
+        assert!(!text.contains("region") && !text.contains("orders"));
+
+        replace_with_checksum(directory.path(), BATCHES, &read_files(&encrypted)[BATCHES]);
+        let error = verify_encrypted_backup(directory.path(), &keys(&["a"]), drop).await.unwrap_err();
+        assert!(error.to_string().contains("does not match its checksum"), "{error}");
+    });
 }
 
 #[test]
@@ -167,7 +200,7 @@ async fn backup_that_contradicts_itself_is_rejected_despite_matching_checksums()
         (manifest.as_str(), repeated.as_str(), r#"invalid field "name""#),
         (r#""metadata": ""#, long_metadata.as_str(), r#"invalid field "groups""#),
         ("attempts=3", "attempts=3 colour=red", r#"invalid field "settings""#),
-        (r#""version": 1"#, r#""version": 3"#, "manifest.json has format version 3"),
+        (r#""version": 1"#, r#""version": 4"#, "manifest.json has format version 4"),
         (r#""version": 1"#, r#""version": 1, "later": []"#, "accepted"),
         (r#""end": 6"#, r#""end": 7"#, "partition0.batches ends at offset 6 instead of 7"),
         (r#""first_offset": 0"#, r#""first_offset": 1"#, "partition0.batches has a batch with offset 0 at offset 1"),

@@ -96,18 +96,40 @@ impl Operator {
             {
                 let _ = admin.repair(&plan, WithoutSurvivor::Skip).await;
             }
-            //ADVICE
+            if let Some((command, _)) = problems.split_once(" --discard-newer`") {
+                self.discard_newer(u64::from_str_radix(&command[command.len() - 16..], 16)?).await;
+            } else if problems.contains("if this one descends from it, take it over")
+                && let Some(original) = self.originals.last()
+            {
+                self.discard_newer(original.id).await;
+            } else if let Some((start, _)) = problems.split_once(" continues the same history") {
+                // It is a fork that a return to older disks has abandoned.
+                let (bucket, folder) = (&self.site.world.bucket, format!("{}/", &start[start.len() - 16..]));
+                bucket.objects(&folder).keys().for_each(|name| bucket.set_object(name, None));
+                self.forfeit_other_histories();
+            }
         }
         anyhow::bail!("status still says: {problems}")
     }
 
     /// Returns the records that status promises to a restore.
     async fn promised(&self) -> Log {
-        //PROMISE
-        let world = &self.site.world;
-        sleep(secs(4)).await;
-        let time_ms = if world.problems().await.is_empty() { world.cluster.now_ms() } else { 0 };
-        self.checker.before(&self.site.log, time_ms)
+        let restorable_ms = async || Some(self.site.world.restorable_ms().await).filter(|time_ms| *time_ms > 0);
+        let promise = timeout(secs(10), wait_for("a recovery point", restorable_ms)).await;
+        self.checker.before(&self.site.log, promise.ok().and_then(Result::ok).unwrap_or(0))
+    }
+
+    async fn discard_newer(&mut self, source: u64) {
+        if self.site.world.client.admin().take_over_archive_and_discard_newer(source).await.is_ok() {
+            self.originals.retain(|original| original.id != source);
+            self.snapshot = None;
+            self.forfeit_other_histories();
+        }
+    }
+
+    fn forfeit_other_histories(&mut self) {
+        let all = 0..self.checker.acknowledged_ms.len() as u64;
+        self.checker.forfeited.extend(all.filter(|number| !self.site.log.values().any(|own| own == number)));
     }
 }
 

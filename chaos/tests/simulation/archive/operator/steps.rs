@@ -139,6 +139,10 @@ impl Operator {
             Some((plan, end))
         })
         .await?;
+        if self.replicas == 1 {
+            // After a return to older disks, the bucket may have other records at the offsets of the destroyed ones.
+            self.site.log.retain(|_, number| self.checker.archived.contains(number));
+        }
         let mut given_up = self.site.log.split_off(&end);
         given_up.retain(|_, number| self.checker.archived.contains(number) && !self.checker.forfeited.contains(number));
         ensure!(given_up.is_empty(), "the plan gives up records that the bucket has: {:?}", given_up.keys());
@@ -156,8 +160,8 @@ impl Operator {
 
     /// Restores the cluster on nodes that may have other defaults, with a command that may be interrupted.
     async fn restore(&mut self, is_drill: bool) -> Result<()> {
-        self.site.id = self.site.world.cluster_id();
         let promised = self.promised().await;
+        self.site.id = self.site.world.cluster_id();
         if !is_drill {
             self.site.world.stop();
         }

@@ -460,6 +460,7 @@ fn retries_and_dead_letters_of_a_group_are_tiered_like_their_originals() {
         ("billing.rmq-retry copy.of.clicks=true copy.of.orders=true", true),
         ("billing.rmq-dlq copy.of.orders=true remote.storage.enable=false", false),
         ("ads.rmq-dlq copy.of.clicks=true", false),
+        ("failed copy.of.orders=true", true),
     ];
     for (id, (topic, is_tiered)) in (1..).zip(topics) {
         machine.execute(parse_command(&format!("create {topic} id={id} p=1"))).unwrap();
@@ -468,4 +469,27 @@ fn retries_and_dead_letters_of_a_group_are_tiered_like_their_originals() {
 
     machine.execute(parse_command("delete orders")).unwrap();
     assert!(machine.metadata().tiering_of(TopicId([3; 16])).is_some());
+}
+
+#[test]
+fn archive_is_forked_once_per_id_and_remembers_deleted_tiered_topics() {
+    use crate::controller::machine::ForkArchive;
+    use highwater_raft::testing::golden;
+
+    let mut machine = ControllerMachine::default();
+    machine.apply(AT, &bootstrap(&[1], 1).encode(), &mut Vec::new());
+    let raise = RaiseFeatureLevel { level: highwater_protocol::limits::FEATURE_LEVEL };
+    machine.execute(Command::RaiseFeatureLevel(raise)).unwrap();
+
+    for line in ["create a remote.storage.enable=true id=1 p=1", "create b id=2 p=1", "delete a", "delete b"] {
+        machine.execute(parse_command(line)).unwrap();
+    }
+    let from = machine.metadata().cluster_id.unwrap();
+    let forks = [1_000, 2_000].map(|to| Command::ForkArchive(ForkArchive { from, to }));
+    forks.iter().for_each(|fork| drop(machine.execute(fork.clone())));
+
+    assert!(machine.metadata().archive_ids().eq([1_000, from]));
+    assert!(machine.metadata().archive.deleted.iter().eq([&TopicId([1; 16])]));
+    golden("machines/controller-fork-command.hex", &forks[0].encode().body);
+    golden("machines/controller-fork-checkpoint-v2.hex", &machine.checkpoint());
 }

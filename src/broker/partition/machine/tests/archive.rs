@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::partition::machine::{
-    archive::{ArchiveStep, Object, ObjectId},
+    archive::{Adoption, ArchiveStep, Object, ObjectId, Replacement},
     compaction::ChunkHeader,
 };
 use proptest::prelude::*;
@@ -32,7 +32,7 @@ proptest! {
 
     #[test]
     fn every_offset_stays_readable_and_outdated_steps_change_nothing(
-        steps in prop::collection::vec((0..10_u8, 0..40_u64, 1..12_u64), 1..60),
+        steps in prop::collection::vec((0..12_u8, 0..40_u64, 1..12_u64), 1..60),
     ) {
         let mut machine = PartitionMachine::default();
         // The end of the last step of the round that is running.
@@ -49,6 +49,17 @@ proptest! {
                 5 => ChunkHeader { sequence, offsets: round_start..round_start + len, has_tombstones: false }.command(&[]),
                 6 | 7 => ArchiveStep::Evict(offset).command(),
                 8 => Trim { offset: offset / 4 }.command(),
+                9 => {
+                    let listed = machine.archive().objects().iter().filter(|it| it.overlaps(&(offset..offset + len)));
+                    let old: Vec<_> = listed.map(|listed| listed.id).collect();
+                    let new = Vec::from_iter(old.last().map(|last| object(offset / 2, last.end, TERM)));
+                    ArchiveStep::Replace(Replacement { term: TERM, old, new }).command()
+                }
+                10 => {
+                    let (next_offset, start) = (machine.next_offset(), [machine.log_start(), archived_end, offset][(len % 3) as usize]);
+                    let adopted = Object { compacted_ms: (offset % 2 == 0).then_some(1), ..object(0, next_offset + len / 2, 1) };
+                    ArchiveStep::Adopt(Adoption { next_offset, start, objects: vec![adopted] }).command()
+                }
                 _ => ArchiveStep::Release.command(),
             };
             if apply(&mut machine, &command) && matches!(kind, 4 | 5) {

@@ -235,7 +235,7 @@ impl Leader {
     }
 
     fn requester(worker: Worker) -> Requester {
-        let demand = Demand { filter: worker.filter.map(Arc::from), holds_suspect: false, consumer: worker.consumer };
+        let demand = Demand { filter: worker.filter.map(Arc::from), consumer: worker.consumer, ..Demand::default() };
         Requester { owner: worker.id, demand, needs_upgrade: false }
     }
 

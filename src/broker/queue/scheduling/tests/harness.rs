@@ -155,6 +155,7 @@ impl Schedule {
             index: self.index(),
             cursor: self.cursor(),
             high_watermark: self.machine.next_offset(),
+            readable_from: 0,
             now_ms: self.now_ms,
             can_rewrite: self.machine.queue_state().is_upgraded(),
             limits: self.limits,

@@ -14,13 +14,17 @@
 //!   here never will be, unless a repair has lost the entry that listed it.
 //! - No upload brings back a record that compaction has removed.
 
+mod repair;
+
+pub use repair::{Adoption, Replacement};
+
 use super::{CommandRejection, PartitionMachine, Reply, StartAt};
 use crate::queue::machine::{QueueCursor, QueueEffect};
 use highwater_protocol::types::{decode, encode};
 use highwater_raft::machine::{Command, EntryContext};
 use highwater_util::ArchiveBug;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 /// Number that identifies the [`ArchiveStep`] command in the log. It needs feature level 4.
 pub const ARCHIVE: u8 = 43;
@@ -73,6 +77,50 @@ pub struct Object {
     /// Whether it has tombstones that a later round of compaction can remove.
     #[serde(rename = "t", skip_serializing_if = "std::ops::Not::not")]
     pub has_tombstones: bool,
+    /// The id of the key that encrypts it; 0 if there is none, or release 0.1.3 has listed the object.
+    #[serde(rename = "k", skip_serializing_if = "highwater_protocol::types::is_zero")]
+    pub key_id: u64,
+    /// Whether it replaces a damaged object, and lacks some of its records.
+    #[serde(rename = "p", skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
+    /// Present if the object holds a list of other objects, its *members*. The other fields then summarize those.
+    #[serde(rename = "l", skip_serializing_if = "Option::is_none")]
+    pub list: Option<ListSummary>,
+}
+
+/// What a partition keeps of an object list. Lists keep its state small, however long its history is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListSummary {
+    /// The size of the list itself.
+    #[serde(rename = "b")]
+    pub bytes: u32,
+    /// The number of members.
+    #[serde(rename = "n")]
+    pub count: u32,
+    /// The cluster that has written the members.
+    #[serde(rename = "c")]
+    pub cluster: u64,
+    /// The sum of the members' [digests](Object::digest).
+    #[serde(rename = "d")]
+    pub digest: u64,
+}
+
+impl Object {
+    /// Returns the size with which the bucket lists the object.
+    pub fn stored_bytes(&self) -> u64 {
+        self.list.map_or(self.bytes, |list| list.bytes.into())
+    }
+
+    /// Returns a number for the names and sizes of the object and its members. Equal sets have equal wrapping sums.
+    pub fn digest(&self) -> u64 {
+        let own = if self.bytes == 0 { 0 } else { self.id.attempt.wrapping_add(self.stored_bytes()) };
+        own.wrapping_add(self.list.map_or(0, |list| list.digest))
+    }
+
+    /// Whether some of these offsets are read from the object.
+    pub fn overlaps(&self, offsets: &Range<u64>) -> bool {
+        self.start < offsets.end && offsets.start < self.id.end
+    }
 }
 
 /// A partition's objects.
@@ -119,6 +167,12 @@ pub enum ArchiveStep {
     /// Lets the restored cursors continue.
     #[serde(rename = "t")]
     ThawQueues,
+    /// Needs feature level 5.
+    #[serde(rename = "p")]
+    Replace(Replacement),
+    /// Needs feature level 5.
+    #[serde(rename = "a")]
+    Adopt(Adoption),
 }
 
 impl ArchiveStep {
@@ -161,12 +215,25 @@ impl Archive {
 
     /// Returns the size of all objects.
     pub fn bytes(&self) -> u64 {
-        self.objects.iter().fold(0, |bytes, object| bytes.saturating_add(object.bytes))
+        let lists = self.objects.iter().filter_map(|object| Some(u64::from(object.list?.bytes)));
+        self.objects.iter().map(|object| object.bytes).chain(lists).fold(0, u64::saturating_add)
     }
 
-    /// Whether an object is in use.
+    /// Returns the number of stored objects.
+    pub fn count(&self) -> u64 {
+        let stored = self.objects.iter().filter(|object| object.bytes > 0);
+        stored.map(|object| 1 + object.list.map_or(0, |list| u64::from(list.count))).sum()
+    }
+
+    /// Whether an object is listed here.
     pub fn contains(&self, id: ObjectId) -> bool {
-        self.objects.get(self.position_of(id.end.saturating_sub(1))).is_some_and(|object| object.id == id)
+        self.find(id).is_some_and(|object| object.id == id)
+    }
+
+    /// Returns an object if it is listed here, or else the list of which it may be a member.
+    pub fn find(&self, id: ObjectId) -> Option<&Object> {
+        let found = self.objects.get(self.position_of(id.end.saturating_sub(1)));
+        found.filter(|object| object.id == id || (object.list.is_some() && object.start < id.end))
     }
 
     /// Iterates over the objects from which the offsets from `offset` on are read, each with the first such offset.
@@ -293,6 +360,8 @@ impl PartitionMachine {
                 self.queues.import(cursors, self.log_position()).map_err(|reason| rejection(&reason))?;
             }
             ArchiveStep::ThawQueues => self.queues.thaw(true, self.log_position()),
+            ArchiveStep::Replace(replacement) => self.replace_objects(at.term, replacement)?,
+            ArchiveStep::Adopt(adoption) => self.adopt(adoption, effects)?,
         }
         Ok(Reply::Applied)
     }
@@ -343,7 +412,10 @@ impl PartitionMachine {
         if object.compacted_ms.is_some() {
             archive.compacted_end = archive.compacted_end.max(end);
         }
-        archive.record_change(self.log_start);
+        // Only the later objects matter, so that appending takes constant time.
+        let continues = |end, object: &Object| if object.start <= end { object.id.end } else { end };
+        archive.end = archive.objects[position + 1..].iter().fold(end, continues);
+        archive.revision = archive.revision.saturating_add(1);
         Ok(())
     }
 

@@ -1,0 +1,180 @@
+//! The bucket as a replica: in repairs, and after a return to older disks.
+
+use super::*;
+use highwater::client::WithoutSurvivor;
+
+tests! {
+    3: partition_without_a_survivor_continues_with_its_archived_records_and_queue,
+    3: repair_during_an_outage_says_so_and_keeps_the_records,
+    1: older_disks_take_back_the_records_that_they_lack,
+    1: older_disks_take_back_a_later_round_of_compaction,
+    1: older_disks_with_new_records_keep_both_histories_until_one_is_discarded,
+    1: topic_that_older_disks_lack_is_kept_and_can_be_restored,
+    1: topic_deleted_just_before_a_crash_causes_no_fork,
+    1: older_disks_with_a_shorter_retention_delete_no_object,
+    1: deleted_topic_keeps_its_objects_for_its_grace_period,
+}
+
+/// Gives the only replica of `orders` an empty disk, and returns the plan of the repair.
+async fn lose_replica(world: &World) -> Result<highwater::client::RepairPlan> {
+    let node = world.cluster.leader(&ORDERS, 0).await;
+    world.cluster.kill(node);
+    world.cluster.replace_disk(node);
+    world.cluster.start(node).await;
+    sleep(secs(10)).await;
+    Ok(world.client.admin().plan_repair().await?)
+}
+
+async fn partition_without_a_survivor_continues_with_its_archived_records_and_queue(world: World) -> Result<()> {
+    let (admin, id) = (world.client.admin(), world.cluster_id());
+    world.upload_rarely().await;
+    world.create(tiered(ORDERS).replication_factor(1)).await?;
+    admin.ensure_queue(NewQueue::new(BILLING, [ORDERS])).await?;
+    world.produce(0..70).await?;
+    world.work(20).await?;
+    admin.delete_records(&ORDERS, 0, 5).await?;
+    let _open = world.begin(999).await?;
+    sleep(2 * TWO_ROUNDS).await;
+
+    let plan = lose_replica(&world).await?;
+    let archived = plan.groups[0].archived.clone().context("the plan ignores the bucket")?;
+    ensure!(
+        (archived.offsets, archived.aborted_transactions, &archived.problem) == (Some((5, 72)), 1, &None),
+        "{archived:?}"
+    );
+    admin.repair(&plan, WithoutSurvivor::ContinueEmpty).await?;
+    world.produce(70..110).await?;
+    sleep(2 * TWO_SWEEPS).await;
+    world.expect(5..110).await?;
+    ensure!(world.work(90).await? == Vec::from_iter(20..110));
+    ensure!(world.cluster_id() == id);
+    world.wait_until_healthy().await
+}
+
+async fn repair_during_an_outage_says_so_and_keeps_the_records(world: World) -> Result<()> {
+    let (admin, id) = (world.client.admin(), world.cluster_id());
+    world.create(tiered(ORDERS).replication_factor(1)).await?;
+    world.produce(0..10).await?;
+    world.wait_until_evicted(&ORDERS).await?;
+    world.bucket.set_faults(StoreFaults { failing_percent: 100, ..StoreFaults::default() });
+
+    let plan = lose_replica(&world).await?;
+    let problem = plan.groups[0].archived.clone().and_then(|archived| archived.problem);
+    ensure!(problem.is_some_and(|problem| problem.contains("cannot be read")), "{plan:?}");
+    admin.repair(&plan, WithoutSurvivor::ContinueEmpty).await?;
+    sleep(secs(120)).await;
+    world.produce(100..120).await?;
+    world.bucket.set_faults(StoreFaults::default());
+
+    world.wait_for_problem("--discard-newer").await?;
+    sleep(TWO_SWEEPS).await;
+    admin.restore_archived_topic(id, &ORDERS, &COPY, |_| ()).await?;
+    ensure!(world.numbers(&COPY).await? == Vec::from_iter(0..10));
+    world.expect(100..120).await
+}
+
+async fn older_disks_take_back_the_records_that_they_lack(mut world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    world.produce(2..3).await?;
+    let disks = world.snapshot();
+    world.produce(3..4).await?;
+    sleep(2 * TWO_SWEEPS).await;
+    ensure!(world.bucket.objects(RECORDS).len() == 1, "a merge has replaced the object that the disks list");
+
+    world.return_to(&disks).await;
+    world.wait_for_problem("--discard-newer").await?;
+    sleep(TWO_ROUNDS).await;
+    world.produce(4..6).await?;
+    world.expect(0..6).await
+}
+
+async fn older_disks_take_back_a_later_round_of_compaction(mut world: World) -> Result<()> {
+    world.create(compacted(tiered(ORDERS))).await?;
+    world.produce(0..20).await?;
+    sleep(TWO_SWEEPS).await;
+    let disks = world.snapshot();
+    world.produce(20..25).await?;
+    sleep(2 * TWO_SWEEPS).await;
+
+    world.return_to(&disks).await;
+    sleep(TWO_SWEEPS).await;
+    world.expect(15..25).await
+}
+
+async fn older_disks_with_new_records_keep_both_histories_until_one_is_discarded(mut world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    let (disks, old) = (world.snapshot(), world.cluster_id());
+    // Both histories get the same terms and offsets.
+    world.restart(NodeId(1)).await;
+    world.produce(2..4).await?;
+    sleep(2 * TWO_SWEEPS).await;
+    world.bucket.set_faults(StoreFaults { failing_percent: 100, ..StoreFaults::default() });
+    world.return_to(&disks).await;
+    world.produce(12..14).await?;
+    world.restart(NodeId(1)).await;
+    world.bucket.set_faults(StoreFaults::default());
+
+    world.wait_for_problem(&format!("take-over {old:016x} --discard-newer")).await?;
+    sleep(2 * TWO_SWEEPS).await;
+    world.expect([0, 1, 12, 13]).await?;
+    let admin = world.client.admin();
+    ensure!(admin.take_over_archive(old).await.is_err());
+    admin.restore_archived_topic(old, &ORDERS, &COPY, |_| ()).await?;
+    admin.take_over_archive_and_discard_newer(old).await?;
+    world.wait_until_healthy().await?;
+    world.expect_no_orphans(&[ORDERS, COPY]).await?;
+
+    let second = world.second().await;
+    second.restore(world.cluster_id()).await?;
+    ensure!(second.numbers(&COPY).await? == [0, 1, 2, 3]);
+    second.expect([0, 1, 12, 13]).await
+}
+
+async fn topic_that_older_disks_lack_is_kept_and_can_be_restored(mut world: World) -> Result<()> {
+    let (disks, old) = (world.snapshot(), world.cluster_id());
+    world.archive(0..40).await?;
+    world.return_to(&disks).await;
+    world.wait_for_problem("--discard-newer").await?;
+    sleep(2 * TWO_SWEEPS).await;
+    world.client.admin().restore_archived_topic(old, &ORDERS, &ORDERS, |_| ()).await?;
+    world.expect(0..40).await
+}
+
+async fn topic_deleted_just_before_a_crash_causes_no_fork(world: World) -> Result<()> {
+    let id = world.cluster_id();
+    world.archive(0..40).await?;
+    world.client.admin().delete_topic(&ORDERS).await?;
+    world.restart(NodeId(1)).await;
+    world.expect_no_orphans(&[]).await?;
+    ensure!(world.cluster_id() == id && world.problems().await.is_empty());
+    Ok(())
+}
+
+async fn deleted_topic_keeps_its_objects_for_its_grace_period(world: World) -> Result<()> {
+    let (admin, id) = (world.client.admin(), world.cluster_id());
+    world.archive(0..40).await?;
+    world.set(&ORDERS, "delete.grace.ms", "60000").await?;
+    admin.delete_topic(&ORDERS).await?;
+    sleep(2 * TWO_SWEEPS).await;
+    admin.undelete_topic(&ORDERS, None, None).await?;
+    world.produce(40..50).await?;
+    world.wait_until_evicted(&ORDERS).await?;
+    world.expect(0..50).await?;
+
+    admin.delete_topic(&ORDERS).await?;
+    world.expect_no_orphans(&[]).await?;
+    ensure!(world.cluster_id() == id);
+    Ok(())
+}
+
+async fn older_disks_with_a_shorter_retention_delete_no_object(mut world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    world.set(&ORDERS, "retention.ms", "20000").await?;
+    let disks = world.snapshot();
+    world.set(&ORDERS, "retention.ms", "unlimited").await?;
+    sleep(2 * TWO_SWEEPS).await;
+    world.return_to(&disks).await;
+    sleep(2 * TWO_SWEEPS).await;
+    ensure!(!world.bucket.objects(RECORDS).is_empty());
+    world.wait_for_problem("--discard-newer").await
+}

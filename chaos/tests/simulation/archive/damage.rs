@@ -1,0 +1,156 @@
+//! Objects that are missing or damaged, and the point that status calls restorable.
+
+use super::*;
+use highwater::client::WithoutSurvivor;
+
+tests! {
+    1: damaged_object_is_replaced_alone_and_its_records_stay_on_disk_until_then,
+    1: repair_skips_only_the_damaged_block_and_keeps_the_object,
+    1: merged_object_is_verified_before_its_predecessor_is_deleted,
+    1: missing_object_is_found_without_a_reader_and_ends_restorability,
+    1: lost_pack_or_manifest_is_saved_again,
+    1: restore_survives_damage_to_the_largest_manifest,
+    1: scrub_that_cannot_read_the_bucket_does_not_say_intact,
+    1: removed_key_is_found_without_a_reader,
+}
+
+impl World {
+    fn flip_bit(&self, name: &str, position: usize) {
+        let mut bytes = self.bucket.objects(name)[name].to_vec();
+        bytes[position] ^= 1;
+        self.bucket.set_object(name, Some(bytes.into()));
+    }
+
+    async fn scrub_is_intact(&self) -> Result<bool> {
+        Ok(self.client.admin().scrub(&[], None, |_| ()).await?.iter().all(|scrub| scrub.is_intact()))
+    }
+
+    /// Confirms a repair, and returns the offsets that its plan names.
+    pub(crate) async fn skip_lost_object(&self) -> Result<Range<u64>> {
+        self.wait_for_problem("`highwater repair`").await?;
+        let plan = self.client.admin().plan_repair().await?;
+        let [lost] = &plan.lost_objects[..] else { anyhow::bail!("{plan:?}") };
+        self.client.admin().repair(&plan, WithoutSurvivor::Skip).await?;
+        self.wait_until_healthy().await.map(|()| lost.offsets.0..lost.offsets.1)
+    }
+}
+
+async fn damaged_object_is_replaced_alone_and_its_records_stay_on_disk_until_then(world: World) -> Result<()> {
+    world.create(NewTopic::new(ORDERS).partitions(1).setting(TIERED, "true")).await?;
+    world.produce(0..100).await?;
+    sleep(TWO_SWEEPS).await;
+    let mut others = world.bucket.objects(RECORDS);
+    world.flip_bit(&others.pop_first().unwrap().0, 100);
+
+    world.set(&ORDERS, "local.retention.ms", "0").await?;
+    world.wait_until_evicted(&ORDERS).await?;
+    world.expect_no_orphans(&[ORDERS]).await?;
+    ensure!(world.bucket.objects(RECORDS).into_iter().skip(1).eq(others));
+    world.expect(0..100).await
+}
+
+async fn repair_skips_only_the_damaged_block_and_keeps_the_object(world: World) -> Result<()> {
+    world.cluster.configure(NodeId(1), |config| config.archive.object_bytes = 8 << 20);
+    world.restart(NodeId(1)).await;
+    world.create(NewTopic::new(ORDERS).partitions(1).setting("local.retention.ms", "0")).await?;
+    for number in 0..3 {
+        world.client.publish(Record::new(ORDERS, value(number) + &"y".repeat(600_000))).await?;
+    }
+    world.set(&ORDERS, TIERED, "true").await?;
+    world.wait_until_evicted(&ORDERS).await?;
+    let (name, bytes) = world.bucket.objects(RECORDS).pop_first().unwrap();
+    world.flip_bit(&name, bytes.len() / 2);
+    world.restart(NodeId(1)).await;
+    ensure!(world.numbers(&ORDERS).await.is_err());
+
+    ensure!(world.skip_lost_object().await? == (0..3));
+    sleep(2 * TWO_SWEEPS).await;
+    ensure!(!world.bucket.objects(&name).is_empty());
+    world.expect([0, 2]).await
+}
+
+async fn merged_object_is_verified_before_its_predecessor_is_deleted(world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    world.produce(2..4).await?;
+    let merged = wait_for("the merge", async || world.bucket.objects(RECORDS).into_keys().nth(1)).await?;
+    world.flip_bit(&merged, 100);
+    sleep(2 * TWO_SWEEPS).await;
+    world.skip_lost_object().await?;
+    world.restart(NodeId(1)).await;
+    world.produce(4..5).await?;
+    world.expect([0, 1, 4]).await
+}
+
+async fn missing_object_is_found_without_a_reader_and_ends_restorability(world: World) -> Result<()> {
+    world.archive(0..100).await?;
+    ensure!(world.cluster.now_ms() - world.restorable_ms().await < 3_000);
+    world.bucket.set_object(world.bucket.objects(RECORDS).keys().nth(1).unwrap(), None);
+    world.wait_for_problem("is missing").await?;
+    ensure!(world.restorable_ms().await == 0);
+    ensure!(world.cluster.node(NodeId(1)).unwrap().metrics().contains("archive_restorable_timestamp_seconds -1\n"));
+
+    let lost = world.skip_lost_object().await?;
+    ensure!(lost.start > 0 && lost.end < 100 && world.restorable_ms().await > 0);
+    world.expect((0..lost.start).chain(lost.end..100)).await
+}
+
+async fn lost_pack_or_manifest_is_saved_again(world: World) -> Result<()> {
+    world.cluster.configure(NodeId(1), |config| config.archive.delete_delay_ms = 3_600_000);
+    world.upload_rarely().await;
+    world.create(tiered(ORDERS)).await?;
+    world.produce(0..10).await?;
+    for folder in ["/manifests/", "/packs/"] {
+        sleep(2 * TWO_ROUNDS).await;
+        world.bucket.objects(folder).keys().for_each(|name| world.bucket.set_object(name, None));
+    }
+    sleep(TWO_ROUNDS).await;
+    world.bucket.objects("/packs/").keys().for_each(|name| world.flip_bit(name, 100));
+    ensure!(!world.scrub_is_intact().await?);
+    world.wait_until_healthy().await?;
+
+    let second = world.second().await;
+    second.restore(world.cluster_id()).await?;
+    second.expect(0..10).await
+}
+
+async fn scrub_that_cannot_read_the_bucket_does_not_say_intact(world: World) -> Result<()> {
+    world.archive(0..100).await?;
+    for faults in [failing("get", "-00000000000000000100-"), failing("list", RECORDS)] {
+        ensure!(world.scrub_is_intact().await?);
+        world.bucket.set_faults(faults);
+        ensure!(!world.scrub_is_intact().await?);
+        ensure!(world.client.admin().plan_repair().await?.is_empty(), "nothing is lost");
+        world.bucket.set_faults(StoreFaults::default());
+        world.wait_until_healthy().await?;
+    }
+    Ok(())
+}
+
+async fn removed_key_is_found_without_a_reader(world: World) -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    world.cluster.configure(NodeId(1), |config| config.archive.key_file = Some(file.path().into()));
+    world.create(tiered(ORDERS)).await?;
+    for (round, keys) in (0..).zip(["a", "ba", "cba", "ca"]) {
+        ensure!(world.problems().await.is_empty());
+        std::fs::write(&file, keys.chars().map(|digit| digit.to_string().repeat(64) + "\n").collect::<String>())?;
+        world.restart(NodeId(1)).await;
+        world.produce(20 * round..20 * round + 20).await?;
+        sleep(2 * TWO_SWEEPS).await;
+    }
+    world.wait_for_problem("offsets 20 to").await?;
+    ensure!(world.restorable_ms().await == 0);
+    Ok(())
+}
+
+async fn restore_survives_damage_to_the_largest_manifest(world: World) -> Result<()> {
+    world.cluster.configure(NodeId(1), |config| config.archive.delete_delay_ms = 3_600_000);
+    world.restart(NodeId(1)).await;
+    world.archive(0..2).await?;
+    let source = world.cluster_id();
+    world.stop();
+    world.flip_bit(&world.bucket.objects("/manifests/").into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap().0, 9);
+
+    let second = world.second().await;
+    second.restore(source).await?;
+    second.expect(0..2).await
+}

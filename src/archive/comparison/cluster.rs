@@ -1,0 +1,83 @@
+//! The comparison of the controller's and the coordinators' state with the bucket.
+
+use super::{fork, is_superseded};
+use crate::{COMMAND_TIMEOUT, PartitionError, Service, format::manifest::Key, recovery::Catalog};
+use highwater_broker::controller::{CONTROLLER_GROUP, machine::Metadata};
+use highwater_protocol::{
+    api::{ClusterState, TopicState},
+    types::TopicId,
+};
+use highwater_raft::GroupId;
+use highwater_util::ArchiveBug;
+use std::{cell::RefCell, collections::BTreeSet};
+
+/// Whether the cluster has a topic, or can bring it back.
+pub(crate) fn is_kept(metadata: &Metadata, topic: TopicId) -> bool {
+    metadata.topic(topic).is_some() || metadata.is_recoverable(topic)
+}
+
+/// The id of the last repair's plan, and the topics that this process has seen since.
+#[derive(Default)]
+pub(crate) struct SeenTopics(RefCell<(Option<u32>, BTreeSet<TopicId>)>);
+
+impl SeenTopics {
+    pub(crate) fn add(&self, metadata: &Metadata) {
+        let (plan, topics) = &mut *self.0.borrow_mut();
+        if std::mem::replace(plan, metadata.recoveries.plan) != metadata.recoveries.plan {
+            topics.clear();
+        }
+        topics.extend(metadata.topics.values().map(|topic| topic.id));
+    }
+
+    pub(crate) fn retain(&self, is_needed: impl FnMut(&TopicId) -> bool) {
+        self.0.borrow_mut().1.retain(is_needed);
+    }
+
+    /// Whether a topic that the metadata lacks is known to be deleted.
+    pub(crate) fn was_deleted(&self, metadata: &Metadata, topic: TopicId) -> bool {
+        let (plan, topics) = &*self.0.borrow();
+        (*plan == metadata.recoveries.plan && topics.contains(&topic)) || metadata.archive.deleted.contains(&topic)
+    }
+}
+
+/// Fails, and forks the archive, if the bucket has a later state of one of these Raft groups, which this node leads in
+/// these terms.
+pub(crate) async fn compare_cluster(
+    service: &Service,
+    cluster: u64,
+    catalog: &Catalog,
+    led: &[(GroupId, u64)],
+    seen: &SeenTopics,
+) -> Result<(), PartitionError> {
+    // A new leader's metadata may lag behind that which its predecessor has saved.
+    service.controller.sync(COMMAND_TIMEOUT).await.map_err(|_| PartitionError::Outdated)?;
+    for &(group, term) in led.iter().filter(|_| !ArchiveBug::BucketNotCompared.is_injected()) {
+        let key = if group == CONTROLLER_GROUP { Key::Cluster } else { Key::Offsets(group.0) };
+        let topic = if key == Key::Cluster { lost_topic(&service.metadata(), catalog, seen)? } else { None };
+        let history = catalog.newest.get(&key).and_then(|found| found.entry.history.as_ref());
+        let has_later_metadata = history.is_some_and(|history| history.version > service.metadata().version);
+        let difference = match topic {
+            Some(topic) => format!("the bucket has partitions of topic {} that this cluster lacks", topic.name),
+            None if is_superseded(service, catalog, key, term) || has_later_metadata => {
+                "the bucket has a later state of this cluster".into()
+            }
+            None => continue,
+        };
+        if service.controller.leaders().get(group).is_none_or(|leader| leader.epoch != term) {
+            return Err(PartitionError::Outdated);
+        }
+        return Err(fork(service, cluster, difference).await);
+    }
+    Ok(())
+}
+
+fn lost_topic(metadata: &Metadata, catalog: &Catalog, seen: &SeenTopics) -> Result<Option<TopicState>, PartitionError> {
+    let history = catalog.newest.get(&Key::Cluster).and_then(|found| found.entry.history.as_ref());
+    let would_know = history.is_some_and(|history| history.deleted.is_some());
+    let is_lost = |saved: &TopicState| match metadata.topic(saved.id) {
+        Some(topic) => topic.partitions.len() < saved.partitions as usize,
+        None => would_know && !is_kept(metadata, saved.id) && !seen.was_deleted(metadata, saved.id),
+    };
+    let saved = catalog.get::<ClusterState>(Key::Cluster)?.unwrap_or_default();
+    Ok(saved.topics.into_iter().filter(|topic| topic.is_tiered).find(is_lost))
+}

@@ -1,0 +1,123 @@
+//! Restores one topic in a cluster that may be in use. It gets a new id and copies of the objects, so it depends on no
+//! other cluster or topic afterwards.
+
+use super::{Restore, load, mark_of, refusal, retry};
+use crate::{
+    BucketError, Service, bucket::if_readable, format::records::limit_epoch, lists, recovery::SavedLog,
+    uploader::contents::append,
+};
+use futures_util::{StreamExt as _, stream};
+use highwater_broker::partition::{
+    archive::ObjectContents,
+    machine::archive::{ArchiveStep, Object},
+};
+use highwater_protocol::{
+    api::{ClusterRestore, Refused},
+    types::{TopicId, TopicName, TopicPartition, settings::TopicSettings as _, tiering::REMOTE_STORAGE_ENABLE},
+};
+use std::cell::RefCell;
+
+/// The number of a partition's objects that are in memory at a time.
+const CONCURRENT_COPIES_MAX: usize = 2;
+
+/// Copies the topic `original` of the cluster `source` into a new one called `name`, and keeps `report` current.
+pub(crate) async fn topic(
+    service: &Service,
+    source: u64,
+    original: &TopicName,
+    name: &TopicName,
+    report: &RefCell<ClusterRestore>,
+) -> Result<(), Refused> {
+    let (catalog, mut saved) = load(service, source).await?;
+    let others: Vec<_> = saved.topics.extract_if(.., |topic| topic.name != *original).collect();
+    let Some(topic) = saved.topics.first_mut() else {
+        return Err(refusal(format!("the last saved state of cluster {source:016x} has no topic {original}")));
+    };
+    if !catalog.newest.keys().any(|key| key.partition().is_some_and(|partition| partition.topic == topic.id)) {
+        return Err(refusal(format!(
+            "the bucket has no records of topic {original}; only tiered topics are saved there"
+        )));
+    }
+    if name != original && topic.settings.queues().any(|(_, queue)| queue.is_schedule()) {
+        return Err(refusal(format!(
+            "topic {original} holds the scheduled records of another one, so it must keep its name"
+        )));
+    }
+
+    let mark = source ^ u64::from(crc32c::crc32c(&topic.id.0));
+    let id = match service.metadata().topics.get(name) {
+        None => TopicId::from_random(service.bucket().env().random_bytes()),
+        Some(unfinished) if mark_of(unfinished) == Some(mark) => unfinished.id,
+        Some(_) => return Err(refusal(format!("topic {name} exists; choose another name with --as"))),
+    };
+    topic.name = name.clone();
+    // The original may have followed the settings of another topic.
+    topic.settings.retain(|(setting, _)| setting != REMOTE_STORAGE_ENABLE);
+    topic.settings.push((REMOTE_STORAGE_ENABLE.into(), "true".into()));
+
+    let original_id = Some(std::mem::replace(&mut topic.id, id));
+    let restore =
+        Restore { service, source, mark, catalog: &catalog, report, unfinished: [id].into(), original: original_id };
+    restore.prepare(&mut saved);
+    let prefix = format!("{original}.");
+    restore.note(
+        "these topics may hold its scheduled records or dead letters, and are not restored with it",
+        others.iter().map(|topic| &topic.name).filter(|name| name.as_str().starts_with(&prefix)),
+    );
+    restore.run(&saved).await?;
+    report.borrow_mut().is_done = true;
+    Ok(())
+}
+
+impl Restore<'_> {
+    /// Copies the objects that the partition does not have yet.
+    pub(super) async fn copy_objects(&self, saved: &SavedLog, target: TopicPartition) -> Result<(), Refused> {
+        let copied_end = self.send(target, &ArchiveStep::RestoreObjects(saved.log_start, Vec::new())).await?;
+        let mut partial = Vec::new();
+        for entry in saved.objects.iter().filter(|entry| entry.id.end > copied_end) {
+            let mut members =
+                retry(async || lists::members(self.service.bucket(), saved.partition, *entry).await).await?;
+            members.retain(|member| member.id.end > copied_end);
+            let copy = async |object| retry(async || self.copy_object(saved.partition, object, target).await).await;
+            let mut copies = stream::iter(members).map(copy).buffered(CONCURRENT_COPIES_MAX);
+            while let Some(copy) = copies.next().await.transpose()? {
+                partial.extend(copy.is_partial.then(|| format!("{} to {}", copy.start, copy.id.end - 1)));
+                self.send(target, &ArchiveStep::RestoreObjects(saved.log_start, vec![copy])).await?;
+            }
+        }
+        self.note(
+            &format!("partition {} lacks missing or damaged records among these offsets", target.partition),
+            partial,
+        );
+        Ok(())
+    }
+
+    /// Copies the intact blocks of an object.
+    async fn copy_object(
+        &self,
+        partition: TopicPartition,
+        object: Object,
+        target: TopicPartition,
+    ) -> Result<Object, BucketError> {
+        let Object { id, start, compacted_ms, has_tombstones, mut is_partial, .. } = object;
+        let cache = &self.service.cache;
+        let mut contents = ObjectContents { offsets: start..start, has_tombstones, ..ObjectContents::default() };
+        match cache.download_index(partition, object).await {
+            Ok(open) => {
+                for block in open.index.blocks.iter().filter(|block| block.offsets.end > start) {
+                    match if_readable(cache.download_contents(&open, block.offsets.clone()).await)? {
+                        Some(part) => append(&mut contents, part),
+                        None => is_partial = true,
+                    }
+                }
+                contents.aborted.clone_from(&open.index.aborted);
+            }
+            Err(error) if error.is_loss() => is_partial |= object.bytes > 0,
+            Err(error) => return Err(error),
+        }
+
+        contents.offsets.end = id.end;
+        contents.batches.iter_mut().for_each(|timed| limit_epoch(timed, 0));
+        Ok(Object { compacted_ms, is_partial, ..self.service.bucket().upload(target, 0, contents).await?.object })
+    }
+}

@@ -1,0 +1,114 @@
+//! The part of the controller's leader: the objects of deleted topics, and the manifests and packs that no restore needs.
+
+use super::{Candidate, Sweeper};
+use crate::{
+    BucketError,
+    comparison::is_kept,
+    deletion::Contents,
+    format::{
+        manifest::{Key, Tail},
+        names::{self, Folder},
+    },
+    recovery::Catalog,
+    store::Listed,
+};
+use highwater_broker::partition::machine::archive::Object;
+use highwater_protocol::{
+    api::ClusterState,
+    limits::ARCHIVE_REPAIR_SINCE,
+    types::{TopicId, TopicPartition},
+};
+use std::collections::BTreeSet;
+
+/// The age from which a half-written file in a directory has no writer any more.
+const PARTIAL_WRITE_AGE_MS: u64 = 3_600_000;
+
+pub(super) fn saved_topics(catalog: &Catalog) -> Result<BTreeSet<TopicId>, BucketError> {
+    Ok(catalog
+        .get::<ClusterState>(Key::Cluster)?
+        .iter()
+        .flat_map(|saved| &saved.topics)
+        .map(|topic| topic.id)
+        .collect())
+}
+
+impl Sweeper<'_> {
+    /// Adds candidates, and returns a problem if something has to stay.
+    pub(super) async fn inspect_cluster(
+        &self,
+        owned: &[u64],
+        catalog: &Catalog,
+        mut of_unknown: Vec<(TopicPartition, Object)>,
+        packs: Vec<Listed>,
+        candidates: &mut Vec<Candidate>,
+    ) -> Result<Option<String>, BucketError> {
+        let (bucket, metadata) = (self.service.bucket(), self.service.metadata());
+        // It may be the newest one of a node with another key.
+        if let Some(error) = catalog.unreadable.first() {
+            return Ok(Some(format!(
+                "no manifest is deleted while one is unreadable: {error}; add its key, or delete it"
+            )));
+        }
+        // This leader saves the cluster's state only after it has compared it with the bucket.
+        if catalog.newest.get(&Key::Cluster).is_none_or(|found| found.writer != bucket.writer_id()) {
+            return Ok(None);
+        }
+        let saved_topics = saved_topics(catalog)?;
+        let exists = |topic: TopicId| is_kept(&metadata, topic) || saved_topics.contains(&topic);
+        let assumes_deletions = self.service.controller.feature_level() < ARCHIVE_REPAIR_SINCE
+            && !metadata.recoveries.has_restarted_controller();
+
+        let mut problem = None;
+        of_unknown.sort_by_key(|(partition, _)| *partition);
+        for (partition, object) in of_unknown.into_iter().filter(|(partition, _)| !exists(partition.topic)) {
+            // A take-over has checked the other cluster's topics, or given them up.
+            let is_deleted = object.id.cluster != self.cluster
+                || assumes_deletions
+                || self.seen.was_deleted(&metadata, partition.topic);
+            if !is_deleted {
+                problem = Some(format!(
+                    "the folder {}/{} belongs to no topic that this cluster has had; move or delete it",
+                    Folder::Topics.of(self.cluster),
+                    partition.topic
+                ));
+            }
+            candidates.push(Candidate::new(
+                partition,
+                object,
+                if is_deleted { Contents::Removed } else { Contents::Unique },
+                None,
+            ));
+        }
+
+        let mut manifests = catalog.manifests.clone();
+        let mut needed_rounds = BTreeSet::new();
+        for (key, found) in catalog.newest.iter().filter(|(key, _)| key.partition().is_none_or(|it| exists(it.topic))) {
+            manifests.remove(&found.manifest);
+            if matches!(key, Key::Tail(_)) {
+                let rounds = catalog.get::<Tail>(*key)?.and_then(|tail| tail.rounds);
+                needed_rounds.extend(rounds.map(|rounds| (found.writer, rounds)));
+            }
+        }
+        let is_needed = |[writer, round, _]: [u64; 3]| {
+            needed_rounds.iter().any(|(it, (first, last))| *it == writer && (*first..=*last).contains(&round))
+        };
+        let packs =
+            packs.into_iter().map(|pack| pack.name).filter(|name| !names::parse_numbers(name).is_none_or(is_needed));
+        let mut outdated: Vec<_> = manifests.iter().map(ToString::to_string).chain(packs).collect();
+
+        // Until then, a restore of this cluster needs those of its ancestors.
+        let is_complete = catalog.is_complete()?;
+        for source in owned.iter().filter(|cluster| is_complete && **cluster != self.cluster) {
+            for folder in [Folder::Manifests, Folder::Packs] {
+                outdated.extend(bucket.list(&folder.of(*source)).await?.into_iter().map(|listed| listed.name));
+            }
+        }
+        let replaced = |name| Candidate { name, contents: Contents::Copied, records: None, revision: None };
+        candidates.extend(outdated.into_iter().map(replaced));
+
+        for cluster in owned {
+            bucket.delete_partial_writes(*cluster, bucket.env().now_ms().saturating_sub(PARTIAL_WRITE_AGE_MS)).await;
+        }
+        Ok(problem)
+    }
+}

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  magic u32 | version u32 | len u32 | body | crc u32, seeded by the directory's id
-//!  body   sequence u64 | end u64 | is final u8 | state table | for each of its groups: applied entry, outline
+//!  body   sequence u64 | end u64 | seals from u64 | is final u8 | state table | per group: applied entry, outline
 //! ```
 //! * **Invariant:** a summary describes only synced frames. So any summary that verifies is true, however old it is,
 //!   and no write waits for one.

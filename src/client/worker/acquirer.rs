@@ -7,14 +7,14 @@ use super::{
     abandon::{Abandoner, undecided_partitions},
     arrival,
     credit::{CreditAmount, CreditPermit},
-    grant::{Grant, GrantedJobs, partition_of},
+    grant::{Grant, GrantedJobs, find_route, partition_of},
     isolation::{self, IsolatedJob},
     rotation::{Rotation, RoutedPartition, ShardId, Turn},
     settler::Settlement,
 };
 use crate::{
     LookupError, RequestError,
-    connection::{cluster::Route, login::login_rejection, pool::unexpected_response},
+    connection::{login::login_rejection, pool::unexpected_response},
 };
 use futures_util::{
     future::{BoxFuture, FutureExt as _},
@@ -201,7 +201,7 @@ impl Acquirer {
 
         self.check_response(turn.node, &turn.partitions, &grant.frame)?;
         let supplied = grant.count_records();
-        let granted = grant.into_jobs(&self.shared, |partition| find_route(&turn.partitions, partition))?;
+        let granted = grant.into_jobs(&self.shared, &turn.partitions)?;
         for shard in self.rotation.finish_turn(turn, &supplied) {
             if self.node_retry_at.contains_key(&turn.node) {
                 self.rotation.mark_ready(shard);
@@ -356,8 +356,4 @@ impl Acquirer {
         self.shared.inner.cluster.request_refresh();
         Ok(())
     }
-}
-
-fn find_route(partitions: &[RoutedPartition], wanted: TopicPartition) -> Option<Route> {
-    partitions.iter().find(|(partition, _)| *partition == wanted).map(|(_, route)| *route)
 }

@@ -5,6 +5,7 @@ use super::{
     Job, JobLease, WorkError, WorkerState,
     held::Term,
     renewer::renew_interval,
+    rotation::RoutedPartition,
     settler::{SETTLE_TIMEOUT_MIN, Settlement},
 };
 use crate::{Delivery, connection::cluster::Route};
@@ -42,6 +43,10 @@ pub(super) fn partition_of(response: &AcquiredPartition) -> TopicPartition {
     TopicPartition { topic: response.topic, partition: response.partition }
 }
 
+pub(super) fn find_route(partitions: &[RoutedPartition], wanted: TopicPartition) -> Option<Route> {
+    partitions.iter().find(|(partition, _)| *partition == wanted).map(|(_, route)| *route)
+}
+
 impl Grant {
     pub(super) fn new(frame: Frame, sent_at: Instant, settlements: mpsc::UnboundedSender<Settlement>) -> Self {
         Self { frame, sent_at, settlements, is_accepted: false }
@@ -66,14 +71,14 @@ impl Grant {
         counts
     }
 
-    /// Turns the records into jobs. `route_of` returns the leader that a partition's request was sent to.
+    /// Turns the records into jobs. `routes` has the leader that each partition's request was sent to.
     ///
     /// # Errors
     /// If a leader has ignored options that the worker depends on. All records are then returned.
     pub(super) fn into_jobs(
         mut self,
         shared: &Arc<WorkerState>,
-        route_of: impl Fn(TopicPartition) -> Option<Route>,
+        routes: &[RoutedPartition],
     ) -> Result<GrantedJobs, WorkError> {
         self.partitions().try_for_each(|response| check_options(shared, response))?;
         self.is_accepted = true;
@@ -86,7 +91,7 @@ impl Grant {
             if let Some(suspect) = response.suspect.filter(|suspect| suspect.must_run_alone) {
                 must_run_alone = Some((partition_of(response), suspect.offset));
             }
-            match route_of(partition_of(response)) {
+            match find_route(routes, partition_of(response)) {
                 Some(route) => self.create_jobs(shared, response, route, batches, &mut jobs),
                 None => self.return_records(response),
             }
@@ -254,7 +259,9 @@ mod tests {
         let shared = configure(client.worker("workers".parse().unwrap())).into_state(vec![topic]);
         let (settlement_tx, settlement_rx) = mpsc::unbounded_channel();
         let route = Route { node: NodeId(1), epoch: 1 };
-        (Grant::new(frame, clock::now(), settlement_tx).into_jobs(&shared, |_| Some(route)), settlement_rx)
+        let grant = Grant::new(frame, clock::now(), settlement_tx);
+        let routes: Vec<_> = grant.partitions().map(|response| (partition_of(response), route)).collect();
+        (grant.into_jobs(&shared, &routes), settlement_rx)
     }
 
     #[tokio::test(start_paused = true)]

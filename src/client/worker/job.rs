@@ -46,7 +46,7 @@ impl Job {
     /// Settles the record as done. Resolves when a majority of replicas has the verdict. Once polled, the future may be
     /// dropped: the verdict still applies.
     pub async fn done(self) -> Result<(), WorkError> {
-        self.lease.acknowledge().await
+        self.lease.settle(Verdict::Accept).await
     }
 
     /// Settles several jobs as done at once, for example a [batch](Jobs::batch). Resolves when a majority of replicas
@@ -60,7 +60,8 @@ impl Job {
     /// Reports a failed attempt. Resolves when a majority of replicas has the verdict. Once polled, the future may be
     /// dropped: the verdict still applies.
     pub async fn fail(self, failure: impl Into<Failure>) -> Result<(), WorkError> {
-        self.lease.fail(failure.into()).await
+        let verdict = failure.into().into_verdict(self.lease.supports_interrupt);
+        self.lease.settle(verdict).await
     }
 
     /// Returns the record to its queue unprocessed: it goes to another worker, and the attempt does not count.
@@ -71,7 +72,15 @@ impl Job {
     /// Returns the record to its queue after processing began, for example at a shutdown: its next delivery is marked
     /// as `redelivered`, but it uses up no attempt. The same as failing with [`Failure::interrupted`].
     pub async fn interrupt(self) -> Result<(), WorkError> {
-        self.lease.fail(Failure::interrupted()).await
+        self.fail(Failure::interrupted()).await
+    }
+
+    /// Submits a verdict at once. `guard` is dropped when the leader has stored the verdict, or the lease is lost.
+    #[doc(hidden)]
+    pub fn submit(mut self, verdict: Verdict, guard: Box<dyn Send + Sync>) {
+        if let Some(settlement) = self.lease.end_with(verdict) {
+            let _ = self.lease.settlements.send(Settlement { _guard: Some(guard), ..settlement });
+        }
     }
 
     /// Returns the number of earlier deliveries that count towards the queue's `attempts`. The record's `attempt` also
@@ -93,7 +102,10 @@ impl Job {
     /// In an ordered queue, a lease that could not be renewed is reported as lost before it expires: by a fifth of its
     /// length, and by at most 2 s. Work that stops within that time does not overlap with the key's next job.
     pub async fn lost(&mut self) {
-        self.lease.wait_lost().await;
+        // The sender is dropped when the lease is lost.
+        if !self.lease.lost.is_terminated() {
+            let _ = (&mut self.lease.lost).await;
+        }
     }
 
     /// Returns the job's queue and partition.
@@ -133,23 +145,6 @@ pub(crate) struct JobLease {
 }
 
 impl JobLease {
-    pub(super) async fn acknowledge(self) -> Result<(), WorkError> {
-        self.settle(Verdict::Accept).await
-    }
-
-    pub(super) async fn fail(self, failure: Failure) -> Result<(), WorkError> {
-        let verdict = failure.into_verdict(self.supports_interrupt);
-        self.settle(verdict).await
-    }
-
-    /// Resolves when the lease is lost.
-    pub(super) async fn wait_lost(&mut self) {
-        // The sender is dropped when the lease is lost.
-        if !self.lost.is_terminated() {
-            let _ = (&mut self.lost).await;
-        }
-    }
-
     pub(super) fn is_lost(&mut self) -> bool {
         self.lost.is_terminated() || self.lost.try_recv() != Err(oneshot::error::TryRecvError::Empty)
     }
@@ -199,7 +194,7 @@ impl JobLease {
     }
 
     /// Returns the settlement that ends the job, unless it has ended already.
-    pub(super) fn end_with(&mut self, verdict: Verdict) -> Option<Settlement> {
+    fn end_with(&mut self, verdict: Verdict) -> Option<Settlement> {
         Some(Settlement {
             partition: self.partition,
             lease: self.lease,

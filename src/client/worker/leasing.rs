@@ -4,10 +4,12 @@
 //! waits only with long polls, which lease nothing, and leases from one node at a time.
 
 use super::{
-    WorkerState,
+    Job, WorkError, WorkerState,
     abandon::{Abandoner, undecided_partitions},
-    grant::partition_of,
-    settler::is_transient,
+    grant::{Grant, GrantedJobs, find_route, partition_of},
+    job::hand_out,
+    renewer::Renewer,
+    settler::{Settlements, Settler, is_transient},
 };
 use crate::{
     RequestError, Topic,
@@ -21,7 +23,10 @@ use highwater_protocol::{
     wire::Frame,
 };
 use std::{sync::Arc, time::Duration};
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 
 /// Delay before a request is repeated after a transient error.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -31,6 +36,7 @@ const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 /// A request for records.
 #[expect(missing_debug_implementations, reason = "public only for the other crates")]
 #[doc(hidden)]
+#[derive(Clone)]
 pub struct LeaseQuery {
     /// The group whose queues are read.
     pub group: GroupName,
@@ -54,6 +60,7 @@ pub(super) type Shard = (NodeId, Vec<(TopicPartition, Route)>);
 /// A query that is being served.
 #[expect(missing_debug_implementations, reason = "public only for the other crates")]
 #[doc(hidden)]
+#[derive(Clone)]
 pub struct Leasing {
     pub(super) shared: Arc<WorkerState>,
     pub query: LeaseQuery,
@@ -115,6 +122,38 @@ impl Leasing {
         tokio::time::timeout_at(deadline, polls.next()).await.ok()?
     }
 
+    /// Returns a settler's input, and the task that sends its verdicts.
+    pub fn settler(&self) -> (Settlements, impl Future<Output = ()> + Send + use<>) {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        (Settlements(sender), Settler::new(self.shared.clone()).run(receiver))
+    }
+
+    /// Renews the leases of the jobs that have no verdict yet. Never resolves.
+    pub fn renew(&self) -> impl Future<Output = ()> + Send + use<> {
+        Renewer::new(self.shared.clone()).run()
+    }
+
+    /// Whether a job has a lease and no verdict yet.
+    pub fn has_leases(&self) -> bool {
+        !self.shared.leases.is_empty()
+    }
+
+    /// Leases the jobs that a node has now. Also returns whether it has served all partitions. Cancel safe.
+    pub async fn lease_jobs(&self, shard: &Shard, settlements: &Settlements) -> Result<(Vec<Job>, bool), WorkError> {
+        let sent_at = clock::now();
+        let Some(frame) = self.request(shard).await? else { return Ok((Vec::new(), false)) };
+        let is_served = self.check_response(shard, &frame);
+        let grant = Grant::new(frame, sent_at, settlements.0.clone());
+        let is_served = is_served?;
+
+        let jobs = match grant.into_jobs(&self.shared, &shard.1)? {
+            GrantedJobs::Concurrent(jobs) => jobs,
+            // The caller decides what runs beside it.
+            GrantedJobs::Alone(job) => vec![*job],
+        };
+        Ok((jobs.into_iter().filter_map(hand_out).collect(), is_served))
+    }
+
     /// Leases the records that a node has now. Returns its response, or `None` after a transient error.
     pub(super) async fn request(&self, shard: &Shard) -> Result<Option<Frame>, RequestError> {
         let (node, routes) = (shard.0, &shard.1);
@@ -154,8 +193,8 @@ impl Leasing {
         for response in &acquired.partitions {
             let Some(refused) = &response.error else { continue };
             let partition = partition_of(response);
-            if let Some((_, route)) = routes.iter().find(|(known, _)| *known == partition && is_transient(refused)) {
-                self.shared.inner.cluster.handle_rejection(partition, *route, refused);
+            if let Some(route) = find_route(routes, partition).filter(|_| is_transient(refused)) {
+                self.shared.inner.cluster.handle_rejection(partition, route, refused);
             }
             outcome = match is_transient(refused) || refused.code == Code::UnknownTopic {
                 true => outcome.map(|_| false),

@@ -31,7 +31,6 @@ mod held;
 mod isolation;
 mod job;
 mod leasing;
-mod on_demand;
 mod renewer;
 mod rotation;
 mod settler;
@@ -45,7 +44,7 @@ pub use job::{Job, Jobs};
 #[doc(hidden)]
 pub use leasing::{LeaseQuery, Leasing};
 #[doc(hidden)]
-pub use on_demand::OnDemandWorker;
+pub use settler::Settlements;
 pub(super) use settler::VERDICTS_PER_REQUEST_MAX;
 #[doc(hidden)]
 pub use timed::TimedLease;
@@ -229,6 +228,18 @@ impl Worker {
 
         host.spawn(Box::pin(Acquirer::new(shared, job_tx, settlement_tx).run()));
         Ok(Jobs { receiver: job_rx, pending_error: None, stopped: stopped_rx })
+    }
+
+    /// Prepares requests for records, and leaves it to the caller to set their limits and to send them.
+    #[doc(hidden)]
+    pub async fn into_leasing(mut self) -> Result<Leasing, WorkError> {
+        let topics = resolve_queue_topics(&self.inner, &self.group, std::mem::take(&mut self.topics)).await?;
+        let shared = self.into_state(topics.clone());
+        let group = shared.group.clone();
+        let options = shared.options.clone();
+        let wait = Duration::ZERO;
+        let query = LeaseQuery { group, topics, partition: None, records_max: 0, bytes_max: 0, wait, options };
+        Ok(Leasing { shared, query })
     }
 
     fn validate(&self) -> Result<(), RequestError> {

@@ -66,6 +66,10 @@ impl Settlement {
     }
 }
 
+/// The input of a settler, which runs until this and all jobs that were leased with it are dropped.
+#[derive(Debug)]
+pub struct Settlements(pub(super) mpsc::UnboundedSender<Settlement>);
+
 /// The verdicts of one request, by partition.
 type SettlementBatch = BTreeMap<TopicPartition, (Route, Vec<Settlement>)>;
 type CompletedRequest = (NodeId, SettlementBatch, Result<Vec<SettledPartition>, RequestError>);

@@ -5,7 +5,6 @@
 pub use highwater_protocol::api::TimedLease;
 
 use super::{
-    WorkerState,
     grant::{count_at, decode_records, partition_of},
     leasing::{LeaseQuery, Leasing, RETRY_DELAY, Shard, may_pass},
 };
@@ -13,7 +12,7 @@ use crate::{Client, Delivery, LookupError, RequestError, Topic, connection::pool
 use highwater_protocol::{
     api::{Message, Renew, RenewPartition, Settle, SettlePartition, SettleResult, Verdict},
     clock,
-    types::{GroupName, TopicId, TopicName, TopicPartition},
+    types::{GroupName, TopicName, TopicPartition},
     wire::Frame,
 };
 use std::{sync::Arc, time::Duration};
@@ -43,7 +42,8 @@ impl Client {
     pub async fn lease_records(&self, mut query: LeaseQuery) -> Result<Vec<(TimedLease, Delivery)>, RequestError> {
         query.options.is_timed = true;
         let deadline = clock::now() + query.wait;
-        let leasing = Leasing { shared: self.worker_state(&query.group, query.topics.clone()), query };
+        let shared = self.worker(query.group.clone()).name("").into_state(query.topics.clone());
+        let leasing = Leasing { shared, query };
         let mut notified_by = None;
 
         loop {
@@ -80,7 +80,7 @@ impl Client {
         let Some(at) = verdicts.first().map(|(lease, _)| lease.partition) else { return Ok(Vec::new()) };
         let verdicts = verdicts.into_iter().map(|(lease, verdict)| (lease.to_api(), verdict)).collect();
         let partitions = vec![SettlePartition { topic: at.topic, partition: at.partition, verdicts }];
-        self.call_queue(group, at, Settle { group: group.clone(), partitions }.into()).await
+        self.call_queue(at, Settle { group: group.clone(), partitions }.into()).await
     }
 
     /// Renews leases of one partition, whose topic this client has looked up. See [`RenewPartition::lease_ms`].
@@ -95,24 +95,18 @@ impl Client {
         let leases = leases.iter().map(|lease| lease.to_api()).collect();
         let renewal =
             RenewPartition { topic: at.topic, partition: at.partition, leases, running_alone: None, lease_ms };
-        self.call_queue(group, at, Renew { group: group.clone(), partitions: vec![renewal] }.into()).await
+        self.call_queue(at, Renew { group: group.clone(), partitions: vec![renewal] }.into()).await
     }
 
     /// Commits or cancels records of a schedule, whose topic this client has looked up.
     #[doc(hidden)]
     pub async fn purge_records(&self, purge: highwater_protocol::api::PurgeQueue) -> Result<(), RequestError> {
         let at = TopicPartition { topic: purge.topic, partition: purge.partition };
-        self.call_queue(&purge.group.clone(), at, purge.into()).await.map(drop)
+        self.call_queue(at, purge.into()).await.map(drop)
     }
 
     /// Sends an idempotent request to a partition's leader, and repeats it until the request timeout.
-    async fn call_queue(
-        &self,
-        group: &GroupName,
-        at: TopicPartition,
-        request: Message,
-    ) -> Result<Vec<SettleResult>, RequestError> {
-        let shared = self.worker_state(group, Vec::new());
+    async fn call_queue(&self, at: TopicPartition, request: Message) -> Result<Vec<SettleResult>, RequestError> {
         let cluster = &self.inner.cluster;
         let deadline = clock::now() + self.inner.request_timeout;
         let mut last_error = None;
@@ -123,13 +117,7 @@ impl Client {
             }
             if let Some(route) = cluster.route(at) {
                 let call = cluster.call(route.node, request.clone(), self.inner.request_timeout);
-                let error = match shared
-                    .inner
-                    .cluster
-                    .await_while_leader(route.node, vec![at], call)
-                    .await
-                    .and_then(results_of)
-                {
+                let error = match cluster.await_while_leader(route.node, vec![at], call).await.and_then(results_of) {
                     Err(error) if may_pass(&error) => error,
                     result => return result,
                 };
@@ -146,10 +134,6 @@ impl Client {
             cluster.request_refresh();
             tokio::time::sleep(RETRY_DELAY).await;
         }
-    }
-
-    fn worker_state(&self, group: &GroupName, topics: Vec<Arc<Topic>>) -> Arc<WorkerState> {
-        self.worker(group.clone()).name("").into_state(topics)
     }
 }
 
@@ -171,21 +155,17 @@ impl Leasing {
             let partition = partition_of(response);
             // A record that cannot be decoded is left out, so its leases expire until it is a dead letter.
             let mut records = decode_records(body.split_to((response.bytes as usize).min(body.len())));
-            let Some(topic) = self.topic_name(response.topic) else { continue };
+            let Some(topic) = self.shared.topic(response.topic) else { continue };
             for lease in &response.leases {
                 for offset in lease.first..lease.end {
                     let Some((record, epoch)) = records.remove(&offset) else { continue };
                     let attempt = lease.attempt.saturating_sub(count_at(&response.uncharged, offset));
-                    let delivery = Delivery::from_stored(topic, partition.partition, record, epoch, attempt);
+                    let delivery = Delivery::from_stored(&topic.name, partition.partition, record, epoch, attempt);
                     leased.push((TimedLease { partition, offset, id: lease.id }, delivery));
                 }
             }
         }
         leased
-    }
-
-    fn topic_name(&self, id: TopicId) -> Option<&TopicName> {
-        self.shared.topic(id).map(|topic| &topic.name)
     }
 }
 

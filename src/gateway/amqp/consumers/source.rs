@@ -184,10 +184,10 @@ impl Opener<'_> {
             if let Some(filter) = &filter {
                 worker = worker.filter(filter.clone());
             }
-            worker.on_demand()
+            worker.into_leasing()
         };
-        let worker = retry(Backoff::constant(NEW_QUEUE_RETRY_DELAY), is_retried, open).await?;
-        Ok(Feed::queue(PushConsumer::new(worker, self.client)))
+        let leasing = retry(Backoff::constant(NEW_QUEUE_RETRY_DELAY), is_retried, open).await?;
+        Ok(Feed::queue(PushConsumer::new(leasing, self.client, self.context.env())))
     }
 
     /// Qpid JMS makes the names of its links unique by a suffix after `|`.

@@ -74,9 +74,10 @@ use crate::routing::Router;
 use futures_util::FutureExt;
 use highwater_broker::{
     Broker,
+    config::Listener,
     quota::Pools,
     runtime::{Arbiters, BytePool, Env, PhaseTracker},
-    security::auth::{AdmissionError, Caller},
+    security::auth::{AdmissionError, AdmissionPolicy, Caller, admission_policy},
 };
 use highwater_protocol::{
     advice::{Advice, Reaction},
@@ -139,6 +140,15 @@ impl Advice for ListenError {
             }
         }
     }
+}
+
+/// Fails if a listener would be open to the network by mistake. Returns how its clients authenticate, for the log.
+fn check_admission(listener: &Listener) -> Result<&'static str, AdmissionError> {
+    Ok(match admission_policy(listener)? {
+        AdmissionPolicy::Anonymous if listener.require_login => "login",
+        AdmissionPolicy::Anonymous => "none",
+        AdmissionPolicy::ClientCertificate => "client certificate",
+    })
 }
 
 /// State shared by all listeners. Clones refer to the same state.

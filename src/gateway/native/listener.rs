@@ -1,13 +1,13 @@
 //! Listener for the native protocol over QUIC, and over TCP on the same port number.
 
 use crate::revocation::{Chain, ClientTrust, TrustWatch};
-use crate::{Certificates, Gateway, ListenError, clients::ConnectionSlot};
+use crate::{Certificates, Gateway, ListenError, check_admission, clients::ConnectionSlot};
 use arc_swap::ArcSwap;
 use highwater_broker::{
     config::Listener,
     quota::Pools,
     runtime::{Env, Phase, run_critical},
-    security::auth::{AdmissionPolicy, Caller, admission_policy},
+    security::auth::Caller,
 };
 use highwater_protocol::{
     limits,
@@ -50,11 +50,7 @@ impl Gateway {
         listener: &Listener,
         certificates: &Certificates,
     ) -> Result<NativeListener, ListenError> {
-        let auth = match admission_policy(listener)? {
-            AdmissionPolicy::Anonymous if listener.require_login => "login",
-            AdmissionPolicy::Anonymous => "none",
-            AdmissionPolicy::ClientCertificate => "client certificate",
-        };
+        let auth = check_admission(listener)?;
         let bind_error =
             |error: &dyn std::fmt::Display| ListenError::Bind { bind: listener.bind, reason: error.to_string() };
 

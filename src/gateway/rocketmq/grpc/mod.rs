@@ -29,12 +29,9 @@ pub mod status;
 mod telemetry;
 mod transfer;
 
-use crate::{Certificates, Gateway, ListenError, tcp::Accepted};
+use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Accepted};
 use futures_util::FutureExt;
-use highwater_broker::{
-    config::Listener,
-    security::auth::{AdmissionPolicy, admission_policy},
-};
+use highwater_broker::config::Listener;
 use std::net::SocketAddr;
 
 impl Gateway {
@@ -45,11 +42,7 @@ impl Gateway {
         listener: &Listener,
         certificates: &Certificates,
     ) -> Result<SocketAddr, ListenError> {
-        let auth = match admission_policy(listener)? {
-            AdmissionPolicy::Anonymous if listener.require_login => "login",
-            AdmissionPolicy::Anonymous => "none",
-            AdmissionPolicy::ClientCertificate => "client certificate",
-        };
+        let auth = check_admission(listener)?;
 
         let serve = |gateway: Self, Accepted { stream, sasl, slot }| {
             gateway.serve_rocketmq_grpc(Box::new(stream), sasl, slot).boxed_local()

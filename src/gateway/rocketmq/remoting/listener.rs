@@ -1,12 +1,9 @@
 //! The listener for RocketMQ's Remoting protocol.
 
 use super::connection::Endpoints;
-use crate::{Certificates, Gateway, ListenError, tcp::Accepted};
+use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Accepted};
 use futures_util::FutureExt;
-use highwater_broker::{
-    config::Listener,
-    security::auth::{AdmissionPolicy, admission_policy},
-};
+use highwater_broker::config::Listener;
 use std::net::SocketAddr;
 
 impl Gateway {
@@ -19,11 +16,7 @@ impl Gateway {
         listener_index: usize,
         certificates: &Certificates,
     ) -> Result<SocketAddr, ListenError> {
-        let auth = match admission_policy(listener)? {
-            AdmissionPolicy::Anonymous if listener.require_login => "login",
-            AdmissionPolicy::Anonymous => "none",
-            AdmissionPolicy::ClientCertificate => "client certificate",
-        };
+        let auth = check_admission(listener)?;
 
         let serve = move |gateway: Self, Accepted { stream, sasl, slot }| {
             async move {

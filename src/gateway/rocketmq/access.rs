@@ -13,10 +13,11 @@
 mod signature;
 
 use super::Context;
+use crate::{Gateway, tcp::Sasl};
 use futures_util::{FutureExt as _, future::select_all};
 use highwater_broker::{
     Broker,
-    quota::{ClientRegistration, CloseSignal},
+    quota::{ClientRegistration, CloseSignal, Pools},
     security::auth::{Caller, Channel, GatewayProtocol, LOGIN_TIMEOUT, Login, Proof},
 };
 use highwater_protocol::{
@@ -42,7 +43,8 @@ pub(super) struct Access {
     protocol: GatewayProtocol,
     /// When the connection ends unless it has logged in; absent if its listener requires no login.
     login_deadline: Option<Instant>,
-    new_context: Box<dyn Fn(Broker) -> Context + Send + Sync>,
+    gateway: Gateway,
+    pools: Pools,
     sessions: watch::Sender<Vec<Arc<Session>>>,
     /// The last access key that was ignored, with the version of the security state at that time. Its lock admits one
     /// login at a time.
@@ -73,22 +75,16 @@ impl Session {
 }
 
 impl Access {
-    /// Creates the state of a new connection. `new_context` gets the broker handle of each of its identities.
-    pub(super) fn new(
-        broker: Broker,
-        caller: Caller,
-        channel: Channel,
-        requires_login: bool,
-        protocol: GatewayProtocol,
-        new_context: impl Fn(Broker) -> Context + Send + Sync + 'static,
-    ) -> Self {
+    /// Creates the state of a new connection. All its identities share `pools`.
+    pub(super) fn new(gateway: Gateway, pools: Pools, sasl: &Sasl, protocol: GatewayProtocol) -> Self {
         Self {
-            broker,
-            caller: Caller { client: protocol.name().into(), gateway: Some(protocol), ..caller },
-            channel,
+            broker: gateway.broker_for(Caller::without_rights(), &pools),
+            caller: Caller { client: protocol.name().into(), gateway: Some(protocol), ..sasl.caller().clone() },
+            channel: sasl.channel(),
             protocol,
-            login_deadline: requires_login.then(|| clock::now() + LOGIN_TIMEOUT),
-            new_context: Box::new(new_context),
+            login_deadline: sasl.is_required().then(|| clock::now() + LOGIN_TIMEOUT),
+            gateway,
+            pools,
             sessions: watch::Sender::default(),
             ignored: tokio::sync::Mutex::default(),
             close_signal: CloseSignal::default(),
@@ -224,7 +220,7 @@ impl Access {
         let mut broker = self.broker.for_caller(caller.clone());
         let registration = broker.register_client(self.protocol.name())?;
         registration.close_on(&self.close_signal);
-        let context = (self.new_context)(broker);
+        let context = Context::new(self.gateway.clone(), broker, self.pools.clone());
         let session = Session { caller, key, context: context.clone(), _registration: registration };
         self.sessions.send_modify(|sessions| {
             if is_remoting {

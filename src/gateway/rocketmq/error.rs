@@ -54,7 +54,8 @@ impl ErrorKind {
 
 /// The failure of a request. `?` converts `Refused`, and every other error that converts to
 /// [`highwater_protocol::Error`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Error {
     pub kind: ErrorKind,
     /// The problem and the next step, for the client's exception.
@@ -75,26 +76,17 @@ impl Error {
     pub(super) fn unsupported(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Unsupported, message)
     }
+}
 
-    fn from_client(error: &highwater_protocol::Error) -> Self {
+impl<E: Into<highwater_protocol::Error>> From<E> for Error {
+    fn from(error: E) -> Self {
+        let error: highwater_protocol::Error = error.into();
         let message = match error.code() {
             // The broker's messages include their next step.
             Some(_) => error.to_string(),
             None => format!("{error}; {}", error.advice()),
         };
-        Self { kind: kind_of(error), message }
-    }
-}
-
-impl std::fmt::Display for Error {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl<E: Into<highwater_protocol::Error>> From<E> for Error {
-    fn from(error: E) -> Self {
-        Self::from_client(&error.into())
+        Self { kind: kind_of(&error), message }
     }
 }
 

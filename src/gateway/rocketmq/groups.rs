@@ -9,7 +9,6 @@ mod enabled;
 mod membership;
 mod settings;
 
-pub(super) use commits::Commit;
 pub(super) use enabled::EnabledGroups;
 pub(super) use membership::Membership;
 pub(super) use settings::{GroupConfig, config, settings};

@@ -8,7 +8,6 @@
 mod queue;
 mod receipt;
 mod renewer;
-mod timed_renewer;
 
 pub(super) use queue::{first_unsettled, hand_over};
 pub use receipt::Receipt;
@@ -99,16 +98,6 @@ pub async fn receive(context: &Context, request: &Receive) -> Result<Vec<Leased>
     Ok(records.into_iter().map(|(lease, delivery)| Leased { delivery, receipt: Receipt(lease) }).collect())
 }
 
-/// Removes a message from its group's queue.
-pub async fn acknowledge(
-    context: &Context,
-    group: &GroupName,
-    topic: &TopicName,
-    receipt: Receipt,
-) -> Result<Outcome, Error> {
-    settle(context, group, topic, receipt, Verdict::Accept).await
-}
-
 /// Moves a message to its group's dead-letter topic.
 pub async fn dead_letter(
     context: &Context,
@@ -117,16 +106,6 @@ pub async fn dead_letter(
     receipt: Receipt,
 ) -> Result<Outcome, Error> {
     settle(context, group, topic, receipt, Verdict::Reject { reason: REJECTION_REASON.into() }).await
-}
-
-/// Makes a message that never reached its consumer visible again, without counting the attempt.
-pub async fn give_back(
-    context: &Context,
-    group: &GroupName,
-    topic: &TopicName,
-    receipt: Receipt,
-) -> Result<Outcome, Error> {
-    settle(context, group, topic, receipt, Verdict::Return).await
 }
 
 /// Keeps a message invisible for `invisible` from now on, and ends its automatic renewal. The receipt stays valid.
@@ -146,7 +125,9 @@ pub async fn change_invisible(
     Ok(if results == [SettleResult::Applied] { Outcome::Done } else { Outcome::Expired })
 }
 
-async fn settle(
+/// Ends a message's lease. [`Verdict::Accept`] removes it from its group's queue. [`Verdict::Return`] makes a message
+/// that never reached its consumer visible again, without counting the attempt.
+pub async fn settle(
     context: &Context,
     group: &GroupName,
     topic: &TopicName,

@@ -59,20 +59,8 @@ impl Enqueued {
     }
 }
 
-/// Stores messages in an existing topic, or in its schedule until `deliver_at_ms`. Without a partition, the first
-/// message's key chooses one.
-pub(super) async fn publish(
-    context: &Context,
-    topic: &TopicName,
-    partition: Option<u32>,
-    messages: Vec<Message>,
-    deliver_at_ms: Option<u64>,
-) -> Result<Published, Error> {
-    let topic = find_topic(context, topic, None).await?;
-    enqueue(context, topic, partition, messages, deliver_at_ms).await?.stored().await
-}
-
-/// The first step of [`publish`]. It completes without waiting, unless the metadata is stale or the buffer is full.
+/// Starts to store messages in a topic, or in its schedule until `deliver_at_ms`. Without a partition, the first
+/// message's key chooses one. It completes without waiting, unless the metadata is stale or the buffer is full.
 pub(super) async fn enqueue(
     context: &Context,
     mut topic: Arc<Topic>,

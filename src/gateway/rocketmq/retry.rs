@@ -122,7 +122,8 @@ async fn store_copy(
         message.properties.set(property::DELAY_LEVEL, level.to_string());
     }
     let deliver_at_ms = (level > 0).then(|| context.env().now_ms() + publish::level_delay_ms(level));
-    publish::publish(context, &topic.name, Some(0), vec![message], deliver_at_ms).await
+    let topic = publish::find_topic(context, &topic.name, None).await?;
+    publish::enqueue(context, topic, Some(0), vec![message], deliver_at_ms).await?.stored().await
 }
 
 /// Returns the limit that the client has requested, or else that of its consumer group.

@@ -9,6 +9,7 @@ use highwater_gateway::rocketmq::{
     leases::{self, Leased, Outcome, Receipt, Receive, Renewer},
 };
 use highwater_protocol::{
+    api::Verdict,
     clock,
     types::{GroupName, TopicName},
 };
@@ -60,7 +61,7 @@ async fn publish(context: &Context, record: Record) {
 
 async fn acknowledge(context: &Context, message: &Leased) -> Outcome {
     let receipt = message.receipt.to_string().parse().unwrap();
-    leases::acknowledge(context, &GROUP, &TOPIC, receipt).await.unwrap()
+    leases::settle(context, &GROUP, &TOPIC, receipt, Verdict::Accept).await.unwrap()
 }
 
 async fn change_invisible(context: &Context, message: &Leased, invisible_s: u64) -> Outcome {
@@ -298,7 +299,7 @@ fn invalid_receive_or_receipt_is_rejected() {
             assert!(text.parse::<Receipt>().is_err(), "{text}");
         }
         let foreign = "1-0-0-1".parse().unwrap();
-        assert_eq!(leases::give_back(&context, &GROUP, &TOPIC, foreign).await, Ok(Outcome::Expired));
+        assert_eq!(leases::settle(&context, &GROUP, &TOPIC, foreign, Verdict::Return).await, Ok(Outcome::Expired));
     });
 }
 

@@ -7,7 +7,7 @@ use highwater_gateway::rocketmq::{
     remoting::{Command, Status},
 };
 use highwater_protocol::{
-    api::{self, Code, Message},
+    api::{self, Code, Message, Verdict},
     types::{GroupName, NodeId, Position},
 };
 use serde_json::{Value, json};
@@ -358,7 +358,7 @@ fn group_keeps_its_position_when_it_changes_between_the_two_protocols() {
         for expected in [2, 4] {
             let message = Box::pin(leases::receive(&grpc, &request(10, 3))).await.unwrap().remove(0);
             assert_eq!(message.delivery.offset, expected);
-            leases::acknowledge(&grpc, &billing(), &orders, message.receipt).await.unwrap();
+            leases::settle(&grpc, &billing(), &orders, message.receipt, Verdict::Accept).await.unwrap();
 
             let remoting = cluster.connect(3);
             remoting.ok(heartbeat("a")).await;

@@ -10,8 +10,8 @@ use crate::{
     bad_input::BadInput,
     clients::ConnectionSlot,
     pace::ResponsePace,
-    rocketmq::{Context, access::Access, groups::EnabledGroups},
-    tcp::Sasl,
+    rocketmq::{access::Access, groups::EnabledGroups},
+    tcp::{Sasl, StreamEnded},
 };
 use futures_util::{FutureExt, task::AtomicWaker};
 use highwater_broker::{
@@ -83,29 +83,13 @@ pub(super) struct Connection {
     pub(super) sent_bytes: AtomicU64,
 }
 
-/// The reason why a connection has ended.
-enum Closed {
-    Ordinary(String),
-    /// The client has caused the end.
-    Rejected(String),
-}
-
 impl Connection {
     fn new(gateway: Gateway, sasl: &Sasl) -> Self {
         let pools = gateway.0.rocketmq_pools.for_connection();
-        let broker = gateway.broker_for(sasl.caller().clone(), &pools);
-        let new_context = {
-            let gateway = gateway.clone();
-            let pools = pools.clone();
-            move |broker| Context::new(gateway.clone(), broker, pools.clone())
-        };
-
-        let caller = sasl.caller().clone();
-        let protocol = GatewayProtocol::RocketMqGrpc;
         Self {
+            access: Access::new(gateway.clone(), pools.clone(), sasl, GatewayProtocol::RocketMqGrpc),
             gateway,
             pools,
-            access: Access::new(broker, caller, sasl.channel(), sasl.is_required(), protocol, new_context),
             sessions: Sessions::default(),
             enabled_groups: EnabledGroups::default(),
             pace: Mutex::new(ResponsePace::new(&sasl.caller().address)),
@@ -131,7 +115,7 @@ impl Connection {
         self.gateway.0.phases.wait_for(Phase::Draining).await;
     }
 
-    async fn run(self: &Arc<Self>, stream: Box<dyn Transport>) -> Closed {
+    async fn run(self: &Arc<Self>, stream: Box<dyn Transport>) -> StreamEnded {
         let (reader, writer) = tokio::io::split(stream);
         let reader = LoginGate { reader, connection: self.clone(), bytes_left: LOGIN_BYTES_MAX };
         let writer = CountingWriter { writer, connection: self.clone() };
@@ -150,8 +134,8 @@ impl Connection {
         let reason = tokio::select! {
             biased;
             result = &mut http => return closed_by_client(result),
-            reason = self.access.ended() => return Closed::Rejected(reason),
-            () = self.stalled.notified() => return Closed::Rejected("client is not reading responses".into()),
+            reason = self.access.ended() => return StreamEnded::Rejected(reason),
+            () = self.stalled.notified() => return StreamEnded::rejected("client is not reading responses"),
             () = self.draining() => "this node is shutting down".into(),
             () = self.expire_sessions() => format!("idle timeout: no request for {} s", IDLE_TIMEOUT.as_secs()),
         };
@@ -159,7 +143,7 @@ impl Connection {
         // The client sends its next calls on another connection.
         http.as_mut().graceful_shutdown();
         let _ = timeout(CLOSE_TIMEOUT, http).await;
-        Closed::Ordinary(reason)
+        StreamEnded::Ordinary(reason)
     }
 
     /// Ends the sessions of silent clients, until the connection has been idle for too long.
@@ -187,8 +171,8 @@ impl Gateway {
         let client = connection.sessions.end_all().unwrap_or_default();
 
         match closed {
-            Closed::Ordinary(reason) => tracing::debug!(from = address, reason, "RocketMQ gRPC connection closed"),
-            Closed::Rejected(reason) => {
+            StreamEnded::Ordinary(reason) => tracing::debug!(from = address, reason, "RocketMQ gRPC connection closed"),
+            StreamEnded::Rejected(reason) => {
                 let input = BadInput {
                     protocol: PROTOCOL,
                     address,
@@ -203,13 +187,13 @@ impl Gateway {
     }
 }
 
-fn closed_by_client(result: hyper::Result<()>) -> Closed {
-    let Err(error) = result else { return Closed::Ordinary("connection closed by client".into()) };
+fn closed_by_client(result: hyper::Result<()>) -> StreamEnded {
+    let Err(error) = result else { return StreamEnded::Ordinary("connection closed by client".into()) };
     match error.source() {
         Some(cause) if !cause.is::<io::Error>() => {
-            Closed::Rejected(format!("{cause}; this listener serves only RocketMQ's gRPC protocol, over HTTP/2"))
+            StreamEnded::Rejected(format!("{cause}; this listener serves only RocketMQ's gRPC protocol, over HTTP/2"))
         }
-        _ => Closed::Ordinary(error.to_string()),
+        _ => StreamEnded::Ordinary(error.to_string()),
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 use futures_util::future::join_all;
-use highwater_protocol::{clock, limits, types::security::Operation};
+use highwater_protocol::{api::Verdict, clock, limits, types::security::Operation};
 use std::{cell::Cell, time::Duration};
 use tokio::sync::oneshot;
 use tonic::codec::EncodeBuf;
@@ -91,7 +91,8 @@ fn give_back_unless_written(call: &Call, receive: Receive, leased: &[Leased]) ->
         if outcome.await.is_err() {
             receipts.iter().for_each(|receipt| session.forget(*receipt));
             // A message that cannot be given back becomes visible when its time is up.
-            let give_back = |receipt| leases::give_back(&context, &receive.group, &receive.topic, receipt);
+            let give_back =
+                |receipt| leases::settle(&context, &receive.group, &receive.topic, receipt, Verdict::Return);
             join_all(receipts.into_iter().map(give_back)).await;
         }
     });

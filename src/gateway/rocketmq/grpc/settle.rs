@@ -12,6 +12,7 @@ use super::{
 };
 use crate::rocketmq::leases::{self, Outcome, Receipt};
 use futures_util::future::join_all;
+use highwater_protocol::api::Verdict;
 use std::time::Duration;
 
 /// The most entries of an acknowledgement, and how many of them are in flight at a time.
@@ -30,7 +31,7 @@ pub(super) async fn acknowledge(call: Call, request: AckMessageRequest) -> Resul
     let acknowledge = |AckMessageEntry { message_id, receipt_handle }| async move {
         let result = async {
             let receipt = take_receipt(call, &receipt_handle)?;
-            require_done(leases::acknowledge(&call.context, group, topic, receipt).await?)
+            require_done(leases::settle(&call.context, group, topic, receipt, Verdict::Accept).await?)
         };
         let status = status_of(result.await);
         AckMessageResultEntry { message_id, receipt_handle, status }

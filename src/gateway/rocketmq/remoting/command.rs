@@ -149,7 +149,7 @@ impl Command {
 
     /// Returns a required field.
     pub fn text(&self, name: &str) -> Result<&str, Error> {
-        self.get(name).ok_or_else(|| self.missing(name))
+        self.get(name).ok_or_else(|| Error::invalid(format!("request {} lacks the field {name}", self.code)))
     }
 
     /// Parses a required field, such as a number or a `bool`.
@@ -177,10 +177,6 @@ impl Command {
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         serde_json::from_slice(&self.body)
             .map_err(|error| Error::invalid(format!("request {} has an invalid body: {error}", self.code)))
-    }
-
-    fn missing(&self, name: &str) -> Error {
-        Error::invalid(format!("request {} lacks the field {name}", self.code))
     }
 
     fn malformed(&self, name: &str) -> Error {

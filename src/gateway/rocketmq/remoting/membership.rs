@@ -6,14 +6,14 @@
 use super::{Command, Connection, Response, Status, clients, offsets, transactions};
 use crate::rocketmq::{
     Error, ErrorKind,
-    groups::{Commit, Group, Membership},
+    groups::{Group, Membership},
     names,
 };
 use futures_util::future::join_all;
 use highwater_protocol::{
     api::{AssignedPartition, GroupClient},
     limits,
-    types::{GroupName, TopicPartition},
+    types::GroupName,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -299,25 +299,6 @@ pub(super) async fn adopt_subscription(
         consumer.subscription_bytes = bytes;
     }
     consumer.subscriptions.get(topic).cloned()
-}
-
-/// Commits an offset; see [`Group::commit`].
-pub(super) fn commit(
-    connection: &Connection,
-    name: &GroupName,
-    partition: TopicPartition,
-    offset: u64,
-) -> Result<Commit, Error> {
-    Ok(group(connection, name)?.commit(partition, offset))
-}
-
-/// Reads a committed offset, after the connection's own commits.
-pub(super) async fn committed(
-    connection: &Connection,
-    name: &GroupName,
-    partition: TopicPartition,
-) -> Result<Option<u64>, Error> {
-    group(connection, name)?.committed(partition).await
 }
 
 /// Returns the connection's handle to a consumer group.

@@ -59,7 +59,7 @@ pub(super) async fn commit(connection: Rc<Connection>, request: Command) -> Resu
         let partition = TopicPartition { topic: topic.id, partition: queue.partition };
         // The group's gRPC consumers continue at the new offset too.
         Box::pin(leases::hand_over(&context, &group, &topic.name, Some((queue.partition, offset)))).await?;
-        membership::commit(&connection, &group, partition, offset)?.stored().await?;
+        membership::group(&connection, &group)?.commit(partition, offset).stored().await?;
     }
     Ok(Response::ok())
 }
@@ -147,7 +147,7 @@ async fn start_offset(connection: &Rc<Connection>, request: &Command) -> Result<
     let partition = TopicPartition { topic: topic.id, partition: queue.partition };
     // A hand-over commits before it removes the queue, so one of these has the position of gRPC consumers.
     let first_unsettled = leases::first_unsettled(&context, &group, &topic.name).await?.remove(&queue.partition);
-    let committed = membership::committed(connection, &group, partition).await?.max(first_unsettled);
+    let committed = membership::group(connection, &group)?.committed(partition).await?.max(first_unsettled);
     if committed.is_some() || !may_default {
         return Ok(committed);
     }

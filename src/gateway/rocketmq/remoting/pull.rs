@@ -180,7 +180,7 @@ pub(super) async fn pull(connection: Rc<Connection>, request: Command) -> Result
     {
         // The next pull or request 15 repeats the commit, so its failure does not fail the pull.
         let partition = TopicPartition { topic: topic.id, partition: queue.partition };
-        drop(membership::commit(&connection, &group, partition, offset));
+        drop(membership::group(&connection, &group).map(|group| group.commit(partition, offset)));
     }
 
     let Ok(offset) = u64::try_from(request.parse::<i64>("queueOffset")?) else {

@@ -27,7 +27,7 @@ use highwater_broker::{
     metrics::RequestProtocol,
     quota::Pools,
     runtime::{BytePermit, Claim, Phase},
-    security::auth::{Caller, GatewayProtocol},
+    security::auth::GatewayProtocol,
 };
 use highwater_protocol::{api::Kind, clock};
 use redirect::{CUT_OFF, Redirector};
@@ -129,20 +129,12 @@ struct Server {
 impl Server {
     fn new(gateway: Gateway, sasl: &Sasl, endpoints: Endpoints) -> Self {
         let pools = gateway.0.rocketmq_pools.for_connection();
-        let caller = sasl.caller().clone();
-        let broker = gateway.broker_for(Caller::without_rights(), &pools);
-        let new_context = {
-            let gateway = gateway.clone();
-            let pools = pools.clone();
-            move |broker| Context::new(gateway.clone(), broker, pools.clone())
-        };
-        let requires_login = sasl.is_required();
         Self {
-            access: Access::new(broker, caller, sasl.channel(), requires_login, GatewayProtocol::RocketMq, new_context),
+            access: Access::new(gateway.clone(), pools.clone(), sasl, GatewayProtocol::RocketMq),
             outbox: Rc::new(Outbox::new(&gateway.0.rocketmq.waiting_pool)),
             gateway,
             pools,
-            requires_login,
+            requires_login: sasl.is_required(),
             endpoints,
             connection: OnceCell::new(),
             handlers: RefCell::default(),

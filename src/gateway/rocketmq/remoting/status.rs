@@ -6,34 +6,26 @@ use crate::rocketmq::ErrorKind;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status(pub i32);
 
-macro_rules! statuses {
-    ($($(#[$doc:meta])* $name:ident = $number:literal;)*) => {
-        impl Status {
-            $($(#[$doc])* pub const $name: Self = Self($number);)*
-        }
-    };
-}
-
 // 10, 11 and 12 are never sent: for them a send returns without an exception, although nothing may be stored.
-statuses! {
-    SUCCESS = 0;
-    SYSTEM_ERROR = 1;
-    SYSTEM_BUSY = 2;
-    NOT_SUPPORTED = 3;
-    MESSAGE_ILLEGAL = 13;
+impl Status {
+    pub const SUCCESS: Self = Self(0);
+    pub const SYSTEM_ERROR: Self = Self(1);
+    pub const SYSTEM_BUSY: Self = Self(2);
+    pub const NOT_SUPPORTED: Self = Self(3);
+    pub const MESSAGE_ILLEGAL: Self = Self(13);
     /// Synchronous sends are retried after this status.
-    SERVICE_NOT_AVAILABLE = 14;
-    NO_PERMISSION = 16;
-    TOPIC_NOT_EXIST = 17;
-    PULL_NOT_FOUND = 19;
-    PULL_RETRY_IMMEDIATELY = 20;
-    PULL_OFFSET_MOVED = 21;
-    QUERY_NOT_FOUND = 22;
-    SUBSCRIPTION_PARSE_FAILED = 23;
-    SUBSCRIPTION_NOT_EXIST = 24;
-    SUBSCRIPTION_GROUP_NOT_EXIST = 26;
-    INVALID_PARAMETER = 29;
-    CONSUMER_NOT_ONLINE = 206;
+    pub const SERVICE_NOT_AVAILABLE: Self = Self(14);
+    pub const NO_PERMISSION: Self = Self(16);
+    pub const TOPIC_NOT_EXIST: Self = Self(17);
+    pub const PULL_NOT_FOUND: Self = Self(19);
+    pub const PULL_RETRY_IMMEDIATELY: Self = Self(20);
+    pub const PULL_OFFSET_MOVED: Self = Self(21);
+    pub const QUERY_NOT_FOUND: Self = Self(22);
+    pub const SUBSCRIPTION_PARSE_FAILED: Self = Self(23);
+    pub const SUBSCRIPTION_NOT_EXIST: Self = Self(24);
+    pub const SUBSCRIPTION_GROUP_NOT_EXIST: Self = Self(26);
+    pub const INVALID_PARAMETER: Self = Self(29);
+    pub const CONSUMER_NOT_ONLINE: Self = Self(206);
 }
 
 impl From<ErrorKind> for Status {

@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, unexpected_response},
-    error::{ApiError, ErrorCode, ErrorScope},
+    error::{ApiError, ErrorCode},
     handler::SimpleHandler,
     security::{self, invalid_request},
     wire::{
@@ -116,12 +116,10 @@ impl SimpleHandler for DeleteAclsRequest {
 }
 
 async fn list_acls(client: &Client) -> Result<Vec<Acl>, ApiError> {
-    let listed = match client.call_broker(ListAcls { filter: AclFilter::default() }).await {
-        Ok(Message::AclList(list)) => Ok(list.acls),
-        Ok(other) => Err(unexpected_response(&other)),
-        Err(error) => Err(error),
-    };
-    listed.map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
+    match client.call_broker(ListAcls { filter: AclFilter::default() }).await.map_err(ApiError::for_cluster)? {
+        Message::AclList(list) => Ok(list.acls),
+        other => Err(ApiError::for_cluster(unexpected_response(&other))),
+    }
 }
 
 /// Returns Kafka's codes for an ACL's resource type and pattern type, and its name.

@@ -47,10 +47,10 @@ impl SimpleHandler for AlterConfigsRequest {
         });
         let results = alter_resources(client, resources, self.validate_only).await;
 
-        let responses = self.resources.into_iter().zip(results).map(|(resource, (code, message))| {
+        let responses = self.resources.into_iter().zip(results).map(|(resource, (error_code, error_message))| {
             message!(alter_configs_response::AlterConfigsResourceResponse {
-                error_code: code.into(),
-                error_message: message,
+                error_code,
+                error_message,
                 resource_type: resource.resource_type,
                 resource_name: resource.resource_name,
             })
@@ -68,10 +68,10 @@ impl SimpleHandler for IncrementalAlterConfigsRequest {
         });
         let results = alter_resources(client, resources, self.validate_only).await;
 
-        let responses = self.resources.into_iter().zip(results).map(|(resource, (code, message))| {
+        let responses = self.resources.into_iter().zip(results).map(|(resource, (error_code, error_message))| {
             message!(incremental_alter_configs_response::AlterConfigsResourceResponse {
-                error_code: code.into(),
-                error_message: message,
+                error_code,
+                error_message,
                 resource_type: resource.resource_type,
                 resource_name: resource.resource_name,
             })
@@ -85,17 +85,14 @@ async fn alter_resources<'a>(
     client: &Client,
     resources: impl Iterator<Item = ResourceEdits<'a>> + Clone,
     validate_only: bool,
-) -> Vec<(ErrorCode, Option<StrBytes>)> {
+) -> Vec<(i16, Option<StrBytes>)> {
     let duplicates = duplicate_keys(resources.clone().map(|(resource, _)| resource));
     concurrently(resources, async |(resource, edits)| {
         let result = match duplicates.contains(&resource) {
             true => Err(ApiError(ErrorCode::InvalidRequest, "duplicate resource in request".into())),
             false => alter_resource(client, resource.0, resource.1, edits, validate_only).await,
         };
-        match result {
-            Ok(()) => (ErrorCode::None, None),
-            Err(ApiError(code, message)) => (code, Some(message.into())),
-        }
+        ApiError::to_fields(result.err())
     })
     .await
 }

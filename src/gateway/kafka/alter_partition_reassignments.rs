@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, unexpected_response},
-    error::{ApiError, ErrorCode, ErrorScope},
+    error::{ApiError, ErrorCode},
     handler::{SimpleHandler, duplicate_keys},
     list_partition_reassignments::list_moves,
     wire::{
@@ -34,7 +34,7 @@ impl SimpleHandler for AlterPartitionReassignmentsRequest {
         let allow_replication_factor_change = self.allow_replication_factor_change;
         let (mut errors, failure) = match alter(client, &entries, allow_replication_factor_change).await {
             Ok(errors) => (errors, None),
-            Err(error) => (Errors::new(), Some(ApiError::from_broker(error, ErrorScope::Cluster))),
+            Err(error) => (Errors::new(), Some(ApiError::for_cluster(error))),
         };
 
         // Clients expect a result for each partition, even if the whole request has failed.
@@ -160,6 +160,6 @@ fn to_partition_error(error: Refused) -> Result<ApiError, Refused> {
 fn to_api_error(error: Refused) -> ApiError {
     match error.code {
         Code::BadRequest | Code::BadSetting => ApiError(ErrorCode::InvalidReplicaAssignment, error.message),
-        _ => ApiError::from_broker(error, ErrorScope::Cluster),
+        _ => ApiError::for_cluster(error),
     }
 }

@@ -22,8 +22,8 @@ use highwater_broker::{
     session::Session,
 };
 use highwater_protocol::{
-    api::{Code, Message, Refused, TopicMetadata},
-    types::{NodeId, TopicId, TopicName, TopicPartition, security::Operation},
+    api::{Code, ListOffsets, Message, OffsetQuery, OffsetResult, Refused, TopicMetadata},
+    types::{NodeId, Position, TopicId, TopicName, TopicPartition, security::Operation},
 };
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -181,7 +181,7 @@ impl Client {
 
     /// Authorises a native request without sending it, for a dry run.
     pub(super) fn authorize(&self, message: impl Into<Message>) -> Result<(), ApiError> {
-        self.broker.authorize(&message.into()).map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
+        self.broker.authorize(&message.into()).map_err(ApiError::for_cluster)
     }
 
     /// Asks the broker whether the client may use a resource. A denial is logged.
@@ -230,6 +230,12 @@ impl Client {
         let found = found.map(|(topic, partition)| TopicPartition { topic, partition });
         let found = found.filter(|it| self.broker.has_partition(*it));
         found.ok_or_else(|| ApiError(ErrorCode::UnknownTopicOrPartition, "partition does not exist".into()))
+    }
+
+    /// Looks up a position in one partition that this node leads.
+    pub(super) async fn list_offset(&self, at: TopicPartition, position: Position) -> Option<OffsetResult> {
+        let query = OffsetQuery { topic: at.topic, partition: at.partition, position };
+        self.broker.list_offsets(ListOffsets { partitions: vec![query] }).await.partitions.pop()
     }
 
     /// Generates a random UUID.

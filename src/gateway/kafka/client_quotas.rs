@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, unexpected_response},
-    error::{ApiError, ErrorCode, ErrorScope},
+    error::{ApiError, ErrorCode},
     handler::{SimpleHandler, duplicate_keys},
     security::{self, invalid_request},
     wire::{
@@ -94,12 +94,10 @@ impl SimpleHandler for AlterClientQuotasRequest {
 }
 
 async fn list_quotas(client: &Client) -> Result<Vec<Quota>, ApiError> {
-    let listed = match client.call_broker(ListQuotas {}).await {
-        Ok(Message::QuotaList(list)) => Ok(list.quotas),
-        Ok(other) => Err(unexpected_response(&other)),
-        Err(error) => Err(error),
-    };
-    listed.map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
+    match client.call_broker(ListQuotas {}).await.map_err(ApiError::for_cluster)? {
+        Message::QuotaList(list) => Ok(list.quotas),
+        other => Err(ApiError::for_cluster(unexpected_response(&other))),
+    }
 }
 
 /// Lists an entity's types, each with its name; `None` is the default entity.

@@ -1,6 +1,6 @@
 //! Kafka's topic configs, as the gateway's requests use them. `types::kafka_config` maps them to topic settings.
 
-use super::error::{ApiError, ErrorScope};
+use super::error::ApiError;
 use highwater_protocol::api::Refused;
 
 pub(super) use highwater_protocol::types::kafka_config::{
@@ -15,5 +15,5 @@ pub(super) fn to_api_error(mut error: Refused) -> ApiError {
             error.message = error.message.replace(&format!(" for {native};"), &format!(" for {};", config.name));
         }
     }
-    ApiError::from_broker(error, ErrorScope::Cluster)
+    ApiError::for_cluster(error)
 }

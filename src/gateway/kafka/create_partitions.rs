@@ -4,10 +4,10 @@ use super::{
     assignments::{Assignment, apply_assignments, check_assignments},
     client::Client,
     create_topics::deadline_after,
-    error::{ApiError, ErrorCode, ErrorScope},
+    error::{ApiError, ErrorCode},
     handler::{SimpleHandler, concurrently, duplicate_keys},
     wire::{
-        CreatePartitionsRequest, CreatePartitionsResponse, StrBytes, create_partitions_request::CreatePartitionsTopic,
+        CreatePartitionsRequest, CreatePartitionsResponse, create_partitions_request::CreatePartitionsTopic,
         create_partitions_response::CreatePartitionsTopicResult, message,
     },
 };
@@ -23,15 +23,8 @@ impl SimpleHandler for CreatePartitionsRequest {
                 true => Err(ApiError(ErrorCode::InvalidRequest, "duplicate topic name in request".into())),
                 false => add_partitions(client, topic, self.validate_only).await,
             };
-            let (code, message) = match result {
-                Ok(()) => (ErrorCode::None, None),
-                Err(ApiError(code, message)) => (code, Some(StrBytes::from(message))),
-            };
-            message!(CreatePartitionsTopicResult {
-                name: topic.name.clone(),
-                error_code: code.into(),
-                error_message: message,
-            })
+            let (error_code, error_message) = ApiError::to_fields(result.err());
+            message!(CreatePartitionsTopicResult { name: topic.name.clone(), error_code, error_message })
         })
         .await;
 
@@ -70,8 +63,7 @@ async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate
     let alter = api::AlterTopic { name, settings: Vec::new(), partitions };
     if validate_only {
         client.authorize(alter.clone())?;
-        let checked = client.broker.validate_topic_change(alter);
-        return checked.map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster));
+        return client.broker.validate_topic_change(alter).map_err(ApiError::for_cluster);
     }
-    client.call_broker(alter).await.map(drop).map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
+    client.call_broker(alter).await.map(drop).map_err(ApiError::for_cluster)
 }

@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, to_kafka_offset},
-    error::{ErrorCode, ErrorScope},
+    error::ErrorCode,
     handler::{SimpleHandler, concurrently},
     wire::{
         DeleteRecordsRequest, DeleteRecordsResponse,
@@ -40,7 +40,7 @@ impl SimpleHandler for DeleteRecordsRequest {
 }
 
 async fn delete_records(client: &Client, topic: &str, requested: &DeleteRecordsPartition) -> Result<u64, ErrorCode> {
-    let to_code = |error| ErrorCode::from_broker(&error, ErrorScope::Partition);
+    let to_code = ErrorCode::for_partition;
     let partition = client.resolve_partition(Operation::Delete, topic, requested.partition_index)?;
     let watermarks = client.broker.leader_watermarks(partition).map_err(to_code)?;
 

@@ -3,7 +3,7 @@
 use super::{
     client::Client,
     create_topics::{call_until, deadline_after},
-    error::{ApiError, ErrorScope},
+    error::ApiError,
     handler::{SimpleHandler, concurrently},
     wire::{
         DeleteTopicsRequest, DeleteTopicsResponse, StrBytes, Uuid, delete_topics_response::DeletableTopicResult,
@@ -49,7 +49,7 @@ async fn delete_topic(
             let failure = call_until(client, api::DeleteTopic { name, id: Some(id) }.into(), deadline).await.err();
             // The topic existed a moment ago, so `UnknownTopic` means that an earlier attempt has deleted it.
             let failure = failure.filter(|error| error.code != api::Code::UnknownTopic);
-            failure.map(|error| ApiError::from_broker(error, ErrorScope::Cluster))
+            failure.map(ApiError::for_cluster)
         }
         (Ok(_), None) => None,
     };

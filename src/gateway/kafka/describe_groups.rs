@@ -2,7 +2,7 @@
 
 use super::{
     client::Client,
-    error::{ErrorCode, ErrorScope},
+    error::ErrorCode,
     group_id,
     handler::{SimpleHandler, concurrently, dedup_by_key},
     operations,
@@ -34,12 +34,7 @@ impl SimpleHandler for DescribeGroupsRequest {
 
 async fn describe_group(client: &Client, version: i16, group_id: StrBytes) -> DescribedGroup {
     let found = match group_id::parse(&group_id) {
-        Ok(group) => client
-            .broker
-            .groups()
-            .describe_classic(group)
-            .await
-            .map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Group)),
+        Ok(group) => client.broker.groups().describe_classic(group).await.map_err(ErrorCode::for_group),
         Err(_) => Err(ErrorCode::InvalidGroupId),
     };
 

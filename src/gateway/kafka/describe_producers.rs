@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, to_kafka_offset},
-    error::{ErrorCode, ErrorScope},
+    error::ErrorCode,
     handler::SimpleHandler,
     wire::{
         DescribeProducersRequest, DescribeProducersResponse, Uuid,
@@ -39,10 +39,8 @@ async fn active_producers_of(client: &Client, topic: &str, partition: i32) -> Re
     }
 
     let topic_partition = client.resolve_partition(Operation::Read, topic, partition)?;
-    let found = client.broker.producers(topic_partition).await;
-    let found = found.map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Partition))?;
-    let open = client.broker.open_transactions(topic_partition).await;
-    let open = open.map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Partition))?;
+    let found = client.broker.producers(topic_partition).await.map_err(ErrorCode::for_partition)?;
+    let open = client.broker.open_transactions(topic_partition).await.map_err(ErrorCode::for_partition)?;
     let first_offset =
         |producer| open[open.binary_search_by_key(&producer, |it| it.ticket.producer.producer).ok()?].first_offset;
 

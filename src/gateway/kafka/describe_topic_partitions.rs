@@ -4,14 +4,16 @@ use super::{
     client::Client,
     error::ErrorCode,
     handler::SimpleHandler,
-    metadata::{ClusterView, PartitionView},
+    metadata::ClusterView,
     operations,
     wire::{
         DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, StrBytes,
         describe_topic_partitions_response::{
             Cursor, DescribeTopicPartitionsResponsePartition, DescribeTopicPartitionsResponseTopic,
         },
-        message, topic_uuid,
+        message,
+        metadata_response::MetadataResponsePartition,
+        topic_uuid,
     },
 };
 use highwater_broker::security::auth::Resource;
@@ -66,7 +68,7 @@ impl SimpleHandler for DescribeTopicPartitionsRequest {
             let indexed = (0..).zip(&topic.partitions).skip(first_partition);
             let partitions: Vec<_> = indexed
                 .take(remaining)
-                .map(|(index, partition)| describe_partition(index, view.partition(topic.id, index, partition)))
+                .map(|(index, partition)| describe_partition(view.partition(topic.id, index, partition)))
                 .collect();
             remaining -= partitions.len();
             let end = first_partition + partitions.len();
@@ -88,16 +90,15 @@ impl SimpleHandler for DescribeTopicPartitionsRequest {
     }
 }
 
-fn describe_partition(partition_index: i32, partition: PartitionView) -> DescribeTopicPartitionsResponsePartition {
-    let PartitionView { code, leader, epoch, all, isr, offline } = partition;
+fn describe_partition(partition: MetadataResponsePartition) -> DescribeTopicPartitionsResponsePartition {
     message!(DescribeTopicPartitionsResponsePartition {
-        error_code: code.into(),
-        partition_index,
-        leader_id: leader,
-        leader_epoch: epoch,
-        replica_nodes: all,
-        isr_nodes: isr,
-        offline_replicas: offline,
+        error_code: partition.error_code,
+        partition_index: partition.partition_index,
+        leader_id: partition.leader_id,
+        leader_epoch: partition.leader_epoch,
+        replica_nodes: partition.replica_nodes,
+        isr_nodes: partition.isr_nodes,
+        offline_replicas: partition.offline_replicas,
         // Java's admin client fails on null here.
         eligible_leader_replicas: Some(Vec::new()),
         last_known_elr: Some(Vec::new()),

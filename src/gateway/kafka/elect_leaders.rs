@@ -3,7 +3,7 @@
 
 use super::{
     client::Client,
-    error::{ApiError, ErrorCode, ErrorScope},
+    error::{ApiError, ErrorCode},
     handler::SimpleHandler,
     wire::{
         ElectLeadersRequest, ElectLeadersResponse, StrBytes,
@@ -95,6 +95,6 @@ fn check(
 fn to_api_error(error: Refused) -> ApiError {
     match error.code {
         Code::NotReady | Code::TimedOut => ApiError(ErrorCode::PreferredLeaderNotAvailable, error.message),
-        _ => ApiError::from_broker(error, ErrorScope::Cluster),
+        _ => ApiError::for_cluster(error),
     }
 }

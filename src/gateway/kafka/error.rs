@@ -151,6 +151,11 @@ impl ApiError {
         Self(ErrorCode::from_broker(&error, scope), error.message)
     }
 
+    /// Maps the error of a request in [`ErrorScope::Cluster`].
+    pub(super) fn for_cluster(error: Refused) -> Self {
+        Self::from_broker(error, ErrorScope::Cluster)
+    }
+
     /// Returns the error code and message of a response, or of one of its items.
     pub(super) fn to_fields(error: Option<Self>) -> (i16, Option<StrBytes>) {
         error.map_or((ErrorCode::None.into(), None), |Self(code, message)| (code.into(), Some(message.into())))
@@ -233,6 +238,16 @@ impl ErrorCode {
             ),
             Code::NotCoordinator => Self::NotCoordinator,
         }
+    }
+
+    /// Maps the error of a request in [`ErrorScope::Partition`].
+    pub(super) fn for_partition(error: Refused) -> Self {
+        Self::from_broker(&error, ErrorScope::Partition)
+    }
+
+    /// Maps the error of a request in [`ErrorScope::Group`].
+    pub(super) fn for_group(error: Refused) -> Self {
+        Self::from_broker(&error, ErrorScope::Group)
     }
 }
 

@@ -20,7 +20,7 @@ use encode::{FetchPartitionData, FetchTopicData};
 use futures_util::FutureExt;
 use highwater_broker::runtime::{BytePermit, ReplySlot};
 use highwater_protocol::{
-    api::{self, Code, OffsetQuery, Refused},
+    api::{self, Code, Refused},
     clock,
     types::{NodeId, Position, TopicId, TopicPartition, security::Operation},
 };
@@ -254,13 +254,7 @@ async fn check_position(
     let mut is_beyond_log_end = false;
     if offset > client.broker.leader_watermarks(topic_partition)?.high_watermark {
         // This node may have been deposed without knowing it: confirm its leadership with a quorum first.
-        let query = OffsetQuery {
-            topic: topic_partition.topic,
-            partition: topic_partition.partition,
-            position: Position::Offset(offset),
-        };
-        let listed = client.broker.list_offsets(api::ListOffsets { partitions: vec![query] }).await;
-        match listed.partitions.into_iter().find_map(|partition| partition.error) {
+        match client.list_offset(topic_partition, Position::Offset(offset)).await.and_then(|found| found.error) {
             Some(error) if error.code != Code::OffsetOutOfRange => return Err(error.into()),
             error => is_beyond_log_end = error.is_some(),
         }

@@ -33,43 +33,29 @@ impl SimpleHandler for FindCoordinatorRequest {
     async fn handle(self, client: &Client, version: i16) -> FindCoordinatorResponse {
         let deadline = clock::now() + ELECTION_WAIT;
         if version < BATCHING_MIN_VERSION {
-            return match wait_for_coordinator(client, self.key_type, &self.key, deadline).await {
-                Ok((node_id, Endpoint { host, port })) => message!(FindCoordinatorResponse { node_id, host, port }),
-                Err(ApiError(code, message)) => message!(FindCoordinatorResponse {
-                    error_code: code.into(),
-                    error_message: Some(message.into()),
-                    node_id: -1,
-                    port: -1,
-                }),
-            };
+            let Coordinator { error_code, error_message, node_id, host, port, .. } =
+                wait_for_coordinator(client, self.key_type, self.key, deadline).await;
+            return message!(FindCoordinatorResponse { error_code, error_message, node_id, host, port });
         }
 
         let mut coordinators = Vec::new();
         for key in self.coordinator_keys {
-            coordinators.push(match wait_for_coordinator(client, self.key_type, &key, deadline).await {
-                Ok((node_id, Endpoint { host, port })) => message!(Coordinator { key, node_id, host, port }),
-                Err(ApiError(code, message)) => message!(Coordinator {
-                    key,
-                    error_code: code.into(),
-                    error_message: Some(StrBytes::from(message)),
-                    node_id: -1,
-                    port: -1,
-                }),
-            });
+            coordinators.push(wait_for_coordinator(client, self.key_type, key, deadline).await);
         }
         message!(FindCoordinatorResponse { coordinators })
     }
 }
 
-async fn wait_for_coordinator(
-    client: &Client,
-    key_type: i8,
-    key: &str,
-    deadline: Instant,
-) -> Result<(i32, Endpoint), ApiError> {
+async fn wait_for_coordinator(client: &Client, key_type: i8, key: StrBytes, deadline: Instant) -> Coordinator {
     let may_wait = || clock::now() < deadline && client.broker.node_fault().is_none();
     let is_retried = |error: &ApiError| matches!(error.0, ErrorCode::CoordinatorNotAvailable) && may_wait();
-    retry(Backoff::constant(POLL_INTERVAL), is_retried, || find_coordinator(client, key_type, key)).await
+    match retry(Backoff::constant(POLL_INTERVAL), is_retried, || find_coordinator(client, key_type, &key)).await {
+        Ok((node_id, Endpoint { host, port })) => message!(Coordinator { key, node_id, host, port }),
+        Err(error) => {
+            let (error_code, error_message) = ApiError::to_fields(Some(error));
+            message!(Coordinator { key, error_code, error_message, node_id: -1, port: -1 })
+        }
+    }
 }
 
 async fn find_coordinator(client: &Client, key_type: i8, key: &str) -> Result<(i32, Endpoint), ApiError> {

@@ -61,7 +61,7 @@ pub(super) async fn alter(
     let changes = edits.into_iter().map(change).collect::<Result<_, _>>()?;
 
     let altered = client.broker.alter_group_settings(group, changes, validate_only).await;
-    altered.map_err(|error| match ApiError::from_broker(error, ErrorScope::Cluster) {
+    altered.map_err(|error| match ApiError::for_cluster(error) {
         // The listener does not accept administrative requests.
         ApiError(ErrorCode::ClusterAuthorizationFailed, text) => ApiError(ErrorCode::GroupAuthorizationFailed, text),
         error => error,

@@ -3,7 +3,7 @@
 
 use super::{
     client::Client,
-    error::{ApiWithLimitedErrorCodes, ErrorCode, ErrorScope},
+    error::{ApiWithLimitedErrorCodes, ErrorCode},
     handler::SimpleHandler,
     transactions,
     wire::{InitProducerIdRequest, InitProducerIdResponse, message},
@@ -36,9 +36,7 @@ impl SimpleHandler for InitProducerIdRequest {
                 message!(InitProducerIdResponse { producer_id: ready.producer.0, producer_epoch: ready.epoch })
             }
             Ok(_) => error_response(ErrorCode::UnknownServerError),
-            Err(error) => error_response(
-                ErrorCode::from_broker(&error, ErrorScope::Group).for_api(ApiWithLimitedErrorCodes::InitProducerId),
-            ),
+            Err(error) => error_response(ErrorCode::for_group(error).for_api(ApiWithLimitedErrorCodes::InitProducerId)),
         }
     }
 }

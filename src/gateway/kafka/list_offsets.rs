@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, to_kafka_epoch, to_kafka_offset},
-    error::{ErrorCode, ErrorScope},
+    error::ErrorCode,
     fetch::{READ_COMMITTED, check_epoch},
     handler::SimpleHandler,
     offsets_topic,
@@ -15,10 +15,7 @@ use super::{
 };
 use futures_util::{StreamExt, stream};
 use highwater_broker::operations::offsets_log::Query;
-use highwater_protocol::{
-    api::{ListOffsets, OffsetQuery, Refused},
-    types::{Position, security::Operation},
-};
+use highwater_protocol::types::{Position, security::Operation};
 
 /// Maximum partitions that one request looks up concurrently: each lookup may read from the disk.
 const CONCURRENT_LOOKUPS_MAX: usize = 64;
@@ -62,21 +59,13 @@ async fn partition_response(
     requested: &ListOffsetsPartition,
 ) -> ListOffsetsPartitionResponse {
     let partition_index = requested.partition_index;
-    match look_up_offset(client, topic, requested, isolation_level).await {
-        Ok(OffsetLookup(offset, timestamp, epoch)) => message!(ListOffsetsPartitionResponse {
-            partition_index,
-            offset,
-            timestamp,
-            leader_epoch: if version < 4 { -1 } else { epoch },
-        }),
-        Err(code) => message!(ListOffsetsPartitionResponse {
-            partition_index,
-            error_code: code.into(),
-            offset: -1,
-            timestamp: -1,
-            leader_epoch: -1,
-        }),
-    }
+    let (error_code, OffsetLookup(offset, timestamp, epoch)) =
+        match look_up_offset(client, topic, requested, isolation_level).await {
+            Ok(found) => (ErrorCode::None.into(), found),
+            Err(code) => (code.into(), NOT_FOUND),
+        };
+    let leader_epoch = if version < 4 { -1 } else { epoch };
+    message!(ListOffsetsPartitionResponse { partition_index, error_code, offset, timestamp, leader_epoch })
 }
 
 async fn look_up_in_offsets_topic(
@@ -111,7 +100,7 @@ async fn look_up_offset(
         return look_up_in_offsets_topic(client, requested).await;
     }
 
-    let to_code = |error: Refused| ErrorCode::from_broker(&error, ErrorScope::Partition);
+    let to_code = ErrorCode::for_partition;
     let partition = client.resolve_partition(Operation::Describe, topic, requested.partition_index)?;
     check_epoch(requested.current_leader_epoch, client.broker.leader_watermarks(partition).map_err(to_code)?.epoch)?;
 
@@ -145,10 +134,7 @@ async fn look_up_offset(
         _ => return Err(ErrorCode::InvalidRequest),
     };
 
-    let listed = client.broker.list_offsets(ListOffsets {
-        partitions: vec![OffsetQuery { topic: partition.topic, partition: partition.partition, position }],
-    });
-    let found = listed.await.partitions.into_iter().next().ok_or(ErrorCode::UnknownServerError)?;
+    let found = client.list_offset(partition, position).await.ok_or(ErrorCode::UnknownServerError)?;
     match found.error {
         Some(error) => Err(to_code(error)),
         None if requested.timestamp == LATEST_TIMESTAMP => {

@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, to_broker_id, unexpected_response},
-    error::{ApiError, ErrorScope},
+    error::ApiError,
     handler::SimpleHandler,
     metadata::replicas_during_move,
     wire::{
@@ -23,8 +23,7 @@ impl SimpleHandler for ListPartitionReassignmentsRequest {
         let mut moves = match list_moves(client).await {
             Ok(moves) => moves,
             Err(error) => {
-                let (error_code, error_message) =
-                    ApiError::to_fields(Some(ApiError::from_broker(error, ErrorScope::Cluster)));
+                let (error_code, error_message) = ApiError::to_fields(Some(ApiError::for_cluster(error)));
                 return message!(ListPartitionReassignmentsResponse { error_code, error_message });
             }
         };

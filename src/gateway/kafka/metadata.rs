@@ -182,19 +182,7 @@ async fn auto_create_topic(client: &Client, name: TopicName) -> Result<(), Refus
 }
 
 fn describe_topic(topic: &TopicMetadata, view: &ClusterView<'_>) -> MetadataResponseTopic {
-    let describe = |(partition_index, partition): (i32, &PartitionMetadata)| {
-        let PartitionView { code, leader, epoch, all, isr, offline } =
-            view.partition(topic.id, partition_index, partition);
-        message!(MetadataResponsePartition {
-            error_code: code.into(),
-            partition_index,
-            leader_id: leader,
-            leader_epoch: epoch,
-            replica_nodes: all,
-            isr_nodes: isr,
-            offline_replicas: offline,
-        })
-    };
+    let describe = |(index, partition)| view.partition(topic.id, index, partition);
     message!(MetadataResponseTopic {
         name: Some(topic.name.as_str().into()),
         topic_id: topic_uuid(topic.id),
@@ -212,25 +200,21 @@ pub(super) struct ClusterView<'a> {
     missing_listener_code: ErrorCode,
 }
 
-/// A partition's leader and its lists of all, in-sync and offline replicas, as Kafka node ids.
-pub(super) struct PartitionView {
-    pub(super) code: ErrorCode,
-    pub(super) leader: i32,
-    pub(super) epoch: i32,
-    pub(super) all: Vec<i32>,
-    pub(super) isr: Vec<i32>,
-    pub(super) offline: Vec<i32>,
-}
-
 impl<'a> ClusterView<'a> {
     pub(super) fn new(client: &'a Client, missing_listener_code: ErrorCode) -> Self {
         let broker = &client.broker;
         Self { broker, nodes: client.live_brokers(), health: broker.health(), missing_listener_code }
     }
 
-    pub(super) fn partition(&self, topic: TopicId, index: i32, metadata: &PartitionMetadata) -> PartitionView {
+    /// Describes a partition's leader and its lists of all, in-sync and offline replicas, as Kafka node ids.
+    pub(super) fn partition(
+        &self,
+        topic: TopicId,
+        index: i32,
+        metadata: &PartitionMetadata,
+    ) -> MetadataResponsePartition {
         if topic == OFFSETS_TOPIC_ID {
-            return self.coordinator(metadata);
+            return self.coordinator(index, metadata);
         }
 
         let partition = TopicPartition { topic, partition: index.cast_unsigned() };
@@ -254,29 +238,31 @@ impl<'a> ClusterView<'a> {
         };
         let target = self.broker.target_replicas(partition);
         let replicas = || replicas_during_move(&metadata.replicas, &target);
-        PartitionView {
-            code,
-            leader,
-            epoch: to_kafka_epoch(hint.epoch),
-            all: replicas().map(to_broker_id).collect(),
-            isr: replicas().filter(|node| is_in_sync(*node)).map(to_broker_id).collect(),
-            offline: replicas().filter(|node| is_offline(*node)).map(to_broker_id).collect(),
-        }
+        message!(MetadataResponsePartition {
+            error_code: code.into(),
+            partition_index: index,
+            leader_id: leader,
+            leader_epoch: to_kafka_epoch(hint.epoch),
+            replica_nodes: replicas().map(to_broker_id).collect(),
+            isr_nodes: replicas().filter(|node| is_in_sync(*node)).map(to_broker_id).collect(),
+            offline_replicas: replicas().filter(|node| is_offline(*node)).map(to_broker_id).collect(),
+        })
     }
 
     /// Describes a coordinator as a partition of the topic of offsets. Its replicas are in sync if their nodes serve.
-    fn coordinator(&self, metadata: &PartitionMetadata) -> PartitionView {
+    fn coordinator(&self, index: i32, metadata: &PartitionMetadata) -> MetadataResponsePartition {
         let leader = metadata.leader.filter(|leader| self.nodes.contains_key(leader));
         let is_in_sync = |node: &NodeId| leader == Some(*node) || self.health.node_state(*node).can_serve();
         let replicas = || metadata.replicas.iter().copied();
-        PartitionView {
-            code: leader.map_or(ErrorCode::LeaderNotAvailable, |_| ErrorCode::None),
-            leader: leader.map_or(-1, to_broker_id),
-            epoch: to_kafka_epoch(metadata.leader_epoch),
-            all: replicas().map(to_broker_id).collect(),
-            isr: replicas().filter(is_in_sync).map(to_broker_id).collect(),
-            offline: replicas().filter(|node| !is_in_sync(node)).map(to_broker_id).collect(),
-        }
+        message!(MetadataResponsePartition {
+            error_code: leader.map_or(ErrorCode::LeaderNotAvailable, |_| ErrorCode::None).into(),
+            partition_index: index,
+            leader_id: leader.map_or(-1, to_broker_id),
+            leader_epoch: to_kafka_epoch(metadata.leader_epoch),
+            replica_nodes: replicas().map(to_broker_id).collect(),
+            isr_nodes: replicas().filter(is_in_sync).map(to_broker_id).collect(),
+            offline_replicas: replicas().filter(|node| !is_in_sync(node)).map(to_broker_id).collect(),
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, to_kafka_offset},
-    error::{ApiWithLimitedErrorCodes, ErrorCode, ErrorScope},
+    error::{ApiWithLimitedErrorCodes, ErrorCode},
     group_id,
     handler::{SimpleHandler, concurrently, dedup_by_key},
     wire::{
@@ -83,9 +83,7 @@ async fn check_member(client: &Client, request: &OffsetFetchRequestGroup) -> Res
         let identity =
             MemberIdentity { group: group.clone(), member, instance_id: None, generation: request.member_epoch };
         let checked = client.broker.check_member_epoch(identity).await;
-        checked
-            .map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Group))?
-            .map_err(|error| ErrorCode::from(&error))?;
+        checked.map_err(ErrorCode::for_group)?.map_err(|error| ErrorCode::from(&error))?;
     }
     Ok(group)
 }
@@ -97,33 +95,22 @@ async fn fetch_group_offsets(
     require_stable: bool,
 ) -> OffsetFetchResponseGroup {
     let mut unstable = BTreeSet::new();
-    let committed = match check_member(client, &request).await {
-        Ok(group) => client
-            .broker
-            .groups()
-            .fetch_offsets(group)
-            .await
-            .map(|offsets| {
-                unstable.extend(offsets.unstable.into_iter().filter(|_| require_stable));
-                offsets.committed
-            })
-            .map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Group)),
+    let fetched = match check_member(client, &request).await {
+        Ok(group) => client.broker.groups().fetch_offsets(group).await.map_err(ErrorCode::for_group),
         Err(code) => Err(code),
     };
 
     let names = request.topics.iter().flatten().filter(|_| version < TOPIC_ID_MIN_VERSION);
     let is_unknown = |name: &StrBytes| client.broker.topic_id(name).is_none();
     let requests_unknown_topic = request.topics.is_none() || names.map(|topic| &topic.name).any(is_unknown);
-    let committed = committed
-        .and_then(|committed| {
-            check_topic_names_known(committed, requests_unknown_topic, |topic| {
-                client.broker.topic_name(topic).is_some()
-            })
-        })
-        .map_err(|code| code.for_api(ApiWithLimitedErrorCodes::OffsetFetch));
+    let committed = fetched.and_then(|offsets| {
+        unstable.extend(offsets.unstable.into_iter().filter(|_| require_stable));
+        let has_name = |topic| client.broker.topic_name(topic).is_some();
+        check_topic_names_known(offsets.committed, requests_unknown_topic, has_name)
+    });
     let (committed, code) = match committed {
         Ok(committed) => (committed, ErrorCode::None),
-        Err(code) => (Vec::new(), code),
+        Err(code) => (Vec::new(), code.for_api(ApiWithLimitedErrorCodes::OffsetFetch)),
     };
 
     let committed: BTreeMap<_, _> = committed.into_iter().map(|offset| (offset.partition, offset)).collect();

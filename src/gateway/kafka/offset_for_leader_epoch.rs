@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, to_kafka_epoch, to_kafka_offset},
-    error::{ErrorCode, ErrorScope},
+    error::ErrorCode,
     fetch::check_epoch,
     handler::SimpleHandler,
     wire::{
@@ -12,7 +12,7 @@ use super::{
     },
 };
 use highwater_protocol::{
-    api::{ListOffsets, OffsetQuery, Refused},
+    api::Refused,
     types::{Position, TopicPartition, security::Operation},
 };
 
@@ -45,7 +45,7 @@ async fn look_up_end_offset(
     requested: &OffsetForLeaderPartition,
 ) -> Result<(i32, i64), ErrorCode> {
     let partition = client.resolve_partition(Operation::Describe, topic, requested.partition)?;
-    let to_code = |error| ErrorCode::from_broker(&error, ErrorScope::Partition);
+    let to_code = ErrorCode::for_partition;
     check_epoch(requested.current_leader_epoch, client.broker.leader_watermarks(partition).map_err(to_code)?.epoch)?;
     Ok(end_of_epoch(client, partition, requested.leader_epoch).await.map_err(to_code)?.unwrap_or((-1, -1)))
 }
@@ -63,9 +63,8 @@ pub(super) async fn end_of_epoch(
     if epoch > watermarks.epoch {
         // This node may have been deposed without learning of the newer epoch: confirm its leadership with a quorum
         // first.
-        let query = OffsetQuery { topic: partition.topic, partition: partition.partition, position: Position::Latest };
-        let listed = client.broker.list_offsets(ListOffsets { partitions: vec![query] }).await;
-        return listed.partitions.into_iter().find_map(|found| found.error).map_or(Ok(None), Err);
+        let found = client.list_offset(partition, Position::Latest).await;
+        return found.and_then(|found| found.error).map_or(Ok(None), Err);
     }
 
     let found = if epoch < watermarks.epoch { client.broker.end_of_epoch(partition, epoch).await? } else { None };

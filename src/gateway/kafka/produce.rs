@@ -146,7 +146,7 @@ async fn produce_partition(
     let partition = u32::try_from(data.index).map_err(unknown)?;
     let (batch, records_bytes) = records::validate_batch(data.records, version)?;
     let allowed = client.broker.allow_records_bytes(records_bytes).await;
-    allowed.map_err(|error| ApiError(ErrorCode::from_broker(&error, ErrorScope::Partition), error.message))?;
+    allowed.map_err(|error| ApiError::from_broker(error, ErrorScope::Partition))?;
 
     let log_append_time = client.broker.log_append_time(topic);
     if log_append_time.is_none() {
@@ -258,5 +258,5 @@ async fn to_api_error(
             false => ApiError(ErrorCode::NotEnoughReplicas, "producer id is unknown to the partition; retry".into()),
         };
     }
-    ApiError(ErrorCode::from_broker(&error, ErrorScope::Partition), error.message)
+    ApiError::from_broker(error, ErrorScope::Partition)
 }

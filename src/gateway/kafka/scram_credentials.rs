@@ -3,7 +3,7 @@
 
 use super::{
     client::{Client, unexpected_response},
-    error::{ApiError, ErrorCode, ErrorScope},
+    error::{ApiError, ErrorCode},
     handler::{SimpleHandler, dedup_by_key, duplicate_keys},
     security,
     wire::{
@@ -99,12 +99,10 @@ impl SimpleHandler for AlterUserScramCredentialsRequest {
 }
 
 async fn list_credentials(client: &Client) -> Result<Credentials, ApiError> {
-    let users = match client.call_broker(ListUsers {}).await {
-        Ok(Message::UserList(list)) => Ok(list.users),
-        Ok(other) => Err(unexpected_response(&other)),
-        Err(error) => Err(error),
+    let users = match client.call_broker(ListUsers {}).await.map_err(ApiError::for_cluster)? {
+        Message::UserList(list) => list.users,
+        other => return Err(ApiError::for_cluster(unexpected_response(&other))),
     };
-    let users = users.map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))?;
 
     let mut credentials = Credentials::new();
     let with_password = users.into_iter().filter(|user| !user.credentials.is_empty());

@@ -2,7 +2,7 @@
 
 use super::{
     client::Client,
-    error::{ApiError, ErrorCode, ErrorScope},
+    error::{ApiError, ErrorCode},
 };
 use highwater_protocol::{api::AlterSecurity, limits, types::security::SecurityChange};
 
@@ -26,7 +26,7 @@ pub(super) async fn apply(client: &Client, items: Vec<Item>) -> Vec<Option<ApiEr
     let mut failure = None;
     for changes in changes.chunks(limits::SECURITY_CHANGES_MAX) {
         if let Err(error) = client.call_broker(AlterSecurity { changes: changes.to_vec() }).await {
-            failure = Some(ApiError::from_broker(error, ErrorScope::Cluster));
+            failure = Some(ApiError::for_cluster(error));
             break;
         }
     }

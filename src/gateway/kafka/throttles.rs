@@ -4,7 +4,7 @@
 use super::{
     alter_configs::{ConfigEdit, DELETE, SET},
     client::Client,
-    error::{ApiError, ErrorCode, ErrorScope},
+    error::{ApiError, ErrorCode},
 };
 use highwater_broker::security::auth::Resource;
 use highwater_protocol::types::security::Operation;
@@ -23,7 +23,6 @@ pub(super) async fn alter_broker(
     validate_only: bool,
 ) -> Result<(), ApiError> {
     client.check(Operation::AlterConfigs, Resource::Cluster)?;
-    let to_api_error = |error| ApiError::from_broker(error, ErrorScope::Cluster);
     let invalid_request = |message: &str| Err(ApiError(ErrorCode::InvalidRequest, message.into()));
     if name != client.broker.node().to_string() {
         return invalid_request("only this broker's configs can be altered; name a broker, and send the request to it");
@@ -44,7 +43,7 @@ pub(super) async fn alter_broker(
     if validate_only || (send, receive) == current {
         return Ok(());
     }
-    client.broker.set_move_rates(send, receive).await.map_err(to_api_error)
+    client.broker.set_move_rates(send, receive).await.map_err(ApiError::for_cluster)
 }
 
 fn parse_rate(name: &str, operation: i8, value: Option<&str>) -> Result<Option<u64>, ApiError> {

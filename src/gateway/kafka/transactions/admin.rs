@@ -3,7 +3,7 @@
 use super::{check_coordinator, parse_id, to_error_code};
 use crate::kafka::{
     client::{Client, to_kafka_offset},
-    error::{ErrorCode, ErrorScope},
+    error::ErrorCode,
     handler::{SimpleHandler, concurrently, dedup_by_key},
     wire::{
         DescribeTransactionsRequest, DescribeTransactionsResponse, ListTransactionsRequest, ListTransactionsResponse,
@@ -154,7 +154,7 @@ impl SimpleHandler for WriteTxnMarkersRequest {
 }
 
 async fn abort(client: &Client, marker: &WritableTxnMarker, topic: &str, index: i32) -> Result<(), ErrorCode> {
-    let to_code = |error| ErrorCode::from_broker(&error, ErrorScope::Partition);
+    let to_code = ErrorCode::for_partition;
     client.broker.check_may_abort_transactions().map_err(|_| ErrorCode::ClusterAuthorizationFailed)?;
     // A commit in one partition would tear its transaction.
     if marker.transaction_result {

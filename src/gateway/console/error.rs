@@ -50,6 +50,10 @@ impl Error {
         Self::new(StatusCode::NOT_FOUND, "not_found", message, advice)
     }
 
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message, "check the cluster's health")
+    }
+
     /// Builds the response to a request for `path`: JSON under `/api`, else a page.
     pub(super) fn respond(&self, path: &str) -> Response {
         if !super::api::contains(path) {

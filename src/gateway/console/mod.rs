@@ -165,7 +165,7 @@ fn serve_on_thread(
 ) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     let serve = async move {
-        let mut listener = BoundedListener::new(tokio::net::TcpListener::from_std(socket)?).with_tls(tls);
+        let mut listener = BoundedListener::new(tokio::net::TcpListener::from_std(socket)?, tls);
         listener.limits = REQUEST_LIMITS;
         tokio::select! {
             biased;

@@ -65,18 +65,8 @@ pub(crate) struct BoundedListener {
 }
 
 impl BoundedListener {
-    pub(crate) fn new(socket: TcpListener) -> Self {
-        Self {
-            socket,
-            tls: Tls::off(),
-            close_senders: VecDeque::new(),
-            log: Arc::default(),
-            limits: RequestLimits::MONITORING,
-        }
-    }
-
-    pub(crate) fn with_tls(self, tls: Tls) -> Self {
-        Self { tls, ..self }
+    pub(crate) fn new(socket: TcpListener, tls: Tls) -> Self {
+        Self { socket, tls, close_senders: VecDeque::new(), log: Arc::default(), limits: RequestLimits::MONITORING }
     }
 }
 

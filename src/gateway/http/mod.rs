@@ -91,7 +91,7 @@ impl Admin {
         let address = socket.local_addr().map_err(bind_error)?;
 
         let service = build_router(endpoints, |_| true).into_make_service_with_connect_info::<Peer>();
-        let serving = axum::serve(BoundedListener::new(socket).with_tls(tls), service).with_graceful_shutdown(shutdown);
+        let serving = axum::serve(BoundedListener::new(socket, tls), service).with_graceful_shutdown(shutdown);
         env.spawn(run_critical(env.clone(), "the HTTP listener", async move {
             if let Err(error) = serving.await {
                 tracing::warn!(%error, "HTTP listener failed");

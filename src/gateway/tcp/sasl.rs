@@ -6,6 +6,7 @@
 //!   [`Sasl::frame_bytes_max`].
 //! - A connection does not outlive its credential, even if its client is silent or waits for records.
 
+use futures_util::future::OptionFuture;
 use highwater_broker::{
     Broker,
     security::auth::{Caller, Channel, Exchange, LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Step},
@@ -15,7 +16,7 @@ use highwater_protocol::{
     clock,
     sasl::Mechanism,
 };
-use std::{future::pending, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 /// Least time between two re-authentications of a connection, each of which costs a line in the audit log.
@@ -187,20 +188,13 @@ impl Sasl {
             let log_ignored = broker.keep_logging_ignored_login(ignored.unwrap_or_default());
             let ended = tokio::select! {
                 biased;
-                () = until(deadline) => return LoginEnded::TimedOut,
-                () = until(expires_at) => LoginEnded::Expired,
+                Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return LoginEnded::TimedOut,
+                Some(()) = OptionFuture::from(expires_at.map(sleep_until)) => LoginEnded::Expired,
                 error = broker.revoked() => LoginEnded::Revoked(error),
                 never = log_ignored, if ignored.is_some() => match never {},
             };
             broker.audit().login_ended(broker.caller(), &ended.to_string());
             ended
         }
-    }
-}
-
-async fn until(time: Option<Instant>) {
-    match time {
-        Some(time) => sleep_until(time).await,
-        None => pending().await,
     }
 }

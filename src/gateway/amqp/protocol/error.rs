@@ -4,7 +4,7 @@ use super::{
     Fields,
     codec::{Encode, List, Value, Writer, descriptor},
 };
-use std::{borrow::Cow, fmt};
+use std::borrow::Cow;
 
 /// The error conditions that the server reports.
 #[doc(hidden)]
@@ -32,7 +32,8 @@ pub mod condition {
 }
 
 /// An error as it is sent in a frame.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{description} ({condition})")]
 pub struct Error {
     pub condition: Cow<'static, str>,
     pub description: String,
@@ -71,11 +72,3 @@ impl Encode for Error {
         writer.composite(descriptor::ERROR, &[&Value::Symbol(&self.condition), &self.description, &self.info]);
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.description, self.condition)
-    }
-}
-
-impl std::error::Error for Error {}

@@ -16,7 +16,7 @@ const TRANSFER_BYTES_MAX: usize = 48;
 const COPY_BYTES_MAX: usize = 1 << 10;
 
 /// The encoded frames of a connection, in order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Output {
     /// Size of the largest frame that the client accepts, in bytes.
     pub(super) frame_bytes_max: usize,
@@ -32,14 +32,7 @@ pub(super) struct Output {
 
 impl Output {
     pub(super) fn new() -> Self {
-        Self {
-            frame_bytes_max: FRAME_BYTES_MIN as usize,
-            has_overflowed: false,
-            chunks: Vec::new(),
-            chunk_bytes: 0,
-            buffer: Writer::default(),
-            disposition: None,
-        }
+        Self { frame_bytes_max: FRAME_BYTES_MIN as usize, ..Self::default() }
     }
 
     pub(super) fn bytes(&self) -> usize {

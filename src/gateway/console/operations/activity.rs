@@ -5,20 +5,13 @@
 
 use super::{Error, Operations, Result};
 use crate::console::model::*;
-use axum::http::StatusCode;
 
 impl Operations {
     pub(crate) async fn activity(&self, query: HistoryQuery) -> Result<TrafficHistory> {
         let sizes = self.topic_sizes().await?;
         // A sum over no topics would look like a pause of all traffic.
         if sizes.bytes.is_empty() && !sizes.is_complete {
-            let message = "a node did not report its topics";
-            return Err(Error::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "unavailable",
-                message,
-                "check the cluster's health",
-            ));
+            return Err(Error::unavailable("a node did not report its topics"));
         }
         let topics = sizes.bytes.keys().copied().collect();
         Ok(self.recorder.activity.traffic_history(&topics, query.after_ms.unwrap_or(0)))

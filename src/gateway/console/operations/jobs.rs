@@ -3,7 +3,6 @@
 
 use super::{Error, Operations, Result, bounded, read::RESPONSE_BYTES, shorten, wait_time};
 use crate::console::model::*;
-use axum::http::StatusCode;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use highwater_client::worker::{LeaseQuery, TimedLease};
 use highwater_protocol::{
@@ -56,8 +55,7 @@ impl Operations {
         if unavailable < self.client.topic(topic).await?.partitions as usize {
             return Ok(());
         }
-        let message = format!("no partition of {topic} is available");
-        Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message, "check the cluster's health"))
+        Err(Error::unavailable(format!("no partition of {topic} is available")))
     }
 
     pub(crate) async fn acknowledge(&self, input: Acknowledge) -> Result<Acknowledged> {

@@ -55,9 +55,7 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, len: usize) -> Result<&'a [u8], Error> {
-        let (taken, rest) = self.0.split_at_checked(len).ok_or_else(truncated)?;
-        self.0 = rest;
-        Ok(taken)
+        self.0.split_off(..len).ok_or_else(truncated)
     }
 
     fn code(&mut self) -> Result<u8, Error> {

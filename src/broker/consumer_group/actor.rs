@@ -73,6 +73,13 @@ pub(super) struct PendingHeartbeat {
     slot: ResponseSlot<api::HeartbeatAnswer>,
 }
 
+impl PendingHeartbeat {
+    /// Makes the member look up its coordinator again.
+    fn redirect(self) {
+        self.slot.respond(Err(convert::not_coordinator_error()));
+    }
+}
+
 #[derive(Default)]
 pub(super) struct LeaderState {
     sessions: BTreeMap<MemberKey, SessionTimer>,
@@ -132,38 +139,30 @@ pub(super) struct CoordinatorLogic {
 /// subtracted on drop.
 struct GroupGauges {
     metrics: Metrics,
-    groups: i64,
-    members: i64,
-    transactions: i64,
-    transactional_ids: i64,
+    /// The numbers of consumer groups, members, open transactions and transactional ids.
+    counts: [i64; 4],
 }
 
 impl GroupGauges {
-    fn set(&mut self, groups: usize, members: usize, (transactions, ids): (usize, usize)) {
-        let to_i64 = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
-        let groups = to_i64(groups);
-        let members = to_i64(members);
-        let transactions = to_i64(transactions);
-        self.metrics.groups.inc_by(groups - self.groups);
-        self.metrics.group_members.inc_by(members - self.members);
-        self.metrics.transactions_open.inc_by(transactions - self.transactions);
-        self.metrics.transactional_ids.inc_by(to_i64(ids) - self.transactional_ids);
-        self.transactional_ids = to_i64(ids);
-        self.groups = groups;
-        self.members = members;
-        self.transactions = transactions;
+    fn set(&mut self, counts: [usize; 4]) {
+        let metrics = &self.metrics;
+        let gauges = [&metrics.groups, &metrics.group_members, &metrics.transactions_open, &metrics.transactional_ids];
+        for ((gauge, reported), count) in gauges.into_iter().zip(&mut self.counts).zip(counts) {
+            let count = i64::try_from(count).unwrap_or(i64::MAX);
+            gauge.inc_by(count - std::mem::replace(reported, count));
+        }
     }
 }
 
 impl Drop for GroupGauges {
     fn drop(&mut self) {
-        self.set(0, 0, (0, 0));
+        self.set([0; 4]);
     }
 }
 
 impl CoordinatorLogic {
     pub(super) fn new(view: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
-        let gauges = GroupGauges { metrics, groups: 0, members: 0, transactions: 0, transactional_ids: 0 };
+        let gauges = GroupGauges { metrics, counts: [0; 4] };
         Self {
             view,
             confirmed_heartbeats: Vec::new(),
@@ -220,11 +219,11 @@ impl ReplicaLogic for CoordinatorLogic {
         if !status.ready && !matches!(request, Request::TopicsChanged) {
             return convert::reject(
                 request,
-                &Refused::new(Code::NotReady, "the consumer group coordinator has just moved to this node; try again"),
+                Refused::new(Code::NotReady, "the consumer group coordinator has just moved to this node; try again"),
             );
         }
         if let Some(name) = convert::reserved_name_of_new_group(machine, &request) {
-            return convert::reject(request, &Refused::reserved("consumer group", &name));
+            return convert::reject(request, Refused::reserved("consumer group", &name));
         }
 
         if status.ready {
@@ -235,7 +234,7 @@ impl ReplicaLogic for CoordinatorLogic {
             .or_else(|| Self::protocol_conflict_error(term, machine, &request))
             .or_else(|| convert::metadata_limit_error(machine, &request))
         {
-            return convert::reject(request, &error);
+            return convert::reject(request, error);
         }
 
         match request {
@@ -327,7 +326,7 @@ impl ReplicaLogic for CoordinatorLogic {
     }
 
     fn handle_as_follower(&mut self, _: &CoordinatorMachine, _: &RaftStatus, request: Request) {
-        convert::reject(request, &convert::not_coordinator_error());
+        convert::reject(request, convert::not_coordinator_error());
     }
 
     fn on_applied(&mut self, machine: &CoordinatorMachine, entry: &AppliedEntry<'_, Self>) -> EntryAnnotation {
@@ -456,10 +455,8 @@ impl ReplicaLogic for CoordinatorLogic {
             self.topics_retry_at = None;
             self.roster_outcomes.clear();
             self.confirmed_kafka_heartbeats.clear();
-            self.gauges.set(0, 0, (0, 0));
-            self.confirmed_heartbeats
-                .drain(..)
-                .for_each(|heartbeat| heartbeat.slot.respond(Err(convert::not_coordinator_error())));
+            self.gauges.set([0; 4]);
+            self.confirmed_heartbeats.drain(..).for_each(PendingHeartbeat::redirect);
             return None;
         };
 
@@ -470,9 +467,7 @@ impl ReplicaLogic for CoordinatorLogic {
             self.transactions.reset();
             term.classic = ClassicGroups::default();
             term.heartbeat_deadlines.clear();
-            std::mem::take(&mut term.parked_heartbeats)
-                .into_values()
-                .for_each(|heartbeat| heartbeat.slot.respond(Err(convert::not_coordinator_error())));
+            std::mem::take(&mut term.parked_heartbeats).into_values().for_each(PendingHeartbeat::redirect);
         }
 
         let stalled = term.next_deadline.is_some_and(|due| due + STALL_THRESHOLD < now);
@@ -515,11 +510,8 @@ impl ReplicaLogic for CoordinatorLogic {
         let transactions_due = status.ready.then(|| self.transactions.advance(machine, now, outbox)).flatten();
 
         let members = term.sessions.len() + term.classic.group_and_member_counts().1;
-        self.gauges.set(
-            machine.groups().len(),
-            members,
-            (self.transactions.unfinished_count(), machine.transactional_ids().len()),
-        );
+        let transactions = self.transactions.unfinished_count();
+        self.gauges.set([machine.groups().len(), members, transactions, machine.transactional_ids().len()]);
         let offsets_log_due = self.offsets_log.drop_if_idle(now);
         [term.next_deadline, self.topics_retry_at, transactions_due, offsets_log_due].into_iter().flatten().min()
     }
@@ -527,8 +519,6 @@ impl ReplicaLogic for CoordinatorLogic {
     fn on_stopped(&mut self) {
         self.offsets_log.drop_log();
         self.confirmed_kafka_heartbeats.clear();
-        self.confirmed_heartbeats
-            .drain(..)
-            .for_each(|heartbeat| heartbeat.slot.respond(Err(convert::not_coordinator_error())));
+        self.confirmed_heartbeats.drain(..).for_each(PendingHeartbeat::redirect);
     }
 }

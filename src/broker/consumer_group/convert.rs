@@ -70,79 +70,58 @@ pub(super) fn metadata_limit_error(machine: &CoordinatorMachine, request: &Reque
 }
 
 /// Fails a request with `error`, without carrying it out.
-pub(super) fn reject(request: Request, error: &Refused) {
+pub(super) fn reject(request: Request, error: Refused) {
     match request {
-        Request::Join(_, slot) => slot.respond(Err(error.clone())),
-        Request::Heartbeat(_, slot) => slot.respond(Err(error.clone())),
-        Request::Leave(_, slot) => slot.respond(Err(error.clone())),
-        Request::Start(_, slot) => slot.respond(Err(error.clone())),
-        Request::Commit(_, slot) | Request::MirrorOffsets(_, slot) => slot.respond(Err(error.clone())),
-        Request::Describe(_, slot) => slot.respond(Err(error.clone())),
-        Request::List(slot) => slot.respond(Err(error.clone())),
-        Request::Progress(slot) => slot.respond(Err(error.clone())),
-        Request::ExportAll(slot) => slot.respond(Err(error.clone())),
-        Request::Export(_, slot) => slot.respond(Err(error.clone())),
-        Request::ReadOffsetsLog(read) => read.slot.respond(Err(error.clone())),
-        Request::Reset(_, slot) | Request::RestoreOffsets(_, slot) => slot.respond(Err(error.clone())),
-        Request::Delete(_, slot) | Request::SetStartPosition(_, slot) => slot.respond(Err(error.clone())),
-        Request::DeleteOffsets(_, slot) => slot.respond(Err(error.clone())),
+        Request::Join(_, slot) => slot.respond(Err(error)),
+        Request::Heartbeat(_, slot) => slot.respond(Err(error)),
+        Request::Start(_, slot) => slot.respond(Err(error)),
+        Request::Commit(_, slot) | Request::MirrorOffsets(_, slot) => slot.respond(Err(error)),
+        Request::Describe(_, slot) => slot.respond(Err(error)),
+        Request::List(slot) => slot.respond(Err(error)),
+        Request::Progress(slot) => slot.respond(Err(error)),
+        Request::ExportAll(slot) => slot.respond(Err(error)),
+        Request::Export(_, slot) => slot.respond(Err(error)),
+        Request::ReadOffsetsLog(read) => read.slot.respond(Err(error)),
+        Request::Reset(_, slot) | Request::RestoreOffsets(_, slot) => slot.respond(Err(error)),
+        Request::Delete(_, slot) | Request::SetStartPosition(_, slot) => slot.respond(Err(error)),
+        Request::Leave(_, slot) | Request::DeleteOffsets(_, slot) => slot.respond(Err(error)),
         Request::Classic(request) => request.reject(error),
-        Request::Kafka(request) => request.reject(error.clone()),
-        Request::SelfAssigning(request) => request.reject(error.clone()),
-        Request::Transaction(request) => request.reject(error.clone()),
+        Request::Kafka(request) => request.reject(error),
+        Request::SelfAssigning(request) => request.reject(error),
+        Request::Transaction(request) => request.reject(error),
         Request::Authenticated(_, request) => reject(*request, error),
         Request::TopicsChanged | Request::DeleteIdleGroups { .. } | Request::ForgetProducers { .. } => {}
     }
 }
 
 pub(super) fn to_join_command(join: api::Join) -> machine::Join {
-    machine::Join {
-        group: join.group,
-        member: join.member,
-        topics: join.topics,
-        session_timeout_ms: join.session_timeout_ms,
-        kind: match join.kind {
-            api::GroupKind::Offset => machine::Kind::Offset,
-            api::GroupKind::Lease => machine::Kind::Lease,
-        },
-        start: join.start,
-    }
+    let api::Join { group, member, topics, session_timeout_ms, kind, start } = join;
+    let kind = match kind {
+        api::GroupKind::Offset => machine::Kind::Offset,
+        api::GroupKind::Lease => machine::Kind::Lease,
+    };
+    machine::Join { group, member, topics, session_timeout_ms, kind, start }
 }
 
 pub(super) fn to_commit_offset(offset: api::CommitOffset) -> CommitOffset {
-    CommitOffset {
-        partition: TopicPartition { topic: offset.topic, partition: offset.partition },
-        offset: offset.offset,
-        leader_epoch: offset.leader_epoch,
-        metadata: offset.metadata,
-    }
+    let api::CommitOffset { topic, partition, offset, leader_epoch, metadata } = offset;
+    CommitOffset { partition: TopicPartition { topic, partition }, offset, leader_epoch, metadata }
 }
 
 pub(super) fn to_commit_command(commit: api::Commit) -> machine::Commit {
-    let offsets = commit.offsets.into_iter().map(to_commit_offset).collect();
-    machine::Commit {
-        group: commit.group,
-        member: commit.member,
-        generation: commit.generation,
-        sequence: commit.sequence,
-        offsets,
-    }
+    let api::Commit { group, member, generation, sequence, offsets } = commit;
+    let offsets = offsets.into_iter().map(to_commit_offset).collect();
+    machine::Commit { group, member, generation, sequence, offsets }
 }
 
 pub(super) fn to_start_offsets_command(start: api::Start) -> machine::Start {
-    let offset = |start_offset: api::StartOffset| {
-        (TopicPartition { topic: start_offset.topic, partition: start_offset.partition }, start_offset.offset)
-    };
+    let offset = |api::StartOffset { topic, partition, offset }| (TopicPartition { topic, partition }, offset);
     let offsets = start.offsets.into_iter().map(offset).collect();
     machine::Start { group: start.group, member: start.member, generation: start.generation, offsets }
 }
 
 pub(super) fn to_start_offsets_response(reply: Option<Reply>) -> Result<api::Started, Refused> {
-    let offset = |(partition, offset): (TopicPartition, u64)| api::StartOffset {
-        topic: partition.topic,
-        partition: partition.partition,
-        offset,
-    };
+    let offset = |(TopicPartition { topic, partition }, offset)| api::StartOffset { topic, partition, offset };
     match reply {
         Some(Reply::Started { offsets }) => Ok(api::Started { offsets: offsets.into_iter().map(offset).collect() }),
         other => Err(Refused::new(Code::Internal, format!("unexpected reply to a Start command: {other:?}"))),

@@ -459,29 +459,20 @@ impl Groups {
     }
 
     /// Joins a member by Kafka's protocol; returns when the rebalance has gathered the group's members.
-    pub async fn join_classic(
-        &self,
-        join: classic::JoinRequest,
-    ) -> Result<Result<classic::JoinResponse, classic::GroupError>, Refused> {
+    pub async fn join_classic(&self, join: classic::JoinRequest) -> classic::Outcome<classic::JoinResponse> {
         let group = join.group.clone();
         let max_wait = join.rebalance_timeout.max(join.session_timeout);
         self.call(&group, max_wait, |slot| Request::Classic(classic::Request::Join(join, slot))).await
     }
 
     /// Gets a Kafka member's assignment; returns once the group's leader has assigned the partitions.
-    pub async fn sync_classic(
-        &self,
-        sync: classic::SyncRequest,
-    ) -> Result<Result<classic::SyncResponse, classic::GroupError>, Refused> {
+    pub async fn sync_classic(&self, sync: classic::SyncRequest) -> classic::Outcome<classic::SyncResponse> {
         let group = sync.identity.group.clone();
         self.call(&group, SYNC_TIMEOUT, |slot| Request::Classic(classic::Request::Sync(sync, slot))).await
     }
 
     /// Handles a Kafka member's heartbeat.
-    pub async fn heartbeat_classic(
-        &self,
-        identity: classic::MemberIdentity,
-    ) -> Result<Result<(), classic::GroupError>, Refused> {
+    pub async fn heartbeat_classic(&self, identity: classic::MemberIdentity) -> classic::Outcome<()> {
         let group = identity.group.clone();
         self.call(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Heartbeat(identity, slot))).await
     }
@@ -501,7 +492,7 @@ impl Groups {
         &self,
         identity: classic::MemberIdentity,
         offsets: Vec<api::CommitOffset>,
-    ) -> Result<Result<api::Committed, classic::GroupError>, Refused> {
+    ) -> classic::Outcome<api::Committed> {
         let group = identity.group.clone();
         self.call(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Commit(identity, offsets, slot)))
             .await
@@ -513,17 +504,14 @@ impl Groups {
         &self,
         heartbeat: kafka::KafkaHeartbeat,
         metadata_version: u64,
-    ) -> Result<Result<kafka::HeartbeatResponse, classic::GroupError>, Refused> {
+    ) -> classic::Outcome<kafka::HeartbeatResponse> {
         let group = heartbeat.group.clone();
         let request = |slot| Request::Kafka(kafka::Request::Heartbeat(Box::new(heartbeat), metadata_version, slot));
         self.call(&group, Duration::ZERO, request).await
     }
 
     /// Checks that a member of Kafka's consumer protocol states its current epoch.
-    pub async fn check_member_epoch(
-        &self,
-        identity: classic::MemberIdentity,
-    ) -> Result<Result<(), classic::GroupError>, Refused> {
+    pub async fn check_member_epoch(&self, identity: classic::MemberIdentity) -> classic::Outcome<()> {
         let group = identity.group.clone();
         self.call(&group, Duration::ZERO, |slot| Request::Kafka(kafka::Request::CheckEpoch(identity, slot))).await
     }
@@ -551,7 +539,7 @@ impl Groups {
         &self,
         identity: classic::MemberIdentity,
         partitions: Vec<TopicPartition>,
-    ) -> Result<Result<api::Committed, classic::GroupError>, Refused> {
+    ) -> classic::Outcome<api::Committed> {
         let group = identity.group.clone();
         self.call(&group, Duration::ZERO, |slot| {
             Request::Classic(classic::Request::DeleteOffsets(identity, partitions, slot))

@@ -71,22 +71,17 @@ impl CoordinatorLogic {
     ) -> Option<PendingHeartbeat> {
         let (name, member) = &heartbeat.key;
         let group = machine.group(name);
-        match group.and_then(|group| group.assignment_changed_since(member, heartbeat.known_generation)) {
-            Some(false) if now < heartbeat.deadline => Some(heartbeat),
-            Some(_) => {
-                let response = group.and_then(|group| convert::to_heartbeat_response(machine, (name, group), member));
-                if let Some(response) = &response {
-                    observe::trace_assignment_sent(name, member, response);
-                }
-                heartbeat.slot.respond(response.ok_or_else(|| convert::unknown_member_error(name, member)));
-                None
-            }
-            None => {
-                let error = convert::unknown_member_error(name, member);
-                heartbeat.slot.respond(Err(error));
-                None
-            }
+        let has_changed = group.and_then(|group| group.assignment_changed_since(member, heartbeat.known_generation));
+        if has_changed == Some(false) && now < heartbeat.deadline {
+            return Some(heartbeat);
         }
+
+        let response = group.and_then(|group| convert::to_heartbeat_response(machine, (name, group), member));
+        if let Some(response) = &response {
+            observe::trace_assignment_sent(name, member, response);
+        }
+        heartbeat.slot.respond(response.ok_or_else(|| convert::unknown_member_error(name, member)));
+        None
     }
 
     pub(super) fn process_heartbeats(&mut self, term: &mut LeaderState, machine: &CoordinatorMachine, now: Instant) {

@@ -70,6 +70,15 @@ impl Member {
         self.session_deadline = now + self.session_timeout;
     }
 
+    fn reject_pending_requests(&mut self, error: &GroupError) {
+        if let Some(pending_join) = self.pending_join.take() {
+            pending_join.respond(Ok(Err(error.clone())));
+        }
+        if let Some(pending_sync) = self.pending_sync.take() {
+            pending_sync.respond(Ok(Err(error.clone())));
+        }
+    }
+
     fn protocol_metadata(&self, protocol: &str) -> Option<&Bytes> {
         self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, metadata)| metadata)
     }
@@ -182,43 +191,30 @@ impl ClassicGroup {
 
     /// Inserts or updates a member from its join request.
     fn upsert_member(&mut self, id: String, join: JoinRequest, now: Instant, responder: Responder<JoinResponse>) {
-        let JoinRequest {
-            instance_id,
-            client_id,
-            client_host,
-            session_timeout,
-            rebalance_timeout,
-            protocol_type,
-            protocols,
-            ..
-        } = join;
         if self.members.is_empty() {
-            self.protocol_type = protocol_type;
+            self.protocol_type = join.protocol_type;
             self.leader.clone_from(&id);
         }
 
         if let Some(old_instance_id) = self.members.get(&id).and_then(|member| member.instance_id.as_ref()) {
             self.static_members.remove(old_instance_id);
         }
-        if let Some(instance_id) = &instance_id {
+        if let Some(instance_id) = &join.instance_id {
             self.static_members.insert(instance_id.clone(), id.clone());
         }
 
         let assignment = self.members.remove(&id).map(|member| member.assignment).unwrap_or_default();
-        let pending_join = Some(responder);
-        let pending_sync = None;
-        let session_deadline = now + session_timeout;
         let member = Member {
-            instance_id,
-            client_id,
-            client_host,
-            session_timeout,
-            rebalance_timeout,
-            protocols,
+            instance_id: join.instance_id,
+            client_id: join.client_id,
+            client_host: join.client_host,
+            session_timeout: join.session_timeout,
+            rebalance_timeout: join.rebalance_timeout,
+            protocols: join.protocols,
             assignment,
-            pending_join,
-            pending_sync,
-            session_deadline,
+            pending_join: Some(responder),
+            pending_sync: None,
+            session_deadline: now + join.session_timeout,
             is_restored: false,
         };
 
@@ -257,14 +253,7 @@ impl ClassicGroup {
         let Some(mut old) = self.members.remove(old_id) else {
             return responder.respond(Ok(Err(GroupError::UnknownMember)));
         };
-        old.pending_join
-            .take()
-            .into_iter()
-            .for_each(|pending_join| pending_join.respond(Ok(Err(GroupError::FencedInstance))));
-        old.pending_sync
-            .take()
-            .into_iter()
-            .for_each(|pending_sync| pending_sync.respond(Ok(Err(GroupError::FencedInstance))));
+        old.reject_pending_requests(&GroupError::FencedInstance);
 
         let was_leader = self.leader == old_id;
         let was_alone = self.members.is_empty();
@@ -307,11 +296,9 @@ impl ClassicGroup {
 
         if let Some(member) = self.members.get_mut(id) {
             member.restart_session_timer(now);
-            member
-                .pending_join
-                .take()
-                .into_iter()
-                .for_each(|pending_join| pending_join.respond(Ok(Ok(joined.clone()))));
+            if let Some(pending_join) = member.pending_join.take() {
+                pending_join.respond(Ok(Ok(joined)));
+            }
         }
     }
 
@@ -462,15 +449,13 @@ impl ClassicGroup {
     /// Responds to the waiting sync requests once the generation is stable and the log is up to date with it.
     fn send_assignments(&mut self, now: Instant) {
         if self.state == GroupState::Stable && self.is_stored {
-            let protocol_type = self.protocol_type.clone();
-            let protocol = self.protocol.clone();
             for member in self.members.values_mut() {
                 let Some(pending_sync) = member.pending_sync.take() else { continue };
                 member.restart_session_timer(now);
                 let assignment = member.assignment.clone();
                 pending_sync.respond(Ok(Ok(SyncResponse {
-                    protocol_type: protocol_type.clone(),
-                    protocol: protocol.clone(),
+                    protocol_type: self.protocol_type.clone(),
+                    protocol: self.protocol.clone(),
                     assignment,
                 })));
             }
@@ -522,16 +507,9 @@ impl ClassicGroup {
     }
 
     fn remove_member(&mut self, id: &str) {
-        let Some(member) = self.members.remove(id) else { return };
+        let Some(mut member) = self.members.remove(id) else { return };
+        member.reject_pending_requests(&GroupError::UnknownMember);
         member.instance_id.into_iter().for_each(|instance_id| _ = self.static_members.remove(&instance_id));
-        member
-            .pending_join
-            .into_iter()
-            .for_each(|pending_join| pending_join.respond(Ok(Err(GroupError::UnknownMember))));
-        member
-            .pending_sync
-            .into_iter()
-            .for_each(|pending_sync| pending_sync.respond(Ok(Err(GroupError::UnknownMember))));
         if self.leader == id {
             self.leader = self.members.keys().next().cloned().unwrap_or_default();
         }
@@ -562,10 +540,7 @@ impl ClassicGroup {
 
     /// Fails all pending requests with `error`.
     pub(super) fn reject_pending_requests(self, error: &GroupError) {
-        for member in self.members.into_values() {
-            member.pending_join.into_iter().for_each(|pending_join| pending_join.respond(Ok(Err(error.clone()))));
-            member.pending_sync.into_iter().for_each(|pending_sync| pending_sync.respond(Ok(Err(error.clone()))));
-        }
+        self.members.into_values().for_each(|mut member| member.reject_pending_requests(error));
     }
 
     /// Whether a member subscribes to one of the topics, or has metadata from which its subscription cannot be read.

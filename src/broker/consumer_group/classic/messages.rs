@@ -4,7 +4,7 @@ use crate::consumer_group::{
     handle::{GroupOffsets, ResponseSlot},
     machine::GroupType,
 };
-use bytes::{BufMut, Bytes};
+use bytes::{Buf as _, BufMut, Bytes};
 use highwater_protocol::{
     api::{self, Refused},
     limits,
@@ -42,19 +42,17 @@ pub(in crate::consumer_group) enum Request {
 
 impl Request {
     /// Fails the request with `error`, without carrying it out.
-    pub(in crate::consumer_group) fn reject(self, error: &Refused) {
+    pub(in crate::consumer_group) fn reject(self, error: Refused) {
         match self {
-            Self::Join(_, responder) => responder.respond(Err(error.clone())),
-            Self::Sync(_, responder) => responder.respond(Err(error.clone())),
-            Self::Heartbeat(_, responder) => responder.respond(Err(error.clone())),
-            Self::Leave(_, _, responder) => responder.respond(Err(error.clone())),
-            Self::Commit(_, _, responder) | Self::DeleteOffsets(_, _, responder) => {
-                responder.respond(Err(error.clone()))
-            }
-            Self::SetOptions(_, _, responder) => responder.respond(Err(error.clone())),
-            Self::FetchOffsets(_, responder) => responder.respond(Err(error.clone())),
-            Self::Describe(_, responder) => responder.respond(Err(error.clone())),
-            Self::ListGroups(responder) => responder.respond(Err(error.clone())),
+            Self::Join(_, responder) => responder.respond(Err(error)),
+            Self::Sync(_, responder) => responder.respond(Err(error)),
+            Self::Heartbeat(_, responder) => responder.respond(Err(error)),
+            Self::Leave(_, _, responder) => responder.respond(Err(error)),
+            Self::Commit(_, _, responder) | Self::DeleteOffsets(_, _, responder) => responder.respond(Err(error)),
+            Self::SetOptions(_, _, responder) => responder.respond(Err(error)),
+            Self::FetchOffsets(_, responder) => responder.respond(Err(error)),
+            Self::Describe(_, responder) => responder.respond(Err(error)),
+            Self::ListGroups(responder) => responder.respond(Err(error)),
         }
     }
 }
@@ -249,7 +247,7 @@ pub struct GroupOverview {
 /// for metadata of another shape, which is not an error: only the members need to understand their metadata.
 pub fn parse_subscription(metadata: &[u8]) -> Option<Vec<&str>> {
     let mut rest = metadata.get(VERSION_BYTES..)?;
-    (0..take_i32(&mut rest)?).map(|_| take_string(&mut rest)).collect()
+    (0..rest.try_get_i32().ok()?).map(|_| take_string(&mut rest)).collect()
 }
 
 /// Parses the partitions by topic from a consumer's assignment, where every version has them first. Returns `None` for
@@ -262,14 +260,14 @@ pub fn parse_assignment(assignment: &[u8]) -> Option<Vec<(&str, Vec<u32>)>> {
 pub(in crate::consumer_group) fn has_user_data(assignment: &[u8]) -> Option<bool> {
     let mut rest = assignment.get(VERSION_BYTES..)?;
     take_partitions(&mut rest)?;
-    Some(take_i32(&mut rest).is_some_and(|len| len > 0))
+    Some(rest.try_get_i32().is_ok_and(|len| len > 0))
 }
 
 /// Parses the partitions that a consumer keeps during a rebalance from its subscription, which has them from version 1.
 pub(in crate::consumer_group) fn parse_owned_partitions(metadata: &[u8]) -> Option<Vec<(&str, Vec<u32>)>> {
     let mut rest = metadata.get(VERSION_BYTES..)?;
-    (0..take_i32(&mut rest)?).try_for_each(|_| take_string(&mut rest).map(drop))?;
-    let user_data_bytes = usize::try_from(take_i32(&mut rest)?).unwrap_or(0);
+    (0..rest.try_get_i32().ok()?).try_for_each(|_| take_string(&mut rest).map(drop))?;
+    let user_data_bytes = usize::try_from(rest.try_get_i32().ok()?).unwrap_or(0);
     take_partitions(&mut rest.get(user_data_bytes..)?)
 }
 
@@ -303,9 +301,9 @@ pub(in crate::consumer_group) fn encode_subscription(topics: &BTreeSet<TopicName
 
 fn take_partitions<'a>(input: &mut &'a [u8]) -> Option<Vec<(&'a str, Vec<u32>)>> {
     let mut topics = Vec::new();
-    for _ in 0..take_i32(input)? {
+    for _ in 0..input.try_get_i32().ok()? {
         let name = take_string(input)?;
-        let partitions = (0..take_i32(input)?).map(|_| u32::try_from(take_i32(input)?).ok());
+        let partitions = (0..input.try_get_i32().ok()?).map(|_| u32::try_from(input.try_get_i32().ok()?).ok());
         topics.push((name, partitions.collect::<Option<_>>()?));
     }
     Some(topics)
@@ -314,15 +312,7 @@ fn take_partitions<'a>(input: &mut &'a [u8]) -> Option<Vec<(&'a str, Vec<u32>)>>
 /// Length of the version number that subscriptions and assignments start with.
 const VERSION_BYTES: usize = 2;
 
-fn take_i32(input: &mut &[u8]) -> Option<i32> {
-    let (number, rest) = input.split_first_chunk()?;
-    *input = rest;
-    Some(i32::from_be_bytes(*number))
-}
-
 fn take_string<'a>(input: &mut &'a [u8]) -> Option<&'a str> {
-    let (len, rest) = input.split_first_chunk()?;
-    let (text, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;
-    *input = rest;
-    std::str::from_utf8(text).ok()
+    let len = usize::from(input.try_get_u16().ok()?);
+    std::str::from_utf8(input.split_off(..len)?).ok()
 }

@@ -36,7 +36,7 @@ pub(super) use messages::{
 };
 
 use group::ClassicGroup;
-use highwater_protocol::{limits, types::GroupName};
+use highwater_protocol::{api::Refused, limits, types::GroupName};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -46,6 +46,9 @@ use tokio::time::Instant;
 /// Limit on the bytes of subscriptions and assignments that a coordinator keeps for the members of all its classic
 /// groups.
 const MEMBER_DATA_BYTES_MAX: usize = 64 << 20;
+
+/// The outcome of a request to a coordinator: the outer error is the broker's, the inner one the group protocol's.
+pub(crate) type Outcome<T> = Result<Result<T, GroupError>, Refused>;
 
 /// A coordinator's groups that have members of the classic protocol.
 #[derive(Default)]

@@ -49,27 +49,13 @@ impl CoordinatorMachine {
         // Always start a new generation, so that the member's first heartbeat is answered at once even if it gets no
         // partition.
         group.generation.0 += 1;
-        let changed = group.generation;
+        let changed_generation = group.generation;
         // A member that rejoins keeps its commit sequence number: earlier commits may still be in flight.
         let last_commit_sequence = group.members.get(&member).map_or(0, |member| member.last_commit_sequence);
-        group.members.insert(
-            member.clone(),
-            Member {
-                topics,
-                session_timeout_ms,
-                session_id,
-                changed_generation: changed,
-                last_commit_sequence,
-                client: None,
-                kafka: None,
-            },
-        );
-        effects.push(Effect::StartSessionTimer {
-            group: name.clone(),
-            member: member.clone(),
-            session_id,
-            session_timeout_ms,
-        });
+        let state =
+            Member { changed_generation, last_commit_sequence, ..Member::new(topics, session_id, session_timeout_ms) };
+        effects.push(state.session_timer(&name, &member));
+        group.members.insert(member.clone(), state);
 
         self.reassign(&name, effects);
 

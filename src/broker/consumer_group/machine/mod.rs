@@ -205,17 +205,9 @@ impl Machine for CoordinatorMachine {
     }
 
     fn on_promoted(&self) -> Vec<Effect> {
-        let start_timer = |group: &GroupName, (member, state): (&highwater_protocol::types::MemberId, &Member)| {
-            Effect::StartSessionTimer {
-                group: group.clone(),
-                member: member.clone(),
-                session_id: state.session_id,
-                session_timeout_ms: state.session_timeout_ms,
-            }
-        };
         self.groups
             .iter()
-            .flat_map(|(name, group)| group.members.iter().map(move |member| start_timer(name, member)))
+            .flat_map(|(name, group)| group.members.iter().map(move |(id, member)| member.session_timer(name, id)))
             .collect()
     }
 }

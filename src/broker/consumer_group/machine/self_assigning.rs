@@ -164,18 +164,11 @@ impl CoordinatorMachine {
 
         // As after a join, the member's first heartbeat is answered at once.
         group.generation.0 += 1;
-        let mut state = Member {
-            topics: BTreeSet::new(),
-            session_timeout_ms,
-            session_id,
-            changed_generation: group.generation,
-            last_commit_sequence: 0,
-            client: Some(client),
-            kafka: None,
-        };
-        state.topics.extend(topics);
-        group.members.insert(member.clone(), state);
-        effects.push(Effect::StartSessionTimer { group: name.clone(), member, session_id, session_timeout_ms });
+        let mut state = Member::new(topics.into_iter().collect(), session_id, session_timeout_ms);
+        state.changed_generation = group.generation;
+        state.client = Some(client);
+        effects.push(state.session_timer(&name, &member));
+        group.members.insert(member, state);
         if may_change_clients {
             group.notify_members(&name, effects);
         }

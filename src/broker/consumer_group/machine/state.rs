@@ -1,16 +1,16 @@
 //! The replicated state of one consumer group, and read-only queries on it.
 
 use super::{
-    Client, GroupType, KafkaMember,
+    Client, Effect, GroupType, KafkaMember,
     self_assigning::{PartitionLock, Resets},
     spec::GroupSpec,
 };
-use highwater_protocol::types::{DELIVERED_UNKNOWN, Generation, MemberId, TopicName, TopicPartition};
+use highwater_protocol::types::{DELIVERED_UNKNOWN, Generation, GroupName, MemberId, TopicName, TopicPartition};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A member of a group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Topics that the member subscribes to.
     #[serde(rename = "t", default)]
@@ -33,6 +33,19 @@ pub struct Member {
     /// Further state of a Kafka member whose partitions the coordinator assigns.
     #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
     pub kafka: Option<Box<KafkaMember>>,
+}
+
+impl Member {
+    /// Creates a native member that has not committed yet.
+    pub(super) fn new(topics: BTreeSet<TopicName>, session_id: u64, session_timeout_ms: u32) -> Self {
+        Self { topics, session_id, session_timeout_ms, ..Self::default() }
+    }
+
+    /// Returns the effect that starts the timer of this member's session.
+    pub(super) fn session_timer(&self, group: &GroupName, id: &MemberId) -> Effect {
+        let Self { session_id, session_timeout_ms, .. } = *self;
+        Effect::StartSessionTimer { group: group.clone(), member: id.clone(), session_id, session_timeout_ms }
+    }
 }
 
 /// A committed offset.
@@ -152,7 +165,7 @@ pub struct Group {
     pub(super) retained: BTreeMap<TopicPartition, PartitionProgress>,
     /// The last time that the group had a member, or a commit or reset by a non-member, in milliseconds since 1970; 0
     /// if no entry recorded such a time. Only the coordinator's leader reads it, to remove unused groups.
-    #[serde(rename = "u", default, skip_serializing_if = "is_unset")]
+    #[serde(rename = "u", default, skip_serializing_if = "highwater_protocol::types::is_zero")]
     pub(super) last_used_ms: u64,
     #[serde(rename = "k", default, skip_serializing_if = "KafkaOptions::is_empty")]
     pub(super) kafka_options: KafkaOptions,
@@ -167,11 +180,6 @@ pub struct Group {
     /// The resets of offsets since the group was last without members.
     #[serde(rename = "r", default, skip_serializing_if = "Option::is_none")]
     pub(super) resets: Option<Resets>,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if passes a reference")]
-fn is_unset(at_ms: &u64) -> bool {
-    *at_ms == 0
 }
 
 impl Group {

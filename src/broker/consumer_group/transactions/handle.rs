@@ -95,7 +95,7 @@ impl Groups {
         ticket: Ticket,
         commit: api::Commit,
         identity: Option<classic::MemberIdentity>,
-    ) -> Result<Result<api::Committed, classic::GroupError>, Refused> {
+    ) -> classic::Outcome<api::Committed> {
         let api::Commit { group, member, generation, sequence, offsets } = commit;
         let offsets = offsets.into_iter().map(convert::to_commit_offset).collect();
         let member = member.map(|member| (member, generation, sequence));

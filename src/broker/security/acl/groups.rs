@@ -3,16 +3,16 @@
 use crate::{
     Broker,
     consumer_group::OFFSETS_TOPIC_ID,
-    operations::{CommittedOffset, GroupOffsets, classic},
+    operations::{
+        CommittedOffset, GroupOffsets,
+        classic::{self, Outcome},
+    },
     security::auth::Resource,
 };
 use highwater_protocol::{
     api::{self, Refused},
     types::{GroupName, security::Operation},
 };
-
-/// The outcome of a request to a coordinator: the outer error is the broker's, the inner one the group protocol's.
-type Outcome<T> = Result<Result<T, classic::GroupError>, Refused>;
 
 /// The consumer groups of a node, with each call checked against the rights of a broker handle's caller.
 #[derive(Clone, Copy)]

@@ -8,10 +8,7 @@ use crate::consumer_group::{
         membership::{Departure, effective_session_timeout_ms},
     },
 };
-use highwater_protocol::{
-    limits,
-    types::{Generation, MemberId},
-};
+use highwater_protocol::{limits, types::MemberId};
 
 impl CoordinatorMachine {
     /// Validates a heartbeat, and returns whether it would change the state. If not, it need not be proposed.
@@ -122,10 +119,8 @@ impl CoordinatorMachine {
         let member = Member::of_kafka(updated, session_id, heartbeat.session_timeout_ms);
         needs_assignment |= before.as_ref().is_none_or(|before| before.topics != member.topics);
 
-        let session_timeout_ms = member.session_timeout_ms;
-        if is_join || before.is_some_and(|before| before.session_timeout_ms != session_timeout_ms) {
-            let member = key.clone();
-            effects.push(Effect::StartSessionTimer { group: name.clone(), member, session_id, session_timeout_ms });
+        if is_join || before.is_some_and(|before| before.session_timeout_ms != member.session_timeout_ms) {
+            effects.push(member.session_timer(name, &key));
         }
         group.members.insert(key.clone(), member);
 
@@ -168,15 +163,8 @@ impl Member {
     pub(super) fn of_kafka(kafka: KafkaMember, session_id: u64, session_timeout_ms: u32) -> Self {
         let mut topics = kafka.names.clone();
         topics.extend(kafka.matched.iter().cloned());
-        Self {
-            topics,
-            session_timeout_ms: effective_session_timeout_ms(session_timeout_ms),
-            session_id,
-            changed_generation: Generation::default(),
-            last_commit_sequence: 0,
-            client: None,
-            kafka: Some(Box::new(kafka)),
-        }
+        let session_timeout_ms = effective_session_timeout_ms(session_timeout_ms);
+        Self { kafka: Some(Box::new(kafka)), ..Self::new(topics, session_id, session_timeout_ms) }
     }
 }
 

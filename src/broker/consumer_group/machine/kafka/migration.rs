@@ -63,14 +63,8 @@ impl CoordinatorMachine {
 
             self.last_session_id += 1;
             let member = Member::of_kafka(kafka, self.last_session_id, stored.session_timeout_ms);
-            let Member { session_id, session_timeout_ms, .. } = member;
-            group.members.insert(key.clone(), member);
-            effects.push(Effect::StartSessionTimer {
-                group: name.clone(),
-                member: key,
-                session_id,
-                session_timeout_ms,
-            });
+            effects.push(member.session_timer(name, &key));
+            group.members.insert(key, member);
         }
         group.start_epoch(&self.topics, &self.topic_ids);
     }

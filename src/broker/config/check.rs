@@ -1,6 +1,6 @@
 //! Validation of a parsed config: ranges of values, and consistency between keys.
 
-use super::{Address, Config, Listener, Protocol, TlsMode, load::ProblemReport};
+use super::{Address, Config, Listener, Protocol, Raft, TlsMode, load::ProblemReport};
 use highwater_protocol::{limits, tls, types};
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -418,66 +418,31 @@ fn check_sizes(config: &Config, report: &mut ProblemReport<'_>) {
 }
 
 fn check_timings(config: &Config, report: &mut ProblemReport<'_>) {
-    let raft = &config.raft;
-    let mut require = |is_valid: bool, path: &str, message: String| {
+    let Raft { heartbeat_ms, suspicion_ms, election_ms_min, election_ms_max, rank_step_ms, transfer_ms } = config.raft;
+    let mut require = |path: &str, is_valid: bool, expected: &str| {
         if !is_valid {
-            report.add_for_key(path, &message);
+            let key = path.rsplit_once('.').map_or(path, |(_, key)| key);
+            report.add_for_key(path, &format!("{key} must be {expected}"));
         }
     };
 
-    require(
-        (10..=60_000).contains(&raft.heartbeat_ms),
-        "raft.heartbeat_ms",
-        "heartbeat_ms must be between 10 and 60000".into(),
-    );
-    require(
-        raft.suspicion_ms >= raft.heartbeat_ms.saturating_mul(2),
-        "raft.suspicion_ms",
-        format!(
-            "suspicion_ms must be at least twice heartbeat_ms ({}), or one lost packet marks a node as dead",
-            raft.heartbeat_ms
-        ),
-    );
+    require("raft.heartbeat_ms", (10..=60_000).contains(&heartbeat_ms), "between 10 and 60000");
+    let expected = format!("at least twice heartbeat_ms ({heartbeat_ms}), or one lost packet marks a node as dead");
+    require("raft.suspicion_ms", suspicion_ms >= heartbeat_ms.saturating_mul(2), &expected);
 
-    require(
-        raft.election_ms_min > raft.heartbeat_ms,
-        "raft.election_ms_min",
-        format!("election_ms_min must be greater than heartbeat_ms ({})", raft.heartbeat_ms),
-    );
-    require(
-        raft.election_ms_max > raft.election_ms_min,
-        "raft.election_ms_max",
-        format!("election_ms_max must be greater than election_ms_min ({})", raft.election_ms_min),
-    );
-    require(
-        raft.election_ms_max <= 600_000,
-        "raft.election_ms_max",
-        "election_ms_max must be at most 600000 (10 minutes)".into(),
-    );
+    let expected = format!("greater than heartbeat_ms ({heartbeat_ms})");
+    require("raft.election_ms_min", election_ms_min > heartbeat_ms, &expected);
+    let expected = format!("greater than election_ms_min ({election_ms_min})");
+    require("raft.election_ms_max", election_ms_max > election_ms_min, &expected);
+    require("raft.election_ms_max", election_ms_max <= 600_000, "at most 600000 (10 minutes)");
+    require("raft.rank_step_ms", (1..=10_000).contains(&rank_step_ms), "between 1 and 10000");
+    require("raft.transfer_ms", (50..=60_000).contains(&transfer_ms), "between 50 and 60000");
+    require("node.drain_ms", config.node.drain_ms <= 600_000, "at most 600000 (10 minutes)");
 
-    require(
-        (1..=10_000).contains(&raft.rank_step_ms),
-        "raft.rank_step_ms",
-        "rank_step_ms must be between 1 and 10000".into(),
-    );
-    require(
-        (50..=60_000).contains(&raft.transfer_ms),
-        "raft.transfer_ms",
-        "transfer_ms must be between 50 and 60000".into(),
-    );
-    require(config.node.drain_ms <= 600_000, "node.drain_ms", "drain_ms must be at most 600000 (10 minutes)".into());
-    require(
-        (60_000..=86_400_000).contains(&config.groups.transaction_timeout_ms_max),
-        "groups.transaction_timeout_ms_max",
-        "transaction_timeout_ms_max must be between 60000 (1 minute) and 86400000 (1 day)".into(),
-    );
-    require(
-        (limits::SESSION_GRACE_MS_MIN..=limits::SESSION_GRACE_MS_MAX).contains(&config.groups.session_grace_ms),
-        "groups.session_grace_ms",
-        format!(
-            "session_grace_ms must be between {} and {}: a disconnected member's partitions stall for this long",
-            limits::SESSION_GRACE_MS_MIN,
-            limits::SESSION_GRACE_MS_MAX
-        ),
-    );
+    let is_valid = (60_000..=86_400_000).contains(&config.groups.transaction_timeout_ms_max);
+    require("groups.transaction_timeout_ms_max", is_valid, "between 60000 (1 minute) and 86400000 (1 day)");
+    let min = limits::SESSION_GRACE_MS_MIN;
+    let max = limits::SESSION_GRACE_MS_MAX;
+    let expected = format!("between {min} and {max}: a disconnected member's partitions stall for this long");
+    require("groups.session_grace_ms", (min..=max).contains(&config.groups.session_grace_ms), &expected);
 }

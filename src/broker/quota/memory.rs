@@ -10,7 +10,7 @@ pub const SIZE_BYTES_MIN: u64 = 4 * limits::BATCH_BYTES_MAX as u64;
 /// Reduces the caches and pools that have their default size, so that they fit into the cgroup's or machine's memory.
 /// Logs a warning if the node still needs more than that.
 pub fn fit_to_memory(config: &mut Config) {
-    let Some(memory) = memory_bytes(Path::new("/")) else { return };
+    let Some(memory) = memory_limit() else { return };
     let before = total_size(config);
     let fits = fit(config, memory);
 
@@ -34,7 +34,7 @@ pub fn fit_to_memory(config: &mut Config) {
 
 /// Returns the memory of the cgroup or machine, and the least that a node without replicas needs in it, in bytes.
 pub fn memory_available_and_needed(config: &Config) -> Option<(u64, u64)> {
-    let memory = memory_bytes(Path::new("/"))?;
+    let memory = memory_limit()?;
     let mut fitted = config.clone();
     fit(&mut fitted, memory);
     Some((memory, total_size(&fitted).saturating_add(limits::NODE_BASE_BYTES)))
@@ -126,7 +126,7 @@ pub fn forwarding_bytes(config: &Config) -> u64 {
 /// the cgroup's or machine's memory.
 pub fn replicas_max(config: &Config) -> u32 {
     match config.topics.replicas_max {
-        0 => replicas_max_for_memory(config, memory_bytes(Path::new("/"))),
+        0 => replicas_max_for_memory(config, memory_limit()),
         configured => configured,
     }
 }
@@ -152,7 +152,7 @@ pub struct ReplicaMemory {
 impl ReplicaMemory {
     /// Derives the memory for replicas from the machine's memory and the config. A simulation has no limit.
     pub fn new(config: &Config, env: &crate::runtime::Env) -> Self {
-        let memory = if env.is_simulated() { None } else { memory_bytes(Path::new("/")) };
+        let memory = if env.is_simulated() { None } else { memory_limit() };
         let spare_bytes = memory.map(|memory| memory.saturating_sub(total_size(config)));
         Self { configured: config.topics.loaded_replicas_max, spare_bytes }
     }
@@ -208,7 +208,7 @@ mod tests {
         );
         assert_eq!(replicas_max_for_memory(&config, Some(0)), limits::REPLICAS_PER_NODE_MIN);
         assert_eq!(replicas_max_for_memory(&config, None), limits::REPLICAS_PER_NODE_DEFAULT);
-        assert!(memory_bytes(Path::new("/")).is_none_or(|bytes| bytes > 1 << 26));
+        assert!(memory_limit().is_none_or(|bytes| bytes > 1 << 26));
         config.topics.replicas_max = 7;
         assert_eq!(replicas_max(&config), 7);
     }

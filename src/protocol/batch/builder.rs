@@ -1,12 +1,7 @@
 //! Writing a batch.
 
-use super::{
-    Batch, BuildError, Compression, Header, Producer, RecordHeader, compression,
-    header::{CRC_START, HEADER_LEN, LENGTH_PREFIX_LEN},
-    varint,
-};
+use super::{Batch, BuildError, Compression, Header, Producer, RecordHeader, compression, header::HEADER_LEN, varint};
 use crate::limits;
-use bytes::Bytes;
 
 /// Builder that collects records and encodes them as one batch.
 ///
@@ -190,11 +185,11 @@ impl Builder {
             return Err(BuildError::TooLarge { bytes: len as u64, bytes_max: self.limits.batch_bytes });
         }
 
-        let to_i32 = |n: usize| i32::try_from(n).expect("batch size is within the limit");
         let count = i32::try_from(self.count).expect("record count is bounded by the size limit");
-        let mut header = Header {
+        // `assemble` sets the length and the checksum.
+        let header = Header {
             base_offset: 0,
-            batch_length: to_i32(len - LENGTH_PREFIX_LEN),
+            batch_length: 0,
             partition_leader_epoch: -1,
             magic: 2,
             crc: 0,
@@ -208,12 +203,7 @@ impl Builder {
             records_count: count,
         };
 
-        let crc = crc32c::crc32c(&header.to_bytes()[CRC_START..]);
-        header.crc = crc32c::crc32c_append(crc, records);
-        let mut bytes = Vec::with_capacity(len);
-        bytes.extend_from_slice(&header.to_bytes());
-        bytes.extend_from_slice(records);
-        Ok(Batch { header, bytes: Bytes::from(bytes) })
+        Ok(Batch::assemble(header, records))
     }
 
     /// Returns the compressed records with their codec; `None` if they stay uncompressed.

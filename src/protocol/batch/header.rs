@@ -8,6 +8,7 @@
 
 use super::{BatchError, Compression, compression::Codec};
 use crate::types::ProducerId;
+use bytes::{Buf, BufMut};
 
 /// Length of a batch's header, in bytes.
 pub const HEADER_LEN: usize = 61;
@@ -76,19 +77,19 @@ impl Header {
 
         let mut rest = header_bytes.as_slice();
         let header = Self {
-            base_offset: i64::from_be_bytes(read_field(&mut rest)),
-            batch_length: i32::from_be_bytes(read_field(&mut rest)),
-            partition_leader_epoch: i32::from_be_bytes(read_field(&mut rest)),
-            magic: i8::from_be_bytes(read_field(&mut rest)),
-            crc: u32::from_be_bytes(read_field(&mut rest)),
-            attributes: u16::from_be_bytes(read_field(&mut rest)),
-            last_offset_delta: i32::from_be_bytes(read_field(&mut rest)),
-            base_timestamp: i64::from_be_bytes(read_field(&mut rest)),
-            max_timestamp: i64::from_be_bytes(read_field(&mut rest)),
-            producer_id: i64::from_be_bytes(read_field(&mut rest)),
-            producer_epoch: i16::from_be_bytes(read_field(&mut rest)),
-            base_sequence: i32::from_be_bytes(read_field(&mut rest)),
-            records_count: i32::from_be_bytes(read_field(&mut rest)),
+            base_offset: rest.get_i64(),
+            batch_length: rest.get_i32(),
+            partition_leader_epoch: rest.get_i32(),
+            magic: rest.get_i8(),
+            crc: rest.get_u32(),
+            attributes: rest.get_u16(),
+            last_offset_delta: rest.get_i32(),
+            base_timestamp: rest.get_i64(),
+            max_timestamp: rest.get_i64(),
+            producer_id: rest.get_i64(),
+            producer_epoch: rest.get_i16(),
+            base_sequence: rest.get_i32(),
+            records_count: rest.get_i32(),
         };
 
         debug_assert!(rest.is_empty());
@@ -99,19 +100,19 @@ impl Header {
     pub fn to_bytes(&self) -> [u8; HEADER_LEN] {
         let mut out = [0; HEADER_LEN];
         let mut rest = out.as_mut_slice();
-        write_field(&mut rest, self.base_offset.to_be_bytes());
-        write_field(&mut rest, self.batch_length.to_be_bytes());
-        write_field(&mut rest, self.partition_leader_epoch.to_be_bytes());
-        write_field(&mut rest, self.magic.to_be_bytes());
-        write_field(&mut rest, self.crc.to_be_bytes());
-        write_field(&mut rest, self.attributes.to_be_bytes());
-        write_field(&mut rest, self.last_offset_delta.to_be_bytes());
-        write_field(&mut rest, self.base_timestamp.to_be_bytes());
-        write_field(&mut rest, self.max_timestamp.to_be_bytes());
-        write_field(&mut rest, self.producer_id.to_be_bytes());
-        write_field(&mut rest, self.producer_epoch.to_be_bytes());
-        write_field(&mut rest, self.base_sequence.to_be_bytes());
-        write_field(&mut rest, self.records_count.to_be_bytes());
+        rest.put_i64(self.base_offset);
+        rest.put_i32(self.batch_length);
+        rest.put_i32(self.partition_leader_epoch);
+        rest.put_i8(self.magic);
+        rest.put_u32(self.crc);
+        rest.put_u16(self.attributes);
+        rest.put_i32(self.last_offset_delta);
+        rest.put_i64(self.base_timestamp);
+        rest.put_i64(self.max_timestamp);
+        rest.put_i64(self.producer_id);
+        rest.put_i16(self.producer_epoch);
+        rest.put_i32(self.base_sequence);
+        rest.put_i32(self.records_count);
         debug_assert!(rest.is_empty());
         out
     }
@@ -166,17 +167,4 @@ impl Header {
         let sequence = u32::try_from(self.base_sequence).ok()?;
         (self.producer_id >= 0).then_some(Producer { id: ProducerId(self.producer_id), epoch, sequence })
     }
-}
-
-fn read_field<const N: usize>(rest: &mut &[u8]) -> [u8; N] {
-    let (field_bytes, remaining) = rest.split_first_chunk().expect("header fields add up to HEADER_LEN");
-    *rest = remaining;
-    *field_bytes
-}
-
-fn write_field<const N: usize>(rest: &mut &mut [u8], field: [u8; N]) {
-    let (field_bytes, remaining) =
-        std::mem::take(rest).split_first_chunk_mut().expect("header fields add up to HEADER_LEN");
-    *field_bytes = field;
-    *rest = remaining;
 }

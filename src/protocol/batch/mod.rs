@@ -109,9 +109,7 @@ impl Batch {
             return Err(BatchError::Attributes { attributes: header.attributes });
         }
 
-        let id = header.producer_id;
-        let epoch = header.producer_epoch;
-        let sequence = header.base_sequence;
+        let Header { producer_id: id, producer_epoch: epoch, base_sequence: sequence, .. } = *header;
         if header.producer().is_none() && (id, epoch, sequence) != (-1, -1, -1) {
             return Err(BatchError::Producer { id, epoch, sequence });
         }
@@ -157,11 +155,8 @@ impl Batch {
         self.with_header(header)
     }
 
-    fn with_header(&self, mut header: Header) -> Self {
-        let records = &self.bytes[HEADER_LEN..];
-        header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[CRC_START..]), records);
-        let bytes = [&header.to_bytes()[..], records].concat();
-        Self { header, bytes: bytes.into() }
+    fn with_header(&self, header: Header) -> Self {
+        Self::assemble(header, &self.bytes[HEADER_LEN..])
     }
 
     /// Validates all records without keeping any, and returns their largest timestamp. Consumers can read a batch that

@@ -61,10 +61,7 @@ impl Records {
     fn read_next(&mut self) -> Result<Option<Record>, RecordsError> {
         let records = match &self.records {
             Some(records) => records.clone(),
-            None => {
-                let codec = self.batch.header().codec().unwrap_or(Codec::NONE);
-                self.records.insert(codec.decompress(&self.batch.bytes().slice(HEADER_LEN..))?).clone()
-            }
+            None => self.records.insert(decompress(&self.batch)?).clone(),
         };
 
         while self.next_index < self.first_index {
@@ -76,10 +73,7 @@ impl Records {
         }
 
         if self.next_index == self.batch.count() {
-            return match records.len() - self.position {
-                0 => Ok(None),
-                extra => Err(RecordsError::Trailing { extra: extra as u64 }),
-            };
+            return check_end(&records, self.position).map(|()| None);
         }
 
         let mut decoder =
@@ -93,8 +87,7 @@ impl Records {
 
 /// Validates all records of a produced batch without keeping any, and returns their largest timestamp and their size.
 pub(super) fn validate_records(batch: &Batch) -> Result<(i64, usize), RecordsError> {
-    let codec = batch.header().codec().unwrap_or(Codec::NONE);
-    let records = codec.decompress(&batch.bytes().slice(HEADER_LEN..))?;
+    let records = decompress(batch)?;
     if records.len() > limits::LARGE_BATCH_BYTES_MAX as usize {
         return Err(RecordsError::TooLarge { bytes_max: limits::LARGE_BATCH_BYTES_MAX });
     }
@@ -103,12 +96,22 @@ pub(super) fn validate_records(batch: &Batch) -> Result<(i64, usize), RecordsErr
     let mut max_timestamp = i64::MIN;
     for index in 0..batch.count() {
         let mut decoder = RecordDecoder { bytes: &records, position, end: records.len(), index };
-        max_timestamp = max_timestamp.max(decoder.skip_record(batch)?);
+        let (timestamp, _) = decoder.skip_record(batch, limits::RECORD_HEADERS_READ_MAX, |_, _| {})?;
+        max_timestamp = max_timestamp.max(timestamp);
         position = decoder.position;
     }
 
+    check_end(&records, position).map(|()| (max_timestamp, records.len()))
+}
+
+fn decompress(batch: &Batch) -> Result<Bytes, RecordsError> {
+    batch.header().codec().unwrap_or(Codec::NONE).decompress(&batch.bytes().slice(HEADER_LEN..))
+}
+
+/// Checks that no bytes follow the last record, which ends at `position`.
+fn check_end(records: &[u8], position: usize) -> Result<(), RecordsError> {
     match records.len() - position {
-        0 => Ok((max_timestamp, records.len())),
+        0 => Ok(()),
         extra => Err(RecordsError::Trailing { extra: extra as u64 }),
     }
 }
@@ -133,36 +136,23 @@ impl Batch {
         names: [&str; N],
         mut visit: impl FnMut(RecordSummary<'_, N>),
     ) -> Result<(), RecordsError> {
-        let codec = self.header().codec().unwrap_or(Codec::NONE);
-        let records = codec.decompress(&self.bytes().slice(HEADER_LEN..))?;
+        let records = decompress(self)?;
 
         let mut position = 0;
         for index in 0..self.count() {
             let mut decoder = RecordDecoder { bytes: &records, position, end: records.len(), index };
-            decoder.read_preamble(self)?;
-            decoder.skip_field("invalid key length")?;
-            decoder.skip_field("invalid value length")?;
-
-            let header_count = decoder.read_header_count(limits::STORED_RECORD_HEADERS_MAX)?;
             let mut values = [None; N];
-            for _ in 0..header_count {
-                let name = decoder.borrow_field("invalid header name length")?;
-                let name = name.ok_or_else(|| decoder.malformed("null header name"))?;
-                let value = decoder.borrow_field("invalid header value length")?;
+            let (_, header_count) = decoder.skip_record(self, limits::STORED_RECORD_HEADERS_MAX, |name, value| {
                 if let Some(wanted) = names.iter().position(|wanted| wanted.as_bytes() == name) {
                     values[wanted] = Some(value.unwrap_or_default());
                 }
-            }
-            decoder.check_fully_read()?;
+            })?;
 
             visit(RecordSummary { index, bytes: decoder.position - position, header_count, values });
             position = decoder.position;
         }
 
-        match records.len() - position {
-            0 => Ok(()),
-            extra => Err(RecordsError::Trailing { extra: extra as u64 }),
-        }
+        check_end(&records, position)
     }
 }
 
@@ -249,24 +239,25 @@ impl<'a> RecordDecoder<'a> {
         Ok(count)
     }
 
-    /// Skips a record without copying, and returns its timestamp.
-    fn skip_record(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
+    /// Skips a record without copying, and returns its timestamp and its number of headers.
+    fn skip_record(
+        &mut self,
+        batch: &Batch,
+        headers_max: u32,
+        mut visit_header: impl FnMut(&'a [u8], Option<&'a [u8]>),
+    ) -> Result<(i64, u32), RecordsError> {
         let (timestamp, _) = self.read_preamble(batch)?;
-        self.skip_field("invalid key length")?;
-        self.skip_field("invalid value length")?;
-        for _ in 0..self.read_header_count(limits::RECORD_HEADERS_READ_MAX)? {
-            if !self.skip_field("invalid header name length")? {
-                return Err(self.malformed("null header name"));
-            }
-            self.skip_field("invalid header value length")?;
+        self.borrow_field("invalid key length")?;
+        self.borrow_field("invalid value length")?;
+
+        let header_count = self.read_header_count(headers_max)?;
+        for _ in 0..header_count {
+            let name = self.borrow_field("invalid header name length")?;
+            let name = name.ok_or_else(|| self.malformed("null header name"))?;
+            visit_header(name, self.borrow_field("invalid header value length")?);
         }
         self.check_fully_read()?;
-        Ok(timestamp)
-    }
-
-    /// Skips a field. Returns false if it is null.
-    fn skip_field(&mut self, reason: &'static str) -> Result<bool, RecordsError> {
-        Ok(self.borrow_field(reason)?.is_some())
+        Ok((timestamp, header_count))
     }
 
     /// Like [`read_field`](Self::read_field), without sharing ownership of the bytes.

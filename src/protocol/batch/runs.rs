@@ -115,7 +115,7 @@ impl Batch {
     }
 
     /// Builds a batch from encoded records, and sets the header's length and checksum.
-    fn assemble(mut header: Header, records: &[u8]) -> Self {
+    pub(super) fn assemble(mut header: Header, records: &[u8]) -> Self {
         let len = HEADER_LEN - LENGTH_PREFIX_LEN + records.len();
         header.batch_length = i32::try_from(len).expect("batch size is within the limit");
         header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[CRC_START..]), records);

@@ -189,7 +189,7 @@ impl ClusterNameVerifier {
             .with_crls(clients.revoked.0.clone())
             // A revocation list covers only its own CA, so certificates of a CA without a list are accepted.
             .allow_unknown_revocation_status();
-        let inner = builder.build().map_err(|error| TlsError::Refused { why: error.to_string() })?;
+        let inner = builder.build().map_err(TlsError::refused)?;
         Ok(Self { inner, cluster: clients.cluster.clone(), allows_unnamed: clients.unnamed })
     }
 

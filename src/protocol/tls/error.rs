@@ -74,7 +74,7 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    pub(super) fn from_rustls(error: rustls::Error) -> Self {
+    pub(super) fn refused(error: impl ToString) -> Self {
         Self::Refused { why: error.to_string() }
     }
 }

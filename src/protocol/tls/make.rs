@@ -3,7 +3,7 @@
 //! New keys are ECDSA P-256, which every TLS 1.3 client must support. BoringSSL, browsers and older JDKs do not offer
 //! Ed25519. An existing CA signs with whatever key it has.
 
-use super::{Identity, Roots, TlsError, is_cluster_name, parse_certificates, provider};
+use super::{Identity, Roots, TlsError, is_cluster_name, parse_certificates, provider, read_error};
 use crate::types::NodeId;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -131,7 +131,7 @@ impl KeySource {
                 KeyPair::try_from(der)
             }
         };
-        key.map_err(rcgen_error)
+        key.map_err(TlsError::refused)
     }
 }
 
@@ -180,7 +180,8 @@ impl Authority {
         let key = keys.generate()?;
         let now_s = now_ms / 1_000;
         let id = matches!(keys, KeySource::Random).then(|| short_digest(key.public_key_raw()));
-        let certificate = ca_params(cluster, id.as_deref(), now_s, for_days).self_signed(&key).map_err(rcgen_error)?;
+        let certificate =
+            ca_params(cluster, id.as_deref(), now_s, for_days).self_signed(&key).map_err(TlsError::refused)?;
         Ok(Self { cluster: cluster.into(), id, certificate_pem: certificate.pem(), key, now_s, keys })
     }
 
@@ -259,10 +260,8 @@ impl Authority {
     pub fn revoke(&self, certificates_pem: &[&str]) -> Result<String, TlsError> {
         let to_datetime = |seconds: u64| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
         let revocation_entry = |pem: &&str| {
-            let certificate = CertificateDer::from_pem_slice(pem.as_bytes())
-                .map_err(|error| TlsError::Refused { why: error.to_string() })?;
-            let parsed = webpki::EndEntityCert::try_from(&certificate)
-                .map_err(|error| TlsError::Refused { why: error.to_string() })?;
+            let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(TlsError::refused)?;
+            let parsed = webpki::EndEntityCert::try_from(&certificate).map_err(TlsError::refused)?;
             Ok(RevokedCertParams {
                 serial_number: SerialNumber::from_slice(parsed.serial()),
                 revocation_time: to_datetime(self.now_s.saturating_sub(CLOCK_SKEW_S)),
@@ -282,7 +281,7 @@ impl Authority {
         };
 
         let ca = ca_params(&self.cluster, self.id.as_deref(), self.now_s, FOR_DAYS_DEFAULT);
-        list.signed_by(&Issuer::from_params(&ca, &self.key)).and_then(|list| list.pem()).map_err(rcgen_error)
+        list.signed_by(&Issuer::from_params(&ca, &self.key)).and_then(|list| list.pem()).map_err(TlsError::refused)
     }
 
     /// Writes `revoked.pem` into `directory`, listing these certificates and all that were revoked before. Copies of
@@ -290,10 +289,6 @@ impl Authority {
     pub fn write_revoked(&self, directory: &Path, certificates: &[PathBuf]) -> Result<PathBuf, TlsError> {
         let revoked_directory = directory.join("revoked");
         create_directory(&revoked_directory)?;
-        let read_error = |file: &Path, error: &io::Error| TlsError::Read {
-            file: file.display().to_string(),
-            why: error.to_string(),
-        };
 
         for file in certificates {
             let text = read_text(file)?;
@@ -349,7 +344,7 @@ impl Authority {
         set_validity(&mut leaf, self.now_s, 5);
         let key = self.keys.generate()?;
         let ca = ca_params(&self.cluster, self.id.as_deref(), self.now_s, FOR_DAYS_DEFAULT);
-        let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(rcgen_error)?;
+        let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(TlsError::refused)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
@@ -361,8 +356,8 @@ impl Authority {
         usages: &[ExtendedKeyUsagePurpose],
         for_days: u32,
     ) -> Result<Issued, TlsError> {
-        let mut leaf = CertificateParams::new(names).map_err(rcgen_error)?;
-        leaf.subject_alt_names.push(SanType::URI(uri.try_into().map_err(rcgen_error)?));
+        let mut leaf = CertificateParams::new(names).map_err(TlsError::refused)?;
+        leaf.subject_alt_names.push(SanType::URI(uri.try_into().map_err(TlsError::refused)?));
         leaf.distinguished_name.remove(DnType::CommonName);
         leaf.distinguished_name.push(DnType::CommonName, common_name);
         leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -372,7 +367,7 @@ impl Authority {
 
         let key = self.keys.generate()?;
         let ca = ca_params(&self.cluster, self.id.as_deref(), self.now_s, FOR_DAYS_DEFAULT);
-        let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(rcgen_error)?;
+        let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(TlsError::refused)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
@@ -380,14 +375,13 @@ impl Authority {
     /// Returns false if that certificate is for another key or cluster.
     fn matches_key_and_cluster(&self) -> Result<bool, TlsError> {
         let issued = self.issue_node(NodeId(1), &[], 1)?;
-        let leaf = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes())
-            .map_err(|error| TlsError::Refused { why: error.to_string() })?;
+        let leaf = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).map_err(TlsError::refused)?;
         let name = ServerName::try_from(Names::node_dns(&self.cluster, NodeId(1)))
             .map_err(|_| TlsError::Name { what: "cluster", name: self.cluster.clone() })?;
 
         let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?.0, provider())
             .build()
-            .map_err(|error| TlsError::Refused { why: error.to_string() })?;
+            .map_err(TlsError::refused)?;
         let now = UnixTime::since_unix_epoch(Duration::from_secs(self.now_s));
         Ok(verifier.verify_server_cert(&leaf, &[], &name, &[], now).is_ok())
     }
@@ -422,10 +416,6 @@ fn set_validity(params: &mut CertificateParams, now_s: u64, for_days: u32) {
     let days = u64::from(for_days).min(days_left);
     params.not_before = epoch + Duration::from_secs(now_s.saturating_sub(CLOCK_SKEW_S));
     params.not_after = (epoch + Duration::from_secs(now_s + days * DAY_S)).min(last);
-}
-
-fn rcgen_error(error: rcgen::Error) -> TlsError {
-    TlsError::Refused { why: error.to_string() }
 }
 
 fn read_text(path: &Path) -> Result<String, TlsError> {

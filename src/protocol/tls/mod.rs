@@ -188,9 +188,7 @@ pub fn server_config(
         ClientCertificates::Ignored => None,
         ClientCertificates::Required => {
             let verifier = WebPkiClientVerifier::builder_with_provider(roots.0.clone(), provider()).build();
-            let to_tls_error =
-                |error: rustls::client::VerifierBuilderError| TlsError::Refused { why: error.to_string() };
-            Some(verifier.map_err(to_tls_error)?)
+            Some(verifier.map_err(TlsError::refused)?)
         }
     };
     server_config_with_verifier(identity, verifier, &[&rustls::version::TLS13])
@@ -201,15 +199,14 @@ fn server_config_with_verifier(
     clients: Option<Arc<dyn ClientCertVerifier>>,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ServerConfig, TlsError> {
-    let builder = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(versions)
-        .map_err(TlsError::from_rustls)?;
+    let builder =
+        ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions).map_err(TlsError::refused)?;
     let builder = match clients {
         None => builder.with_no_client_auth(),
         Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
     let mut config =
-        builder.with_single_cert(identity.chain.clone(), identity.key.clone_key()).map_err(TlsError::from_rustls)?;
+        builder.with_single_cert(identity.chain.clone(), identity.key.clone_key()).map_err(TlsError::refused)?;
     config.alpn_protocols = vec![ALPN_NATIVE.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -232,12 +229,12 @@ pub fn client_config_for(
 ) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(versions)
-        .map_err(TlsError::from_rustls)?
+        .map_err(TlsError::refused)?
         .with_root_certificates(roots.0.clone());
     let mut config = match identity {
         Some(identity) => builder
             .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())
-            .map_err(TlsError::from_rustls)?,
+            .map_err(TlsError::refused)?,
         None => builder.with_no_client_auth(),
     };
     config.resumption = rustls::client::Resumption::disabled();
@@ -258,7 +255,11 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|error| TlsError::Read { file: path.display().to_string(), why: error.to_string() })
+    std::fs::read(path).map_err(|error| read_error(path, &error))
+}
+
+fn read_error(path: &Path, error: &std::io::Error) -> TlsError {
+    TlsError::Read { file: path.display().to_string(), why: error.to_string() }
 }
 
 fn parse_certificates(text: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {

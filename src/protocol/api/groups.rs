@@ -338,7 +338,7 @@ impl KafkaMember {
 
 /// Offset and member of a consumer group in one partition. Clients compute the lag with the high watermark from
 /// [`ListOffsets`](super::ListOffsets).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GroupPartition {
     /// Id of the topic.
     #[serde(rename = "t")]

@@ -118,9 +118,7 @@ impl ChangePlan {
             refused: Vec::new(),
         }
     }
-}
 
-impl ChangePlan {
     /// Returns the estimated number of bytes that the moves copy.
     pub fn bytes(&self) -> u64 {
         self.moves.iter().fold(0, |sum, it| sum.saturating_add(it.bytes))

@@ -98,7 +98,7 @@ pub struct GroupConfig {
 }
 
 /// Committed offset of one partition.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CommitOffset {
     /// Id of the topic.
     #[serde(rename = "t")]

@@ -270,7 +270,8 @@ impl Advice for ProduceError {
 
     fn advice(&self) -> String {
         match self {
-            Self::Refused { refused: rejection, maybe_appended: false, .. } => {
+            Self::Refused { refused: rejection, maybe_appended: false, .. }
+            | Self::Offline { refused: rejection, maybe_appended: false, .. } => {
                 advice_for_code(rejection.error_code()).into()
             }
             Self::Refused { refused: rejection, .. } => {
@@ -284,9 +285,6 @@ impl Advice for ProduceError {
                 "check the end of the partition before resending: the record may have been written".into()
             }
             Self::TimedOut { .. } => "check the cluster (highwater cluster status), then resend the record".into(),
-            Self::Offline { refused: rejection, maybe_appended: false, .. } => {
-                advice_for_code(rejection.error_code()).into()
-            }
             Self::Offline { refused: rejection, .. } => {
                 format!(
                     "{}; check the end of the partition before resending the record",

@@ -182,11 +182,7 @@ fn estimate_details(state: &QueuePartition) -> QueueDetails {
 fn partition_not_found(topic: &TopicName, partition: u32, partitions: u32) -> AdminError {
     let message =
         format!("partition {partition} not found: the topic has partitions 0 to {}", partitions.saturating_sub(1));
-    AdminError::Partition {
-        topic: topic.to_string(),
-        partition,
-        refused: Refused::new(Code::UnknownPartition, message),
-    }
+    AdminError::partition(topic, partition, Refused::new(Code::UnknownPartition, message))
 }
 
 impl Admin {
@@ -374,13 +370,7 @@ impl Admin {
                             client.cluster.handle_rejection(partition, route, rejection);
                         }
                         Some(rejection) => {
-                            let topic = entry.remove().to_string();
-                            let rejection = rejection.clone();
-                            return Err(AdminError::Partition {
-                                topic,
-                                partition: partition.partition,
-                                refused: rejection,
-                            });
+                            return Err(AdminError::partition(entry.remove(), partition.partition, rejection.clone()));
                         }
                     }
                 }

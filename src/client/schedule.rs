@@ -4,8 +4,7 @@
 use super::{Admin, AdminError, NewTopic, QueueState, RequestError};
 use crate::{Host, Record};
 use highwater_protocol::{
-    api::Code,
-    batch::RecordHeader,
+    api::{Code, Refused},
     types::{GroupName, QueueConfig, SCHEDULE_HEADER, SCHEDULE_QUEUE, Schedule, TopicName},
 };
 use std::time::Duration;
@@ -22,8 +21,7 @@ impl Record {
     pub fn deliver_at(mut self, schedule: &TopicName, at_ms: u64) -> Self {
         self.topic = schedule.clone();
         self.headers.retain(|header| header.name != SCHEDULE_HEADER);
-        self.headers.push(RecordHeader::new(SCHEDULE_HEADER, at_ms.to_string()));
-        self
+        self.header(SCHEDULE_HEADER, at_ms.to_string())
     }
 
     /// Schedules the record for `delay` after it is sent, by the client's [clock](crate::Client::now); in the test kit,
@@ -125,14 +123,8 @@ impl Admin {
         let states = self.describe_queue(&group, std::slice::from_ref(schedule), None).await?;
         match states.into_iter().find(|state| state.partition == partition) {
             Some(QueueState { state, .. }) if state.refused.is_none() && offset >= state.end => {
-                Err(AdminError::Partition {
-                    topic: schedule.to_string(),
-                    partition,
-                    refused: highwater_protocol::api::Refused::new(
-                        Code::OffsetOutOfRange,
-                        format!("no record at offset {offset}"),
-                    ),
-                })
+                let refused = Refused::new(Code::OffsetOutOfRange, format!("no record at offset {offset}"));
+                Err(AdminError::partition(schedule, partition, refused))
             }
             _ => Ok(false),
         }

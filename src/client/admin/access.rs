@@ -1,18 +1,17 @@
 //! Administration: ACLs and quotas.
 
-use super::{Admin, expect_done, is_unsupported, unexpected_response_error};
+use super::{Admin, expect_done, is_unsupported};
 use highwater_protocol::{
     Result,
     api::{
-        AccessExplanation, AccessTrace, AlterSecurity, ExplainAccess, ListAcls, ListQuotas, ListStorageQuotas, Message,
+        AccessExplanation, AccessTrace, AlterSecurity, ExplainAccess, ListAcls, ListQuotas, ListStorageQuotas,
         StorageQuota, TraceAccess,
     },
     construct,
-    types::security::UserName,
     types::security::{
         Acl, AclFilter, Host, Operation, Principal, Quota, QuotaEntity, QuotaKind, ResourceType, SecurityChange,
+        UserName,
     },
-    wire::Frame,
 };
 
 impl Admin {
@@ -48,11 +47,7 @@ impl Admin {
     /// # Errors
     /// Fails if no node responds, or the client may not describe the cluster.
     pub async fn acls(&self, filter: AclFilter) -> Result<Vec<Acl>> {
-        let (_, frame) = self.client.cluster.call_any_node(ListAcls { filter }).await?;
-        match frame.message {
-            Message::AclList(list) => Ok(list.acls),
-            _ => Err(unexpected_response_error("ListAcls", &frame).into()),
-        }
+        Ok(self.client.cluster.query(ListAcls { filter }).await?.acls)
     }
 
     /// Asks how the ACLs decide an operation of `principal`, connecting from `host`, on the resource with this name.
@@ -68,11 +63,7 @@ impl Admin {
         name: &str,
     ) -> Result<AccessExplanation> {
         let request = ExplainAccess { principal, host, operation, resource_type, name: name.to_owned() };
-        let (_, frame) = self.client.cluster.call_any_node(request).await?;
-        match frame.message {
-            Message::AccessExplanation(explanation) => Ok(explanation),
-            _ => Err(unexpected_response_error("ExplainAccess", &frame).into()),
-        }
+        Ok(self.client.cluster.query(request).await?)
     }
 
     /// Like [`explain_access`](Self::explain_access), with each right that the decision depends on. `groups` are those
@@ -90,14 +81,12 @@ impl Admin {
     ) -> Result<AccessTrace> {
         let access =
             ExplainAccess { principal: principal.clone(), host, operation, resource_type, name: name.to_owned() };
-        match self.client.cluster.call_any_node(TraceAccess { access, groups }).await.map(|(_, frame)| frame) {
-            Ok(Frame { message: Message::AccessTrace(trace), .. }) => Ok(trace),
-            Ok(frame) => Err(unexpected_response_error("TraceAccess", &frame).into()),
+        match self.client.cluster.query(TraceAccess { access, groups }).await {
             Err(error) if is_unsupported(&error) => {
                 let explanation = self.explain_access(principal, host, operation, resource_type, name).await?;
                 Ok(construct!(AccessTrace { explanation }))
             }
-            Err(error) => Err(error.into()),
+            trace => Ok(trace?),
         }
     }
 
@@ -123,11 +112,9 @@ impl Admin {
     /// # Errors
     /// The same as for [`quotas`](Self::quotas).
     pub async fn storage_quotas(&self) -> Result<Vec<StorageQuota>> {
-        match self.client.cluster.call_any_node(ListStorageQuotas {}).await.map(|(_, frame)| frame) {
-            Ok(Frame { message: Message::StorageQuotaList(list), .. }) => Ok(list.quotas),
-            Ok(frame) => Err(unexpected_response_error("ListStorageQuotas", &frame).into()),
+        match self.client.cluster.query(ListStorageQuotas {}).await {
             Err(error) if is_unsupported(&error) => Ok(Vec::new()),
-            Err(error) => Err(error.into()),
+            list => Ok(list?.quotas),
         }
     }
 
@@ -136,10 +123,6 @@ impl Admin {
     /// # Errors
     /// Fails if no node responds, or the client may not describe the cluster's settings.
     pub async fn quotas(&self) -> Result<Vec<Quota>> {
-        let (_, frame) = self.client.cluster.call_any_node(ListQuotas {}).await?;
-        match frame.message {
-            Message::QuotaList(list) => Ok(list.quotas),
-            _ => Err(unexpected_response_error("ListQuotas", &frame).into()),
-        }
+        Ok(self.client.cluster.query(ListQuotas {}).await?.quotas)
     }
 }

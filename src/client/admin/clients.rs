@@ -1,11 +1,11 @@
 //! Administration: the clients that are connected to the nodes.
 
-use super::{Admin, unexpected_response_error};
+use super::Admin;
 use crate::connection::cluster::RETRY_BACKOFF;
 use futures_util::future::join_all;
 use highwater_protocol::{
     Error, Result,
-    api::{ClientUsage, CloseConnections, Code, ListClients, Message, Refused},
+    api::{ClientUsage, CloseConnections, Code, ListClients, Refused},
     clock,
     error::RequestError,
     types::NodeId,
@@ -34,13 +34,7 @@ impl Admin {
         let client = self.client();
         let nodes = self.current_nodes().await?;
         let request = &ListClients { user: user.map(str::to_owned), client_id: client_id.map(str::to_owned) };
-        let list = |node| async move {
-            let frame = client.cluster.call(node, request.clone(), client.request_timeout).await?;
-            match frame.message {
-                Message::ClientList(list) => Ok(list),
-                _ => Err(Error::from(unexpected_response_error("ListClients", &frame))),
-            }
-        };
+        let list = |node| client.cluster.query_node(node, request.clone(), client.request_timeout);
         let results = join_all(nodes.iter().copied().map(list)).await;
 
         let mut listing = ClientListing::default();
@@ -50,7 +44,7 @@ impl Admin {
                     listing.clients.extend(list.clients);
                     listing.omitted += list.omitted;
                 }
-                Err(error) => listing.failed_nodes.push((*node, error)),
+                Err(error) => listing.failed_nodes.push((*node, error.into())),
             }
         }
         match listing.failed_nodes.first() {
@@ -79,13 +73,9 @@ impl Admin {
         }
 
         let close = |node| async move {
-            let frame = client.cluster.call(node, selection.clone(), client.request_timeout).await?;
-            match frame.message {
-                Message::ConnectionsClosed(closed) => Ok(closed.connections),
-                _ => Err(Error::from(unexpected_response_error("CloseConnections", &frame))),
-            }
+            Ok(client.cluster.query_node(node, selection.clone(), client.request_timeout).await?.connections)
         };
-        let results = join_all(nodes.iter().copied().map(close)).await;
+        let results: Vec<Result<u64>> = join_all(nodes.iter().copied().map(close)).await;
         match results.first() {
             Some(Err(error)) if results.iter().all(Result::is_err) => Err(error.clone()),
             _ => Ok(nodes.into_iter().zip(results).collect()),

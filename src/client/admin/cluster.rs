@@ -1,7 +1,7 @@
 //! Administration: the state of the cluster, and requests to the leaders of partitions.
 
 use super::{Admin, AdminError, RETRY_DELAY, expect_done};
-use crate::{RequestError, connection::pool::unexpected_response};
+use crate::RequestError;
 use highwater_protocol::{
     api::{ClusterStatus, ClusterStatusAnswer, Code, Message, TransferLeader},
     clock,
@@ -15,11 +15,7 @@ impl Admin {
     /// # Errors
     /// Returns [`AdminError::Request`] if no node responds or the request is rejected.
     pub async fn cluster_status(&self) -> Result<ClusterStatusAnswer, AdminError> {
-        let (_, frame) = self.client.cluster.call_any_node(ClusterStatus {}).await?;
-        match frame.message {
-            Message::ClusterStatusAnswer(response) => Ok(response),
-            other => Err(unexpected_response("the node", "ClusterStatus", &other).into()),
-        }
+        Ok(self.client.cluster.query(ClusterStatus {}).await?)
     }
 
     /// Asks the leader of a partition to hand over leadership to another node with a replica.

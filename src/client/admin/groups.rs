@@ -226,10 +226,7 @@ impl Admin {
                 topic: topic.id,
                 name: name.to_string(),
                 partition,
-                committed: None,
-                member: None,
-                lag_ms: None,
-                metadata: String::new(),
+                ..GroupPartition::default()
             }));
         }
 
@@ -303,9 +300,7 @@ impl Admin {
                     "partition {partition} not found: the topic has {} partitions, numbered from 0",
                     topic.partitions
                 );
-                let topic = name.to_string();
-                let rejection = Refused::new(Code::UnknownPartition, message);
-                return Err(AdminError::Partition { topic, partition: *partition, refused: rejection });
+                return Err(AdminError::partition(name, *partition, Refused::new(Code::UnknownPartition, message)));
             }
             queries.push((TopicPartition { topic: topic.id, partition: *partition }, name.to_string(), to));
         }
@@ -317,13 +312,7 @@ impl Admin {
         let mut offsets = Vec::new();
         for ((at, ..), (name, _)) in queries.iter().zip(targets) {
             let offset = found[at];
-            offsets.push(CommitOffset {
-                topic: at.topic,
-                partition: at.partition,
-                offset,
-                leader_epoch: 0,
-                metadata: String::new(),
-            });
+            offsets.push(CommitOffset { topic: at.topic, partition: at.partition, offset, ..CommitOffset::default() });
             new_offsets.push((name.clone(), at.partition, offset));
         }
 

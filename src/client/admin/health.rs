@@ -5,7 +5,8 @@ use crate::{
     RequestError, TIMEOUT_MAX,
     connection::{
         cluster::RETRY_BACKOFF,
-        pool::{unexpected_response, unreachable_error},
+        pool::{is_retriable, unreachable_error},
+        requests::TypedRequest,
     },
 };
 use futures_util::{
@@ -47,13 +48,11 @@ impl Admin {
         let client = self.client();
         let mut calls = Vec::new();
         for (node, _) in report.nodes.iter().filter(|(node, state)| *node != report.reporter && state.can_serve()) {
-            let call = client.cluster.call(*node, DescribeHealth { topic: None }, client.request_timeout);
+            let call = client.cluster.query_node(*node, DescribeHealth { topic: None }, client.request_timeout);
             calls.push(tokio::time::timeout(SECOND_OPINION_TIMEOUT, call));
         }
-        let others = join_all(calls).await.into_iter().flatten().flatten().filter_map(|frame| match frame.message {
-            Message::HealthReport(other) if !other.may_be_stale() && names_link(&other) => Some(other),
-            _ => None,
-        });
+        let others = join_all(calls).await.into_iter().flatten().flatten();
+        let others = others.filter(|other| !other.may_be_stale() && names_link(other));
         others.min_by_key(unreachable).filter(|other| unreachable(other) < unreachable(report))
     }
 
@@ -69,9 +68,9 @@ impl Admin {
     /// may be stale.
     #[doc(hidden)]
     pub async fn cluster_health_of_any_node(&self) -> Result<HealthReport, AdminError> {
-        let request = self.client().cluster.call_any_node(DescribeHealth { topic: None });
-        match tokio::time::timeout(SECOND_OPINION_TIMEOUT, request).await.map(|it| it.map(|(_, frame)| frame.message)) {
-            Ok(Ok(Message::HealthReport(report))) if !report.may_be_stale() => {
+        let request = self.client().cluster.query(DescribeHealth { topic: None });
+        match tokio::time::timeout(SECOND_OPINION_TIMEOUT, request).await {
+            Ok(Ok(report)) if !report.may_be_stale() => {
                 Ok(self.report_of_better_connected_node(&report).await.unwrap_or(report))
             }
             _ => self.cluster_health().await,
@@ -79,10 +78,7 @@ impl Admin {
     }
 
     async fn health(&self, topic: Option<TopicName>) -> Result<HealthReport, AdminError> {
-        match self.call_informed_node(DescribeHealth { topic }.into()).await? {
-            Message::HealthReport(report) => Ok(report),
-            other => Err(unexpected_response("the node", "DescribeHealth", &other).into()),
-        }
+        Ok(DescribeHealth::response(self.call_informed_node(DescribeHealth { topic }.into()).await?)?)
     }
 
     /// Asks whether all partitions, the controller and the coordinators keep a quorum of in-sync replicas if `node`
@@ -92,38 +88,20 @@ impl Admin {
     /// The same as for [`cluster_health`](Self::cluster_health); also [`Code::BadRequest`] if the cluster has no such
     /// node.
     pub async fn safe_to_stop(&self, node: NodeId) -> Result<StopVerdict, AdminError> {
-        match self.call_informed_node(SafeToStop { node }.into()).await? {
-            Message::StopVerdict(verdict) => Ok(verdict),
-            other => Err(unexpected_response("the node", "SafeToStop", &other).into()),
-        }
+        Ok(SafeToStop::response(self.call_informed_node(SafeToStop { node }.into()).await?)?)
     }
 
     /// Returns the state of the cluster as `node` sees it.
     #[doc(hidden)]
     pub async fn cluster_status_at(&self, node: NodeId) -> Result<crate::ClusterStatus, AdminError> {
         let client = self.client();
-        match client
-            .cluster
-            .call(node, highwater_protocol::api::ClusterStatus {}, client.request_timeout)
-            .await?
-            .message
-        {
-            Message::ClusterStatusAnswer(response) => Ok(response),
-            other => Err(unexpected_response("the node", "ClusterStatus", &other).into()),
-        }
+        Ok(client.cluster.query_node(node, highwater_protocol::api::ClusterStatus {}, client.request_timeout).await?)
     }
 
     /// Like [`call_all_nodes`](Self::call_all_nodes), but retries transient failures until the request timeout.
     async fn call_informed_node(&self, request: Message) -> Result<Message, RequestError> {
         let started = clock::now();
-        let is_retried = |error: &RequestError| {
-            let is_transient = match error {
-                RequestError::Refused { refused } => refused.code.is_retriable(),
-                RequestError::Unreachable { .. } | RequestError::TimedOut { .. } => true,
-                RequestError::Unexpected { .. } | RequestError::Closed => false,
-            };
-            is_transient && started.elapsed() < self.client().request_timeout
-        };
+        let is_retried = |error: &RequestError| is_retriable(error) && started.elapsed() < self.client.request_timeout;
         retry(RETRY_BACKOFF, is_retried, || self.call_all_nodes(&request)).await
     }
 

@@ -36,7 +36,7 @@ impl Admin {
         lists.sort_by_key(|list| list.version);
 
         let Some(MirrorList { mut mirrors, .. }) = lists.pop() else {
-            return Ok(to_list(self.client.cluster.call_any_node(DescribeMirrors {}).await?.1)?.mirrors);
+            return Ok(self.client.cluster.query(DescribeMirrors {}).await?.mirrors);
         };
         for other in lists.into_iter().flat_map(|list| list.mirrors) {
             if let Some(mirror) = mirrors.iter_mut().find(|mirror| mirror.name == other.name) {
@@ -167,14 +167,7 @@ impl Admin {
     }
 
     async fn describe_mirrors_at(&self, node: NodeId) -> Result<MirrorList, AdminError> {
-        to_list(self.client.cluster.call(node, DescribeMirrors {}, DESCRIBE_TIMEOUT).await?)
-    }
-}
-
-fn to_list(frame: Frame) -> Result<MirrorList, AdminError> {
-    match frame.message {
-        Message::MirrorList(list) => Ok(list),
-        _ => Err(unexpected_response_error("DescribeMirrors", &frame)),
+        Ok(self.client.cluster.query_node(node, DescribeMirrors {}, DESCRIBE_TIMEOUT).await?)
     }
 }
 

@@ -90,6 +90,10 @@ pub enum AdminError {
 }
 
 impl AdminError {
+    pub(crate) fn partition(topic: impl ToString, partition: u32, refused: Refused) -> Self {
+        Self::Partition { topic: topic.to_string(), partition, refused }
+    }
+
     /// Returns the class of [`error_code`](Self::error_code).
     pub fn code(&self) -> Option<Code> {
         self.error_code().map(ErrorCode::class)

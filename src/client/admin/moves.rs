@@ -3,12 +3,13 @@
 //! The controller stores each change, and the cluster carries it out by itself. Waiting only observes it, at whichever
 //! node responds: dropping a future never cancels a move.
 
-use super::{Admin, AdminError, unexpected_response_error};
+use super::{Admin, AdminError};
+use crate::connection::requests::TypedRequest;
 use highwater_protocol::{
     advice::{Advice as _, Reaction},
     api::{
-        AlterMoves, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember, ListMoves, Membership, Message,
-        MoveAction, MoveList, PlanChange, RaftGroupHealth, ReplicaMove,
+        AlterMoves, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember, ListMoves, Membership, MoveAction,
+        MoveList, PlanChange, RaftGroupHealth, ReplicaMove,
     },
     types::{NodeId, TopicName},
 };
@@ -78,11 +79,7 @@ impl Admin {
     pub async fn plan_change(&self, change: ClusterChange) -> Result<ChangePlan, AdminError> {
         let request = PlanChange { change, allow_partial: false };
         // Planning changes nothing, but is too costly to be sent to a second node after a short delay.
-        let frame = self.client.cluster.call_mutating(request).await?;
-        let Message::ChangePlan(plan) = frame.message else {
-            return Err(unexpected_response_error("PlanChange", &frame));
-        };
-        Ok(plan)
+        Ok(self.client.cluster.submit(request).await?)
     }
 
     /// Starts exactly the moves of a plan, and returns when the controller has stored them. `throttle` limits them, in
@@ -92,7 +89,7 @@ impl Admin {
     /// The same as for [`plan_change`](Self::plan_change); also
     /// [`PLAN_OUTDATED`](crate::ErrorCode::PLAN_OUTDATED) if replicas have moved since the plan was made.
     pub async fn apply_plan(&self, plan: &ChangePlan, throttle: Option<u64>) -> Result<ChangeAccepted, AdminError> {
-        self.submit("ApplyChange", plan.to_request(throttle).into()).await
+        self.submit(plan.to_request(throttle)).await
     }
 
     /// Waits for the end of a plan that has been applied, and calls `report` after each poll. There is no timeout: the
@@ -153,18 +150,12 @@ impl Admin {
     #[doc(hidden)]
     pub async fn moves_at(&self, node: NodeId, topic: Option<TopicName>) -> Option<MoveList> {
         let request = ListMoves { topic, version_min: 0 };
-        match self.client.cluster.call(node, request, self.client.request_timeout).await.ok()?.message {
-            Message::MoveList(list) => Some(list),
-            _ => None,
-        }
+        self.client.cluster.query_node(node, request, self.client.request_timeout).await.ok()
     }
 
     async fn list_moves(&self, topic: Option<TopicName>) -> Result<MoveList, AdminError> {
         let request = ListMoves { topic, version_min: self.version_min().max(1) };
-        let (_, frame) = self.client.cluster.call_any_node(request).await?;
-        let Message::MoveList(list) = frame.message else {
-            return Err(unexpected_response_error("ListMoves", &frame));
-        };
+        let list = self.client.cluster.query(request).await?;
 
         self.record_version(list.version);
         // The client must learn of new nodes before those that it knows are removed.
@@ -180,14 +171,14 @@ impl Admin {
         action: MoveAction,
     ) -> Result<ChangeAccepted, AdminError> {
         let groups = moves.map(|moves| moves.iter().map(|it| it.group).collect());
-        self.submit("AlterMoves", AlterMoves { groups, action }.into()).await
+        self.submit(AlterMoves { groups, action }).await
     }
 
-    async fn submit(&self, request_type: &'static str, request: Message) -> Result<ChangeAccepted, AdminError> {
-        let frame = self.client.cluster.call_mutating(request).await?;
-        let Message::ChangeAccepted(accepted) = frame.message else {
-            return Err(unexpected_response_error(request_type, &frame));
-        };
+    async fn submit(
+        &self,
+        request: impl TypedRequest<Response = ChangeAccepted>,
+    ) -> Result<ChangeAccepted, AdminError> {
+        let accepted = self.client.cluster.submit(request).await?;
         self.record_version(accepted.version);
         Ok(accepted)
     }

@@ -14,6 +14,9 @@ use std::{collections::BTreeMap, time::Duration};
 /// Backoff between attempts to list offsets.
 const LIST_OFFSETS_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_millis(500));
 
+/// The offsets by partition, and the first error among the partitions that have none.
+type FoundOffsets = (BTreeMap<u32, u64>, Option<AdminError>);
+
 impl Admin {
     /// Looks up the offset at a position in each partition of a topic. The offsets come from the leaders, so they are
     /// up to date.
@@ -63,10 +66,7 @@ impl Admin {
     /// Returns the offsets at a position in those of `partitions` whose leaders respond.
     #[doc(hidden)]
     pub async fn known_offsets(&self, topic: &TopicMetadata, partitions: &[u32], at: Position) -> BTreeMap<u32, u64> {
-        let query =
-            |partition: &u32| (TopicPartition { topic: topic.id, partition: *partition }, topic.name.to_string(), at);
-        let (found, _) = self.query_offsets(partitions.iter().map(query).collect()).await;
-        found.into_iter().map(|(at, offset)| (at.partition, offset)).collect()
+        self.query_partitions(topic, partitions, at).await.0
     }
 
     /// Returns the offsets at a position in all of `partitions`. The topic's other partitions need no leader.
@@ -77,22 +77,21 @@ impl Admin {
         partitions: &[u32],
         at: Position,
     ) -> Result<BTreeMap<u32, u64>, AdminError> {
-        let query =
-            |partition: &u32| (TopicPartition { topic: topic.id, partition: *partition }, topic.name.to_string(), at);
-        let (found, first_error) = self.query_offsets(partitions.iter().map(query).collect()).await;
-        first_error.map_or_else(|| Ok(found.into_iter().map(|(at, offset)| (at.partition, offset)).collect()), Err)
+        let (found, first_error) = self.query_partitions(topic, partitions, at).await;
+        first_error.map_or(Ok(found), Err)
     }
 
-    async fn topic_offsets(
-        &self,
-        name: &TopicName,
-        at: Position,
-    ) -> Result<(BTreeMap<u32, u64>, Option<AdminError>), AdminError> {
+    async fn topic_offsets(&self, name: &TopicName, at: Position) -> Result<FoundOffsets, AdminError> {
         // Partitions may have been added since this client cached the topic.
         let topic = self.describe_topic(name).await?;
-        let at = |(partition, _)| (TopicPartition { topic: topic.id, partition }, name.to_string(), at);
-        let (found, first_error) = self.query_offsets((0..).zip(&topic.partitions).map(at).collect()).await;
-        Ok((found.into_iter().map(|(partition, offset)| (partition.partition, offset)).collect(), first_error))
+        let partitions: Vec<u32> = (0..).take(topic.partitions.len()).collect();
+        Ok(self.query_partitions(&topic, &partitions, at).await)
+    }
+
+    async fn query_partitions(&self, topic: &TopicMetadata, partitions: &[u32], at: Position) -> FoundOffsets {
+        let query = |&partition: &u32| (TopicPartition { topic: topic.id, partition }, topic.name.to_string(), at);
+        let (found, first_error) = self.query_offsets(partitions.iter().map(query).collect()).await;
+        (found.into_iter().map(|(at, offset)| (at.partition, offset)).collect(), first_error)
     }
 
     /// Queries each leader for its partitions' offsets, and retries those without a response. Returns the offsets that
@@ -116,9 +115,7 @@ impl Admin {
                     Some(route) => by_node.entry((route.node, route.epoch)).or_default().push(query),
                     None => match cluster.unavailable_error(query.0) {
                         Some(rejection) => {
-                            let topic = query.1;
-                            let partition = query.0.partition;
-                            first_error.get_or_insert(AdminError::Partition { topic, partition, refused: rejection });
+                            first_error.get_or_insert(AdminError::partition(query.1, query.0.partition, rejection));
                         }
                         None => to_retry.push(query),
                     },
@@ -159,9 +156,7 @@ impl Admin {
                             to_retry.push(query);
                         }
                         Some(rejection) => {
-                            let topic = query.1;
-                            let partition = query.0.partition;
-                            first_error.get_or_insert(AdminError::Partition { topic, partition, refused: rejection });
+                            first_error.get_or_insert(AdminError::partition(query.1, query.0.partition, rejection));
                         }
                     }
                 }

@@ -1,11 +1,12 @@
 //! The client's side of the export and the import of state, for all copiers. Of a cluster that runs a release before
 //! 0.1.4, it exports what that describes.
 
-use super::{Admin, AdminError, RETRY_DELAY, unexpected_response_error};
+use super::{Admin, AdminError, RETRY_DELAY};
+use crate::connection::requests::TypedRequest;
 use highwater_protocol::{
     api::{
         ClusterState, Code, CommitOffset, ExportCluster, ExportGroup, ExportedCluster, GroupConfig, GroupPartition,
-        GroupState, ImportGroup, Message, RestoreOffsets,
+        GroupState, ImportGroup, RestoreOffsets,
     },
     clock,
     copy::Copier,
@@ -25,7 +26,7 @@ impl StateCopier<'_> {
         let Self(admin, copier) = self;
         let started = clock::now();
         let exported = loop {
-            let frame = match admin.client.cluster.call_any_node(ExportCluster { topics: topics.clone() }).await {
+            let exported = match admin.client.cluster.query(ExportCluster { topics: topics.clone() }).await {
                 Err(error) if error.code() == Some(Code::Unsupported) => {
                     let topics = admin.fetch_metadata(topics).await?.into_iter().map(Into::into).collect();
                     break ExportedCluster {
@@ -33,10 +34,7 @@ impl StateCopier<'_> {
                         ..Default::default()
                     };
                 }
-                response => response?.1,
-            };
-            let Message::ExportedCluster(exported) = frame.message else {
-                return Err(unexpected_response_error("ExportCluster", &frame));
+                response => response?,
             };
             if exported.version >= admin.version_min() || started.elapsed() >= admin.client.request_timeout {
                 break exported;
@@ -55,10 +53,7 @@ impl StateCopier<'_> {
             Err(error) if error.code() == Some(Code::Unsupported) => return self.describe_group(name).await,
             response => response?,
         };
-        match frame.message {
-            Message::GroupState(state) => Ok(GroupState { name, ..state }.carried_by(self.1)),
-            _ => Err(unexpected_response_error("ExportGroup", &frame)),
-        }
+        Ok(GroupState { name, ..ExportGroup::response(frame.message)? }.carried_by(self.1))
     }
 
     async fn describe_group(self, name: GroupName) -> Result<GroupState, AdminError> {

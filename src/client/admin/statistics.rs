@@ -1,11 +1,11 @@
 //! Administration: the counters and measurements of the nodes.
 
 use super::{Admin, AdminError};
+use crate::connection::requests::TypedRequest;
 use futures_util::future::join_all;
 use highwater_protocol::{
     api::{
-        Activity, InspectTopic, Message, ReadActivity, ReadStatistics, ReadTopicSizes, Statistics, TopicInspection,
-        TopicSizes,
+        Activity, InspectTopic, ReadActivity, ReadStatistics, ReadTopicSizes, Statistics, TopicInspection, TopicSizes,
     },
     types::{NodeId, TopicName},
 };
@@ -15,21 +15,18 @@ impl Admin {
     /// Returns the counters of the nodes that respond within `timeout`.
     #[doc(hidden)]
     pub async fn statistics(&self, timeout: Duration) -> BTreeMap<NodeId, Statistics> {
-        let extract = |response| if let Message::Statistics(it) = response { Some(it) } else { None };
-        self.poll_nodes(ReadStatistics {}.into(), extract, timeout).await.0
+        self.poll_nodes(ReadStatistics {}, timeout).await.0
     }
 
     /// Returns the recent traffic of the nodes that respond within `timeout`.
     #[doc(hidden)]
     pub async fn activity(&self, timeout: Duration) -> BTreeMap<NodeId, Activity> {
-        let extract = |response| if let Message::Activity(it) = response { Some(it) } else { None };
-        self.poll_nodes(ReadActivity {}.into(), extract, timeout).await.0
+        self.poll_nodes(ReadActivity {}, timeout).await.0
     }
 
     /// Returns the sizes of the topics on the nodes that respond within `timeout`, and whether all did.
     pub async fn topic_sizes(&self, timeout: Duration) -> (BTreeMap<NodeId, TopicSizes>, bool) {
-        let extract = |response| if let Message::TopicSizes(it) = response { Some(it) } else { None };
-        self.poll_nodes(ReadTopicSizes {}.into(), extract, timeout).await
+        self.poll_nodes(ReadTopicSizes {}, timeout).await
     }
 
     /// Returns a topic's effective settings and its consumer groups from the nodes that respond within `timeout`, and
@@ -39,8 +36,7 @@ impl Admin {
         topic: &TopicName,
         timeout: Duration,
     ) -> (BTreeMap<NodeId, TopicInspection>, bool) {
-        let extract = |response| if let Message::TopicInspection(it) = response { Some(it) } else { None };
-        self.poll_nodes(InspectTopic { topic: topic.clone() }.into(), extract, timeout).await
+        self.poll_nodes(InspectTopic { topic: topic.clone() }, timeout).await
     }
 
     /// Fails unless the client may read the counters.
@@ -51,12 +47,11 @@ impl Admin {
     }
 
     /// Sends a request to each node once. Returns the successful responses, and whether every node gave one.
-    async fn poll_nodes<T>(
+    async fn poll_nodes<R: TypedRequest + Clone + Sync>(
         &self,
-        request: Message,
-        extract: fn(Message) -> Option<T>,
+        request: R,
         timeout: Duration,
-    ) -> (BTreeMap<NodeId, T>, bool) {
+    ) -> (BTreeMap<NodeId, R::Response>, bool) {
         let cluster = &self.client().cluster;
         if cluster.nodes().is_empty() {
             let _ = tokio::time::timeout(timeout, cluster.refresh()).await;
@@ -64,8 +59,8 @@ impl Admin {
 
         let request = &request;
         let read = |node| async move {
-            let response = tokio::time::timeout(timeout, cluster.call(node, request.clone(), timeout)).await;
-            Some((node, extract(response.ok()?.ok()?.message)?))
+            let response = tokio::time::timeout(timeout, cluster.query_node(node, request.clone(), timeout)).await;
+            Some((node, response.ok()?.ok()?))
         };
         let responses = join_all(cluster.nodes().into_keys().map(read)).await;
         let is_complete = !responses.is_empty() && responses.iter().all(Option::is_some);

@@ -1,8 +1,6 @@
 //! Administration: creates, changes and describes topics.
 
-use super::{
-    Admin, AdminError, RETRY_DELAY, differences::Differences, expect_done, is_unsupported, unexpected_response_error,
-};
+use super::{Admin, AdminError, RETRY_DELAY, differences::Differences, expect_done, is_unsupported};
 use crate::{LookupError, Topic};
 use highwater_protocol::{
     api::PatchTopic,
@@ -178,10 +176,7 @@ impl Admin {
         let id = Some(TopicId::from_random(id_bytes));
 
         let request = CreateTopic { name: name.clone(), id, partitions, replication_factor, settings };
-        let frame = self.client.cluster.call_mutating(request).await?;
-        let Message::TopicCreated(_) = frame.message else {
-            return Err(unexpected_response_error("CreateTopic", &frame));
-        };
+        self.client.cluster.submit(request).await?;
         self.client.new_partitions.record(&name);
         Ok(self.wait_for_topic(name).await?)
     }
@@ -311,10 +306,7 @@ impl Admin {
         let cluster = &self.client.cluster;
         let started = clock::now();
         loop {
-            let (_, frame) = cluster.call_any_node(Metadata { topics: topics.clone(), ..Metadata::default() }).await?;
-            let Message::MetadataAnswer(response) = frame.message else {
-                return Err(unexpected_response_error("Metadata", &frame));
-            };
+            let response = cluster.query(Metadata { topics: topics.clone(), ..Metadata::default() }).await?;
             let is_current = response.version >= self.version_min()
                 && !response.topics.iter().any(|topic| self.client.new_partitions.lacks_leader(topic));
             if is_current || started.elapsed() >= self.client.request_timeout {
@@ -338,8 +330,7 @@ impl Admin {
     ) -> Result<TopicMetadata, AdminError> {
         self.client.cluster.topic(name).await?;
         let request = Metadata { topics: Some(vec![name.clone()]), ..Metadata::default() };
-        if let Ok(frame) = self.client.cluster.call(node, request, self.client.request_timeout).await
-            && let Message::MetadataAnswer(mut response) = frame.message
+        if let Ok(mut response) = self.client.cluster.query_node(node, request, self.client.request_timeout).await
             && response.version >= self.client.cluster.version()
             && let Some(topic) = response.topics.pop()
         {

@@ -1,6 +1,6 @@
 //! Administration: the state of transactions.
 
-use super::{Admin, unexpected_response_error};
+use super::Admin;
 use highwater_protocol::{
     Error, ErrorKind, Result,
     api::{FindBlockingTransaction, ListTransactions, Message, TransactionDescription, TransactionList},
@@ -24,7 +24,7 @@ impl Admin {
     /// # Errors
     /// Fails if a coordinator has no leader.
     pub async fn transactions(&self, includes_idle: bool) -> Result<TransactionList> {
-        self.list_transactions(ListTransactions { id: None, includes_idle }).await
+        Ok(self.client.cluster.query(ListTransactions { id: None, includes_idle }).await?)
     }
 
     /// Describes a transactional id and its latest transaction.
@@ -32,19 +32,12 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::NotFound`] if no producer has used the id, or it has expired.
     pub async fn describe_transaction(&self, id: &TransactionalId) -> Result<TransactionDescription> {
-        let mut list = self.list_transactions(ListTransactions { id: Some(id.clone()), includes_idle: true }).await?;
+        let mut list =
+            self.client.cluster.query(ListTransactions { id: Some(id.clone()), includes_idle: true }).await?;
         list.transactions.pop().ok_or_else(|| {
             Error::new(ErrorKind::NotFound, format!("transactional id {id} not found"))
                 .with_advice("list the ids with `highwater transaction list --all`")
         })
-    }
-
-    async fn list_transactions(&self, request: ListTransactions) -> Result<TransactionList> {
-        let (_, frame) = self.client.cluster.call_any_node(request).await?;
-        match frame.message {
-            Message::TransactionList(list) => Ok(list),
-            _ => Err(unexpected_response_error("ListTransactions", &frame).into()),
-        }
     }
 
     /// Finds the open transaction that holds back a record. Returns `None` also if the leader cannot tell, as one of an

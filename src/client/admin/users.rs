@@ -1,10 +1,10 @@
 //! Administration: users, their tokens and access keys, and the security mode. Passwords and tokens never leave the
 //! client: it sends only what verifies them.
 
-use super::{Admin, unexpected_response_error};
+use super::Admin;
 use highwater_protocol::{
     Error, ErrorKind, Result,
-    api::{DescribeSecurity, ListUsers, Message, SecurityDescription, UserList},
+    api::{DescribeSecurity, ListUsers, SecurityDescription, UserList},
     sasl::{scram, signature, token},
     types::security::{
         AccessKey, AccessKeyId, ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, UserName, Verifier,
@@ -52,11 +52,7 @@ impl Admin {
     /// # Errors
     /// Fails if no node responds.
     pub async fn security(&self) -> Result<SecurityDescription> {
-        let (_, frame) = self.client.cluster.call_any_node(DescribeSecurity {}).await?;
-        match frame.message {
-            Message::SecurityDescription(description) => Ok(description),
-            _ => Err(unexpected_response_error("DescribeSecurity", &frame).into()),
-        }
+        Ok(self.client.cluster.query(DescribeSecurity {}).await?)
     }
 
     /// Sets whether the cluster applies its ACLs.
@@ -72,11 +68,7 @@ impl Admin {
     /// # Errors
     /// Fails if no node responds, or the client may not describe the cluster.
     pub async fn users(&self) -> Result<UserList> {
-        let (_, frame) = self.client.cluster.call_any_node(ListUsers {}).await?;
-        match frame.message {
-            Message::UserList(list) => Ok(list),
-            _ => Err(unexpected_response_error("ListUsers", &frame).into()),
-        }
+        Ok(self.client.cluster.query(ListUsers {}).await?)
     }
 
     /// Sets a user's password for both SCRAM mechanisms, and creates the user if necessary. Connections that logged in

@@ -1,9 +1,9 @@
 //! Administration: the release that each node runs, and the end of an upgrade.
 
-use super::{Admin, AdminError, unexpected_response_error};
+use super::{Admin, AdminError};
 use futures_util::future::join_all;
 use highwater_protocol::{
-    api::{ClusterStatusAnswer, Code, DescribeHealth, FinalizeUpgrade, HealthReport, Message, UpgradeStatus},
+    api::{ClusterStatusAnswer, Code, DescribeHealth, FinalizeUpgrade, HealthReport, UpgradeStatus},
     types::NodeId,
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -46,13 +46,8 @@ impl Admin {
                 let _ = cluster.timeout(VERSION_TIMEOUT, cluster.refresh()).await;
             }
 
-            let mut requests = Vec::new();
-            for node in &status.nodes {
-                if node.alive {
-                    requests.push(self.versions_known_to(node.node));
-                }
-            }
-            reported = join_all(requests).await.concat();
+            let alive = status.nodes.iter().filter(|node| node.alive);
+            reported = join_all(alive.map(|node| self.versions_known_to(node.node))).await.concat();
         }
 
         let mut versions = BTreeMap::new();
@@ -67,24 +62,20 @@ impl Admin {
     /// Returns [`AdminError::Request`] if a node is down or the request is rejected: with
     /// [`UNSUPPORTED`](crate::ErrorCode::UNSUPPORTED) if a node runs an older release.
     pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus, AdminError> {
-        let frame = self.client.cluster.call_mutating(FinalizeUpgrade {}).await?;
-        let Message::UpgradeStatus(status) = frame.message else {
-            return Err(unexpected_response_error("FinalizeUpgrade", &frame));
-        };
-        Ok(status)
+        Ok(self.client.cluster.submit(FinalizeUpgrade {}).await?)
     }
 
     /// Asks a node for the versions that it knows; empty if it does not respond in time.
     async fn versions_known_to(&self, node: NodeId) -> Vec<(NodeId, Option<String>)> {
-        let request = self.client().cluster.call(node, DescribeHealth { topic: None }, VERSION_TIMEOUT);
+        let request = self.client().cluster.query_node(node, DescribeHealth { topic: None }, VERSION_TIMEOUT);
         let Ok(response) = self.client().cluster.timeout(VERSION_TIMEOUT, request).await else { return Vec::new() };
 
-        match response.map(|frame| frame.message) {
+        match response {
             // Release 0.1.2 reports no versions, and earlier ones do not know the request.
-            Ok(Message::HealthReport(report)) if report.versions.is_empty() => vec![(node, None)],
+            Ok(report) if report.versions.is_empty() => vec![(node, None)],
             Err(error) if error.code() == Some(Code::Unsupported) => vec![(node, None)],
-            Ok(Message::HealthReport(report)) => report.versions,
-            Ok(_) | Err(_) => Vec::new(),
+            Ok(report) => report.versions,
+            Err(_) => Vec::new(),
         }
     }
 }

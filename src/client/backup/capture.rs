@@ -129,14 +129,8 @@ impl Admin {
         }
 
         let starts = self.list_offsets(name, Position::Earliest).await?.into_values().take(metadata.partitions.len());
-        let empty_at = |start| SavedPartition {
-            first_offset: start,
-            log_start: start,
-            end: start,
-            bytes: 0,
-            deleted_records: 0,
-            gap_offsets: 0,
-        };
+        let empty_at =
+            |start| SavedPartition { first_offset: start, log_start: start, end: start, ..Default::default() };
         topic.saved.partitions = starts.map(empty_at).collect();
 
         let queues = topic.saved.queue_configs();

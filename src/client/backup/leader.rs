@@ -113,7 +113,7 @@ impl<'a> Leader<'a> {
     }
 
     pub(crate) fn rejected(&self, refused: Refused) -> AdminError {
-        AdminError::Partition { topic: self.topic.to_string(), partition: self.at.partition, refused }
+        AdminError::partition(self.topic, self.at.partition, refused)
     }
 }
 

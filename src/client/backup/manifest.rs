@@ -92,7 +92,7 @@ impl TryFrom<String> for PartitionState {
     }
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct SavedPartition {
     /// The offset at which the file begins. The log start may lie within its first batch.
     pub(super) first_offset: u64,

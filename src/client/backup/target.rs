@@ -1,7 +1,7 @@
 //! Plans a restore: the topics that it creates, with their names and settings in this cluster.
 
 use super::{BackupError, RestoreOptions, letters::LetterRenaming, manifest::SavedTopic, reader::Backup};
-use crate::{Admin, AdminError, RequestError};
+use crate::{Admin, AdminError};
 use highwater_protocol::{
     api::{Code, CreateTopic, ErrorCode, ExportedCluster, ValidateTopic},
     copy::adapt_settings,
@@ -147,16 +147,8 @@ impl Admin {
     async fn skip_tiering_without_bucket(&self, target: &mut Target<'_>) {
         let is_tiering = |(name, value): &(String, String)| name == REMOTE_STORAGE_ENABLE && value == "true";
         let Some(index) = target.settings.iter().position(is_tiering) else { return };
-        let create = CreateTopic {
-            name: target.name.clone(),
-            id: None,
-            partitions: 1,
-            replication_factor: 1,
-            settings: vec![target.settings[index].clone()],
-        };
-        let validated = self.client().cluster.call_any_node(ValidateTopic { create: Some(create), alter: None }).await;
-        if matches!(validated, Err(RequestError::Refused { refused }) if refused.error_code() == ErrorCode::ARCHIVE_REFUSED)
-        {
+        let validated = self.validate_creation(&target.name, 1, 1, vec![target.settings[index].clone()]).await;
+        if validated.is_err_and(|error| error.error_code() == Some(ErrorCode::ARCHIVE_REFUSED)) {
             target.settings.remove(index);
             target.lacks_bucket = true;
         }

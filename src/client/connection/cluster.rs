@@ -12,7 +12,7 @@
 
 use super::{
     deadline::SLOW_LINK_ALLOWANCE,
-    pool::{ConnectionPool, NodeConnection, lock},
+    pool::{ConnectionPool, NodeConnection, is_retriable, lock, unreachable_error},
     refresher::{METADATA_LONG_POLL_TIMEOUT, refresh_task},
 };
 use crate::{
@@ -139,7 +139,7 @@ impl PartitionRoute {
         // A node that shuts down does not lead again.
         let is_permanent = code == Code::ShuttingDown || Bug::FencedTooLong.is_injected();
         let mut backoff = match previous {
-            _ if is_permanent => Backoff::new(LEADER_BAN_DURATION_MAX, LEADER_BAN_DURATION_MAX),
+            _ if is_permanent => Backoff::constant(LEADER_BAN_DURATION_MAX),
             Some(ban) => ban.backoff,
             None => Backoff::new(LEADER_BAN_DURATION_MIN, LEADER_BAN_DURATION_MAX),
         };
@@ -482,12 +482,7 @@ impl Cluster {
                 Err(error) => self.node_failure().unwrap_or(error),
             };
 
-            let is_fatal = match &error {
-                RequestError::Refused { refused: rejection } => !rejection.code.is_retriable(),
-                RequestError::Unexpected { .. } | RequestError::Closed => true,
-                RequestError::Unreachable { .. } | RequestError::TimedOut { .. } => false,
-            };
-            if is_fatal || started.elapsed() >= self.request_timeout {
+            if !is_retriable(&error) || started.elapsed() >= self.request_timeout {
                 return Err(error);
             }
 
@@ -556,7 +551,7 @@ impl Cluster {
                 biased;
                 result = in_flight.next() => {
                     let Some((to, attempt, result)) = result else {
-                        return Err(last_error.unwrap_or_else(|| super::pool::unreachable_error(&NodeId(0), "no known nodes")));
+                        return Err(last_error.unwrap_or_else(|| unreachable_error(&NodeId(0), "no known nodes")));
                     };
                     first_attempts -= usize::from(attempt == 0);
                     match result {
@@ -724,10 +719,7 @@ impl Cluster {
             }
 
             if partitions.iter().all(|partition| self.route(*partition).is_some_and(|route| route.node != node)) {
-                return Err(RequestError::Unreachable {
-                    node: format!("node {node}"),
-                    why: "partition leadership moved to other nodes".into(),
-                });
+                return Err(unreachable_error(&node, "partition leadership moved to other nodes"));
             }
             self.request_refresh();
         }

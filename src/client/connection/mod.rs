@@ -11,4 +11,5 @@ pub(crate) mod pipeline;
 pub(crate) mod pool;
 pub(crate) mod quic;
 pub(crate) mod refresher;
+pub(crate) mod requests;
 pub(crate) mod routes;

@@ -119,9 +119,6 @@ impl ConnectionPool {
         timeouts: FixedTimeouts,
         counters: Arc<Counters>,
     ) -> Self {
-        let peers = Mutex::default();
-        let cluster_id = OnceLock::new();
-        let closed = watch::Sender::new(false);
         Self {
             dialer,
             host,
@@ -130,9 +127,9 @@ impl ConnectionPool {
             password_rejections: None,
             link: Arc::new(Link::new(timeouts)),
             counters,
-            peers,
-            cluster_id,
-            closed,
+            peers: Mutex::default(),
+            cluster_id: OnceLock::new(),
+            closed: watch::Sender::new(false),
             connectivity: Arc::default(),
         }
     }
@@ -611,6 +608,15 @@ fn is_remote(address: &str) -> bool {
     match address.parse::<SocketAddr>() {
         Ok(socket) => !socket.ip().is_loopback(),
         Err(_) => address.rsplit_once(':').is_some_and(|(host, _)| host != "localhost"),
+    }
+}
+
+/// Whether the same request may succeed later, or at another node.
+pub(crate) fn is_retriable(error: &RequestError) -> bool {
+    match error {
+        RequestError::Refused { refused } => refused.code.is_retriable(),
+        RequestError::Unreachable { .. } | RequestError::TimedOut { .. } => true,
+        RequestError::Unexpected { .. } | RequestError::Closed => false,
     }
 }
 

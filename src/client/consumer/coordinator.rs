@@ -6,7 +6,7 @@
 
 use crate::{
     ClientState, RequestError,
-    connection::pool::{lock, unexpected_response},
+    connection::pool::{is_retriable, lock, unexpected_response},
 };
 use highwater_protocol::{
     api::{Code, FindGroup, Message},
@@ -140,9 +140,5 @@ impl Coordinator {
 
 /// Whether the error is transient, so that a retry may succeed.
 pub(crate) fn is_transient(error: &RequestError) -> bool {
-    match error {
-        RequestError::Refused { refused } => refused.code.is_retriable() || matches!(refused.code, Code::Internal),
-        RequestError::Unreachable { .. } | RequestError::TimedOut { .. } => true,
-        RequestError::Unexpected { .. } | RequestError::Closed => false,
-    }
+    is_retriable(error) || matches!(error, RequestError::Refused { refused } if refused.code == Code::Internal)
 }

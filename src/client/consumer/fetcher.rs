@@ -23,6 +23,7 @@ use crate::{
     connection::{
         cluster::Route,
         pool::{lock, unexpected_response},
+        requests::TypedRequest,
     },
     stats::Counters,
 };
@@ -32,7 +33,8 @@ use futures_util::{
 };
 use highwater_protocol::{
     api::{
-        Code, Fetch, FetchPartition, Fetched, IsolationLevel, ListOffsets, Message, OffsetQuery, OffsetResult, Refused,
+        Code, Fetch, FetchPartition, Fetched, FetchedPartition, IsolationLevel, ListOffsets, Message, OffsetQuery,
+        OffsetResult, Refused,
     },
     clock,
     types::{NodeId, Position, TopicPartition},
@@ -458,15 +460,12 @@ impl Fetcher {
                     self.lookups.get(&key).is_some_and(|lookup| lookup.id == id) && self.lookups.remove(&key).is_some()
                 };
                 let is_current: Vec<bool> = lookups.iter().map(is_current).collect();
-                match response {
-                    Ok(Frame { message: Message::ListedOffsets(listed), .. }) => {
+                match response.and_then(|frame| ListOffsets::response(frame.message)) {
+                    Ok(listed) => {
                         let results = lookups.iter().zip(listed.partitions).zip(is_current);
                         self.handle_lookup_results(
                             results.filter_map(|(response, is_current)| is_current.then_some(response)),
                         );
-                    }
-                    Ok(frame) => {
-                        self.handle_node_failure(node, &unexpected_response("the node", "ListOffsets", &frame.message))
                     }
                     Err(error) => {
                         for (target, ..) in &lookups {
@@ -501,13 +500,10 @@ impl Fetcher {
         fetched: Fetched,
         mut body: bytes::Bytes,
     ) {
-        let rejected = fetched.partitions.iter().filter(|partition_response| partition_response.error.is_some());
-        let rejected: BTreeSet<_> = rejected
-            .map(|partition_response| TopicPartition {
-                topic: partition_response.topic,
-                partition: partition_response.partition,
-            })
-            .collect();
+        let partition_of =
+            |response: &FetchedPartition| TopicPartition { topic: response.topic, partition: response.partition };
+        let rejected = fetched.partitions.iter().filter(|response| response.error.is_some());
+        let rejected: BTreeSet<_> = rejected.map(partition_of).collect();
         in_flight
             .targets
             .keys()
@@ -515,7 +511,7 @@ impl Fetcher {
             .for_each(|key| self.shared.clear_rejection(*key));
 
         for partition_response in fetched.partitions {
-            let partition = TopicPartition { topic: partition_response.topic, partition: partition_response.partition };
+            let partition = partition_of(&partition_response);
             let batches =
                 body.split_to(body.len().min(usize::try_from(partition_response.bytes).unwrap_or(usize::MAX)));
             let Some(target) = in_flight.targets.get(&partition) else { continue };

@@ -652,10 +652,7 @@ impl Membership {
             }
         }
 
-        match first_rejection {
-            None => Ok(()),
-            Some(rejection) => Err(ConsumeError::Group { group: self.group.clone(), refused: rejection }),
-        }
+        first_rejection.map_or(Ok(()), |refused| Err(ConsumeError::Group { group: self.group.clone(), refused }))
     }
 
     /// Leaves the group, so that other members get this member's partitions at once.

@@ -394,10 +394,7 @@ impl Consumer {
         poll_fn(|cx| self.reads.poll_proceed(cx)).await;
 
         let max = self.shared.options.poll_records_max;
-        match tokio::time::timeout(max_wait, poll_fn(|cx| self.poll_records(cx, max))).await {
-            Ok(deliveries) => deliveries,
-            Err(_) => Ok(Vec::new()),
-        }
+        tokio::time::timeout(max_wait, poll_fn(|cx| self.poll_records(cx, max))).await.unwrap_or(Ok(Vec::new()))
     }
 
     /// Like [`poll`](Self::poll), for records that exist: on a slow link, it also waits for their transfer.

@@ -110,14 +110,14 @@ impl ConsumerState {
             Code::Internal if rejection.error_code() == ErrorCode::RECORDS_LOST => {
                 let topic_to_report = cursors.record_loss(target, now + OUT_OF_RANGE_RETRY_DELAY);
                 drop(cursors);
-                self.report_rejection(target, topic_to_report, rejection);
+                self.report_rejection(target.partition, topic_to_report, rejection);
             }
             // The leader cannot read its log, most often because of damage, which is repaired from another replica if
             // there is one. Or it cannot reach the bucket.
             _ if is_read_failure(rejection) => {
                 let topic_to_report = cursors.record_read_failure(target.partition, target.version, now, RETRY_DELAY);
                 drop(cursors);
-                self.report_rejection(target, topic_to_report, rejection);
+                self.report_rejection(target.partition, topic_to_report, rejection);
                 self.inner.cluster.request_refresh();
             }
             Code::NotReady | Code::Overloaded | Code::NoQuorum | Code::TimedOut | Code::DiskFull => {
@@ -176,7 +176,7 @@ impl ConsumerState {
     fn handle_offline_partition(&self, target: FetchTarget, rejection: &Refused) {
         let topic_to_report =
             lock(&self.cursors).mark_offline(target.partition, target.version, clock::now() + OFFLINE_RETRY_DELAY);
-        self.report_rejection(target, topic_to_report, rejection);
+        self.report_rejection(target.partition, topic_to_report, rejection);
     }
 
     /// Reports to the application, once, that a partition's leader rejects the client's login, if `error` says so. The
@@ -184,20 +184,12 @@ impl ConsumerState {
     pub(super) fn report_rejected_login(&self, partition: TopicPartition, version: u64, error: &crate::RequestError) {
         let Some(rejection) = crate::connection::login::login_rejection(error) else { return };
         let topic = lock(&self.cursors).mark_offline(partition, version, clock::now() + OFFLINE_RETRY_DELAY);
-        if let Some(topic) = topic {
-            self.report_error(ConsumeError::Refused {
-                topic,
-                partition: partition.partition,
-                refused: rejection.clone(),
-            });
-        }
+        self.report_rejection(partition, topic, rejection);
     }
 
-    fn report_rejection(&self, target: FetchTarget, topic_to_report: Option<TopicName>, rejection: &Refused) {
+    fn report_rejection(&self, at: TopicPartition, topic_to_report: Option<TopicName>, rejection: &Refused) {
         if let Some(topic) = topic_to_report {
-            let partition = target.partition.partition;
-            let rejection = rejection.clone();
-            self.report_error(ConsumeError::Refused { topic, partition, refused: rejection });
+            self.report_error(ConsumeError::Refused { topic, partition: at.partition, refused: rejection.clone() });
         }
     }
 }

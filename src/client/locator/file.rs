@@ -11,7 +11,7 @@ use std::{
 pub const DEV_CLUSTER_FILE: &str = "highwater-dev/dev.toml";
 
 /// The information that a client needs to reach a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
     /// The cluster's name.
     pub name: String,

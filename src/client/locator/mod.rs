@@ -220,14 +220,7 @@ impl Resolver<'_> {
 
 impl Target {
     fn from_addresses(addresses: Vec<String>) -> Self {
-        let cluster = ClusterFile {
-            name: String::new(),
-            ca: PathBuf::new(),
-            debug_build: false,
-            nodes: Vec::new(),
-            fallback_addresses: addresses,
-            from_dev: false,
-        };
+        let cluster = ClusterFile { fallback_addresses: addresses, ..ClusterFile::default() };
         Self { cluster, access: Access::default() }
     }
 

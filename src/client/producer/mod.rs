@@ -15,7 +15,7 @@ pub(crate) use feeder::Feeder;
 pub use receipt::Receipt;
 pub(super) use receipt::UnreportedFailures;
 pub(super) use sender::RESPONSE_TIMEOUT_MARGIN;
-pub(super) use window::{batch_bytes_max, topic_compression};
+pub(super) use window::batch_bytes_max;
 
 use super::{
     ClientState, LookupError, ProduceError, Record, RequestError, SendError, TIMEOUT_MAX, Topic, TraceContext,
@@ -305,7 +305,9 @@ impl Producer {
             }
         };
 
-        let buffer = state.partition_buffer(&topic, state.choose_partition(&topic, first)?)?;
+        let partition = first.required_partition(&topic)?;
+        let partition = partition.unwrap_or_else(|| state.choose_sticky_partition(&topic, first.estimated_size()));
+        let buffer = state.partition_buffer(&topic, partition)?;
         let records: SmallVec<[_; 1]> = records.iter().map(|record| state.borrow_record(record)).collect();
 
         let (receipt, should_wake) = {
@@ -386,6 +388,19 @@ impl Producer {
     }
 }
 
+impl Record {
+    /// Returns the partition that the record names or that its key hashes to, or `None` if it may go to any.
+    pub(crate) fn required_partition(&self, topic: &Topic) -> Result<Option<u32>, SendError> {
+        match self.partition {
+            Some(partition) if partition < topic.partitions => Ok(Some(partition)),
+            Some(partition) => {
+                Err(SendError::UnknownPartition { topic: topic.name.clone(), partition, partitions: topic.partitions })
+            }
+            None => Ok(self.key.as_ref().map(|key| partition_of_key(key, topic.partitions))),
+        }
+    }
+}
+
 impl ProducerState {
     fn borrow_record<'a>(&self, record: &'a Record) -> RecordRef<'a> {
         RecordRef {
@@ -393,18 +408,6 @@ impl ProducerState {
             key: record.key.as_deref(),
             value: record.value.as_deref(),
             headers: &record.headers,
-        }
-    }
-
-    fn choose_partition(&self, topic: &Topic, record: &Record) -> Result<u32, SendError> {
-        match (record.partition, &record.key) {
-            (Some(partition), _) if partition < topic.partitions => Ok(partition),
-            (Some(partition), _) => {
-                let topic_name = topic.name.clone();
-                Err(SendError::UnknownPartition { topic: topic_name, partition, partitions: topic.partitions })
-            }
-            (None, Some(key)) => Ok(partition_of_key(key, topic.partitions)),
-            (None, None) => Ok(self.choose_sticky_partition(topic, record.estimated_size())),
         }
     }
 

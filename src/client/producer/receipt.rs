@@ -3,7 +3,7 @@
 use super::FlushError;
 use crate::{Acked, ProduceError, Topic, connection::pool::lock};
 use futures_util::future::Shared;
-use highwater_protocol::api::Produced;
+use highwater_protocol::api::{Produced, Refused};
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
@@ -120,6 +120,16 @@ impl UnreportedFailures {
 pub(super) struct Destination {
     pub(super) topic: Arc<Topic>,
     pub(super) partition: u32,
+}
+
+impl Destination {
+    pub(super) fn refused(&self, refused: Refused, maybe_appended: bool) -> ProduceError {
+        ProduceError::Refused { topic: self.topic.name.clone(), partition: self.partition, refused, maybe_appended }
+    }
+
+    pub(super) fn outcome_unknown(&self, last: String) -> ProduceError {
+        ProduceError::OutcomeUnknown { topic: self.topic.name.clone(), partition: self.partition, last }
+    }
 }
 
 /// Token that a batch shares with the receipts that are being awaited. Dropping the last reference wakes the

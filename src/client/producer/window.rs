@@ -326,10 +326,8 @@ impl SendWindow {
     pub(super) fn close(&mut self, reason: &str) {
         self.closed = true;
         while let Some(entry) = self.entries.front() {
-            let topic = self.destination.topic.name.clone();
-            let partition = self.destination.partition;
             let error = match entry.maybe_appended || entry.in_flight {
-                true => ProduceError::OutcomeUnknown { topic, partition, last: reason.to_owned() },
+                true => self.destination.outcome_unknown(reason.to_owned()),
                 false => ProduceError::Closed,
             };
             self.fail(0, error);
@@ -339,13 +337,7 @@ impl SendWindow {
     /// Fails all unacknowledged batches with this error.
     pub(super) fn fail_all(&mut self, refused: &Refused) {
         while let Some(entry) = self.entries.front() {
-            let error = ProduceError::Refused {
-                topic: self.destination.topic.name.clone(),
-                partition: self.destination.partition,
-                refused: refused.clone(),
-                maybe_appended: entry.maybe_appended || entry.in_flight,
-            };
-            self.fail(0, error);
+            self.fail(0, self.destination.refused(refused.clone(), entry.maybe_appended || entry.in_flight));
         }
     }
 
@@ -369,8 +361,7 @@ impl SendWindow {
     /// Returns when the next batch may be sent: now, at the end of its linger time, or not until the window's state
     /// changes.
     pub(super) fn next_send(&self, now: Instant) -> NextSend {
-        let in_flight = self.entries.iter().filter(|entry| entry.in_flight).count();
-        if self.hold.is_some() || in_flight >= self.settings.in_flight_max {
+        if self.hold.is_some() || self.in_flight() >= self.settings.in_flight_max {
             return NextSend::Never;
         }
 
@@ -500,7 +491,7 @@ pub(super) enum ResponseSummary {
 /// size of at most the topic's `max.batch.bytes`.
 fn effective_settings(configured: &BatchSettings, topic: &Topic) -> BatchSettings {
     let mut settings = configured.clone();
-    settings.compression = settings.compression.or_else(|| topic_compression(topic));
+    settings.compression = settings.compression.or_else(|| topic.settings.compression());
     settings.batch_bytes = settings.batch_bytes.min(batch_bytes_max(topic) as usize);
     settings
 }
@@ -508,11 +499,6 @@ fn effective_settings(configured: &BatchSettings, topic: &Topic) -> BatchSetting
 /// Returns the topic's `max.batch.bytes`.
 pub(crate) fn batch_bytes_max(topic: &Topic) -> u32 {
     topic.settings.max_batch_bytes().unwrap_or(limits::BATCH_BYTES_MAX)
-}
-
-/// Returns the topic's `compression`.
-pub(crate) fn topic_compression(topic: &Topic) -> Option<Compression> {
-    topic.settings.compression()
 }
 
 fn build_batch(records: &[Record], compression: Compression, producer: Option<Producer>) -> Result<Batch, BuildError> {

@@ -102,8 +102,7 @@ impl Inbox {
         let not_sent = |error: RequestError| Error::from(error).with_maybe_done(false);
         let (node, response) = match home {
             Some(node) => {
-                let connection = cluster.pool.connection(node).await.map_err(not_sent)?;
-                (node, connection.call(OpenReplyDestination {}, cluster.request_timeout).await.map_err(not_sent)?)
+                (node, cluster.call(node, OpenReplyDestination {}, cluster.request_timeout).await.map_err(not_sent)?)
             }
             None => cluster.call_any_node(OpenReplyDestination {}).await.map_err(not_sent)?,
         };

@@ -135,18 +135,8 @@ impl Request {
         }
 
         reply.headers.retain(|header| header.name != REPLY_ID_HEADER);
-        Ok(Delivery {
-            topic,
-            partition: acked.partition,
-            offset: acked.offset.unwrap_or_default(),
-            timestamp: reply.timestamp,
-            key: reply.key,
-            value: reply.value,
-            headers: reply.headers,
-            leader_epoch: acked.leader_epoch,
-            attempt: 1,
-            redelivered: false,
-        })
+        reply.offset = acked.offset.unwrap_or_default();
+        Ok(Delivery::from_stored(&topic, acked.partition, reply, acked.leader_epoch, 1))
     }
 }
 

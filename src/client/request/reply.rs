@@ -86,15 +86,12 @@ pub(super) struct Requester {
 
 impl Requester {
     pub(super) fn of(request: &Delivery) -> Result<Self> {
-        let find = |name| request.headers.iter().rfind(|header| header.name == name);
-        let address =
-            find(REPLY_TO_HEADER).and_then(|header| str::from_utf8(header.value.as_ref()?).ok()?.parse().ok());
-        let Some(address) = address else {
+        let Some(address) = request.header_text(REPLY_TO_HEADER).and_then(|text| text.parse().ok()) else {
             let Delivery { topic, partition, offset, .. } = request;
             let message = format!("record {topic}/{partition}:{offset} has no valid {REPLY_TO_HEADER} header");
             return Err(Error::new(ErrorKind::Invalid, message).with_advice("send it with `Client::request`"));
         };
-        Ok(Self { address, id: find(REPLY_ID_HEADER).cloned() })
+        Ok(Self { address, id: request.headers.iter().rfind(|header| header.name == REPLY_ID_HEADER).cloned() })
     }
 
     pub(super) async fn send(&self, client: &ClientState, Reply(mut reply): Reply) -> Result<()> {

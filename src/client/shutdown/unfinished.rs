@@ -3,7 +3,7 @@
 use crate::Delivery;
 use highwater_protocol::{
     Error, ErrorKind, Result,
-    advice::{Advice, Reaction},
+    advice::Advice,
     types::{GroupName, TopicName},
 };
 use std::{collections::BTreeSet, fmt};
@@ -104,10 +104,6 @@ impl fmt::Display for Unfinished {
 impl std::error::Error for Unfinished {}
 
 impl Advice for Unfinished {
-    fn reaction(&self) -> Reaction {
-        Reaction::Reject
-    }
-
     fn advice(&self) -> String {
         "allow more time, and check that a majority of the nodes was running; unacknowledged records may not be \
          stored, and unfinished ones are delivered again"

@@ -295,7 +295,7 @@ impl Step {
     ) -> highwater_protocol::Result<()> {
         if self.is_new || !self.settings.is_empty() {
             self.refuse_denied_queues(admin).await;
-            let rejection = self.check_settings(admin, &self.settings).await?;
+            let rejection = verdict(self.try_settings(admin, &self.settings).await)?;
             for (place, message) in self.locate(admin, topic, rejection).await? {
                 problems.add(&place, message);
             }
@@ -336,15 +336,6 @@ impl Step {
         }
     }
 
-    /// Returns why the cluster would reject the topic with these settings.
-    async fn check_settings(
-        &self,
-        admin: &Admin,
-        settings: &[Entry<String>],
-    ) -> highwater_protocol::Result<Option<String>> {
-        verdict(self.try_settings(admin, settings).await)
-    }
-
     async fn try_settings(&self, admin: &Admin, settings: &[Entry<String>]) -> Result<(), AdminError> {
         let settings = name_value_pairs(settings);
         match self.is_new {
@@ -361,7 +352,7 @@ impl Step {
         rejection: Option<String>,
     ) -> highwater_protocol::Result<Vec<(Place, String)>> {
         let Some(rejection) = rejection else { return Ok(Vec::new()) };
-        if let Some(rejection) = self.check_settings(admin, &[]).await? {
+        if let Some(rejection) = verdict(self.try_settings(admin, &[]).await)? {
             // Either the topic as such, its replication factor, or else its number of partitions.
             let create = |replicas| admin.validate_creation(&self.name, 1, replicas, Vec::new());
             let culprit = match (verdict(create(1).await)?, verdict(create(self.replication_factor).await)?) {
@@ -374,7 +365,7 @@ impl Step {
 
         let mut found = Vec::new();
         for setting in &self.settings {
-            let rejection = self.check_settings(admin, std::slice::from_ref(setting)).await?;
+            let rejection = verdict(self.try_settings(admin, std::slice::from_ref(setting)).await)?;
             found.extend(rejection.map(|rejection| (setting.place.clone(), rejection)));
         }
         Ok(if found.is_empty() { vec![(topic.place.clone(), rejection)] } else { found })

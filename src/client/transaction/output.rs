@@ -11,16 +11,16 @@ use crate::{
         pipeline::ResponseLost,
         pool::{NodeConnection, unexpected_response, unreachable_error},
     },
-    producer::{RESPONSE_TIMEOUT_MARGIN, batch_bytes_max, topic_compression},
+    producer::{RESPONSE_TIMEOUT_MARGIN, batch_bytes_max},
 };
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use highwater_protocol::{
     Result,
     api::{Code, EnlistPartitions, ErrorCode, Message, Produce, Refused},
-    batch::{Batch, Builder, Producer, partition_of_key},
+    batch::{Batch, Builder, Producer},
     limits,
-    types::{AckLevel, TopicPartition, TransactionalProducer},
+    types::{AckLevel, TopicPartition, TransactionalProducer, settings::TopicSettings},
 };
 use highwater_util::Bug;
 use std::{
@@ -83,14 +83,8 @@ impl Output {
 
     /// Records without a key go to a partition that the transaction has already, so that it has few participants.
     fn choose_partition(&self, client: &ClientState, topic: &Topic, record: &Record) -> Result<u32, SendError> {
-        let partitions = topic.partitions;
-        match (record.partition, &record.key) {
-            (Some(partition), _) if partition < partitions => return Ok(partition),
-            (Some(partition), _) => {
-                return Err(SendError::UnknownPartition { topic: topic.name.clone(), partition, partitions });
-            }
-            (None, Some(key)) => return Ok(partition_of_key(key, partitions)),
-            (None, None) => {}
+        if let Some(partition) = record.required_partition(topic)? {
+            return Ok(partition);
         }
 
         let first = TopicPartition { topic: topic.id, partition: 0 };
@@ -137,7 +131,7 @@ impl PartitionOutput {
         }
 
         self.close_batch()?;
-        let mut builder = Builder::new(topic_compression(&self.topic).unwrap_or_default());
+        let mut builder = Builder::new(self.topic.settings.compression().unwrap_or_default());
         builder.allow_batch_bytes(bytes_max);
         builder.push(timestamp, key, value, &record.headers)?;
         if builder.bytes_len() <= bytes_wanted {

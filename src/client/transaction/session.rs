@@ -3,7 +3,7 @@
 
 use crate::{
     ClientState, RequestError,
-    connection::{cluster::RequestTarget, pool::unexpected_response},
+    connection::{cluster::RequestTarget, pool::unexpected_response, requests::TypedRequest},
     consumer::is_transient,
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -192,10 +192,6 @@ async fn init_at(
     let request = Message::from(InitTransactions { id: id.clone(), timeout_ms, current: None });
 
     let (_, response) = client.cluster.call_hedged(Vec::from_iter(target), Duration::ZERO, |_| request.clone()).await?;
-    match response.message {
-        Message::ProducerReady(ready) => {
-            Ok(TransactionalProducer { id, producer: ready.producer, epoch: ready.epoch.unsigned_abs() })
-        }
-        other => Err(unexpected_response("the node", "InitTransactions", &other)),
-    }
+    let ready = InitTransactions::response(response.message)?;
+    Ok(TransactionalProducer { id, producer: ready.producer, epoch: ready.epoch.unsigned_abs() })
 }

@@ -144,8 +144,7 @@ impl QueuedRecord<'_> {
 
     /// Returns the value of the record's last header of this name; `None` in a schedule, which only passes records on.
     fn header(&self, name: &str) -> Option<Cow<'_, str>> {
-        let header = self.record.filter(|_| !self.is_schedule())?.headers.iter().rfind(|header| header.name == name)?;
-        header.value.as_deref().map(String::from_utf8_lossy)
+        Some(String::from_utf8_lossy(self.record.filter(|_| !self.is_schedule())?.header(name)?))
     }
 
     /// Returns the time from which the record's age counts: its timestamp, or its due time if that is later.

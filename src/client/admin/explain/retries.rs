@@ -66,7 +66,7 @@ impl RetriedRecord<'_> {
             let state = if is_read { "was consumed" } else { "waits for a consumer" };
             history.details = format!("its retry {retries}/{partition}:{offset} {state}");
         } else {
-            let due_ms = header(&newest.record, SCHEDULE_HEADER).and_then(|text| text.parse::<u64>().ok());
+            let due_ms = newest.record.header_text(SCHEDULE_HEADER).and_then(|text| text.parse::<u64>().ok());
             let delay_ms = due_ms.unwrap_or(0).saturating_sub(self.now_ms);
             history.progress = RecordProgress::Failed;
             history.details = format!("next attempt in {}", format_duration(delay_ms));
@@ -84,8 +84,8 @@ impl RetriedRecord<'_> {
             Some((_, copy_partition, copy_offset)) => (copy_partition, copy_offset) == (*partition, *offset),
             // Orderly consumers send the message itself, without its position.
             None => {
-                let id = self.record.and_then(|record| header(record, MESSAGE_ID_HEADER));
-                id.is_some() && id == header(copy, MESSAGE_ID_HEADER)
+                let id = self.record.and_then(|record| record.header_text(MESSAGE_ID_HEADER));
+                id.is_some() && id == copy.header_text(MESSAGE_ID_HEADER)
             }
         }
     }
@@ -93,8 +93,4 @@ impl RetriedRecord<'_> {
 
 fn existing(topics: &[TopicMetadata], name: std::result::Result<TopicName, NameError>) -> Option<TopicName> {
     name.ok().filter(|name| topics.binary_search_by(|topic| topic.name.cmp(name)).is_ok())
-}
-
-fn header<'a>(record: &'a Delivery, name: &str) -> Option<&'a str> {
-    str::from_utf8(record.headers.iter().rfind(|header| header.name == name)?.value.as_deref()?).ok()
 }

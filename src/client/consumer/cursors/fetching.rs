@@ -278,18 +278,13 @@ impl PartitionCursors {
                 true => Batch::parse_stored(batch.into_bytes()),
                 false => Ok(batch),
             });
-            let damaged_error = |reason: String| ConsumeError::Damaged {
-                topic: cursor.topic.clone(),
-                partition: target.partition.partition,
-                offset: cursor.fetch_from,
-                why: reason,
-            };
-            let batch = match batch.map_err(|e| damaged_error(e.to_string())) {
+            let batch = match batch {
                 Ok(batch) => batch,
                 Err(error) => {
                     cursor.state = CursorState::Failed;
                     add_credit(&mut self.freed_credit, subscription_id, credit);
-                    return Err(error);
+                    let partition = target.partition.partition;
+                    return Err(ConsumeError::damaged(&cursor.topic, partition, cursor.fetch_from, &error));
                 }
             };
 

@@ -242,6 +242,7 @@ struct BufferedBatch {
     credit: (u32, u32),
 }
 
+#[derive(Default)]
 pub(super) struct PartitionCursors {
     by_partition: BTreeMap<TopicPartition, PartitionCursor>,
     buffered_bytes: usize,
@@ -276,25 +277,7 @@ pub(super) struct PartitionCursors {
 
 impl PartitionCursors {
     pub(super) fn new(policy: OutOfRange, filter: Option<Filter>) -> Self {
-        Self {
-            by_partition: BTreeMap::new(),
-            buffered_bytes: 0,
-            ready: VecDeque::new(),
-            unprocessed: Vec::new(),
-            next_version: 0,
-            out_of_range_policy: policy,
-            filter,
-            freed_credit: CreditBySubscription::new(),
-            delivered_credit: CreditBySubscription::new(),
-            former_delivered_offsets: BTreeMap::new(),
-            with_returned: BTreeSet::new(),
-            being_handled: BTreeMap::new(),
-            lost: Vec::new(),
-            may_have_changes: false,
-            is_draining: false,
-            is_concurrent: false,
-            responder_clock_ms: None,
-        }
+        Self { out_of_range_policy: policy, filter, ..Self::default() }
     }
 
     fn allocate_cursor_version(&mut self) -> u64 {

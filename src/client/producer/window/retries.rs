@@ -101,13 +101,8 @@ impl SendWindow {
                         SendPauseReason::Backoff
                     }),
                     _ => {
-                        let maybe_appended = entry.maybe_appended;
-                        let topic = self.destination.topic.name.clone();
-                        let partition = self.destination.partition;
-                        self.fail(
-                            index,
-                            ProduceError::Refused { topic, partition, refused: rejection, maybe_appended },
-                        );
+                        let error = self.destination.refused(rejection, entry.maybe_appended);
+                        self.fail(index, error);
                         if self.settings.idempotent {
                             self.pause_sending(SendPauseReason::BumpEpoch);
                         }
@@ -126,9 +121,7 @@ impl SendWindow {
             entry.maybe_appended = true;
             entry.last_error = reason;
         } else {
-            let topic = self.destination.topic.name.clone();
-            let partition = self.destination.partition;
-            self.fail(index, ProduceError::OutcomeUnknown { topic, partition, last: reason });
+            self.fail(index, self.destination.outcome_unknown(reason));
         }
     }
 
@@ -248,10 +241,7 @@ impl SendWindow {
 
         for index in (0..self.entries.len()).rev() {
             if self.entries[index].maybe_appended {
-                let topic = self.destination.topic.name.clone();
-                let partition = self.destination.partition;
-                let last = self.entries[index].last_error.clone();
-                self.fail(index, ProduceError::OutcomeUnknown { topic, partition, last });
+                self.fail(index, self.destination.outcome_unknown(self.entries[index].last_error.clone()));
             } else {
                 self.entries[index].sequence = None;
             }

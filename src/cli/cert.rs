@@ -79,10 +79,6 @@ pub(super) struct CertOptions {
 const NODE_ID_END: i64 = limits::NODE_ID_END as i64;
 
 impl CertOptions {
-    fn validity_days_or(&self, default: u32) -> u32 {
-        self.days.unwrap_or(default)
-    }
-
     /// Returns the command to suggest next, with this directory and cluster name.
     fn suggested_next_command(&self) -> String {
         let mut command = format!("highwater cert node --out {}", output::shell_quote(&self.out.display().to_string()));
@@ -108,7 +104,7 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
 
     match command {
         Command::Ca { place } => {
-            let written = Authority::create(&place.cluster_name, place.validity_days_or(FOR_DAYS_DEFAULT), now_ms)?
+            let written = Authority::create(&place.cluster_name, place.days.unwrap_or(FOR_DAYS_DEFAULT), now_ms)?
                 .write(&place.out)?;
             created.push(CertFiles::from(written));
             super::output::eprint_line(format!("next: {}", place.suggested_next_command()));
@@ -118,7 +114,7 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
             shared_hosts_warning(&nodes, &hosts).into_iter().for_each(output::eprint_line);
             for node in nodes {
                 let hosts: Vec<_> = hosts.iter().map(|host| host.replace(ID_PLACEHOLDER, &node.to_string())).collect();
-                let issued = authority.issue_node(NodeId(node), &hosts, place.validity_days_or(FOR_DAYS_DEFAULT))?;
+                let issued = authority.issue_node(NodeId(node), &hosts, place.days.unwrap_or(FOR_DAYS_DEFAULT))?;
                 created.push(replace(&issued, &place.out, &format!("node-{node}"))?);
                 super::output::eprint_line(format!(
                     "to run node {node} on another machine, copy ca.pem, node-{node}.pem and node-{node}.key there, \
@@ -128,7 +124,7 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
         }
         Command::Client { place, name } => {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
-            let issued = authority.issue_client(&name, place.validity_days_or(CLIENT_FOR_DAYS_DEFAULT))?;
+            let issued = authority.issue_client(&name, place.days.unwrap_or(CLIENT_FOR_DAYS_DEFAULT))?;
             created.push(replace(&issued, &place.out, &format!("client-{name}"))?);
         }
         Command::Revoke { place, certificates } => {

@@ -3,7 +3,6 @@
 use super::{
     CommandContext,
     cluster::moves::format_bytes,
-    error_with_advice,
     output::{self, Row, format_count, pluralize},
     time::format_duration,
 };
@@ -173,9 +172,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
 async fn close(context: CommandContext, selection: Selection) -> anyhow::Result<ExitCode> {
     let Selection { of_user, client_id, host, protocol, node } = selection;
     let request = construct!(CloseConnections { user: of_user, client_id, host, protocol });
-    let results = context.with_client(async |client| {
-        client.admin().close_connections(node.map(NodeId), &request).await.map_err(error_with_advice)
-    });
+    let results = context.request(async |admin| admin.close_connections(node.map(NodeId), &request).await);
 
     let mut rows = Vec::new();
     let mut status = ExitCode::SUCCESS;
@@ -200,10 +197,8 @@ async fn list(
     sort: Order,
     limit: Option<usize>,
 ) -> anyhow::Result<ExitCode> {
-    let listing = context.with_client(async |client| {
-        client.admin().clients(of_user.as_deref(), client_id.as_deref()).await.map_err(error_with_advice)
-    });
-    let mut listing = listing.await?;
+    let mut listing =
+        context.request(async |admin| admin.clients(of_user.as_deref(), client_id.as_deref()).await).await?;
 
     listing.clients.sort_by_key(|client| Reverse((sort.key(client), client.requests_per_s)));
     let rows: Vec<_> = listing.clients.into_iter().take(limit.unwrap_or(usize::MAX)).map(ClientRow::from).collect();

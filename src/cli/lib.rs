@@ -58,7 +58,7 @@ pub use highwater_harness::real::find_cluster_file;
 pub use serve::{LOG_FILTER_DEFAULT, serve};
 
 use clap::{Parser, Subcommand};
-use highwater_client::Client;
+use highwater_client::{Admin, Client};
 use highwater_protocol::{
     advice::{self, Advice},
     tls::Identity,
@@ -82,6 +82,15 @@ fn client_key_env() -> &'static str {
 #[derive(Parser)]
 #[command(name = "highwater", version, propagate_version = true, max_term_width = 110)]
 struct Args {
+    #[command(flatten)]
+    context: CommandContext,
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// The options common to all client commands.
+#[derive(clap::Args)]
+pub(crate) struct CommandContext {
     /// Cluster to use: addresses, a highwater:// URL, a `dev.toml`, a node's config file or @PROFILE [default:
     /// $HIGHWATER_CLUSTER, then ./highwater-dev/dev.toml]
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "CLUSTER")]
@@ -99,8 +108,6 @@ struct Args {
     /// Output format
     #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS, value_enum, default_value_t = OutputFormat::Table)]
     output: OutputFormat,
-    #[command(subcommand)]
-    command: Command,
 }
 
 #[derive(Subcommand)]
@@ -177,22 +184,24 @@ enum Command {
     Generate(generate::Command),
 }
 
-/// The options common to all client commands.
-pub(crate) struct CommandContext {
-    cluster: Option<PathBuf>,
-    target: ServerOptions,
-    /// Path of the client's certificate; `key` is the path of its private key.
-    certificate: Option<PathBuf>,
-    key: Option<PathBuf>,
-    login: login::LoginOptions,
-    output: OutputFormat,
-}
-
 impl CommandContext {
     /// Connects a client for the duration of `requests`, and prints a notice if they take long.
     async fn with_client<T>(&self, requests: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        self.with_connection(async |client| await_response(requests(client)).await).await
+    }
+
+    /// Like [`with_client`](Self::with_client), for a single admin request. Its error gets advice.
+    async fn request<T, E: Advice + std::error::Error>(
+        &self,
+        request: impl AsyncFnOnce(Admin) -> Result<T, E>,
+    ) -> anyhow::Result<T> {
+        self.with_client(async |client| request(client.admin()).await.map_err(error_with_advice)).await
+    }
+
+    /// Like [`with_client`](Self::with_client), for commands that report their own progress.
+    async fn with_connection<T>(&self, command: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let client = self.connect().await?;
-        let result = await_response(requests(&client)).await;
+        let result = Box::pin(command(&client)).await;
         client.disconnect().await;
         result
     }
@@ -242,8 +251,7 @@ fn parse_and_run(args: Vec<OsString>) -> ExitCode {
     }
 
     let args = Args::try_parse_from(args).unwrap_or_else(|error| suggestions::add_suggestion(error).exit());
-    let Args { cluster, target, certificate, key, login, output, command } = args;
-    let context = CommandContext { cluster, target, certificate, key, login, output };
+    let Args { context, command } = args;
 
     let result = match command {
         Command::Dev(args) => block_on(dev::run(args)),

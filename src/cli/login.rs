@@ -160,7 +160,7 @@ mod tests {
     use clap::Parser as _;
 
     fn parse(arguments: &str) -> LoginOptions {
-        crate::Args::parse_from(format!("highwater topic list {arguments}").split_whitespace()).login
+        crate::Args::parse_from(format!("highwater topic list {arguments}").split_whitespace()).context.login
     }
 
     #[test]

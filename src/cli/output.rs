@@ -38,7 +38,7 @@ impl OutputFormat {
                 eprint_line(empty_notice);
                 Ok(())
             }
-            Self::Table => print_result(format_table(R::COLUMNS, rows.iter().map(Row::cells))),
+            Self::Table => print_result(format_rows(rows)),
         }
     }
 
@@ -96,6 +96,11 @@ pub(super) fn or_dash(value: Option<impl ToString>) -> String {
 /// Formats a count with its noun: `1 topic`, `2,000 topics`.
 pub(crate) fn pluralize(n: u64, noun: &str) -> String {
     format!("{} {noun}{}", format_count(n), if n == 1 { "" } else { "s" })
+}
+
+/// Formats rows as a table with their type's columns.
+pub(crate) fn format_rows<'a, R: Row + 'a>(rows: impl IntoIterator<Item = &'a R>) -> String {
+    format_table(R::COLUMNS, rows.into_iter().map(Row::cells))
 }
 
 /// Formats aligned columns, numbers to the right. A table of few rows that is wider than the terminal is transposed.

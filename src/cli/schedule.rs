@@ -63,8 +63,7 @@ impl Row for ScheduledRow {
 
 impl From<&Delivery> for ScheduledRow {
     fn from(record: &Delivery) -> Self {
-        let at = record.headers.iter().rfind(|header| header.name == SCHEDULE_HEADER);
-        let at = at.and_then(|at| str::from_utf8(at.value.as_deref()?).ok()?.parse().ok());
+        let at = record.header_text(SCHEDULE_HEADER).and_then(|text| text.parse().ok());
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Self {
             order: (at, record.partition, record.offset),
@@ -85,7 +84,7 @@ fn print_list(format: OutputFormat, rows: &[ScheduledRow]) -> anyhow::Result<()>
     // Pages are of equal size, because a table of few rows may be transposed.
     let pages = rows.chunks(rows.len().div_ceil(rows.len().div_ceil(PAGE_ROWS_MAX)));
     for (number, page) in pages.enumerate() {
-        let table = output::format_table(ScheduledRow::COLUMNS, page.iter().map(Row::cells));
+        let table = output::format_rows(page);
         let without_heading = table.split_once('\n').filter(|_| number > 0).map(|(_, rows)| rows);
         output::print_line(without_heading.unwrap_or(&table))?;
     }

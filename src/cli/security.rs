@@ -1,6 +1,6 @@
 //! `highwater security`: shows and sets whether the cluster applies its ACLs.
 
-use super::{CommandContext, error_with_advice, output};
+use super::{CommandContext, output};
 use highwater_client::Admin;
 use highwater_protocol::types::security::{Principal, SecurityMode};
 use serde_json::json;
@@ -27,13 +27,13 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         Command::Off => SecurityMode::Off,
     };
 
-    context.with_client(async |client| client.admin().set_security_mode(mode).await.map_err(error_with_advice)).await?;
+    context.request(async |admin| admin.set_security_mode(mode).await).await?;
     context.output.print_value(&json!({ "mode": mode.name() }), || format!("security mode: {mode}"))?;
     Ok(ExitCode::SUCCESS)
 }
 
 async fn status(context: &CommandContext) -> anyhow::Result<ExitCode> {
-    let status = context.with_client(async |client| client.admin().security().await.map_err(error_with_advice)).await?;
+    let status = context.request(async |admin| admin.security().await).await?;
     let principal = status.principal.to_string();
     let value = json!({ "mode": status.mode.name(), "principal": principal, "superuser": status.is_superuser });
 

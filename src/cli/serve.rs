@@ -26,7 +26,7 @@ use tokio::{
 pub const LOG_FILTER_DEFAULT: &str = "info,openraft=error";
 
 /// Arguments of `serve`.
-#[derive(clap::Args)]
+#[derive(Default, clap::Args)]
 pub(super) struct Args {
     /// The node's config file; HIGHWATER__SECTION__KEY variables override its keys, and may replace it
     #[arg(long, value_name = "FILE")]
@@ -52,14 +52,7 @@ pub(super) struct Args {
 /// # Errors
 /// When the config file is invalid, the node cannot start, or the node fails while running.
 pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
-    let args = Args {
-        config: Some(config.into()),
-        accept_older_copies: false,
-        audit_log: None,
-        supervised: false,
-        facts: None,
-    };
-    run_node(&args, OutputFormat::Table)
+    run_node(&Args { config: Some(config.into()), ..Args::default() }, OutputFormat::Table)
 }
 
 pub(super) fn run(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {

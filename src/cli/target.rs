@@ -109,7 +109,7 @@ mod tests {
 
     fn parse(arguments: &str) -> Result<ServerOptions, clap::Error> {
         let line = format!("highwater cluster status {arguments}");
-        crate::Args::try_parse_from(line.split_whitespace()).map(|args| args.target)
+        crate::Args::try_parse_from(line.split_whitespace()).map(|args| args.context.target)
     }
 
     #[test]

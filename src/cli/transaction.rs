@@ -88,7 +88,7 @@ impl TransactionDetails {
     }
 
     fn format(&self) -> String {
-        let mut text = output::format_table(TransactionRow::COLUMNS, [self.summary.cells()]).trim_end().to_owned();
+        let mut text = output::format_rows([&self.summary]).trim_end().to_owned();
         for (label, names) in [("partitions", &self.partitions), ("consumer groups", &self.groups)] {
             if !names.is_empty() {
                 text = format!("{text}\n{label}: {}", names.join(", "));
@@ -119,9 +119,7 @@ pub(super) fn format_holding_transaction(holding: &HoldingTransaction) -> String
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::List { all } => {
-            let list = context
-                .with_client(async |client| client.admin().transactions(all).await.map_err(error_with_advice))
-                .await?;
+            let list = context.request(async |admin| admin.transactions(all).await).await?;
             if list.is_truncated {
                 output::eprint_line("warning: the list is too long, and some transactional ids are missing");
             }

@@ -1,7 +1,7 @@
 //! `highwater why`: shows what happened to one record, in each consumer group and work queue that reads its topic.
 
 use super::{
-    CommandContext, error_with_advice,
+    CommandContext,
     group::{WorkerSummary, warn_of_missing_groups},
     output::{self, Row},
     transaction::format_holding_transaction,
@@ -95,11 +95,7 @@ impl Row for HistoryRow {
 
 pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
     let RecordLocation { topic, partition, offset } = args.record;
-    let explanation = context
-        .with_client(async |client| {
-            client.admin().explain_record(&topic, partition, offset).await.map_err(error_with_advice)
-        })
-        .await?;
+    let explanation = context.request(async |admin| admin.explain_record(&topic, partition, offset).await).await?;
 
     warn_of_missing_groups(&explanation.groups);
     if let Some(holding) = &explanation.held_by {

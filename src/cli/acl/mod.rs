@@ -154,7 +154,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
             let (resource_type, name) = resource.or(group.map(|name| (ResourceType::Group, name))).unzip();
             let filter =
                 AclFilter { principal, resource_type, name, pattern: PatternFilter::Match, ..AclFilter::default() };
-            let acls = context.with_client(async |client| client.admin().acls(filter).await.map_err(error_with_advice));
+            let acls = context.request(async |admin| admin.acls(filter).await);
             print_acls(&context, &acls.await?, "no such ACLs; add one with `highwater acl add`")?;
             Ok(ExitCode::SUCCESS)
         }
@@ -235,11 +235,8 @@ async fn explain(context: &CommandContext, args: ExplainArgs) -> anyhow::Result<
         (_, Some(name)) => (name.clone(), format!("{resource_type} {name:?}")),
         (_, None) => return Err(UsageError("the resource has no name; add it as the last argument").into()),
     };
-    let explanation = context.with_client(async |client| {
-        let admin = client.admin();
-        let explained =
-            admin.trace_access((principal.clone(), groups), host.unwrap_or_default(), operation, resource_type, &name);
-        explained.await.map_err(error_with_advice)
+    let explanation = context.request(async |admin| {
+        admin.trace_access((principal.clone(), groups), host.unwrap_or_default(), operation, resource_type, &name).await
     });
     let AccessTrace { explanation, steps, .. } = explanation.await?;
     let AccessExplanation { mode, is_allowed, is_disabled, deciding } = explanation;
@@ -256,10 +253,7 @@ async fn explain(context: &CommandContext, args: ExplainArgs) -> anyhow::Result<
     };
     context.output.print_value(&verdict, || match verdict.derivation.is_empty() {
         true => summary,
-        false => {
-            let table = super::output::format_table(StepRow::COLUMNS, verdict.derivation.iter().map(Row::cells));
-            format!("{summary}\n{table}")
-        }
+        false => format!("{summary}\n{}", super::output::format_rows(&verdict.derivation)),
     })?;
     if mode != SecurityMode::Enforce {
         context.print_hint(|| format_mode_notice(mode));

@@ -58,22 +58,16 @@ pub(crate) async fn run(
     options: ChangeOptions,
     choose: impl AsyncFnOnce(&Admin) -> anyhow::Result<ClusterChange>,
 ) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
-    let admin = client.admin();
-    let result = match await_response(choose(&admin)).await {
-        Ok(change) => execute(context, &admin, change, options).await,
-        Err(error) => Err(error),
-    };
-    client.disconnect().await;
-    result
+    context.with_connection(async |client| execute(context, &client.admin(), choose, options).await).await
 }
 
 async fn execute(
     context: &CommandContext,
     admin: &Admin,
-    change: ClusterChange,
+    choose: impl AsyncFnOnce(&Admin) -> anyhow::Result<ClusterChange>,
     options: ChangeOptions,
 ) -> anyhow::Result<ExitCode> {
+    let change = await_response(choose(admin)).await?;
     let plan = await_response(admin.plan_change(change)).await.map_err(error_with_advice)?;
     if context.output == OutputFormat::Table {
         // A closed pipe must not end the command as a success before it has done anything.

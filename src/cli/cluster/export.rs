@@ -67,10 +67,7 @@ fn read_file(path: &Path) -> anyhow::Result<TopicsFile> {
 
 pub(super) async fn apply(context: &CommandContext, args: ApplyArgs) -> anyhow::Result<ExitCode> {
     let file = read_file(&args.file)?;
-    let client = context.connect().await?;
-    let result = apply_file(context, &client.admin(), &file, args.dry_run).await;
-    client.disconnect().await;
-    result
+    context.with_connection(async |client| apply_file(context, &client.admin(), &file, args.dry_run).await).await
 }
 
 async fn apply_file(

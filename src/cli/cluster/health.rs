@@ -1,6 +1,5 @@
 //! Health in the output of commands, and `highwater cluster safe-to-stop`.
 
-use super::TABLE_ROWS_MAX;
 use crate::{
     CommandContext, error_with_advice,
     output::{self, Row, or_dash},
@@ -88,14 +87,7 @@ impl RaftGroupRow {
             coordinators += usize::from(is_coordinator);
             !is_coordinator || coordinators <= COORDINATOR_ROWS_MAX
         };
-        let shown: Vec<_> = rows.iter().filter(is_shown).take(TABLE_ROWS_MAX).collect();
-
-        let table = output::format_table(Self::COLUMNS, shown.iter().map(|row| row.cells()));
-        match rows.len() - shown.len() {
-            _ if rows.is_empty() => String::new(),
-            0 => format!("\n\n{table}"),
-            hidden => format!("\n\n{table}\nand {hidden} more; -o json lists all"),
-        }
+        super::table_paragraph(rows.iter().filter(is_shown), rows.len(), "-o json")
     }
 }
 
@@ -150,8 +142,7 @@ struct Verdict {
 }
 
 pub(super) async fn safe_to_stop(context: CommandContext, node: NodeId) -> anyhow::Result<ExitCode> {
-    let verdict =
-        context.with_client(async |client| client.admin().safe_to_stop(node).await.map_err(error_with_advice)).await?;
+    let verdict = context.request(async |admin| admin.safe_to_stop(node).await).await?;
 
     let result = Verdict {
         node: node.0,

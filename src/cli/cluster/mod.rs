@@ -10,7 +10,10 @@ mod status;
 pub(super) mod storage;
 mod upgrade;
 
-use super::CommandContext;
+use super::{
+    CommandContext,
+    output::{Row, format_rows},
+};
 use change::ChangeOptions;
 use highwater_client::ClusterChange;
 use highwater_protocol::types::NodeId;
@@ -99,4 +102,14 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         Command::Rebalance(options) => (ClusterChange::Rebalance, options),
     };
     change::run(&context, options, async |_| Ok(change)).await
+}
+
+/// Formats `shown` as a paragraph, which is empty without rows. `lister` is what lists all `total` rows.
+fn table_paragraph<'a, R: Row + 'a>(shown: impl Iterator<Item = &'a R>, total: usize, lister: &str) -> String {
+    let shown: Vec<_> = shown.take(TABLE_ROWS_MAX).collect();
+    match total - shown.len() {
+        _ if total == 0 => String::new(),
+        0 => format!("\n\n{}", format_rows(shown)),
+        hidden => format!("\n\n{}\nand {hidden} more; {lister} lists all", format_rows(shown)),
+    }
 }

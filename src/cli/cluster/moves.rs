@@ -1,6 +1,6 @@
 //! `highwater cluster moves`: lists, watches, throttles and cancels running moves. Also moves in other commands' output.
 
-use super::{TABLE_ROWS_MAX, change::WATCH_OR_CANCEL, progress::ProgressDisplay};
+use super::{change::WATCH_OR_CANCEL, progress::ProgressDisplay};
 use crate::{
     CommandContext, await_response, error_with_advice,
     output::{self, Row, pluralize},
@@ -85,20 +85,12 @@ impl MoveRow {
 
     /// Formats the first rows of running moves as a table that follows other output; empty if there are none.
     pub(crate) fn table(rows: &[Self]) -> String {
-        let table = output::format_table(Self::COLUMNS, rows.iter().take(TABLE_ROWS_MAX).map(Row::cells));
-        match rows.len().saturating_sub(TABLE_ROWS_MAX) {
-            _ if rows.is_empty() => String::new(),
-            0 => format!("\n\n{table}"),
-            hidden => format!("\n\n{table}\nand {hidden} more; `highwater cluster moves` lists all"),
-        }
+        super::table_paragraph(rows.iter(), rows.len(), "`highwater cluster moves`")
     }
 }
 
 pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
-    let result = execute(&context, &client.admin(), args).await;
-    client.disconnect().await;
-    result
+    context.with_connection(async |client| execute(&context, &client.admin(), args).await).await
 }
 
 async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow::Result<ExitCode> {

@@ -1,7 +1,6 @@
 //! `highwater cluster status`: shows the state of the nodes and of their replicas.
 
 use super::{
-    TABLE_ROWS_MAX,
     health::{self, RaftGroupRow},
     moves::MoveRow,
     storage::{self, DamageRow, StorageRow},
@@ -107,12 +106,7 @@ impl ReplicaRow {
 
     /// Formats the first rows as a table that follows other output; empty if there are none.
     fn table(rows: &[Self]) -> String {
-        let table = output::format_table(Self::COLUMNS, rows.iter().take(TABLE_ROWS_MAX).map(Row::cells));
-        match rows.len().saturating_sub(TABLE_ROWS_MAX) {
-            _ if rows.is_empty() => String::new(),
-            0 => format!("\n\n{table}"),
-            hidden => format!("\n\n{table}\nand {hidden} more; -o json lists all"),
-        }
+        super::table_paragraph(rows.iter(), rows.len(), "-o json")
     }
 }
 
@@ -320,6 +314,7 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::TABLE_ROWS_MAX;
 
     fn node_row(node: u32, version_label: &str) -> NodeRow {
         NodeRow {

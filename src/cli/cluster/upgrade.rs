@@ -1,6 +1,6 @@
 //! `highwater cluster finalize-upgrade`, and the state of an upgrade in the output of commands.
 
-use crate::{CommandContext, error_with_advice};
+use crate::CommandContext;
 use highwater_client::UpgradeStatus;
 use std::process::ExitCode;
 
@@ -24,8 +24,7 @@ impl From<&UpgradeStatus> for UpgradeRow {
 }
 
 pub(super) async fn finalize(context: CommandContext) -> anyhow::Result<ExitCode> {
-    let status =
-        context.with_client(async |client| client.admin().finalize_upgrade().await.map_err(error_with_advice)).await?;
+    let status = context.request(async |admin| admin.finalize_upgrade().await).await?;
     context.output.print_value(&UpgradeRow::from(&status), || status.to_string())?;
     Ok(ExitCode::SUCCESS)
 }

@@ -175,16 +175,10 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
 /// Combines the results of reading and closing. If both failed, the read error is returned and the close error is
 /// printed.
 fn first_error<T>(read_result: anyhow::Result<T>, close_result: anyhow::Result<()>) -> anyhow::Result<T> {
-    match (read_result, close_result) {
-        (Ok(read_result), Ok(())) => Ok(read_result),
-        (Ok(_), Err(error)) => Err(error),
-        (Err(error), close_result) => {
-            if let Err(close_result) = close_result {
-                output::eprint_line(format!("error: {close_result:#}"));
-            }
-            Err(error)
-        }
+    if let (Err(_), Err(error)) = (&read_result, &close_result) {
+        output::eprint_line(format!("error: {error:#}"));
     }
+    read_result.and_then(|value| close_result.map(|()| value))
 }
 
 /// The state of a wait for records.
@@ -375,14 +369,12 @@ impl<'a> TopicReader<'a> {
         read_result: &mut anyhow::Result<Option<u8>>,
         signals: &mut ShutdownSignals,
     ) -> bool {
+        let wait = || unread::wait_for_pipe_reader(SHUTDOWN_STEP_TIMEOUT);
+        let wait_briefly = async || tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, wait()).await.unwrap_or(0);
         let unread = match read_result {
             Err(error) if super::is_broken_pipe(error) => unread::PIPE_CAPACITY_BYTES,
             // After a signal a slow reader is not waited for.
-            Ok(Some(_)) => {
-                tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, unread::wait_for_pipe_reader(SHUTDOWN_STEP_TIMEOUT))
-                    .await
-                    .unwrap_or(0)
-            }
+            Ok(Some(_)) => wait_briefly().await,
             Ok(None) | Err(_) => tokio::select! {
                 biased;
                 code = signals.recv() => {
@@ -390,9 +382,9 @@ impl<'a> TopicReader<'a> {
                         *stopped = Some(code);
                     }
                     // Ctrl-C also stops the pipe's reader, a moment later.
-                    tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, unread::wait_for_pipe_reader(SHUTDOWN_STEP_TIMEOUT)).await.unwrap_or(0)
+                    wait_briefly().await
                 }
-                unread = unread::wait_for_pipe_reader(SHUTDOWN_STEP_TIMEOUT) => unread,
+                unread = wait() => unread,
             },
         };
 

@@ -55,9 +55,11 @@ impl Printer {
 
 impl RecordFormat {
     fn print_all(&self, out: &mut impl Write, is_terminal: bool, records: &[Delivery]) -> io::Result<Vec<usize>> {
+        let mut line = Vec::new();
         let print = |record| {
-            let mut line = CountingWriter { out: &mut *out, bytes: 0 };
-            self.print(&mut line, is_terminal, record).map(|()| line.bytes)
+            line.clear();
+            self.print(&mut line, is_terminal, record)?;
+            out.write_all(&line).map(|()| line.len())
         };
         let lengths = records.iter().map(print).collect::<io::Result<_>>()?;
         out.flush().map(|()| lengths)
@@ -80,24 +82,6 @@ impl RecordFormat {
         }
         write_bytes(record.value.as_deref().unwrap_or_default())?;
         out.write_all(b"\n")
-    }
-}
-
-/// A writer that counts its bytes.
-struct CountingWriter<W> {
-    out: W,
-    bytes: usize,
-}
-
-impl<W: Write> Write for CountingWriter<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.write_all(bytes)?;
-        self.bytes += bytes.len();
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
     }
 }
 

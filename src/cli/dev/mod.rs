@@ -14,7 +14,7 @@ mod console;
 mod exposure;
 mod gateways;
 
-use super::{ClusterFile, ClusterNode, output};
+use super::{ClusterFile, ClusterNode, output, signals::ShutdownSignals};
 use anyhow::{Context as _, bail};
 use console::{Console, ConsoleOptions};
 use exposure::Exposure;
@@ -34,10 +34,7 @@ use std::{
     process::{Child, Command, ExitCode, Stdio},
     time::Duration,
 };
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    time::Instant,
-};
+use tokio::time::Instant;
 
 /// Arguments of `dev`.
 #[derive(clap::Args)]
@@ -76,8 +73,7 @@ const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
+    let mut signals = ShutdownSignals::install()?;
     if let Some(variable) = Variables::from_environment().names().next() {
         output::eprint_line(format!(
             "warning: `dev` ignores variables such as {variable}; edit its config files instead"
@@ -89,8 +85,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let mut nodes: Vec<NodeProcess> = Vec::new();
     let result = tokio::select! {
         biased;
-        _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Ok(()),
+        _ = signals.recv() => Ok(()),
         failed = start_and_supervise(&args, &cluster, &path, &mut nodes) => failed,
     };
 
@@ -304,10 +299,6 @@ fn port_conflict_advice(existing: &ClusterFile) -> String {
     }
 }
 
-fn to_pid(pid: u32) -> Option<Pid> {
-    i32::try_from(pid).ok().and_then(Pid::from_raw)
-}
-
 /// Checks that a process is this node, by its working directory and arguments: the id of a process that exited may have
 /// been reused. Without `/proc` the result is always false.
 fn is_node_process(pid: u32, node: &ClusterNode) -> bool {
@@ -440,7 +431,7 @@ async fn stop_nodes(nodes: Vec<NodeProcess>) -> bool {
     let mut children: Vec<(u32, Child)> =
         nodes.into_iter().filter_map(|n| n.child.map(|child| (n.node.id, child))).collect();
     for (_, child) in &children {
-        send_signal(child.id(), Signal::INT);
+        let _ = rustix::process::kill_process(Pid::from_child(child), Signal::INT);
     }
 
     let start = clock::now();
@@ -463,12 +454,6 @@ async fn stop_nodes(nodes: Vec<NodeProcess>) -> bool {
         let _ = child.wait();
     }
     is_clean
-}
-
-fn send_signal(pid: u32, signal: Signal) {
-    if let Some(pid) = to_pid(pid) {
-        let _ = rustix::process::kill_process(pid, signal);
-    }
 }
 
 fn print_banner(

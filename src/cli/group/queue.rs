@@ -222,7 +222,7 @@ pub(super) async fn describe(
 
 /// Formats the totals and, if there are any, the waiting records, the workers and the pauses.
 fn format_tables(rows: &[QueueRow]) -> String {
-    let mut sections = vec![output::format_table(QueueRow::COLUMNS, rows.iter().map(Row::cells))];
+    let mut sections = vec![output::format_rows(rows)];
 
     let waiting = rows.iter().filter(|row| row.unsettled > 0 || row.filtered > 0).map(QueueRow::waiting_cells);
     let workers = rows.iter().flat_map(QueueRow::worker_cells);

@@ -158,10 +158,7 @@ impl AlterArgs {
 }
 
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
-    let result = execute(&context, &client.admin(), command).await;
-    client.disconnect().await;
-    result
+    context.with_connection(async |client| execute(&context, &client.admin(), command).await).await
 }
 
 async fn execute(context: &CommandContext, admin: &Admin, command: Command) -> anyhow::Result<ExitCode> {

@@ -204,14 +204,8 @@ fn detect_bom(input: &mut impl Read) -> io::Result<(Option<Bom>, Vec<u8>)> {
 }
 
 fn utf16_code_units(bytes: &[u8], little_endian: bool) -> impl Iterator<Item = u16> {
-    let unit = move |pair: &[u8]| {
-        if little_endian {
-            u16::from(pair[0]) | u16::from(pair[1]) << 8
-        } else {
-            u16::from(pair[1]) | u16::from(pair[0]) << 8
-        }
-    };
-    bytes.chunks_exact(2).map(unit)
+    let unit = if little_endian { u16::from_le_bytes } else { u16::from_be_bytes };
+    bytes.as_chunks().0.iter().copied().map(unit)
 }
 
 fn is_utf16_text(bytes: &[u8], little_endian: bool) -> bool {

@@ -342,10 +342,9 @@ struct ProduceState {
 
 impl ProduceState {
     fn new(progress: ProgressBar, scheduled: Option<ScheduledRecords>) -> Self {
-        let pending = VecDeque::new();
         Self {
             progress,
-            pending,
+            pending: VecDeque::new(),
             lines: 0,
             acked: 0,
             failed: 0,
@@ -429,9 +428,7 @@ impl ProduceState {
 
     fn convert_row(&mut self, args: &Args, row: csv::CsvRecord) -> Record {
         self.without_key += u64::from(row.lacks_key);
-        let mut record = Record::new(args.topic.clone(), row.value);
-        record.key = row.key;
-        record
+        Record { key: row.key, ..Record::new(args.topic.clone(), row.value) }
     }
 
     fn warn_of_unused_field(&mut self, field: &'static str) {

@@ -59,7 +59,7 @@ impl Description {
     pub(super) fn table(&self) -> String {
         let [local, archived] = [self.local_bytes, self.archived_bytes].map(format_bytes);
         let state = if self.is_tiered { "" } else { "; tiering is off" };
-        let table = output::format_table(StorageRow::COLUMNS, self.partitions.iter().map(Row::cells));
+        let table = output::format_rows(&self.partitions);
         format!("\n\n{local} on the leaders' disks, {archived} in the bucket{state}\n{table}")
     }
 }

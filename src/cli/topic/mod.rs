@@ -397,7 +397,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             context.output.print_value(&description, || {
                 let settings = description.settings.iter();
                 let settings = settings.map(|(name, value)| format!("{} = {}\n", escape(name), escape(value)));
-                let table = output::format_table(PartitionRow::COLUMNS, description.partitions.iter().map(Row::cells));
+                let table = output::format_rows(&description.partitions);
                 let archive = description.archive.as_ref().map(archive::Description::table).unwrap_or_default();
                 let others = archive + &DamageRow::table(&description.damage) + &MoveRow::table(&description.moves);
                 let mut settings: String = settings.collect();

@@ -88,10 +88,7 @@ pub(super) async fn run(context: &CommandContext, command: Command) -> anyhow::R
 
 async fn create(context: &CommandContext, KeyArgs { name, description }: KeyArgs) -> anyhow::Result<()> {
     let description = description.unwrap_or_default();
-    let created = with_admin(context, async |admin| {
-        admin.create_access_key(&name, &description).await.map_err(error_with_advice)
-    })
-    .await?;
+    let created = context.request(async |admin| admin.create_access_key(&name, &description).await).await?;
 
     let value = json!({ "id": created.id.as_str(), "user": name.as_str(), "secret": created.secret });
     context.output.print_value(&value, || format!("accessKey={}\nsecretKey={}", created.id, created.secret))?;
@@ -101,10 +98,7 @@ async fn create(context: &CommandContext, KeyArgs { name, description }: KeyArgs
 
 async fn import(context: &CommandContext, key: KeyArgs, id: &AccessKeyId, secret: &str) -> anyhow::Result<()> {
     let (name, description) = (key.name, key.description.unwrap_or_default());
-    with_admin(context, async |admin| {
-        admin.import_access_key(&name, id, secret, &description).await.map_err(error_with_advice)
-    })
-    .await?;
+    context.request(async |admin| admin.import_access_key(&name, id, secret, &description).await).await?;
 
     let value = json!({ "id": id.as_str(), "user": name.as_str() });
     context.output.print_value(&value, || format!("imported access key {id} for {name}"))

@@ -253,7 +253,7 @@ async fn delete(context: &CommandContext, name: &UserName) -> anyhow::Result<()>
 }
 
 async fn set_disabled(context: &CommandContext, name: &UserName, disabled: bool) -> anyhow::Result<()> {
-    with_admin(context, async |admin| admin.set_user_disabled(name, disabled).await.map_err(error_with_advice)).await?;
+    context.request(async |admin| admin.set_user_disabled(name, disabled).await).await?;
     let text = || format!("{} user {name}", if disabled { "disabled" } else { "enabled" });
     context.output.print_value(&json!({ "user": name.as_str(), "disabled": disabled }), text)
 }
@@ -265,10 +265,7 @@ async fn create_token(
     description: &str,
 ) -> anyhow::Result<()> {
     let lifetime = lifetime_ms.map(Duration::from_millis);
-    let created = with_admin(context, async |admin| {
-        admin.create_token(name, lifetime, description).await.map_err(error_with_advice)
-    })
-    .await?;
+    let created = context.request(async |admin| admin.create_token(name, lifetime, description).await).await?;
 
     let id = created.id.to_string();
     let value =

@@ -1,9 +1,7 @@
 //! `bench compaction`: the time and memory that compacting a partition takes, and what it costs producers.
 
 use super::{
-    INFLIGHT_MAX, SECONDS_MAX, SetupArgs,
-    load::{self, RunParams},
-    parse_size, positive_integer_parser,
+    INFLIGHT_MAX, SECONDS_MAX, SetupArgs, load, parse_size, positive_integer_parser,
     report::{self, Comparison, Target},
     usage::NodeUsage,
     with_temp_topics,
@@ -15,7 +13,7 @@ use highwater_protocol::{
     clock,
     types::{Position, TopicName, settings::Setting},
 };
-use std::{process::ExitCode, rc::Rc, time::Duration};
+use std::{process::ExitCode, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -159,25 +157,8 @@ impl Benchmark<'_> {
     /// Runs the closed loop of `bench produce`, and returns its records per second.
     async fn produce(&self, topic: &TopicName) -> anyhow::Result<f64> {
         let CompactionArgs { size, inflight, seconds, .. } = *self.args;
-        let producer = Rc::new(self.client.producer().linger(Duration::ZERO).build());
         let record = Record::new(topic.clone(), vec![b'x'; size]);
-
-        let sender = producer.clone();
-        let send = move |task: usize| {
-            let producer = sender.clone();
-            let record = record.clone().partition(u32::try_from(task).unwrap_or(0) % PRODUCER_PARTITIONS);
-            async move {
-                let receipt = producer.send(record).await.map_err(|error| error_with_advice(error).to_string())?;
-                receipt.await.map(drop).map_err(|error| error_with_advice(error).to_string())
-            }
-        };
-
-        let params = RunParams { peer: String::new(), inflight, size, partitions: PRODUCER_PARTITIONS, replicas: 0 };
-        let result = load::run(params, WARM_UP, Duration::from_secs(seconds), || None, async {}, send).await;
-        producer.close().await.map_err(error_with_advice)?;
-        match result.first_error {
-            Some(error) => anyhow::bail!("a record failed: {error}"),
-            None => Ok(result.acks_per_s),
-        }
+        let record = move |task| record.clone().partition(u32::try_from(task).unwrap_or(0) % PRODUCER_PARTITIONS);
+        Ok(load::produce(self.client, inflight, WARM_UP, Duration::from_secs(seconds), record).await?.acks_per_s)
     }
 }

@@ -1,9 +1,14 @@
 //! Benchmarks of reading: megabytes per second from memory or from disk, and the time from a send to its delivery.
 
-use super::{SetupArgs, page_cache, probe::DiskLatency, with_temp_topic};
+use super::{
+    SetupArgs,
+    load::{Quantiles, new_histogram, record_latency},
+    page_cache,
+    probe::DiskLatency,
+    with_temp_topic,
+};
 use crate::{CommandContext, error_with_advice, output, waiting::with_wait_notice};
 use bytes::Bytes;
-use hdrhistogram::Histogram;
 use highwater_client::{Client, Record};
 use highwater_protocol::{
     clock,
@@ -78,27 +83,7 @@ struct LatencyResult {
     disk: DiskLatency,
 }
 
-/// Latency quantiles, in milliseconds.
-#[derive(Serialize)]
-struct Quantiles {
-    p50_ms: f64,
-    p99_ms: f64,
-    p999_ms: f64,
-    max_ms: f64,
-}
-
 impl Quantiles {
-    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
-    fn from_histogram(micros: &Histogram<u64>) -> Self {
-        let quantile_ms = |q: f64| micros.value_at_quantile(q) as f64 / 1e3;
-        Self {
-            p50_ms: quantile_ms(0.5),
-            p99_ms: quantile_ms(0.99),
-            p999_ms: quantile_ms(0.999),
-            max_ms: quantile_ms(1.0),
-        }
-    }
-
     fn to_row(&self, label: &str) -> Vec<String> {
         let ms = |ms: f64| format!("{ms:.2}");
         vec![label.into(), ms(self.p50_ms), ms(self.p99_ms), ms(self.p999_ms), ms(self.max_ms)]
@@ -156,8 +141,8 @@ async fn read_topic_twice(
         megabytes: first.megabytes,
         write_mb_per_s: write_time.map(|time| first.megabytes / time.as_secs_f64()),
         cold: args.cold,
-        first_read_mb_per_s: first.mb_per_s(),
-        second_read_mb_per_s: second.mb_per_s(),
+        first_read_mb_per_s: first.mb_per_s,
+        second_read_mb_per_s: second.mb_per_s,
         disk,
     };
 
@@ -207,16 +192,10 @@ pub(super) async fn fill_topic(
     Ok(elapsed)
 }
 
-/// Result of one read of the topic: the megabytes of record values, and the time taken.
+/// The size of a topic's values, and the rate at which they were read.
 struct ReadSample {
     megabytes: f64,
-    elapsed: Duration,
-}
-
-impl ReadSample {
-    fn mb_per_s(&self) -> f64 {
-        self.megabytes / self.elapsed.as_secs_f64()
-    }
+    mb_per_s: f64,
 }
 
 /// Reads the topic up to its current end.
@@ -252,9 +231,8 @@ async fn read_topic(client: &Client, topic: &TopicName) -> anyhow::Result<ReadSa
     }
 
     consumer.close().await.map_err(error_with_advice)?;
-    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let megabytes = bytes as f64 / 1e6;
-    Ok(ReadSample { megabytes, elapsed: start.elapsed() })
+    Ok(ReadSample { megabytes, mb_per_s: megabytes / start.elapsed().as_secs_f64() })
 }
 
 pub(crate) async fn run_latency(context: CommandContext, args: LatencyArgs) -> anyhow::Result<ExitCode> {
@@ -287,10 +265,9 @@ async fn measure_latency(
     let mut consumer = consumer_client.consumer().assign(assignments).await.map_err(error_with_advice)?;
     let value = Bytes::from(vec![b'x'; args.bed.size]);
 
-    let new_histogram = || Histogram::<u64>::new_with_bounds(1, 600_000_000, 3);
-    let mut end_to_end = new_histogram()?;
-    let mut ack_latency = new_histogram()?;
-    let mut wake_up_latency = new_histogram()?;
+    let mut end_to_end = new_histogram();
+    let mut ack_latency = new_histogram();
+    let mut wake_up_latency = new_histogram();
     let mut delivered_before_ack = 0;
     let mut park_delay = CONSUMER_WARMUP_DELAY;
 
@@ -317,9 +294,9 @@ async fn measure_latency(
         };
         let (acked, delivered) = tokio::try_join!(acked, delivered)?;
 
-        end_to_end.saturating_record(u64::try_from(delivered.as_micros())?);
-        ack_latency.saturating_record(u64::try_from(acked.as_micros())?);
-        wake_up_latency.saturating_record(u64::try_from(delivered.saturating_sub(acked).as_micros())?);
+        record_latency(&mut end_to_end, delivered);
+        record_latency(&mut ack_latency, acked);
+        record_latency(&mut wake_up_latency, delivered.saturating_sub(acked));
         delivered_before_ack += u64::from(delivered < acked);
 
         // The next fetch is already sent and needs only half a round trip, so it is parked after this delay.

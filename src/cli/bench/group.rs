@@ -86,7 +86,6 @@ impl Progress {
         self.last_at.get().is_some()
     }
 
-    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     fn records_per_s(&self) -> Option<f64> {
         Some(self.total as f64 / (*self.last_at.get()? - *self.first_at.get()?).as_secs_f64())
     }

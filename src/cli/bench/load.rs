@@ -1,26 +1,23 @@
 //! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again.
 
 use super::{costs::Costs, probe::DiskLatency, usage::ResourceUsage};
+use crate::error_with_advice;
 use hdrhistogram::Histogram;
+use highwater_client::{Client, Producer, Record};
 use highwater_protocol::clock;
 use serde::{Deserialize, Serialize};
 use std::{cell::RefCell, future::Future, rc::Rc, time::Duration};
 use tokio::time::Instant;
 
 /// Results of one run, under the same JSON keys that the benchmarks of other brokers print.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct RunResult {
-    pub(super) peer: String,
-    pub(super) inflight: usize,
-    pub(super) size: usize,
-    pub(super) partitions: u32,
-    pub(super) replicas: u32,
+    #[serde(flatten)]
+    pub(super) params: RunParams,
     pub(super) acks_per_s: f64,
     pub(super) mb_per_s: f64,
-    pub(super) p50_ms: f64,
-    pub(super) p99_ms: f64,
-    pub(super) p999_ms: f64,
-    pub(super) max_ms: f64,
+    #[serde(flatten)]
+    pub(super) latency: Quantiles,
     pub(super) errors: u64,
     /// The first error's message.
     #[serde(skip)]
@@ -50,13 +47,38 @@ pub(super) struct RunResult {
 }
 
 /// The parameters of a run, reported with its results.
-#[derive(Clone)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct RunParams {
     pub(super) peer: String,
     pub(super) inflight: usize,
     pub(super) size: usize,
     pub(super) partitions: u32,
     pub(super) replicas: u32,
+}
+
+/// Latency quantiles, in milliseconds.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Quantiles {
+    pub(super) p50_ms: f64,
+    pub(super) p99_ms: f64,
+    pub(super) p999_ms: f64,
+    pub(super) max_ms: f64,
+}
+
+impl Quantiles {
+    pub(super) fn from_histogram(micros: &Histogram<u64>) -> Self {
+        let ms = |quantile| micros.value_at_quantile(quantile) as f64 / 1e3;
+        Self { p50_ms: ms(0.5), p99_ms: ms(0.99), p999_ms: ms(0.999), max_ms: ms(1.0) }
+    }
+}
+
+/// Creates a histogram of latencies in microseconds, up to ten minutes.
+pub(super) fn new_histogram() -> Histogram<u64> {
+    Histogram::new_with_bounds(1, 600_000_000, 3).expect("histogram bounds and precision are valid")
+}
+
+pub(super) fn record_latency(micros: &mut Histogram<u64>, latency: Duration) {
+    micros.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
 }
 
 struct RunStats {
@@ -93,10 +115,8 @@ where
     let start = clock::now();
     let measure_from = start + warm_up;
     let end = start + warm_up + duration;
-    let latency_micros =
-        Histogram::new_with_bounds(1, 600_000_000, 3).expect("histogram bounds and precision are valid");
     let stats = Rc::new(RefCell::new(RunStats {
-        latency_micros,
+        latency_micros: new_histogram(),
         errors: 0,
         first_error: None,
         last_ack_at: start,
@@ -122,9 +142,7 @@ where
                 let mut stats = stats.borrow_mut();
                 if now > measure_from && now <= end {
                     stats.ack_gap_max = stats.ack_gap_max.max(now - stats.last_ack_at);
-                    stats
-                        .latency_micros
-                        .saturating_record(u64::try_from((now - sent_at).as_micros()).unwrap_or(u64::MAX));
+                    record_latency(&mut stats.latency_micros, now - sent_at);
                 }
                 stats.last_ack_at = now;
             }
@@ -145,36 +163,47 @@ where
 
     let seconds = duration.as_secs_f64();
     let stats = stats.borrow();
-    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let acks = stats.latency_micros.len() as f64;
-    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
-    let quantile_ms = |q: f64| stats.latency_micros.value_at_quantile(q) as f64 / 1e3;
-    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let size = params.size as f64;
     let cpu_s = after.zip(before).map(|(after, before)| after.cpu_s_since(&before)).filter(|_| acks > 0.0);
 
     RunResult {
-        peer: params.peer,
-        inflight: params.inflight,
-        size: params.size,
-        partitions: params.partitions,
-        replicas: params.replicas,
+        params,
         acks_per_s: acks / seconds,
         mb_per_s: acks * size / seconds / 1e6,
-        p50_ms: quantile_ms(0.5),
-        p99_ms: quantile_ms(0.99),
-        p999_ms: quantile_ms(0.999),
-        max_ms: quantile_ms(1.0),
+        latency: Quantiles::from_histogram(&stats.latency_micros),
         errors: stats.errors,
         first_error: stats.first_error.clone(),
         gap_ms: stats.ack_gap_max.as_secs_f64() * 1e3,
         cpu_s_per_gb: cpu_s.map(|cpu_s| cpu_s / (acks * size / 1e9)),
         node_rss_mb: after.map(|after| after.node_rss_mb),
-        node_idle_rss_mb: None,
-        binary_mb: None,
-        batch_bytes: None,
-        disk: None,
-        costs: None,
+        ..RunResult::default()
+    }
+}
+
+/// Sends a record, and waits for its acknowledgement.
+pub(super) async fn publish(producer: Producer, record: Record) -> Result<(), String> {
+    let receipt = producer.send(record).await.map_err(|error| error_with_advice(error).to_string())?;
+    receipt.await.map(drop).map_err(|error| error_with_advice(error).to_string())
+}
+
+/// Measures the rate and latency of `inflight` tasks that publish `record(task)`. Fails if any record fails.
+pub(super) async fn produce(
+    client: &Client,
+    inflight: usize,
+    warm_up: Duration,
+    duration: Duration,
+    record: impl Fn(usize) -> Record + 'static,
+) -> anyhow::Result<RunResult> {
+    let producer = client.producer().linger(Duration::ZERO).build();
+    let sender = producer.clone();
+    let send = move |task| publish(sender.clone(), record(task));
+
+    let result = run(RunParams { inflight, ..RunParams::default() }, warm_up, duration, || None, async {}, send).await;
+    producer.close().await.map_err(error_with_advice)?;
+    match &result.first_error {
+        Some(error) => anyhow::bail!("a record failed: {error}"),
+        None => Ok(result),
     }
 }
 

@@ -21,6 +21,7 @@ mod work;
 use super::{ClusterNode, CommandContext, config, output, signals::ShutdownSignals};
 use anyhow::Context as _;
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use highwater_client::{Admin, Client, Code, NewTopic, Record};
 use highwater_protocol::types::TopicName;
 use highwater_protocol::types::units::Quantity;
@@ -363,9 +364,8 @@ async fn measure_run(
 
     let buffer_bytes = (32 << 20).max(inflight * (args.bed.size + RECORD_OVERHEAD_BYTES));
     let producer = client.producer().batch_bytes(args.batch_bytes.unwrap_or(BATCH_BYTES_DEFAULT)).linger(args.linger());
-    let producer = Rc::new(producer.buffer_bytes(buffer_bytes).build());
-    let value = Bytes::from(vec![b'x'; args.bed.size]);
-    let topic = topic.clone();
+    let producer = producer.buffer_bytes(buffer_bytes).build();
+    let record = Record::new(topic.clone(), vec![b'x'; args.bed.size]);
     let sender = producer.clone();
 
     // The mean batch size counts all acknowledged records, warm-up included, because the client's batch counter does
@@ -377,18 +377,10 @@ async fn measure_run(
     // With `--batch-bytes` the senders are spread evenly over the partitions, so that each can fill its batches.
     let partitions = args.batch_bytes.map(|_| args.bed.partitions);
     let send = move |task: usize| {
-        let producer = sender.clone();
-        let value = value.clone();
-        let topic = topic.clone();
+        let mut record = record.clone().key(Bytes::copy_from_slice(&task.to_be_bytes()));
+        record.partition = partitions.map(|partitions| u32::try_from(task).unwrap_or(0) % partitions);
         let count = acknowledged.clone();
-        async move {
-            let mut record = Record::new(topic, value).key(Bytes::copy_from_slice(&task.to_be_bytes()));
-            record.partition = partitions.map(|partitions| u32::try_from(task).unwrap_or(0) % partitions);
-            let receipt = producer.send(record).await.map_err(|error| super::error_with_advice(error).to_string())?;
-            receipt.await.map_err(|error| super::error_with_advice(error).to_string())?;
-            count.set(count.get() + 1);
-            Ok::<_, String>(())
-        }
+        load::publish(sender.clone(), record).map_ok(move |()| count.set(count.get() + 1))
     };
 
     let cluster = context.find_cluster()?;
@@ -402,15 +394,13 @@ async fn measure_run(
     };
     let warm_up = Duration::from_secs(args.warm);
     let duration = Duration::from_secs(args.seconds);
-    let flush_producer = producer.clone();
-    let flush = async move {
+    let flush = async {
         // Failures are counted by the tasks that await the receipts.
-        let _ = flush_producer.flush().await;
+        let _ = producer.flush().await;
     };
     let mut result = load::run(params, warm_up, duration, sample_usage, flush, send).await;
 
     let batches = client.stats().batches_acknowledged - batches_before;
-    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let mean_batch_bytes = (acknowledged_total.get() * args.bed.size as u64) as f64 / batches.max(1) as f64;
     result.batch_bytes = Some(mean_batch_bytes);
     result.node_idle_rss_mb = baseline.idle_rss_mb;
@@ -439,7 +429,8 @@ fn print_results(
             if let Some((idle, binary)) = baseline.idle_rss_mb.zip(baseline.binary_mb) {
                 output::print_line(format!("highest idle node memory: {idle:.0} MB; executable size: {binary:.1} MB"))?;
             }
-            for costs in results.iter().filter_map(|result| Some(result.costs.as_ref()?.format(result.inflight))) {
+            for costs in results.iter().filter_map(|result| Some(result.costs.as_ref()?.format(result.params.inflight)))
+            {
                 output::print_line(costs)?;
             }
         }
@@ -484,17 +475,17 @@ fn print_table<'a>(results: impl Iterator<Item = &'a RunResult>) -> anyhow::Resu
     let format_optional = |value: Option<f64>| value.map_or_else(|| "-".into(), |value| format!("{value:.1}"));
     let cells = results.map(|row| {
         vec![
-            row.peer.clone(),
-            row.inflight.to_string(),
-            row.size.to_string(),
-            row.partitions.to_string(),
-            row.replicas.to_string(),
+            row.params.peer.clone(),
+            row.params.inflight.to_string(),
+            row.params.size.to_string(),
+            row.params.partitions.to_string(),
+            row.params.replicas.to_string(),
             format!("{:.0}", row.acks_per_s),
             format!("{:.1}", row.mb_per_s),
-            format!("{:.2}", row.p50_ms),
-            format!("{:.2}", row.p99_ms),
-            format!("{:.2}", row.p999_ms),
-            format!("{:.1}", row.max_ms),
+            format!("{:.2}", row.latency.p50_ms),
+            format!("{:.2}", row.latency.p99_ms),
+            format!("{:.2}", row.latency.p999_ms),
+            format!("{:.1}", row.latency.max_ms),
             format!("{:.1}", row.gap_ms),
             row.errors.to_string(),
             format_optional(row.cpu_s_per_gb),

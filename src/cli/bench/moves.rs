@@ -1,20 +1,17 @@
 //! `bench moves`: the rate of a move without a throttle, and the latency of producers during a throttled one.
 
 use super::{
-    INFLIGHT_MAX, SECONDS_MAX, SetupArgs, consume,
-    load::{self, RunParams},
-    positive_integer_parser, probe,
+    INFLIGHT_MAX, SECONDS_MAX, SetupArgs, consume, load, positive_integer_parser, probe,
     report::{self, Comparison, Samples, Target},
     with_temp_topics,
 };
 use crate::{CommandContext, error_with_advice};
-use bytes::Bytes;
 use highwater_client::{Admin, ChangeOutcome, ChangePlan, Client, ClusterChange, Membership, PartitionTarget, Record};
 use highwater_protocol::{
     clock,
     types::{NodeId, TopicName, units::Quantity},
 };
-use std::{path::PathBuf, process::ExitCode, rc::Rc, time::Duration};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 /// Size of each record's value, in bytes.
 const RECORD_BYTES: usize = 1_024;
@@ -66,10 +63,7 @@ struct Benchmark<'a> {
 
 /// Runs the benchmark, and deletes its topics whatever the result. A missed target is a result, not an error.
 pub(super) async fn run(context: CommandContext, args: MovesArgs) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
-    let result = Box::pin(run_with_topics(&context, &args, &client)).await;
-    client.disconnect().await;
-    result
+    context.with_connection(async |client| run_with_topics(&context, &args, client).await).await
 }
 
 async fn run_with_topics(context: &CommandContext, args: &MovesArgs, client: &Client) -> anyhow::Result<ExitCode> {
@@ -143,7 +137,6 @@ impl Benchmark<'_> {
     }
 
     /// Moves the partitions without a throttle. Returns the rate in MB/s, from planning until the last move has ended.
-    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     async fn move_and_wait(&self, nodes: &[NodeId]) -> anyhow::Result<f64> {
         let started = clock::now();
         let plan = self.start_move(nodes, Some(0)).await?;
@@ -184,29 +177,11 @@ impl Benchmark<'_> {
     /// Runs the closed loop of `bench produce` over all partitions, and returns its p99 in microseconds.
     async fn produce(&self, inflight: usize) -> anyhow::Result<f64> {
         let partitions = u32::try_from(self.sources.len() + 1)?;
-        let producer = Rc::new(self.client.producer().linger(Duration::ZERO).build());
-        let value = Bytes::from(vec![b'x'; RECORD_BYTES]);
-        let topic = self.written.clone();
+        let record = Record::new(self.written.clone(), vec![b'x'; RECORD_BYTES]);
         let next_partition = std::cell::Cell::new(0);
+        let record = move |_| record.clone().partition(next_partition.replace((next_partition.get() + 1) % partitions));
 
-        let sender = producer.clone();
-        let send = move |_| {
-            let producer = sender.clone();
-            let mut record = Record::new(topic.clone(), value.clone());
-            record.partition = Some(next_partition.replace((next_partition.get() + 1) % partitions));
-            async move {
-                let receipt = producer.send(record).await.map_err(|error| error_with_advice(error).to_string())?;
-                receipt.await.map(drop).map_err(|error| error_with_advice(error).to_string())
-            }
-        };
-
-        let params = RunParams { peer: String::new(), inflight, size: RECORD_BYTES, partitions, replicas: 0 };
         let duration = Duration::from_secs(self.args.seconds);
-        let result = load::run(params, WARM_UP, duration, || None, async {}, send).await;
-        producer.close().await.map_err(error_with_advice)?;
-        match result.first_error {
-            Some(error) => anyhow::bail!("a record failed: {error}"),
-            None => Ok(result.p99_ms * 1e3),
-        }
+        Ok(load::produce(self.client, inflight, WARM_UP, duration, record).await?.latency.p99_ms * 1e3)
     }
 }

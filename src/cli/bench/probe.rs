@@ -36,7 +36,6 @@ pub(crate) fn run(directory: &Path, size: usize) -> anyhow::Result<DiskLatency> 
 }
 
 /// Measures the sequential write rate in MB/s: writes `megabytes` to a temporary file in `directory`, and syncs once.
-#[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
 pub(super) fn measure_write_rate(directory: &Path, megabytes: u64) -> anyhow::Result<f64> {
     let path = directory.join(".highwater-probe");
     let write = || {

@@ -1,9 +1,7 @@
 //! `bench quotas`: how closely a quota holds a noisy producer, and what that producer adds to another's latency.
 
 use super::{
-    SECONDS_MAX, SetupArgs,
-    load::{self, RunParams},
-    positive_integer_parser,
+    SECONDS_MAX, SetupArgs, load, positive_integer_parser,
     report::{self, Samples, Target},
     with_temp_topic,
 };
@@ -17,7 +15,7 @@ use highwater_protocol::{
         security::{EntityName, QuotaEntity, QuotaKind},
     },
 };
-use std::{cell::Cell, process::ExitCode, rc::Rc, time::Duration};
+use std::{cell::Cell, process::ExitCode, time::Duration};
 
 /// Size of each record's value, in bytes.
 const RECORD_BYTES: usize = 1_024;
@@ -92,7 +90,6 @@ async fn measure(
 
         let accepted = accepted?;
         records += u64::from(accepted);
-        #[allow(clippy::cast_precision_loss, reason = "a small constant")]
         rates.values.push(f64::from(accepted) * RECORD_BYTES as f64 / 1e3 / duration.as_secs_f64());
         rates.baselines.push(f64::from(args.megabytes) * 1e3);
         latencies.values.push(latency?);
@@ -152,20 +149,6 @@ async fn offer(client: &Client, topic: &TopicName, rate: u64, duration: Duration
 
 /// Sends one record at a time, and returns the p99 of their latency in microseconds.
 async fn measure_latency(client: &Client, topic: &TopicName, duration: Duration) -> anyhow::Result<f64> {
-    let producer = Rc::new(client.producer().linger(Duration::ZERO).build());
     let record = Record::new(topic.clone(), vec![b'x'; RECORD_BYTES]);
-
-    let sender = producer.clone();
-    let send = move |_| {
-        let (producer, record) = (sender.clone(), record.clone());
-        async move { producer.publish(record).await.map(drop).map_err(|error| error_with_advice(error).to_string()) }
-    };
-    let params = RunParams { peer: String::new(), inflight: 1, size: RECORD_BYTES, partitions: 1, replicas: 0 };
-    let result = load::run(params, WARM_UP, duration, || None, async {}, send).await;
-
-    producer.close().await.map_err(error_with_advice)?;
-    match result.first_error {
-        Some(error) => anyhow::bail!("a record failed: {error}"),
-        None => Ok(result.p99_ms * 1e3),
-    }
+    Ok(load::produce(client, 1, WARM_UP, duration, move |_| record.clone()).await?.latency.p99_ms * 1e3)
 }

@@ -75,9 +75,7 @@ fn read_rss_mb(process: &Path) -> Option<f64> {
 /// Size of the running executable, in megabytes.
 pub(super) fn executable_size_mb() -> Option<f64> {
     let file = fs::metadata(std::env::current_exe().ok()?).ok()?;
-    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
-    let megabytes = file.len() as f64 / 1e6;
-    Some(megabytes)
+    Some(file.len() as f64 / 1e6)
 }
 
 #[cfg(test)]

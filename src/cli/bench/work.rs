@@ -2,8 +2,9 @@
 //! it before sending the next.
 
 use super::{
-    INFLIGHT_MAX, ResourceUsage, SECONDS_MAX, SetupArgs, load, load::RunParams, positive_integer_parser,
-    with_temp_topic,
+    INFLIGHT_MAX, ResourceUsage, SECONDS_MAX, SetupArgs,
+    load::{self, RunParams, new_histogram, record_latency},
+    positive_integer_parser, with_temp_topic,
 };
 use crate::{CommandContext, error_with_advice, output};
 use bytes::Bytes;
@@ -110,7 +111,7 @@ pub(crate) async fn run(context: CommandContext, args: WorkArgs) -> anyhow::Resu
                 for WorkResult { result: figures, delivery_ms, accept_ms } in &rows {
                     let delivery = format_percentiles(*delivery_ms);
                     let accept = format_percentiles(*accept_ms);
-                    let inflight = figures.inflight;
+                    let inflight = figures.params.inflight;
                     output::print_line(format!(
                         "{inflight} jobs in flight: send-to-delivery latency {delivery}; completion latency {accept}"
                     ))?;
@@ -147,25 +148,20 @@ async fn measure_run(
     let reading = try_join_all(readers.iter().map(|client| run_plain_consumer(client, topic, args.bed.partitions)));
     let measure_from = clock::now() + Duration::from_secs(args.warm);
     let in_flight = InFlightJobs::default();
-    let mut delivery_latency = new_histogram()?;
-    let mut completion_latency = new_histogram()?;
+    let mut delivery_latency = new_histogram();
+    let mut completion_latency = new_histogram();
 
-    let value = Bytes::from(vec![b'x'; args.bed.size]);
-    let sender_topic = topic.clone();
+    let record = Record::new(topic.clone(), vec![b'x'; args.bed.size]);
     let sender_in_flight = in_flight.clone();
     let sender = producer.clone();
     let send = move |task: usize| {
-        let producer = sender.clone();
-        let value = value.clone();
-        let topic = sender_topic.clone();
-        let in_flight = sender_in_flight.clone();
         let sender_id = task as u64;
+        let (done, completed) = oneshot::channel();
+        sender_in_flight.borrow_mut().insert(sender_id, (clock::now(), done));
+        let published =
+            load::publish(sender.clone(), record.clone().key(Bytes::copy_from_slice(&sender_id.to_be_bytes())));
         async move {
-            let (done, completed) = oneshot::channel();
-            in_flight.borrow_mut().insert(sender_id, (clock::now(), done));
-            let record = Record::new(topic, value).key(Bytes::copy_from_slice(&sender_id.to_be_bytes()));
-            let receipt = producer.send(record).await.map_err(|error| error_with_advice(error).to_string())?;
-            receipt.await.map_err(|error| error_with_advice(error).to_string())?;
+            published.await?;
             completed.await.map_err(|_| "the worker stopped".to_owned())
         }
     };
@@ -260,7 +256,7 @@ async fn drain_backlog(
         let mut jobs = worker.jobs().await.map_err(error_with_advice)?;
 
         let started = clock::now();
-        let mut acquire_latency = new_histogram()?;
+        let mut acquire_latency = new_histogram();
         while remaining > 0 && (clock::now() - started).as_secs() < args.seconds {
             let requested_at = clock::now();
             let Some(batch) = jobs.batch(*batch_size).await.transpose().map_err(error_with_advice)? else { break };
@@ -284,14 +280,6 @@ async fn drain_backlog(
         output::print_line(if context.output == output::OutputFormat::Json { row.to_string() } else { text() })?;
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn new_histogram() -> anyhow::Result<Histogram<u64>> {
-    Ok(Histogram::new_with_bounds(1, 600_000_000, 3)?)
-}
-
-fn record_latency(micros: &mut Histogram<u64>, latency: Duration) {
-    micros.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
 }
 
 /// Returns the 50th and the 99th percentile, in milliseconds.

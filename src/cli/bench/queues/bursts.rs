@@ -70,7 +70,7 @@ pub(super) async fn measure_failing(fixture: &Fixture<'_>) -> anyhow::Result<Vec
     fixture.wait_for_dead_letters(&topic, 1 + records).await?;
     let time = clock::now() - started;
 
-    let dead_letters = QueueSpec::default().dead_letter_of(&topic, &QUEUE.parse()?)?;
+    let dead_letters = QueueSpec::default().dead_letter_of(&topic, &QUEUE)?;
     fixture.wait_for_records(&dead_letters, 1 + records).await?;
     Ok(vec![
         compare_rates("rejected and dead-lettered, against produced", records, time, produce_time, TARGET),

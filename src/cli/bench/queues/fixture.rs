@@ -14,7 +14,7 @@ use highwater_protocol::{
 use std::{cell::RefCell, collections::BTreeSet, fmt::Display, slice, time::Duration};
 
 /// Name of the queue of each case.
-pub(super) const QUEUE: &str = "bench";
+pub(super) const QUEUE: GroupName = GroupName::from_static("bench");
 /// Time without progress after which a case fails.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of jobs that a worker holds when it settles records in bulk.
@@ -84,7 +84,7 @@ impl<'a> Fixture<'a> {
 
         let mut topic = NewTopic::new(name.clone()).partitions(partitions);
         if let Some(config) = queue {
-            topic = topic.with(Setting::Queue(&GroupName::from_static(QUEUE), config));
+            topic = topic.with(Setting::Queue(&QUEUE, config));
         }
         self.client.admin().create_topic(topic).await.map_err(error_with_advice)?;
         self.record_count(&name).await?;
@@ -165,18 +165,17 @@ impl<'a> Fixture<'a> {
 
     /// Waits until the queue [`QUEUE`] of a topic has moved `count` records to its dead-letter topic.
     pub(super) async fn wait_for_dead_letters(&self, topic: &TopicName, count: u64) -> anyhow::Result<()> {
-        let group: GroupName = QUEUE.parse()?;
         let admin = self.client.admin();
         wait_for_count("dead letters", count, async || {
-            let states = admin.describe_queue(&group, slice::from_ref(topic), None).await.map_err(error_with_advice)?;
+            let states = admin.describe_queue(&QUEUE, slice::from_ref(topic), None).await.map_err(error_with_advice)?;
             Ok(states.iter().map(|partition| partition.state.dead).sum())
         })
         .await
     }
 
     /// Returns a worker of the queue [`QUEUE`].
-    pub(super) fn worker(&self, topic: &TopicName) -> anyhow::Result<Worker> {
-        Ok(self.client.worker(QUEUE.parse()?).topics([topic.clone()]))
+    pub(super) fn worker(&self, topic: &TopicName) -> Worker {
+        self.client.worker(QUEUE).topics([topic.clone()])
     }
 
     /// Takes `count` jobs from the queue [`QUEUE`] as fast as possible, and settles each with `settle`.
@@ -186,7 +185,7 @@ impl<'a> Fixture<'a> {
         count: u64,
         settle: impl Fn(Job) -> F,
     ) -> anyhow::Result<()> {
-        let mut jobs = self.worker(topic)?.concurrency(BULK_CONCURRENCY).jobs().await.map_err(error_with_advice)?;
+        let mut jobs = self.worker(topic).concurrency(BULK_CONCURRENCY).jobs().await.map_err(error_with_advice)?;
         let mut settling = FuturesUnordered::<F>::new();
         let mut taken = 0;
         while taken < count || !settling.is_empty() {
@@ -237,7 +236,6 @@ pub(super) async fn wait_for_count(
     }
 }
 
-#[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
 pub(super) fn per_second(count: u64, time: Duration) -> f64 {
     count as f64 / time.as_secs_f64()
 }

@@ -90,7 +90,7 @@ async fn add_obstacles(fixture: &Fixture<'_>, topic: &TopicName, obstacle: Obsta
 /// Runs a closed loop in which each acknowledged job is replaced by a new record. There is no warm-up, so the time that
 /// the queue takes to pass the obstacles is included.
 async fn run_healthy_jobs(fixture: &Fixture<'_>, topic: &TopicName, obstacle: Obstacle) -> anyhow::Result<Round> {
-    let mut worker = fixture.worker(topic)?.concurrency(UNSETTLED);
+    let mut worker = fixture.worker(topic).concurrency(UNSETTLED);
     if obstacle == Obstacle::WorkerFilter {
         worker = worker.filter(HEALTHY_FILTER.parse()?);
     }

@@ -56,7 +56,7 @@ async fn load(fixture: &Fixture<'_>, role: &str, partitions: u32) -> anyhow::Res
 }
 
 async fn cpu_us_per_job(fixture: &Fixture<'_>, backlog: &Backlog) -> anyhow::Result<f64> {
-    let mut jobs = fixture.worker(&backlog.topic)?.jobs().await.map_err(error_with_advice)?;
+    let mut jobs = fixture.worker(&backlog.topic).jobs().await.map_err(error_with_advice)?;
     let end = clock::now() + Duration::from_secs(fixture.args.seconds);
 
     let cpu_before_s = node_cpu_s(fixture)?;

@@ -425,9 +425,7 @@ impl Controller {
         command: &RawCommand,
         timeout: Duration,
     ) -> Result<ExecuteResponse, ExecuteError> {
-        let mut request = Vec::with_capacity(1 + command.body.len());
-        request.push(command.kind);
-        request.extend_from_slice(&command.body);
+        let request = [&[command.kind], &command.body[..]].concat();
         let response = self.0.peer_client.send_request(leader, Service::Execute, request.into(), timeout).await;
         let bytes = response.map_err(|_| ExecuteError::NotLeader { leader: None })?;
         decode(&bytes).unwrap_or(Err(ExecuteError::TimedOut))

@@ -137,11 +137,7 @@ impl ExecuteError {
 
 impl Advice for ExecuteError {
     fn reaction(&self) -> Reaction {
-        match self {
-            Self::Rejected(error) if error.code.is_retriable() => Reaction::Retry { after_ms: 200 },
-            Self::Rejected(_) => Reaction::Reject,
-            Self::NotLeader { .. } | Self::NoQuorum | Self::TimedOut => Reaction::Retry { after_ms: 200 },
-        }
+        if self.is_transient() { Reaction::Retry { after_ms: 200 } } else { Reaction::Reject }
     }
 
     fn advice(&self) -> String {

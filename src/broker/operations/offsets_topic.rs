@@ -3,6 +3,7 @@
 //! It is not stored. It has a partition for each coordinator, with that coordinator's replicas, whose leader derives
 //! the records from its state. As in Kafka, `Read` on the topic shows all consumer groups.
 
+use super::topics::partition_metadata;
 use crate::{
     Broker,
     consumer_group::{
@@ -14,10 +15,11 @@ use crate::{
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use highwater_protocol::{
-    api::{PartitionMetadata, Refused, TopicMetadata},
+    api::{Refused, TopicMetadata},
     clock,
     types::{TopicName, security::Operation, settings::Setting},
 };
+use highwater_raft::GroupId;
 use std::time::Duration;
 use tokio::time::{timeout, timeout_at};
 
@@ -44,18 +46,8 @@ impl Broker {
     pub fn offsets_topic(&self) -> Option<TopicMetadata> {
         let name = TopicName::from_static(OFFSETS_TOPIC);
         let metadata = self.controller.metadata();
-        let partition = |(group, placement): (_, &crate::controller::machine::Placement)| {
-            let leader = self.controller.leaders().get(group);
-            PartitionMetadata {
-                leader: leader.and_then(|leader| leader.node),
-                leader_epoch: leader.map_or(0, |leader| leader.epoch),
-                replicas: placement.nodes(),
-                offline: placement.is_offline(),
-                damaged: placement.faulty_nodes(),
-            }
-        };
-        let groups = metadata.groups.iter().map(|(group, placement)| (*group, placement));
-        let coordinators = groups.skip(1).take_while(|(group, _)| group.0 <= metadata.coordinators);
+        let coordinators = metadata.groups.keys().skip(1).take_while(|group| group.0 <= metadata.coordinators);
+        let partition = |group: &GroupId| partition_metadata(&metadata, *group, self.controller.leaders().get(*group));
         let partitions: Vec<_> = coordinators.map(partition).collect();
 
         let replication_factor = u32::try_from(partitions.first()?.replicas.len()).ok()?;

@@ -3,7 +3,6 @@
 
 use crate::{
     Broker,
-    controller::machine::Topic,
     metrics::{Metrics, ReasonLabel},
     partition::{Produce, ProduceError, Role, Watermarks, machine},
     runtime::{BytePermit, ReplySlot},
@@ -223,20 +222,14 @@ impl Broker {
                     schedules.filter_map(|(_, it)| it.spec.dead_letter.as_ref()).filter(|it| seen.insert(*it))
                 {
                     self.check(Operation::Write, destination.into())?;
-                    let mirrored = metadata
-                        .topics
-                        .get(destination)
-                        .and_then(|it| super::mirrors::read_only_error(metadata, it.id));
+                    let Some(destination) = metadata.topics.get(destination) else { continue };
+                    let mirrored = super::mirrors::read_only_error(metadata, destination.id);
                     // Half messages can still be decided while their topic is draining.
                     mirrored.filter(|error| !error.code.is_retriable()).map_or(Ok(()), Err)?;
                     // A destination may be a schedule too.
-                    open.extend(
-                        metadata
-                            .topics
-                            .get(destination)
-                            .map(|it| -> &Topic { it })
-                            .filter(|it| it.settings.has_schedule()),
-                    );
+                    if destination.settings.has_schedule() {
+                        open.push(destination);
+                    }
                 }
             }
             Ok(())

@@ -8,7 +8,7 @@ use crate::{
         machine::{AlterTopic, Command, CreateTopic, Metadata, SettingError, Settings, Topic},
         planner,
     },
-    replica::Leaders,
+    replica::{Leader, Leaders},
 };
 use highwater_protocol::{
     advice::Advice as _,
@@ -25,6 +25,7 @@ use highwater_protocol::{
         },
     },
 };
+use highwater_raft::GroupId;
 use std::{
     collections::BTreeSet,
     sync::{
@@ -159,19 +160,8 @@ impl Broker {
     ) -> api::TopicMetadata {
         let partition = |group| {
             // Clients are not sent to a leader that this node cannot reach.
-            let leader = self
-                .controller
-                .leaders()
-                .get(group)
-                .filter(|known| known.node.is_some_and(|node| alive.contains(&node)));
-            let placement = metadata.groups.get(&group);
-            api::PartitionMetadata {
-                leader: leader.and_then(|leader| leader.node),
-                leader_epoch: leader.map_or(0, |leader| leader.epoch),
-                replicas: placement.map(|placement| placement.nodes()).unwrap_or_default(),
-                offline: placement.is_some_and(|placement| placement.is_offline()),
-                damaged: placement.map(|placement| placement.faulty_nodes()).unwrap_or_default(),
-            }
+            let is_alive = |leader: &Leader| leader.node.is_some_and(|node| alive.contains(&node));
+            partition_metadata(metadata, group, self.controller.leaders().get(group).filter(is_alive))
         };
 
         api::TopicMetadata {
@@ -377,6 +367,21 @@ impl WaiterGuard {
 impl Drop for WaiterGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+pub(super) fn partition_metadata(
+    metadata: &Metadata,
+    group: GroupId,
+    leader: Option<Leader>,
+) -> api::PartitionMetadata {
+    let placement = metadata.groups.get(&group);
+    api::PartitionMetadata {
+        leader: leader.and_then(|leader| leader.node),
+        leader_epoch: leader.map_or(0, |leader| leader.epoch),
+        replicas: placement.map(|placement| placement.nodes()).unwrap_or_default(),
+        offline: placement.is_some_and(|placement| placement.is_offline()),
+        damaged: placement.map(|placement| placement.faulty_nodes()).unwrap_or_default(),
     }
 }
 

@@ -103,20 +103,15 @@ impl ClusterDiscovery {
         env: Env,
     ) -> Self {
         let record = Self::stored_founding_record(&directory);
-        let node = config.node.id;
-        let cluster = config.cluster.clone();
-        let digest = config.digest();
-        let record = Arc::new(Mutex::new(record));
         let address_book = directory.metadata(ADDRESS_BOOK_KEY).and_then(|bytes| decode(&bytes).ok());
-        let address_book = watch::Sender::new(address_book.unwrap_or_default());
         Self {
-            node,
-            cluster,
-            config_digest: digest,
+            node: config.node.id,
+            cluster: config.cluster.clone(),
+            config_digest: config.digest(),
             directory,
             peer_client,
-            record,
-            address_book,
+            record: Arc::new(Mutex::new(record)),
+            address_book: watch::Sender::new(address_book.unwrap_or_default()),
             claims: None,
             listen_time: Duration::ZERO,
             env,

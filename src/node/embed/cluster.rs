@@ -79,19 +79,13 @@ impl LocalCluster {
                 node.serving().await;
             }
         };
-        let failed = tokio::select! {
+        let error = tokio::select! {
             biased;
-            error = cluster.failed() => Some(error),
-            () = serving => None,
+            error = cluster.failed() => error,
+            () = serving => return Ok(cluster),
         };
-
-        match failed {
-            None => Ok(cluster),
-            Some(error) => {
-                let _ = cluster.shutdown().await;
-                Err(error)
-            }
-        }
+        let _ = cluster.shutdown().await;
+        Err(error)
     }
 
     /// Connects a client to the nodes over in-process channels. It keeps working while a majority of the nodes does.

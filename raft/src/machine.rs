@@ -101,6 +101,11 @@ pub fn encode(term: u64, n: u64, stamp_ms: u64, commands: &[Command]) -> Payload
     Payload::new(std::iter::once(header.freeze()).chain(commands.iter().map(|c| c.body.clone())))
 }
 
+impl EnvelopeHeader {
+    /// The number of a proposal that a repair has put in the place of a lost entry.
+    pub const AFTER_LOSS: u64 = u64::MAX;
+}
+
 /// Reads an entry's timestamp without decoding its commands. `None` when the payload is not in this envelope format.
 pub fn stamp_ms(payload: &Payload) -> Option<u64> {
     let mut header = payload.reader().take(4 + 1 + 8 * 3)?;

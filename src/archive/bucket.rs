@@ -117,6 +117,8 @@ struct Shared {
     catalogs: Catalogs,
     /// The cluster's archive id, once most of its nodes are known to use this bucket.
     registered: watch::Sender<Option<u64>>,
+    /// The name of the marker that this node has stored.
+    marker: Mutex<Option<String>>,
     /// The last term in which this node has found that a partition agrees with the bucket.
     agreed: Mutex<BTreeMap<TopicPartition, u64>>,
     /// The objects whose uploads are not committed or given up yet.
@@ -171,6 +173,7 @@ impl Bucket {
                 catalogs: Catalogs::default(),
                 agreed: Mutex::default(),
                 registered: watch::Sender::new(None),
+                marker: Mutex::default(),
                 uploading: Mutex::default(),
                 writer: env.random_u64(),
                 rounds: AtomicU64::new(0),
@@ -260,6 +263,25 @@ impl Bucket {
 
     pub(crate) fn set_registered(&self, cluster: u64) {
         self.0.registered.send_replace(Some(cluster));
+    }
+
+    pub(crate) fn set_marker(&self, name: String) {
+        *self.0.marker.lock() = Some(name);
+    }
+
+    /// Fails if the marker that this node has stored is gone, so that the bucket may be an empty mount point.
+    pub(crate) async fn check_mounted(&self) -> Result<(), BucketError> {
+        let Some(name) = self.0.marker.lock().clone() else { return Ok(()) };
+        self.check_marker(&name).await
+    }
+
+    pub(crate) async fn check_marker(&self, name: &str) -> Result<(), BucketError> {
+        match self.get(name, 0..1).await {
+            Err(BucketError::Missing(_)) => Err(BucketError::Unavailable(format!(
+                "the bucket lacks this node's marker {name}; check archive.url and that a directory is mounted, or restart the node"
+            ))),
+            result => result.map(drop),
+        }
     }
 
     /// Forgets what held for the cluster's former archive id.

@@ -51,6 +51,7 @@ pub(crate) struct Damage {
     /// The block that could not be read, unless that was the index.
     pub(crate) block: Option<usize>,
     pub(crate) error: BucketError,
+    has_searched_packs: bool,
 }
 
 impl Findings {
@@ -81,8 +82,23 @@ impl Findings {
         self.0.lock().damaged.values().cloned().collect()
     }
 
+    pub(crate) fn damaged_in(&self, partition: TopicPartition) -> Vec<(Object, Option<usize>)> {
+        let state = self.0.lock();
+        let following = state.damaged.range((partition, ObjectId::default())..).map(|(_, damage)| damage);
+        following
+            .take_while(|damage| damage.partition == partition)
+            .map(|damage| (damage.object, damage.block))
+            .collect()
+    }
+
     pub(crate) fn is_damaged(&self, partition: TopicPartition, id: ObjectId) -> bool {
         self.0.lock().damaged.contains_key(&(partition, id))
+    }
+
+    /// Returns whether this is the first search for a damaged object's records in the packs.
+    pub(crate) fn note_pack_search(&self, partition: TopicPartition, id: ObjectId) -> bool {
+        let damaged = &mut self.0.lock().damaged;
+        damaged.get_mut(&(partition, id)).is_some_and(|damage| !std::mem::replace(&mut damage.has_searched_packs, true))
     }
 
     pub(crate) fn forget_damage(&self, partition: TopicPartition, id: ObjectId) {
@@ -125,7 +141,11 @@ impl Findings {
     ) -> bool {
         let damaged = &mut self.0.lock().damaged;
         if !error.is_transient() && damaged.len() < DAMAGED_MAX {
-            damaged.insert((partition, object.id), Damage { partition, object, block, error: error.clone() });
+            let has_searched_packs = damaged.get(&(partition, object.id)).is_some_and(|known| known.has_searched_packs);
+            damaged.insert(
+                (partition, object.id),
+                Damage { partition, object, block, error: error.clone(), has_searched_packs },
+            );
         }
         damaged.len() < DAMAGED_MAX
     }

@@ -5,7 +5,6 @@ use crate::{
     bucket::if_readable,
     format::{FormatError, names},
     lists::Expanded,
-    registration::check_marker,
     store::Listed,
 };
 use highwater_broker::partition::{
@@ -112,7 +111,7 @@ impl Inventory {
             listed.objects.iter().filter_map(|object| Some((*object, stored.check(bucket, partition, object).err()?)));
         for (object, error) in listed.unreadable.iter().cloned().chain(absent) {
             if !std::mem::replace(&mut has_damage, true) {
-                check_marker(service).await?;
+                service.cache.check_marker().await?;
             }
             if !bucket.findings().record_damage(partition, object, None, &error) {
                 break;

@@ -73,6 +73,8 @@ const SHORT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Service {
     /// The node's downloaded blocks, and through them its bucket.
     pub cache: BlockCache,
+    /// The node's data directory.
+    pub directory: highwater_raft::log::Directory,
     /// The broker, whose requests about restores the service responds to.
     pub broker: Broker,
     /// The node's view of the controller.

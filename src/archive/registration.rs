@@ -104,17 +104,6 @@ pub(crate) fn marker_name(service: &Service, cluster: u64) -> String {
     Folder::Nodes.name(cluster, &[service.controller.node().0.into()])
 }
 
-/// Checks that the bucket responds, and is not an empty mount point, before an object is taken for lost.
-pub(crate) async fn check_marker(service: &Service) -> Result<(), BucketError> {
-    let name = marker_name(service, service.metadata().archive_id().unwrap_or_default());
-    match service.bucket().get(&name, 0..1).await {
-        Err(BucketError::Missing(_)) => Err(BucketError::Unavailable(format!(
-            "the bucket lacks this node's marker {name}; check archive.url and that a directory is mounted"
-        ))),
-        result => result.map(drop),
-    }
-}
-
 /// Stores this node's marker, or returns why the node must leave the bucket alone.
 async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>, BucketError> {
     let bucket = service.bucket();
@@ -142,7 +131,9 @@ async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>,
     }
     let former: Vec<_> = service.metadata().archive_ids().skip_while(|id| *id != cluster).skip(1).collect();
     Ancestry::record(bucket, cluster, &former, Descent::Fork).await?;
-    bucket.put_value(name, &service.cluster_name).await.map(|_| None)
+    bucket.put_value(name.clone(), &service.cluster_name).await?;
+    bucket.set_marker(name);
+    Ok(None)
 }
 
 /// Whether a partition on this node lists an object that this cluster has written.
@@ -158,6 +149,15 @@ async fn has_stored_objects(service: &Service, cluster: u64) -> bool {
         while !metadata.is_recoverable(partition.topic) && !has_replayed(partition) && clock::now() < deadline {
             tokio::time::sleep(REPLAY_POLL_INTERVAL).await;
         }
+    }
+
+    // A replica that cannot open may list objects.
+    let problems = service.controller.replica_health().problems_of(service.controller.node());
+    let mut placements = problems.keys().filter_map(|group| metadata.groups.get(group));
+    if placements.any(
+        |it| matches!(it.purpose, GroupPurpose::Partition(partition) if metadata.tiering_of(partition.topic).is_some()),
+    ) {
+        return true;
     }
 
     let hosted = service.partitions.all();

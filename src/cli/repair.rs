@@ -24,6 +24,9 @@ pub(super) struct Args {
     /// Print the records of a replica that a repair has discarded, for `produce --json`; FILE is in DATA_DIR/set-aside
     #[arg(long, value_name = "FILE", conflicts_with = "confirm")]
     read_set_aside: Option<std::path::PathBuf>,
+    /// Delete what repairs have set aside on all nodes, before the end of its grace period
+    #[arg(long, conflicts_with_all = ["confirm", "read_set_aside"])]
+    purge: bool,
 }
 
 fn parse_plan_id(text: &str) -> Result<u32, &'static str> {
@@ -74,6 +77,7 @@ struct LostRow {
     /// The first lost offset, if the number of records is unknown.
     uncounted_from: Option<u64>,
     lost: String,
+    notes: Vec<String>,
     unreachable_nodes: Vec<u32>,
 }
 
@@ -92,7 +96,16 @@ impl LostRow {
         });
         let unreachable_nodes = it.unreachable.iter().map(|node| node.0).collect();
         let uncounted_from = it.uncounted_from.filter(|_| it.topic.is_some());
-        Self { name: it.name(), group: it.group, node: it.node.0, offsets, uncounted_from, lost, unreachable_nodes }
+        Self {
+            name: it.name(),
+            group: it.group,
+            node: it.node.0,
+            offsets,
+            uncounted_from,
+            lost,
+            notes: it.notes.clone(),
+            unreachable_nodes,
+        }
     }
 }
 
@@ -185,6 +198,12 @@ fn join(nodes: &[u32]) -> String {
 pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
     if let Some(file) = &args.read_set_aside {
         return super::set_aside::print_records(file).await;
+    }
+    if args.purge {
+        context.with_client(async |client| client.admin().purge_set_aside().await.map_err(error_with_advice)).await?;
+        let text = || "purged what repairs have set aside".into();
+        context.output.print_value(&serde_json::json!({ "purged": true }), text)?;
+        return Ok(ExitCode::SUCCESS);
     }
     let (plan, outcome) = context.with_client(async |client| plan_and_confirm(client.admin(), &args).await).await?;
     let report = Report::new(&plan, outcome.as_ref(), args.allow_empty);
@@ -295,11 +314,13 @@ impl Report {
             hints.push("the nodes keep what they discard in DATA_DIR/set-aside, for a day by default".into());
         }
 
+        let notes =
+            self.lost_records.iter().flat_map(|row| row.notes.iter().map(|note| format!("{}: {note}", row.name)));
+        hints.extend(std::collections::BTreeSet::from_iter(notes));
         for LostRow { name, uncounted_from, .. } in &self.lost_records {
             hints.extend(uncounted_from.map(|first| {
                 format!(
-                    "the records of {name} from offset {first} on move to higher, unused offsets; consumers may read \
-                     them again"
+                    "{name} skips from offset {first} to unused offsets; consumers may read its later records again"
                 )
             }));
         }
@@ -325,6 +346,7 @@ impl Report {
 
         hints.extend(has_empty.then(|| "groups without a survivor were skipped; run `highwater repair` again".into()));
         hints.push("running nodes now copy the survivors' data; `highwater cluster status` shows the progress".into());
+        hints.push("if it lists lost records, run `highwater repair` again".into());
         for node in &self.lost_nodes {
             hints.push(format!(
                 "to restore the replication factor, start node {node} with an empty data directory, or add another \

@@ -431,6 +431,7 @@ impl Builder {
         #[cfg(feature = "archive")]
         let archive = block_cache.map(|cache| highwater_archive::Service {
             cache,
+            directory: directory.clone(),
             broker: broker.clone(),
             controller: controller.clone(),
             partitions: partitions.clone(),
@@ -474,6 +475,7 @@ impl Builder {
 
         let startup = Startup {
             config,
+            commits: Default::default(),
             env: env.clone(),
             arbiters: state.arbiters.clone(),
             directory,

@@ -56,6 +56,7 @@ pub(super) struct Startup {
     pub(super) gateway: highwater_gateway::Gateway,
     pub(super) phases: PhaseTracker,
     pub(super) failure: FirstFailure,
+    pub(super) commits: crate::recovery::KnownCommits,
     /// The service of tiered storage, if the node has a bucket.
     #[cfg(feature = "archive")]
     pub(super) archive: Option<highwater_archive::Service>,

@@ -30,7 +30,7 @@ const UNMODELLED: &str = "is not in the model yet, and has hand-written tests";
 const EXEMPT: &[(Protocol, &str, &str)] = &[
     (Native, "ClusterStatus, DescribeHealth, SafeToStop, ReadClocks, ReadStatistics", HEALTH),
     (Native, "ReadActivity, ReadTopicSizes, InspectTopic, CloseConnections", HEALTH),
-    (Native, "DescribeStorage, PlanRepair, Repair, StartScrub, SetThrottle", REPAIR),
+    (Native, "DescribeStorage, PlanRepair, Repair, PurgeSetAside, StartScrub, SetThrottle", REPAIR),
     (Native, "AlterMirror, DescribeMirrors, ReadMirrorSource, CompareMirror, MirrorOffsets", MIRRORS),
     (Http, "GET /mirrors, PUT /mirrors/{mirror}, PATCH /mirrors/{mirror}, DELETE /mirrors/{mirror}", MIRRORS),
     (Http, "POST /mirrors/{mirror}/pause, POST /mirrors/{mirror}/resume", MIRRORS),

@@ -31,13 +31,17 @@ impl DirectoryContext {
         tracing::warn!(reason, "a file is damaged; replacing it from local data");
     }
 
-    /// Logs and counts the WAL files that a start has found damaged. They count as repaired only if nothing is missing.
-    pub(super) fn report_damaged_wal_files(&self, problems: &BTreeMap<u64, String>, has_faulty_groups: bool) {
+    /// Logs and counts the WAL files that a start has found damaged. If anything is missing, they are set aside, and
+    /// otherwise count as repaired.
+    pub(super) async fn report_damaged_wal_files(&self, problems: &BTreeMap<u64, String>, has_faulty_groups: bool) {
         let is_repaired = !has_faulty_groups && self.damage.groups.lock().is_empty();
         for (sequence, reason) in problems {
             tracing::error!(file = wal_files::path(*sequence), reason, is_repaired, "WAL is damaged");
             self.damage.found.fetch_add(1, Relaxed);
             self.damage.repaired.fetch_add(is_repaired.into(), Relaxed);
+            if !is_repaired {
+                self.set_aside_wal_file(*sequence).await;
+            }
             // The entries of faulty replicas would not be carried forward.
             if !has_faulty_groups {
                 self.replace_damaged_wal_file(*sequence);

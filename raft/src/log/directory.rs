@@ -117,11 +117,7 @@ impl Directory {
             return Err(CreateError::Dead { group, replica });
         }
 
-        self.inner.core.write_record(Some(group), Record::Create(replica)).await?;
-        self.lock_faulty_groups().remove(&group);
-        if let Some(replica) = predecessor {
-            self.submit_job(RecyclerJob::DeleteReplicaFiles(ReplicaKey { group, replica }));
-        }
+        self.end_replica(group, predecessor, Record::Create(replica)).await?;
 
         let shared = SharedGroupState::new(ReplicaKey { group, replica }, GroupState::empty());
         self.inner.core.context.groups().insert(group, shared.clone());
@@ -131,6 +127,12 @@ impl Directory {
     /// Returns the handle of a group; `None` when the group is unknown or was found faulty when the directory was
     /// opened.
     pub fn group(&self, group: GroupId) -> Option<Group> {
+        let is_faulty = self.lock_faulty_groups().contains_key(&group);
+        self.loaded_group(group).filter(|_| !is_faulty)
+    }
+
+    /// Like [`group`](Self::group), but also for a [quarantined](Self::quarantined) replica.
+    pub fn loaded_group(&self, group: GroupId) -> Option<Group> {
         let shared = self.inner.core.context.groups().get(&group).cloned()?;
         Some(Group::new(shared, self.inner.core.clone()))
     }
@@ -138,17 +140,24 @@ impl Directory {
     /// Removes a group, durable on return. Its files are then deleted in the background.
     pub async fn remove(&self, group: GroupId) -> io::Result<()> {
         let _guard = self.inner.lock_group(group).await;
-        let live = self.inner.core.context.groups().get(&group).cloned();
         let faulty = self.lock_faulty_groups().get(&group).map(|(replica, _)| *replica);
-        let Some(replica) = live.as_ref().map(|shared| shared.owner.replica).or(faulty) else { return Ok(()) };
-        if let Some(shared) = live {
-            shared.state().removed = true;
+        match faulty.or_else(|| Some(self.group(group)?.replica())) {
+            None => Ok(()),
+            replica => self.end_replica(group, replica, Record::Remove).await,
         }
-        self.inner.core.write_record(Some(group), Record::Remove).await?;
+    }
+
+    /// Writes a record that ends the group's current replica, if it has one.
+    async fn end_replica(&self, group: GroupId, replica: Option<ReplicaId>, record: Record) -> io::Result<()> {
+        if let Some(log) = self.loaded_group(group) {
+            log.shared.state().removed = true;
+        }
+        self.inner.core.write_record(Some(group), record).await?;
         self.inner.core.context.groups().remove(&group);
-        self.lock_faulty_groups().remove(&group);
-        self.submit_job(RecyclerJob::DeleteReplicaFiles(ReplicaKey { group, replica }));
-        Ok(())
+        if let Some(replica) = replica {
+            self.submit_job(RecyclerJob::DeleteReplicaFiles(ReplicaKey { group, replica }));
+        }
+        self.forget_fault(group).await
     }
 
     /// Stores a small value that belongs to the node rather than to a group under `key`, durable on return.

@@ -56,6 +56,7 @@ pub(super) async fn load_group(
     for entry in replayed.entries.values().filter(|entry| entry.header.len >= context.large_payload_bytes_min()) {
         context.files.add_large_payload_bytes(entry.file, entry.header.len.into());
     }
+    let is_quarantined = replayed.is_quarantined;
     let mut state = build_state(replayed, segments);
     let [applied, purged, last] = [state.applied, state.purged, state.last].map(|id| id.map_or(0, |id| id.index + 1));
     if purged > applied || last != state.next_index() {
@@ -76,7 +77,7 @@ pub(super) async fn load_group(
     let mut suspects: Vec<_> = stored.suspects.iter().filter_map(|index| state.segment_range_of(*index)).collect();
     suspects.dedup_by_key(|range| range.segment.first);
     let pending_install = state.installed.as_ref().map(|checkpoint| checkpoint.last);
-    let damage: Vec<Damage> = state.all_damage();
+    let damage: Vec<Damage> = if is_quarantined { Vec::new() } else { state.all_damage() };
     let shared = SharedGroupState::new(owner, state);
     damage.iter().for_each(|damage| context.report_damage(&shared, damage));
     if let Some(last) = pending_install {

@@ -52,6 +52,7 @@ mod load;
 mod open;
 mod outline;
 mod purge;
+mod quarantine;
 mod reader;
 mod record;
 mod recovery;
@@ -121,6 +122,12 @@ impl Entry {
     /// Whether the entry is such a placeholder. It cannot be applied, but keeps the offsets of the lost records.
     pub fn is_lost(&self) -> bool {
         self.payload.len() == Self::LOST_PAYLOAD.len() && self.payload.contiguous() == Self::LOST_PAYLOAD
+    }
+
+    /// Whether the entry is such a placeholder, or a proposal in the place of a lost one.
+    fn replaces_lost_entry(&self) -> bool {
+        use crate::machine::{EnvelopeHeader, decode};
+        self.is_lost() || decode(&self.payload).is_ok_and(|(header, _)| header.n == EnvelopeHeader::AFTER_LOSS)
     }
 }
 

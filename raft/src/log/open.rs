@@ -16,7 +16,7 @@ use super::{
     reader::{ReadPurpose, ReaderPool},
     recovery::{RecoveredWal, recover},
     reference_table,
-    replay::ReplayedGroup,
+    replay::{DAMAGE_REASON_KEY, ReplayedGroup},
     segment::{self, SegmentRange},
     state::SharedGroupState,
     summary_schedule::SummarySchedule,
@@ -87,8 +87,15 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
         identity::store(&*context.disk, id, version).await?;
     }
 
+    context.report_damaged_wal_files(&recovered.replay.damaged_files, !faulty.is_empty()).await;
+
     // Only now is it known which files the segments refer to.
+    let has_damage = !faulty.is_empty() || !context.damage.groups.lock().is_empty();
     for sequence in recovered.obsolete_files {
+        // An operator may have put it back, with entries that the log has no place for.
+        if has_damage && sequence < recovered.tail_file {
+            context.set_aside_wal_file(sequence).await;
+        }
         if !context.keep_if_referenced(sequence).await? {
             context.disk.remove(&wal_files::path(sequence)).await?;
         }
@@ -97,8 +104,6 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
     if context.has_space_to_reclaim() {
         let _ = jobs.send(RecyclerJob::Reclaim);
     }
-
-    context.report_damaged_wal_files(&recovered.replay.damaged_files, !faulty.is_empty());
 
     let metadata = wal.metadata.clone();
     context.update_free_bytes();
@@ -274,26 +279,32 @@ async fn load_groups(
     let mut suspects = Suspects::new();
     for (group, replayed_group) in replayed {
         let owner = ReplicaKey { group, replica: replayed_group.hard_state.replica };
+        let is_quarantined = replayed_group.is_quarantined;
         let loaded = match replayed_group.hard_state.faulty.clone() {
             Some(reason) => Err(reason),
             None => load_group(context, owner, replayed_group, files).await?,
         };
 
-        match loaded {
+        let reason = match loaded {
             Ok(loaded) => {
-                suspects.extend(loaded.suspects.into_iter().map(|range| (loaded.shared.clone(), range)));
-                context.groups().insert(group, loaded.shared);
+                context.groups().insert(group, loaded.shared.clone());
+                if !is_quarantined {
+                    suspects.extend(loaded.suspects.into_iter().map(|range| (loaded.shared.clone(), range)));
+                    continue;
+                }
+                String::from_utf8_lossy(&wal.metadata.get(DAMAGE_REASON_KEY).cloned().unwrap_or_default()).into_owned()
             }
             Err(reason) => {
                 keep_references(context, owner).await?;
-                tracing::error!(raft_group = %group, replica = %owner.replica, reason, "Raft group is faulty");
-                observe::replica_faulty(group, owner.replica, &reason);
                 if let Some(hard_state) = wal.groups.get_mut(&group) {
                     hard_state.faulty = Some(reason.clone());
                 }
-                faulty.insert(group, (owner.replica, reason));
+                reason
             }
-        }
+        };
+        tracing::error!(raft_group = %group, replica = %owner.replica, reason, "Raft group is faulty");
+        observe::replica_faulty(group, owner.replica, &reason);
+        faulty.insert(group, (owner.replica, reason));
     }
     Ok((wal, faulty, suspects))
 }

@@ -173,12 +173,14 @@ pub(super) async fn recover(
 
     let replay = &mut recovered.replay;
     replay.advance_to((u64::MAX, 0));
+    replay.compare_with_root_checkpoint(disk, highest_sequence).await;
     // The older file may have been retired, by lost records that also said where its entries are now.
     replay.lacks_state |=
         lacks_older_file && replay.directory_fault.is_some() && replay.new_damage.iter().any(|(file, _)| *file >= base);
     replay.finish(|| DirectoryId(env.random_u64()));
     replay.rescue_entries(disk, &sequences).await?;
     replay.mark_lost_ends();
+    replay.quarantine();
     set_outlines(replay, summary.as_ref());
 
     let live: Vec<u64> = recovered.files.iter().map(|(sequence, ..)| *sequence).collect();

@@ -142,7 +142,7 @@ async fn replace_in_wal(
         writes.push((written, header, epoch, entry.is_lost()));
     }
 
-    let ranges = |state: &GroupState| state.all_damage().len() as u64;
+    let ranges = |state: &GroupState| state.all_damage().len();
     let before = ranges(&shared.state());
     for (written, header, epoch, is_lost) in writes {
         let is_written = written.await?;
@@ -156,8 +156,15 @@ async fn replace_in_wal(
         }
         observe::reached("damaged WAL entry replaced");
     }
-    context.damage.repaired.fetch_add(before.saturating_sub(ranges(&shared.state())), Relaxed);
+    count_repairs(context, before.saturating_sub(ranges(&shared.state())), entries);
     Ok(())
+}
+
+/// Counts the ranges that `entries` have replaced, unless those stand for lost ones.
+fn count_repairs(context: &DirectoryContext, ranges: usize, entries: &[Applied]) {
+    if !entries.iter().any(|applied| applied.entry.replaces_lost_entry()) {
+        context.damage.repaired.fetch_add(ranges as u64, Relaxed);
+    }
 }
 
 /// Writes the segment that begins at `first` again, with `entries` in the place of those that do not verify.
@@ -205,7 +212,7 @@ async fn rewrite_segment(
     futures_util::future::OptionFuture::from(recorded).await.transpose()?;
     context.disk.rename(&new_path, &path).await?;
 
-    let published = publish_rewrite(context, shared, &range, len, damage);
+    let published = publish_rewrite(context, shared, &range, len, entries, damage);
     context.disk.sync_directory(&directory).await?;
     let Some(range) = published else { return Ok(()) };
     context.release_references(owner, range.entries()).await?;
@@ -221,6 +228,7 @@ fn publish_rewrite(
     shared: &SharedGroupState,
     range: &SegmentRange,
     len: u64,
+    entries: &[Applied],
     remaining: Vec<Damage>,
 ) -> Option<SegmentRange> {
     let mut state = shared.state();
@@ -230,7 +238,7 @@ fn publish_rewrite(
 
     let before = state.damage.len();
     let new_damage = state.set_damage(range.entries(), remaining);
-    context.damage.repaired.fetch_add((before + new_damage.len()).saturating_sub(state.damage.len()) as u64, Relaxed);
+    count_repairs(context, (before + new_damage.len()).saturating_sub(state.damage.len()), entries);
     state.oldest_records = None;
     drop(state);
     new_damage.iter().for_each(|damage| context.report_damage(shared, damage));

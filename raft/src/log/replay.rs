@@ -54,6 +54,9 @@ pub(super) struct ReplayedGroup {
     pub(super) may_lack_end: bool,
     /// Whether the replica is known only from the summary, so that a later replay would skip its entries.
     pub(super) lacks_creation: bool,
+    /// Whether `installed` is in no record yet.
+    pub(super) lacks_install: bool,
+    pub(super) is_quarantined: bool,
     /// The missing entries that were [found](super::rescue) outside valid frames.
     pub(super) rescued: BTreeMap<u64, Entry>,
 }
@@ -385,7 +388,7 @@ impl ReplayedGroup {
         unknown.first().map(|first| first.index)
     }
 
-    fn apply_record(&mut self, record: Record) {
+    pub(super) fn apply_record(&mut self, record: Record) {
         self.hard_state.apply(&record);
         match record {
             Record::Truncate { next } => drop(self.entries.split_off(&next)),

@@ -8,7 +8,7 @@
 //! * **Invariant:** a later start gets the same logs from that frame, without the summary.
 
 use super::{
-    Entry,
+    Entry, LogId,
     entry::{self, ENTRY_HEADER_LEN, EntryHeader, ReplicaKey},
     io::read_medium,
     record::{Record, kind},
@@ -18,7 +18,10 @@ use super::{
 };
 use crate::{GroupId, disk::Disk};
 use bytes::{Buf, Bytes};
-use std::{collections::BTreeMap, io};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 impl Replay {
     /// Applies the summary once the replay has reached its limit, if damage has left the state in doubt.
@@ -48,23 +51,41 @@ impl Replay {
         }
     }
 
-    /// Searches these WAL files for the missing entries.
+    /// Searches these WAL files for the missing and damaged entries. An operator may have put a file back.
     pub(super) async fn rescue_entries(&mut self, disk: &dyn Disk, files: &[u64]) -> io::Result<()> {
         // The owners of the missing entries, by term and index.
         let mut wanted = BTreeMap::<(u64, u64), Vec<ReplicaKey>>::new();
         for (id, group) in self.healthy_groups() {
             let owner = ReplicaKey { group: id, replica: group.hard_state.replica };
-            for entry in group.entries.values_mut().filter(|entry| entry.file == NO_FILE || group.lacks_creation) {
-                *entry = ReplayedEntry::missing(entry.header.id);
-                wanted.entry((entry.header.id.term, entry.header.id.index)).or_default().push(owner);
+            let mut ids = BTreeSet::new();
+            for entry in group.entries.values_mut().filter(|entry| entry.is_damaged || group.lacks_creation) {
+                let LogId { term, index } = entry.header.id;
+                ids.extend([(term, index), (term, index + 1)]);
+                if group.lacks_creation {
+                    *entry = ReplayedEntry::missing(entry.header.id);
+                }
             }
+            ids.into_iter().for_each(|id| wanted.entry(id).or_default().push(owner));
         }
 
+        let mut found = BTreeMap::new();
         for sequence in files.iter().filter(|_| !wanted.is_empty()) {
             let file = disk.open(&wal_files::path(*sequence), false).await?;
             let bytes = read_medium(&*file, 0, usize::try_from(file.len().await?).unwrap_or(usize::MAX)).await?.bytes;
             for (owner, entry) in find_entries(&bytes, &wanted) {
-                self.groups.entry(owner.group).or_default().rescued.insert(entry.index, entry);
+                found.insert((owner.group, LogId { term: entry.term, index: entry.index }), entry);
+            }
+        }
+
+        for (&(owner, id), entry) in &found {
+            let group = self.groups.entry(owner).or_default();
+            let stored = |id: LogId| group.entries.get(&id.index).filter(|stored| stored.header.id == id);
+            // An earlier start may have added the entry for a whole lost end, of which it would restore only a part.
+            let next = LogId { index: id.index + 1, ..id };
+            let may_mark_end = found.contains_key(&(owner, next)) && stored(next).is_none();
+            if stored(id).is_some_and(|stored| stored.file == NO_FILE || (stored.is_damaged && !may_mark_end)) {
+                group.entries.insert(id.index, ReplayedEntry::missing(id));
+                group.rescued.insert(id.index, entry.clone());
             }
         }
         Ok(())
@@ -77,6 +98,9 @@ impl Replay {
         let mut records = Vec::new();
         for (id, group) in self.healthy_groups() {
             let owner = ReplicaKey { group: id, replica: group.hard_state.replica };
+            if let Some(checkpoint) = group.installed.clone().filter(|_| group.lacks_install) {
+                records.push(EncodedRecord::from_record(Some(id), &Record::Install(checkpoint)));
+            }
             if may_lack_truncation {
                 records.push(EncodedRecord::from_record(Some(id), &Record::Truncate { next: group.end() }));
             }
@@ -106,7 +130,9 @@ impl Replay {
 
     /// Notes that the restating `records` were written to these `positions` of `file`.
     pub(super) fn locate_restated(&mut self, records: &[EncodedRecord], file: u64, positions: &[u64]) {
-        for (record, start) in records.iter().zip(positions).filter(|(record, _)| record.kind != kind::TRUNCATE) {
+        for (record, start) in
+            records.iter().zip(positions).filter(|(record, _)| record.kind == kind::CARRIED_FORWARD_ENTRIES)
+        {
             let group = self.groups.entry(GroupId(record.group)).or_default();
             for (_, entry) in group.entries.range_mut(record.first..record.end) {
                 (entry.file, entry.position) = (file, start + entry.position);

@@ -1,24 +1,23 @@
-//! Recovery of replicas without peers, from damage that no [summary](super::summary) covers.
+//! Recovery from damage to the WAL that no [summary](super::summary) covers.
 //!
-//! Damage to the WAL whose extent is unknown normally makes replicas faulty, since they may have lost a vote or a
-//! promise. A replica without peers has promised nothing, and nothing could replace it. So it keeps what can be read,
-//! and the entries that it may lack count as [damaged](super::damage).
+//! Each replica keeps what can be read, and the entries that it may lack count as [damaged](super::damage). It may also
+//! have lost a vote, so it is [quarantined](super::quarantine), unless the directory is the only copy.
 
 use super::{
-    Directory, Group, LogId,
+    Directory, Group, LogId, checkpoint,
+    entry::ReplicaKey,
     jobs::RecyclerJob,
+    record::Record,
     replay::{Replay, ReplayedEntry, ReplayedGroup, UNKNOWN_TERM},
     summary::ROOT_GROUP,
 };
-use crate::{GroupId, clock};
-use bytes::{Buf, Bytes};
+use crate::{GroupId, clock, disk::Disk};
+use bytes::Bytes;
 use std::{collections::BTreeSet, io, sync::atomic::Ordering::Relaxed, time::Duration};
 use tokio::sync::oneshot;
 
 /// Metadata key whose value is not empty while the directory's groups have no other replicas.
 const ONLY_COPY_KEY: &str = "log.only";
-/// Metadata key of the ids of the groups that have no other replica, in a directory that has other groups too.
-const SOLE_REPLICAS_KEY: &str = "log.sole";
 const CHECKPOINT_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Most entries that a group can lack. WAL files hold fewer.
 const MISSING_ENTRIES_MAX: u64 = 1 << 24;
@@ -29,13 +28,7 @@ impl Directory {
         self.update_metadata(ONLY_COPY_KEY, Bytes::from_static(if is_only_copy { &[1] } else { &[] })).await
     }
 
-    /// Records the groups that have no replica elsewhere. Durable on return. They stay readable when damage gives the
-    /// directory a new [id](Self::id). The list may be outdated by then, so the owner must not let them vote unasked.
-    pub async fn set_sole_replicas(&self, groups: &[GroupId]) -> io::Result<()> {
-        self.update_metadata(SOLE_REPLICAS_KEY, groups.iter().flat_map(|group| group.0.to_be_bytes()).collect()).await
-    }
-
-    async fn update_metadata(&self, key: &str, value: Bytes) -> io::Result<()> {
+    pub(super) async fn update_metadata(&self, key: &str, value: Bytes) -> io::Result<()> {
         match self.metadata(key).unwrap_or_default() == value {
             true => Ok(()),
             false => self.set_metadata(key, value).await,
@@ -76,7 +69,26 @@ impl Replay {
         self.metadata.get(ONLY_COPY_KEY).is_some_and(|value| !value.is_empty())
     }
 
-    /// Takes back the faults that this replay has found in replicas without peers, and returns their groups.
+    /// Continues group 0 from its checkpoint if that is past the end of its log, which shows that the WAL file `newest`
+    /// has lost its end.
+    pub(super) async fn compare_with_root_checkpoint(&mut self, disk: &dyn Disk, newest: u64) {
+        let is_needed = self.is_only_copy() || self.directory_fault.is_some();
+        let Some(root) = self.groups.get_mut(&ROOT_GROUP).filter(|root| is_needed && root.hard_state.faulty.is_none())
+        else {
+            return;
+        };
+        let owner = ReplicaKey { group: ROOT_GROUP, replica: root.hard_state.replica };
+        // Loading the group reports a checkpoint that cannot be read.
+        if let Ok(Some(stored)) = checkpoint::read(disk, owner, &checkpoint::restart_checkpoint_path(owner)).await
+            && stored.last.index >= root.end()
+        {
+            root.apply_record(Record::Install(stored));
+            root.lacks_install = true;
+            self.report_directory_damage(newest, u64::MAX, "the file lacks entries that a checkpoint has");
+        }
+    }
+
+    /// Takes back the faults that this replay has found in replicas that can be read, and returns their groups.
     pub(super) fn salvage(&mut self) -> BTreeSet<GroupId> {
         let mut salvaged = BTreeSet::new();
         if self.lacks_state {
@@ -85,9 +97,8 @@ impl Replay {
         if self.is_only_copy() && !self.groups.values().any(|group| group.is_unknown) {
             self.directory_fault = None;
             salvaged.extend(self.groups.keys());
-        } else if let (Some(_), Some(sole)) = (&self.directory_fault, self.metadata.get(SOLE_REPLICAS_KEY)) {
-            salvaged.extend(sole.chunks_exact(8).map(|mut id| GroupId(id.get_u64())));
-            salvaged.retain(|id| self.groups.get(id).is_some_and(|group| !group.is_unknown));
+        } else if self.directory_fault.is_some() {
+            salvaged.extend(self.groups.iter().filter(|(_, group)| !group.is_unknown).map(|(id, _)| id));
         }
 
         for (_, group) in self.groups.iter_mut().filter(|(id, _)| salvaged.contains(*id)) {
@@ -101,8 +112,7 @@ impl Replay {
     /// loss is then reported, and no offset is assigned, until an operator accepts it.
     pub(super) fn mark_lost_ends(&mut self) {
         for (_, group) in self.healthy_groups().filter(|(id, group)| group.may_lack_end && *id != ROOT_GROUP) {
-            let last = group.entries.values().next_back().map(|entry| entry.header.id);
-            let term = last.or(group.hard_state.last_known_applied()).map_or(0, |last| last.term);
+            let term = group.last_term();
             // The first entry holds only the members of the group.
             for index in group.end()..=group.end().max(1) {
                 group.entries.insert(index, ReplayedEntry::missing(LogId { term, index }));
@@ -112,6 +122,11 @@ impl Replay {
 }
 
 impl ReplayedGroup {
+    pub(super) fn last_term(&self) -> u64 {
+        let last = self.entries.values().next_back().map(|entry| entry.header.id);
+        last.or(self.hard_state.last_known_applied()).map_or(0, |last| last.term)
+    }
+
     /// Adds a damaged entry for each missing one, and gives it the term of its predecessor.
     fn mark_missing_entries(&mut self) {
         let Some(mut previous) = self.hard_state.moved.as_ref().map(|moved| moved.upto).or_else(|| {
@@ -120,7 +135,10 @@ impl ReplayedGroup {
         }) else {
             return;
         };
-        let last = self.entries.keys().next_back().copied().max(self.hard_state.applied.map(|id| id.index));
+        // A repair may have replaced applied entries by those of a later term.
+        let last_term = Some(self.last_term()).filter(|term| *term != UNKNOWN_TERM);
+        let applied = self.hard_state.last_known_applied().filter(|applied| Some(applied.term) >= last_term);
+        let last = self.entries.keys().next_back().copied().max(applied.map(|id| id.index));
         let Some(last) = last.filter(|last| last.saturating_sub(previous.index) < MISSING_ENTRIES_MAX) else { return };
 
         for index in previous.index + 1..=last {

@@ -49,6 +49,25 @@ async fn open_if_present(disk: &dyn Disk, path: &str) -> io::Result<Option<Arc<d
 }
 
 impl DirectoryContext {
+    pub(super) async fn set_aside_wal_file(&self, sequence: u64) {
+        let file = wal_files::path(sequence);
+        match self.set_aside_file(&file).await {
+            Ok(()) => tracing::info!(file, "set aside what is left of a WAL file"),
+            Err(error) => tracing::warn!(file, %error, "failed to set aside a WAL file"),
+        }
+    }
+
+    /// Copies a file, with zeros for unreadable blocks.
+    async fn set_aside_file(&self, path: &str) -> io::Result<()> {
+        let copy_path = format!("{SET_ASIDE_DIR}/{}", path.replace('/', "-"));
+        let Some(source) = open_if_present(&*self.disk, path).await? else { return Ok(()) };
+        let Some(mut copy) = NewFile::create(self, &copy_path).await? else { return Ok(()) };
+        for position in (0..source.len().await?).step_by(CHUNK_BYTES) {
+            copy.append(read_medium(&*source, position, CHUNK_BYTES).await?.bytes).await?;
+        }
+        copy.finish().await
+    }
+
     pub(super) async fn is_set_aside(&self, owner: ReplicaKey) -> io::Result<bool> {
         Ok(open_if_present(&*self.disk, &path_of(owner)).await?.is_some())
     }
@@ -93,7 +112,7 @@ impl Directory {
     /// Makes the entries of a group's replica outlast its removal. Durable on return. Returns the path for
     /// [`read_set_aside`], if there is a replica.
     pub async fn set_aside(&self, group: GroupId) -> io::Result<Option<String>> {
-        let log = self.group(group);
+        let log = self.loaded_group(group);
         let faulty = self.inner.faulty.lock().get(&group).map(|(replica, _)| *replica);
         let Some(replica) = log.as_ref().map(Group::replica).or(faulty) else { return Ok(None) };
         let owner = ReplicaKey { group, replica };
@@ -111,6 +130,13 @@ impl Directory {
             Ok(Some(path))
         };
         // The work waits for the reader thread of replication, so it needs another one.
+        self.inner.core.readers.run(ReadPurpose::Fetch, work).await?
+    }
+
+    /// Whether anything is set aside, also by the start of this directory.
+    pub async fn has_set_aside(&self) -> io::Result<bool> {
+        let context = self.inner.core.context.clone();
+        let work = move || async move { Ok(!context.disk.list(SET_ASIDE_DIR).await?.is_empty()) };
         self.inner.core.readers.run(ReadPurpose::Fetch, work).await?
     }
 
@@ -156,19 +182,13 @@ impl Group {
         Ok(())
     }
 
-    /// Copies the files that hold these damaged entries, with zeros for unreadable blocks. Durable on return.
+    /// Copies the files that hold these damaged entries. Durable on return.
     pub async fn set_aside_damage(&self, entries: Range<u64>) -> io::Result<()> {
         let paths = self.files_with(&entries);
         let context = self.core.context.clone();
         let work = move || async move {
             for path in paths {
-                let copy_path = format!("{SET_ASIDE_DIR}/{}", path.replace('/', "-"));
-                let Some(source) = open_if_present(&*context.disk, &path).await? else { continue };
-                let Some(mut copy) = NewFile::create(&context, &copy_path).await? else { continue };
-                for position in (0..source.len().await?).step_by(CHUNK_BYTES) {
-                    copy.append(read_medium(&*source, position, CHUNK_BYTES).await?.bytes).await?;
-                }
-                copy.finish().await?;
+                context.set_aside_file(&path).await?;
             }
             Ok(())
         };

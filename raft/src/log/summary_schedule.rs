@@ -15,6 +15,8 @@ const INTERVAL_PER_GROUP: Duration = Duration::from_millis(2);
 const BUSY_DELAY: Duration = Duration::from_millis(400);
 /// Further idle time after which a summary is synced.
 const SYNC_DELAY: Duration = Duration::from_millis(400);
+/// The number of groups up to which each new one gets a summary at once.
+const URGENT_CREATIONS_MAX: usize = 1_000;
 
 pub(super) struct SummarySchedule {
     next_at: Instant,
@@ -48,9 +50,10 @@ impl SummarySchedule {
         self.is_urgent || now >= self.next_at + BUSY_DELAY
     }
 
-    /// Makes a summary due after a record without which a start could not use the segments.
-    pub(super) fn note_record(&mut self, group: Option<GroupId>, record: &Record) {
+    /// Makes a summary due after a record without which a start could not use the segments, or would not know of a group.
+    pub(super) fn note_record(&mut self, group: Option<GroupId>, record: &Record, groups: usize) {
         match record {
+            Record::Create(_) => return self.is_urgent |= groups < URGENT_CREATIONS_MAX,
             Record::Retired { .. } => {}
             Record::MovedToSegments(_) if group == Some(ROOT_GROUP) => {}
             _ => return,

@@ -520,7 +520,7 @@ impl WalWriter {
     }
 
     fn apply_record(&mut self, group: Option<GroupId>, record: &Record) {
-        self.summaries.note_record(group, record);
+        self.summaries.note_record(group, record, self.groups.len());
         match (group, record) {
             (Some(group), Record::Remove) => drop(self.groups.remove(&group)),
             (Some(group), Record::Create(_)) => self.groups.entry(group).or_default().apply(record),

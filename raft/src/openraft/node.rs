@@ -129,7 +129,7 @@ impl NodeNetwork {
 /// The replicas of a node, and their shared state.
 pub(crate) struct RaftNode {
     options: Arc<HostOptions>,
-    directory: log::Directory,
+    pub(super) directory: log::Directory,
     pub(crate) env: Env,
     pub(crate) net: Arc<NodeNetwork>,
     detector: Detector,

@@ -98,8 +98,11 @@ impl RaftHost {
         proposal: Option<Payload>,
     ) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
-            let _opening = self.node.start_opening(group, replica).map_err(io::Error::other)?;
-            let log = self.node.get_or_create_log(group, replica).await.map_err(io::Error::other)?;
+            let opening = self.node.start_opening(group, replica).map_err(io::Error::other)?;
+            let log = match self.node.directory.quarantined(group).filter(|log| log.replica() == replica) {
+                Some(log) => log,
+                None => self.node.get_or_create_log(group, replica).await.map_err(io::Error::other)?,
+            };
             if log.last().is_some_and(|last| last.term >= term) {
                 return Ok(());
             }
@@ -116,7 +119,9 @@ impl RaftHost {
             if self.term(&log) < term {
                 log.save_vote(codec::encode_vote(&Vote::new(Term::new(term), replica)), Box::new(drop));
             }
-            append_and_flush(&log, entries).await
+            append_and_flush(&log, entries).await?;
+            drop(opening);
+            self.node.directory.end_quarantine(group).await
         })
     }
 }

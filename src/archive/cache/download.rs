@@ -73,7 +73,12 @@ impl BlockCache {
 
     /// Returns the highest leader epoch with which the batches that `cluster` has written are served.
     pub(crate) fn epoch_max(&self, partition: TopicPartition, cluster: u64) -> u64 {
-        match self.0.controller.with_metadata(|metadata| metadata.archive_ids().position(|id| id == cluster)) {
+        let position = self.0.controller.with_metadata(|metadata| match metadata.cluster_id {
+            Some(_) => metadata.archive_ids().position(|id| id == cluster),
+            // Only a repair reads objects before any metadata is applied, and compares their epochs with its log's.
+            None => Some(0),
+        });
+        match position {
             None => 0,
             Some(0) => u64::MAX,
             Some(_) => self.0.controller.leader_of(partition).map_or(u64::MAX, |(_, epoch)| epoch),

@@ -5,7 +5,11 @@ mod download;
 mod entries;
 mod window;
 
-use crate::{Bucket, BucketError, SHORT_POLL_INTERVAL, format::container::Seal, lists};
+use crate::{
+    Bucket, BucketError, SHORT_POLL_INTERVAL,
+    format::{container::Seal, names::Folder},
+    lists,
+};
 use entries::{Entries, Key, Outcome, Value};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use highwater_broker::{
@@ -81,6 +85,12 @@ impl BlockCache {
         &self.0.bucket
     }
 
+    /// Checks that the bucket responds, and is not an empty mount point, before an object is taken for lost.
+    pub(crate) async fn check_marker(&self) -> Result<(), BucketError> {
+        let cluster = self.0.controller.with_metadata(|metadata| metadata.archive_id()).unwrap_or_default();
+        self.bucket().check_marker(&Folder::Nodes.name(cluster, &[self.0.controller.node().0.into()])).await
+    }
+
     pub(crate) async fn expire_periodically(&self, partitions: &Partitions) {
         let is_in_use = |partition, object| {
             let archive = partitions.find(partition).and_then(|handle| handle.archive());
@@ -114,10 +124,13 @@ impl BlockCache {
                 let _permit = cache.0.download_bytes.acquire_many(weight).await;
                 download.await
             };
-            let result = match cache.window().filter(|_| bytes > 0) {
+            let mut result = match cache.window().filter(|_| bytes > 0) {
                 Some(window) => window.run(bytes, stalled(cache.bucket()), download).await,
                 None => download.await,
             };
+            if matches!(result, Err(BucketError::Missing(_))) {
+                result = cache.check_marker().await.and(result);
+            }
             if let Err(error) = &result {
                 cache.bucket().findings().record_damage(key.0, object, key.2, error);
             }

@@ -6,12 +6,11 @@ use super::is_compacted_later;
 use crate::{
     BucketError, PartitionError, Service,
     bucket::if_readable,
-    damage::Blocks,
     format::{
         manifest::{Key, SavedQueues},
         records::{epoch_of, limit_epoch},
     },
-    inventory::{Stored, clusters_of},
+    inventory::Stored,
     lineage::Ancestry,
     lists,
     recovery::{SavedLog, end_transactions},
@@ -60,7 +59,6 @@ struct Gap<'a> {
     machine: &'a PartitionMachine,
     saved: SavedLog,
     queues: SavedQueues,
-    stored: Stored,
 }
 
 /// The step that closes a [`Gap`], without the object for the records in packs.
@@ -85,16 +83,16 @@ impl<'a> Gap<'a> {
             // A restored partition may be lost before it was saved.
             clusters.extend(Ancestry::load(bucket, metadata.cluster_id.unwrap_or_default()).await?.ancestors);
         }
+        let mut lacks_manifests = metadata.tiering_of(partition.topic).is_some();
         for cluster in clusters {
             let catalog = bucket.catalog(cluster, since).await?;
+            lacks_manifests &= catalog.written_ms.is_none();
             let mut saved = SavedLog::new(&catalog, cluster, partition)?;
             if saved.term == 0 && metadata.tiering_of(partition.topic).is_none() {
                 continue;
             }
-            let clusters = [&saved.objects, machine.archive().objects()].into_iter().flat_map(clusters_of);
-            let stored = Stored::list(bucket, partition, clusters.chain([cluster])).await?;
             if !is_compacted {
-                saved.extend(&service.cache, &stored.0).await?;
+                saved.extend(&service.cache, &Stored::list(bucket, partition, [cluster]).await?.0).await?;
             }
             if saved.term == 0 && saved.objects.is_empty() {
                 if let Some(error) = catalog.unreadable.first() {
@@ -106,7 +104,11 @@ impl<'a> Gap<'a> {
             let has_more = saved.end() > machine.next_offset()
                 || (saved.end() == machine.next_offset() && is_compacted_later(&saved, machine.archive().objects()));
             let queues = catalog.get(Key::Queues(partition))?.unwrap_or_default();
-            return Ok(has_more.then_some(Self { service, machine, saved, queues, stored }));
+            return Ok(has_more.then_some(Self { service, machine, saved, queues }));
+        }
+        if lacks_manifests && !bucket.is_registered() {
+            let reason = "it has no manifest of this cluster; check archive.url and that a directory is mounted";
+            return Err(BucketError::Unavailable(reason.into()));
         }
         Ok(None)
     }
@@ -120,7 +122,7 @@ impl<'a> Gap<'a> {
         }
 
         let mut tail = saved.read_tail(bucket, saved.objects_end()).await?;
-        let open = end_transactions(&mut tail);
+        let open = end_transactions(&mut tail, &[]);
         let is_too_far = !machine.open_transactions().is_empty() && tail.offsets.end >= next_offset + OFFSETS_MAX;
         if is_too_far || open.iter().any(|first_offset| *first_offset < next_offset) {
             return Err(AdoptionError::Unusable("a transaction of the surviving log is still open"));
@@ -141,13 +143,8 @@ impl<'a> Gap<'a> {
         // The disks give up their copies.
         let is_local = |object: &&Object| !is_empty && object.overlaps(&(machine.archive().local_start()..next_offset));
         let kept = machine.archive().objects().iter().filter(|object| object.id.end <= start);
-        let mut is_intact = kept.filter(is_local).all(|object| {
-            self.stored.check(bucket, partition, object).is_ok() && !bucket.findings().is_damaged(partition, object.id)
-        });
-        for object in objects.iter().filter(is_local) {
-            is_intact &= !object.is_partial && service.is_intact(partition, *object, Blocks::All).await?;
-        }
-        if !is_intact {
+        let local: Vec<Object> = kept.chain(&objects).filter(is_local).copied().collect();
+        if !service.are_intact(partition, local).await? {
             return Err(AdoptionError::Unusable("objects with records of the surviving log are missing or damaged"));
         }
 
@@ -169,6 +166,10 @@ impl<'a> Gap<'a> {
     ) -> Result<bool, BucketError> {
         let Self { service, machine, saved, .. } = self;
         let end = machine.next_offset();
+        let own = machine.archive().objects().last().filter(|last| last.id.end == end);
+        // The entry of a restore or an adoption is later than its records.
+        let is_own_last =
+            |timed: &TimedBatch| is_own_last(timed) || own.is_some_and(|own| own.newest_ms == timed.appended_ms);
         let has_own_last =
             |batches: &[TimedBatch]| batches.iter().any(|timed| timed.offsets().end == end && is_own_last(timed));
         let Some(entry) = saved.objects.iter().find(|object| object.id.end >= end) else {
@@ -176,7 +177,6 @@ impl<'a> Gap<'a> {
         };
 
         // The objects below one id belong to one history.
-        let own = machine.archive().objects().last().filter(|last| last.id.end == end);
         if own.is_some_and(|own| own.id == entry.id || own.id.cluster == saved.cluster) {
             return Ok(true);
         }

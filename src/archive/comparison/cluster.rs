@@ -5,7 +5,8 @@ use crate::{COMMAND_TIMEOUT, PartitionError, Service, format::manifest::Key, rec
 use highwater_broker::controller::{CONTROLLER_GROUP, machine::Metadata};
 use highwater_protocol::{
     api::{ClusterState, TopicState},
-    types::TopicId,
+    copy::Copier,
+    types::{TopicId, encode},
 };
 use highwater_raft::GroupId;
 use highwater_util::ArchiveBug;
@@ -54,8 +55,7 @@ pub(crate) async fn compare_cluster(
     for &(group, term) in led.iter().filter(|_| !ArchiveBug::BucketNotCompared.is_injected()) {
         let key = if group == CONTROLLER_GROUP { Key::Cluster } else { Key::Offsets(group.0) };
         let topic = if key == Key::Cluster { lost_topic(&service.metadata(), catalog, seen)? } else { None };
-        let history = catalog.newest.get(&key).and_then(|found| found.entry.history.as_ref());
-        let has_later_metadata = history.is_some_and(|history| history.version > service.metadata().version);
+        let has_later_metadata = key == Key::Cluster && has_later_metadata(service, catalog).await;
         let difference = match topic {
             Some(topic) => format!("the bucket has partitions of topic {} that this cluster lacks", topic.name),
             None if is_superseded(service, catalog, key, term) || has_later_metadata => {
@@ -69,6 +69,23 @@ pub(crate) async fn compare_cluster(
         return Err(fork(service, cluster, difference).await);
     }
     Ok(())
+}
+
+async fn has_later_metadata(service: &Service, catalog: &Catalog) -> bool {
+    let Some(saved) = catalog.newest.get(&Key::Cluster).map(|found| &found.entry) else { return false };
+    let Some(history) = &saved.history else { return false };
+    let own_entry = identify_entry(service, history.last_entry.map(|(index, _)| index)).await;
+    let has_diverged = own_entry.zip(history.last_entry).is_some_and(|(own, saved)| own != saved);
+    history.version > service.metadata().version
+        || (has_diverged && saved.body.0 != encode(&service.broker.export_for_bucket().carried_by(Copier::Bucket)))
+}
+
+/// Returns the index and a checksum of one of the controller's entries, by default the last applied one, if it is retained.
+pub(crate) async fn identify_entry(service: &Service, index: Option<u64>) -> Option<(u64, u32)> {
+    let log = service.directory.group(CONTROLLER_GROUP)?;
+    let index = index.or(log.applied().map(|applied| applied.index))?;
+    let entry = log.read(index, index.checked_add(1)?, 1).await.ok()?.pop().filter(|entry| entry.index == index)?;
+    Some((index, crc32c::crc32c_append(crc32c::crc32c(&entry.term.to_be_bytes()), &entry.payload.contiguous())))
 }
 
 fn lost_topic(metadata: &Metadata, catalog: &Catalog, seen: &SeenTopics) -> Result<Option<TopicState>, PartitionError> {

@@ -4,7 +4,10 @@
 //! **Invariant:** damage to one object changes no other, and costs only the records that have no intact copy.
 
 mod replace;
+mod salvage;
 mod scrub;
+
+pub(crate) use salvage::{Salvager, Unrecoverable};
 
 use crate::{
     BucketError, PartitionError, Service,
@@ -12,15 +15,16 @@ use crate::{
     format::names,
     health::{Damage, Reporter},
     leader_term, lists,
-    registration::check_marker,
 };
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use highwater_broker::partition::{Handle, machine::archive::Object};
 use highwater_protocol::{api::LostObject, construct, types::TopicPartition};
-use replace::{Replacer, Unrecoverable};
+use replace::Replacer;
 use std::time::Duration;
 
 /// The interval at which damaged objects are read again, since an operator may have put them back.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+const CONCURRENT_CHECKS_MAX: usize = 8;
 
 /// The blocks that a verification reads after the index.
 #[derive(Clone, Copy)]
@@ -77,7 +81,7 @@ impl Service {
         let Err(mut error) = read().await else { return Ok(()) };
         if error.is_transient() {
             // A store that serves other objects withholds this one, as for a storage class or a disabled key.
-            check_marker(self).await?;
+            self.cache.check_marker().await?;
             error = match read().await {
                 Ok(()) => return Ok(()),
                 Err(BucketError::Unavailable(reason)) => {
@@ -100,6 +104,20 @@ impl Service {
     ) -> Result<bool, BucketError> {
         Ok(!self.bucket().findings().is_damaged(partition, object.id)
             && if_readable(self.verify(partition, object, blocks).await)?.is_some())
+    }
+
+    /// Reads these objects completely, and returns whether they have all their records.
+    ///
+    /// # Errors
+    /// Fails if the bucket is unavailable.
+    pub async fn are_intact(&self, partition: TopicPartition, objects: Vec<Object>) -> Result<bool, BucketError> {
+        let check =
+            async |object: Object| Ok(!object.is_partial && self.is_intact(partition, object, Blocks::All).await?);
+        let checks = stream::iter(objects).map(check).buffer_unordered(CONCURRENT_CHECKS_MAX);
+        match checks.try_all(std::future::ready).await {
+            Ok(false) => self.cache.check_marker().await.map(|()| false),
+            result => result,
+        }
     }
 
     /// Reads the damaged objects of the selected partitions again, and replaces those whose records have another copy.
@@ -140,7 +158,7 @@ impl Service {
             }))
         };
         let lost: Vec<_> = self.bucket().findings().damaged().into_iter().filter_map(describe).collect();
-        if lost.is_empty() || check_marker(self).await.is_ok() { lost } else { Vec::new() }
+        if lost.is_empty() || self.cache.check_marker().await.is_ok() { lost } else { Vec::new() }
     }
 
     /// Replaces the named objects by what can be read of them, in the partitions that this node leads. Returns how many

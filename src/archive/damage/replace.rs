@@ -1,48 +1,32 @@
-//! Replaces one object: from the disks, or from its intact blocks and other objects with the same offsets.
+//! Replaces one object: from the disks, or by what can be [salvaged](super::salvage).
 
-use super::is_local;
+use super::{
+    is_local,
+    salvage::{Salvager, Unrecoverable},
+};
 use crate::{
-    BucketError, PartitionError, Service,
-    bucket::if_readable,
-    commit,
-    format::names,
-    inventory::Stored,
-    leader_term, lists,
-    registration::check_marker,
-    uploader::contents::{append, read_contents},
+    BucketError, PartitionError, Service, bucket::if_readable, commit, format::names, inventory::Stored, leader_term,
+    lists, uploader::contents::read_contents,
 };
 use highwater_broker::partition::{
     Handle,
     archive::ObjectContents,
-    machine::{
-        archive::{ArchiveStep, Object, ObjectId, Replacement},
-        compaction::TimedBatch,
-    },
+    machine::archive::{ArchiveStep, Object, ObjectId, Replacement},
 };
-use std::{
-    collections::{BTreeMap, btree_map::Entry},
-    ops::Range,
-};
-
-/// What happens if some of an object's records have no copy.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unrecoverable {
-    Wait,
-    Skip,
-}
+use std::ops::Range;
 
 /// Works on one partition, and keeps what it has read for the next object.
 pub(super) struct Replacer<'a> {
     service: &'a Service,
     handle: &'a Handle,
-    listings: BTreeMap<u64, Stored>,
+    salvager: Salvager<'a>,
     /// The entry of the partition in which the last object was found, and its members.
     entry: (ObjectId, Vec<Object>),
 }
 
 impl<'a> Replacer<'a> {
     pub(super) fn new(service: &'a Service, handle: &'a Handle) -> Self {
-        Self { service, handle, listings: BTreeMap::new(), entry: Default::default() }
+        Self { service, handle, salvager: Salvager::new(service, handle.partition()), entry: Default::default() }
     }
 
     /// Returns an object if the partition still uses it.
@@ -71,7 +55,7 @@ impl<'a> Replacer<'a> {
             let Some((contents, is_partial)) = self.collect(object, offsets, unrecoverable).await? else {
                 return Ok(());
             };
-            check_marker(self.service).await?;
+            self.service.cache.check_marker().await?;
             let upload = bucket.upload(partition, term, contents).await?;
             let Object { compacted_ms, has_tombstones, .. } = object;
             let is_partial = is_partial || object.is_partial;
@@ -86,25 +70,13 @@ impl<'a> Replacer<'a> {
         Ok(())
     }
 
-    /// Returns the stored objects of one history that have some of these offsets.
-    async fn overlapping(&mut self, cluster: u64, offsets: &Range<u64>) -> Result<Vec<Object>, BucketError> {
-        let stored = match self.listings.entry(cluster) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => {
-                check_marker(self.service).await?;
-                unknown.insert(Stored::list(self.service.bucket(), self.handle.partition(), [cluster]).await?)
-            }
-        };
-        Ok(stored.0.iter().filter(|object| object.overlaps(offsets)).copied().collect())
-    }
-
     async fn rebuild_list(
         &mut self,
         cluster: u64,
         mut offsets: Range<u64>,
         unrecoverable: Unrecoverable,
     ) -> Result<Option<Vec<Object>>, BucketError> {
-        let stored = Stored(self.overlapping(cluster, &offsets).await?);
+        let stored = Stored(self.salvager.overlapping(cluster, &offsets).await?);
         let mut members = Vec::new();
         while !offsets.is_empty() {
             let mut found = stored.chain(&self.service.cache, self.handle.partition(), offsets.clone()).await?;
@@ -140,55 +112,14 @@ impl<'a> Replacer<'a> {
             };
         }
 
-        // Another object would undo compaction, and that of a restore may end with markers of its own.
-        let mut sources = self.overlapping(object.id.cluster, &offsets).await?;
-        sources.retain(|other| other.id != object.id && other.id.term > 0 && object.compacted_ms.is_none());
-        if sources.is_empty() && unrecoverable == Unrecoverable::Wait {
+        let Some((contents, lost)) = self.salvager.collect(object, offsets, unrecoverable).await? else {
             return Ok(None);
-        }
-
-        let (cache, mut parts) = (&self.service.cache, Vec::new());
-        for source in sources.into_iter().chain([object]) {
-            let Some(open) = if_readable(cache.download_index(self.handle.partition(), source).await)? else {
-                continue;
-            };
-            for block in &open.index.blocks {
-                let wanted = block.offsets.start.max(offsets.start)..block.offsets.end.min(offsets.end);
-                if !wanted.is_empty() {
-                    let part = if_readable(cache.download_contents(&open, wanted).await)?;
-                    parts.extend(part.filter(|part| source.id == object.id || is_copy_from(&object, part)));
-                }
-            }
-        }
-        parts.sort_by_key(|part| part.offsets.start);
-
-        let empty_at = |offset| ObjectContents { offsets: offset..offset, ..ObjectContents::default() };
-        let (mut contents, mut is_partial) = (empty_at(offsets.start), false);
-        for part in parts.into_iter().chain([empty_at(offsets.end)]) {
-            if part.offsets.start > contents.offsets.end {
-                if unrecoverable == Unrecoverable::Wait {
-                    return Ok(None);
-                }
-                self.log_loss(contents.offsets.end..part.offsets.start);
-                is_partial = true;
-            }
-            append(&mut contents, part);
-        }
-        contents.aborted.sort_unstable_by_key(|row| row.first_offset);
-        contents.aborted.dedup();
-        Ok(Some((contents, is_partial)))
+        };
+        lost.iter().for_each(|offsets| self.log_loss(offsets.clone()));
+        Ok(Some((contents, !lost.is_empty())))
     }
 
     fn log_loss(&self, offsets: Range<u64>) {
         tracing::error!(partition = %self.handle.name(), ?offsets, "skipping lost archived records, as confirmed by an operator");
     }
-}
-
-/// Whether `part` has a record at each of its offsets, from the time of the object's records.
-fn is_copy_from(object: &Object, part: &ObjectContents) -> bool {
-    let continues = |end, timed: &TimedBatch| {
-        let is_of_its_time = (object.oldest_ms..=object.newest_ms).contains(&timed.appended_ms);
-        (timed.offsets().start <= end && !timed.batch.has_gaps() && is_of_its_time).then(|| timed.offsets().end)
-    };
-    part.batches.iter().try_fold(part.offsets.start, continues) == Some(part.offsets.end)
 }

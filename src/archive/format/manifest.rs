@@ -3,7 +3,7 @@
 //! Of all entries with the same key, that of the highest term counts, and within a term that of the last round. So a
 //! deposed leader's manifest changes nothing, however late it arrives.
 
-use highwater_broker::queue::machine::QueueCursor;
+use highwater_broker::{partition::machine::archive::Object, queue::machine::QueueCursor};
 use highwater_protocol::{
     api::Binary,
     types::{TopicId, TopicPartition},
@@ -29,6 +29,9 @@ pub(crate) struct Entry {
     /// Accompanies [`Key::Cluster`], except from release 0.1.3.
     #[serde(rename = "h", default, skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<TopicHistory>,
+    /// Accompanies [`Key::Tail`]: the objects that are known to be damaged, each with the block if it is one.
+    #[serde(rename = "x", default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) damaged: Vec<(Object, Option<usize>)>,
 }
 
 /// Tells a deleted topic from one that a cluster has lost.
@@ -40,6 +43,9 @@ pub(crate) struct TopicHistory {
     /// The tiered topics that it has deleted; `None` below the feature level that records them.
     #[serde(rename = "d")]
     pub(crate) deleted: Option<Vec<TopicId>>,
+    /// The index and a checksum of the controller's last applied entry. Versions repeat after a return to older disks.
+    #[serde(rename = "e", default)]
+    pub(crate) last_entry: Option<(u64, u32)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -142,7 +142,9 @@ fn manifest() -> Manifest {
         (Key::Queues(PARTITION), encode(&SavedQueues { end: 22, cursors: vec![(64, Default::default())] })),
     ];
     Manifest {
-        entries: entries.map(|(key, body)| Entry { key, term: 3, body: Binary(body.into()), history: None }).into(),
+        entries: entries
+            .map(|(key, body)| Entry { key, term: 3, body: Binary(body.into()), history: None, damaged: Vec::new() })
+            .into(),
     }
 }
 

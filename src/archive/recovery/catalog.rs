@@ -91,6 +91,9 @@ impl Catalog {
     /// Reads the manifests that are new.
     async fn update(&mut self, bucket: &Bucket, cluster: u64) -> Result<(), BucketError> {
         let mut listed = bucket.list(&Folder::Manifests.of(cluster)).await?;
+        if listed.is_empty() {
+            bucket.check_mounted().await?;
+        }
         listed.retain(|manifest| !self.manifests.contains(manifest.name.as_str()));
         let listed = listed.into_iter().filter_map(|listed| Some((names::parse_numbers::<3>(&listed.name)?, listed)));
         let read = async |(numbers, Listed { name, bytes })| {

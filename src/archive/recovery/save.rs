@@ -11,7 +11,7 @@
 use super::{SavedLog, verify::check_presence};
 use crate::{
     BucketError, PartitionError, SHORT_POLL_INTERVAL, Service,
-    comparison::{SeenTopics, compare_cluster},
+    comparison::{SeenTopics, compare_cluster, identify_entry},
     format::{
         manifest::{Entry, Key, Manifest, SavedQueues, Tail, TopicHistory},
         names::Folder,
@@ -32,7 +32,6 @@ use highwater_protocol::{
     types::{TopicPartition, encode},
 };
 use highwater_raft::GroupId;
-use serde::Serialize;
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
@@ -117,6 +116,7 @@ pub(crate) async fn save_periodically(service: &Service, cluster: u64, revisions
             check_presence(bucket, cluster).await?;
             if bucket.findings().saved().is_empty() {
                 saved = Saved::default();
+                bucket.check_mounted().await?;
             }
             let (writer, number) = bucket.next_round();
             let next = Saved { manifests: saved.manifests.clone(), packs: saved.packs.clone(), ..Saved::default() };
@@ -191,6 +191,9 @@ impl Round<'_> {
                     self.next.complete_ms = self.next.complete_ms.min(complete_ms.unwrap_or(self.earlier.complete_ms));
                 }
                 self.store_pack().await?;
+                if service.leads_controller() && has_leaderless_partition(service) {
+                    self.next.complete_ms = 0;
+                }
             }
         }
 
@@ -249,7 +252,8 @@ impl Round<'_> {
             let deleted = records_deletions.then(|| Vec::from_iter(metadata.archive.deleted.iter().copied()));
             let checksum = fingerprint(&[&body[..], &encode(&deleted)].concat());
             if let Some(entry) = self.save(Key::Cluster, term, checksum, || body.into()) {
-                entry.history = Some(TopicHistory { version: metadata.version, deleted });
+                let last_entry = identify_entry(service, None).await;
+                entry.history = Some(TopicHistory { version: metadata.version, deleted, last_entry });
             }
         }
         Ok(())
@@ -264,16 +268,8 @@ impl Round<'_> {
         if saved.is_some() {
             return None;
         }
-        self.entries.push(Entry { key, term, body: Binary(body()), history: None });
+        self.entries.push(Entry { key, term, body: Binary(body()), history: None, damaged: Vec::new() });
         self.entries.last_mut()
-    }
-
-    fn save_bytes(&mut self, key: Key, term: u64, body: &[u8]) {
-        self.save(key, term, fingerprint(body), || body.to_vec());
-    }
-
-    fn save_value(&mut self, key: Key, term: u64, value: &impl Serialize) {
-        self.save_bytes(key, term, &encode(value));
     }
 
     /// Saves the position that an earlier round has read, if the records up to `saved_end` suffice for it. Returns
@@ -281,7 +277,7 @@ impl Round<'_> {
     fn save_position(&mut self, key: Key, saved_end: u64) -> bool {
         let Some((term, end, body)) = self.earlier.positions.get(&key) else { return true };
         if *end <= saved_end {
-            self.save_bytes(key, *term, body);
+            self.save(key, *term, fingerprint(body), || body.to_vec());
         } else {
             self.next.positions.insert(key, (*term, *end, body.clone()));
         }
@@ -335,7 +331,11 @@ impl Round<'_> {
         }
 
         self.save(Key::Objects(partition), term, archive.revision(), || encode(archive.objects()).into());
-        self.save_value(Key::Tail(partition), term, &tail);
+        let damaged = bucket.findings().damaged_in(partition);
+        let checksum = fingerprint(&encode(&(tail, &damaged)));
+        if let Some(entry) = self.save(Key::Tail(partition), term, checksum, || encode(&tail).into()) {
+            entry.damaged = damaged;
+        }
         self.next.tails.insert(partition, (term, tail));
         if self.save_position(Key::Queues(partition), tail.end) && !queues.cursors.is_empty() {
             self.next.positions.insert(Key::Queues(partition), (term, queues.end, encode(&queues)[..].into()));
@@ -383,6 +383,16 @@ impl Round<'_> {
         self.next.packs.push((self.number, Listed { name: written.name.clone(), bytes: written.bytes }));
         bucket.put(written).await
     }
+}
+
+/// No node reports the recovery point of such a partition.
+fn has_leaderless_partition(service: &Service) -> bool {
+    let (metadata, mut live) = (service.metadata(), service.peer_client.live_peers());
+    live.push(service.controller.node());
+    let tiered = metadata.topics.values().filter(|topic| metadata.tiering_of(topic.id).is_some());
+    let mut leaders =
+        tiered.flat_map(|topic| &topic.partitions).map(|group| service.controller.leaders().get(*group)?.node);
+    leaders.any(|leader| leader.is_none_or(|leader| !live.contains(&leader)))
 }
 
 fn fingerprint(body: &[u8]) -> u64 {

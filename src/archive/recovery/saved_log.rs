@@ -67,7 +67,7 @@ impl SavedLog {
     pub(super) fn wanted_tail(&self, start: u64) -> Option<WantedTail> {
         let (first, last) = self.tail.rounds.filter(|_| start < self.tail.end)?;
         let contents = ObjectContents { offsets: start..start, ..ObjectContents::default() };
-        Some(WantedTail { writer: self.writer, term: self.term, rounds: first..=last, contents })
+        Some(WantedTail { writer: self.writer, term: self.term, rounds: first..=last, contents, gaps: Vec::new() })
     }
 
     /// Downloads the records in packs, from `start` up to the first that is lost.
@@ -76,7 +76,13 @@ impl SavedLog {
         if !tails.is_empty() {
             Packs::list(bucket, [self.cluster]).await?.fill(bucket, &mut tails).await?;
         }
-        let empty = || ObjectContents { offsets: start..start, ..ObjectContents::default() };
-        Ok(tails.pop_first().map_or_else(empty, |(_, tail)| tail.contents))
+        let Some((_, WantedTail { mut contents, gaps, .. })) = tails.pop_first() else {
+            return Ok(ObjectContents { offsets: start..start, ..ObjectContents::default() });
+        };
+        if let Some(gap) = gaps.first() {
+            contents.offsets.end = gap.start;
+            contents.batches.retain(|timed| timed.offsets().end <= gap.start);
+        }
+        Ok(contents)
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::{
     Bucket, BucketError,
+    bucket::if_readable,
     format::{
         names::{self, Folder},
         pack::{self, Slice},
@@ -18,7 +19,7 @@ use highwater_protocol::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
 };
 
 const CONCURRENT_READS_MAX: usize = 4;
@@ -30,6 +31,8 @@ pub(super) struct WantedTail {
     pub(super) rounds: RangeInclusive<u64>,
     /// What has been found so far. It begins at the end of the partition's objects.
     pub(super) contents: ObjectContents,
+    /// The offsets within that whose packs are lost.
+    pub(super) gaps: Vec<Range<u64>>,
 }
 
 /// A cluster's packs, each with its writer and its round, in that order.
@@ -46,7 +49,7 @@ impl Packs {
         Ok(Self(packs))
     }
 
-    /// Extends each tail as far as its slices are consecutive. Returns the errors of the packs that cannot be read.
+    /// Extends each tail by its slices. Returns the errors of the packs that cannot be read.
     pub(super) async fn fill(
         &self,
         bucket: &Bucket,
@@ -66,7 +69,7 @@ impl Packs {
         while let Some((writer, round, result)) = packs.next().await {
             let slices = match result {
                 Ok(slices) => slices,
-                Err(error @ BucketError::Unavailable(_)) => return Err(error),
+                Err(error) if !error.is_loss() => return Err(error),
                 Err(error) => {
                     unreadable.push(error);
                     continue;
@@ -75,7 +78,17 @@ impl Packs {
             for Slice { partition, term, contents } in slices {
                 let Some(tail) = tails.get_mut(&partition) else { continue };
                 let is_its_own = (tail.writer, tail.term) == (writer, term) && tail.rounds.contains(&round);
-                if is_its_own && contents.offsets.start <= tail.contents.offsets.end {
+                if is_its_own {
+                    let gap = tail.contents.offsets.end..contents.offsets.start;
+                    if !gap.is_empty() {
+                        // Kafka's fetches end at this batch, since the gap may have held an abort marker.
+                        let appended_ms = contents.batches.first().map_or(0, |next| next.appended_ms);
+                        let mut marker =
+                            TimedBatch { batch: Batch::gap_marker(gap.end - 1), appended_ms, compacted_ms: None };
+                        set_position(&mut marker, gap.end - 1, 0);
+                        tail.contents.batches.push(marker);
+                        tail.gaps.push(gap);
+                    }
                     append(&mut tail.contents, contents);
                 }
             }
@@ -84,19 +97,55 @@ impl Packs {
     }
 }
 
+/// Returns what the intact packs of a cluster have of these offsets, without lists of aborted transactions, and the
+/// partition's first offset in any of them.
+pub(crate) async fn find_in_packs(
+    bucket: &Bucket,
+    cluster: u64,
+    partition: TopicPartition,
+    offsets: &Range<u64>,
+) -> Result<(Vec<ObjectContents>, u64), BucketError> {
+    let mut first = u64::MAX;
+    let mut parts = Vec::new();
+    for (.., pack) in Packs::list(bucket, [cluster]).await?.0 {
+        let slices = if_readable(read(bucket, &pack, partition..=partition).await)?.unwrap_or_default();
+        for Slice { mut contents, .. } in slices.into_iter().filter(|slice| slice.partition == partition) {
+            first = first.min(contents.offsets.start);
+            contents.offsets = contents.offsets.start.max(offsets.start)..contents.offsets.end.min(offsets.end);
+            contents.batches.retain(|timed| (offsets.start + 1..=offsets.end).contains(&timed.offsets().end));
+            parts.extend((!contents.offsets.is_empty()).then_some(contents));
+        }
+    }
+    Ok((parts, first))
+}
+
 /// Lists the aborted transactions of a tail, and appends an abort marker for each one that is open at its end. Returns
-/// the first offsets of those.
-pub(crate) fn end_transactions(tail: &mut ObjectContents) -> Vec<u64> {
-    let mut open = BTreeMap::new();
-    for timed in tail.batches.iter().filter(|timed| timed.batch.header().is_transactional()) {
+/// the first offsets of those. One that is open at a gap counts as aborted, with its records after the gap.
+pub(crate) fn end_transactions(tail: &mut ObjectContents, gaps: &[Range<u64>]) -> Vec<u64> {
+    let (mut open, mut incomplete) = (BTreeMap::new(), BTreeMap::new());
+    for timed in &mut tail.batches {
         let (header, offset) = (timed.batch.header(), timed.offsets().start);
-        let producer = ProducerId(header.producer_id);
-        if !header.is_control() {
-            open.entry(producer).or_insert((offset, header.producer_epoch.cast_unsigned()));
-        } else if let Some((first_offset, _)) = open.remove(&producer)
-            && timed.batch.marker_outcome() == Some(TransactionOutcome::Abort)
+        let (producer, epoch) = (ProducerId(header.producer_id), header.producer_epoch.cast_unsigned());
+        if gaps.iter().any(|gap| gap.contains(&offset)) {
+            for (producer, (first_offset, epoch)) in std::mem::take(&mut open) {
+                tail.aborted.push(AbortedTransaction { producer, first_offset, marker_offset: offset });
+                incomplete.insert(producer, epoch);
+            }
+        } else if !header.is_transactional() {
+            continue;
+        } else if !header.is_control() {
+            open.entry(producer).or_insert((offset, epoch));
+        } else if let (incomplete_epoch, Some((first_offset, first_epoch))) =
+            (incomplete.remove(&producer), open.remove(&producer))
         {
-            tail.aborted.push(AbortedTransaction { producer, first_offset, marker_offset: offset });
+            if incomplete_epoch == Some(first_epoch) {
+                timed.batch =
+                    Batch::marker(producer, epoch, TransactionOutcome::Abort, timed.appended_ms.cast_signed());
+                set_position(timed, offset, 0);
+            }
+            if timed.batch.marker_outcome() == Some(TransactionOutcome::Abort) {
+                tail.aborted.push(AbortedTransaction { producer, first_offset, marker_offset: offset });
+            }
         }
     }
 

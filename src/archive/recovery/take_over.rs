@@ -101,7 +101,7 @@ async fn find_newer(service: &Service, child: u64, source: u64) -> Result<Option
     }
     let restored = report.partitions.iter().map(|point| {
         let partition = TopicPartition { topic: point.topic_id?, partition: point.partition };
-        Some((partition, point.end.saturating_sub(point.aborted_transactions)))
+        Some((partition, point.first_gap.unwrap_or(point.end.saturating_sub(point.aborted_transactions))))
     });
     let Some(restored) = restored.collect::<Option<BTreeMap<_, _>>>() else {
         let has_run = report.clusters.iter().any(|restored| restored.written_ms < catalog.written_ms);
@@ -130,7 +130,7 @@ async fn find_newer(service: &Service, child: u64, source: u64) -> Result<Option
             None => partition.topic.to_string(),
         };
         Some(format!(
-            "has records that were not restored, such as offsets {first} to {} of {name}/{}",
+            "has records that were not restored, among the offsets {first} to {} of {name}/{}",
             end - 1,
             partition.partition
         ))

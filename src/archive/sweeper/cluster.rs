@@ -1,9 +1,10 @@
 //! The part of the controller's leader: the objects of deleted topics, and the manifests and packs that no restore needs.
 
-use super::{Candidate, Sweeper};
+use super::{CONCURRENT_REQUESTS_MAX, Candidate, Sweeper};
 use crate::{
     BucketError,
     comparison::is_kept,
+    damage::Blocks,
     deletion::Contents,
     format::{
         manifest::{Key, Tail},
@@ -12,6 +13,7 @@ use crate::{
     recovery::Catalog,
     store::Listed,
 };
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use highwater_broker::partition::machine::archive::Object;
 use highwater_protocol::{
     api::ClusterState,
@@ -22,6 +24,8 @@ use std::collections::BTreeSet;
 
 /// The age from which a half-written file in a directory has no writer any more.
 const PARTIAL_WRITE_AGE_MS: u64 = 3_600_000;
+/// Size of the objects that a sweep reads completely before it deletes packs. Of the others, it reads the index.
+const VERIFIED_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) fn saved_topics(catalog: &Catalog) -> Result<BTreeSet<TopicId>, BucketError> {
     Ok(catalog
@@ -33,6 +37,40 @@ pub(super) fn saved_topics(catalog: &Catalog) -> Result<BTreeSet<TopicId>, Bucke
 }
 
 impl Sweeper<'_> {
+    /// Whether a pack may have the last copy of some records. Verifies each object that has replaced packs lately.
+    async fn has_damaged_objects(&self, catalog: &Catalog) -> Result<bool, BucketError> {
+        let (service, bucket, metadata) = (self.service, self.service.bucket(), self.service.metadata());
+        let mut reports =
+            metadata.nodes.keys().filter_map(|node| service.controller.replica_health().storage_of(*node));
+        let is_reported = reports.any(|report| report.restorable_ms == Some(0) && !report.archive_problems.is_empty());
+        if is_reported || !bucket.findings().damaged().is_empty() {
+            return Ok(true);
+        }
+        if !self.marked.keys().any(|name| name.contains("/packs/")) {
+            return Ok(false);
+        }
+
+        let period_ms = bucket.config().object_age_ms + 3 * bucket.config().delete_delay_ms;
+        let since_ms = bucket.env().now_ms().saturating_sub(period_ms);
+        let mut recent = Vec::new();
+        for key in catalog.newest.keys() {
+            if let Key::Objects(partition) = *key
+                && is_kept(&metadata, partition.topic)
+            {
+                let objects: Vec<Object> = catalog.get(*key)?.unwrap_or_default();
+                recent.extend(
+                    objects.into_iter().filter(|object| object.newest_ms >= since_ms).map(|object| (partition, object)),
+                );
+            }
+        }
+        let mut bytes = 0;
+        let checks = stream::iter(recent).map(|(partition, object)| {
+            bytes += object.bytes;
+            service.is_intact(partition, object, if bytes <= VERIFIED_BYTES_MAX { Blocks::All } else { Blocks::None })
+        });
+        Ok(!checks.buffer_unordered(CONCURRENT_REQUESTS_MAX).try_all(std::future::ready).await?)
+    }
+
     /// Adds candidates, and returns a problem if something has to stay.
     pub(super) async fn inspect_cluster(
         &self,
@@ -92,13 +130,16 @@ impl Sweeper<'_> {
         let is_needed = |[writer, round, _]: [u64; 3]| {
             needed_rounds.iter().any(|(it, (first, last))| *it == writer && (*first..=*last).contains(&round))
         };
-        let packs =
-            packs.into_iter().map(|pack| pack.name).filter(|name| !names::parse_numbers(name).is_none_or(is_needed));
+        let has_damage = self.has_damaged_objects(catalog).await?;
+        let packs = packs
+            .into_iter()
+            .map(|pack| pack.name)
+            .filter(|name| !has_damage && !names::parse_numbers(name).is_none_or(is_needed));
         let mut outdated: Vec<_> = manifests.iter().map(ToString::to_string).chain(packs).collect();
 
         // Until then, a restore of this cluster needs those of its ancestors.
         let is_complete = catalog.is_complete()?;
-        for source in owned.iter().filter(|cluster| is_complete && **cluster != self.cluster) {
+        for source in owned.iter().filter(|cluster| is_complete && !has_damage && **cluster != self.cluster) {
             for folder in [Folder::Manifests, Folder::Packs] {
                 outdated.extend(bucket.list(&folder.of(*source)).await?.into_iter().map(|listed| listed.name));
             }

@@ -88,12 +88,11 @@ impl Sweeper<'_> {
         verified: &mut BTreeSet<ObjectId>,
     ) -> Result<bool, PartitionError> {
         let later = &listed[listed.partition_point(|object| object.id.end <= offsets.start)..];
-        let holders: Vec<_> = later.iter().take_while(|object| object.start < offsets.end).collect();
-        for object in &holders {
-            // Only a merge or a replacement leaves a copy that could stand in for a damaged block.
-            let blocks = if holders.len() == 1 && object.compacted_ms.is_none() { Blocks::All } else { Blocks::None };
+        for object in later.iter().take_while(|object| object.start < offsets.end) {
             let is_known = verified.contains(&object.id);
-            if object.is_partial || !(is_known || self.service.is_intact(handle.partition(), **object, blocks).await?) {
+            if object.is_partial
+                || !(is_known || self.service.is_intact(handle.partition(), *object, Blocks::All).await?)
+            {
                 return Ok(false);
             }
             verified.insert(object.id);

@@ -30,7 +30,7 @@ impl ClusterHealth {
 
         let with_topic = |range: DamagedRange| {
             let placement = self.metadata.groups.get(&GroupId(range.group));
-            let placement = placement.filter(|placement| self.metadata.affects_health(placement))?;
+            let placement = placement.filter(|placement| range.is_lost || self.metadata.affects_health(placement))?;
             let (topic, partition) = locate(&self.metadata, placement);
             placement.hosted_by(node).map(|_| construct!(DamagedRange { topic, partition, ..range }))
         };

@@ -48,7 +48,10 @@ impl Broker {
         deletions.sort_by_key(|deletion| deletion.version);
         let topics = deletions.into_iter().map(describe).collect();
 
-        let full_nodes = metadata.nodes.keys().filter(|node| self.controller.replica_health().is_disk_full(**node));
+        let reports = self.controller.replica_health();
+        let purges_early =
+            |node| reports.is_disk_full(node) || reports.storage_of(node).is_some_and(|storage| storage.purges_early);
+        let full_nodes = metadata.nodes.keys().filter(|node| purges_early(**node));
         let warnings = match has_grace_periods {
             false => vec![NOT_FINALIZED.into()],
             true => full_nodes

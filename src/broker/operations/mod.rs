@@ -433,6 +433,10 @@ impl Broker {
                 request_repair(&*self.peer_client, self.node(), Some(repair), 0).await?;
                 Done {}.into()
             }
+            Message::PurgeSetAside(_) => {
+                let nodes = self.controller.metadata().nodes.keys().copied().collect();
+                crate::peer::recovery::purge_set_aside(&*self.peer_client, nodes).await?.into()
+            }
             Message::AlterSecurity(alter) => self.alter_security(alter).await?.into(),
             Message::DescribeSecurity(_) => self.describe_security().into(),
             Message::ListUsers(_) => self.list_users().await.into(),

@@ -173,6 +173,22 @@ impl Handle {
         Some((self.bucket().ok()?, ArchivedOffset { partition: self.partition(), object, offset, archive }))
     }
 
+    /// Returns the offset from which records may be readable although a read from the bucket has failed in this way.
+    pub(crate) fn end_of_unreadable(&self, error: &FetchError) -> u64 {
+        let FetchError::Corrupt { offset, .. } = error else { return self.evicted_end() };
+        self.find_evicted(*offset).map_or(u64::MAX, |(_, at)| at.object.id.end).min(self.evicted_end())
+    }
+
+    /// Estimates when a record was appended, in milliseconds since 1970, if reading it would need a download.
+    pub fn estimate_archived_time(&self, offset: u64) -> Option<i64> {
+        let (bucket, at) = self.find_evicted(offset)?;
+        let Object { id, oldest_ms, newest_ms, .. } = at.object;
+        let period_ms = if oldest_ms == 0 { 0 } else { newest_ms.saturating_sub(oldest_ms) };
+        let age_ms = u128::from(period_ms) * u128::from(id.end - at.offset) / u128::from(id.end - id.first);
+        let time_ms = i64::try_from(u128::from(newest_ms) - age_ms).ok();
+        time_ms.filter(|_| !matches!(bucket.download_state(&at), Download::Done(_)))
+    }
+
     /// Whether a read from `offset` would wait for the bucket. Sessions reserve no memory for such a read, so that a
     /// slow bucket holds up no others.
     pub(crate) fn needs_download(&self, offset: u64) -> bool {

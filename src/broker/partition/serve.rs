@@ -62,6 +62,11 @@ impl ServedBatch {
         Self { base_offset: offsets.start, end_offset: offsets.end, max_timestamp, appended_ms, prefix, rest }
     }
 
+    /// Whether this is a [`gap_marker`].
+    pub(super) fn ends_lost_records(&self) -> bool {
+        self.appended_ms == u64::MAX && self.header().is_some_and(|header| header.is_control())
+    }
+
     fn has_gaps(&self) -> bool {
         self.header().is_some_and(|header| header.last_offset_delta >= header.records_count)
     }

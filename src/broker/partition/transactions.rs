@@ -1,7 +1,7 @@
 //! The handle's view of a partition's transactions: which are open, and which were aborted.
 
 use super::{
-    FetchError, Handle, ReadResult, ServedBatch, Unavailable,
+    FetchError, Handle, ServedBatch, Unavailable,
     handle::Request,
     machine::{self, Reply},
 };
@@ -64,22 +64,36 @@ impl Handle {
         Ok(aborted)
     }
 
+    /// Returns the first offset of each transaction that counts as aborted once the records at `offsets` are dropped: they
+    /// may hold its marker, and the index no longer has its outcome.
+    pub async fn transactions_lost_with(&self, offsets: &Range<u64>) -> Vec<u64> {
+        let evicted = self.shared().aborted.load().evicted();
+        if offsets.is_empty() || offsets.start >= evicted.end {
+            return Vec::new();
+        }
+        let position = offsets.start.saturating_sub(evicted.span_max).max(self.local_start()).max(self.compacted_end());
+        let mut search = MarkerSearch { position, ..MarkerSearch::default() };
+        let before = Evicted { end: offsets.start, ..evicted };
+        while search.position < offsets.start && self.continue_search(&mut search, before).await.is_ok() {}
+        search.undecided.into_values().collect()
+    }
+
+    async fn continue_search(&self, search: &mut MarkerSearch, evicted: Evicted) -> Result<(), FetchError> {
+        let batches = self.read(search.position, MARKER_SEARCH_READ_BYTES).into_batches().await?;
+        if batches.is_empty() {
+            // The index is published before the high watermark that covers its markers.
+            return Err(FetchError::NotReady { epoch: self.watermarks().epoch });
+        }
+        batches.iter().for_each(|batch| search.visit(batch, evicted));
+        Ok(())
+    }
+
     async fn local_aborts(&self, offsets: Range<u64>) -> Result<Vec<AbortedTransaction>, FetchError> {
         let index = self.shared().aborted.load_full();
         let evicted = index.evicted();
         let mut search = self.shared().searched.take(offsets.start, evicted);
         while !search.covers(&offsets, evicted) {
-            let batches = match self.read(search.position, MARKER_SEARCH_READ_BYTES) {
-                ReadResult::Cached(batches) => batches,
-                ReadResult::FromDisk(batches) => batches.await?,
-                ReadResult::Empty => Vec::new(),
-                ReadResult::Rejected(error) => return Err(error),
-            };
-            if batches.is_empty() {
-                // The index is published before the high watermark that covers its markers.
-                return Err(FetchError::NotReady { epoch: self.watermarks().epoch });
-            }
-            batches.iter().for_each(|batch| search.visit(batch, evicted));
+            self.continue_search(&mut search, evicted).await?;
         }
 
         if offsets.start < self.shared().aborted.load().start() {
@@ -146,6 +160,14 @@ impl MarkerSearch {
         if self.position >= evicted.end {
             return;
         }
+        if served.ends_lost_records() {
+            // The producer's next marker may be that of another transaction.
+            let marker_offset = self.position;
+            for (producer, first_offset) in std::mem::take(&mut self.undecided) {
+                let row = AbortedTransaction { producer, first_offset, marker_offset };
+                self.aborted.extend((marker_offset - first_offset <= evicted.span_max).then_some(row));
+            }
+        }
         self.position = served.end_offset;
         let Some(header) = served.header().filter(|header| header.is_transactional()) else { return };
 
@@ -211,5 +233,12 @@ mod tests {
             searches.put_back(search);
         }
         assert_eq!(reads, 3 * PRODUCERS);
+
+        // A commit marker follows lost records, which may have held an abort marker of the same producer.
+        let mut search = MarkerSearch::default();
+        for batch in [batch_at(1), crate::partition::serve::gap_marker(50, 1), batch_at(101), batch_at(201)] {
+            search.visit(&batch, evicted);
+        }
+        assert_eq!(search.aborted, [AbortedTransaction { producer: id(1), first_offset: 1, marker_offset: 2 }]);
     }
 }

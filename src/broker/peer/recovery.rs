@@ -14,6 +14,7 @@ use std::time::Duration;
 
 /// Timeout of an operator's request, which includes a survey of all nodes.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(20);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request of [`Service::Recovery`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -44,10 +45,16 @@ pub enum Request {
     /// `Result<(), String>`.
     #[serde(rename = "d")]
     DropEntries(GroupId, Vec<(u64, u64)>),
-    /// Requests what the node's replica of a coordinator knows of a transaction. The response is an `Option<Outcome>`;
+    /// Requests what the node's replicas know of a transaction. The response is an `Option<Outcome>`;
     /// that of a release before 0.1.4 is empty.
     #[serde(rename = "t")]
     Outcome(Ticket),
+    /// Has the node end the transactions with a known outcome in the partitions that it leads. The response is empty.
+    #[serde(rename = "n")]
+    FinishTransactions,
+    /// Has the node delete what repairs have set aside. The response is a `Result<(), String>`.
+    #[serde(rename = "p")]
+    PurgeSetAside,
 }
 
 /// The state of a transaction, according to the log of its coordinator.
@@ -72,6 +79,24 @@ pub async fn request_repair(
     let response = peer_client.send_request(to, Service::Recovery, request, REPAIR_TIMEOUT).await;
     let no_response = || Err(Refused::new(Code::NotReady, format!("node {to} did not respond; try again")));
     response.ok().and_then(|response| decode(&response).ok()).unwrap_or_else(no_response)
+}
+
+/// Has these nodes delete what repairs have set aside.
+pub async fn purge_set_aside(peer_client: &dyn PeerClient, nodes: Vec<NodeId>) -> Result<api::Done, Refused> {
+    let purge = |node| async move {
+        let request = encode(&Request::PurgeSetAside);
+        let response = peer_client.send_request(node, Service::Recovery, request, PURGE_TIMEOUT).await;
+        let result: Option<Result<(), String>> = response.ok().and_then(|response| decode(&response).ok());
+        let reason = result.unwrap_or(Err("it is down or runs an older release".into())).err()?;
+        Some(format!("node {node} ({reason})"))
+    };
+    let failures: Vec<_> =
+        futures_util::future::join_all(nodes.into_iter().map(purge)).await.into_iter().flatten().collect();
+    if failures.is_empty() {
+        return Ok(api::Done {});
+    }
+    let message = format!("purged on all nodes except {}; try again later", failures.join(", "));
+    Err(Refused::with_error_code(api::ErrorCode::CHANGE_REFUSED, message))
 }
 
 #[cfg(test)]

@@ -301,6 +301,14 @@ impl Handle {
         self.send_to_queues(Request::Queue(queue, QueueRequest::Expire(ranges)));
     }
 
+    /// Removes the offsets from `offset` on that precede the next batch. A repair may have skipped a billion of them.
+    pub(crate) async fn skip_gap(&self, queue: u64, offset: u64) {
+        let batches = self.read(offset, 0).into_batches().await.unwrap_or_default();
+        if let Some(next) = batches.first().filter(|next| offset < next.base_offset) {
+            self.expire_records(queue, Arc::new([(offset, next.base_offset, Disposition::Absent)]));
+        }
+    }
+
     /// Proposes a command, and resolves to the number of records of a queue that it changed once it is applied. The
     /// command is sent before the future is first polled.
     pub fn propose_and_wait(&self, command: Command) -> BoxFuture<'static, Result<u64, Unavailable>> {

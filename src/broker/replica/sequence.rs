@@ -29,15 +29,11 @@ pub struct ProposalSequence {
 }
 
 impl ProposalSequence {
-    /// The number of a proposal that a repair has put in the place of a lost entry. It is always accepted, and so is the
-    /// next proposal of its term, whatever its number.
-    pub const AFTER_LOSS: u64 = u64::MAX;
-
     /// Whether apply accepts the entry with this Raft `term` and `header`; if so, records it as the last
-    /// accepted entry.
+    /// accepted entry. A proposal in the place of a lost entry is always accepted, and so is the next one of its term.
     pub fn admit(&mut self, term: u64, header: &EnvelopeHeader) -> bool {
         let last = self.last_accepted_in(term);
-        let follows = [last, header.n].contains(&Self::AFTER_LOSS) || header.n == last + 1;
+        let follows = [last, header.n].contains(&EnvelopeHeader::AFTER_LOSS) || header.n == last + 1;
         let is_next = header.term == term && term >= self.term && follows;
         if !is_next && !Bug::Unfenced.is_injected() {
             return false;
@@ -102,7 +98,7 @@ mod tests {
         assert!(!admit(8, 7, 4), "proposed in another term");
         assert!(admit(8, 8, 1));
         assert!(!admit(7, 7, 5), "an older term");
-        assert!(admit(8, 8, ProposalSequence::AFTER_LOSS) && admit(8, 8, 6) && !admit(8, 8, 8) && admit(8, 8, 7));
+        assert!(admit(8, 8, EnvelopeHeader::AFTER_LOSS) && admit(8, 8, 6) && !admit(8, 8, 8) && admit(8, 8, 7));
 
         let (decoded, machine) = ProposalSequence::split_from(sequence.prepend_to(&Bytes::from_static(b"m"))).unwrap();
         assert_eq!((decoded, &machine[..]), (sequence, &b"m"[..]));

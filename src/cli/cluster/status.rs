@@ -170,7 +170,7 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         !response.nodes.is_empty(),
         "the responding node has not joined its cluster yet (start the other nodes; if they are running, read this \
          node's log before clearing any data directory: after a restore from backup it may hold the only copy of \
-         acknowledged records)"
+         acknowledged records; if the logs report damage, run `highwater repair`)"
     );
 
     let member = |node: &NodeStatus| moves.nodes.iter().find(|member| member.node == node.node);

@@ -4,7 +4,9 @@ use super::{Admin, AdminError, expect_done, unexpected_response_error};
 use crate::RequestError;
 use futures_util::future::join_all;
 use highwater_protocol::{
-    api::{ErrorCode, GroupKind, GroupRepair, Message, Metadata, PlanRepair, Refused, Repair, RepairPlan},
+    api::{
+        ErrorCode, GroupKind, GroupRepair, Message, Metadata, PlanRepair, PurgeSetAside, Refused, Repair, RepairPlan,
+    },
     clock,
     types::{GroupName, NodeId, Position, TopicName},
 };
@@ -106,6 +108,14 @@ impl Admin {
 
         let is_restarted = |group: &&GroupRepair| group.topic.is_some() && (allow_empty || !group.survivors.is_empty());
         Ok(self.move_offsets_back(plan.groups.iter().filter(is_restarted).collect()).await)
+    }
+
+    /// Deletes the replicas and damaged files that repairs have set aside, on all nodes. It may be repeated.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] with the nodes that still have theirs, for example because they are down.
+    pub async fn purge_set_aside(&self) -> Result<(), AdminError> {
+        expect_done("PurgeSetAside", &self.client.cluster.call_mutating(PurgeSetAside {}).await?)
     }
 
     #[doc(hidden)]

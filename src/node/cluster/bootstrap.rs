@@ -207,8 +207,17 @@ impl ClusterDiscovery {
         match local_replica {
             Some((_, replica, Health::Good)) => return Ok(replica),
             Some((group, replica, Health::Faulty(reason))) => {
-                debug_assert_eq!(group, highwater_broker::controller::CONTROLLER_GROUP);
-                return self.replace_controller_replica(Some(replica), &reason, registration).await;
+                // Without a majority, a repair may continue from this replica.
+                let repaired = async {
+                    while self.directory.group(group).is_none() {
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                };
+                return tokio::select! {
+                    biased;
+                    () = repaired => Ok(replica),
+                    replaced = self.replace_controller_replica(Some(replica), &reason, registration) => replaced,
+                };
             }
             None => {}
         }

@@ -130,16 +130,10 @@ impl Sampler {
     }
 
     async fn age_ms(&mut self, handle: &Handle, offset: u64, mode: QueueMode) -> Option<u64> {
-        // A metric is not worth a download, so an archived record counts as old as the first one of its object.
-        if let Some(archive) = handle.archive()
-            && let Some((_, object)) = archive.evicted_from(offset).find(|(_, object)| object.bytes > 0)
-        {
-            return Some(self.env.now_ms().saturating_sub(object.oldest_ms));
-        }
-
         let record = (handle.partition(), offset);
-        let timestamp = match self.timestamps.get(&record) {
-            Some((timestamp, _)) => *timestamp,
+        let known = self.timestamps.get(&record).map(|(timestamp, _)| *timestamp);
+        let timestamp = match known.or_else(|| handle.estimate_archived_time(offset)) {
+            Some(timestamp) => timestamp,
             None => {
                 let read = self.partitions.record_tables().timestamp_of(handle, offset, mode, &self.env);
                 timeout(RESPONSE_TIMEOUT, read).await.ok()??

@@ -74,6 +74,7 @@ pub(crate) async fn run(node: Startup, backlogs: Backlogs) {
         let has_changed = node.controller.replica_health().edit_storage(node.controller.node(), |report| {
             let has_changed = report.behind != behind || report.is_low_on_inodes != stats.is_low_on_inodes;
             report.behind = behind;
+            report.purges_early = crate::deleted_topics::missing_bytes(&node) > 0;
             report.is_low_on_inodes = stats.is_low_on_inodes;
             has_changed
         });
@@ -106,7 +107,17 @@ fn publish_missing_bucket(node: &Startup) {
 pub(crate) fn publish_damage(node: &Startup) {
     let mut damage = Vec::new();
     for (group, range) in node.directory.damage() {
-        let offsets = range.offsets.as_ref().map(|offsets| (offsets.start, offsets.end));
+        // Entries without offsets of their own may hold the output of compaction.
+        let is_compacted = || {
+            node.manager
+                .hosted_replica(group)
+                .and_then(|hosted| hosted.handle)
+                .is_some_and(|handle| handle.compacted_end() > 0)
+        };
+        let offsets = range
+            .offsets
+            .filter(|offsets| !offsets.is_empty() || !is_compacted())
+            .map(|offsets| (offsets.start, offsets.end));
         damage.push(construct!(DamagedRange { group: group.0, offsets, is_lost: range.is_lost }));
     }
     // The report keeps only the first ranges, and the lost ones need an operator.

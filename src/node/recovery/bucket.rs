@@ -12,7 +12,7 @@ use futures_util::{StreamExt as _, future::join_all, stream};
 use highwater_archive::SurvivingState;
 use highwater_broker::{
     controller::machine::{GroupPurpose, Metadata, Restart},
-    partition::machine::PartitionMachine,
+    partition::machine::{PartitionMachine, archive::Object},
     peer::recovery::Request,
     runtime::Service,
 };
@@ -23,7 +23,7 @@ use highwater_protocol::{
 };
 use highwater_raft::{GroupId, log::Entry, machine::stamp_ms};
 use serde::de::DeserializeOwned;
-use std::{collections::BTreeSet, io, time::Duration};
+use std::{collections::BTreeSet, io, ops::Range, time::Duration};
 use tokio::time::Instant;
 
 /// Time for which a plan reads the bucket.
@@ -59,6 +59,26 @@ async fn surviving_state(node: &Startup, group: GroupId) -> io::Result<Surviving
     // Copied records have the times of their originals.
     let (_, copied) = replay.state.export();
     Ok(SurvivingState { appended_ms: appended_ms.filter(|_| copied.is_empty()), machine: replay.state })
+}
+
+/// Verifies objects of a Raft group's partition. Fails while the bucket is unavailable.
+pub(super) async fn are_intact(node: &Startup, group: GroupId, objects: Vec<Object>) -> io::Result<bool> {
+    match (&node.archive, node.controller.metadata().groups.get(&group).map(|placement| placement.purpose)) {
+        (Some(archive), Some(GroupPurpose::Partition(partition))) => {
+            archive.are_intact(partition, objects).await.map_err(io::Error::other)
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Makes the bucket keep its copy of these records of a Raft group's partition.
+pub(super) async fn keep_records(node: &Startup, group: GroupId, lost: &[Range<u64>]) -> io::Result<()> {
+    match (&node.archive, tiered_partition(&node.controller.metadata(), group)) {
+        (Some(archive), Some(partition)) if lost.iter().any(|offsets| !offsets.is_empty()) => {
+            Box::pin(archive.keep_packed_records(partition, lost)).await.map_err(io::Error::other)
+        }
+        _ => Ok(()),
+    }
 }
 
 fn unknown(reason: &str) -> Option<ArchivedRecords> {
@@ -157,7 +177,7 @@ pub(super) async fn restart_partitions(
         let proposal = || highwater_raft::machine::encode(restart.term, 1, node.env.now_ms(), &commands);
         let _guard = node.manager.lock_changes().await;
         // The topic may have been deleted meanwhile.
-        if node.directory.group(restart.group).map(|log| log.replica()) != restart.replica {
+        if node.directory.loaded_group(restart.group).map(|log| log.replica()) != restart.replica {
             return Ok(());
         }
         super::follow::restart_replica(node, restart, (!commands.is_empty()).then(proposal)).await

@@ -169,7 +169,7 @@ pub(crate) fn handler(directory: Directory, manager: ReplicaManager) -> highwate
             {
                 hosted.raft.report_committed(LogId { term, index });
             }
-            encode(&match directory.group(GroupId(request.group)) {
+            encode(&match directory.loaded_group(GroupId(request.group)) {
                 Some(log) => read_page(&log, &request).await.unwrap_or_default(),
                 None => EntriesPage { lacks_until: Some(u64::MAX), ..EntriesPage::default() },
             })

@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, future::try_join_all, stream};
 use highwater_broker::{
     controller::{
         CONTROLLER_GROUP, CommandOutput,
-        machine::{Command, GroupPurpose, Metadata, Rejection, Restart},
+        machine::{Command, GroupPurpose, Metadata, Rejection, ReplicaState, Restart},
     },
     peer::recovery::Request,
     runtime::Service,
@@ -140,11 +140,18 @@ async fn restart_groups(node: &Startup, metadata: &Metadata, begun: tokio::time:
     let guard = node.manager.lock_changes().await;
     for restart in metadata.recoveries.restarts.iter().filter(|restart| restart.node == node.controller.node()) {
         let placement = metadata.groups.get(&restart.group);
-        if placement.zip(restart.replica).is_none_or(|(placement, id)| placement.replica(id).is_none()) {
-            continue;
+        let Some(replica) = placement.and_then(|placement| placement.replica(restart.replica?)) else { continue };
+        if node.directory.quarantined(restart.group).is_some() {
+            // The restart may be older than the damage, which the node's registration then reveals.
+            let directory = metadata.nodes.get(&restart.node).and_then(|node| node.directory);
+            let is_registered = directory == Some(node.directory.id());
+            is_finished &= is_registered;
+            if !is_registered || replica.state != ReplicaState::Voter {
+                continue;
+            }
         }
 
-        let log = node.directory.group(restart.group).filter(|log| Some(log.replica()) == restart.replica);
+        let log = node.directory.loaded_group(restart.group).filter(|log| Some(log.replica()) == restart.replica);
         match log.map(|log| log.last()) {
             Some(Some(last)) if last.term < restart.term => due.push(*restart),
             Some(None) if restart.empty => due.push(*restart),
@@ -174,9 +181,24 @@ pub(super) async fn restart_replica(node: &Startup, restart: Restart, proposal: 
     tracing::warn!(%raft_group, term, empty, "Raft group continues from this replica alone, as confirmed by an operator");
 
     node.manager.close(group).await;
+    if group == CONTROLLER_GROUP {
+        drop_damaged_end(node).await?;
+    }
     let result = node.host.force_sole_voter(group, replica, term, proposal).await;
     node.manager.request_reconcile();
     result
+}
+
+/// Ends the controller's log before the first entry that it needs and lacks.
+async fn drop_damaged_end(node: &Startup) -> io::Result<()> {
+    let Some(log) = node.directory.loaded_group(CONTROLLER_GROUP) else { return Ok(()) };
+    let Some(first) = super::replay::first_needed_damage(&log).await else { return Ok(()) };
+    if log.applied().map_or(0, |applied| applied.index) >= first {
+        return Err(io::Error::other("its checkpoint is lost too"));
+    }
+    super::set_aside::keep_replica(&node.directory, CONTROLLER_GROUP, &node.manager.name_of(CONTROLLER_GROUP)).await;
+    log.truncate_after(first - 1, Box::new(drop));
+    Ok(())
 }
 
 fn warn_of_orphans(node: &Startup, metadata: &Metadata) {

@@ -8,7 +8,7 @@
 //! | cannot open without them | a proposal with [`substitutes`] | The entries are skipped, on every replica alike. |
 
 use super::{
-    substitutes::{self, Substitute},
+    substitutes::{self, Substitute, Substitutes},
     survey::{NodeReport, ReplicaReport},
 };
 use crate::startup::Startup;
@@ -18,10 +18,9 @@ use highwater_broker::{
         CONTROLLER_GROUP,
         machine::{GroupPurpose, Metadata, ReplicaState},
     },
-    partition::machine::RecordsLost,
-    replica::ProposalSequence,
+    partition::machine::{MirrorRole, RecordsLost},
 };
-use highwater_protocol::{api::LostRecords, construct, types::NodeId};
+use highwater_protocol::{api::LostRecords, construct, limits::ARCHIVE_REPAIR_SINCE, types::NodeId};
 use highwater_raft::{
     GroupId,
     group::RaftHost,
@@ -33,6 +32,8 @@ use std::{io, ops::Range};
 
 /// The kind of a log entry that holds a proposal.
 const PROPOSAL_KIND: u8 = 1;
+const MIRROR_NOTE: &str =
+    "a mirror does not fill the gap; if the source has the records, delete the topic to copy it again";
 
 /// Damaged entries of a replica, as a survey reports them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -48,6 +49,8 @@ pub(super) struct DamageReport {
     /// The first offset of each transaction whose outcome is lost with the entries.
     #[serde(rename = "a", default)]
     pub(super) aborted_from: Vec<u64>,
+    #[serde(rename = "n", default)]
+    pub(super) notes: Vec<String>,
 }
 
 /// Returns the damaged entries of each group in `groups` that none of its reachable replicas can supply.
@@ -59,7 +62,7 @@ pub(super) fn plan(
     let mut planned = Vec::new();
     for (group, placement) in groups.filter_map(|group| Some((group, metadata.groups.get(&group)?))) {
         let replicas = reports.iter().filter_map(|report| Some((report.node, report.replica_of(group)?)));
-        let mut replicas: Vec<_> = replicas.filter(|(_, replica)| replica.intact).collect();
+        let mut replicas: Vec<_> = replicas.filter(|(_, replica)| replica.intact && !replica.needs_restart).collect();
         // An open replica still has the effect of the entries on its state.
         replicas.sort_by_key(|(_, replica)| !replica.is_open);
         let (topic, partition) = match placement.purpose {
@@ -69,6 +72,7 @@ pub(super) fn plan(
             _ => (None, 0),
         };
 
+        let is_mirror = is_mirror(metadata, placement.purpose);
         let first = planned.len();
         for (node, damage) in
             replicas.iter().flat_map(|(node, replica)| replica.damage.iter().map(move |it| (*node, it)))
@@ -91,6 +95,7 @@ pub(super) fn plan(
                 offsets: damage.offsets.clone(),
                 uncounted_from: damage.uncounted_from,
                 aborted_from: damage.aborted_from.clone(),
+                notes: damage.notes.iter().cloned().chain(is_mirror.then(|| MIRROR_NOTE.into())).collect(),
                 unreachable,
             }));
         }
@@ -123,14 +128,22 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
     if is_open {
         log.roll().await;
     }
-    let substitutes = substitutes_for(node, &log).await?;
+    let substitutes = verified_substitutes(node, &log).await?;
     if !substitutes.iter().all(|substitute| covers(ranges.iter().copied(), substitute.entries.clone())) {
         return Err(io::Error::other("other damaged entries have yet to be replaced from a peer"));
     }
 
-    let mut placeholders = Vec::new();
     let is_planned =
         |damage: &Damage| !damage.entries.is_empty() && covers(ranges.iter().copied(), damage.entries.clone());
+    #[cfg(feature = "archive")]
+    if can_use_bucket(node) {
+        let mut lost: Vec<_> =
+            log.damage().into_iter().filter(is_planned).filter_map(|damage| damage.offsets).collect();
+        lost.extend(substitutes.iter().filter(|it| it.copy.is_none()).map(|it| it.offsets.clone()));
+        super::bucket::keep_records(node, group, &lost).await?;
+    }
+
+    let mut placeholders = Vec::new();
     for mut damage in log.damage().into_iter().filter(is_planned) {
         let has_checkpoint = log.newest_checkpoint().await?.is_some_and(|it| it.last.index + 1 >= damage.entries.end);
         if is_open && !has_checkpoint {
@@ -141,12 +154,15 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
             placeholders.push(first_entry(node, &log));
             damage.entries.start = 1;
         }
-        let commands = match substitutes.iter().find(|substitute| substitute.entries.end == damage.entries.end) {
+        let substitute = substitutes.iter().find(|substitute| substitute.entries.end == damage.entries.end);
+        let stamp_ms = substitute.map_or(0, |substitute| substitute.stamp_ms);
+        let commands = match substitute {
             Some(substitute) => substitute.commands(&log),
             None => Vec::from_iter(is_partition(node, group).then(|| loss_notice(&log, &damage))),
         };
         placeholders.extend(placeholders_for(&damage, |index| {
-            let entry = replacing_entry(&log, index, if index + 1 == damage.entries.end { &commands } else { &[] });
+            let entry =
+                replacing_entry(&log, index, stamp_ms, if index + 1 == damage.entries.end { &commands } else { &[] });
             if has_checkpoint {
                 Entry { payload: Bytes::from_static(Entry::LOST_PAYLOAD).into(), ..entry }
             } else {
@@ -166,9 +182,36 @@ fn is_partition(node: &Startup, group: GroupId) -> bool {
 }
 
 /// Returns the substitutes that a replica needs: none, unless it is a partition that cannot open.
-pub(super) async fn substitutes_for(node: &Startup, log: &log::Group) -> io::Result<Vec<Substitute>> {
+pub(super) async fn substitutes_for(node: &Startup, log: &log::Group, uses_bucket: bool) -> io::Result<Substitutes> {
+    let metadata = node.controller.metadata();
     let is_closed = log.has_damage_after_checkpoint() && !node.manager.is_hosted(log.id());
-    if is_closed && is_partition(node, log.id()) { substitutes::plan(node, log).await } else { Ok(Vec::new()) }
+    match metadata.groups.get(&log.id()).filter(|_| is_closed && is_partition(node, log.id())) {
+        Some(placement) => substitutes::plan(node, log, is_mirror(&metadata, placement.purpose), uses_bucket).await,
+        None => Ok(Substitutes::default()),
+    }
+}
+
+fn is_mirror(metadata: &Metadata, purpose: GroupPurpose) -> bool {
+    matches!(purpose, GroupPurpose::Partition(partition) if metadata.mirrors.role_of(partition.topic) == MirrorRole::Mirror)
+}
+
+pub(super) fn can_use_bucket(node: &Startup) -> bool {
+    cfg!(feature = "archive")
+        && node.config.archive.url.is_some()
+        && node.controller.feature_level() >= ARCHIVE_REPAIR_SINCE
+}
+
+async fn verified_substitutes(node: &Startup, log: &log::Group) -> io::Result<Vec<Substitute>> {
+    let Substitutes { ranges, evicted } = substitutes_for(node, log, can_use_bucket(node)).await?;
+    if evicted.is_empty() {
+        return Ok(ranges);
+    }
+    #[cfg(feature = "archive")]
+    if super::bucket::are_intact(node, log.id(), evicted).await? {
+        return Ok(ranges);
+    }
+    tracing::error!(raft_group = log.name(), "the objects with the lost records are damaged too");
+    Ok(substitutes_for(node, log, false).await?.ranges)
 }
 
 /// Returns a replacement for the first entry of a log, which names the group's voters.
@@ -197,18 +240,18 @@ fn placeholders_for(damage: &Damage, entry: impl Fn(u64) -> Entry) -> Vec<Applie
 }
 
 /// Returns a proposal in the place of a lost entry, after which the entries that followed it are accepted.
-pub(super) fn replacing_entry(log: &log::Group, index: u64, commands: &[Command]) -> Entry {
+pub(super) fn replacing_entry(log: &log::Group, index: u64, stamp_ms: u64, commands: &[Command]) -> Entry {
     let term = log.term_of(index).or_else(|| Some(log.terms().first()?.term)).unwrap_or(0);
     Entry {
         index,
         term,
         kind: PROPOSAL_KIND,
-        payload: machine::encode(term, ProposalSequence::AFTER_LOSS, 0, commands),
+        payload: machine::encode(term, machine::EnvelopeHeader::AFTER_LOSS, stamp_ms, commands),
     }
 }
 
 /// Returns the command that tells a mirror of the loss.
 fn loss_notice(log: &log::Group, damage: &Damage) -> Command {
     let next_offset = damage.offsets.as_ref().map(|offsets| offsets.end);
-    RecordsLost { last_index: log.last().map_or(0, |last| last.index), next_offset }.command()
+    RecordsLost { last_index: log.last().map_or(0, |last| last.index), next_offset, is_archived: false }.command()
 }

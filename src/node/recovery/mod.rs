@@ -27,6 +27,7 @@ mod substitutes;
 mod survey;
 
 pub(super) use follow::check_not_fenced;
+pub(super) use outcomes::KnownCommits;
 
 use super::startup::Startup;
 use bytes::Bytes;
@@ -110,6 +111,14 @@ async fn serve(node: Startup, inbox: Rc<Mutex<Inbox>>) {
             Ok(Request::DropEntries(group, ranges)) => {
                 encode(&lost_records::drop_entries(&node, group, &ranges).await.map_err(|error| error.to_string()))
             }
+            Ok(Request::FinishTransactions) => {
+                outcomes::finish_local(&node).await;
+                Bytes::new()
+            }
+            Ok(Request::PurgeSetAside) => {
+                let _guard = node.manager.lock_changes().await;
+                encode(&set_aside::purge(&node).await.map_err(|error| error.to_string()))
+            }
             #[cfg(feature = "archive")]
             Ok(request) => Box::pin(bucket::respond(&node, request)).await,
             _ => Bytes::new(),
@@ -159,6 +168,7 @@ async fn repair(node: &Startup, confirmation: Option<api::Repair>, forwards: u8)
         Some(api::Repair { plan: id, allow_empty }) if id == description.id && !description.is_empty() => {
             #[cfg(feature = "archive")]
             bucket::skip_lost_objects(node, &reports, &description.lost_objects).await?;
+            outcomes::finish_before(node, &description).await;
             drop_lost_records(node, &metadata, &description.lost_records).await?;
             let recover = plan.to_command(id, allow_empty);
             if !recover.restarts.is_empty()

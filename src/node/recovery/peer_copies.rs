@@ -62,7 +62,12 @@ impl PeerReader {
         match self.peers_of(GroupId(request.group)) {
             Some(peers) => fetch_from(&*self.peer_client, &peers, request).await,
             None => match fetch_from(&*self.peer_client, &self.peer_client.live_peers(), request).await {
-                Fetched::Missing { end, .. } => Fetched::Missing { end, is_certain: false },
+                // Without metadata, only a leader shows that the live peers include a majority.
+                Fetched::Missing { end, is_certain } => {
+                    let has_leader = request.group == highwater_protocol::limits::CONTROLLER_GROUP
+                        && self.controller.leader().is_some();
+                    Fetched::Missing { end, is_certain: is_certain && has_leader }
+                }
                 entries => entries,
             },
         }

@@ -113,7 +113,7 @@ pub(super) fn survivors(
         let replica = report.replica_of(group).filter(|replica| replica.intact && replica.last.is_some());
         found.extend(replica.map(|replica| (report.node, replica)));
     }
-    found.sort_by_key(|(_, replica)| (Reverse(replica.last), replica.has_damaged_segments));
+    found.sort_by_key(|(_, replica)| (Reverse(replica.last), replica.needs_restart, replica.has_damaged_segments));
     found
 }
 
@@ -137,7 +137,8 @@ impl<'a> Cluster<'a> {
         let is_intact = |stored: &ReplicaReport| stored.id == id && stored.intact;
         if group == CONTROLLER_GROUP {
             // A node opens this replica whatever the metadata says.
-            return self.reports.iter().any(|report| report.replica_of(group).is_some_and(is_intact));
+            let mut stored = self.reports.iter().filter_map(|report| report.replica_of(group));
+            return stored.any(|stored| is_intact(stored) && !stored.needs_restart);
         }
 
         let listed = placement.replica(id).filter(|replica| replica.state != ReplicaState::Faulty);
@@ -167,7 +168,13 @@ impl<'a> Cluster<'a> {
     }
 
     fn plan_group(&self, group: GroupId, placement: &'a Placement) -> Option<LostGroup<'a>> {
-        let survivors = survivors(self.reports, group, |it| group == CONTROLLER_GROUP || self.has_its_directory(it));
+        // Damage that quarantines replicas also gives their directory a new id.
+        let is_quarantined = |stored: &ReplicaReport| stored.needs_restart && placement.replica(stored.id).is_some();
+        let survivors = survivors(self.reports, group, |report| {
+            group == CONTROLLER_GROUP
+                || self.has_its_directory(report)
+                || report.replica_of(group).is_some_and(is_quarantined)
+        });
         let best = survivors.first().copied();
         // Nothing is gained by restarting a deleted partition without its records.
         if best.is_none() && self.metadata.is_deleted(placement.purpose) {

@@ -47,7 +47,7 @@ impl<M: Machine + Default> Replay<M> {
 
     /// Whether the last proposal was one that a repair has put in the place of a lost entry.
     pub(super) fn is_after_loss(&self) -> bool {
-        self.sequence.n == ProposalSequence::AFTER_LOSS
+        self.sequence.n == machine::EnvelopeHeader::AFTER_LOSS
     }
 }
 
@@ -72,4 +72,10 @@ pub(super) async fn replay<M: Machine + Default>(log: &log::Group, end: u64) -> 
     let mut replay = Replay::new(log.newest_checkpoint().await?)?;
     for_each_entry(log, replay.next..end, |entry| replay.apply(entry, |_, _, _| ())).await?;
     Ok(replay.state)
+}
+
+/// Returns the first damaged entry after the newest checkpoint.
+pub(super) async fn first_needed_damage(log: &log::Group) -> Option<u64> {
+    let next = log.newest_checkpoint().await.ok()?.map_or(0, |checkpoint| checkpoint.last.index + 1);
+    log.damaged().into_iter().find(|(_, end)| *end > next).map(|(first, _)| first.max(next))
 }

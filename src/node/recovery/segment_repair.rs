@@ -42,25 +42,15 @@ pub(super) async fn run(manager: ReplicaManager, directory: Directory, peers: Ar
     tokio::join!(
         report_problems(&manager, &directory, &peers.controller),
         repair_replicas(&manager, &directory, &peers),
-        protect_sole_replicas(&manager, &directory, &peers.controller)
+        checkpoint_sole_controller(&directory, &peers.controller)
     );
 }
 
-/// Prepares the replicas that no peer can repair for damage to the WAL.
-async fn protect_sole_replicas(manager: &ReplicaManager, directory: &Directory, controller: &Controller) {
+/// Keeps the metadata of a node without peers independent of the WAL.
+async fn checkpoint_sole_controller(directory: &Directory, controller: &Controller) {
     let mut versions = controller.watch_metadata_version();
     while versions.changed().await.is_ok() {
-        let metadata = controller.metadata();
-        let hosted = metadata.hosted_by(controller.node()).filter(|_| metadata.nodes.len() > 1);
-        let sole = hosted.filter(|(group, placement, _)| placement.replicas.len() == 1 && *group != CONTROLLER_GROUP);
-        let sole: Vec<_> = sole.map(|(group, ..)| group).collect();
-        drop(metadata);
-        // The storage monitor handles errors.
-        let _ = directory.set_sole_replicas(&sole).await;
-
-        // The controller's entries cannot be given up. This lasts for as long as the node is alone.
         directory.keep_root_checkpointed().await;
-        tokio::time::sleep(sweep::pause_after(manager.hosted_count(), Duration::ZERO)).await;
     }
 }
 
@@ -90,10 +80,16 @@ async fn repair_replicas(manager: &ReplicaManager, directory: &Directory, peers:
     let mut attempts = BTreeMap::<GroupId, (Backoff, Instant)>::new();
     let round = async || {
         attempts.retain(|_, (_, next)| clock::now() < *next + BACKOFF_RESET_PERIOD);
-        for log in directory.damaged_groups() {
+        // A quarantined replica may be removed during the round, and must not count as an ordinary one then.
+        let logs = directory.damaged_groups().into_iter().chain(directory.quarantined_groups());
+        for (is_quarantined, log) in Vec::from_iter(logs.map(|log| (directory.quarantined(log.id()).is_some(), log))) {
             let (backoff, next) = attempts.entry(log.id()).or_insert((RETRY_BACKOFF, clock::now()));
             if clock::now() >= *next {
-                repair_replica(manager, peers, &log).await;
+                match is_quarantined {
+                    // A repair keeps only one replica, so each collects what the others have.
+                    true => drop(repair_entries(peers, &log, &manager.name_of(log.id())).await),
+                    false => repair_replica(manager, peers, &log).await,
+                }
                 *next = clock::now() + backoff.next_delay();
             }
         }
@@ -123,7 +119,7 @@ async fn repair_replica(manager: &ReplicaManager, peers: &PeerReader, log: &log:
         lost.retain(|entries| entries.end > purged_end);
     }
     let cannot_work = log.has_damaged_base() || (is_awaited && !lost.is_empty() && log.has_damage_after_checkpoint());
-    if cannot_work && can_be_replaced(peers, group) {
+    if cannot_work && can_be_replaced(manager, peers, group) {
         log.mark_faulty("the replica needs damaged data that no other replica has in the same form");
         manager.request_reconcile();
     } else if !lost.is_empty() && !is_awaited && !matches!(purpose, Some(GroupPurpose::Partition(_))) {
@@ -206,12 +202,13 @@ async fn write_entries(log: &log::Group, raft_group: &str, entries: Vec<Applied>
 }
 
 /// Whether a group keeps its majority and all its data without this node's replica.
-fn can_be_replaced(peers: &PeerReader, group: GroupId) -> bool {
+fn can_be_replaced(manager: &ReplicaManager, peers: &PeerReader, group: GroupId) -> bool {
     let (metadata, live) = (peers.controller.metadata(), peers.peer_client.live_peers());
-    let Some(placement) = metadata.groups.get(&group) else {
-        // A controller replica that cannot open has no metadata. Its replacement waits for a majority.
-        return group == CONTROLLER_GROUP && live.len() > 1;
-    };
+    if group == CONTROLLER_GROUP && !manager.is_hosted(group) {
+        // The metadata of a replica that cannot open is outdated, but a leader proves a majority.
+        return peers.controller.leader().is_some_and(|leader| live.contains(&leader));
+    }
+    let Some(placement) = metadata.groups.get(&group) else { return false };
     let health = peers.controller.replica_health();
     let others = || placement.replicas.iter().filter(|replica| replica.node != peers.controller.node());
     let voters = || others().filter(|replica| replica.state == ReplicaState::Voter);

@@ -1,5 +1,5 @@
 //! Sets aside the replicas and the damaged entries that a repair discards, and purges them like deleted topics: after
-//! `topics.delete_grace_ms` by a trusted clock, or when the disk runs short.
+//! `topics.delete_grace_ms` by a trusted clock, at an operator's request, or when the disk runs short.
 //!
 //! All of a node's data share one grace period, which starts again with each addition. A failure here is logged,
 //! and does not stop the repair.
@@ -27,12 +27,14 @@ pub(crate) async fn keep_if_discarded(directory: &Directory, controller: &Contro
     // A discarded replica of the controller never learns of the repair, except by the term of the new leader.
     let restarted = metadata.recoveries.restart_of(group).map(|restart| restart.term);
     let term = restarted.max(controller.leaders().get(group).map(|leader| leader.epoch)).unwrap_or(0);
-    let own_term = directory.group(group).and_then(|log| log.last()).map_or(0, |last| last.term);
+    let own_term = directory.loaded_group(group).and_then(|log| log.last()).map_or(0, |last| last.term);
     let is_purged = group != CONTROLLER_GROUP && !metadata.groups.contains_key(&group);
-    if is_purged || own_term / TERMS_PER_ERA >= term / TERMS_PER_ERA {
-        return;
+    if !is_purged && own_term / TERMS_PER_ERA < term / TERMS_PER_ERA {
+        keep_replica(directory, group, name).await;
     }
+}
 
+pub(super) async fn keep_replica(directory: &Directory, group: GroupId, name: &str) {
     let keep = async {
         set_start(directory, None).await?;
         directory.set_aside(group).await
@@ -67,6 +69,13 @@ async fn set_start(directory: &Directory, started_ms: Option<u64>) -> io::Result
 
 /// Runs for as long as the node does.
 pub(super) async fn run(node: Startup) {
+    // A start sets aside damaged WAL files by itself. The storage monitor handles errors.
+    let is_timed = node.directory.metadata(STARTED_KEY).is_some_and(|note| !note.is_empty());
+    if (!is_timed || node.directory.storage_stats().damage_found > 0)
+        && node.directory.has_set_aside().await.unwrap_or(false)
+    {
+        let _ = set_start(&node.directory, None).await;
+    }
     node.controller
         .background()
         .periodic("purge set-aside data", POLL_INTERVAL, async || purge_if_due(&node).await)
@@ -87,12 +96,17 @@ async fn purge_if_due(node: &Startup) -> io::Result<()> {
     match (deadline_ms, now_ms) {
         _ if node.directory.metadata(STARTED_KEY) != Some(note) => return Ok(()),
         _ if missing_bytes(node) > 0 => tracing::warn!("low disk space; purging early what a repair has set aside"),
-        (Some(deadline_ms), Some(now_ms)) if deadline_ms <= now_ms => {
+        (Some(deadline_ms), Some(now_ms)) if deadline_ms <= now_ms && node.directory.damaged_groups().is_empty() => {
             tracing::info!("purging what a repair has set aside")
         }
         (None, Some(_)) => return set_start(&node.directory, now_ms).await,
         _ => return Ok(()),
     }
+    purge(node).await
+}
+
+/// The caller holds the manager's lock.
+pub(super) async fn purge(node: &Startup) -> io::Result<()> {
     node.directory.purge_set_aside().await?;
     node.directory.set_metadata(STARTED_KEY, Bytes::new()).await
 }

@@ -4,6 +4,7 @@
 //! **Invariants**
 //! - No offset goes to another record. The later records keep their offsets if the lost ones can be counted, and
 //!   otherwise move above all offsets that were in use.
+//! - Records that compaction or the bucket has a copy of are read from there, so only their total is counted.
 //! - A transaction that has lost its marker gets its coordinator's outcome. If that is lost too, its records are
 //!   reported as given up, and never get the outcome of another transaction.
 
@@ -14,14 +15,17 @@ use super::{
 };
 use crate::startup::Startup;
 use highwater_broker::{
-    partition::machine::{self, CommandRejection, MirrorRole, PartitionMachine, RecordsLost, Reply, TransactionStep},
+    partition::machine::{
+        self, CommandRejection, MirrorRole, MirrorStep, PartitionMachine, Precondition, RecordsLost, Reply,
+        TransactionStep, archive::Object,
+    },
     peer::recovery::Outcome,
     queue::machine::{RangeUpdate, RecordChange, UpdateRecords},
     transaction::machine::{Marker, Ticket},
 };
 use highwater_protocol::{
-    batch::Batch,
-    types::{ProducerId, TransactionalProducer},
+    batch::{Batch, patch_offset_and_epoch},
+    types::{ProducerId, TransactionOutcome, TransactionalProducer},
 };
 use highwater_raft::{
     log::{self, Damage, Entry},
@@ -38,19 +42,40 @@ const SKIPPED_OFFSETS: u64 = 1_000_000_000;
 /// The transactional id of a transaction that has lost its ticket. Batches and markers do not name theirs.
 const UNKNOWN_ID: &str = "__lost";
 
-/// What takes the place of one range of lost entries.
+/// Where the records of lost entries are served from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OtherCopy {
+    /// The output of compaction, unless they are deleted.
+    Compacted,
+    Archived,
+}
+
+/// The substitutes of a partition, ascending.
 #[derive(Default)]
+pub(super) struct Substitutes {
+    pub(super) ranges: Vec<Substitute>,
+    /// The objects whose records then leave the disks.
+    pub(super) evicted: Vec<Object>,
+}
+
+/// What takes the place of one range of lost entries.
+#[derive(Clone, Default)]
 pub(super) struct Substitute {
     pub(super) entries: Range<u64>,
     /// The offsets that it takes.
     pub(super) offsets: Range<u64>,
     /// Whether those are exactly the offsets of the lost records.
     pub(super) is_counted: bool,
+    pub(super) copy: Option<OtherCopy>,
+    /// The time of the entry before them. Retention relies on ascending times.
+    pub(super) stamp_ms: u64,
     /// The first offset of each transaction that is aborted because its outcome is unknown.
     pub(super) aborted_from: Vec<u64>,
-    /// The lost markers and tickets.
+    /// The markers that abort the transactions of a mirror's source.
+    mirrored_markers: Vec<Batch>,
+    /// The lost change of role, markers and tickets.
     transactions: Vec<Command>,
-    /// The number of those markers that take an offset.
+    /// The number of all markers that take an offset.
     markers: u64,
     /// The work queues that skip the offsets at once. They would otherwise visit each of them.
     queues: Vec<u64>,
@@ -60,14 +85,29 @@ impl Substitute {
     /// Returns the commands for the last of the entries.
     pub(super) fn commands(&self, log: &log::Group) -> Vec<Command> {
         // Readers pass a gap only by a batch at its end.
-        let gap_marker = (self.markers == 0 && !self.offsets.is_empty()).then(|| self.offsets.end - 1);
+        let count = self.offsets.end - self.offsets.start;
+        let gap_marker = (self.markers == 0 && (1..=u32::MAX.into()).contains(&count)).then(|| self.offsets.end - 1);
         let next_offset = gap_marker.or(Some(self.offsets.end - self.markers));
-        let lost = RecordsLost { last_index: log.last().map_or(0, |last| last.index), next_offset };
+        let lost = RecordsLost {
+            last_index: log.last().map_or(0, |last| last.index),
+            next_offset,
+            is_archived: self.copy == Some(OtherCopy::Archived),
+        };
         let gap_marker = gap_marker.map(|offset| machine::restore_batch(Batch::gap_marker(offset).into_bytes()));
         let skip = RangeUpdate { first: self.offsets.start, end: self.offsets.end, change: RecordChange::Skip };
-        let queues = self.queues.iter().filter(|_| !self.is_counted && !self.offsets.is_empty());
+        let queues = self.queues.iter().filter(|_| !self.is_counted && count > 0);
         let skips = queues.map(|queue| UpdateRecords { queue: *queue, updates: vec![skip.clone()] }.command());
-        [lost.command()].into_iter().chain(gap_marker).chain(self.transactions.iter().cloned()).chain(skips).collect()
+        let mirrored = self.mirrored_markers.iter().zip(self.offsets.end - self.markers..).map(|(marker, offset)| {
+            let (prefix, rest) = patch_offset_and_epoch(marker.bytes(), offset, 0);
+            Command { kind: machine::MIRROR, body: [prefix, rest].concat().into() }
+        });
+        [lost.command()]
+            .into_iter()
+            .chain(gap_marker)
+            .chain(mirrored)
+            .chain(self.transactions.iter().cloned())
+            .chain(skips)
+            .collect()
     }
 }
 
@@ -78,6 +118,11 @@ struct Planner<'a> {
     replay: Replay<PartitionMachine>,
     /// What each producer does after the first loss, with the index of the entry.
     steps: BTreeMap<ProducerId, Vec<(u64, TransactionStep)>>,
+    /// The preconditions after the first loss, with the index of the entry.
+    preconditions: Vec<(u64, Precondition)>,
+    /// Whether the topic is a mirror now, so that its source supplies a lost end.
+    is_mirror: bool,
+    has_uncounted: bool,
     /// The transactions, by producer and number, whose marker may have been in an earlier range.
     deferred: BTreeSet<(ProducerId, u64)>,
     /// The number of offsets that the replay lacks at the entry of [`log::Group::offset_before_restart`].
@@ -86,24 +131,27 @@ struct Planner<'a> {
     has_diverged: bool,
 }
 
-/// Returns the substitutes for the damage after a partition's newest checkpoint, ascending. A mirror has none: its
-/// offsets and markers are those of its source.
-pub(super) async fn plan(node: &Startup, log: &log::Group) -> io::Result<Vec<Substitute>> {
+/// Returns the substitutes for the damage after a partition's newest checkpoint.
+pub(super) async fn plan(
+    node: &Startup,
+    log: &log::Group,
+    is_mirror: bool,
+    uses_bucket: bool,
+) -> io::Result<Substitutes> {
     let mut replay = Replay::<PartitionMachine>::new(log.newest_checkpoint().await?)?;
     let mut damage = log.damage();
     damage.retain(|damage| damage.entries.end > damage.entries.start.max(replay.next));
-    let Some(first) = damage.first() else { return Ok(Vec::new()) };
+    let Some(first) = damage.first() else { return Ok(Substitutes::default()) };
     for_each_entry(log, replay.next..first.entries.start, |entry| replay.apply(entry, |_, _, _| ())).await?;
-    if replay.state.mirror().role == MirrorRole::Mirror {
-        return Ok(Vec::new());
-    }
 
     let intact_ends = damage.iter().skip(1).map(|next| next.entries.start).chain([u64::MAX]);
     let ranges: Vec<_> = damage.iter().zip(intact_ends).collect();
     let mut steps = BTreeMap::<_, Vec<_>>::new();
+    let mut preconditions = Vec::new();
     for (damage, intact_end) in &ranges {
         let add_steps = |entry: &Entry| {
             let commands = decode(&entry.payload).map(|(_, commands)| commands).unwrap_or_default();
+            preconditions.extend(commands.iter().find_map(Precondition::of).map(|first| (entry.index, first)));
             for (producer, step) in commands.iter().filter_map(TransactionStep::of) {
                 steps.entry(producer).or_default().push((entry.index, step));
             }
@@ -111,15 +159,62 @@ pub(super) async fn plan(node: &Startup, log: &log::Group) -> io::Result<Vec<Sub
         for_each_entry(log, damage.entries.end..*intact_end, add_steps).await?;
     }
 
-    let mut planner =
-        Planner { node, log, replay, steps, deferred: BTreeSet::new(), missing_offsets: None, has_diverged: false };
+    let mut planner = Planner {
+        node,
+        log,
+        replay,
+        steps,
+        preconditions,
+        is_mirror,
+        has_uncounted: false,
+        deferred: BTreeSet::new(),
+        missing_offsets: None,
+        has_diverged: false,
+    };
     let mut substitutes = Vec::new();
     for (damage, intact_end) in ranges {
         substitutes.push(planner.substitute(damage, intact_end).await);
         for_each_entry(log, damage.entries.end..intact_end, |entry| planner.apply_intact(entry)).await?;
     }
-    planner.assign_offsets(&mut substitutes);
-    Ok(substitutes)
+
+    let mut undivided = substitutes.clone();
+    planner.assign_offsets(&mut undivided, usize::MAX);
+    planner.assign_offsets(&mut substitutes, 1);
+    let with_copy = find_copy(log, undivided, uses_bucket).await?;
+    Ok(with_copy.unwrap_or(Substitutes { ranges: substitutes, evicted: Vec::new() }))
+}
+
+/// Returns these substitutes if no reader needs the log's records up to the last of those that are counted.
+async fn find_copy(
+    log: &log::Group,
+    mut ranges: Vec<Substitute>,
+    uses_bucket: bool,
+) -> io::Result<Option<Substitutes>> {
+    let counted = ranges.iter().take_while(|substitute| substitute.is_counted).count();
+    if ranges[..counted].iter().all(|substitute| substitute.offsets.is_empty()) {
+        return Ok(None);
+    }
+    let mut replay = Replay::<PartitionMachine>::new(log.newest_checkpoint().await?)?;
+    for substitute in &ranges {
+        for_each_entry(log, replay.next..substitute.entries.start, |entry| replay.apply(entry, |_, _, _| ())).await?;
+        replay.apply(
+            &replacing_entry(log, substitute.entries.end - 1, substitute.stamp_ms, &substitute.commands(log)),
+            |_, _, _| (),
+        );
+    }
+    for_each_entry(log, replay.next..u64::MAX, |entry| replay.apply(entry, |_, _, _| ())).await?;
+
+    let (state, end) = (replay.state, ranges[counted - 1].offsets.end);
+    let (copy, evicted) = if end <= state.compacted_end().max(state.log_start()) {
+        (OtherCopy::Compacted, Vec::new())
+    } else if uses_bucket && end <= state.archived_end() {
+        let is_evicted = |object: &&Object| state.archive().local_start() < object.id.end && object.id.first <= end;
+        (OtherCopy::Archived, state.archive().objects().iter().filter(is_evicted).copied().collect())
+    } else {
+        return Ok(None);
+    };
+    ranges[..counted].iter_mut().for_each(|substitute| substitute.copy = Some(copy));
+    Ok(Some(Substitutes { ranges, evicted }))
 }
 
 impl Planner<'_> {
@@ -135,17 +230,36 @@ impl Planner<'_> {
         let start = self.replay.state.next_offset();
         // The first entry of a log has no records.
         let known_end = damage.offsets.as_ref().map(|offsets| offsets.end).or((damage.entries.end == 1).then_some(0));
+        let mut following =
+            self.preconditions.iter().filter(|(index, _)| *index >= damage.entries.end).map(|(_, next)| *next);
+        let role = match (following.clone().next(), self.replay.state.mirror().role) {
+            (Some(Precondition::Produced), MirrorRole::Mirror) => Some(MirrorRole::Primary),
+            (Some(Precondition::Mirrored(_)), MirrorRole::Primary | MirrorRole::Draining) => Some(MirrorRole::Mirror),
+            _ => None,
+        };
+        let known_end = known_end.or(match following.find(|next| *next != Precondition::RoleChange) {
+            Some(Precondition::Restored(offset) | Precondition::Mirrored(offset)) => Some(offset.max(start)),
+            None if self.is_mirror => Some(start),
+            _ => None,
+        });
         if known_end.is_some_and(|end| end < start + substitute.markers) {
             // The markers cannot have been in this range.
             substitute = Substitute::default();
         }
+        let version = self.replay.state.mirror().version + 1;
+        substitute
+            .transactions
+            .splice(..0, role.map(|role| MirrorStep::SetRole { role, version, is_forced: true }.command()));
+        self.has_uncounted |= known_end.is_none();
         substitute.entries = damage.entries.clone();
+        substitute.stamp_ms = self.replay.state.timestamp_ms();
         substitute.offsets = start..known_end.unwrap_or(start + substitute.markers);
         substitute.is_counted = known_end.is_some();
         let upgraded = self.replay.state.queues().iter().filter(|(_, cursor)| cursor.is_upgraded());
         substitute.queues = upgraded.map(|(queue, _)| *queue).collect();
 
-        let entry = replacing_entry(self.log, damage.entries.end - 1, &substitute.commands(self.log));
+        let entry =
+            replacing_entry(self.log, damage.entries.end - 1, substitute.stamp_ms, &substitute.commands(self.log));
         self.replay.apply(&entry, |_, _, _| ());
         self.count_missing_offsets(entry.index);
         substitute
@@ -161,6 +275,13 @@ impl Planner<'_> {
 
         if let Some(open) = self.replay.state.open_transactions().get(&producer) {
             let Ticket { producer: TransactionalProducer { epoch, .. }, number } = open.ticket;
+            if self.replay.state.mirror().role == MirrorRole::Mirror {
+                let timestamp = self.replay.state.timestamp_ms().cast_signed();
+                substitute.mirrored_markers.push(Batch::marker(producer, epoch, TransactionOutcome::Abort, timestamp));
+                substitute.markers += 1;
+                substitute.aborted_from.extend(open.first_offset);
+                return;
+            }
             // Its marker takes an offset only if it has records.
             self.has_diverged |= open.first_offset.is_none();
             if next.is_some_and(|(_, step)| step.number() <= Some(number)) {
@@ -202,8 +323,8 @@ impl Planner<'_> {
         self.replay.apply(entry, |_, command, reply| {
             let names_offset =
                 matches!(command.kind, machine::RECORDS_LOST | machine::RESTORE_BATCH | machine::SKIP_OFFSETS);
-            self.has_diverged |=
-                names_offset || matches!(reply, Reply::Rejected(NotEnlisted { .. } | TransactionOpen { .. }));
+            self.has_diverged |= (names_offset && self.has_uncounted)
+                || matches!(reply, Reply::Rejected(NotEnlisted { .. } | TransactionOpen { .. }));
         });
         self.count_missing_offsets(entry.index);
     }
@@ -216,14 +337,14 @@ impl Planner<'_> {
         }
     }
 
-    /// Widens the substitutes whose records were not counted.
-    fn assign_offsets(&self, substitutes: &mut [Substitute]) {
+    /// Widens the substitutes whose records were not counted. The missing offsets cannot be divided, so the first range
+    /// gets all, unless they belong to more than `ranges_max`.
+    fn assign_offsets(&self, substitutes: &mut [Substitute], ranges_max: usize) {
         let (known_index, known_offset) = self.log.offset_before_restart().unwrap_or_default();
         let mut uncounted: Vec<_> = substitutes.iter_mut().filter(|substitute| !substitute.is_counted).collect();
         let before_known = uncounted.partition_point(|substitute| substitute.entries.start <= known_index);
 
-        // The missing offsets cannot be divided among several ranges.
-        let missing = self.missing_offsets.filter(|missing| before_known == 1 || *missing == 0);
+        let missing = self.missing_offsets.filter(|missing| before_known <= ranges_max || *missing == 0);
         let counted = missing.map_or(0, |_| before_known);
         let unused_from = match known_index + 1 == self.replay.next {
             true => known_offset,

@@ -5,8 +5,8 @@
 
 use super::{
     lost_records::{self, DamageReport},
-    replay::replay,
-    substitutes::Substitute,
+    replay::{first_needed_damage, replay},
+    substitutes::{OtherCopy, Substitute},
 };
 use crate::startup::Startup;
 use futures_util::{StreamExt as _, future::join_all, stream};
@@ -67,6 +67,10 @@ pub(super) struct ReplicaReport {
     /// Whether the replica can be opened. The other fields of a faulty replica are empty.
     #[serde(rename = "i", default)]
     pub(super) intact: bool,
+    /// Whether the replica takes no part in Raft unless a repair restarts its group from it. `last` is then the last
+    /// intact entry that the restart keeps.
+    #[serde(rename = "q", default)]
+    pub(super) needs_restart: bool,
     #[serde(rename = "d", default)]
     pub(super) has_damaged_segments: bool,
     /// The highest term that the replica has seen.
@@ -106,7 +110,25 @@ async fn replica_report(node: &Startup, group: GroupId, id: ReplicaId) -> Replic
         report.last = log.last().map(|last| (last.term, last.index));
         report.first_index = log.purged().map_or(0, |purged| purged.index + 1);
         report.is_open = node.manager.is_hosted(group);
-        let substitutes = lost_records::substitutes_for(node, &log).await.unwrap_or_default();
+        report.needs_restart = needs_restart(node, &log);
+        if report.needs_restart {
+            let is_at_end = |(_, end): &(u64, u64)| log.last().is_some_and(|last| last.index < *end);
+            let intact_end = match group {
+                CONTROLLER_GROUP => first_needed_damage(&log).await,
+                _ => log.damaged().pop().filter(is_at_end).map(|(first, _)| first),
+            };
+            // A restart cannot remove entries from segments.
+            report.intact &= group != CONTROLLER_GROUP
+                || intact_end.is_none_or(|end| log.applied().map_or(0, |last| last.index) < end);
+            let last = intact_end.map(|end| end.saturating_sub(1));
+            report.last = last.map(|index| (log.term_of(index).unwrap_or(0), index)).or(report.last);
+            return report;
+        }
+
+        let substitutes = lost_records::substitutes_for(node, &log, lost_records::can_use_bucket(node))
+            .await
+            .unwrap_or_default()
+            .ranges;
         for damage in log.damage().into_iter().filter(|damage| !damage.entries.is_empty()) {
             report.damage.push(match substitutes.iter().find(|substitute| substitute.entries == damage.entries) {
                 Some(substitute) => substitute_report(substitute, damage),
@@ -117,11 +139,25 @@ async fn replica_report(node: &Startup, group: GroupId, id: ReplicaId) -> Replic
     report
 }
 
+/// The controller's entries cannot be dropped: later ones depend on the ids that each one has assigned.
+fn needs_restart(node: &Startup, log: &log::Group) -> bool {
+    let cannot_open = || log.has_damage_after_checkpoint() && !node.manager.is_hosted(log.id());
+    node.directory.quarantined(log.id()).is_some() || (log.id() == CONTROLLER_GROUP && cannot_open())
+}
+
 fn substitute_report(substitute: &Substitute, Damage { entries, offsets, .. }: Damage) -> DamageReport {
     let Range { start, end } = offsets.unwrap_or(substitute.offsets.clone());
+    let notes = [
+        Some("the entries may also have settled jobs or deleted records, which is undone"),
+        (substitute.copy == Some(OtherCopy::Archived))
+            .then_some("the damaged records are read from the bucket, unless their objects are damaged too"),
+    ];
     DamageReport {
+        notes: notes.into_iter().flatten().map(String::from).collect(),
         entries: (entries.start, entries.end),
-        offsets: Vec::from_iter((substitute.is_counted && start < end).then_some((start, end))),
+        offsets: Vec::from_iter(
+            (substitute.is_counted && substitute.copy.is_none() && start < end).then_some((start, end)),
+        ),
         uncounted_from: (!substitute.is_counted).then_some(start),
         aborted_from: substitute.aborted_from.clone(),
     }
@@ -138,6 +174,7 @@ async fn damage_report(node: &Startup, log: &log::Group, Damage { entries, offse
     if let Some(handle) = node.manager.hosted_replica(log.id()).and_then(|hosted| hosted.handle) {
         let chunks = handle.inspect(move |machine| machine.offsets_in_chunks(entries)).await.unwrap_or_default();
         report.offsets.extend(chunks.into_iter().map(|offsets| (offsets.start, offsets.end)));
+        report.aborted_from = handle.transactions_lost_with(&offsets).await;
         // Older records are deleted, or served from objects or chunks.
         offsets.start = offsets.start.max(handle.local_start()).max(handle.compacted_end());
     }
@@ -181,7 +218,8 @@ async fn request_report(node: &Startup, peer: NodeId) -> Result<Option<NodeRepor
 /// Returns the metadata at the end of this node's controller log; empty if the node has none.
 pub(super) async fn latest_metadata(node: &Startup) -> Result<Arc<Metadata>, Refused> {
     let Some(log) = intact_log(node, CONTROLLER_GROUP) else { return Ok(Arc::default()) };
-    match replay::<ControllerMachine>(&log, u64::MAX).await {
+    let end = first_needed_damage(&log).await.filter(|_| needs_restart(node, &log));
+    match replay::<ControllerMachine>(&log, end.unwrap_or(u64::MAX)).await {
         Ok(machine) => Ok(machine.metadata()),
         Err(error) => Err(Refused::new(Code::NotReady, format!("failed to read the controller's log: {error}"))),
     }
@@ -217,5 +255,5 @@ pub(super) async fn add_end_offsets(node: &Startup, plan: &mut RepairPlan) {
 }
 
 pub(super) fn intact_log(node: &Startup, group: GroupId) -> Option<log::Group> {
-    node.directory.group(group).filter(|log| log.fault().is_none())
+    node.directory.loaded_group(group).filter(|log| log.fault().is_none())
 }

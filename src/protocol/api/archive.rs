@@ -163,13 +163,25 @@ pub struct RecoveryPoint {
     /// Id of the original topic; absent if an earlier attempt or release 0.1.3 has restored it.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub topic_id: Option<TopicId>,
+    /// The first offset before `end` whose pack was lost, if there is one.
+    #[serde(rename = "g", default, skip_serializing_if = "Option::is_none")]
+    pub first_gap: Option<u64>,
 }
 
 impl RecoveryPoint {
     /// Creates the recovery point of a partition without records.
     #[doc(hidden)]
     pub fn empty(topic: TopicName, partition: u32) -> Self {
-        Self { topic, partition, log_start: 0, end: 0, appended_ms: None, aborted_transactions: 0, topic_id: None }
+        Self {
+            topic,
+            partition,
+            log_start: 0,
+            end: 0,
+            appended_ms: None,
+            aborted_transactions: 0,
+            topic_id: None,
+            first_gap: None,
+        }
     }
 }
 

@@ -187,7 +187,9 @@ impl HealthReport {
     /// Whether all nodes are alive, all described Raft groups have a leader and all their replicas in sync, no data is
     /// damaged, no link is broken, no background task is behind or failing, and no mirror has a problem.
     pub fn is_healthy(&self) -> bool {
-        self.groups.is_empty()
+        // A node without metadata knows of no problems.
+        !self.nodes.is_empty()
+            && self.groups.is_empty()
             && self.nodes.iter().all(|(_, state)| *state == NodeState::Alive)
             && self.storage_problems().next().is_none()
             && self.mirror_problems.is_empty()

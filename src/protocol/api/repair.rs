@@ -77,6 +77,9 @@ pub struct LostRecords {
     /// The first offset of each transaction whose outcome is lost. The repair aborts it in this partition.
     #[serde(rename = "x", default, skip_serializing_if = "Vec::is_empty")]
     pub aborted_from: Vec<u64>,
+    /// Further effects of the repair, for the operator.
+    #[serde(rename = "m", default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
     /// Nodes of the Raft group that did not respond, and may have an intact copy.
     #[serde(rename = "u", default)]
     pub unreachable: Vec<NodeId>,
@@ -160,3 +163,7 @@ pub struct Repair {
     #[serde(rename = "e", default)]
     pub allow_empty: bool,
 }
+
+/// Deletes what repairs have set aside, on all nodes, before the end of its grace period.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeSetAside {}

@@ -69,6 +69,9 @@ pub struct StorageReport {
     /// if an object or a key is missing, or nothing was checked yet; absent if the cluster does not use a bucket.
     #[serde(rename = "t", default, skip_serializing_if = "Option::is_none")]
     pub restorable_ms: Option<u64>,
+    /// Whether the node ends grace periods early, because its disk is nearly full.
+    #[serde(rename = "g", default, skip_serializing_if = "std::ops::Not::not")]
+    pub purges_early: bool,
 }
 
 /// Work that a node does in the background.

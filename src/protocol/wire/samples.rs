@@ -407,6 +407,7 @@ pub fn samples() -> Vec<Message> {
         StorageReport {
             archive_problems: Vec::new(),
             restorable_ms: None,
+            purges_early: false,
             node: NodeId(2),
             damaged_ranges: 2,
             lost_ranges: 1,
@@ -447,6 +448,7 @@ pub fn samples() -> Vec<Message> {
         }
         .into(),
         Repair { plan: 0x5f3a_09c1, allow_empty: true }.into(),
+        PurgeSetAside {}.into(),
         RestoreRecords { topic: TOPIC, partition: 2, log_start: 1 << 40 }.into(),
         RecordsRestored { high_watermark: 900 }.into(),
         RestoreQueue { group: group(), topic: TOPIC, partition: 2, settled: vec![(0, 5), (8, 9)] }.into(),
@@ -636,6 +638,7 @@ pub fn samples() -> Vec<Message> {
                 appended_ms: Some(8),
                 aborted_transactions: 0,
                 topic_id: None,
+                first_gap: None,
             }],
             notes: vec!["fewer replicas".into()],
         }

@@ -126,7 +126,7 @@ async fn every_administrative_native_request_is_denied_without_manage() {
         let expected = "AlterMirror AlterMoves AlterSecurity AlterTopic ApplyChange CloseConnections ConfigureGroup \
                         CreateTopic DeleteGroup DeleteOffsets DeleteRecords DeleteTopic FinalizeUpgrade \
                         ImportGroup ImportPartition MirrorOffsets PatchTopic PlanChange PlanRepair \
-                        PurgeQueue PurgeTopic Repair ResetGroup RestoreCluster RestoreOffsets \
+                        PurgeQueue PurgeSetAside PurgeTopic Repair ResetGroup RestoreCluster RestoreOffsets \
                         RestoreQueue RestoreRecords SetThrottle StartScrub TransferLeader UndeleteTopic ValidateTopic";
         assert_eq!(denied.join(" "), expected);
     })

@@ -13,6 +13,13 @@ tests! {
     1: topic_deleted_just_before_a_crash_causes_no_fork,
     1: older_disks_with_a_shorter_retention_delete_no_object,
     1: deleted_topic_keeps_its_objects_for_its_grace_period,
+    1: older_disks_are_noticed_after_their_metadata_has_caught_up,
+    1: second_return_to_the_same_disks_names_the_history_of_the_first,
+    3: repair_does_not_take_an_empty_mount_point_for_the_bucket,
+    1: older_disks_keep_their_records_while_an_object_is_damaged,
+    1: damaged_wal_entries_are_read_from_their_objects,
+    1: damaged_wal_entries_that_are_compacted_bring_back_no_older_value,
+    1: damaged_wal_entries_stay_in_their_packs,
 }
 
 /// Gives the only replica of `orders` an empty disk, and returns the plan of the repair.
@@ -23,6 +30,22 @@ async fn lose_replica(world: &World) -> Result<highwater::client::RepairPlan> {
     world.cluster.start(node).await;
     sleep(secs(10)).await;
     Ok(world.client.admin().plan_repair().await?)
+}
+
+/// Damages the first copy of these records in the WAL of a single node, and confirms the repair.
+async fn repair_wal(mut world: World, numbers: &[u64]) -> Result<World> {
+    world.stop();
+    let disk = world.cluster.disk(NodeId(1));
+    let (path, _) = disk.files().into_iter().rfind(|(path, _)| path.ends_with(".wal")).unwrap();
+    for value in numbers.iter().copied().map(value) {
+        let position = disk.content(&path).unwrap().windows(7).position(|bytes| bytes == &value.as_bytes()[..7]);
+        disk.flip_bit(&path, position.unwrap() as u64, 0);
+    }
+    world.start().await;
+    sleep(secs(10)).await;
+    world.client.admin().repair(&world.client.admin().plan_repair().await?, WithoutSurvivor::Skip).await?;
+    sleep(secs(10)).await;
+    Ok(world)
 }
 
 async fn partition_without_a_survivor_continues_with_its_archived_records_and_queue(world: World) -> Result<()> {
@@ -177,4 +200,105 @@ async fn older_disks_with_a_shorter_retention_delete_no_object(mut world: World)
     sleep(2 * TWO_SWEEPS).await;
     ensure!(!world.bucket.objects(RECORDS).is_empty());
     world.wait_for_problem("--discard-newer").await
+}
+
+async fn older_disks_are_noticed_after_their_metadata_has_caught_up(mut world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    world.set(&ORDERS, "retention.ms", "20000").await?;
+    let disks = world.snapshot();
+    world.set(&ORDERS, "retention.ms", "unlimited").await?;
+    sleep(2 * TWO_SWEEPS).await;
+    world.bucket.set_faults(StoreFaults { failing_percent: 100, ..StoreFaults::default() });
+    world.return_to(&disks).await;
+    for bytes in ["1GB", "2GB", "3GB"] {
+        world.set(&ORDERS, "retention.bytes", bytes).await?;
+    }
+    world.bucket.set_faults(StoreFaults::default());
+    world.wait_for_problem("--discard-newer").await?;
+    sleep(2 * TWO_SWEEPS).await;
+    ensure!(!world.bucket.objects(RECORDS).is_empty());
+    Ok(())
+}
+
+async fn second_return_to_the_same_disks_names_the_history_of_the_first(mut world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    let disks = world.snapshot();
+    let mut abandoned = 0;
+    for numbers in [2..4, 4..6] {
+        world.produce(numbers).await?;
+        sleep(TWO_SWEEPS).await;
+        abandoned = world.cluster_id();
+        world.return_to(&disks).await;
+        sleep(TWO_SWEEPS).await;
+    }
+    world.wait_for_problem(&format!("{abandoned:016x}")).await
+}
+
+async fn repair_does_not_take_an_empty_mount_point_for_the_bucket(world: World) -> Result<()> {
+    world.upload_rarely().await;
+    world.create(tiered(ORDERS).replication_factor(1)).await?;
+    world.produce(0..10).await?;
+    sleep(2 * TWO_ROUNDS).await;
+    let (admin, id) = (world.client.admin(), world.cluster_id());
+    let repair = async {
+        let plan = lose_replica(&world).await?;
+        ensure!(plan.groups[0].archived.as_ref().is_some_and(|archived| archived.problem.is_some()), "{plan:?}");
+        admin.repair(&plan, WithoutSurvivor::ContinueEmpty).await?;
+        sleep(secs(120)).await;
+        world.produce(100..120).await
+    };
+    world.unmounted(repair).await?;
+
+    world.wait_for_problem("--discard-newer").await?;
+    admin.restore_archived_topic(id, &ORDERS, &COPY, |_| ()).await?;
+    ensure!(world.numbers(&COPY).await? == Vec::from_iter(0..10));
+    Ok(())
+}
+
+async fn older_disks_keep_their_records_while_an_object_is_damaged(mut world: World) -> Result<()> {
+    world.create(NewTopic::new(ORDERS).partitions(1).setting(TIERED, "true")).await?;
+    world.produce(0..100).await?;
+    sleep(TWO_SWEEPS).await;
+    let disks = world.snapshot();
+    world.produce(100..110).await?;
+    sleep(TWO_SWEEPS).await;
+    world.flip_bit(world.bucket.objects(RECORDS).keys().nth(1).unwrap(), 100);
+
+    world.return_to(&disks).await;
+    sleep(TWO_SWEEPS).await;
+    ensure!(world.numbers(&ORDERS).await?.starts_with(&Vec::from_iter(0..100)));
+    Ok(())
+}
+
+async fn damaged_wal_entries_are_read_from_their_objects(world: World) -> Result<()> {
+    world.create(NewTopic::new(ORDERS).partitions(1).setting(TIERED, "true")).await?;
+    world.produce(0..60).await?;
+    sleep(TWO_SWEEPS).await;
+    let world = repair_wal(world, &[5, 40]).await?;
+    world.wait_until_healthy().await?;
+    world.produce(60..61).await?;
+    world.expect(0..61).await
+}
+
+async fn damaged_wal_entries_that_are_compacted_bring_back_no_older_value(world: World) -> Result<()> {
+    world.create(compacted(NewTopic::new(ORDERS).partitions(1))).await?;
+    world.produce(0..20).await?;
+    sleep(TWO_SWEEPS).await;
+    let world = repair_wal(world, &[2, 15]).await?;
+    sleep(TWO_SWEEPS).await;
+    world.expect(10..20).await
+}
+
+async fn damaged_wal_entries_stay_in_their_packs(world: World) -> Result<()> {
+    world.upload_rarely().await;
+    world.create(tiered(ORDERS)).await?;
+    world.produce(0..20).await?;
+    sleep(TWO_ROUNDS).await;
+    let id = world.cluster_id();
+    let world = repair_wal(world, &[12, 15]).await?;
+    world.wait_for_problem("--discard-newer").await?;
+    sleep(2 * TWO_SWEEPS).await;
+    world.client.admin().restore_archived_topic(id, &ORDERS, &COPY, |_| ()).await?;
+    ensure!(world.numbers(&COPY).await? == Vec::from_iter(0..20));
+    Ok(())
 }

@@ -9,6 +9,10 @@ tests! {
     1: incomplete_restore_is_reported_and_takes_over_nothing,
     1: restore_with_a_key_warns_of_unencrypted_manifests,
     3: topic_is_restored_beside_its_original_with_positions_and_objects_of_its_own,
+    1: resumed_restore_does_not_take_over_records_that_it_lacks,
+    1: named_dead_letter_topic_is_restored_and_no_object_outlives_the_topics,
+    1: restore_without_the_newest_key_is_refused,
+    1: copy_of_a_schedule_delivers_to_the_copy_of_its_topic,
 }
 
 async fn returning_original_keeps_what_its_descendant_uses_and_says_so(mut world: World) -> Result<()> {
@@ -123,4 +127,86 @@ async fn topic_is_restored_beside_its_original_with_positions_and_objects_of_its
     let mut jobs = world.client.worker(BILLING).topics([COPY]).concurrency(1).jobs().await?;
     ensure!(number_of(jobs.next().await.context("the worker has stopped")??.record.text()?) == 30);
     Ok(())
+}
+
+async fn resumed_restore_does_not_take_over_records_that_it_lacks(mut world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    let source = world.cluster_id();
+    world.stop();
+    let second = world.second().await;
+    world.bucket.set_faults(failing("put", "/restored/"));
+    ensure!(!timeout(secs(10), second.restore(source)).await.is_ok_and(|result| result.is_ok()));
+    second.restart(NodeId(1)).await;
+    world.bucket.set_faults(StoreFaults::default());
+
+    world.start().await;
+    world.produce(2..4).await?;
+    sleep(TWO_SWEEPS).await;
+    world.stop();
+    sleep(secs(5)).await;
+    second.restore(source).await?;
+    second.expect(0..2).await?;
+    let error = second.client.admin().take_over_archive(source).await.err().context("the take-over has succeeded")?;
+    ensure!(error.to_string().contains("--discard-newer"), "{error}");
+    Ok(())
+}
+
+async fn named_dead_letter_topic_is_restored_and_no_object_outlives_the_topics(mut world: World) -> Result<()> {
+    let failed = TopicName::from_static("failed");
+    world.archive(0..1).await?;
+    world.client.admin().ensure_queue(NewQueue::new(BILLING, [ORDERS]).dead_letter(failed.clone())).await?;
+    let mut jobs = world.client.worker(BILLING).topics([ORDERS]).jobs().await?;
+    jobs.next().await.context("the worker has stopped")??.fail(highwater::Failure::dead("invalid")).await?;
+    jobs.close().await;
+    let mut ancestors = Vec::new();
+    for _ in 0..2 {
+        sleep(TWO_SWEEPS).await;
+        ancestors.insert(0, world.cluster_id());
+        world.stop();
+        world = world.second().await;
+        world.restore(ancestors[0]).await?;
+    }
+    ensure!(world.numbers(&failed).await? == [0]);
+
+    sleep(secs(5)).await;
+    let admin = world.client.admin();
+    for ancestor in ancestors {
+        admin.take_over_archive(ancestor).await?;
+    }
+    admin.delete_topic(&ORDERS).await?;
+    sleep(2 * TWO_SWEEPS).await;
+    ensure!(world.bucket.objects(RECORDS).len() == 1, "the dead letter must outlive its source");
+    admin.delete_topic(&failed).await?;
+    world.expect_no_orphans(&[]).await
+}
+
+async fn restore_without_the_newest_key_is_refused(world: World) -> Result<()> {
+    world.cluster.configure(NodeId(1), |config| config.archive.delete_delay_ms = 3_600_000);
+    world.archive(0..2).await?;
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, "a".repeat(64))?;
+    world.cluster.configure(NodeId(1), |config| config.archive.key_file = Some(file.path().into()));
+    world.restart(NodeId(1)).await;
+    sleep(2 * TWO_ROUNDS).await;
+
+    let second = world.second().await;
+    second.cluster.configure(NodeId(1), |config| config.archive.key_file = None);
+    second.restart(NodeId(1)).await;
+    let error = second.restore(world.cluster_id()).await.err().context("the restore has succeeded")?;
+    ensure!(error.to_string().contains("key"), "{error}");
+    Ok(())
+}
+
+async fn copy_of_a_schedule_delivers_to_the_copy_of_its_topic(world: World) -> Result<()> {
+    world.archive(0..1).await?;
+    let (admin, id) = (world.client.admin(), world.cluster_id());
+    let schedule = admin.ensure_schedule(&ORDERS).await?;
+    world.client.publish(Record::new(ORDERS, value(1)).deliver_at(&schedule, world.cluster.now_ms() + 30_000)).await?;
+    sleep(TWO_SWEEPS).await;
+
+    admin.restore_archived_topic(id, &ORDERS, &COPY, |_| ()).await?;
+    admin.restore_archived_topic(id, &schedule, &COPY.scheduled_records_topic()?, |_| ()).await?;
+    sleep(secs(30)).await;
+    ensure!(world.numbers(&COPY).await? == [0, 1]);
+    world.expect([0, 1]).await
 }

@@ -220,6 +220,20 @@ impl World {
         self.client = self.cluster.client().await;
     }
 
+    /// Runs `work` while the bucket is an empty mount point. What is written to that stays hidden afterwards.
+    async fn unmounted<T>(&self, work: impl Future<Output = T>) -> T {
+        let take_all = || {
+            let objects = self.bucket.objects("");
+            objects.keys().for_each(|name| self.bucket.set_object(name, None));
+            objects
+        };
+        let objects = take_all();
+        let result = work.await;
+        take_all();
+        objects.into_iter().for_each(|(name, bytes)| self.bucket.set_object(&name, Some(bytes)));
+        result
+    }
+
     fn snapshot(&self) -> Vec<DiskSnapshot> {
         self.cluster.nodes().map(|node| self.cluster.disk(node).snapshot()).collect()
     }

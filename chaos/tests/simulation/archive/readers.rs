@@ -7,6 +7,9 @@ tests! {
     1: worker_downloads_few_partitions_at_a_time,
     1: idle_jms_queue_and_a_seek_download_few_objects,
     1: compacted_topic_without_local_retention_needs_no_download_and_stays_restorable,
+    1: queues_that_scan_deliver_local_jobs_while_the_bucket_hangs,
+    1: empty_mount_point_is_not_restorable_and_stops_no_worker,
+    1: damaged_object_holds_back_only_its_own_jobs_and_scheduled_records,
 }
 
 /// Restarts the node with an empty cache and without sweeps, and returns the number of reads so far.
@@ -47,6 +50,9 @@ async fn worker_downloads_few_partitions_at_a_time(world: World) -> Result<()> {
     }
     world.wait_until_evicted(&ORDERS).await?;
     let before = restart_quietly(&world).await;
+    let queues = world.client.admin().inspect_queue(&BILLING, &[ORDERS], Default::default()).await?;
+    let age_ms = queues[0].1.oldest_timestamp.map(|time| world.cluster.now_ms().cast_signed() - time);
+    ensure!(age_ms.is_some_and(|ms| (5_000..60_000).contains(&ms)), "{age_ms:?}");
     world.work(20).await?;
     let reads = world.bucket.requests("get") - before;
     ensure!(reads <= 20, "{reads} reads, of which each object takes two");
@@ -90,4 +96,74 @@ async fn compacted_topic_without_local_retention_needs_no_download_and_stays_res
     second.restore(source).await?;
     ensure!(second.numbers(&ORDERS).await?.contains(&25));
     Ok(())
+}
+
+async fn queues_that_scan_deliver_local_jobs_while_the_bucket_hangs(world: World) -> Result<()> {
+    let filter: highwater::Filter = "kind IS NULL".parse()?;
+    let names = ["urgent", "filtered", "plain"].map(GroupName::from_static);
+    let [urgent, filtered, plain] = names.clone().map(|name| NewQueue::new(name, [ORDERS]));
+    world.archive(0..2).await?;
+    world.client.publish(Record::new(ORDERS, value(2)).header("kind", "other")).await?;
+    world.wait_until_evicted(&ORDERS).await?;
+    for queue in [urgent.priorities(), filtered.filter(filter.clone()), plain] {
+        world.client.admin().ensure_queue(queue).await?;
+    }
+    world.bucket.set_faults(StoreFaults { latency: secs(3_600), ..StoreFaults::default() });
+    world.restart(NodeId(1)).await;
+    world.produce(3..5).await?;
+
+    let [urgent, filtered, plain] = names.map(|name| world.client.worker(name).topics([ORDERS]));
+    let mut workers = [urgent.jobs().await?, filtered.jobs().await?, plain.filter(filter).jobs().await?];
+    for expected in [[3..5, 3..5, 3..5], [0..3, 0..2, 0..2]] {
+        for (jobs, expected) in workers.iter_mut().zip(expected) {
+            let mut numbers = Vec::new();
+            while let Ok(Some(job)) = timeout(secs(if expected.start == 0 { 90 } else { 5 }), jobs.next()).await {
+                let job = job?;
+                numbers.push(number_of(job.record.text()?));
+                job.done().await?;
+            }
+            ensure!(numbers == Vec::from_iter(expected), "{numbers:?}");
+        }
+        world.bucket.set_faults(StoreFaults::default());
+    }
+    Ok(())
+}
+
+async fn empty_mount_point_is_not_restorable_and_stops_no_worker(world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    world.client.admin().ensure_queue(NewQueue::new(BILLING, [ORDERS])).await?;
+    restart_quietly(&world).await;
+    let work = async {
+        sleep(TWO_SWEEPS).await;
+        ensure!(world.restorable_ms().await == 0 && !world.problems().await.is_empty());
+        world.produce(2..10).await?;
+        world.work(8).await
+    };
+    ensure!(world.unmounted(work).await? == Vec::from_iter(2..10));
+    world.wait_until_healthy().await?;
+    ensure!(world.work(2).await? == [0, 1]);
+    Ok(())
+}
+
+async fn damaged_object_holds_back_only_its_own_jobs_and_scheduled_records(world: World) -> Result<()> {
+    world.archive(0..40).await?;
+    world.client.admin().ensure_queue(NewQueue::new(BILLING, [ORDERS]).priorities()).await?;
+    let schedule = world.client.admin().ensure_schedule(&ORDERS).await?;
+    let due_ms = world.cluster.now_ms() + 60_000;
+    for number in 100..140 {
+        world.client.publish(Record::new(ORDERS, value(number)).deliver_at(&schedule, due_ms)).await?;
+    }
+    world.wait_until_evicted(&schedule).await?;
+    sleep(TWO_SWEEPS).await;
+    world.bucket.objects("/00000000000000000000-").keys().for_each(|name| world.flip_bit(name, 100));
+    restart_quietly(&world).await;
+
+    let mut jobs = world.client.worker(BILLING).topics([ORDERS]).jobs().await?;
+    let mut numbers = Vec::new();
+    while !(numbers.contains(&39) && numbers.contains(&139)) {
+        let job = timeout(secs(60), jobs.next()).await?.context("the worker has stopped")??;
+        numbers.push(number_of(job.record.text()?));
+        job.done().await?;
+    }
+    world.wait_for_problem("is damaged").await
 }

@@ -135,12 +135,11 @@ async fn check_starts(files: Files, logs: &Logs, is_covered: bool, is_only_copy:
 
         for (id, (vote, entries)) in logs {
             let case = format!("{case}, start {start}, group {id}");
-            let Some(group) = directory.group(*id) else {
-                assert!(!is_covered && !is_only_copy, "{case}: {:?}", health(&directory, *id));
-                continue;
-            };
+            let is_quarantined = directory.quarantined(*id).is_some();
+            assert!(!is_quarantined || (!is_covered && !is_only_copy), "{case}");
+            let group = directory.loaded_group(*id).unwrap_or_else(|| panic!("{case}: {:?}", health(&directory, *id)));
             let end = group.last().map_or(0, |last| last.index + 1);
-            let is_exact = is_covered || !is_only_copy;
+            let is_exact = is_covered || !(is_only_copy || is_quarantined);
             let reports_lost_end = group.damaged().last().is_some_and(|damaged| damaged.1 == end);
             assert!(end == entries.len() as u64 || (!is_exact && reports_lost_end), "{case}: ends at {end}");
             assert_eq!(group.vote(), *vote, "{case}");

@@ -169,6 +169,15 @@ async fn load(service: &Service, source: u64) -> Result<(Catalog, ClusterState),
         return Err(catalog.unreadable.first().map_or_else(no_manifest, |error| refusal(error.to_string())));
     };
 
+    // A restore cannot be repeated, so it must not fall back on older state for lack of a key.
+    if let Some(error @ BucketError::Unreadable { name, is_damaged: false, .. }) = catalog.unreadable.last()
+        && names::parse_numbers::<3>(name).map(|[written_ms, ..]| written_ms) == catalog.written_ms
+    {
+        return Err(refusal(format!(
+            "{error}; give the nodes its key, or move such manifests away to restore older state"
+        )));
+    }
+
     retry(async || service.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())).await?;
     retry(async || service.controller.ensure_feature_level(limits::ARCHIVE_SINCE, COMMAND_TIMEOUT).await).await?;
     // Such a cluster may have object lists, which older nodes would misread.

@@ -9,15 +9,12 @@ use crate::{
     lists::{self, Expanded},
     recovery::{
         SavedLog,
-        tails::{Packs, end_transactions},
+        tails::{Packs, WantedTail, end_transactions},
     },
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use highwater_broker::{
-    partition::{
-        archive::ObjectContents,
-        machine::archive::{ArchiveStep, Object},
-    },
+    partition::machine::archive::{ArchiveStep, Object},
     peer::archive::send_restore_step,
 };
 use highwater_protocol::{
@@ -50,6 +47,7 @@ impl Restore<'_> {
         let plans = retry(async || self.plan(topics).await).await?;
         let packs = retry(async || Packs::list(bucket, plans.iter().map(|plan| plan.saved.cluster)).await).await?;
         let (mut ends, mut unreadable, mut incomplete) = (Ends::new(), BTreeSet::new(), Vec::new());
+        let mut gaps = Vec::new();
         let mut rest = &plans[..];
         while !rest.is_empty() {
             let mut bytes = 0_u64;
@@ -72,9 +70,13 @@ impl Restore<'_> {
             unreadable.extend(retry(fill).await?.iter().map(ToString::to_string));
             let mut tails = tails.into_inner();
 
-            let restores = plans.iter().map(|plan| {
-                self.restore_partition(plan, tails.remove(&plan.saved.partition).map(|tail| tail.contents))
-            });
+            for Plan { topic, target, saved } in plans {
+                let lost = tails.get(&saved.partition).into_iter().flat_map(|tail| &tail.gaps);
+                gaps.extend(
+                    lost.map(|gap| format!("{} to {} of {}/{}", gap.start, gap.end - 1, topic.name, target.partition)),
+                );
+            }
+            let restores = plans.iter().map(|plan| self.restore_partition(plan, tails.remove(&plan.saved.partition)));
             // A copy holds whole objects in memory.
             let concurrency = if self.original.is_some() { 2 } else { CONCURRENT_REQUESTS_MAX };
             let points: Vec<_> = stream::iter(restores).buffered(concurrency).try_collect().await?;
@@ -89,6 +91,11 @@ impl Restore<'_> {
 
         self.report.borrow_mut().partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         self.note("these packs cannot be read", unreadable);
+        self.note(
+            "these offsets are lost with their packs; transactions that were open there are aborted, and those that began \
+             there are incomplete",
+            gaps,
+        );
         self.note("these partitions end earlier than their last manifest says, because packs are lost", incomplete);
         Ok(ends)
     }
@@ -152,14 +159,15 @@ impl Restore<'_> {
             .map(|first| format!("{} of {}/{} ({first})", errors.count() + 1, topic.name, partition.partition)))
     }
 
-    async fn restore_partition(&self, plan: &Plan<'_>, tail: Option<ObjectContents>) -> Result<RecoveryPoint, Refused> {
+    async fn restore_partition(&self, plan: &Plan<'_>, tail: Option<WantedTail>) -> Result<RecoveryPoint, Refused> {
         let (bucket, saved, target) = (self.service.bucket(), &plan.saved, plan.target);
-        let mut tail = tail.unwrap_or_default();
+        let (mut tail, gaps) = tail.map(|tail| (tail.contents, tail.gaps)).unwrap_or_default();
         tail.batches.iter_mut().for_each(|timed| limit_epoch(timed, 0));
         let mut point = RecoveryPoint::empty(plan.topic.name.clone(), target.partition);
         // The source may have saved more since an earlier attempt finished the topic, so a take-over cannot rely on it.
         point.topic_id = self.unfinished.contains(&target.topic).then_some(saved.partition.topic);
-        point.aborted_transactions = end_transactions(&mut tail).len() as u64;
+        point.aborted_transactions = end_transactions(&mut tail, &gaps).len() as u64;
+        point.first_gap = gaps.first().map(|gap| gap.start);
         point.log_start = saved.log_start;
         point.end = tail.offsets.end.max(saved.objects_end());
         let last_object = saved.objects.iter().rfind(|object| object.bytes > 0).map(|object| object.newest_ms);
@@ -171,7 +179,8 @@ impl Restore<'_> {
                 None => self.collect_in_lists(plan).await?,
             };
             if !tail.offsets.is_empty() {
-                objects.push(retry(async || bucket.upload(target, 0, tail.clone()).await).await?.object);
+                let object = retry(async || bucket.upload(target, 0, tail.clone()).await).await?.object;
+                objects.push(Object { is_partial: !gaps.is_empty(), ..object });
             }
             // A log without records still gets its start.
             for objects in objects.chunks(OBJECTS_PER_STEP).chain(objects.is_empty().then_some(&[][..])) {

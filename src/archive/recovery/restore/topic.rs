@@ -3,8 +3,11 @@
 
 use super::{Restore, load, mark_of, refusal, retry};
 use crate::{
-    BucketError, Service, bucket::if_readable, format::records::limit_epoch, lists, recovery::SavedLog,
-    uploader::contents::append,
+    BucketError, Service,
+    damage::{Salvager, Unrecoverable},
+    format::records::limit_epoch,
+    lists,
+    recovery::SavedLog,
 };
 use futures_util::{StreamExt as _, stream};
 use highwater_broker::partition::{
@@ -13,7 +16,11 @@ use highwater_broker::partition::{
 };
 use highwater_protocol::{
     api::{ClusterRestore, Refused},
-    types::{TopicId, TopicName, TopicPartition, settings::TopicSettings as _, tiering::REMOTE_STORAGE_ENABLE},
+    types::{
+        TopicId, TopicName, TopicPartition,
+        settings::{Setting, TopicSettings as _},
+        tiering::REMOTE_STORAGE_ENABLE,
+    },
 };
 use std::cell::RefCell;
 
@@ -38,10 +45,21 @@ pub(crate) async fn topic(
             "the bucket has no records of topic {original}; only tiered topics are saved there"
         )));
     }
-    if name != original && topic.settings.queues().any(|(_, queue)| queue.is_schedule()) {
-        return Err(refusal(format!(
-            "topic {original} holds the scheduled records of another one, so it must keep its name"
-        )));
+    let schedule = topic.settings.queues().find(|(_, queue)| queue.is_schedule() && name != original);
+    if let Some((group, mut queue)) = schedule {
+        // Two schedules would deliver each record twice.
+        let suffix =
+            queue.spec.dead_letter.and_then(|destination| original.as_str().strip_prefix(destination.as_str()));
+        let suffix = suffix.unwrap_or(".later");
+        let Some(Ok(destination)) = name.as_str().strip_suffix(suffix).map(str::parse) else {
+            return Err(refusal(format!(
+                "topic {original} holds scheduled records; use --as TOPIC{suffix} to have them delivered to TOPIC"
+            )));
+        };
+        queue.spec.dead_letter = Some(destination);
+        let entry = Setting::Queue(&group, &queue).entry();
+        topic.settings.retain(|(setting, _)| *setting != entry.0);
+        topic.settings.push(entry);
     }
 
     let mark = source ^ u64::from(crc32c::crc32c(&topic.id.0));
@@ -92,7 +110,7 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Copies the intact blocks of an object.
+    /// Copies an object, or what can be salvaged of it.
     async fn copy_object(
         &self,
         partition: TopicPartition,
@@ -101,22 +119,21 @@ impl Restore<'_> {
     ) -> Result<Object, BucketError> {
         let Object { id, start, compacted_ms, has_tombstones, mut is_partial, .. } = object;
         let cache = &self.service.cache;
-        let mut contents = ObjectContents { offsets: start..start, has_tombstones, ..ObjectContents::default() };
-        match cache.download_index(partition, object).await {
-            Ok(open) => {
-                for block in open.index.blocks.iter().filter(|block| block.offsets.end > start) {
-                    match if_readable(cache.download_contents(&open, block.offsets.clone()).await)? {
-                        Some(part) => append(&mut contents, part),
-                        None => is_partial = true,
-                    }
-                }
-                contents.aborted.clone_from(&open.index.aborted);
+        let read =
+            async { cache.download_contents(&cache.download_index(partition, object).await?, start..id.end).await };
+        let mut contents = match read.await {
+            Err(error) if error.is_loss() && object.bytes == 0 => ObjectContents::default(),
+            Err(error) if error.is_loss() => {
+                let mut salvager = Salvager::new(self.service, partition);
+                let found = Box::pin(salvager.collect(object, start..id.end, Unrecoverable::Skip)).await?;
+                let (contents, lost) = found.unwrap_or_default();
+                is_partial |= !lost.is_empty();
+                contents
             }
-            Err(error) if error.is_loss() => is_partial |= object.bytes > 0,
-            Err(error) => return Err(error),
-        }
+            read => read?,
+        };
 
-        contents.offsets.end = id.end;
+        (contents.offsets, contents.has_tombstones) = (start..id.end, has_tombstones);
         contents.batches.iter_mut().for_each(|timed| limit_epoch(timed, 0));
         Ok(Object { compacted_ms, is_partial, ..self.service.bucket().upload(target, 0, contents).await?.object })
     }

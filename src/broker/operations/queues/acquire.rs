@@ -10,7 +10,7 @@ use crate::{
     queue::{
         Availability, Demand, LeaseGrant, LeaseRequest, Readable, Requester, Scan,
         machine::{LeaseHolder, LeaseKind},
-        records::{Disposition, LeasedRecordsToSend, RecordRules},
+        records::{Disposition, LeasedRecordsToSend, RecordRules, SCAN_RECORDS_MAX},
     },
     quota,
     runtime::{BytePermit, Claim},
@@ -421,13 +421,14 @@ impl Acquisition {
                     if is_pushing && grant.download_from.is_some() {
                         return Err(error.to_error_response());
                     }
-                    // An error would make a worker pause the whole node. Status reports a bucket that is unavailable.
+                    // An error would make a worker pause the whole node. Status reports an outage, and damage.
                     self.awaits_download = true;
-                    let is_reported = is_pushing || matches!(error, FetchError::Corrupt { .. });
-                    read_error = is_reported.then(|| error.to_error_response()).or(read_error);
+                    read_error = is_pushing.then(|| error.to_error_response()).or(read_error);
+                    let end = handle.end_of_unreadable(&error);
                     match grant.scan_from {
-                        Some(from) => scan_end = from,
-                        None => readable.skips_archive = true,
+                        Some(from) if from < readable.scans_from => scan_end = from,
+                        Some(_) => readable.scans_from = end,
+                        None => readable.delivers_from = end,
                     }
                     continue;
                 }
@@ -492,6 +493,11 @@ impl Acquisition {
         let tables = self.broker.partitions.record_tables();
         match tables.scan(&queue.handle, first, SCAN_BYTES, &self.rules, &self.broker.env).await {
             Ok(records) => {
+                if records.len() as u64 == SCAN_RECORDS_MAX
+                    && records.iter().all(|record| record.disposition == Disposition::Absent)
+                {
+                    queue.handle.skip_gap(queue.id(), first + SCAN_RECORDS_MAX).await;
+                }
                 let filter = self.requester.demand.filter.clone();
                 queue.handle.supply_scan(queue.id(), Scan { first, records, config: queue.config.clone(), filter });
                 Ok(())

@@ -300,7 +300,11 @@ impl Broker {
             if state.unsettled > 0 {
                 let tables = self.partitions.record_tables();
                 let mode = queue.config.spec.mode;
-                details.oldest_timestamp = tables.timestamp_of(&queue.handle, state.start, mode, &self.env).await;
+                // Workers and dashboards poll this, so it must neither download nor wait for the bucket.
+                details.oldest_timestamp = match queue.handle.estimate_archived_time(state.start) {
+                    None => tables.timestamp_of(&queue.handle, state.start, mode, &self.env).await,
+                    estimate => estimate,
+                };
             }
             Ok((state, details))
         });

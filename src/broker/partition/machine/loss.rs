@@ -3,8 +3,11 @@
 //! The entries that followed were accepted once, so the gaps in their producers' sequences must not reject them now.
 //! Where the command has no next offset, as from release 0.1.3, those gaps also stand in for the number of lost records.
 
-use super::{PartitionMachine, Reply};
-use highwater_protocol::{batch::Producer, types::encode};
+use super::{MirrorStep, PartitionMachine, Reply};
+use highwater_protocol::{
+    batch::{Header, Producer},
+    types::{decode, encode},
+};
 use highwater_raft::machine::{Command, EntryContext};
 use serde::{Deserialize, Serialize};
 
@@ -20,12 +23,46 @@ pub struct RecordsLost {
     /// The offset after the lost records, if it is known.
     #[serde(rename = "o", default)]
     pub next_offset: Option<u64>,
+    /// Whether the records are read from the objects that later entries add. It needs feature level 5.
+    #[serde(rename = "a", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_archived: bool,
 }
 
 impl RecordsLost {
     /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: RECORDS_LOST, body: encode(self) }
+    }
+}
+
+/// What a command shows of the state before it, from which a repair infers what lost entries held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Precondition {
+    /// It is a produced batch, so the partition was no mirror.
+    Produced,
+    /// It is a batch of a backup, so the log ended at this offset.
+    Restored(u64),
+    /// It is a batch of a source, so the partition was a mirror, and its log ended at this offset.
+    Mirrored(u64),
+    /// It sets the partition's role, so later commands say nothing about the earlier one.
+    RoleChange,
+}
+
+impl Precondition {
+    /// Returns that of a command, if it has one.
+    pub fn of(Command { kind, body }: &Command) -> Option<Self> {
+        let base_offset = || u64::try_from(Header::read(body).ok()?.base_offset).ok();
+        match *kind {
+            super::PRODUCE | super::PRODUCE_ALLOWING_UNKNOWN_PRODUCER | super::PRODUCE_AFTER_GAP => {
+                Some(Self::Produced)
+            }
+            super::RESTORE_BATCH => base_offset().map(Self::Restored),
+            super::MIRROR => match decode(body) {
+                Ok(MirrorStep::SetRole { .. }) => Some(Self::RoleChange),
+                _ => base_offset().map(Self::Mirrored),
+            },
+            _ => None,
+        }
     }
 }
 
@@ -71,7 +108,7 @@ mod tests {
     #[test]
     fn batches_from_before_the_repair_keep_their_offsets_and_later_ones_must_not_skip_sequences() {
         for next_offset in [None, Some(6)] {
-            let lost = RecordsLost { last_index: 3, next_offset }.command();
+            let lost = RecordsLost { last_index: 3, next_offset, is_archived: false }.command();
             let commands = [two_records(0), lost, two_records(6), two_records(6), two_records(10), two_records(8)];
             let mut machine = PartitionMachine::default();
             let mut ends = Vec::new();
@@ -86,7 +123,8 @@ mod tests {
 
     #[test]
     fn command_matches_golden_file() {
-        let Command { kind, body } = RecordsLost { last_index: 9, next_offset: Some(900) }.command();
+        let Command { kind, body } =
+            RecordsLost { last_index: 9, next_offset: Some(900), is_archived: false }.command();
         highwater_raft::testing::golden("machines/partition-records-lost.hex", &[&[kind], &body[..]].concat());
     }
 }

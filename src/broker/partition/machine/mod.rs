@@ -43,7 +43,7 @@ pub use command::{
 };
 pub use compaction::COMPACTED_CHUNK;
 pub use highwater_protocol::types::mirror::MirrorRole;
-pub use loss::{RECORDS_LOST, RecordsLost};
+pub use loss::{Precondition, RECORDS_LOST, RecordsLost};
 pub use mirror::{Gap, Loss, MIRROR, MirrorProgress, MirrorStep, mirror_batch};
 pub use producers::{
     PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER, produce_after_gap, produce_allowing_unknown_producer,

@@ -187,6 +187,11 @@ impl PartitionMachine {
             || self.transactions.participant.has_idle(before_ms)
     }
 
+    /// Returns the producers' last markers that are commits.
+    pub fn last_commits(&self) -> Vec<Marker> {
+        self.transactions.participant.last_commits()
+    }
+
     /// Returns the newest aborted transactions.
     pub fn aborted_index(&self) -> &AbortedIndex {
         &self.transactions.aborted

@@ -5,8 +5,8 @@
 //!                                                    └─▶ a selection for each filter that a worker uses
 //! ```
 //! **Invariants**
-//! - A record is *ready* exactly if it is admitted, waits in the cursor, is due, is not withheld or untracked, and no
-//!   earlier record of its key (in modes `exclusive` and `failover`: of the partition) is outstanding.
+//! - A record is *ready* exactly if it is admitted, waits in the cursor, is due, is not withheld, untracked or deferred,
+//!   and no earlier record of its key (in modes `exclusive` and `failover`: of the partition) is outstanding.
 //!   [`Backlog::refresh`] restores this for a range, and is the only place where records become ready.
 //! - The ready records of a selection are the ready records that its filter matches.
 //!
@@ -61,8 +61,10 @@ pub(crate) struct Demand {
 pub(crate) struct Readable {
     pub(crate) local_start: u64,
     pub(crate) downloaded: std::ops::Range<u64>,
-    /// Whether local records overtake archived ones.
-    pub(crate) skips_archive: bool,
+    /// The offset from which records overtake earlier ones, which the bucket does not deliver.
+    pub(crate) delivers_from: u64,
+    /// The same for scans, where the queue's order allows it.
+    pub(crate) scans_from: u64,
 }
 
 impl Readable {
@@ -75,8 +77,9 @@ impl Readable {
 
 /// The records that one filter matches.
 struct Selection {
-    /// The offset below which all records are checked.
+    /// The offset below which all records are checked, apart from the `deferred` ones.
     scanned: u64,
+    deferred: RangeMap,
     matches: RangeMap,
     ready: ReadyRecords,
     used_ms: u64,
@@ -112,6 +115,8 @@ pub(super) struct Backlog {
     affinity: Affinity,
     /// The admitted records whose keys `affinity` had no room for. They are not ready until a later scan adds them.
     untracked: RangeMap,
+    /// The admitted records that the bucket did not deliver for a scan. They are not ready until a later one.
+    deferred: RangeMap,
     /// The time since which requests have needed scans for priorities, in milliseconds since 1970.
     priority_scan_since_ms: Option<u64>,
     /// In modes `exclusive` and `failover`, the first outstanding record.
@@ -288,8 +293,7 @@ impl Backlog {
 
     fn next_candidate(&self, demand: &Demand, kinds: &[Kind], accepts_suspect: bool) -> Option<Candidate> {
         let ready = self.ready_for(demand)?;
-        let from = if demand.readable.skips_archive { demand.readable.local_start } else { 0 };
-        let first = |kind| ready.first(demand.consumer, kind, from);
+        let first = |kind| ready.first(demand.consumer, kind, demand.readable.delivers_from);
         if accepts_suspect && let Some(suspect) = first(Kind::Suspect).or_else(|| first(Kind::Alone)) {
             return Some(suspect);
         }
@@ -344,8 +348,15 @@ impl Backlog {
     /// heads of the affected keys.
     pub(super) fn remove(&mut self, cursor: &QueueCursor, first: u64, end: u64, now_ms: u64) -> Vec<u64> {
         self.remove_ready(first, end);
-        let matches = self.selections.values_mut().map(|selection| &mut selection.matches);
-        for set in matches.chain([&mut self.withheld, &mut self.priorities, &mut self.keyless, &mut self.untracked]) {
+        let matches =
+            self.selections.values_mut().flat_map(|selection| [&mut selection.matches, &mut selection.deferred]);
+        for set in matches.chain([
+            &mut self.withheld,
+            &mut self.priorities,
+            &mut self.keyless,
+            &mut self.untracked,
+            &mut self.deferred,
+        ]) {
             set.remove(first, end);
         }
         self.affinity.remove(first, end);
@@ -392,7 +403,8 @@ impl Backlog {
     fn next_in_order(&self, first: u64, end: u64) -> Vec<(u64, u64)> {
         let mut ranges: Vec<(u64, u64)> = Vec::new();
         match self.mode {
-            QueueMode::Any => ranges = self.untracked.gaps(first, end),
+            QueueMode::Any if self.has_affinity => ranges = self.untracked.gaps(first, end),
+            QueueMode::Any => ranges = self.deferred.gaps(first, end),
             QueueMode::Keyed => {
                 ranges.extend(self.keyless.within(first, end));
                 for head in self.keys.deliverable_heads(first, end) {

@@ -14,7 +14,7 @@ use highwater_protocol::{
     types::{PRIORITY_DEFAULT, QueueConfig, QueueMode},
 };
 use highwater_util::Bug;
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 /// The time for which a filter counts as in use after a request, in milliseconds; longer than a worker's long poll.
 const FILTER_IN_USE_MS: u64 = 40_000;
@@ -70,6 +70,19 @@ fn skip_to_outstanding(cursor: &QueueCursor, offset: u64, end: u64) -> u64 {
     cursor.outstanding(offset, end).next().map_or(end.max(offset), |(first, _)| first)
 }
 
+/// Returns the first outstanding record among `offsets` that is deferred or follows `scanned`, and defers those before.
+fn next_unscanned(cursor: &QueueCursor, scanned: &mut u64, deferred: &mut RangeMap, offsets: &Range<u64>) -> u64 {
+    if *scanned < offsets.start {
+        deferred.insert(*scanned, offsets.start);
+    }
+    *scanned = skip_to_outstanding(cursor, offsets.start.max(*scanned), offsets.end);
+    first_outstanding(cursor, deferred, offsets).unwrap_or(*scanned)
+}
+
+fn first_outstanding(cursor: &QueueCursor, records: &RangeMap, offsets: &Range<u64>) -> Option<u64> {
+    records.within(offsets.start, offsets.end).find_map(|(first, end)| Some(cursor.outstanding(first, end).next()?.0))
+}
+
 impl Backlog {
     /// Whether records are admitted only once they are scanned.
     pub(super) fn admits_by_scan(&self) -> bool {
@@ -111,14 +124,14 @@ impl Backlog {
             return None;
         }
 
+        let may_defer = self.mode == QueueMode::Any && !self.has_affinity;
+        let offsets = if may_defer { demand.readable.scans_from.min(end)..end } else { 0..end };
         let mut from = end;
         if self.has_room_to_admit() {
-            self.admitted = skip_to_outstanding(cursor, self.admitted, end);
-            from = self.admitted;
+            from = next_unscanned(cursor, &mut self.admitted, &mut self.deferred, &offsets);
         }
         if let Some(selection) = demand.filter.as_ref().and_then(|filter| self.selections.get_mut(filter)) {
-            selection.scanned = skip_to_outstanding(cursor, selection.scanned, end);
-            from = from.min(selection.scanned);
+            from = from.min(next_unscanned(cursor, &mut selection.scanned, &mut selection.deferred, &offsets));
         }
         (from < end).then_some(from)
     }
@@ -157,7 +170,8 @@ impl Backlog {
             if record.disposition != Disposition::Deliver {
                 push_offset(&mut dropped, offset, record.disposition);
             }
-            if offset >= select_from && (record.is_selected || Bug::FilterIgnored.is_injected()) {
+            let is_deferred = || selection.as_ref().is_some_and(|selection| selection.deferred.contains(offset));
+            if (offset >= select_from || is_deferred()) && (record.is_selected || Bug::FilterIgnored.is_injected()) {
                 push_offset(&mut selected, offset, ());
             }
             if let Some(key) = record.key.filter(|_| self.mode == QueueMode::Any && self.has_affinity)
@@ -173,7 +187,7 @@ impl Backlog {
                     push_offset(&mut untracked, offset, ());
                 }
             }
-            if offset < admit_from {
+            if offset < admit_from && !self.deferred.contains(offset) {
                 continue;
             }
 
@@ -189,12 +203,15 @@ impl Backlog {
             }
         }
 
-        if let Some(selection) = selection.filter(|_| select_from < end) {
+        if let Some(selection) = selection {
             for (first, end, ()) in selected {
                 selection.matches.insert(first, end);
                 selection.ready.copy_from(&self.ready, first, end);
             }
-            selection.scanned = end;
+            selection.deferred.remove(scan.first, end);
+            if select_from < end {
+                selection.scanned = end;
+            }
         }
         keyless.into_iter().for_each(|(first, end, ())| self.keyless.insert(first, end));
         for (first, end, priority) in priorities {
@@ -213,7 +230,8 @@ impl Backlog {
             self.untracked.remove(first, end);
             self.refresh(cursor, first, end, now_ms);
         }
-        self.refresh(cursor, admit_from, end, now_ms);
+        let has_deferred = self.deferred.remove(scan.first, end) > 0;
+        self.refresh(cursor, if has_deferred { scan.first } else { admit_from }, end, now_ms);
         blocked_heads.into_iter().for_each(|head| self.remove_ready(head, head + 1));
         withheld
     }
@@ -266,6 +284,7 @@ impl Backlog {
 
         let selection = Selection {
             scanned: cursor.start(),
+            deferred: RangeMap::default(),
             matches: RangeMap::default(),
             ready: Default::default(),
             used_ms: now_ms,
@@ -282,7 +301,9 @@ impl Backlog {
     /// Returns the number of outstanding records below `end` that a worker's filter matches, if all are scanned.
     pub(in crate::queue) fn count_matching(&self, cursor: &QueueCursor, filter: &str, end: u64) -> Option<u64> {
         let selection = self.selections.get(filter);
-        let scanned = selection.map_or(0, |selection| selection.scanned);
+        let scanned = selection.map_or(0, |selection| {
+            first_outstanding(cursor, &selection.deferred, &(0..end)).unwrap_or(selection.scanned)
+        });
         (skip_to_outstanding(cursor, scanned, end) >= end).then(|| selection.map_or(0, |it| it.matches.count()))
     }
 }

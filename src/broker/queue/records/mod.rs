@@ -43,7 +43,7 @@ use window::Window;
 /// cost more.
 const INLINE_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of records that one scan returns.
-const SCAN_RECORDS_MAX: u64 = 16_384;
+pub(crate) const SCAN_RECORDS_MAX: u64 = 16_384;
 /// Uncompressed bytes after which a scan takes no further batch. They may be a thousand times the bytes read.
 const SCAN_BYTES_MAX: usize = 4 << 20;
 /// Bytes of decoded batches after which a read of scattered records returns, however few it has found.

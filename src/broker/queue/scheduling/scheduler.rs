@@ -75,6 +75,8 @@ pub(super) struct Scheduler {
     last_retention_check: Option<Instant>,
     /// Whether the last read of archived records has failed, or taken too long.
     is_archive_stalled: bool,
+    /// The offset after the records that the current step could not read from the bucket.
+    readable_from: u64,
 }
 
 impl Scheduler {
@@ -97,29 +99,34 @@ impl Scheduler {
             backlog_backoff: BACKLOG_BACKOFF,
             last_retention_check: Some(clock::now()),
             is_archive_stalled: false,
+            readable_from: 0,
         }
     }
 
     /// Runs until the epoch ends or the topic no longer has the queue.
     pub(super) async fn run(mut self) {
         while self.is_current() {
+            self.readable_from = 0;
             match self.step().await {
                 Ok(()) => self.work.succeed(),
                 Err(error) => {
                     self.work.fail(format_args!("{}: {error}", self.handle.name()));
                     // The next step reports a failure that lasts.
-                    while self.is_archive_stalled && self.pass_over_local_records().await.unwrap_or(false) {}
+                    while self.readable_from > 0 && self.pass_over_readable_records().await {}
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    /// Lets due records on the disks overtake those in the bucket. Returns whether more work can be done at once.
-    async fn pass_over_local_records(&mut self) -> Result<bool, PassError> {
-        let readable_from = self.handle.evicted_end();
-        let snapshot = self.snapshot(move |view| ScheduleView { readable_from, ..*view }.select_due()).await?;
-        Ok(!snapshot.selection.sources.is_empty() && self.pass(snapshot).await?)
+    /// Lets due records overtake those that the bucket does not deliver. Returns whether more work can be done at once.
+    async fn pass_over_readable_records(&mut self) -> bool {
+        let readable_from = self.readable_from;
+        let snapshot = self.snapshot(move |view| ScheduleView { readable_from, ..*view }.select_due()).await;
+        let Some(snapshot) = snapshot.ok().filter(|snapshot| !snapshot.selection.sources.is_empty()) else {
+            return false;
+        };
+        self.pass(snapshot).await.unwrap_or(self.readable_from > readable_from)
     }
 
     fn is_current(&self) -> bool {
@@ -240,7 +247,7 @@ impl Scheduler {
             let slow = || Err(FetchError::archive_unavailable("due records are still being downloaded"));
             let result = tokio::time::timeout(timeout, read).await.unwrap_or_else(|_| slow());
             self.is_archive_stalled = result.is_err();
-            result?
+            result.inspect_err(|error| self.readable_from = self.handle.end_of_unreadable(error))?
         } else {
             read.await?
         };

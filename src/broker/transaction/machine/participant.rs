@@ -80,6 +80,9 @@ struct LastMarker {
     /// The value of [`Participant::markers`] when it was applied.
     #[serde(rename = "s")]
     serial: u64,
+    /// Release 0.1.3 did not store it, and only a repair reads it.
+    #[serde(rename = "c", default, skip_serializing_if = "std::ops::Not::not")]
+    is_commit: bool,
 }
 
 /// The open transactions of a participant, and the last marker of its recent producers.
@@ -118,6 +121,13 @@ impl Participant {
     /// Returns the epoch of a producer's last marker, which fences lower ones.
     pub fn marker_epoch(&self, producer: ProducerId) -> Option<u16> {
         self.last_markers.get(&producer).map(|last| last.epoch)
+    }
+
+    /// Returns the producers' last markers that are commits.
+    pub fn last_commits(&self) -> Vec<Marker> {
+        let outcome = TransactionOutcome::Commit;
+        let commits = self.last_markers.iter().filter(|(_, last)| last.is_commit);
+        commits.map(|(&producer, last)| Marker { producer, epoch: last.epoch, number: last.number, outcome }).collect()
     }
 
     /// Whether [`forget_idle`](Self::forget_idle) would forget a producer.
@@ -171,7 +181,7 @@ impl Participant {
         let Marker { producer, epoch, number, .. } = *marker;
         let is_new = self.last_markers.get(&producer).is_none_or(|last| last.number < number);
         if is_new {
-            self.remember(producer, number, epoch);
+            self.remember(*marker);
         }
         debug_assert!(self.last_markers[&producer].number >= number, "an ended transaction must not open again");
 
@@ -186,9 +196,10 @@ impl Participant {
         }
     }
 
-    fn remember(&mut self, producer: ProducerId, number: u64, epoch: u16) {
+    fn remember(&mut self, Marker { producer, epoch, number, outcome }: Marker) {
+        let is_commit = outcome == TransactionOutcome::Commit;
         self.markers = self.markers.saturating_add(1);
-        self.last_markers.insert(producer, LastMarker { number, epoch, serial: self.markers });
+        self.last_markers.insert(producer, LastMarker { number, epoch, serial: self.markers, is_commit });
 
         // Forgetting half at a time needs no index by age.
         if self.last_markers.len() > limits::MARKERS_REMEMBERED_MAX {

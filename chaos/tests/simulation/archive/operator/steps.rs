@@ -145,7 +145,12 @@ impl Operator {
         }
         let mut given_up = self.site.log.split_off(&end);
         given_up.retain(|_, number| self.checker.archived.contains(number) && !self.checker.forfeited.contains(number));
-        ensure!(given_up.is_empty(), "the plan gives up records that the bucket has: {:?}", given_up.keys());
+        ensure!(
+            given_up.is_empty(),
+            "the bucket has {:?}, which this gives up: {:?}",
+            given_up.keys(),
+            plan.groups.last()
+        );
         for _ in 0..=self.random.random_below(2) {
             admin.repair(&plan, WithoutSurvivor::ContinueEmpty).await?;
         }

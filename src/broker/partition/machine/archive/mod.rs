@@ -376,8 +376,10 @@ impl PartitionMachine {
             object.compacted_ms = Some(self.timestamp_ms);
         }
         self.insert_object(object)?;
-        // The object may have filled a hole.
-        self.evict(0);
+        // The object may have filled a hole, or have records that the log has lost.
+        let has_lost_records =
+            self.loss.is_some_and(|loss| loss.is_archived && Some(object.id.first) <= loss.next_offset);
+        self.evict(if has_lost_records { object.id.end } else { 0 });
         Ok(())
     }
 

@@ -71,6 +71,8 @@ fn transaction_commands_and_checkpoint_match_golden_files() {
         golden(&format!("machines/partition-{name}-transaction.hex"), &[&[command.kind], &command.body[..]].concat());
     }
     golden("machines/partition-transactions-checkpoint.hex", &machine.checkpoint());
+    apply(&mut machine, &end(8, 3, TransactionOutcome::Commit));
+    golden("machines/partition-commit-checkpoint.hex", &machine.checkpoint());
 }
 
 proptest! {

@@ -67,6 +67,7 @@ impl Settlement {
 }
 
 /// The input of a settler, which runs until this and all jobs that were leased with it are dropped.
+#[doc(hidden)]
 #[derive(Debug)]
 pub struct Settlements(pub(super) mpsc::UnboundedSender<Settlement>);
 

@@ -272,17 +272,26 @@ async fn wal_recovery_detects_a_missing_file_even_if_an_empty_newer_file_exists(
 #[tokio::test(start_paused = true)]
 async fn corruption_of_entry_rewritten_by_wal_recovery_is_not_mistaken_for_a_torn_write() {
     run_local(async {
-        let mut node = node_with_two_groups(false).await;
-        let directory = node.open().await;
-        wait_for_seal().await;
-        drop(directory);
-        node.kill();
+        for has_original in [false, true] {
+            let mut node = node_with_two_groups(false).await;
+            let original = node.wal_files().pop().unwrap();
+            let directory = node.open().await;
+            wait_for_seal().await;
+            drop(directory);
+            node.kill();
 
-        let file = node.wal_files().pop().unwrap();
-        let position =
-            node.find_in_file(&file, &payload_of(1, 700)).expect("recovery must copy the entry to the new file");
-        node.disk.flip_bit(&file, position, 0);
-        assert_eq!(damaged_entries(&node.open().await, GROUP_A), [(0, 1)]);
+            let file = node.wal_files().pop().unwrap();
+            let position =
+                node.find_in_file(&file, &payload_of(1, 700)).expect("recovery must copy the entry to the new file");
+            node.disk.flip_bit(&file, position, 0);
+            if has_original {
+                let directory = node.open().await;
+                assert_eq!(directory.group(GROUP_A).unwrap().read(0, 1, 1).await.unwrap(), [entry(0, 1, 700)]);
+            } else {
+                node.disk.flip_bit(&original, node.find_in_file(&original, &payload_of(1, 700)).unwrap(), 0);
+                assert_eq!(damaged_entries(&node.open().await, GROUP_A), [(0, 1)]);
+            }
+        }
     })
     .await;
 }

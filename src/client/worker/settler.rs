@@ -7,7 +7,7 @@ use crate::{
     connection::{cluster::Route, pool::unexpected_response},
 };
 use futures_util::{
-    future::{BoxFuture, OptionFuture},
+    future::BoxFuture,
     stream::{FuturesUnordered, StreamExt},
 };
 use highwater_protocol::{
@@ -28,10 +28,6 @@ use tokio::{
 /// Maximum number of verdicts per request: even with the longest failure reasons they fit into the size limit of a
 /// request.
 pub(crate) const VERDICTS_PER_REQUEST_MAX: usize = 1_000;
-/// Least time between two requests to a node, if they have only a few verdicts that can wait, and more will follow. Each
-/// request costs a log entry per partition.
-const PACING_INTERVAL: Duration = Duration::from_millis(5);
-const PACED_VERDICTS_MAX: usize = 256;
 /// Delay before a verdict is sent again.
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Minimum time for which sending a verdict is retried; if the record's lease is longer, its length applies.
@@ -59,11 +55,6 @@ impl Settlement {
         let deadline = clock::now() + SETTLE_TIMEOUT_MIN;
         Self { partition, lease, verdict, deadline, result_tx: None, is_retry: false, _credit: None, _guard: None }
     }
-
-    /// Whether this is the acknowledgement of a gateway's client, which does not wait for it.
-    fn can_wait(&self) -> bool {
-        self._guard.is_some() && self._credit.is_none() && matches!(self.verdict, Verdict::Accept)
-    }
 }
 
 /// The input of a settler, which runs until this and all jobs that were leased with it are dropped.
@@ -80,8 +71,6 @@ type CompletedRequest = (NodeId, SettlementBatch, Result<Vec<SettledPartition>, 
 struct NodeQueue {
     waiting: VecDeque<(Route, Settlement)>,
     has_request_in_flight: bool,
-    /// The end of the [`PACING_INTERVAL`] after the last request.
-    paced_until: Option<Instant>,
 }
 
 pub(super) struct Settler {
@@ -104,7 +93,6 @@ impl Settler {
         let mut metadata_changes = self.shared.inner.cluster.subscribe_changes();
         let mut is_accepting = true;
         let mut received = Vec::new();
-        let mut send_at = None;
 
         while is_accepting || !self.delayed.is_empty() || !self.in_flight.is_empty() {
             let retry_at = self.retry_at;
@@ -112,7 +100,6 @@ impl Settler {
                 biased;
                 _ = metadata_changes.changed() => self.reroute(),
                 () = async { tokio::time::sleep_until(retry_at).await }, if !self.delayed.is_empty() => self.reroute(),
-                Some(()) = OptionFuture::from(send_at.map(tokio::time::sleep_until)) => {}
                 Some(completed) = self.in_flight.next() => self.handle_response(completed),
                 count = settlement_rx.recv_many(&mut received, VERDICTS_PER_REQUEST_MAX), if is_accepting => {
                     is_accepting = count > 0;
@@ -122,7 +109,7 @@ impl Settler {
                     }
                 }
             }
-            send_at = self.send_requests(is_accepting && !self.shared.leases.is_empty());
+            self.send_requests();
         }
     }
 
@@ -163,23 +150,12 @@ impl Settler {
         }
     }
 
-    /// Sends the requests that are due, and returns when the next one will be.
-    fn send_requests(&mut self, expects_more: bool) -> Option<Instant> {
-        let now = clock::now();
-        let mut send_at = None;
+    fn send_requests(&mut self) {
         for (node, queue) in &mut self.queues {
             if queue.has_request_in_flight || queue.waiting.is_empty() {
                 continue;
             }
-            if let Some(until) = queue.paced_until.filter(|until| expects_more && now < *until)
-                && queue.waiting.len() < PACED_VERDICTS_MAX
-                && queue.waiting.iter().all(|(_, settlement)| settlement.can_wait())
-            {
-                send_at = Some(until.min(send_at.unwrap_or(until)));
-                continue;
-            }
 
-            queue.paced_until = Some(now + PACING_INTERVAL);
             let mut batch = SettlementBatch::new();
             for (route, settlement) in queue.waiting.drain(..queue.waiting.len().min(VERDICTS_PER_REQUEST_MAX)) {
                 batch.entry(settlement.partition).or_insert_with(|| (route, Vec::new())).1.push(settlement);
@@ -187,7 +163,6 @@ impl Settler {
             queue.has_request_in_flight = true;
             self.in_flight.push(Box::pin(send_batch(self.shared.clone(), *node, batch)));
         }
-        send_at
     }
 
     fn handle_response(&mut self, (node, batch, response): CompletedRequest) {

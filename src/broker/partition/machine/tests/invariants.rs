@@ -1,6 +1,8 @@
 //! Property tests: the partition's invariants hold for arbitrary bytes and any order of retries.
 
 use super::*;
+use crate::partition::machine::restore::SkipOffsets;
+use highwater_protocol::types::decode;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -24,8 +26,20 @@ fn step_strategy() -> impl Strategy<Value = Step> {
         1 => (0u64..60).prop_map(|offset| Step::Trim { offset }),
         1 => (0u64..80).prop_map(|before_ms| Step::Expire { before_ms }),
         1 => (any::<u8>(), prop::collection::vec(any::<u8>(), 0..90))
+            .prop_filter("a valid command that skips offsets", |(kind, body)| !skips_offsets(*kind, body))
             .prop_map(|(kind, body)| Step::Garbage { kind, body }),
     ]
+}
+
+/// Whether random bytes happen to be a command of a restore or a repair that leaves a gap by design.
+fn skips_offsets(kind: u8, body: &[u8]) -> bool {
+    let body = bytes::Bytes::copy_from_slice(body);
+    match kind {
+        RECORDS_LOST => decode::<RecordsLost>(&body).is_ok(),
+        START_AT => decode::<StartAt>(&body).is_ok(),
+        SKIP_OFFSETS => decode::<SkipOffsets>(&body).is_ok(),
+        _ => false,
+    }
 }
 
 /// Appended batches, per producer: (epoch, sequence, records, offset) in order.

@@ -95,10 +95,15 @@ impl Findings {
         self.0.lock().damaged.contains_key(&(partition, id))
     }
 
-    /// Returns whether this is the first search for a damaged object's records in the packs.
-    pub(crate) fn note_pack_search(&self, partition: TopicPartition, id: ObjectId) -> bool {
-        let damaged = &mut self.0.lock().damaged;
-        damaged.get_mut(&(partition, id)).is_some_and(|damage| !std::mem::replace(&mut damage.has_searched_packs, true))
+    /// Whether the packs have yet to be searched for a damaged object's records.
+    pub(crate) fn needs_pack_search(&self, partition: TopicPartition, id: ObjectId) -> bool {
+        self.0.lock().damaged.get(&(partition, id)).is_some_and(|damage| !damage.has_searched_packs)
+    }
+
+    pub(crate) fn note_fruitless_pack_search(&self, partition: TopicPartition, id: ObjectId) {
+        if let Some(damage) = self.0.lock().damaged.get_mut(&(partition, id)) {
+            damage.has_searched_packs = true;
+        }
     }
 
     pub(crate) fn forget_damage(&self, partition: TopicPartition, id: ObjectId) {

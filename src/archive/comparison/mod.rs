@@ -7,6 +7,7 @@
 
 mod adoption;
 mod cluster;
+mod lost_entries;
 
 pub use adoption::SurvivingState;
 pub(crate) use cluster::{SeenTopics, compare_cluster, identify_entry, is_kept};
@@ -23,9 +24,7 @@ use highwater_broker::{
     controller::machine::{Command, ForkArchive},
     partition::{FetchError, Handle, machine::archive::Object},
 };
-use highwater_protocol::{clock, types::TopicPartition};
 use highwater_util::ArchiveBug;
-use std::ops::Range;
 use tokio::time::Instant;
 
 /// Lets the leader of this term use the bucket, if they agree. It has led since `since` at least.
@@ -131,34 +130,6 @@ async fn has_other_last_record(handle: &Handle, saved: &SavedLog) -> Result<bool
 fn is_compacted_later(saved: &SavedLog, own: &[Object]) -> bool {
     let compacted_ms = |objects: &[Object]| objects.iter().filter_map(|object| object.compacted_ms).max();
     compacted_ms(&saved.objects) > compacted_ms(own)
-}
-
-impl Service {
-    /// Forks the archive if its packs have some of the records that a repair is about to give up. The partition's next
-    /// object would otherwise replace those packs.
-    ///
-    /// # Errors
-    /// Returns the reason if the bucket is unavailable or the archive cannot be forked.
-    pub async fn keep_packed_records(&self, partition: TopicPartition, lost: &[Range<u64>]) -> Result<(), String> {
-        let Some(cluster) = self.metadata().archive_id() else { return Ok(()) };
-        if !self.bucket().is_registered() {
-            return Err(
-                "the bucket may have the records, but is not in use; see `highwater status`, or unset archive.url"
-                    .into(),
-            );
-        }
-        let catalog = self.bucket().catalog(cluster, clock::now()).await;
-        let saved = catalog.and_then(|catalog| SavedLog::new(&catalog, cluster, partition));
-        let saved = saved.map_err(|error| format!("the bucket may have the records, but cannot be read: {error}"))?;
-        let is_packed = |lost: &Range<u64>| lost.start.max(saved.objects_end()) < lost.end.min(saved.end());
-        if !lost.iter().any(is_packed) {
-            return Ok(());
-        }
-        match fork(self, cluster, "the bucket may have records that a repair gives up".into()).await {
-            PartitionError::Outdated => Ok(()),
-            error => Err(error.to_string()),
-        }
-    }
 }
 
 /// Has the cluster continue below a new id, and returns the error for the work below the old one.

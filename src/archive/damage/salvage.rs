@@ -59,6 +59,7 @@ impl<'a> Salvager<'a> {
         sources.retain(|other| other.id != object.id && other.id.term > 0 && has_copies);
         let mut parts = self.parts_in_packs(object, &offsets, unrecoverable).await?;
         if sources.is_empty() && parts.is_empty() && unrecoverable == Unrecoverable::Wait {
+            self.service.bucket().findings().note_fruitless_pack_search(self.partition, object.id);
             return Ok(None);
         }
 
@@ -82,6 +83,7 @@ impl<'a> Salvager<'a> {
         for part in parts.into_iter().chain([empty_at(offsets.end)]) {
             if part.offsets.start > contents.offsets.end {
                 if unrecoverable == Unrecoverable::Wait {
+                    self.service.bucket().findings().note_fruitless_pack_search(self.partition, object.id);
                     return Ok(None);
                 }
                 lost.push(contents.offsets.end..part.offsets.start);
@@ -102,8 +104,8 @@ impl<'a> Salvager<'a> {
         let (bucket, partition) = (self.service.bucket(), self.partition);
         let may_be_in_packs = object.compacted_ms.is_none()
             && self.packed_from.get(&object.id.cluster).is_none_or(|first| *first < offsets.end);
-        // The search reads every pack, so only a repair repeats it.
-        let is_due = unrecoverable == Unrecoverable::Skip || bucket.findings().note_pack_search(partition, object.id);
+        // The search reads every pack, so only a repair repeats one that was fruitless.
+        let is_due = unrecoverable == Unrecoverable::Skip || bucket.findings().needs_pack_search(partition, object.id);
         if !is_due || !may_be_in_packs {
             return Ok(Vec::new());
         }

@@ -14,6 +14,7 @@ mod key_map;
 mod output;
 mod plan;
 mod read;
+mod rebuild;
 mod rewrite;
 mod round;
 #[cfg(test)]

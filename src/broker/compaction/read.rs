@@ -223,7 +223,7 @@ async fn read_chunk(log: &Group, start: u64, chunk: Chunk) -> Result<(Vec<TimedB
 }
 
 /// Returns batches as they were produced, and the offset up to which it has read.
-async fn read_dirty(log: &Group, start: u64, bytes_max: usize) -> Result<(Vec<TimedBatch>, u64), ReadError> {
+pub(super) async fn read_dirty(log: &Group, start: u64, bytes_max: usize) -> Result<(Vec<TimedBatch>, u64), ReadError> {
     let entries = log.read_applied(start, bytes_max).await?;
     let mut batches = Vec::new();
     for applied in &entries {

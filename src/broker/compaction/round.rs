@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 use tokio::time::Instant;
 
 /// The size of one read of dirty records, in bytes.
-const READ_BYTES: usize = 1 << 20;
+pub(super) const READ_BYTES: usize = 1 << 20;
 /// While producers use the node, each step is followed by a pause this many times as long, up to a maximum.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(500);

@@ -41,6 +41,7 @@ pub use address::{ActorAddress, Envelope};
 pub use events::EventQueue;
 pub use leaders::{Leader, Leaders};
 pub use logic::{AppliedEntry, EntryAnnotation, Outbox, Outcome, RaftStatus, ReplicaLogic};
+pub use proposals::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
 pub use sequence::ProposalSequence;
 
 use crate::runtime::{Env, Wake};

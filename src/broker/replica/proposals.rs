@@ -22,9 +22,9 @@ use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;
 
 /// Limit on the bytes of commands in one entry. A single larger command makes an entry of its own.
-pub(super) const ENTRY_BYTES_MAX: usize = 1 << 20;
+pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Limit on the number of commands in one entry.
-const ENTRY_COMMANDS_MAX: usize = 4_096;
+pub const ENTRY_COMMANDS_MAX: usize = 4_096;
 /// Bytes and number of commands from which an entry is worth its cost, and is not held back.
 const HELD_BYTES_MAX: usize = 32 << 10;
 const HELD_COMMANDS_MAX: usize = 64;

@@ -6,7 +6,7 @@ use crate::{
     output::{self, Row, or_dash},
     time,
 };
-use highwater_client::{Admin, AdminError, Code, DeletedTopic, TopicMetadata};
+use highwater_client::{Admin, AdminError, Code, DeletedTopic, RaftGroupState, TopicMetadata};
 use highwater_protocol::types::{Position, QueueMode, TopicId, TopicName, settings::TopicSettings as _};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -129,6 +129,19 @@ async fn print_grace_period(context: &CommandContext, admin: &Admin, topic: &Top
 pub(super) async fn undelete(context: &CommandContext, admin: &Admin, args: UndeleteArgs) -> anyhow::Result<()> {
     let UndeleteArgs { topic, new_name, id } = args;
     let undeleted = admin.undelete_topic(&topic, id, new_name.as_ref()).await.map_err(error_with_advice)?;
+    if let Ok(report) = admin.cluster_health().await {
+        let unavailable = report.groups.iter().filter(|group| {
+            group.topic.as_ref() == Some(&undeleted.name)
+                && matches!(group.state, RaftGroupState::Offline | RaftGroupState::NoQuorum)
+        });
+        let damaged = report.damage.iter().filter(|range| range.topic.as_ref() == Some(&undeleted.name));
+        if unavailable.count() + damaged.count() > 0 {
+            output::eprint_line(
+                "warning: some of its partitions are damaged or offline; see `highwater cluster status`",
+            );
+        }
+    }
+
     let result = serde_json::json!({ "undeleted": undeleted.name.as_str(), "id": undeleted.id.to_string() });
     let renamed = new_name.map(|name| format!(" as {name}")).unwrap_or_default();
     context.output.print_value(&result, || format!("topic {topic} undeleted{renamed}"))

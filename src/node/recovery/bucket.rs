@@ -12,7 +12,7 @@ use futures_util::{StreamExt as _, future::join_all, stream};
 use highwater_archive::SurvivingState;
 use highwater_broker::{
     controller::machine::{GroupPurpose, Metadata, Restart},
-    partition::machine::{PartitionMachine, archive::Object},
+    partition::machine::{PartitionMachine, archive::Object, compaction::TimedBatch},
     peer::recovery::Request,
     runtime::Service,
 };
@@ -78,6 +78,21 @@ pub(super) async fn keep_records(node: &Startup, group: GroupId, lost: &[Range<u
             Box::pin(archive.keep_packed_records(partition, lost)).await.map_err(io::Error::other)
         }
         _ => Ok(()),
+    }
+}
+
+/// Returns the bucket's batches of a Raft group's partition from `offset` on, up to one that is later than `until_ms`.
+pub(super) async fn saved_batches(
+    node: &Startup,
+    group: GroupId,
+    offset: u64,
+    until_ms: Option<u64>,
+) -> io::Result<Vec<TimedBatch>> {
+    match (&node.archive, tiered_partition(&node.controller.metadata(), group)) {
+        (Some(archive), Some(partition)) => {
+            Box::pin(archive.saved_batches(partition, offset, until_ms)).await.map_err(io::Error::other)
+        }
+        _ => Ok(Vec::new()),
     }
 }
 

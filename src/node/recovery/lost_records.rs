@@ -8,7 +8,7 @@
 //! | cannot open without them | a proposal with [`substitutes`] | The entries are skipped, on every replica alike. |
 
 use super::{
-    substitutes::{self, Substitute, Substitutes},
+    substitutes::{self, BucketUse, Substitute, Substitutes},
     survey::{NodeReport, ReplicaReport},
 };
 use crate::startup::Startup;
@@ -126,6 +126,7 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
     super::set_aside::keep_damage(node, &log, ranges).await;
     let is_open = node.manager.is_hosted(group);
     if is_open {
+        rebuild_chunks(node, group, ranges).await?;
         log.roll().await;
     }
     let substitutes = verified_substitutes(node, &log).await?;
@@ -155,14 +156,12 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
             damage.entries.start = 1;
         }
         let substitute = substitutes.iter().find(|substitute| substitute.entries.end == damage.entries.end);
-        let stamp_ms = substitute.map_or(0, |substitute| substitute.stamp_ms);
-        let commands = match substitute {
-            Some(substitute) => substitute.commands(&log),
-            None => Vec::from_iter(is_partition(node, group).then(|| loss_notice(&log, &damage))),
-        };
+        let notice = Vec::from_iter(is_partition(node, group).then(|| loss_notice(&log, &damage)));
         placeholders.extend(placeholders_for(&damage, |index| {
-            let entry =
-                replacing_entry(&log, index, stamp_ms, if index + 1 == damage.entries.end { &commands } else { &[] });
+            let entry = match substitute {
+                Some(substitute) => substitute.entry(&log, index),
+                None => replacing_entry(&log, index, 0, if index + 1 == damage.entries.end { &notice } else { &[] }),
+            };
             if has_checkpoint {
                 Entry { payload: Bytes::from_static(Entry::LOST_PAYLOAD).into(), ..entry }
             } else {
@@ -177,32 +176,55 @@ pub(super) async fn drop_entries(node: &Startup, group: GroupId, ranges: &[(u64,
     Ok(())
 }
 
+/// Has compaction write the chunks in these entries again, as far as the log still has their input.
+async fn rebuild_chunks(node: &Startup, group: GroupId, ranges: &[(u64, u64)]) -> io::Result<()> {
+    let Some(handle) = node.manager.hosted_replica(group).and_then(|hosted| hosted.handle) else { return Ok(()) };
+    for &(first, end) in ranges {
+        let chunks = handle.inspect(move |machine| machine.offsets_in_chunks(first..end)).await;
+        for offsets in chunks.map_err(io::Error::other)? {
+            let result = Box::pin(handle.rebuild_chunk(offsets.clone(), &node.env)).await;
+            let is_rebuilt = result.is_ok_and(|is_rebuilt| is_rebuilt);
+            tracing::warn!(partition = %handle.name(), ?offsets, is_rebuilt, "compacted records were damaged");
+        }
+    }
+    Ok(())
+}
+
 fn is_partition(node: &Startup, group: GroupId) -> bool {
     matches!(node.controller.metadata().groups.get(&group).map(|it| it.purpose), Some(GroupPurpose::Partition(_)))
 }
 
 /// Returns the substitutes that a replica needs: none, unless it is a partition that cannot open.
-pub(super) async fn substitutes_for(node: &Startup, log: &log::Group, uses_bucket: bool) -> io::Result<Substitutes> {
+pub(super) async fn substitutes_for(node: &Startup, log: &log::Group, bucket: BucketUse) -> io::Result<Substitutes> {
     let metadata = node.controller.metadata();
     let is_closed = log.has_damage_after_checkpoint() && !node.manager.is_hosted(log.id());
-    match metadata.groups.get(&log.id()).filter(|_| is_closed && is_partition(node, log.id())) {
-        Some(placement) => substitutes::plan(node, log, is_mirror(&metadata, placement.purpose), uses_bucket).await,
-        None => Ok(Substitutes::default()),
-    }
+    let purpose = metadata.groups.get(&log.id()).map(|placement| placement.purpose).filter(|_| is_closed);
+    let Some(purpose @ GroupPurpose::Partition(partition)) = purpose else { return Ok(Substitutes::default()) };
+
+    // The bucket does not tell a schedule's rewritten records from new ones.
+    let is_schedule = metadata.topic(partition.topic).is_some_and(|topic| topic.settings.has_schedule());
+    let bucket = if bucket == BucketUse::Never || !can_use_bucket(node) {
+        BucketUse::Never
+    } else if is_schedule || metadata.tiering_of(partition.topic).is_none() {
+        BucketUse::ObjectsOnly
+    } else {
+        bucket
+    };
+    Box::pin(substitutes::plan(node, log, is_mirror(&metadata, purpose), bucket)).await
 }
 
 fn is_mirror(metadata: &Metadata, purpose: GroupPurpose) -> bool {
     matches!(purpose, GroupPurpose::Partition(partition) if metadata.mirrors.role_of(partition.topic) == MirrorRole::Mirror)
 }
 
-pub(super) fn can_use_bucket(node: &Startup) -> bool {
+fn can_use_bucket(node: &Startup) -> bool {
     cfg!(feature = "archive")
         && node.config.archive.url.is_some()
         && node.controller.feature_level() >= ARCHIVE_REPAIR_SINCE
 }
 
 async fn verified_substitutes(node: &Startup, log: &log::Group) -> io::Result<Vec<Substitute>> {
-    let Substitutes { ranges, evicted } = substitutes_for(node, log, can_use_bucket(node)).await?;
+    let Substitutes { ranges, evicted } = substitutes_for(node, log, BucketUse::Required).await?;
     if evicted.is_empty() {
         return Ok(ranges);
     }
@@ -211,7 +233,7 @@ async fn verified_substitutes(node: &Startup, log: &log::Group) -> io::Result<Ve
         return Ok(ranges);
     }
     tracing::error!(raft_group = log.name(), "the objects with the lost records are damaged too");
-    Ok(substitutes_for(node, log, false).await?.ranges)
+    Ok(substitutes_for(node, log, BucketUse::Never).await?.ranges)
 }
 
 /// Returns a replacement for the first entry of a log, which names the group's voters.

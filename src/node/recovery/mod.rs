@@ -11,6 +11,7 @@
 //!
 //! **Invariant:** nothing here starts without a [`Repair`](api::Repair) request that names the current plan.
 
+mod archived_batches;
 #[cfg(feature = "archive")]
 mod bucket;
 pub(crate) mod entries_service;

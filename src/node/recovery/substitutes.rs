@@ -5,10 +5,12 @@
 //! - No offset goes to another record. The later records keep their offsets if the lost ones can be counted, and
 //!   otherwise move above all offsets that were in use.
 //! - Records that compaction or the bucket has a copy of are read from there, so only their total is counted.
+//!   If that does not cover all of them, the bucket's batches [return to the log](archived_batches).
 //! - A transaction that has lost its marker gets its coordinator's outcome. If that is lost too, its records are
 //!   reported as given up, and never get the outcome of another transaction.
 
 use super::{
+    archived_batches::{self, Recovered},
     lost_records::replacing_entry,
     outcomes,
     replay::{Replay, for_each_entry},
@@ -36,11 +38,24 @@ use std::{
     io,
     ops::Range,
 };
+use tokio::time::Instant;
 
 /// The number of offsets that are skipped if the last one in use is unknown: more than the WAL's files hold records.
 const SKIPPED_OFFSETS: u64 = 1_000_000_000;
 /// The transactional id of a transaction that has lost its ticket. Batches and markers do not name theirs.
 const UNKNOWN_ID: &str = "__lost";
+
+/// How far substitutes rely on the bucket.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BucketUse {
+    Never,
+    /// Readers may be sent to objects, but nothing is downloaded now.
+    ObjectsOnly,
+    /// Batches that are not downloaded by this time count as lost.
+    Until(Instant),
+    /// An unavailable bucket is an error.
+    Required,
+}
 
 /// Where the records of lost entries are served from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,13 +77,14 @@ pub(super) struct Substitutes {
 #[derive(Clone, Default)]
 pub(super) struct Substitute {
     pub(super) entries: Range<u64>,
-    /// The offsets that it takes.
+    pub(super) recovered: Recovered,
+    /// The offsets that it takes after the recovered ones.
     pub(super) offsets: Range<u64>,
     /// Whether those are exactly the offsets of the lost records.
     pub(super) is_counted: bool,
     pub(super) copy: Option<OtherCopy>,
-    /// The time of the entry before them. Retention relies on ascending times.
-    pub(super) stamp_ms: u64,
+    /// The time of the last record before those. Retention relies on ascending times.
+    stamp_ms: u64,
     /// The first offset of each transaction that is aborted because its outcome is unknown.
     pub(super) aborted_from: Vec<u64>,
     /// The markers that abort the transactions of a mirror's source.
@@ -82,8 +98,32 @@ pub(super) struct Substitute {
 }
 
 impl Substitute {
+    /// Returns the replacement for one of the entries.
+    pub(super) fn entry(&self, log: &log::Group, index: u64) -> Entry {
+        let position = index.checked_sub(self.proposals().start).and_then(|position| usize::try_from(position).ok());
+        let recovered = position.and_then(|position| self.recovered.entries.get(position)).cloned();
+        let (stamp_ms, mut commands) = recovered.unwrap_or((self.stamp_ms, Vec::new()));
+        if index + 1 == self.entries.end {
+            commands.extend(self.commands(log));
+        }
+        replacing_entry(log, index, stamp_ms, &commands)
+    }
+
+    /// Returns the entries that become proposals. The first entry of a log names its voters instead.
+    fn proposals(&self) -> Range<u64> {
+        self.entries.start.max(1).min(self.entries.end - 1)..self.entries.end
+    }
+
+    fn apply(&self, log: &log::Group, replay: &mut Replay<PartitionMachine>) {
+        self.proposals().for_each(|index| replay.apply(&self.entry(log, index), |_, _, _| ()));
+    }
+
+    fn loses_records(&self) -> bool {
+        self.copy.is_none() && !(self.is_counted && self.offsets.is_empty())
+    }
+
     /// Returns the commands for the last of the entries.
-    pub(super) fn commands(&self, log: &log::Group) -> Vec<Command> {
+    fn commands(&self, log: &log::Group) -> Vec<Command> {
         // Readers pass a gap only by a batch at its end.
         let count = self.offsets.end - self.offsets.start;
         let gap_marker = (self.markers == 0 && (1..=u32::MAX.into()).contains(&count)).then(|| self.offsets.end - 1);
@@ -136,8 +176,18 @@ pub(super) async fn plan(
     node: &Startup,
     log: &log::Group,
     is_mirror: bool,
-    uses_bucket: bool,
+    bucket: BucketUse,
 ) -> io::Result<Substitutes> {
+    if matches!(bucket, BucketUse::Until(_) | BucketUse::Required) {
+        let without_downloads = plan_with(node, log, is_mirror, BucketUse::ObjectsOnly).await?;
+        if !without_downloads.ranges.iter().any(Substitute::loses_records) {
+            return Ok(without_downloads);
+        }
+    }
+    plan_with(node, log, is_mirror, bucket).await
+}
+
+async fn plan_with(node: &Startup, log: &log::Group, is_mirror: bool, bucket: BucketUse) -> io::Result<Substitutes> {
     let mut replay = Replay::<PartitionMachine>::new(log.newest_checkpoint().await?)?;
     let mut damage = log.damage();
     damage.retain(|damage| damage.entries.end > damage.entries.start.max(replay.next));
@@ -173,14 +223,15 @@ pub(super) async fn plan(
     };
     let mut substitutes = Vec::new();
     for (damage, intact_end) in ranges {
-        substitutes.push(planner.substitute(damage, intact_end).await);
+        let recovered = planner.recover(damage, intact_end, bucket).await?;
+        substitutes.push(planner.substitute(damage, intact_end, recovered).await);
         for_each_entry(log, damage.entries.end..intact_end, |entry| planner.apply_intact(entry)).await?;
     }
 
     let mut undivided = substitutes.clone();
     planner.assign_offsets(&mut undivided, usize::MAX);
     planner.assign_offsets(&mut substitutes, 1);
-    let with_copy = find_copy(log, undivided, uses_bucket).await?;
+    let with_copy = find_copy(log, undivided, bucket != BucketUse::Never).await?;
     Ok(with_copy.unwrap_or(Substitutes { ranges: substitutes, evicted: Vec::new() }))
 }
 
@@ -197,10 +248,7 @@ async fn find_copy(
     let mut replay = Replay::<PartitionMachine>::new(log.newest_checkpoint().await?)?;
     for substitute in &ranges {
         for_each_entry(log, replay.next..substitute.entries.start, |entry| replay.apply(entry, |_, _, _| ())).await?;
-        replay.apply(
-            &replacing_entry(log, substitute.entries.end - 1, substitute.stamp_ms, &substitute.commands(log)),
-            |_, _, _| (),
-        );
+        substitute.apply(log, &mut replay);
     }
     for_each_entry(log, replay.next..u64::MAX, |entry| replay.apply(entry, |_, _, _| ())).await?;
 
@@ -218,8 +266,24 @@ async fn find_copy(
 }
 
 impl Planner<'_> {
+    async fn recover(&self, damage: &Damage, intact_end: u64, bucket: BucketUse) -> io::Result<Recovered> {
+        // Entries in segments keep their batch index, and the bucket is searched by offset.
+        if damage.offsets.is_some() || self.has_uncounted || self.has_diverged {
+            return Ok(Recovered::default());
+        }
+        let lost = damage.entries.start.max(1)..damage.entries.end;
+        let read = Box::pin(archived_batches::recover(self.node, self.log, &self.replay.state, lost, intact_end));
+        match bucket {
+            BucketUse::Never | BucketUse::ObjectsOnly => Ok(Recovered::default()),
+            BucketUse::Until(deadline) => {
+                Ok(tokio::time::timeout_at(deadline, read).await.ok().and_then(Result::ok).unwrap_or_default())
+            }
+            BucketUse::Required => read.await,
+        }
+    }
+
     /// Plans and applies the substitute for `damage`, after which the entries below `intact_end` are intact.
-    async fn substitute(&mut self, damage: &Damage, intact_end: u64) -> Substitute {
+    async fn substitute(&mut self, damage: &Damage, intact_end: u64, recovered: Recovered) -> Substitute {
         let mut substitute = Substitute::default();
         let mut producers: BTreeSet<_> = self.steps.keys().copied().collect();
         producers.extend(self.replay.state.open_transactions().keys());
@@ -227,9 +291,10 @@ impl Planner<'_> {
             self.add_transactions(&mut substitute, producer, damage.entries.end..intact_end).await;
         }
 
-        let start = self.replay.state.next_offset();
+        let start = self.replay.state.next_offset().max(recovered.offsets.end);
         // The first entry of a log has no records.
         let known_end = damage.offsets.as_ref().map(|offsets| offsets.end).or((damage.entries.end == 1).then_some(0));
+        let known_end = known_end.or(recovered.is_complete.then_some(start));
         let mut following =
             self.preconditions.iter().filter(|(index, _)| *index >= damage.entries.end).map(|(_, next)| *next);
         let role = match (following.clone().next(), self.replay.state.mirror().role) {
@@ -252,16 +317,16 @@ impl Planner<'_> {
             .splice(..0, role.map(|role| MirrorStep::SetRole { role, version, is_forced: true }.command()));
         self.has_uncounted |= known_end.is_none();
         substitute.entries = damage.entries.clone();
-        substitute.stamp_ms = self.replay.state.timestamp_ms();
+        substitute.stamp_ms =
+            recovered.entries.last().map_or(self.replay.state.timestamp_ms(), |(stamp_ms, _)| *stamp_ms);
+        substitute.recovered = recovered;
         substitute.offsets = start..known_end.unwrap_or(start + substitute.markers);
         substitute.is_counted = known_end.is_some();
         let upgraded = self.replay.state.queues().iter().filter(|(_, cursor)| cursor.is_upgraded());
         substitute.queues = upgraded.map(|(queue, _)| *queue).collect();
 
-        let entry =
-            replacing_entry(self.log, damage.entries.end - 1, substitute.stamp_ms, &substitute.commands(self.log));
-        self.replay.apply(&entry, |_, _, _| ());
-        self.count_missing_offsets(entry.index);
+        substitute.apply(self.log, &mut self.replay);
+        self.count_missing_offsets(damage.entries.end - 1);
         substitute
     }
 

@@ -6,7 +6,7 @@
 use super::{
     lost_records::{self, DamageReport},
     replay::{first_needed_damage, replay},
-    substitutes::{OtherCopy, Substitute},
+    substitutes::{BucketUse, OtherCopy, Substitute},
 };
 use crate::startup::Startup;
 use futures_util::{StreamExt as _, future::join_all, stream};
@@ -35,6 +35,8 @@ use std::{ops::Range, sync::Arc, time::Duration};
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// Time that a live node has to inspect its logs.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The part of that time in which it downloads lost records.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of logs that are read at a time. One by one, thousands of them would exceed `REPORT_TIMEOUT`.
 const CONCURRENT_READS_MAX: usize = 32;
@@ -93,12 +95,13 @@ pub(super) struct ReplicaReport {
 }
 
 pub(super) async fn local_report(node: &Startup) -> NodeReport {
-    let reports = node.directory.groups().into_iter().map(|(group, id, _)| replica_report(node, group, id));
+    let bucket = BucketUse::Until(clock::now() + BUCKET_TIMEOUT);
+    let reports = node.directory.groups().into_iter().map(|(group, id, _)| replica_report(node, group, id, bucket));
     let replicas = stream::iter(reports).buffered(CONCURRENT_READS_MAX).collect().await;
     NodeReport { node: node.controller.node(), directory: node.directory.id(), replicas }
 }
 
-async fn replica_report(node: &Startup, group: GroupId, id: ReplicaId) -> ReplicaReport {
+async fn replica_report(node: &Startup, group: GroupId, id: ReplicaId, bucket: BucketUse) -> ReplicaReport {
     let mut report = ReplicaReport { group, id, ..ReplicaReport::default() };
     if let Some(log) = intact_log(node, group) {
         let voter_sets = node.host.voter_sets(&log).await.unwrap_or_default();
@@ -125,10 +128,7 @@ async fn replica_report(node: &Startup, group: GroupId, id: ReplicaId) -> Replic
             return report;
         }
 
-        let substitutes = lost_records::substitutes_for(node, &log, lost_records::can_use_bucket(node))
-            .await
-            .unwrap_or_default()
-            .ranges;
+        let substitutes = lost_records::substitutes_for(node, &log, bucket).await.unwrap_or_default().ranges;
         for damage in log.damage().into_iter().filter(|damage| !damage.entries.is_empty()) {
             report.damage.push(match substitutes.iter().find(|substitute| substitute.entries == damage.entries) {
                 Some(substitute) => substitute_report(substitute, damage),
@@ -147,13 +147,20 @@ fn needs_restart(node: &Startup, log: &log::Group) -> bool {
 
 fn substitute_report(substitute: &Substitute, Damage { entries, offsets, .. }: Damage) -> DamageReport {
     let Range { start, end } = offsets.unwrap_or(substitute.offsets.clone());
-    let notes = [
-        Some("the entries may also have settled jobs or deleted records, which is undone"),
-        (substitute.copy == Some(OtherCopy::Archived))
-            .then_some("the damaged records are read from the bucket, unless their objects are damaged too"),
-    ];
+    let mut notes = vec!["the entries may also have settled jobs or deleted records, which is undone".into()];
+    let recovered = &substitute.recovered.offsets;
+    if !recovered.is_empty() {
+        notes.push(format!("offsets {} to {} are copied back from the bucket", recovered.start, recovered.end - 1));
+    }
+    if substitute.copy == Some(OtherCopy::Archived) && start < end {
+        notes.push(format!(
+            "the damaged records, {} from offset {start} on, are read from the bucket; if their objects are damaged \
+             too, they are lost",
+            end - start
+        ));
+    }
     DamageReport {
-        notes: notes.into_iter().flatten().map(String::from).collect(),
+        notes,
         entries: (entries.start, entries.end),
         offsets: Vec::from_iter(
             (substitute.is_counted && substitute.copy.is_none() && start < end).then_some((start, end)),
@@ -173,6 +180,9 @@ async fn damage_report(node: &Startup, log: &log::Group, Damage { entries, offse
 
     if let Some(handle) = node.manager.hosted_replica(log.id()).and_then(|hosted| hosted.handle) {
         let chunks = handle.inspect(move |machine| machine.offsets_in_chunks(entries)).await.unwrap_or_default();
+        if chunks.iter().any(|offsets| offsets.start >= log.start_offset()) {
+            report.notes.push("the repair first tries to compact these records again from their originals".into());
+        }
         report.offsets.extend(chunks.into_iter().map(|offsets| (offsets.start, offsets.end)));
         report.aborted_from = handle.transactions_lost_with(&offsets).await;
         // Older records are deleted, or served from objects or chunks.

@@ -19,7 +19,11 @@ tests! {
     1: older_disks_keep_their_records_while_an_object_is_damaged,
     1: damaged_wal_entries_are_read_from_their_objects,
     1: damaged_wal_entries_that_are_compacted_bring_back_no_older_value,
-    1: damaged_wal_entries_stay_in_their_packs,
+    1: damaged_transaction_in_the_wal_stays_in_its_pack,
+    1: damaged_wal_entries_return_from_objects_and_packs,
+    1: damaged_wal_is_not_repaired_while_the_bucket_is_an_empty_mount_point,
+    1: wal_repair_leaves_the_age_of_earlier_records,
+    1: damaged_chunk_is_compacted_again_from_its_originals,
 }
 
 /// Gives the only replica of `orders` an empty disk, and returns the plan of the repair.
@@ -32,8 +36,8 @@ async fn lose_replica(world: &World) -> Result<highwater::client::RepairPlan> {
     Ok(world.client.admin().plan_repair().await?)
 }
 
-/// Damages the first copy of these records in the WAL of a single node, and confirms the repair.
-async fn repair_wal(mut world: World, numbers: &[u64]) -> Result<World> {
+/// Damages the first copy of these records in the WAL of a single node.
+async fn damage_wal(world: &mut World, numbers: &[u64]) {
     world.stop();
     let disk = world.cluster.disk(NodeId(1));
     let (path, _) = disk.files().into_iter().rfind(|(path, _)| path.ends_with(".wal")).unwrap();
@@ -43,8 +47,19 @@ async fn repair_wal(mut world: World, numbers: &[u64]) -> Result<World> {
     }
     world.start().await;
     sleep(secs(10)).await;
-    world.client.admin().repair(&world.client.admin().plan_repair().await?, WithoutSurvivor::Skip).await?;
+}
+
+/// Confirms the repair, and returns the notes of its plan.
+async fn repair(world: &World) -> Result<String> {
+    let plan = world.client.admin().plan_repair().await?;
+    world.client.admin().repair(&plan, WithoutSurvivor::Skip).await?;
     sleep(secs(10)).await;
+    Ok(plan.lost_records.iter().map(|lost| lost.notes.concat()).collect())
+}
+
+async fn repair_wal(mut world: World, numbers: &[u64]) -> Result<World> {
+    damage_wal(&mut world, numbers).await;
+    repair(&world).await?;
     Ok(world)
 }
 
@@ -289,10 +304,12 @@ async fn damaged_wal_entries_that_are_compacted_bring_back_no_older_value(world:
     world.expect(10..20).await
 }
 
-async fn damaged_wal_entries_stay_in_their_packs(world: World) -> Result<()> {
+async fn damaged_transaction_in_the_wal_stays_in_its_pack(world: World) -> Result<()> {
     world.upload_rarely().await;
     world.create(tiered(ORDERS)).await?;
-    world.produce(0..20).await?;
+    world.produce(0..12).await?;
+    world.begin(12).await?.commit().await?;
+    world.produce(13..20).await?;
     sleep(TWO_ROUNDS).await;
     let id = world.cluster_id();
     let world = repair_wal(world, &[12, 15]).await?;
@@ -301,4 +318,73 @@ async fn damaged_wal_entries_stay_in_their_packs(world: World) -> Result<()> {
     world.client.admin().restore_archived_topic(id, &ORDERS, &COPY, |_| ()).await?;
     ensure!(world.numbers(&COPY).await? == Vec::from_iter(0..20));
     Ok(())
+}
+
+async fn damaged_wal_entries_return_from_objects_and_packs(mut world: World) -> Result<()> {
+    world.upload_rarely().await;
+    world.create(NewTopic::new(ORDERS).partitions(1).setting(TIERED, "true")).await?;
+    world.produce(0..40).await?;
+    sleep(TWO_SWEEPS).await;
+    world.produce(40..45).await?;
+    sleep(TWO_ROUNDS).await;
+    let (id, before) = (world.cluster_id(), read(&world.client, &ORDERS).await?);
+
+    damage_wal(&mut world, &[5, 41, 42, 44]).await;
+    let notes = repair(&world).await?;
+    ensure!(notes.contains("offsets 5 to 5 are copied back"), "{notes}");
+    ensure!(read(&world.client, &ORDERS).await? == before);
+    world.produce(45..80).await?;
+    sleep(TWO_SWEEPS).await;
+    ensure!(world.cluster_id() == id);
+    world.wait_until_healthy().await?;
+    world.expect(0..80).await
+}
+
+async fn damaged_wal_is_not_repaired_while_the_bucket_is_an_empty_mount_point(mut world: World) -> Result<()> {
+    world.upload_rarely().await;
+    world.create(tiered(ORDERS)).await?;
+    world.produce(0..20).await?;
+    sleep(TWO_ROUNDS).await;
+    damage_wal(&mut world, &[12]).await;
+
+    let attempt = async {
+        world.restart(NodeId(1)).await;
+        sleep(secs(10)).await;
+        repair(&world).await
+    };
+    ensure!(world.unmounted(attempt).await.is_err());
+    sleep(secs(10)).await;
+    repair(&world).await?;
+    world.expect(0..20).await
+}
+
+async fn wal_repair_leaves_the_age_of_earlier_records(world: World) -> Result<()> {
+    world.create(NewTopic::new(ORDERS).partitions(1).setting("retention.ms", "3600000")).await?;
+    world.produce(0..3).await?;
+    sleep(TWO_ROUNDS).await;
+    let world = repair_wal(world, &[2]).await?;
+    sleep(TWO_SWEEPS).await;
+    world.expect(0..2).await
+}
+
+async fn damaged_chunk_is_compacted_again_from_its_originals(world: World) -> Result<()> {
+    world.cluster.configure(NodeId(1), |config| config.archive.url = None);
+    world.restart(NodeId(1)).await;
+    world.create(NewTopic::new(ORDERS).partitions(1).setting("cleanup.policy", "compact")).await?;
+    world.produce(0..20).await?;
+    world.set(&ORDERS, "max.compaction.lag.ms", "1000").await?;
+    sleep(TWO_SWEEPS).await;
+    world.expect(10..20).await?;
+    let node = world.cluster.node(NodeId(1)).unwrap();
+    node.partitions().all().values().next().unwrap().log()?.roll().await;
+    world.restart(NodeId(1)).await;
+    sleep(TWO_ROUNDS).await;
+
+    let disk = world.cluster.disk(NodeId(1));
+    let (path, _) = disk.files().into_iter().rfind(|(path, _)| path.ends_with(".seg")).unwrap();
+    let position = disk.content(&path).unwrap().windows(7).rposition(|bytes| bytes == b"00015 x").unwrap();
+    disk.flip_bit(&path, position as u64, 0);
+    ensure!(!world.scrub_is_intact().await?);
+    ensure!(repair(&world).await?.contains("originals"));
+    world.expect(10..20).await
 }

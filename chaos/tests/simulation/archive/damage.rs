@@ -21,6 +21,7 @@ tests! {
     1: take_over_keeps_a_pack_that_has_arrived_after_the_restore,
     1: object_that_is_damaged_between_two_sweeps_keeps_its_packs,
     3: partition_without_a_leader_has_no_recovery_point,
+    1: failed_search_of_the_packs_is_repeated,
 }
 
 impl World {
@@ -35,7 +36,7 @@ impl World {
         self.bucket.objects("/packs/").keys().for_each(|name| self.bucket.set_object(name, None));
     }
 
-    async fn scrub_is_intact(&self) -> Result<bool> {
+    pub(super) async fn scrub_is_intact(&self) -> Result<bool> {
         Ok(self.client.admin().scrub(&[], None, |_| ()).await?.iter().all(|scrub| scrub.is_intact()))
     }
 
@@ -314,4 +315,18 @@ async fn partition_without_a_leader_has_no_recovery_point(world: World) -> Resul
     sleep(2 * TWO_SWEEPS).await;
     ensure!(world.restorable_ms().await == 0);
     Ok(())
+}
+
+async fn failed_search_of_the_packs_is_repeated(world: World) -> Result<()> {
+    world.cluster.configure(NodeId(1), |config| {
+        (config.archive.object_age_ms, config.archive.delete_delay_ms) = (10_000, 10_000);
+    });
+    world.restart(NodeId(1)).await;
+    world.archive(0..10).await?;
+    world.bucket.objects(RECORDS).keys().for_each(|name| world.bucket.set_object(name, None));
+    world.bucket.set_faults(failing("get", "/packs/"));
+    sleep(secs(120)).await;
+    world.bucket.set_faults(StoreFaults::default());
+    world.wait_until_healthy().await?;
+    world.expect(0..10).await
 }

@@ -26,6 +26,9 @@ const SOURCE_DYNAMIC_BROKER: i8 = 2;
 const SOURCE_STATIC_BROKER: i8 = 4;
 pub(super) const SOURCE_DEFAULT: i8 = 5;
 
+/// The configs of a resource, or the error's code and message.
+pub(super) type DescribedConfigs = Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, &'static str)>;
+
 impl SimpleHandler for DescribeConfigsRequest {
     async fn handle(self, client: &Client, version: i16) -> DescribeConfigsResponse {
         let mut results = Vec::new();
@@ -106,11 +109,7 @@ fn documentation(name: &str) -> &'static str {
     }
 }
 
-fn topic_configs(
-    client: &Client,
-    name: &str,
-    with_synonyms: bool,
-) -> Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, &'static str)> {
+fn topic_configs(client: &Client, name: &str, with_synonyms: bool) -> DescribedConfigs {
     let unknown = (ErrorCode::UnknownTopicOrPartition, "topic does not exist");
     let name = name.parse().map_err(|_| (ErrorCode::InvalidTopicException, "invalid topic name"))?;
     let topics = client.describe_topics(Some(&[name]));

@@ -25,16 +25,10 @@ impl SimpleHandler for DescribeQuorumRequest {
             false => Err(ApiError(ErrorCode::UnknownTopicOrPartition, format!("only {METADATA_TOPIC}-0 has a quorum"))),
         };
 
-        match described {
-            Ok(partition) => {
-                let topic = message!(TopicData { topic_name: METADATA_TOPIC.into(), partitions: vec![partition] });
-                message!(DescribeQuorumResponse { topics: vec![topic], error_message: None })
-            }
-            Err(error) => {
-                let (error_code, error_message) = ApiError::to_fields(Some(error));
-                message!(DescribeQuorumResponse { error_code, error_message })
-            }
-        }
+        let (error_code, error_message) = ApiError::to_fields(described.as_ref().err().cloned());
+        let topic = |partition| message!(TopicData { topic_name: METADATA_TOPIC.into(), partitions: vec![partition] });
+        let topics = described.into_iter().map(topic).collect();
+        message!(DescribeQuorumResponse { error_code, error_message, topics })
     }
 }
 

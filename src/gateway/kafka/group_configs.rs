@@ -3,7 +3,7 @@
 use super::{
     alter_configs::{ConfigEdit, DELETE, SET},
     client::Client,
-    describe_configs::SOURCE_DEFAULT,
+    describe_configs::{DescribedConfigs, SOURCE_DEFAULT},
     error::{ApiError, ErrorCode, ErrorScope},
     group_id,
     wire::{
@@ -18,11 +18,7 @@ pub(super) const RESOURCE_GROUP: i8 = 32;
 /// Kafka's code for the source of a value that the group has set.
 const SOURCE_DYNAMIC_GROUP: i8 = 8;
 
-pub(super) fn describe(
-    client: &Client,
-    id: &str,
-    with_synonyms: bool,
-) -> Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, &'static str)> {
+pub(super) fn describe(client: &Client, id: &str, with_synonyms: bool) -> DescribedConfigs {
     let group = group_id::parse(id).map_err(|_| (ErrorCode::InvalidRequest, "the group id is empty"))?;
     let settings = client.broker.describe_group_settings(&group).map_err(|error| {
         (ErrorCode::from_broker(&error, ErrorScope::Group), "not authorized to describe these configs")

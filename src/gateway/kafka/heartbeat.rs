@@ -8,13 +8,9 @@ use super::{
 
 impl SimpleHandler for HeartbeatRequest {
     async fn handle(self, client: &Client, _: i16) -> HeartbeatResponse {
-        let code = match member_identity(
-            client,
-            &self.group_id,
-            &self.member_id,
-            self.group_instance_id,
-            self.generation_id,
-        ) {
+        let member =
+            member_identity(client, &self.group_id, &self.member_id, self.group_instance_id, self.generation_id);
+        let code = match member {
             Ok(identity) => group_error_code(client.broker.groups().heartbeat_classic(identity).await),
             Err(code) => code,
         };

@@ -56,13 +56,8 @@ impl SimpleHandler for MetadataRequest {
                         (name, _) => RequestedTopic::Name(name.unwrap_or_default()),
                     });
                 }
-                describe_requested_topics(
-                    client,
-                    &view,
-                    dedup_by_key(requested, RequestedTopic::clone),
-                    self.allow_auto_topic_creation,
-                )
-                .await
+                let requested = dedup_by_key(requested, RequestedTopic::clone);
+                describe_requested_topics(client, &view, requested, self.allow_auto_topic_creation).await
             }
             _ => client.describe_topics(None).iter().map(|topic| describe_topic(topic, &view)).collect(),
         };
@@ -155,20 +150,13 @@ async fn describe_requested_topics(
 
 /// Maps a failed auto-creation to an error code; transient failures get one that clients retry.
 fn auto_create_error_code(error: &Refused) -> ErrorCode {
-    match error.code.is_retriable() {
-        true => ErrorCode::LeaderNotAvailable,
-        false => match error.code {
-            Code::Denied => ErrorCode::TopicAuthorizationFailed,
-            Code::BadSetting
-                if !matches!(
-                    error.error_code(),
-                    api::ErrorCode::LIMIT_EXCEEDED | api::ErrorCode::STORAGE_QUOTA_EXCEEDED
-                ) =>
-            {
-                ErrorCode::InvalidReplicationFactor
-            }
-            _ => ErrorCode::from_broker(error, ErrorScope::Cluster),
-        },
+    let is_limit =
+        matches!(error.error_code(), api::ErrorCode::LIMIT_EXCEEDED | api::ErrorCode::STORAGE_QUOTA_EXCEEDED);
+    match error.code {
+        code if code.is_retriable() => ErrorCode::LeaderNotAvailable,
+        Code::Denied => ErrorCode::TopicAuthorizationFailed,
+        Code::BadSetting if !is_limit => ErrorCode::InvalidReplicationFactor,
+        _ => ErrorCode::from_broker(error, ErrorScope::Cluster),
     }
 }
 

@@ -19,12 +19,6 @@ pub(super) struct LoginResponse {
     pub(super) closed: Option<Closed>,
 }
 
-impl From<Option<EncodedResponse>> for LoginResponse {
-    fn from(response: Option<EncodedResponse>) -> Self {
-        Self { response, closed: None }
-    }
-}
-
 pub(super) async fn handshake(sasl: &mut Sasl, raw: &RawRequest) -> Result<LoginResponse, Closed> {
     let rejected = |reason| Closed::rejected(Some((raw.api_key, raw.version)), reason);
     let request = raw.decode::<SaslHandshakeRequest>().map_err(rejected)?;
@@ -35,7 +29,8 @@ pub(super) async fn handshake(sasl: &mut Sasl, raw: &RawRequest) -> Result<Login
     };
     let mechanisms = sasl.mechanisms().iter().map(|mechanism| mechanism.name().into()).collect();
     let response = message!(SaslHandshakeResponse { error_code: code.into(), mechanisms });
-    Ok(encode_response::<SaslHandshakeRequest>(raw.correlation_id, raw.version, &response).map_err(rejected)?.into())
+    let response = encode_response::<SaslHandshakeRequest>(raw.correlation_id, raw.version, &response);
+    Ok(LoginResponse { response: response.map_err(rejected)?, closed: None })
 }
 
 pub(super) async fn authenticate(sasl: &mut Sasl, raw: &RawRequest) -> Result<LoginResponse, Closed> {
@@ -76,7 +71,8 @@ pub(super) async fn authenticate(sasl: &mut Sasl, raw: &RawRequest) -> Result<Lo
 pub(super) async fn authenticate_unframed(sasl: &mut Sasl, message: &[u8]) -> Result<LoginResponse, Closed> {
     let Reply { message, .. } = sasl.step(message).await.map_err(|error| login_failed(&error))?;
     let prefix = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
-    Ok(Some(EncodedResponse { chunks: vec![prefix.to_vec().into(), message.into()], permit: None }).into())
+    let response = Some(EncodedResponse { chunks: vec![prefix.to_vec().into(), message.into()], permit: None });
+    Ok(LoginResponse { response, closed: None })
 }
 
 /// The audit log has the failure, so it is not logged again as bad input.

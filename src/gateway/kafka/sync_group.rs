@@ -13,13 +13,9 @@ impl SimpleHandler for SyncGroupRequest {
 
     async fn handle(self, client: &Client, version: i16) -> SyncGroupResponse {
         let error_response = |code: ErrorCode| message!(SyncGroupResponse { error_code: code.into() });
-        let identity = match member_identity(
-            client,
-            &self.group_id,
-            &self.member_id,
-            self.group_instance_id,
-            self.generation_id,
-        ) {
+        let member =
+            member_identity(client, &self.group_id, &self.member_id, self.group_instance_id, self.generation_id);
+        let identity = match member {
             Ok(identity) => identity,
             Err(code) => return error_response(code),
         };

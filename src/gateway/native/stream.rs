@@ -12,7 +12,7 @@ use highwater_broker::{
     session::PushedDelivery,
 };
 use highwater_protocol::{
-    api::{Kind, Message, Refused},
+    api::{Done, Kind, Message, Refused},
     clock, limits,
     wire::{Frame, FrameReceiver, FrameSender, StreamClosed},
 };
@@ -125,7 +125,7 @@ pub(super) struct InFlightRequest {
     received: Instant,
     response: PendingResponse,
     /// Permits that count the request against the stream's and the connection's limits.
-    _request_permits: [OwnedSemaphorePermit; 2],
+    permits: [OwnedSemaphorePermit; 2],
 }
 
 /// Receives the next frame, or the ordinary end of the stream.
@@ -179,13 +179,8 @@ pub(super) async fn read_requests(
             let kind = frame.message.kind();
             let received = clock::now();
             if let Some(response) = handle(frame, admissions.pop())? {
-                let _ = pending.send(Box::new(InFlightRequest {
-                    correlation,
-                    kind,
-                    received,
-                    response,
-                    _request_permits: [stream_permit, connection_permit],
-                }));
+                let permits = [stream_permit, connection_permit];
+                let _ = pending.send(Box::new(InFlightRequest { correlation, kind, received, response, permits }));
             }
         }
     };
@@ -216,32 +211,29 @@ impl WriteBatch {
         self.permits.extend(push.permit);
     }
 
+    fn add_queued_deliveries(&mut self, pushes: &mut mpsc::UnboundedReceiver<PushedDelivery>) {
+        while let Ok(push) = pushes.try_recv() {
+            self.add_delivery(push);
+        }
+    }
+
     fn add_response(&mut self, pending: InFlightRequest, response: Response) {
         self.bytes += response.body.iter().map(Bytes::len).sum::<usize>();
         let Response { message, body, permit } = response;
         self.frames.push(Frame { correlation_id: pending.correlation, message, body });
         self.permits.extend(permit);
-        self.request_permits.push(pending._request_permits);
+        self.request_permits.push(pending.permits);
     }
 }
 
 /// Waits for the response to the oldest request, and returns both.
 async fn next_response(waiting: &mut VecDeque<InFlightRequest>, metrics: &Metrics) -> (InFlightRequest, Response) {
-    let response = match waiting.front_mut() {
+    let response = match waiting.front_mut().map(|oldest| &mut oldest.response) {
         None => std::future::pending().await,
-        Some(InFlightRequest { response: PendingResponse::Deferred(response), .. }) => Some(response.await),
-        Some(_) => None,
+        Some(PendingResponse::Deferred(response)) => response.await,
+        Some(PendingResponse::Ready(response)) => std::mem::replace(response, Response::new(Done {})),
     };
-    let mut pending = waiting.pop_front().expect("queue was checked to be non-empty");
-    let response = match (
-        response,
-        std::mem::replace(&mut pending.response, PendingResponse::Deferred(Box::pin(std::future::pending()))),
-    ) {
-        (Some(response), _) | (None, PendingResponse::Ready(response)) => response,
-        (None, PendingResponse::Deferred(_)) => {
-            unreachable!("a deferred response must be resolved once it has been awaited")
-        }
-    };
+    let pending = waiting.pop_front().expect("queue was checked to be non-empty");
     request_metrics::record_native(metrics, pending.kind, pending.received, &response.message);
     (pending, response)
 }
@@ -270,9 +262,7 @@ pub(super) async fn write_responses(
             // Cancel-safe: a request stays at the front until its response is ready.
             (request, response) = next_response(&mut waiting, &metrics), if !waiting.is_empty() => {
                 // Deliveries queued before the response was ready go first.
-                while let Ok(push) = pushes.try_recv() {
-                    batch.add_delivery(push);
-                }
+                batch.add_queued_deliveries(&mut pushes);
                 batch.add_response(request, response);
             }
             request = pending.recv(), if more_requests => match request {
@@ -287,22 +277,17 @@ pub(super) async fn write_responses(
                 waiting.push_back(*request);
             }
             let Some((request, response)) = next_response(&mut waiting, &metrics).now_or_never() else { break };
-            while let Ok(push) = pushes.try_recv() {
-                batch.add_delivery(push);
-            }
+            batch.add_queued_deliveries(&mut pushes);
             batch.add_response(request, response);
         }
 
         if batch.frames.is_empty() {
-            if !more_requests && waiting.is_empty() {
-                while let Ok(push) = pushes.try_recv() {
-                    batch.add_delivery(push);
-                }
-                if batch.frames.is_empty() {
-                    return Ok(());
-                }
-            } else {
+            if more_requests || !waiting.is_empty() {
                 continue;
+            }
+            batch.add_queued_deliveries(&mut pushes);
+            if batch.frames.is_empty() {
+                return Ok(());
             }
         }
 

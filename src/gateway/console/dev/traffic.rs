@@ -160,11 +160,8 @@ impl Traffic {
                 let mut ledger = self.demo.ledger.lock();
                 for (offset, number) in expected {
                     if ledger.kills == kills && (read.is_at_end || Some(offset) <= last) {
-                        let value = values.get(&offset).and_then(Option::as_ref);
-                        ledger.record_read(
-                            (partition, offset),
-                            value.is_some_and(|it| it.bytes() == order(number).as_bytes()),
-                        );
+                        let text = values.get(&offset).and_then(|value| value.as_ref()?.text.as_ref());
+                        ledger.record_read((partition, offset), text == Some(&order(number)));
                     }
                 }
             }

@@ -134,12 +134,8 @@ async fn await_detail<T, E: Into<Error>>(
     request: impl Future<Output = Result<T, E>>,
     problem: impl FnOnce() -> String,
 ) -> Result<T> {
-    match tokio::time::timeout(DETAIL_TIMEOUT, request).await {
-        Ok(result) => result.map_err(Into::into),
-        Err(_) => {
-            Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", problem(), "check the cluster's health"))
-        }
-    }
+    let result = tokio::time::timeout(DETAIL_TIMEOUT, request).await.map_err(|_| Error::unavailable(problem()))?;
+    result.map_err(Into::into)
 }
 
 fn bounded<T: PartialOrd + std::fmt::Display>(name: &str, value: T, min: T, max: T) -> Result<T> {

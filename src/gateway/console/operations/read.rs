@@ -322,12 +322,4 @@ impl Payload {
         let base64 = text.is_err().then(|| STANDARD.encode(kept));
         Self { text: text.ok().map(str::to_owned), base64, size: bytes.len() as u64, is_truncated }
     }
-
-    /// Returns the bytes, as far as they were kept.
-    pub(crate) fn bytes(&self) -> Vec<u8> {
-        match &self.base64 {
-            Some(encoded) => STANDARD.decode(encoded).unwrap_or_default(),
-            None => self.text.clone().unwrap_or_default().into_bytes(),
-        }
-    }
 }

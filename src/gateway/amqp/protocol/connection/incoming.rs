@@ -10,21 +10,9 @@ use std::mem;
 /// Number of `transfer` frames after which a session's window is announced again. It divides 2³².
 const WINDOW_REFRESH_FRAMES: u32 = WINDOW / 2 + 1;
 
-#[derive(Debug, Default)]
-pub(super) struct Receiver {
-    partial: Option<Box<Partial>>,
-}
-
-impl Receiver {
-    /// Drops the incomplete message, and returns its size.
-    pub(super) fn discard(&mut self) -> usize {
-        self.partial.take().map_or(0, |partial| partial.len())
-    }
-}
-
 /// A message whose last frame has not arrived.
 #[derive(Debug)]
-struct Partial {
+pub(super) struct Partial {
     delivery_id: u32,
     settled: bool,
     transaction: Option<Bytes>,
@@ -45,7 +33,7 @@ impl Partial {
         Ok(Self { delivery_id, settled: false, transaction: None, payload })
     }
 
-    fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.payload.as_ref().map_or(0, Vec::len)
     }
 
@@ -112,11 +100,11 @@ impl Connection {
 
         let Some(link) = self.links.get_mut(&id).filter(|link| link.is_active()) else { return Ok(()) };
         let has_credit = link.is_open() && link.credit > 0;
-        let Direction::Receiving(receiver) = &mut link.direction else {
+        let Direction::Receiving(incomplete) = &mut link.direction else {
             return Err(illegal_state("`transfer` on a link on which the client receives"));
         };
 
-        let mut message = match receiver.partial.take() {
+        let mut message = match incomplete.take() {
             Some(partial) => *partial,
             None if has_credit => Partial::start(&transfer)?,
             None => {
@@ -138,7 +126,7 @@ impl Connection {
                 payload.extend_from_slice(&bytes);
             }
             self.partial_bytes += message.len();
-            receiver.partial = Some(Box::new(message));
+            *incomplete = Some(Box::new(message));
             return Ok(());
         }
 

@@ -1,6 +1,6 @@
 //! The life of a link in either direction, from the client's `attach` until both sides have detached.
 
-use super::{Connection, incoming::Receiver, outgoing::Sender, session::Session};
+use super::{Connection, incoming::Partial, outgoing::Sender, session::Session};
 use crate::amqp::protocol::{
     Attach, DeliveryId, DeliveryState, Detach, DispositionFrame, Error, Event, Flow, LinkEnd, LinkId, Outcome,
     Performative, ReceiverSettleMode, Role, SessionId, Source, Target, condition,
@@ -28,7 +28,8 @@ pub(super) struct Link {
 pub(super) enum Direction {
     /// Boxed, because each temporary destination has a link of the other kind.
     Sending(Box<Sender>),
-    Receiving(Receiver),
+    /// Holds the incomplete message, if there is one.
+    Receiving(Option<Box<Partial>>),
 }
 
 #[derive(Debug)]
@@ -41,7 +42,7 @@ enum ServerState {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ClientState {
+pub(super) enum ClientState {
     Attached,
     Detached,
     Closed,
@@ -97,7 +98,7 @@ impl Connection {
                 response.role = Role::Receiver;
                 response.receiver_settle_mode = ReceiverSettleMode::First;
                 response.max_message_size = Some(self.limits.message_bytes_max as u64);
-                (Direction::Receiving(Receiver::default()), attach.initial_delivery_count.unwrap_or(0))
+                (Direction::Receiving(None), attach.initial_delivery_count.unwrap_or(0))
             }
             Role::Receiver => {
                 response.role = Role::Sender;
@@ -183,12 +184,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Ends a link because its session or connection has ended.
-    pub(super) fn abandon_link(&mut self, id: LinkId, cause: LinkEnd) {
-        self.leave_link(id, ClientState::Gone, cause);
-    }
-
-    fn leave_link(&mut self, id: LinkId, client: ClientState, cause: LinkEnd) {
+    pub(super) fn leave_link(&mut self, id: LinkId, client: ClientState, cause: LinkEnd) {
         let Some(link) = self.links.get_mut(&id) else { return };
         link.client = client;
         match link.server {
@@ -233,7 +229,9 @@ impl Connection {
         let Some(link) = self.links.get_mut(&id) else { return };
         link.server = state;
         match &mut link.direction {
-            Direction::Receiving(receiver) => self.partial_bytes -= receiver.discard(),
+            Direction::Receiving(incomplete) => {
+                self.partial_bytes -= incomplete.take().map_or(0, |partial| partial.len())
+            }
             Direction::Sending(_) => self.stop_sending(id),
         }
     }

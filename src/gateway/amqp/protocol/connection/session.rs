@@ -3,7 +3,7 @@
 //! The server numbers its channels and handles itself, because a client may reuse a number before the server has
 //! confirmed its end. It does not limit a client by the session window: link credit and the socket do that.
 
-use super::{Connection, illegal_state};
+use super::{Connection, illegal_state, link::ClientState};
 use crate::amqp::protocol::{Begin, Error, Flow, LinkEnd, LinkId, Performative, SessionId, condition};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -163,7 +163,7 @@ impl Connection {
         session.blocked.clear();
         session.unsettled.clear();
         for link in mem::take(&mut session.handles).into_values() {
-            self.abandon_link(link, cause);
+            self.leave_link(link, ClientState::Gone, cause);
         }
     }
 

@@ -27,6 +27,13 @@ pub(super) struct BadInput<'a> {
     pub(super) reason: &'a str,
 }
 
+impl<'a> BadInput<'a> {
+    /// Describes a fault that belongs to no particular request.
+    pub(super) fn new(protocol: &'static str, address: &'a str, client: &'a str, reason: &'a str) -> Self {
+        Self { protocol, address, client, request: None, version: None, reason }
+    }
+}
+
 /// The rate-limited log of closed connections.
 #[derive(Default)]
 pub struct BadInputLog(Mutex<Interval>);

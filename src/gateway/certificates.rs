@@ -15,7 +15,7 @@ use super::{Gateway, revocation::ClientTrust};
 use highwater_broker::{
     config::{self, Listener, Protocol, TlsMode},
     metrics::ListenerLabel,
-    runtime::{Env, Phase},
+    runtime::{Env, Phase, run_critical},
 };
 use highwater_protocol::{
     clock,
@@ -168,29 +168,27 @@ impl Gateway {
     /// optional and the node has no usable certificate.
     #[cfg(any(feature = "http", feature = "kafka", feature = "rocketmq", feature = "amqp"))]
     pub(super) fn load_tcp_tls(&self, listener: &Listener, certificates: &Certificates) -> Result<Tls, TlsError> {
-        let mut tls = match listener.tls_mode() {
-            TlsMode::Off => return Ok(Tls::off()),
-            TlsMode::Optional => Tls::off(),
-            _ => Tls::required(),
+        if listener.tls_mode() == TlsMode::Off {
+            return Ok(Tls::off());
+        }
+
+        let loaded =
+            certificates.identity_of(listener).and_then(|it| Ok((certificates.server_config(&it, listener)?, it)));
+        let (config, identity) = match loaded {
+            Ok(loaded) => loaded,
+            Err(error) if needs_certificate(listener) => return Err(error),
+            Err(error) => {
+                tracing::debug!(%error, "no usable certificate: the listener accepts plaintext only");
+                return Ok(Tls::off());
+            }
         };
 
-        match certificates.identity_of(listener).and_then(|it| Ok((certificates.server_config(&it, listener)?, it))) {
-            Ok((config, identity)) => {
-                let trust = ClientTrust::new(self.0.broker.clone(), listener);
-                trust.install(certificates.client_verifier(listener)?);
-                tls = tls.with_trust(trust.clone(), self.0.env.clone());
-                let current = tls.clone();
-                let install = move |config: ServerConfig| current.install(config);
-                install(config);
-                self.record_certificate_expiry(listener, &identity);
+        let trust = ClientTrust::new(self.0.broker.clone(), listener, certificates.client_verifier(listener)?);
+        let tls = Tls::new(config, listener.tls_mode() != TlsMode::Optional, trust.clone(), self.0.env.clone());
+        self.record_certificate_expiry(listener, &identity);
 
-                let env = &self.0.env;
-                let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), trust, install);
-                env.spawn(highwater_broker::runtime::run_critical(env.clone(), "the certificate reload task", reload));
-            }
-            Err(error) if needs_certificate(listener) => return Err(error),
-            Err(error) => tracing::debug!(%error, "no usable certificate: the listener accepts plaintext only"),
-        }
+        let current = tls.clone();
+        self.spawn_certificate_reload(certificates.clone(), listener.clone(), trust, move |new| current.install(new));
         Ok(tls)
     }
 
@@ -212,19 +210,20 @@ impl Gateway {
     }
 
     /// Warns of the certificate's expiry, and reloads the listener's files when they change, until the node drains.
-    pub(super) fn reload_certificates(
-        self,
+    pub(super) fn spawn_certificate_reload(
+        &self,
         certificates: Certificates,
         listener: Listener,
         trust: ClientTrust,
-        install: impl Fn(ServerConfig),
-    ) -> impl Future<Output = ()> {
+        install: impl Fn(ServerConfig) + Send + Sync + 'static,
+    ) {
         // No files are watched in a simulation: virtual time does not advance while another thread reads them.
         let files = if self.0.env.is_simulated() { Vec::new() } else { certificates.watched_files(&listener) };
         let watch = FileWatcher::new(files)
             .with_revocations(listener.client_certificates)
             .with_reloads(self.0.broker.watch_reloads());
-        self.run_certificate_reload(watch, certificates, listener, trust, install)
+        let reload = self.clone().run_certificate_reload(watch, certificates, listener, trust, install);
+        self.0.env.spawn(run_critical(self.0.env.clone(), "the certificate reload task", reload));
     }
 
     async fn run_certificate_reload(

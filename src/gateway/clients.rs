@@ -17,7 +17,7 @@ use highwater_protocol::{
     api::{Code, Refused},
     clock, limits,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -84,7 +84,7 @@ impl ConnectionRegistry {
 
     /// Returns the number of open connections.
     pub(super) fn count(&self) -> u32 {
-        self.lock_counts().connections
+        self.0.counts.lock().connections
     }
 
     /// Whether half of the slots are taken. From then on, QUIC clients must prove their address, and each client is
@@ -101,7 +101,7 @@ impl ConnectionRegistry {
             self.0.connections_max.div_ceil(limits::RESERVED_CONNECTIONS_DIVISOR)
         };
 
-        let mut counts = self.lock_counts();
+        let mut counts = self.0.counts.lock();
         if ip.is_some() && counts.connections + reserved >= self.0.connections_max {
             return Err("too many connections");
         }
@@ -118,7 +118,7 @@ impl ConnectionRegistry {
 
         let now = clock::now();
         let rejected = {
-            let mut counts = self.lock_counts();
+            let mut counts = self.0.counts.lock();
             counts.rejected_since_log += 1;
             if counts.last_logged_at.is_some_and(|logged_at| now < logged_at + REJECTION_LOG_INTERVAL) {
                 return;
@@ -146,7 +146,7 @@ impl ConnectionRegistry {
 
     /// Describes the three clients that hold the most connections, for the log.
     pub(super) fn describe_top_clients(&self) -> String {
-        let mut counts: Vec<_> = self.lock_counts().by_client.clone().into_iter().collect();
+        let mut counts: Vec<_> = self.0.counts.lock().by_client.clone().into_iter().collect();
         counts.sort_by_key(|(_, count)| Reverse(*count));
 
         let describe = |(ClientKey { ip, client }, count): &(ClientKey, u32)| {
@@ -154,10 +154,6 @@ impl ConnectionRegistry {
             format!("{count} from {from} ({client:?})")
         };
         counts.iter().take(3).map(describe).collect::<Vec<_>>().join(", ")
-    }
-
-    fn lock_counts(&self) -> MutexGuard<'_, ConnectionCounts> {
-        self.0.counts.lock()
     }
 }
 
@@ -189,7 +185,7 @@ impl ConnectionSlot {
         let state = &self.registry.0;
         let key = ClientKey { ip: self.key.ip, client: client.chars().take(NAME_CHARS_MAX).collect() };
 
-        let mut counts = self.registry.lock_counts();
+        let mut counts = self.registry.0.counts.lock();
         counts.decrement(&self.key);
         counts.increment(key.clone());
         let held = counts.by_client[&key];
@@ -214,7 +210,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut counts = self.registry.lock_counts();
+        let mut counts = self.registry.0.counts.lock();
         counts.connections -= 1;
         counts.decrement(&self.key);
     }

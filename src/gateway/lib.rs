@@ -38,6 +38,8 @@ mod certificates;
 mod clients;
 #[cfg(feature = "console")]
 pub mod console;
+#[cfg(any(feature = "rocketmq", feature = "amqp"))]
+mod delivery;
 mod health;
 #[cfg(feature = "http")]
 pub mod http;
@@ -169,10 +171,6 @@ struct GatewayState {
     router: OnceLock<Router>,
     #[cfg(feature = "rocketmq")]
     rocketmq: rocketmq::Shared,
-    /// The pools of RocketMQ's frames. Each is held while its native requests wait for `pools`, so sharing those
-    /// would deadlock under overload.
-    #[cfg(feature = "rocketmq")]
-    rocketmq_pools: Pools,
     #[cfg(feature = "amqp")]
     amqp: amqp::Shared,
 }
@@ -180,14 +178,13 @@ struct GatewayState {
 impl Gateway {
     /// Creates a gateway whose connections run on `arbiters` until the node's shutdown phases close them.
     pub fn new(env: Env, arbiters: Arbiters, phases: PhaseTracker, pools: Pools, broker: Broker) -> Self {
-        let clients = ConnectionRegistry::new(pools.connections_max, broker.metrics().clone());
-        let certificate_expires_at_s = AtomicU64::new(0);
-        let next_arbiter = AtomicU64::new(0);
-        #[cfg(feature = "rocketmq")]
-        let rocketmq_pools = halved(&pools);
-        #[cfg(feature = "rocketmq")]
-        let rocketmq = rocketmq::Shared::new(&rocketmq_pools, &broker);
         Self(Arc::new(GatewayState {
+            clients: ConnectionRegistry::new(pools.connections_max, broker.metrics().clone()),
+            certificate_expires_at_s: AtomicU64::new(0),
+            next_arbiter: AtomicU64::new(0),
+            router: OnceLock::new(),
+            #[cfg(feature = "rocketmq")]
+            rocketmq: rocketmq::Shared::new(&pools, &broker),
             #[cfg(feature = "amqp")]
             amqp: amqp::Shared::new(&pools),
             env,
@@ -195,14 +192,6 @@ impl Gateway {
             phases,
             pools,
             broker,
-            clients,
-            certificate_expires_at_s,
-            next_arbiter,
-            router: OnceLock::new(),
-            #[cfg(feature = "rocketmq")]
-            rocketmq,
-            #[cfg(feature = "rocketmq")]
-            rocketmq_pools,
         }))
     }
 
@@ -222,12 +211,7 @@ impl Gateway {
         let pools = [("produce", produce), ("response", response), ("control", control)].into_iter();
 
         #[cfg(feature = "rocketmq")]
-        let pools = {
-            let Pools { produce, response, control, .. } = &self.0.rocketmq_pools;
-            let frames =
-                [("rocketmq_produce", produce), ("rocketmq_response", response), ("rocketmq_control", control)];
-            pools.chain(frames).chain(self.0.rocketmq.named_pools())
-        };
+        let pools = pools.chain(self.0.rocketmq.named_pools());
         #[cfg(feature = "amqp")]
         let pools = pools.chain(self.0.amqp.named_pools());
         pools
@@ -236,11 +220,11 @@ impl Gateway {
     /// Whether any listener has records that are not yet acknowledged.
     pub fn has_records_in_flight(&self) -> bool {
         #[cfg(feature = "rocketmq")]
-        if self.0.rocketmq_pools.produce.used() > 0 {
+        if self.0.rocketmq.pools.produce.used() > 0 {
             return true;
         }
         #[cfg(feature = "amqp")]
-        if self.0.amqp.has_records_in_flight() {
+        if self.0.amqp.pools.produce.used() > 0 {
             return true;
         }
         self.0.pools.produce.used() > 0
@@ -260,17 +244,5 @@ impl Gateway {
         // The first poll hands the task over, and it is not awaited. A stopped arbiter drops it, which closes the
         // connection.
         let _ = self.0.arbiters.run(&self.0.env, arbiter, make_task).now_or_never();
-    }
-}
-
-/// Creates separate pools of half the size, each with room for several batches.
-#[cfg(feature = "rocketmq")]
-fn halved(pools: &Pools) -> Pools {
-    let half = |name, pool: &BytePool| BytePool::new(name, highwater_broker::quota::routed_pool_bytes(pool.limit()));
-    Pools {
-        produce: half("RocketMQ produce", &pools.produce),
-        response: half("RocketMQ response", &pools.response),
-        control: half("RocketMQ control", &pools.control),
-        ..pools.clone()
     }
 }

@@ -17,8 +17,8 @@ pub(crate) struct ClientTrust {
 }
 
 impl ClientTrust {
-    pub(crate) fn new(broker: Broker, listener: &Listener) -> Self {
-        Self { verifier: watch::Sender::new(None), broker, caller: Caller::for_listener(listener.bind, false) }
+    pub(crate) fn new(broker: Broker, listener: &Listener, verifier: Option<ClientVerifier>) -> Self {
+        Self { verifier: watch::Sender::new(verifier), broker, caller: Caller::for_listener(listener.bind, false) }
     }
 
     /// Replaces the verifier. Call it after the listener's TLS config has been replaced.

@@ -29,6 +29,6 @@ impl Gateway {
 
     #[cfg(feature = "rocketmq")]
     pub fn rocketmq_pools(&self) -> &highwater_broker::quota::Pools {
-        &self.0.rocketmq_pools
+        &self.0.rocketmq.pools
     }
 }

@@ -44,7 +44,7 @@ pub(super) fn names_topic(address: &str, topic: &TopicName) -> bool {
 pub(super) fn parse(context: &Context, address: &str, kind: Option<JmsKind>) -> Result<JmsAddress, Error> {
     let topic = topic_name(address)?;
     let text = (topic.as_str() != address).then(|| address.into());
-    let exists = || context.broker().topic_id(topic.as_str()).is_some();
+    let exists = || context.broker.topic_id(topic.as_str()).is_some();
     let reject = |problem: &str| Err(Error::new(condition::NOT_FOUND, format!("address {address:.200} {problem}")));
 
     if text.is_some() && address.split('.').any(|word| word == "#" || word == "*") {
@@ -65,7 +65,7 @@ pub(super) fn parse(context: &Context, address: &str, kind: Option<JmsKind>) -> 
 /// Looks up the topic of an address. Creates it if the node's config allows that, and adds a queue's work queue.
 pub(super) async fn find(context: &Context, address: &JmsAddress) -> Result<Arc<Topic>, Error> {
     // The node learns of changes at once, and the client only when it asks.
-    let last = context.broker().find_destination(address);
+    let last = context.broker.find_destination(address);
     if let Some((last, topic)) = last.zip(context.producer().known_topic(&address.topic))
         && topic.id == last.topic
         && topic.partitions > last.partition
@@ -75,7 +75,7 @@ pub(super) async fn find(context: &Context, address: &JmsAddress) -> Result<Arc<
 
     Box::pin(async {
         if last.is_none() {
-            context.broker().ensure_destination(address).await.map_err(|error| match error.code {
+            context.broker.ensure_destination(address).await.map_err(|error| match error.code {
                 Code::BadRequest => Error::new(condition::NOT_ALLOWED, error.message),
                 _ => error.into(),
             })?;

@@ -32,10 +32,14 @@ const SENDS_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The context of one connection.
 pub(super) struct Context {
     gateway: Gateway,
-    broker: Broker,
-    pools: Pools,
-    held_pool: BytePool,
-    client_id: String,
+    /// This node's broker, with the caller's rights.
+    pub(super) broker: Broker,
+    /// The connection's share of the pools for frames.
+    pub(super) pools: Pools,
+    /// The connection's share of [`Shared::held_pool`](super::Shared::held_pool).
+    pub(super) held_pool: BytePool,
+    /// The client's container id, which is the client id of JMS.
+    pub(super) client_id: String,
     /// A random number that chooses the partition of messages without a group.
     partition_seed: u64,
     client: OnceCell<Client>,
@@ -94,13 +98,7 @@ impl Context {
 
     /// Returns the caller's idempotent producer.
     pub(super) fn producer(&self) -> &GatewayProducer {
-        self.producer
-            .get_or_init(|| GatewayProducer::new(self.client(), self.broker().extend_timeout(DELIVERY_TIMEOUT)))
-    }
-
-    /// Returns this node's broker, with the caller's rights.
-    pub(super) fn broker(&self) -> &Broker {
-        &self.broker
+        self.producer.get_or_init(|| GatewayProducer::new(self.client(), self.broker.extend_timeout(DELIVERY_TIMEOUT)))
     }
 
     pub(super) fn env(&self) -> &Env {
@@ -111,26 +109,11 @@ impl Context {
         &self.gateway.0.phases
     }
 
-    /// Returns the connection's share of the pools for frames.
-    pub(super) fn pools(&self) -> &Pools {
-        &self.pools
-    }
-
-    /// Returns the connection's share of [`Shared::held_pool`](super::Shared::held_pool).
-    pub(super) fn held_pool(&self) -> &BytePool {
-        &self.held_pool
-    }
-
     /// Reserves memory for messages that a paused link has read ahead. They can be read again, so they leave half of
     /// the held pool to others.
     pub(super) fn try_hold_read_ahead(&self, bytes: u64) -> Option<BytePermit> {
         let pool = &self.gateway.0.amqp.held_pool;
         (pool.used() + bytes <= pool.limit() / 2).then(|| pool.try_acquire(bytes).ok()).flatten()
-    }
-
-    /// Returns the client's container id, which is the client id of JMS.
-    pub(super) fn client_id(&self) -> &str {
-        &self.client_id
     }
 
     /// Returns the partition of this connection's messages without a group. It is constant, which keeps their order.
@@ -153,7 +136,7 @@ impl Context {
     /// Waits briefly until the messages that the client has sent so far, outside transactions, are stored or rejected.
     /// Applications expect that order even of sends that their library does not wait for. Cancel safe.
     pub(super) async fn sends_stored(&self) {
-        let _ = timeout(self.broker().extend_timeout(SENDS_WAIT_TIMEOUT), self.sends_finished()).await;
+        let _ = timeout(self.broker.extend_timeout(SENDS_WAIT_TIMEOUT), self.sends_finished()).await;
     }
 
     /// Like [`sends_stored`](Self::sends_stored), for as long as those sends take.

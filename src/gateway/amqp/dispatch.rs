@@ -187,7 +187,7 @@ impl Dispatcher {
 
     fn attach(&self, link: Link, mut attach: Attach, frame_bytes: u64) -> Result<(), Error> {
         let context = self.context.clone();
-        let permit = (frame_bytes > FREE_ATTACH_BYTES).then(|| context.held_pool().try_acquire(frame_bytes));
+        let permit = (frame_bytes > FREE_ATTACH_BYTES).then(|| context.held_pool.try_acquire(frame_bytes));
         let permit = permit.transpose().map_err(|full| overloaded_error(&full))?;
         let temporary = self.create_dynamic_node(&mut attach)?;
         let id = link.id();
@@ -197,7 +197,7 @@ impl Dispatcher {
                 Rc::new(Producer::new(&context, link, Route::of(&context, attach.target.as_ref())?, temporary));
             let opening = producer.clone();
             self.spawn(Box::pin(async move {
-                context.broker().meter().admit_before_routing(Kind::Metadata).await;
+                context.broker.meter().admit_before_routing(Kind::Metadata).await;
                 opening.open(&context, attach).await;
             }));
             Served::Producer(producer)
@@ -272,7 +272,7 @@ async fn run_consumer(
     serving: LocalBoxFuture<'static, ()>,
     temporary: Option<OwnedTemporary>,
 ) {
-    context.broker().meter().admit_before_routing(Kind::Metadata).await;
+    context.broker.meter().admit_before_routing(Kind::Metadata).await;
     let overdue = async {
         link.ended().await;
         Box::pin(tokio::time::sleep(LINK_END_TIMEOUT)).await;

@@ -119,7 +119,7 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Handshake<'_, R, W> {
         offered.retain(|mechanism| !is_open || matches!(mechanism, Mechanism::Plain | Mechanism::OAuthBearer));
         let mut checked: Vec<_> = offered.iter().map(|mechanism| mechanism.name()).collect();
         checked.extend(offered.contains(&Mechanism::OAuthBearer).then_some(XOAUTH2));
-        if self.sasl.is_required() {
+        if self.sasl.is_required {
             return (Vec::new(), checked);
         }
 

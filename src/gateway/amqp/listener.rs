@@ -1,6 +1,6 @@
 //! The listener for AMQP 1.0.
 
-use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Accepted};
+use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Stream};
 use futures_util::FutureExt as _;
 use highwater_broker::config::Listener;
 use std::net::SocketAddr;
@@ -15,8 +15,7 @@ impl Gateway {
     ) -> Result<SocketAddr, ListenError> {
         let auth = check_admission(listener)?;
 
-        let serve =
-            |gateway: Self, Accepted { stream, sasl, slot }| gateway.serve_amqp(stream, slot, sasl).boxed_local();
+        let serve = |gateway: Self, stream: Stream, slot, sasl| gateway.serve_amqp(stream, slot, sasl).boxed_local();
         let address = self.listen_tcp(listener, certificates, "the AMQP listener", Box::new(serve)).await?;
         self.start_amqp_sweeper();
 

@@ -48,7 +48,7 @@ impl Destination {
     async fn check(&self, context: &Context) -> Result<(), Error> {
         match self {
             Self::Stored(address) => {
-                context.broker().check(Operation::Write, (&address.topic).into())?;
+                context.broker.check(Operation::Write, (&address.topic).into())?;
                 address::find(context, address).await.map(drop)
             }
             Self::Temporary(address) => temporary::check_exists(context, *address).await,
@@ -97,7 +97,7 @@ pub(super) struct Producer {
 
 impl Producer {
     pub(super) fn new(context: &Context, link: Link, route: Route, temporary: Option<OwnedTemporary>) -> Self {
-        let credit = if context.broker().meter().is_limited() { THROTTLED_CREDIT } else { CREDIT };
+        let credit = if context.broker.meter().is_limited() { THROTTLED_CREDIT } else { CREDIT };
         Self { link, route, temporary: Cell::new(temporary), credit, finished: Cell::new(0) }
     }
 

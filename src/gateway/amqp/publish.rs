@@ -82,7 +82,7 @@ type Rest<'a> = LocalBoxFuture<'a, ()>;
 impl Publisher {
     pub(super) fn new(context: Rc<Context>) -> Self {
         Self {
-            origin: Bytes::copy_from_slice(context.client_id().as_bytes()),
+            origin: Bytes::copy_from_slice(context.client_id.as_bytes()),
             transactions: Transactions::new(context.clone()),
             context,
             replies: Replies::default(),
@@ -190,7 +190,7 @@ impl Publisher {
         };
         // The leader checks too, but only after a missing topic was created.
         if matches!(delivery.producer.route, Route::Anonymous) {
-            context.broker().check(Operation::Write, (&address.topic).into())?;
+            context.broker.check(Operation::Write, (&address.topic).into())?;
         }
         let mut topic = address::find(context, &address).await?;
 
@@ -200,7 +200,7 @@ impl Publisher {
             Record { partition, timestamp: Some(now_ms.cast_signed()), ..message.into_record(address.topic.clone()) };
         if let Some(at_ms) = delivery_time_ms {
             schedules::check_delivery_time(at_ms, now_ms)?;
-            topic = schedules::find((context.broker(), context.producer()), (&topic, partition), Due::AtTime).await?;
+            topic = schedules::find((&context.broker, context.producer()), (&topic, partition), Due::AtTime).await?;
             record = record.deliver_at(&topic.name, at_ms);
         }
         Ok(Prepared::Record(topic, record))
@@ -232,7 +232,7 @@ impl Publisher {
     /// Keeps a throttled client's messages from waiting in the producer, where they would time out.
     async fn wait_for_quota(&self, bytes: u64) -> Result<Backlog, Error> {
         let deadline = clock::now() + DELIVERY_TIMEOUT;
-        let reserve = || std::future::ready(self.context.broker().meter().reserve_backlog(bytes));
+        let reserve = || std::future::ready(self.context.broker.meter().reserve_backlog(bytes));
         Ok(retry(Backoff::constant(QUOTA_RETRY_DELAY), |_| clock::now() < deadline, reserve).await?)
     }
 
@@ -288,7 +288,7 @@ impl Publisher {
         let class =
             if matches!(producer.route, Route::Coordinator) { RequestClass::Commit } else { RequestClass::Produce };
         let error_class = result.as_ref().err().map(|error| class_of(error).name());
-        self.context.broker().metrics().request.record(RequestProtocol::Amqp, class, received, error_class);
+        self.context.broker.metrics().request.record(RequestProtocol::Amqp, class, received, error_class);
 
         if let (Err(error), Some(transaction)) = (&result, &transaction) {
             // The client may commit without waiting for this outcome.

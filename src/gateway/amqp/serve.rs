@@ -95,9 +95,7 @@ impl Gateway {
         let is_serving = self.0.phases.current() < Phase::Closing && self.0.broker.node_fault().is_none();
         match ended {
             StreamEnded::Rejected(reason) if is_serving => {
-                let (address, client, reason) = (address.as_str(), client_id.as_str(), reason.as_str());
-                let input = BadInput { protocol: PROTOCOL, address, client, request: None, version: None, reason };
-                self.0.clients.record_bad_input("bad_input", &input);
+                self.0.clients.record_bad_input("bad_input", &BadInput::new(PROTOCOL, &address, &client_id, &reason));
             }
             StreamEnded::Ordinary(reason) | StreamEnded::Rejected(reason) => {
                 tracing::debug!(from = address, client = client_id, reason, "AMQP connection closed");
@@ -124,7 +122,7 @@ impl Gateway {
         let pools = self.0.amqp.pools.for_connection();
 
         let opening = async {
-            let limit = if sasl.is_required() { LOGIN_TIMEOUT } else { OPEN_TIMEOUT };
+            let limit = if sasl.is_required { LOGIN_TIMEOUT } else { OPEN_TIMEOUT };
             let handshake = Handshake { source: &mut source, writer: &mut writer, sasl: &mut sasl, broker };
             timeout(limit, handshake.run())
                 .await
@@ -145,7 +143,7 @@ impl Gateway {
 
         match opened {
             Ok((context, claim)) => {
-                context.client_id().clone_into(client_id);
+                context.client_id.clone_into(client_id);
                 wire.apply(Command::Open(Box::new(open_response(broker))));
                 serve(context, wire, claim, &sasl, (&mut source, writer)).await
             }
@@ -177,7 +175,7 @@ impl Gateway {
         }
 
         let context = Rc::new(Context::new(self.clone(), sasl.caller().clone(), client_id.clone(), pools.clone())?);
-        context.broker().check_login()?;
+        context.broker.check_login()?;
         if !open.desired_capabilities.iter().any(|capability| capability == SOLE_CONNECTION) {
             return Ok((context, None));
         }
@@ -224,7 +222,7 @@ async fn serve(
 ) -> StreamEnded {
     let dispatcher = Dispatcher::new(context.clone(), wire.clone(), client_id);
     let is_listening = Cell::new(false);
-    let pools = context.pools();
+    let pools = &context.pools;
     let reader = Reader { wire: &wire, dispatcher: &dispatcher, pool: &pools.produce, is_listening: &is_listening };
     let mut working = pin!(dispatcher.run().fuse());
     let mut writing = pin!(wire.write_to(writer, pools).fuse());
@@ -253,7 +251,7 @@ async fn serve(
         () = wire.closed() => StreamEnded::ordinary("closed"),
         ended = sasl.ended() => close(&wire, condition::UNAUTHORIZED_ACCESS, ended.to_string()),
         reason = context.close_signal.raised() => close(&wire, condition::CONNECTION_FORCED, reason.into()),
-        () = isolated(context.broker()) => close(&wire, condition::CONNECTION_FORCED, CUT_OFF.into()),
+        () = isolated(&context.broker) => close(&wire, condition::CONNECTION_FORCED, CUT_OFF.into()),
         ended = ticking => ended,
         ended = reading => ended,
         () = &mut working => StreamEnded::ordinary("closed"),

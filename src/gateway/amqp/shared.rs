@@ -11,7 +11,7 @@ use std::sync::Once;
 pub(crate) struct Shared {
     /// The pools of frames. A frame is held while its native requests wait for the node's pools, so sharing those
     /// would deadlock under overload.
-    pub(super) pools: Pools,
+    pub(crate) pools: Pools,
     /// The pool for what a client can leave on the node for long: uncommitted and delayed messages, and large attaches.
     /// Nothing waits for it, so it cannot keep a connection from reading the frame that would free it.
     pub(super) held_pool: BytePool,
@@ -36,11 +36,6 @@ impl Shared {
     /// Returns the pools, by their names in the metrics.
     pub(crate) fn named_pools(&self) -> [(&'static str, &BytePool); 3] {
         [("amqp_produce", &self.pools.produce), ("amqp_response", &self.pools.response), ("amqp_held", &self.held_pool)]
-    }
-
-    /// Whether any message is not yet stored.
-    pub(crate) fn has_records_in_flight(&self) -> bool {
-        self.pools.produce.used() > 0
     }
 }
 

@@ -51,7 +51,7 @@ impl Temporary {
     /// Waits for messages, and removes the oldest: at least one, and more up to `bytes_max`. Fails once the destination
     /// is deleted. Cancel safe.
     pub(super) async fn receive(&self, bytes_max: usize) -> Result<Vec<HeldReply>, Refused> {
-        self.context.broker().receive_replies(&self.context.reply_owner, self.address, bytes_max).await
+        self.context.broker.receive_replies(&self.context.reply_owner, self.address, bytes_max).await
     }
 }
 
@@ -63,7 +63,7 @@ impl OwnedTemporary {
     pub(super) fn create(context: &Rc<Context>, capabilities: &[String]) -> Result<Self, Error> {
         let is_topic = capabilities.iter().any(|capability| capability == "temporary-topic" || capability == "topic");
         let kind = if is_topic { DestinationKind::TemporaryTopic } else { DestinationKind::TemporaryQueue };
-        let address = context.broker().open_reply_destination(&context.reply_owner)?.address;
+        let address = context.broker.open_reply_destination(&context.reply_owner)?.address;
 
         let consumers = TemporaryState::default();
         let temporary = Rc::new(Temporary { address, kind, consumers, context: context.clone() });
@@ -77,7 +77,7 @@ impl Drop for OwnedTemporary {
         let Temporary { address, context, .. } = &*self.0;
         context.temporaries.borrow_mut().remove(&address.secret());
         // This fails only for a revoked login, whose connection ends with all its destinations.
-        let _ = context.broker().close_reply_destination(&context.reply_owner, *address);
+        let _ = context.broker.close_reply_destination(&context.reply_owner, *address);
     }
 }
 
@@ -118,7 +118,7 @@ impl Reply {
     /// Delivers a message whose sender has been told that it was sent, and so outlasts the sender's connection.
     fn deliver_later(self, context: &Context, permit: Arc<BytePermit>) -> impl Future<Output = ()> + Send + use<> {
         let delay = Duration::from_millis(self.delivery_time_ms.unwrap_or(0).saturating_sub(context.env().now_ms()));
-        let broker = context.broker().clone();
+        let broker = context.broker.clone();
         let phases = context.phases().clone();
 
         async move {
@@ -139,13 +139,13 @@ impl Reply {
     }
 
     async fn deliver(self, context: &Context) -> Result<(), Error> {
-        context.broker().meter().admit(Kind::SendReply, self.bytes()).await;
+        context.broker.meter().admit(Kind::SendReply, self.bytes()).await;
         if self.delivery_time_ms.is_none() {
             return send_batch(context, self.address, self.batch).await;
         }
 
         check_exists(context, self.address).await?;
-        let permit = context.held_pool().try_acquire(self.bytes()).map_err(|full| overloaded_error(&full))?;
+        let permit = context.held_pool.try_acquire(self.bytes()).map_err(|full| overloaded_error(&full))?;
         context.env().spawn(self.deliver_later(context, Arc::new(permit)));
         Ok(())
     }
@@ -155,7 +155,7 @@ impl Reply {
 async fn send_batch(context: &Context, address: ReplyAddress, batch: Bytes) -> Result<(), Error> {
     let deadline = clock::now() + FULL_TIMEOUT;
     let is_retried = |error: &Refused| error.code == Code::Overloaded && clock::now() < deadline;
-    let send = || context.broker().send_reply(address, batch.clone(), BytePermit::for_internal_request());
+    let send = || context.broker.send_reply(address, batch.clone(), BytePermit::for_internal_request());
     retry(Backoff::constant(FULL_RETRY_DELAY), is_retried, send).await.map_err(|error| match error.code {
         // No other node would reach the destination's either.
         Code::TimedOut => Error::new(condition::NOT_FOUND, error.message),
@@ -226,7 +226,7 @@ impl Replies {
         let (sending, mut sent) = watch::channel(());
         let sending = Arc::new(sending);
         for reply in replies {
-            context.broker().meter().admit(Kind::SendReply, reply.bytes()).await;
+            context.broker.meter().admit(Kind::SendReply, reply.bytes()).await;
             let mut turn = reply.delivery_time_ms.is_none().then(|| (self.next_turn(reply.address), sending.clone()));
             let deliver = reply.deliver_later(context, permit.clone());
             context.env().spawn(async move {

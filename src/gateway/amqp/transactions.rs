@@ -111,10 +111,10 @@ impl Transactions {
 
         let mut sends = sends.unwrap_or_else(|| Sends::new(context));
         match message {
-            Prepared::Record(_, record) => sends = sends.add_record(context.held_pool(), record).await?,
+            Prepared::Record(_, record) => sends = sends.add_record(&context.held_pool, record).await?,
             Prepared::Reply(reply) => {
                 sends.reply_bytes += reply.bytes();
-                sends.reserve(context.held_pool()).map_err(|full| overloaded_error(&full))?;
+                sends.reserve(&context.held_pool).map_err(|full| overloaded_error(&full))?;
                 sends.replies.push(reply);
             }
         }
@@ -151,7 +151,7 @@ impl Transaction {
             self.roll_back().await;
             return Err(rolled_back(&failure));
         }
-        context.broker().meter().admit_before_routing(Kind::EndTransaction).await;
+        context.broker.meter().admit_before_routing(Kind::EndTransaction).await;
 
         let Sends { records, replies, reply_bytes, mut permit, .. } =
             *self.sends.unwrap_or_else(|| Sends::new(context));
@@ -173,7 +173,7 @@ impl Transaction {
 impl Sends {
     fn new(context: &Context) -> Box<Self> {
         Box::new(Self {
-            records: context.client().transaction().timeout(context.broker().extend_timeout(COMMIT_TIMEOUT)),
+            records: context.client().transaction().timeout(context.broker.extend_timeout(COMMIT_TIMEOUT)),
             record_bytes: 0,
             replies: Vec::new(),
             reply_bytes: 0,

@@ -151,10 +151,7 @@ impl Wire {
 
     /// Keeps a permit of the response pool until the current output is written.
     pub(super) fn hold(&self, permit: BytePermit) {
-        match &mut *self.permit.borrow_mut() {
-            Some(held) => held.merge(permit),
-            held @ None => *held = Some(permit),
-        }
+        self.permit.borrow_mut().get_or_insert_with(BytePermit::for_internal_request).merge(permit);
     }
 
     /// Whether a link may send another message.
@@ -198,11 +195,7 @@ impl Wire {
 
     /// Waits until another frame may be read.
     pub(super) async fn readable(&self) {
-        loop {
-            let bytes = self.machine.borrow().output_bytes();
-            if bytes < READING_BYTES_MAX {
-                return;
-            }
+        while self.machine.borrow().output_bytes() >= READING_BYTES_MAX {
             self.room_changed.notified().await;
         }
     }

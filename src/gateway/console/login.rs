@@ -93,7 +93,7 @@ impl Logins {
     /// Returns a request's caller, with the CSRF token of its session if it uses one.
     async fn identify(&self, peer: &Peer, headers: &HeaderMap, is_api: bool) -> Result<(Caller, Option<String>)> {
         if let Some(credentials) = headers.get(header::AUTHORIZATION).filter(|_| is_api) {
-            let caller = self.access.log_in(&self.anonymous_caller(peer), credentials, is_private(peer)).await?;
+            let caller = self.access.log_in(&self.anonymous_caller(peer), credentials, peer.is_private()).await?;
             return Ok((caller, None));
         }
 
@@ -131,7 +131,7 @@ impl Logins {
     }
 
     async fn log_in_with_form(&self, peer: &Peer, form: &HashMap<String, String>) -> Result<Caller> {
-        if !is_private(peer) {
+        if !peer.is_private() {
             return Err(Error::invalid("passwords and tokens require TLS", "set tls = \"required\" on this listener"));
         }
 
@@ -145,10 +145,6 @@ impl Logins {
             (user, password, _) => authenticator.login_with_password(&caller, "console", user, password).await?,
         })
     }
-}
-
-fn is_private(peer: &Peer) -> bool {
-    peer.security().is_encrypted || peer.address.ip().to_canonical().is_loopback()
 }
 
 fn login_required() -> Error {

@@ -51,15 +51,13 @@ impl HttpAccess {
             return Ok(None);
         }
 
-        let security = peer.security();
-        let is_private = security.is_encrypted || peer.address.ip().to_canonical().is_loopback();
-        let caller =
-            Caller { address: peer.address.to_string(), certificate: security.certificate, ..self.caller.clone() };
+        let certificate = peer.security().certificate;
+        let caller = Caller { address: peer.address.to_string(), certificate, ..self.caller.clone() };
         let caller = self.broker.authenticator().identify(caller);
 
         let caller = match headers.get(header::AUTHORIZATION) {
             None => caller,
-            Some(credentials) => match self.log_in(&caller, credentials, is_private).await {
+            Some(credentials) => match self.log_in(&caller, credentials, peer.is_private()).await {
                 Ok(logged_in) => logged_in,
                 Err(error) if self.requires_login || mode == SecurityMode::Enforce => return Err(error),
                 Err(_) => {

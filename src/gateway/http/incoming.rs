@@ -115,6 +115,11 @@ impl Peer {
     pub(crate) fn security(&self) -> Security {
         self.security.get().cloned().unwrap_or_default()
     }
+
+    /// Whether passwords and tokens may be sent on the connection.
+    pub(crate) fn is_private(&self) -> bool {
+        self.security().is_encrypted || self.address.ip().to_canonical().is_loopback()
+    }
 }
 
 impl Connected<IncomingStream<'_, BoundedListener>> for Peer {
@@ -125,9 +130,7 @@ impl Connected<IncomingStream<'_, BoundedListener>> for Peer {
 
 async fn handshake(tls: Tls, socket: TcpStream, peer: Peer, log: Arc<BadInputLog>) -> io::Result<Stream> {
     let stream = tls.accept(socket).await.map_err(|error| {
-        let address = peer.address.to_string();
-        let reason = &error.to_string();
-        log.record(&BadInput { protocol: "http", address: &address, client: "", request: None, version: None, reason });
+        log.record(&BadInput::new("http", &peer.address.to_string(), "", &error.to_string()));
         io::ErrorKind::ConnectionAborted
     })?;
     peer.security.get_or_init(|| stream.security());
@@ -198,8 +201,7 @@ impl<S> Drop for TimeoutStream<S> {
         let start = String::from_utf8_lossy(&self.request_start);
         let address = self.address.to_string();
         // The request line ends in the version.
-        let request = start.lines().next();
-        self.log.record(&BadInput { protocol: "http", address: &address, client: "", request, version: None, reason });
+        self.log.record(&BadInput { request: start.lines().next(), ..BadInput::new("http", &address, "", reason) });
     }
 }
 

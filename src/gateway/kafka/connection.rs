@@ -2,7 +2,7 @@
 
 use super::{
     apis,
-    frames::{ClientFault, Closed},
+    frames::{ClientFault, Closed, FrameReader},
     handler::EncodedResponse,
     requests::{QueuedResponse, Requests},
 };
@@ -36,7 +36,8 @@ impl Gateway {
     {
         let (reader, writer) = tokio::io::split(stream);
         let pools = self.0.pools.for_connection();
-        let mut requests = Requests::new(self.clone(), reader, pools.clone(), slot, sasl, listener_index);
+        let frames = FrameReader::new(reader, pools.clone());
+        let mut requests = Requests::new(self.clone(), frames, slot, sasl, listener_index);
         let Closed { reason, fault, .. } = self.run_kafka_connection(&mut requests, writer, &pools).await;
 
         let caller = requests.sasl.caller();
@@ -48,12 +49,9 @@ impl Gateway {
 
         let name = request.map(|(key, _)| apis::api_name(key));
         let input = BadInput {
-            protocol: "kafka",
-            address: &caller.address,
-            client: client.as_ref().unwrap_or(&caller.client),
             request: name.as_deref(),
             version: request.map(|(_, version)| version.into()),
-            reason: &reason,
+            ..BadInput::new("kafka", &caller.address, client.as_ref().unwrap_or(&caller.client), &reason)
         };
         self.0.clients.record_bad_input("bad_input", &input);
     }

@@ -64,9 +64,9 @@ impl From<StreamEnded> for Closed {
 
 /// Reader of a connection's request frames.
 pub(super) struct FrameReader<R> {
-    source: FrameSource<R>,
-    pools: Pools,
-    meter: ClientMeter,
+    pub(super) source: FrameSource<R>,
+    pub(super) pools: Pools,
+    pub(super) meter: ClientMeter,
     /// The size limit of any frame, in bytes. Most requests have a lower one.
     bytes_max: usize,
 }
@@ -82,11 +82,6 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self.bytes_max = bytes_max.unwrap_or(limits::FRAME_BODY_BYTES_MAX as usize);
     }
 
-    /// Applies a client's quotas to the next requests.
-    pub(super) fn set_meter(&mut self, meter: ClientMeter) {
-        self.meter = meter;
-    }
-
     /// Waits until the client's quotas allow a request of `len` bytes, and charges it. The connection is not read
     /// meanwhile, which holds back clients that ignore `throttle_time_ms` (KIP-219).
     pub(super) async fn wait_for_quota(&self, key: i16, len: usize) {
@@ -99,11 +94,6 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let len = self.source.read_length(&mut bytes, 0..=self.bytes_max).await?;
         let permit = self.source.read_into_pool(&mut bytes, len, &self.pools.control).await?;
         Ok((bytes.freeze(), permit))
-    }
-
-    /// Waits for the first byte of the next request, without a timeout.
-    pub(super) async fn wait_for_request(&mut self) -> Result<(), Closed> {
-        Ok(self.source.wait_for_frame().await?)
     }
 
     /// Reads the next request.

@@ -1,6 +1,6 @@
 //! The listener for Kafka's protocol.
 
-use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Accepted};
+use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Stream};
 use futures_util::FutureExt;
 use highwater_broker::config::Listener;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ impl Gateway {
     ) -> Result<SocketAddr, ListenError> {
         let auth = check_admission(listener)?;
 
-        let serve = move |gateway: Self, Accepted { stream, sasl, slot }| {
+        let serve = move |gateway: Self, stream: Stream, slot, sasl| {
             gateway.serve_kafka(stream, slot, sasl, listener_index).boxed_local()
         };
         let address = self.listen_tcp(listener, certificates, "the Kafka listener", Box::new(serve)).await?;

@@ -18,7 +18,7 @@ use crate::{
     tcp::{IDLE_TIMEOUT, LoginEnded, Sasl},
 };
 use futures_util::FutureExt;
-use highwater_broker::quota::{ClientRegistration, CloseSignal, Pools};
+use highwater_broker::quota::{ClientRegistration, CloseSignal};
 use std::rc::Rc;
 use tokio::{io::AsyncRead, sync::mpsc, time::timeout};
 
@@ -29,7 +29,6 @@ pub(super) type QueuedResponse = ((i16, i16), PendingResponse);
 pub(super) struct Requests<R> {
     gateway: Gateway,
     frames: FrameReader<R>,
-    pools: Pools,
     slot: ConnectionSlot,
     pub(super) sasl: Sasl,
     /// The index of the connection's listener among the node's Kafka listeners.
@@ -44,24 +43,13 @@ pub(super) struct Requests<R> {
 impl<R: AsyncRead + Unpin> Requests<R> {
     pub(super) fn new(
         gateway: Gateway,
-        reader: R,
-        pools: Pools,
+        frames: FrameReader<R>,
         slot: ConnectionSlot,
         sasl: Sasl,
         listener_index: usize,
     ) -> Self {
-        let frames = FrameReader::new(reader, pools.clone());
-        Self {
-            gateway,
-            frames,
-            pools,
-            slot,
-            sasl,
-            listener_index,
-            is_sasl_unframed: false,
-            client: None,
-            close_signal: CloseSignal::default(),
-        }
+        let close_signal = CloseSignal::default();
+        Self { gateway, frames, slot, sasl, listener_index, is_sasl_unframed: false, client: None, close_signal }
     }
 
     /// Starts requests and queues their responses, until the connection is to be closed.
@@ -97,7 +85,7 @@ impl<R: AsyncRead + Unpin> Requests<R> {
     async fn read_first(&mut self) -> Result<RawRequest, Closed> {
         tokio::select! {
             biased;
-            arrived = self.frames.wait_for_request() => arrived?,
+            arrived = self.frames.source.wait_for_frame() => arrived?,
             () = self.slot.silence_expired(IDLE_TIMEOUT) => {
                 return Err(Closed::ordinary("idle timeout: no first request"));
             }
@@ -197,10 +185,10 @@ impl<R: AsyncRead + Unpin> Requests<R> {
 
     /// Enters the connection in the node's list of clients, and applies its quotas from the next request on.
     fn register(&mut self) -> Result<(Rc<Client>, ClientRegistration), Closed> {
-        let mut broker = self.gateway.broker_for(self.sasl.caller().clone(), &self.pools);
+        let mut broker = self.gateway.broker_for(self.sasl.caller().clone(), &self.frames.pools);
         let registration = broker.register_client("kafka").map_err(|refused| self.reject(refused.message))?;
         registration.close_on(&self.close_signal);
-        self.frames.set_meter(broker.meter().clone());
+        self.frames.meter = broker.meter().clone();
         Ok((Rc::new(Client::new(broker, self.gateway.clone(), self.listener_index)), registration))
     }
 

@@ -20,7 +20,7 @@ use highwater_broker::{
 };
 use highwater_protocol::{
     api::{Code, Kind, Message, RefreshToken, Refused},
-    clock, limits,
+    clock,
     wire::{Connection, Frame, FrameStream},
 };
 use std::{rc::Rc, sync::Arc, time::Duration};
@@ -57,22 +57,11 @@ struct ServedConnection {
 impl Gateway {
     /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit.
     pub async fn serve_native(self, connection: Arc<dyn Connection>, slot: ConnectionSlot, caller: Caller) {
-        self.serve_native_client(connection, slot, caller, false).await;
-    }
-
-    /// Like [`serve_native`](Self::serve_native), for a listener that may require its clients to log in.
-    pub async fn serve_native_client(
-        self,
-        connection: Arc<dyn Connection>,
-        slot: ConnectionSlot,
-        caller: Caller,
-        requires_login: bool,
-    ) {
-        self.serve_connection(connection, slot, caller, requires_login, None).await;
+        self.serve_connection(connection, slot, caller, false, None).await;
     }
 
     /// Serves a connection. If it is routed, `refreshes` has the logins that its entry node accepts later.
-    pub(super) async fn serve_connection(
+    pub async fn serve_connection(
         self,
         connection: Arc<dyn Connection>,
         mut slot: ConnectionSlot,
@@ -169,12 +158,9 @@ impl Gateway {
     ) {
         let request = fault.request.map(|kind| format!("{kind:?}"));
         let input = BadInput {
-            protocol: "native",
-            address: &caller.address,
-            client: &caller.client,
             request: request.as_deref(),
             version: version.map(i32::from),
-            reason: &fault.reason,
+            ..BadInput::new("native", &caller.address, &caller.client, &fault.reason)
         };
         self.0.clients.record_bad_input(label, &input);
     }
@@ -253,10 +239,6 @@ impl ServedConnection {
             session: self.session.clone(),
             holder: self.holder.clone(),
             reply_owner: self.reply_owner.clone(),
-            header_bytes_max: match self.version {
-                ..2 => limits::FRAME_MESSAGE_BYTES_MAX,
-                2.. => limits::RESPONSE_MESSAGE_BYTES_MAX,
-            },
             version: self.version,
             stream_id,
             pushes: push_sender,

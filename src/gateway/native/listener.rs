@@ -57,10 +57,7 @@ impl Gateway {
         let identity = &certificates.identity_of(listener)?;
         let quic_configs = |tls: rustls::ServerConfig| {
             let config = |way| server_config(tls.clone(), way).map(Arc::new);
-            Ok::<_, quinn::crypto::rustls::NoInitialCipherSuite>((
-                config(NetworkPath::Loopback)?,
-                config(NetworkPath::Remote)?,
-            ))
+            config(NetworkPath::Loopback).and_then(|loopback| Ok((loopback, config(NetworkPath::Remote)?)))
         };
         let tls = certificates.server_config(identity, listener)?;
         let tcp_tls = Arc::new(ArcSwap::from_pointee(tls.clone()));
@@ -91,10 +88,8 @@ impl Gateway {
                 listening.set_server_config(Some((*network).clone()));
             }
         };
-        let trust = ClientTrust::new(self.0.broker.clone(), listener);
-        trust.install(certificates.client_verifier(listener)?);
-        let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), trust.clone(), install);
-        env.spawn(run_critical(env.clone(), "the certificate reload task", reload));
+        let trust = ClientTrust::new(self.0.broker.clone(), listener, certificates.client_verifier(listener)?);
+        self.spawn_certificate_reload(certificates.clone(), listener.clone(), trust.clone(), install);
 
         tracing::info!(listener = %listener.bind, auth, manage = listener.manage, "listening for clients");
         let gateway = self.clone();
@@ -186,16 +181,26 @@ impl Gateway {
         (policy, trust): (ClientPolicy, TrustWatch),
     ) {
         let address = incoming.remote_address().to_string();
-        match handshake(incoming, config).await {
-            Ok(connection) => {
+        let connecting = match config {
+            Some(config) => incoming.accept_with(config),
+            None => incoming.accept(),
+        };
+
+        let reason = match timeout(HANDSHAKE_TIMEOUT, async { connecting?.await }).await {
+            Ok(Ok(connection)) => {
                 let window = window_bytes(&self.0.pools, self.connections());
                 let chain = connection.peer_identity().and_then(|it| it.downcast::<Chain>().ok());
                 let connection = Arc::new(QuicConnection::new(connection).with_window(window));
                 self.serve_verified(connection, (address, chain.map(|chain| *chain)), slot, (policy, trust)).await;
+                return;
             }
-            Err(HandshakeError::Rejected(reason)) => self.0.clients.record_rejection("handshake", &address, &reason),
-            Err(HandshakeError::Abandoned(reason)) => tracing::debug!(address, reason, "QUIC handshake abandoned"),
-        }
+            Ok(Err(error)) if is_rejection(&error) => {
+                return self.0.clients.record_rejection("handshake", &address, &error.to_string());
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("timed out after {} s", HANDSHAKE_TIMEOUT.as_secs()),
+        };
+        tracing::debug!(address, reason, "QUIC handshake abandoned");
     }
 
     async fn handshake_native_tcp(
@@ -239,7 +244,7 @@ impl Gateway {
         tokio::select! {
             biased;
             () = close_if_revoked => {}
-            () = self.serve_native_client(connection.clone(), slot, caller, policy.requires_login) => {}
+            () = self.serve_connection(connection.clone(), slot, caller, policy.requires_login, None) => {}
         }
     }
 }
@@ -262,36 +267,14 @@ fn endpoint_config(identity: &Identity, env: &Env) -> EndpointConfig {
     config
 }
 
-/// The reason why a QUIC handshake did not complete.
-enum HandshakeError {
-    /// The handshake was rejected by either side.
-    Rejected(String),
-    /// The client disconnected or timed out.
-    Abandoned(String),
-}
-
-async fn handshake(incoming: Incoming, config: Option<Arc<ServerConfig>>) -> Result<quinn::Connection, HandshakeError> {
+/// Whether either side has rejected a QUIC handshake, as opposed to a client that has disconnected or timed out.
+fn is_rejection(error: &quinn::ConnectionError) -> bool {
     use quinn::ConnectionError as E;
-    let classify = |error: E| match &error {
+    match error {
         // A client dials several addresses in parallel, and closes all but the first to respond.
-        E::ConnectionClosed(close) if close.error_code == quinn::TransportErrorCode::APPLICATION_ERROR => {
-            HandshakeError::Abandoned(error.to_string())
-        }
-        _ if is_stray_packet(&error) => HandshakeError::Abandoned(error.to_string()),
-        E::TransportError(_) | E::ConnectionClosed(_) | E::VersionMismatch => {
-            HandshakeError::Rejected(error.to_string())
-        }
-        _ => HandshakeError::Abandoned(error.to_string()),
-    };
-
-    let connecting = match config {
-        Some(config) => incoming.accept_with(config),
-        None => incoming.accept(),
-    };
-    let connecting = connecting.map_err(classify)?;
-    match timeout(HANDSHAKE_TIMEOUT, connecting).await {
-        Ok(connection) => connection.map_err(classify),
-        Err(_) => Err(HandshakeError::Abandoned(format!("timed out after {} s", HANDSHAKE_TIMEOUT.as_secs()))),
+        E::ConnectionClosed(close) if close.error_code == quinn::TransportErrorCode::APPLICATION_ERROR => false,
+        E::TransportError(_) | E::ConnectionClosed(_) | E::VersionMismatch => !is_stray_packet(error),
+        _ => false,
     }
 }
 

@@ -37,8 +37,6 @@ pub(super) struct RequestDispatcher {
     pub(super) holder: Leaseholder,
     /// Owner of this connection's reply destinations.
     pub(super) reply_owner: ReplyOwner,
-    /// Size limit of a response's encoded message that the client accepts, in bytes.
-    pub(super) header_bytes_max: u32,
     /// The version of the protocol that the client speaks.
     pub(super) version: u16,
     pub(super) stream_id: u64,
@@ -162,7 +160,9 @@ impl RequestDispatcher {
 
                 let pending = self.broker.clone().handle_request(request);
                 let response_pool = self.broker.response_pool.clone();
-                let Self { header_bytes_max, version, .. } = *self;
+                let version = self.version;
+                let header_bytes_max =
+                    if version < 2 { limits::FRAME_MESSAGE_BYTES_MAX } else { limits::RESPONSE_MESSAGE_BYTES_MAX };
                 let response = async move {
                     let message = for_version(pending.await?, version);
                     check_response_size(message, header_bytes_max, &response_pool)

@@ -26,7 +26,7 @@ use highwater_protocol::{
     sasl::signature::{Signed, SigningKey},
     types::NAME_BYTES_MAX,
 };
-use signature::Signature;
+pub(super) use signature::Signature;
 use std::sync::Arc;
 use tokio::{sync::watch, time::Instant};
 
@@ -80,37 +80,15 @@ impl Access {
         Self {
             broker: gateway.broker_for(Caller::without_rights(), &pools),
             caller: Caller { client: protocol.name().into(), gateway: Some(protocol), ..sasl.caller().clone() },
-            channel: sasl.channel(),
+            channel: sasl.channel,
             protocol,
-            login_deadline: sasl.is_required().then(|| clock::now() + LOGIN_TIMEOUT),
+            login_deadline: sasl.is_required.then(|| clock::now() + LOGIN_TIMEOUT),
             gateway,
             pools,
             sessions: watch::Sender::default(),
             ignored: tokio::sync::Mutex::default(),
             close_signal: CloseSignal::default(),
         }
-    }
-
-    /// Returns the context of a Remoting request. It changes at most once: when the connection logs in.
-    pub(super) async fn authenticate_remoting<'a>(
-        &self,
-        fields: impl Iterator<Item = (&'a str, &'a str)> + Clone,
-        version: i32,
-        body: &'a [u8],
-    ) -> Result<Context, Refused> {
-        let signature = Signature::of_remoting(fields, version, body);
-        self.authenticate(signature.as_ref().map(Signature::as_signed), "").await
-    }
-
-    /// Returns the context of a gRPC call, given its metadata `authorization`, `x-mq-date-time` and `x-mq-client-id`.
-    pub(super) async fn authenticate_grpc(
-        &self,
-        authorization: Option<&str>,
-        date_time: Option<&str>,
-        client_id: &str,
-    ) -> Result<Context, Refused> {
-        let signature = authorization.and_then(|it| Signature::of_grpc(it, date_time.unwrap_or_default()));
-        self.authenticate(signature.as_ref().map(Signature::as_signed), client_id).await
     }
 
     /// Resolves, with the reason, when the connection must be closed: a login has ended or is overdue, or an
@@ -141,7 +119,13 @@ impl Access {
         }
     }
 
-    async fn authenticate(&self, signed: Option<Signed<'_>>, client_id: &str) -> Result<Context, Refused> {
+    /// Returns the context of a request. For Remoting, it changes at most once: when the connection logs in.
+    pub(super) async fn authenticate(
+        &self,
+        signature: Option<Signature<'_>>,
+        client_id: &str,
+    ) -> Result<Context, Refused> {
+        let signed = signature.as_ref().map(Signature::as_signed);
         match self.find_context(signed) {
             Some(context) => Ok(context),
             None => Box::pin(self.log_in(signed, client_id)).await,
@@ -202,10 +186,7 @@ impl Access {
 
     fn named_caller(&self, client_id: &str) -> Caller {
         let name = if client_id.is_empty() { &self.caller.client } else { client_id };
-        let mut end = name.len().min(NAME_BYTES_MAX);
-        while !name.is_char_boundary(end) {
-            end -= 1;
-        }
+        let end = (0..=name.len().min(NAME_BYTES_MAX)).rfind(|end| name.is_char_boundary(*end)).unwrap_or(0);
         Caller { client: name[..end].to_owned(), ..self.caller.clone() }
     }
 

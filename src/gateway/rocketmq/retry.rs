@@ -105,14 +105,8 @@ async fn store_copy(
     // An application that sends a dead letter again would otherwise repeat the delay of its last retry.
     message.properties.remove(property::DELAY_LEVEL);
     let (headers, attempts) = (message.properties.headers_mut(), message.reconsume_times);
-    let (target, level) = match Box::pin(context.broker().route_failed_message(
-        group,
-        (headers, content),
-        attempts,
-        retries_max,
-    ))
-    .await?
-    {
+    let route = Box::pin(context.broker().route_failed_message(group, (headers, content), attempts, retries_max));
+    let (target, level) = match route.await? {
         GroupTopic::Retries => (Target::Retry(group.clone()), level),
         GroupTopic::DeadLetters => (Target::DeadLetters(group.clone()), 0),
     };

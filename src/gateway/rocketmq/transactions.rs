@@ -1,7 +1,7 @@
 //! Transactional messages, for both protocols: their ids, and their translation. The rules are the broker's.
 
 use super::{Context, Error, ErrorKind, publish};
-use crate::schedules;
+use crate::{delivery::to_delivery, schedules};
 pub use highwater_broker::operations::Decision;
 use highwater_broker::operations::{HalfMessage, HalfMessageId, on_demand::Due};
 use highwater_client::{Delivery, Record};
@@ -99,19 +99,7 @@ pub async fn checks(context: &Context, producer_group: &str, topic: Option<&Topi
 
 fn to_check(HalfMessage { id, check, record }: HalfMessage) -> Check {
     let HalfMessageId { topic, partition: TopicPartition { topic: half_topic, partition }, offset } = id;
-    let batch::Record { timestamp, key, value, headers, .. } = record;
-    let delivery = Delivery {
-        topic: topic.clone(),
-        partition,
-        offset,
-        timestamp,
-        key,
-        value,
-        headers,
-        leader_epoch: 0,
-        attempt: check,
-        redelivered: check > 1,
-    };
+    let delivery = to_delivery(topic.clone(), partition, batch::Record { offset, ..record }, check);
     Check { id: TransactionId { topic, partition, offset, half_topic }, delivery }
 }
 

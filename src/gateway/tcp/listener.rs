@@ -19,15 +19,8 @@ const UNSENT_BYTES_MAX: usize = 1 << 20;
 /// The same for AMQP, whose responses wait for the deliveries that were pushed before them.
 const AMQP_UNSENT_BYTES_MAX: usize = 64 << 10;
 
-/// A connection whose client has started to send, and satisfies the listener's TLS mode.
-pub(crate) struct Accepted {
-    pub(crate) stream: Stream,
-    pub(crate) sasl: Sasl,
-    pub(crate) slot: ConnectionSlot,
-}
-
 /// Serves a connection on its arbiter until it closes.
-type Serve = dyn Fn(Gateway, Accepted) -> LocalBoxFuture<'static, ()> + Send + Sync;
+type Serve = dyn Fn(Gateway, Stream, ConnectionSlot, Sasl) -> LocalBoxFuture<'static, ()> + Send + Sync;
 
 /// State shared by a listener's connections.
 struct Shared {
@@ -92,6 +85,6 @@ impl Gateway {
         caller.address = address.to_string();
         caller.certificate = security.certificate;
         let sasl = Sasl::new(self.0.broker.clone(), caller, channel, shared.config.require_login);
-        (shared.serve)(self, Accepted { stream, sasl, slot }).await;
+        (shared.serve)(self, stream, slot, sasl).await;
     }
 }

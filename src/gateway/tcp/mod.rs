@@ -28,8 +28,6 @@ pub(super) use frames::{FrameSource, StreamEnded};
 #[cfg(feature = "kafka")]
 pub(super) use frames::{IDLE_TIMEOUT, INITIAL_RESERVE_BYTES};
 #[cfg(any(feature = "kafka", feature = "rocketmq", feature = "amqp"))]
-pub(super) use listener::Accepted;
-#[cfg(any(feature = "kafka", feature = "rocketmq", feature = "amqp"))]
 pub use sasl::Sasl;
 #[cfg(feature = "kafka")]
 pub(super) use sasl::{LoginEnded, Reply};

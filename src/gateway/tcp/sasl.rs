@@ -27,8 +27,10 @@ pub struct Sasl {
     /// The node's handle, which has no rights.
     broker: Broker,
     caller: Caller,
-    channel: Channel,
-    is_required: bool,
+    /// Whether the connection is encrypted.
+    pub(crate) channel: Channel,
+    /// Whether the listener requires a login.
+    pub(crate) is_required: bool,
     exchange: Option<Exchange>,
     /// Whether an exchange has succeeded.
     has_logged_in: bool,
@@ -80,18 +82,6 @@ impl Sasl {
     /// Returns the client, with its latest login.
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
-    }
-
-    /// Returns whether the connection is encrypted.
-    #[cfg(any(feature = "rocketmq", feature = "amqp"))]
-    pub(crate) fn channel(&self) -> Channel {
-        self.channel
-    }
-
-    /// Whether the listener requires a login.
-    #[cfg(any(feature = "rocketmq", feature = "amqp"))]
-    pub(crate) fn is_required(&self) -> bool {
-        self.is_required
     }
 
     /// Records the name that the client gives itself.

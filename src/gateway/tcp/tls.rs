@@ -71,19 +71,14 @@ impl From<io::Error> for HandshakeError {
 }
 
 impl Tls {
-    /// Accepts plaintext only, until a config is installed.
+    /// Accepts plaintext only.
     pub(crate) fn off() -> Self {
         Self { config: Arc::default(), is_required: false, trust: None }
     }
 
-    /// Accepts nothing until a config is installed, and then TLS only.
-    pub(crate) fn required() -> Self {
-        Self { is_required: true, ..Self::off() }
-    }
-
-    /// Names clients as `trust` does, and ends the connections that it revokes.
-    pub(crate) fn with_trust(self, trust: ClientTrust, env: Env) -> Self {
-        Self { trust: Some((trust, env)), ..self }
+    /// Accepts TLS with `config`. Names clients as `trust` does, and ends the connections that it revokes.
+    pub(crate) fn new(config: ServerConfig, is_required: bool, trust: ClientTrust, env: Env) -> Self {
+        Self { config: Arc::new(ArcSwapOption::new(Some(Arc::new(config)))), is_required, trust: Some((trust, env)) }
     }
 
     /// Uses `config` from the next handshake on.
@@ -103,10 +98,8 @@ impl Tls {
         match (self.config.load_full(), first_byte[0] == TLS_HANDSHAKE_BYTE) {
             (Some(config), true) => {
                 let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(socket));
-                Ok(Stream::Tls(Box::new(Encrypted::new(
-                    handshake.await.map_err(|_| HandshakeError::TimedOut)??,
-                    trust,
-                ))))
+                let stream = handshake.await.map_err(|_| HandshakeError::TimedOut)??;
+                Ok(Stream::Tls(Box::new(Encrypted::new(stream, trust))))
             }
             (None, true) => Err(HandshakeError::TlsOff),
             (_, false) if self.is_required => Err(HandshakeError::Plaintext),

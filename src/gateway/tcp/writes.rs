@@ -34,10 +34,8 @@ impl WriteBatch {
             self.bytes += chunk.len();
             self.chunks.push_back(chunk);
         }
-        match (&mut self.permit, permit) {
-            (Some(held), Some(permit)) => held.merge(permit),
-            (held @ None, permit) => *held = permit,
-            (Some(_), None) => {}
+        if let Some(permit) = permit {
+            self.permit.get_or_insert_with(BytePermit::for_internal_request).merge(permit);
         }
     }
 

@@ -47,7 +47,7 @@ impl LoginListeners {
         let gateway = self.0[&node].clone();
         let slot = gateway.clients().admit(None).unwrap();
         self.0[&node].spawn_on_arbiter(move || {
-            gateway.serve_native_client(Arc::new(server), slot, caller_at("10.0.0.9:5000"), true)
+            gateway.serve_connection(Arc::new(server), slot, caller_at("10.0.0.9:5000"), true, None)
         });
         Arc::new(client)
     }

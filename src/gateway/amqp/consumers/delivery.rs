@@ -49,7 +49,7 @@ pub(super) async fn serve(consumer: Rc<Consumer>, attach: Box<Attach>) {
     consumer.removals.stored().await;
     sender.feed.close().await;
     if let Some(subscription) = subscription {
-        let left = subscription.leave(context.broker(), consumer.end.get() == Some(LinkEnd::Closed));
+        let left = subscription.leave(&context.broker, consumer.end.get() == Some(LinkEnd::Closed));
         result = result.and(Box::pin(left).await.map_err(Error::from_subscription));
     }
     if let Err(error) = result {
@@ -216,7 +216,7 @@ impl Sender<'_> {
             messages.push((payload, receipt));
         }
 
-        let reserving = consumer.context.pools().response.reserve(bytes, Claim::whole(bytes));
+        let reserving = consumer.context.pools.response.reserve(bytes, Claim::whole(bytes));
         let mut permit = timeout(POOL_TIMEOUT, reserving).await.ok();
         // The client may have taken back credit meanwhile.
         let credit = if permit.is_some() { consumer.link.credit() } else { 0 };

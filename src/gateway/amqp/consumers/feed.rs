@@ -27,27 +27,20 @@ pub(super) enum Feed {
 }
 
 impl Feed {
-    pub(super) fn queue(consumer: PushConsumer) -> Self {
-        Self::Queue { consumer: Box::new(consumer), expects_more: true }
-    }
-
     /// Waits until [`take`](Self::take) may return messages. Cancel safe.
     pub(super) async fn wait(&mut self) -> Result<(), Error> {
         match self {
-            Self::Queue { expects_more: true, .. } => Ok(()),
-            Self::Queue { consumer, .. } => {
-                Box::pin(consumer.wait()).await;
-                Ok(())
-            }
+            Self::Queue { expects_more: true, .. } => {}
+            Self::Queue { consumer, .. } => Box::pin(consumer.wait()).await,
             Self::Browser(browser) => {
                 if !Box::pin(browser.fill()).await? {
                     std::future::pending::<()>().await;
                 }
-                Ok(())
             }
-            Self::Subscriber(subscriber) => Box::pin(subscriber.wait()).await,
-            Self::Mailbox(reader) => Box::pin(reader.wait()).await,
+            Self::Subscriber(subscriber) => Box::pin(subscriber.wait()).await?,
+            Self::Mailbox(reader) => Box::pin(reader.wait()).await?,
         }
+        Ok(())
     }
 
     /// Notes the messages that exist now, for a drain.

@@ -11,6 +11,7 @@ use crate::amqp::{
     Temporary,
     protocol::{Error, condition},
 };
+use crate::delivery::to_delivery;
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use highwater_broker::{operations::HeldReply, runtime::BytePermit};
 use highwater_client::Delivery;
@@ -226,22 +227,11 @@ fn distribute(temporary: &Temporary, replies: Vec<HeldReply>) {
 
     for HeldReply { batch, permit } in replies {
         let permit = Rc::new(permit);
-        for record in batch.records().map_while(Result::ok) {
-            let offset = count.replace(count.get() + 1);
-            let record = Delivery {
-                topic: topic.clone(),
-                partition: 0,
-                offset,
-                timestamp: record.timestamp,
-                key: record.key,
-                value: record.value,
-                headers: record.headers,
-                leader_epoch: 0,
-                attempt: 1,
-                redelivered: false,
-            };
+        for mut record in batch.records().map_while(Result::ok) {
+            record.offset = count.replace(count.get() + 1);
+            let record = to_delivery(topic.clone(), 0, record, 1);
 
-            let rank = (PRIORITY_MAX - priority_of(&record), offset);
+            let rank = (PRIORITY_MAX - priority_of(&record), record.offset);
             let message = Rc::new(Message { record, _permit: permit.clone() });
             for mailbox in &mailboxes {
                 if mailbox.filter.as_ref().is_none_or(|filter| filter.matches(&message.record.headers)) {

@@ -152,7 +152,7 @@ impl Consumer {
 
     /// Whether the node has no reason of its own to close connections.
     fn is_node_healthy(&self) -> bool {
-        let broker = self.context.broker();
+        let broker = &self.context.broker;
         self.context.phases().current() < Phase::Closing && broker.is_member() && broker.node_fault().is_none()
     }
 

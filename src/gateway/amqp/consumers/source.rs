@@ -40,12 +40,6 @@ pub(super) struct Opened {
     pub(super) subscription: Option<Subscription>,
 }
 
-impl From<Feed> for Opened {
-    fn from(feed: Feed) -> Self {
-        Self { feed, subscription: None }
-    }
-}
-
 /// Opens the feed that a link asks for, and accepts the link.
 pub(super) async fn open(context: &Context, client: &Client, link: &Link, attach: Attach) -> Result<Opened, Error> {
     let Attach { name, source, target, mut desired_capabilities, .. } = attach;
@@ -79,7 +73,7 @@ impl Opener<'_> {
             ));
         };
         if let Ok(address) = address.parse::<ReplyAddress>() {
-            return Ok(Feed::Mailbox(self.open_temporary(address, source).await?).into());
+            return Ok(Opened { feed: Feed::Mailbox(self.open_temporary(address, source).await?), subscription: None });
         }
         if source.has_capability("temporary-queue") || source.has_capability("temporary-topic") {
             let description = "the temporary destination does not exist: this cluster did not create its address";
@@ -88,26 +82,25 @@ impl Opener<'_> {
 
         let kind = if source.has_capability("topic") { JmsKind::Topic } else { JmsKind::Queue };
         let address = address::parse(self.context, &address, Some(kind))?;
-        self.context.broker().check(Operation::Read, (&address.topic).into())?;
+        self.context.broker.check(Operation::Read, (&address.topic).into())?;
         if kind == JmsKind::Topic {
             self.open_topic(&address, source).await
         } else {
             source.no_local = None;
-            Ok(self.open_queue(&address, source).await?.into())
+            Ok(Opened { feed: self.open_queue(&address, source).await?, subscription: None })
         }
     }
 
     async fn open_queue(&self, address: &JmsAddress, source: &Source) -> Result<Feed, Error> {
-        self.context.broker().check(Operation::Read, (&JMS_QUEUE).into())?;
+        self.context.broker.check(Operation::Read, (&JMS_QUEUE).into())?;
         let filter = self.filter_of(source)?;
         let topic = address::find(self.context, address).await?;
         if source.distribution_mode != Some(DistributionMode::Copy) {
             return self.consume(&JMS_QUEUE, &topic.name, filter).await;
         }
 
-        let _ =
-            timeout(self.context.broker().extend_timeout(VERDICTS_TIMEOUT), self.context.consumers.verdicts.stored())
-                .await;
+        let _ = timeout(self.context.broker.extend_timeout(VERDICTS_TIMEOUT), self.context.consumers.verdicts.stored())
+            .await;
         Ok(Feed::Browser(Box::new(Browser::open(self.client, &topic.name, filter).await?)))
     }
 
@@ -115,19 +108,20 @@ impl Opener<'_> {
         let kind = subscription_kind(source);
         let id = self.subscription_id(source.has_capability("global"));
         if let Some(kind) = kind {
-            self.context.broker().check(Operation::Read, (&id.queue(kind)).into())?;
+            self.context.broker.check(Operation::Read, (&id.queue(kind)).into())?;
         }
 
         let filter = self.filter_of(source)?;
         let topic = address::find(self.context, address).await?;
         let Some(kind) = kind else {
-            return Ok(Feed::Subscriber(Box::new(Subscriber::open(self.client, &topic.name, filter).await?)).into());
+            let feed = Feed::Subscriber(Box::new(Subscriber::open(self.client, &topic.name, filter).await?));
+            return Ok(Opened { feed, subscription: None });
         };
         let ends = async {
             let ends = self.client.admin().list_offsets(&topic.name, Position::Latest).await;
             Ok::<_, highwater_protocol::Error>(ends?.into_values().collect())
         };
-        let joined = Subscription::join(self.context.broker(), &id, kind, &topic.name, filter, ends).await;
+        let joined = Subscription::join(&self.context.broker, &id, kind, &topic.name, filter, ends).await;
         self.consume_subscription(joined.map_err(Error::from_subscription)?).await
     }
 
@@ -158,7 +152,7 @@ impl Opener<'_> {
 
     /// Attaches to an existing durable subscription, and returns its source.
     async fn resume(&self, is_global: bool) -> Result<(Opened, Source), Error> {
-        let subscription = Subscription::resume(self.context.broker(), &self.subscription_id(is_global)).await;
+        let subscription = Subscription::resume(&self.context.broker, &self.subscription_id(is_global)).await;
         let subscription = subscription.map_err(Error::from_subscription)?;
         let source = Source {
             address: Some(subscription.topic.to_string()),
@@ -177,23 +171,25 @@ impl Opener<'_> {
     }
 
     async fn consume(&self, queue: &GroupName, topic: &TopicName, filter: Option<Filter>) -> Result<Feed, Error> {
-        let deadline = clock::now() + self.context.broker().extend_timeout(NEW_QUEUE_TIMEOUT);
+        let deadline = clock::now() + self.context.broker.extend_timeout(NEW_QUEUE_TIMEOUT);
         let is_retried = |error: &WorkError| matches!(error, WorkError::NoQueue { .. }) && clock::now() < deadline;
         let open = || {
-            let mut worker = self.client.worker(queue.clone()).topics([topic.clone()]).name(self.context.client_id());
+            let mut worker =
+                self.client.worker(queue.clone()).topics([topic.clone()]).name(self.context.client_id.as_str());
             if let Some(filter) = &filter {
                 worker = worker.filter(filter.clone());
             }
             worker.into_leasing()
         };
         let leasing = retry(Backoff::constant(NEW_QUEUE_RETRY_DELAY), is_retried, open).await?;
-        Ok(Feed::queue(PushConsumer::new(leasing, self.client, self.context.env())))
+        let consumer = Box::new(PushConsumer::new(leasing, self.client, self.context.env()));
+        Ok(Feed::Queue { consumer, expects_more: true })
     }
 
     /// Qpid JMS makes the names of its links unique by a suffix after `|`.
     fn subscription_id(&self, is_global: bool) -> SubscriptionId<'_> {
         let name = self.link_name.split_once('|').map_or(self.link_name, |(name, _)| name);
-        SubscriptionId { client_id: (!is_global).then(|| self.context.client_id()), name }
+        SubscriptionId { client_id: (!is_global).then_some(self.context.client_id.as_str()), name }
     }
 
     /// Combines the selector and the exclusion of the client's own messages.
@@ -204,7 +200,7 @@ impl Opener<'_> {
             return Ok(selector);
         }
 
-        let origin = self.context.client_id().replace('\'', "''");
+        let origin = self.context.client_id.replace('\'', "''");
         let mut text = format!("(\"{ORIGIN_HEADER}\" IS NULL OR \"{ORIGIN_HEADER}\" <> '{origin}')");
         if let Some(selector) = selector {
             text = format!("{selector} AND {text}");

@@ -11,7 +11,7 @@ const UNSIGNED_FIELD: &str = "_UNIQUE_KEY_QUERY";
 const VERSION_4_9_3: i32 = 399;
 
 /// The credential of a request. A signature that is malformed is empty, and so verifies under no key.
-pub(super) struct Signature<'a> {
+pub(in crate::rocketmq) struct Signature<'a> {
     access_key: &'a str,
     content: Vec<&'a [u8]>,
     signature: Vec<u8>,
@@ -20,7 +20,7 @@ pub(super) struct Signature<'a> {
 impl<'a> Signature<'a> {
     /// Finds the credential of a Remoting request. It covers the values of the other fields, ordered by name, and the
     /// body.
-    pub(super) fn of_remoting(
+    pub(in crate::rocketmq) fn of_remoting(
         fields: impl Iterator<Item = (&'a str, &'a str)> + Clone,
         version: i32,
         body: &'a [u8],
@@ -40,7 +40,7 @@ impl<'a> Signature<'a> {
 
     /// Finds the credential in the metadata of a gRPC call: `MQv2-HMAC-SHA1 Credential=ID[/…], …, Signature=HEX`. It
     /// covers only the date, which is not compared with the clock: most clients send their local time as if it were UTC.
-    pub(super) fn of_grpc(authorization: &'a str, date_time: &'a str) -> Option<Self> {
+    pub(in crate::rocketmq) fn of_grpc(authorization: &'a str, date_time: &'a str) -> Option<Self> {
         let (_algorithm, parameters) = authorization.split_once(' ')?;
         let parameter = |prefix: &str| parameters.split(',').find_map(|it| it.trim().strip_prefix(prefix));
         // Some clients sign with an empty key if they have none.

@@ -11,7 +11,7 @@ use super::{
     telemetry,
     transfer::{self, RequestBody, ResponseBody, Unsent},
 };
-use crate::rocketmq::Context;
+use crate::rocketmq::{Context, access::Signature};
 use bytes::Bytes;
 use futures_util::{
     FutureExt, StreamExt,
@@ -226,7 +226,9 @@ async fn authenticate(connection: &Arc<Connection>, metadata: &HeaderMap) -> Res
         return Err(Failure::new(Code::ClientIdRequired, "the call lacks the metadata x-mq-client-id"));
     };
 
-    let context = connection.access.authenticate_grpc(text("authorization"), text("x-mq-date-time"), client_id).await?;
+    let date_time = text("x-mq-date-time").unwrap_or_default();
+    let signature = text("authorization").and_then(|header| Signature::of_grpc(header, date_time));
+    let context = connection.access.authenticate(signature, client_id).await?;
     connection.admit();
 
     let session = connection.sessions.touch(context.broker().caller().principal(), client_id)?;

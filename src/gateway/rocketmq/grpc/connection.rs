@@ -85,7 +85,7 @@ pub(super) struct Connection {
 
 impl Connection {
     fn new(gateway: Gateway, sasl: &Sasl) -> Self {
-        let pools = gateway.0.rocketmq_pools.for_connection();
+        let pools = gateway.0.rocketmq.pools.for_connection();
         Self {
             access: Access::new(gateway.clone(), pools.clone(), sasl, GatewayProtocol::RocketMqGrpc),
             gateway,
@@ -95,7 +95,7 @@ impl Connection {
             pace: Mutex::new(ResponsePace::new(&sasl.caller().address)),
             telemetry_slots: Arc::new(Semaphore::new(SESSIONS_MAX)),
             waiting_bytes: Semaphore::new((WINDOW_BYTES - 2 * CALL_WINDOW_BYTES) as usize),
-            is_admitted: AtomicBool::new(!sasl.is_required()),
+            is_admitted: AtomicBool::new(!sasl.is_required),
             admitted: AtomicWaker::new(),
             stalled: Notify::new(),
             received_bytes: AtomicU64::new(0),
@@ -173,15 +173,7 @@ impl Gateway {
         match closed {
             StreamEnded::Ordinary(reason) => tracing::debug!(from = address, reason, "RocketMQ gRPC connection closed"),
             StreamEnded::Rejected(reason) => {
-                let input = BadInput {
-                    protocol: PROTOCOL,
-                    address,
-                    client: &client,
-                    request: None,
-                    version: None,
-                    reason: &reason,
-                };
-                self.0.clients.record_bad_input("bad_input", &input);
+                self.0.clients.record_bad_input("bad_input", &BadInput::new(PROTOCOL, address, &client, &reason));
             }
         }
     }

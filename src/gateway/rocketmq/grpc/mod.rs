@@ -29,7 +29,7 @@ pub mod status;
 mod telemetry;
 mod transfer;
 
-use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Accepted};
+use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Stream};
 use futures_util::FutureExt;
 use highwater_broker::config::Listener;
 use std::net::SocketAddr;
@@ -44,7 +44,7 @@ impl Gateway {
     ) -> Result<SocketAddr, ListenError> {
         let auth = check_admission(listener)?;
 
-        let serve = |gateway: Self, Accepted { stream, sasl, slot }| {
+        let serve = |gateway: Self, stream: Stream, slot, sasl| {
             gateway.serve_rocketmq_grpc(Box::new(stream), sasl, slot).boxed_local()
         };
         let address = self.listen_tcp(listener, certificates, "the RocketMQ gRPC listener", Box::new(serve)).await?;

@@ -195,7 +195,7 @@ pub(super) fn seen(
 
     let client = Client {
         id,
-        address: connection.peer_address().to_string(),
+        address: connection.endpoints.peer.to_string(),
         language: heartbeat.language.into(),
         version: heartbeat.version,
         seen_ms: connection.context().env().now_ms(),

@@ -30,6 +30,7 @@ pub(super) enum Stage {
     Open,
     /// No more requests are read; those in flight may still respond.
     Draining,
+    /// The connection has closed, and its handlers have been dropped.
     Closed,
 }
 
@@ -86,11 +87,6 @@ impl Connection {
         self.context().broker().serving_addresses(Protocol::Rocketmq, self.endpoints.listener_index)
     }
 
-    /// Returns the client's address.
-    pub(in crate::rocketmq) fn peer_address(&self) -> SocketAddr {
-        self.endpoints.peer
-    }
-
     /// Queues a one-way request to the client. Fails if the connection is closing, or has too much queued.
     pub(in crate::rocketmq) fn push(&self, request: Command) -> Result<(), Error> {
         self.queue_request(Command { flags: ONE_WAY_FLAG, ..request }).map(drop)
@@ -107,7 +103,7 @@ impl Connection {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(_)) => Err(self.closed_error()),
             Err(_) => {
-                let message = format!("client {} did not respond within {timeout:?}", self.peer_address());
+                let message = format!("client {} did not respond within {timeout:?}", self.endpoints.peer);
                 Err(Error::new(ErrorKind::Unavailable, message))
             }
         }
@@ -115,7 +111,7 @@ impl Connection {
 
     /// Runs a task on the connection's arbiter, and drops it when the connection closes.
     pub(in crate::rocketmq) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let closed = self.closed();
+        let closed = self.reached(Stage::Closed);
         self.context().env().spawn_local(async move {
             tokio::select! {
                 biased;
@@ -128,11 +124,6 @@ impl Connection {
     /// Resolves when no more requests are read, as at a shutdown. Handlers then have a short time to respond.
     pub(in crate::rocketmq) fn draining(&self) -> impl Future<Output = ()> + use<> {
         self.reached(Stage::Draining)
-    }
-
-    /// Resolves when the connection has closed and its handlers have been dropped.
-    pub(in crate::rocketmq) fn closed(&self) -> impl Future<Output = ()> + use<> {
-        self.reached(Stage::Closed)
     }
 
     pub(super) fn set_context(&self, context: Context) {
@@ -165,7 +156,7 @@ impl Connection {
         }
 
         let overloaded = || {
-            let message = format!("client {} is not reading fast enough; retry later", self.peer_address());
+            let message = format!("client {} is not reading fast enough; retry later", self.endpoints.peer);
             Error::new(ErrorKind::Overloaded, message)
         };
         if self.outbox.is_full() {
@@ -181,7 +172,7 @@ impl Connection {
     }
 
     fn closed_error(&self) -> Error {
-        Error::new(ErrorKind::Unavailable, format!("the connection of client {} is closed", self.peer_address()))
+        Error::new(ErrorKind::Unavailable, format!("the connection of client {} is closed", self.endpoints.peer))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The listener for RocketMQ's Remoting protocol.
 
 use super::connection::Endpoints;
-use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Accepted};
+use crate::{Certificates, Gateway, ListenError, check_admission, tcp::Stream};
 use futures_util::FutureExt;
 use highwater_broker::config::Listener;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ impl Gateway {
     ) -> Result<SocketAddr, ListenError> {
         let auth = check_admission(listener)?;
 
-        let serve = move |gateway: Self, Accepted { stream, sasl, slot }| {
+        let serve = move |gateway: Self, stream: Stream, slot, sasl| {
             async move {
                 let Ok((local, peer)) = stream.addresses() else { return };
                 let [local, peer] = [local, peer].map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));

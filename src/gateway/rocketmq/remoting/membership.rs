@@ -176,7 +176,7 @@ fn renew(
     let topics = with_offsets.filter_map(|topic| names::topic(topic).ok()?.stored_topic().ok()).collect();
     let client = GroupClient {
         id: client_id.to_owned(),
-        address: connection.peer_address().to_string(),
+        address: connection.endpoints.peer.to_string(),
         details: data.details(request, &subscriptions),
     };
 

@@ -9,6 +9,7 @@ use super::{
     send::{SendHeader, read_body},
     stored,
 };
+use crate::delivery::to_delivery;
 use crate::rocketmq::{
     Context, Error, ErrorKind,
     message::{Message, Properties, property},
@@ -17,7 +18,6 @@ use crate::rocketmq::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use highwater_broker::operations::ReplyOwner;
-use highwater_client::Delivery;
 use highwater_protocol::{
     api::{REPLY_ID_HEADER, ReplyAddress},
     batch, limits,
@@ -82,18 +82,8 @@ pub(super) async fn forward(context: &Context, header: SendHeader<'_>, body: &By
     let record = message.into_record(NO_TOPIC, context.env().now_ms().cast_signed());
 
     // The reply repeats the headers that address its request.
-    let request = Delivery {
-        topic: NO_TOPIC,
-        partition: 0,
-        offset: 0,
-        timestamp: 0,
-        key: None,
-        value: None,
-        headers: record.headers.clone(),
-        leader_epoch: 0,
-        attempt: 1,
-        redelivered: false,
-    };
+    let request = batch::Record { offset: 0, timestamp: 0, key: None, value: None, headers: record.headers.clone() };
+    let request = to_delivery(NO_TOPIC, 0, request, 1);
     if let Err(error) = context.client().reply(&request, record.into()).await {
         // A requester that is gone must not look like a missing topic.
         let error = Error::from(error);

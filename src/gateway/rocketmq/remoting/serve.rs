@@ -14,7 +14,10 @@ use crate::{
     bad_input::BadInput,
     clients::ConnectionSlot,
     request_metrics::request_class,
-    rocketmq::{Context, Error, ErrorKind, access::Access},
+    rocketmq::{
+        Context, Error, ErrorKind,
+        access::{Access, Signature},
+    },
     tcp::{FrameSource, Sasl, StreamEnded},
 };
 use bytes::BytesMut;
@@ -98,9 +101,7 @@ impl Gateway {
         match ended {
             StreamEnded::Rejected(reason) if is_serving => {
                 let request = server.incoming_code.get().map(|code| code.to_string());
-                let request = request.as_deref();
-                let input =
-                    BadInput { protocol: PROTOCOL, address, client: "", request, version: None, reason: &reason };
+                let input = BadInput { request: request.as_deref(), ..BadInput::new(PROTOCOL, address, "", &reason) };
                 self.0.clients.record_bad_input("bad_input", &input);
             }
             StreamEnded::Ordinary(reason) | StreamEnded::Rejected(reason) => {
@@ -128,13 +129,13 @@ struct Server {
 
 impl Server {
     fn new(gateway: Gateway, sasl: &Sasl, endpoints: Endpoints) -> Self {
-        let pools = gateway.0.rocketmq_pools.for_connection();
+        let pools = gateway.0.rocketmq.pools.for_connection();
         Self {
             access: Access::new(gateway.clone(), pools.clone(), sasl, GatewayProtocol::RocketMq),
             outbox: Rc::new(Outbox::new(&gateway.0.rocketmq.waiting_pool)),
             gateway,
             pools,
-            requires_login: sasl.is_required(),
+            requires_login: sasl.is_required,
             endpoints,
             connection: OnceCell::new(),
             handlers: RefCell::default(),
@@ -271,11 +272,11 @@ impl Server {
             opaque: (!request.is_one_way()).then_some(request.opaque),
         };
 
-        let context =
-            match self.access.authenticate_remoting(request.fields.iter(), request.version, &request.body).await {
-                Ok(context) => context,
-                Err(refused) => return responder.respond(Err(refused.into()), None),
-            };
+        let signature = Signature::of_remoting(request.fields.iter(), request.version, &request.body);
+        let context = match self.access.authenticate(signature, "").await {
+            Ok(context) => context,
+            Err(refused) => return responder.respond(Err(refused.into()), None),
+        };
         let new_connection = || Rc::new(Connection::new(context.clone(), self.endpoints, self.outbox.clone()));
         let connection = self.connection.get_or_init(new_connection).clone();
         // A client over its quota is not read.

@@ -85,8 +85,6 @@ impl PhysicalOffset {
 pub struct Placement<'a> {
     /// The topic, by the name that RocketMQ's clients use.
     pub topic: &'a str,
-    pub queue_id: u32,
-    pub queue_offset: u64,
     pub physical: PhysicalOffset,
     /// The address at which the client reaches this node.
     pub store_host: SocketAddr,
@@ -94,7 +92,7 @@ pub struct Placement<'a> {
 
 /// Appends a message as pull responses and transaction checks carry it.
 pub fn encode(message: &Message, placement: &Placement<'_>, out: &mut Vec<u8>) {
-    let Placement { topic, queue_id, queue_offset, physical, store_host } = *placement;
+    let Placement { topic, physical, store_host } = *placement;
     let short_topic_len = i8::try_from(topic.len()).ok();
     let half_flag = if physical.location == Location::Half { HALF_FLAG } else { 0 };
     let host_flags = if store_host.ip().to_canonical().is_ipv6() { IPV6_FLAGS } else { 0 };
@@ -105,9 +103,9 @@ pub fn encode(message: &Message, placement: &Placement<'_>, out: &mut Vec<u8>) {
     out.put_u32(0);
     out.put_u32(if short_topic_len.is_some() { MAGIC } else { MAGIC_LONG_TOPIC });
     out.put_u32(crc.sum() & 0x7FFF_FFFF);
-    out.put_u32(queue_id);
+    out.put_u32(physical.partition);
     out.put_i32(message.flag);
-    out.put_u64(queue_offset);
+    out.put_u64(physical.offset);
     out.put_i64(physical.pack());
     out.put_u32(half_flag | host_flags);
 

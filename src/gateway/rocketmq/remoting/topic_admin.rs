@@ -262,8 +262,7 @@ pub(super) async fn read_message(
     let missing = || Error::new(ErrorKind::NotFound, format!("topic {topic} has no message with this id"));
     let message = Message::from_record(&queue.name, partition, record.ok_or_else(missing)?);
 
-    let store_host = connection.store_host();
-    let placement = Placement { topic, queue_id: partition, queue_offset: offset, physical, store_host };
+    let placement = Placement { topic, physical, store_host: connection.store_host() };
     let mut body = Vec::new();
     stored::encode(&message, &placement, &mut body);
     Ok(body)

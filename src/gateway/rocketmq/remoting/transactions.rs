@@ -76,7 +76,7 @@ fn to_request(connection: &Connection, Check { id, delivery }: Check) -> Command
     let topic = names::topic_name(&id.topic);
     let physical = PhysicalOffset { location: Location::Half, partition: id.partition, offset: id.offset };
     let store_host = connection.store_host();
-    let placement = Placement { topic: &topic, queue_id: id.partition, queue_offset: id.offset, physical, store_host };
+    let placement = Placement { topic: &topic, physical, store_host };
 
     let mut message = Message::from_delivery(delivery);
     message.properties.set(property::TRANSACTION, "true");

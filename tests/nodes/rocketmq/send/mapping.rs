@@ -18,8 +18,7 @@ fn read_back(record: Record) -> Message {
 
 fn encoded(message: &Message, topic: &str, store_host: &str) -> Bytes {
     let physical = PhysicalOffset { location: Location::Retry, partition: 2, offset: 9 };
-    let placement =
-        Placement { topic, queue_id: 2, queue_offset: 9, physical, store_host: store_host.parse().unwrap() };
+    let placement = Placement { topic, physical, store_host: store_host.parse().unwrap() };
     let mut out = vec![0xFF];
     stored::encode(message, &placement, &mut out);
     Bytes::from(out).slice(1..)

@@ -74,7 +74,7 @@ impl Page {
             layout,
             first,
             pool,
-            buffer: Buffer { bytes, permit: None },
+            buffer: Buffer { bytes, permit: BytePermit::for_internal_request() },
             entries: Vec::new(),
             next_offset: read.offset,
             lacked_memory: false,
@@ -127,7 +127,7 @@ impl Page {
 /// The bytes of a page, with their permit.
 struct Buffer {
     bytes: Vec<u8>,
-    permit: Option<BytePermit>,
+    permit: BytePermit,
 }
 
 impl AsRef<[u8]> for Buffer {
@@ -178,8 +178,6 @@ impl Builder<'_> {
         let partition = self.read.partition;
         let placement = Placement {
             topic: &self.layout.topic,
-            queue_id: partition,
-            queue_offset: offset,
             physical: PhysicalOffset { location: self.layout.location, partition, offset },
             store_host: self.layout.store_host,
         };
@@ -205,16 +203,13 @@ impl Builder<'_> {
             return false;
         }
 
-        let missing = (needed as u64).saturating_sub(self.buffer.permit.as_ref().map_or(0, BytePermit::bytes));
+        let missing = (needed as u64).saturating_sub(self.buffer.permit.bytes());
         if missing > 0 {
             let Ok(more) = self.pool.try_acquire(missing.max(PERMIT_STEP_BYTES)) else {
                 self.lacked_memory = true;
                 return false;
             };
-            match &mut self.buffer.permit {
-                Some(permit) => permit.merge(more),
-                None => self.buffer.permit = Some(more),
-            }
+            self.buffer.permit.merge(more);
         }
         true
     }

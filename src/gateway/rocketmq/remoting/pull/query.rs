@@ -88,7 +88,7 @@ pub(in crate::rocketmq::remoting) async fn query(
     let found = query.found.take();
     if let Err(error) = &outcome {
         // Java clients report every failure of a query as "no message", and no response can say that it is partial.
-        let client = connection.peer_address();
+        let client = connection.endpoints.peer;
         tracing::warn!(topic = %name, %client, found = found.len(), %error, "RocketMQ message lookup is incomplete");
     }
     if found.is_empty() {

@@ -83,6 +83,6 @@ impl Running {
 /// The fields include the access key, so the queries of different users differ.
 fn fingerprint(connection: &Connection, request: &Command, opaque: i32) -> u64 {
     let mut hash = Context::new(&SHA256);
-    hash.update(format!("{} {opaque} {:?}", connection.peer_address().ip(), request.fields).as_bytes());
+    hash.update(format!("{} {opaque} {:?}", connection.endpoints.peer.ip(), request.fields).as_bytes());
     u64::from_be_bytes(*hash.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
 }

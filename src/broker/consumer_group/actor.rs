@@ -27,7 +27,7 @@ use super::{
     transactions::{self, TransactionLeader},
 };
 use crate::{
-    metrics::Metrics,
+    metrics::{GaugeShares, Metrics},
     replica::{AppliedEntry, EntryAnnotation, Outbox, Outcome, RaftStatus, ReplicaLogic},
 };
 use highwater_protocol::{
@@ -129,47 +129,23 @@ pub(super) struct CoordinatorLogic {
     topics_retry_at: Option<Instant>,
     /// Groups whose roster proposal has its outcome, each with the time to retry if the proposal failed.
     roster_outcomes: Vec<(GroupName, Option<Instant>)>,
-    gauges: GroupGauges,
+    /// Counts consumer groups, members, open transactions and transactional ids while this replica leads.
+    gauges: GaugeShares<4>,
     transactions: TransactionLeader,
     offsets_log: OffsetsLog,
     last_leader: observe::LastLeader,
 }
 
-/// The numbers of groups, members and transactions that this coordinator adds to the node's gauges while it leads;
-/// subtracted on drop.
-struct GroupGauges {
-    metrics: Metrics,
-    /// The numbers of consumer groups, members, open transactions and transactional ids.
-    counts: [i64; 4],
-}
-
-impl GroupGauges {
-    fn set(&mut self, counts: [usize; 4]) {
-        let metrics = &self.metrics;
-        let gauges = [&metrics.groups, &metrics.group_members, &metrics.transactions_open, &metrics.transactional_ids];
-        for ((gauge, reported), count) in gauges.into_iter().zip(&mut self.counts).zip(counts) {
-            let count = i64::try_from(count).unwrap_or(i64::MAX);
-            gauge.inc_by(count - std::mem::replace(reported, count));
-        }
-    }
-}
-
-impl Drop for GroupGauges {
-    fn drop(&mut self) {
-        self.set([0; 4]);
-    }
-}
-
 impl CoordinatorLogic {
     pub(super) fn new(view: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
-        let gauges = GroupGauges { metrics, counts: [0; 4] };
+        let gauges = [&metrics.groups, &metrics.group_members, &metrics.transactions_open, &metrics.transactional_ids];
         Self {
             view,
             confirmed_heartbeats: Vec::new(),
             confirmed_kafka_heartbeats: Vec::new(),
             topics_retry_at: None,
             roster_outcomes: Vec::new(),
-            gauges,
+            gauges: GaugeShares::new(gauges),
             transactions: TransactionLeader::default(),
             offsets_log: OffsetsLog::default(),
             last_leader: observe::LastLeader::default(),

@@ -21,6 +21,7 @@ mod process;
 mod queues;
 mod requests;
 mod sampled;
+mod shares;
 mod sizes;
 mod storage;
 
@@ -50,6 +51,7 @@ pub use paths::PathMetrics;
 pub use queues::{QueueLabels, QueueMetrics, QueueSample};
 pub use requests::{RequestClass, RequestMetrics, RequestProtocol};
 pub use sampled::SampledGauges;
+pub(crate) use shares::GaugeShares;
 pub use sizes::label_largest;
 pub use storage::{DamageLabels, StorageMetrics, TaskLabel};
 
@@ -235,33 +237,18 @@ impl MetricFamilies {
     fn register(&self, registry: &mut Registry) {
         registry.register("produce_batches", "Batches acknowledged", self.produce_batches.clone());
         registry.register("produce_records", "Records acknowledged", self.produce_records.clone());
-        registry.register_with_unit(
-            "produce",
-            "Bytes of batches acknowledged",
-            Unit::Bytes,
-            self.produce_bytes.clone(),
-        );
-        register_with_alias(
-            registry,
-            "produce_rejected",
-            "Produce requests rejected, by reason",
-            &self.produce_rejected,
-        );
+        let help = "Bytes of batches acknowledged";
+        registry.register_with_unit("produce", help, Unit::Bytes, self.produce_bytes.clone());
+        let help = "Produce requests rejected, by reason";
+        register_with_alias(registry, "produce_rejected", help, &self.produce_rejected);
         let help = "Produce request latency, from admission to response";
         registry.register_with_unit("produce", help, Unit::Seconds, self.produce_seconds.clone());
         registry.register("fetch_requests", "Fetch requests completed", self.fetch_requests.clone());
-        registry.register_with_unit(
-            "fetch",
-            "Bytes of batches sent to consumers",
-            Unit::Bytes,
-            self.fetch_bytes.clone(),
-        );
+        let help = "Bytes of batches sent to consumers";
+        registry.register_with_unit("fetch", help, Unit::Bytes, self.fetch_bytes.clone());
 
-        registry.register(
-            "topic_produce_records",
-            "Records acknowledged, by topic",
-            self.topic_produce_records.clone(),
-        );
+        let help = "Records acknowledged, by topic";
+        registry.register("topic_produce_records", help, self.topic_produce_records.clone());
         let help = "Bytes of batches acknowledged, by topic";
         registry.register_with_unit("topic_produce", help, Unit::Bytes, self.topic_produce_bytes.clone());
         let help = "Bytes of batches sent to consumers, by topic";
@@ -285,12 +272,8 @@ impl MetricFamilies {
         registry.register("fetches_parked", "Fetch requests waiting for records", self.fetches_parked.clone());
         registry.register("subscriptions", "Active push subscriptions", self.subscriptions.clone());
         registry.register("connections", "Open client connections", self.connections.clone());
-        register_with_alias(
-            registry,
-            "connections_rejected",
-            "Connections rejected, by reason",
-            &self.connections_rejected,
-        );
+        let help = "Connections rejected, by reason";
+        register_with_alias(registry, "connections_rejected", help, &self.connections_rejected);
         registry.register_with_unit(
             "certificate_expiration_timestamp",
             "Expiry time of the listener's certificate, in seconds since the Unix epoch",
@@ -299,22 +282,16 @@ impl MetricFamilies {
         );
 
         registry.register("partitions_led", "Partitions that this node leads", self.partitions_led.clone());
-        registry.register(
-            "partitions_hosted",
-            "Partitions with a replica on this node",
-            self.partitions_hosted.clone(),
-        );
+        let help = "Partitions with a replica on this node";
+        registry.register("partitions_hosted", help, self.partitions_hosted.clone());
         registry.register("replicas_loaded", "Replicas on this node that are loaded", self.replicas_loaded.clone());
         let help = "Loaded replicas that this node has memory for";
         registry.register("replicas_loaded_max", help, self.replicas_loaded_max.clone());
         let help = "Replicas on this node that are damaged, under repair or failed";
         register_with_alias(registry, "replicas_unhealthy", help, &self.replicas_unhealthy);
         self.health.register(registry);
-        registry.register(
-            "leaderships_won",
-            "Times that this node became a partition leader",
-            self.leaderships_won.clone(),
-        );
+        let help = "Times that this node became a partition leader";
+        registry.register("leaderships_won", help, self.leaderships_won.clone());
         registry.register("groups", "Consumer groups coordinated by this node", self.groups.clone());
         let help = "Members of the consumer groups coordinated by this node";
         registry.register("group_members", help, self.group_members.clone());
@@ -325,12 +302,8 @@ impl MetricFamilies {
         let help = "Transactions coordinated by this node that have ended, by outcome";
         registry.register("transactions", help, self.transactions.clone());
 
-        registry.register_with_unit(
-            "pool_used",
-            "Bytes in use, by memory pool",
-            Unit::Bytes,
-            self.pool_used_bytes.clone(),
-        );
+        let help = "Bytes in use, by memory pool";
+        registry.register_with_unit("pool_used", help, Unit::Bytes, self.pool_used_bytes.clone());
         registry.register_with_unit("pool_size", "Capacity, by memory pool", Unit::Bytes, self.pool_size_bytes.clone());
         registry.register("peers", "Peer nodes by liveness state, as seen by this node", self.peers.clone());
 

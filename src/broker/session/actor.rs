@@ -9,12 +9,14 @@ use super::{
     filtered,
     machine::{Effect, FetchId, Input, ReadOutcome, SessionMachine, StreamId, SubscriptionId},
     observe,
-    read::{FetchData, PreparedDelivery, partition_removed_notice, read_for_fetch, read_for_subscription},
+    read::{
+        FetchData, PreparedDelivery, SubscriptionRead, partition_removed_notice, read_for_fetch, read_for_subscription,
+    },
     subscription::{credit_bytes, filtered_backlog_bytes},
 };
 use crate::{
     Broker,
-    metrics::Metrics,
+    metrics::GaugeShares,
     partition::{ParkRequest, Waiter, WakeReason, WakeTarget, Wakeup},
     runtime::{self, BytePermit, LostResponse, ReplySlot, Turn, Wake},
     security::auth::Rights,
@@ -118,7 +120,7 @@ impl Session {
                 biased;
                 _ = self.closed() => return,
                 changed = changes.changed() => match changed {
-                    Ok(()) => self.actor.do_send(Request::RightsChanged),
+                    Ok(()) => self.actor.do_send(Request::Input(Input::RightsChanged)),
                     Err(_) => return,
                 },
             }
@@ -167,7 +169,7 @@ impl Session {
 
     /// Reports that `bytes` bytes of deliveries were written to the stream.
     pub fn report_bytes_written(&self, stream_id: u64, bytes: u64) {
-        self.actor.do_send(Request::Written { stream_id, bytes });
+        self.actor.do_send(Request::Input(Input::Written { stream_id, bytes }));
     }
 
     /// Reports that a stream accepts no more requests: its parked fetches complete and its subscription ends.
@@ -177,7 +179,7 @@ impl Session {
 
     /// Drains the session as the node closes: parked fetches and new ones are rejected with `ShuttingDown`.
     pub fn drain(&self) {
-        self.actor.do_send(Request::Drain);
+        self.actor.do_send(Request::Input(Input::Drain));
     }
 
     /// Ends the session because its connection is gone.
@@ -186,6 +188,7 @@ impl Session {
     }
 }
 
+/// A message to the actor, which waits in its queue for the next turn.
 enum Request {
     Fetch {
         stream_id: StreamId,
@@ -207,40 +210,19 @@ enum Request {
         unsubscribe: api::Unsubscribe,
         slot: ReplySlot<Result<api::Done, Refused>>,
     },
-    Written {
-        stream_id: StreamId,
-        bytes: u64,
-    },
     StreamClosed {
         stream_id: StreamId,
     },
-    RightsChanged,
-    Drain,
+    FetchRead(FetchId, Result<FetchData, Refused>),
+    /// The result of a read for the partition at an index of a subscription.
+    SubscriptionRead(SubscriptionId, usize, SubscriptionRead),
+    ReadPanicked(String),
+    /// An input that concerns only the state machine.
+    Input(Input),
     Close,
 }
 
 impl Message for Request {
-    type Result = ();
-}
-
-/// The result of a finished read.
-enum ReadCompleted {
-    Fetch {
-        id: FetchId,
-        result: Result<FetchData, Refused>,
-    },
-    Subscription {
-        subscription: SubscriptionId,
-        index: usize,
-        outcome: ReadOutcome,
-        delivery: Option<PreparedDelivery>,
-    },
-    Panicked {
-        reason: String,
-    },
-}
-
-impl Message for ReadCompleted {
     type Result = ();
 }
 
@@ -256,13 +238,6 @@ impl WakeTarget for SessionWakeTarget {
     fn wake(&self, wakeups: Vec<Wakeup>) {
         self.0.do_send(Wakeups(wakeups));
     }
-}
-
-enum WorkItem {
-    Request(Request),
-    ReadCompleted(ReadCompleted),
-    Wakeup(Wakeup),
-    Deadline,
 }
 
 struct PendingResponse {
@@ -286,42 +261,17 @@ pub(super) struct ConsumerSession {
     pending_responses: BTreeMap<FetchId, PendingResponse>,
     subscribers: BTreeMap<StreamId, Subscriber>,
     deliveries: BTreeMap<(SubscriptionId, usize), PreparedDelivery>,
-    work_queue: VecDeque<WorkItem>,
+    work_queue: VecDeque<Request>,
     wake: Wake,
     timer: Option<(Instant, SpawnHandle)>,
     addresses: Option<SessionActorAddresses>,
-    gauges: SessionGauges,
-}
-
-/// This session's contribution to the node's gauges of parked fetches and of subscriptions; it is subtracted on drop.
-struct SessionGauges {
-    metrics: Metrics,
-    parked: i64,
-    subscriptions: i64,
-}
-
-impl SessionGauges {
-    fn update(&mut self, parked: usize, subscriptions: usize) {
-        let to_i64 = |n: usize| i64::try_from(n).expect("per-session count should fit in i64");
-        let parked = to_i64(parked);
-        let subscriptions = to_i64(subscriptions);
-
-        self.metrics.fetches_parked.inc_by(parked - self.parked);
-        self.metrics.subscriptions.inc_by(subscriptions - self.subscriptions);
-        self.parked = parked;
-        self.subscriptions = subscriptions;
-    }
-}
-
-impl Drop for SessionGauges {
-    fn drop(&mut self) {
-        self.update(0, 0);
-    }
+    /// Counts parked fetches and subscriptions.
+    gauges: GaugeShares<2>,
 }
 
 struct SessionActorAddresses {
     wake_target: Arc<dyn WakeTarget>,
-    read_completions: Recipient<ReadCompleted>,
+    read_completions: Recipient<Request>,
 }
 
 impl ConsumerSession {
@@ -330,7 +280,7 @@ impl ConsumerSession {
             close_reason,
             session_id: broker.id_counter.fetch_add(1, Relaxed),
             machine: SessionMachine::new(broker.id_counter.clone()),
-            gauges: SessionGauges { metrics: broker.metrics.clone(), parked: 0, subscriptions: 0 },
+            gauges: GaugeShares::new([&broker.metrics.fetches_parked, &broker.metrics.subscriptions]),
             broker,
             last_id: 0,
             pending_responses: BTreeMap::new(),
@@ -343,8 +293,8 @@ impl ConsumerSession {
         }
     }
 
-    fn enqueue(&mut self, work: WorkItem) {
-        self.work_queue.push_back(work);
+    fn enqueue(&mut self, request: Request) {
+        self.work_queue.push_back(request);
         self.wake.arm();
     }
 
@@ -353,13 +303,44 @@ impl ConsumerSession {
         self.last_id
     }
 
-    fn process_work_item(&mut self, work: WorkItem, context: &mut Context<Self>) {
-        let input = match work {
-            WorkItem::Request(request) => match self.handle_request(request, context) {
-                Some(input) => input,
-                None => return,
-            },
-            WorkItem::ReadCompleted(ReadCompleted::Fetch { id, result: Ok(data) }) => {
+    fn handle_request(&mut self, request: Request, context: &mut Context<Self>) {
+        match request {
+            Request::Fetch { stream_id, mut fetch, slot } => {
+                fetch.bytes_max = self.broker.meter().limit_response_bytes(fetch.bytes_max);
+                let id = self.next_id();
+                self.pending_responses.insert(id, PendingResponse { slot, data: FetchData::default() });
+                self.step(Input::Fetch { stream_id, id, fetch });
+            }
+            Request::Subscribe { stream_id, correlation_id, subscribe, pushes } => {
+                if self.machine.is_subscribed(stream_id) {
+                    // End the session rather than reject: rejections that the client does not read would pile up
+                    // without a bound.
+                    self.close_reason.send_replace(Some(
+                        "stream already has a subscription; unsubscribe first, or open another stream",
+                    ));
+                    return;
+                }
+
+                self.subscribers.insert(stream_id, Subscriber { correlation_id, pushes });
+                observe::credit_granted(self.session_id, stream_id, true, subscribe.records, subscribe.bytes);
+                let id = self.next_id();
+                self.step(Input::Subscribe { stream_id, id, subscribe });
+            }
+            Request::Grant { stream_id, grant } => {
+                observe::credit_granted(self.session_id, stream_id, false, grant.records, grant.bytes);
+                self.step(Input::Grant { stream_id, records: grant.records, bytes: grant.bytes });
+            }
+            Request::Unsubscribe { stream_id, unsubscribe, slot } => {
+                let partitions = unsubscribe.partitions.into_iter();
+                let partitions = partitions.map(|(topic, partition)| TopicPartition { topic, partition }).collect();
+                self.step(Input::Unsubscribe { stream_id, partitions });
+                slot.respond(Ok(api::Done {}));
+            }
+            Request::StreamClosed { stream_id } => {
+                self.subscribers.remove(&stream_id);
+                self.step(Input::StreamClosed { stream_id });
+            }
+            Request::FetchRead(id, Ok(data)) => {
                 let summary = data.summary.clone();
                 match self.pending_responses.get_mut(&id) {
                     Some(pending) => pending.data = data,
@@ -372,14 +353,10 @@ impl ConsumerSession {
                 if let Some(pending) = self.pending_responses.get_mut(&id) {
                     pending.data = FetchData::default();
                 }
-                return;
             }
-            WorkItem::ReadCompleted(ReadCompleted::Fetch { id, result: Err(rejection) }) => {
-                let mut effects = Vec::new();
-                self.machine.reject_fetch(id, rejection, &mut effects);
-                return self.execute_all(effects);
-            }
-            WorkItem::ReadCompleted(ReadCompleted::Subscription { subscription, index, outcome, delivery }) => {
+            Request::FetchRead(id, Err(rejection)) => self.step(Input::FetchReadFailed { id, rejection }),
+            Request::SubscriptionRead(subscription, index, result) => {
+                let (outcome, delivery) = result.unwrap_or_else(|rejection| (ReadOutcome::Rejected(rejection), None));
                 if let Some(delivery) = delivery {
                     self.deliveries.insert((subscription, index), delivery);
                 }
@@ -387,78 +364,19 @@ impl ConsumerSession {
                 // Drop an unsent delivery, whose subscription or partition was removed during the read, to free its
                 // pool bytes.
                 self.deliveries.remove(&(subscription, index));
-                return;
             }
             // Stop the session: the fetch or subscription would wait forever for the failed read.
-            WorkItem::ReadCompleted(ReadCompleted::Panicked { reason }) => {
+            Request::ReadPanicked(reason) => {
                 tracing::error!(reason, "consumer session read panicked; please file a bug report");
-                return context.stop();
-            }
-            WorkItem::Wakeup(wakeup) => {
-                Input::Wakeup { token: wakeup.token, ready: wakeup.reason == WakeReason::Ready }
-            }
-            WorkItem::Deadline => Input::Deadline,
-        };
-
-        self.step(input);
-    }
-
-    fn handle_request(&mut self, request: Request, context: &mut Context<Self>) -> Option<Input> {
-        Some(match request {
-            Request::Fetch { stream_id, mut fetch, slot } => {
-                fetch.bytes_max = self.broker.meter().limit_response_bytes(fetch.bytes_max);
-                let id = self.next_id();
-                self.pending_responses.insert(id, PendingResponse { slot, data: FetchData::default() });
-                Input::Fetch { stream_id, id, fetch }
-            }
-            Request::Subscribe { stream_id, correlation_id, subscribe, pushes } => {
-                if self.machine.is_subscribed(stream_id) {
-                    // End the session rather than reject: rejections that the client does not read would pile up
-                    // without a bound.
-                    self.close_reason.send_replace(Some(
-                        "stream already has a subscription; unsubscribe first, or open another stream",
-                    ));
-                    return None;
-                }
-
-                self.subscribers.insert(stream_id, Subscriber { correlation_id, pushes });
-                observe::credit_granted(self.session_id, stream_id, true, subscribe.records, subscribe.bytes);
-                Input::Subscribe { stream_id, id: self.next_id(), subscribe }
-            }
-            Request::Grant { stream_id, grant } => {
-                observe::credit_granted(self.session_id, stream_id, false, grant.records, grant.bytes);
-                Input::Grant { stream_id, records: grant.records, bytes: grant.bytes }
-            }
-            Request::Unsubscribe { stream_id, unsubscribe, slot } => {
-                let partitions = unsubscribe.partitions.into_iter();
-                let partitions =
-                    partitions.map(|(topic, partition)| TopicPartition { topic, partition }).collect::<Vec<_>>();
-                self.step(Input::Unsubscribe { stream_id, partitions });
-                slot.respond(Ok(api::Done {}));
-                return None;
-            }
-            Request::Written { stream_id, bytes } => Input::Written { stream_id, bytes },
-            Request::StreamClosed { stream_id } => {
-                self.subscribers.remove(&stream_id);
-                Input::StreamClosed { stream_id }
-            }
-            Request::RightsChanged => Input::RightsChanged,
-            Request::Drain => Input::Drain,
-            Request::Close => {
                 context.stop();
-                return None;
             }
-        })
+            Request::Input(input) => self.step(input),
+            Request::Close => context.stop(),
+        }
     }
 
     fn step(&mut self, input: Input) {
-        let mut effects = Vec::new();
-        self.machine.step(clock::now(), input, &self.broker, &mut effects);
-        self.execute_all(effects);
-    }
-
-    fn execute_all(&mut self, effects: Vec<Effect>) {
-        for effect in effects {
+        for effect in self.machine.step(clock::now(), input, &self.broker) {
             self.execute(effect);
         }
     }
@@ -495,18 +413,14 @@ impl ConsumerSession {
                     Some(filter) => filtered::read_for_fetch(broker, fetch, filter, first_index).map(Ok).right_future(),
                 };
                 let read = self.broker.meter().throttle_read(read, || Ok(FetchData::throttled()));
-                let completed = read.map(move |prepared| ReadCompleted::Fetch { id, result: prepared });
-                self.start_read(completed);
+                self.start_read(read.map(move |result| Request::FetchRead(id, result)));
             }
             Effect::Respond { id } => {
-                if let Some(PendingResponse { slot, data: prepared }) = self.pending_responses.remove(&id) {
+                if let Some(PendingResponse { slot, data }) = self.pending_responses.remove(&id) {
+                    let FetchData { fetched, body, permit, summary: _ } = data;
                     self.broker.metrics.fetch_requests.inc();
-                    self.broker.record_fetched_bytes(&prepared.fetched.partitions);
-                    slot.respond(Ok(FetchResponse {
-                        fetched: prepared.fetched,
-                        body: prepared.body,
-                        permit: prepared.permit,
-                    }));
+                    self.broker.record_fetched_bytes(&fetched.partitions);
+                    slot.respond(Ok(FetchResponse { fetched, body, permit }));
                 }
             }
             Effect::Reject { id, rejection } => {
@@ -522,14 +436,8 @@ impl ConsumerSession {
                         filtered::read_for_subscription(broker, partition, filter, records, bytes).right_future()
                     }
                 };
-                let read = self.broker.meter().throttle_read(read, || (ReadOutcome::Empty, None));
-                let completed = read.map(move |(outcome, delivery)| ReadCompleted::Subscription {
-                    subscription,
-                    index,
-                    outcome,
-                    delivery,
-                });
-                self.start_read(completed);
+                let read = self.broker.meter().throttle_read(read, || Ok((ReadOutcome::Empty, None)));
+                self.start_read(read.map(move |result| Request::SubscriptionRead(subscription, index, result)));
             }
             Effect::Deliver { stream_id, subscription, index, records } => {
                 let Some(prepared) = self.deliveries.remove(&(subscription, index)) else { return };
@@ -541,41 +449,33 @@ impl ConsumerSession {
                 let bytes = credit_bytes(prepared.delivery.partition.bytes.into());
                 observe::delivered(self.session_id, stream_id, records, bytes);
 
-                if let Some(Subscriber { correlation_id, pushes }) = self.subscribers.get(&stream_id) {
+                if let Some(&Subscriber { correlation_id, ref pushes }) = self.subscribers.get(&stream_id) {
                     self.broker.record_fetched_bytes([&prepared.delivery.partition]);
                     let PreparedDelivery { delivery, body, permit } = prepared;
-                    let _ = pushes.send(PushedDelivery { correlation_id: *correlation_id, delivery, body, permit });
+                    let _ = pushes.send(PushedDelivery { correlation_id, delivery, body, permit });
                 }
             }
             Effect::NotifyRemoval { stream_id, partition, rejection } => {
-                if let Some(Subscriber { correlation_id, pushes }) = self.subscribers.get(&stream_id) {
+                if let Some(&Subscriber { correlation_id, ref pushes }) = self.subscribers.get(&stream_id) {
                     let delivery = partition_removed_notice(&self.broker, &partition, rejection);
-                    let _ = pushes.send(PushedDelivery {
-                        correlation_id: *correlation_id,
-                        delivery,
-                        body: Vec::new(),
-                        permit: None,
-                    });
+                    let _ = pushes.send(PushedDelivery { correlation_id, delivery, body: Vec::new(), permit: None });
                 }
             }
         }
     }
 
     /// Runs a read: at once if the data is in memory, as a task only if it has to wait.
-    fn start_read(&mut self, read: impl Future<Output = ReadCompleted> + 'static) {
+    fn start_read(&mut self, read: impl Future<Output = Request> + 'static) {
         let Some(addresses) = &self.addresses else { return };
 
         let mut read = Box::pin(read);
         match (&mut read).now_or_never() {
-            Some(completed) => {
-                self.work_queue.push_back(WorkItem::ReadCompleted(completed));
-                self.wake.arm();
-            }
+            Some(completed) => self.enqueue(completed),
             None => {
                 let recipient = addresses.read_completions.clone();
                 self.broker.env.spawn_local(async move {
                     let completed = runtime::catch_panic("consumer session read", read).await;
-                    recipient.do_send(completed.unwrap_or_else(|reason| ReadCompleted::Panicked { reason }));
+                    recipient.do_send(completed.unwrap_or_else(Request::ReadPanicked));
                 });
             }
         }
@@ -594,7 +494,7 @@ impl ConsumerSession {
         if let Some(at) = due {
             let handle = context.run_later(at.saturating_duration_since(clock::now()), |session, _| {
                 session.timer = None;
-                session.enqueue(WorkItem::Deadline);
+                session.enqueue(Request::Input(Input::Deadline));
             });
             self.timer = Some((at, handle));
         }
@@ -627,8 +527,8 @@ impl Handler<Turn> for ConsumerSession {
     fn handle(&mut self, _: Turn, context: &mut Self::Context) {
         self.wake.start_turn();
         for _ in 0..INPUTS_PER_TURN {
-            let Some(work) = self.work_queue.pop_front() else { break };
-            self.process_work_item(work, context);
+            let Some(request) = self.work_queue.pop_front() else { break };
+            self.handle_request(request, context);
         }
 
         if !self.work_queue.is_empty() {
@@ -637,28 +537,23 @@ impl Handler<Turn> for ConsumerSession {
 
         self.set_timer(context);
         self.wake.end_turn(&self.broker.env);
-        self.gauges.update(self.machine.parked_fetches, self.machine.subscriptions.len());
+        self.gauges.set([self.machine.parked_fetches, self.machine.subscriptions.len()]);
     }
 }
 
 impl Handler<Request> for ConsumerSession {
     type Result = ();
     fn handle(&mut self, request: Request, _: &mut Self::Context) {
-        self.enqueue(WorkItem::Request(request));
-    }
-}
-
-impl Handler<ReadCompleted> for ConsumerSession {
-    type Result = ();
-    fn handle(&mut self, completed: ReadCompleted, _: &mut Self::Context) {
-        self.enqueue(WorkItem::ReadCompleted(completed));
+        self.enqueue(request);
     }
 }
 
 impl Handler<Wakeups> for ConsumerSession {
     type Result = ();
     fn handle(&mut self, Wakeups(wakeups): Wakeups, _: &mut Self::Context) {
-        self.work_queue.extend(wakeups.into_iter().map(WorkItem::Wakeup));
+        let to_input =
+            |wakeup: Wakeup| Input::Wakeup { token: wakeup.token, ready: wakeup.reason == WakeReason::Ready };
+        self.work_queue.extend(wakeups.into_iter().map(to_input).map(Request::Input));
         self.wake.arm();
     }
 }

@@ -136,12 +136,11 @@ impl SessionMachine {
         id: FetchId,
         fetch: api::Fetch,
         view: &impl PartitionView,
-        effects: &mut Vec<Effect>,
     ) {
         let parsed = self.parse_filter(&fetch.filter);
         let filter = match parsed.and_then(|filter| self.check_admission(partition_weight(&fetch)).map(|()| filter)) {
             Ok(filter) => filter.map(|filter| FetchFilter { filter, skipped_to: BTreeMap::new() }),
-            Err(rejection) => return effects.push(Effect::Reject { id, rejection }),
+            Err(rejection) => return self.effects.push(Effect::Reject { id, rejection }),
         };
 
         self.partition_count += partition_weight(&fetch);
@@ -149,7 +148,7 @@ impl SessionMachine {
 
         let wait = Duration::from_millis(fetch.wait_ms_max.min(limits::FETCH_WAIT_MS_MAX).into());
         let deadline = now + wait;
-        self.add_deadline(deadline, id);
+        self.deadlines.insert((deadline, id));
         let skip_wait = wait.is_zero();
 
         let snapshots: Option<Vec<PartitionSnapshot>> = fetch
@@ -177,43 +176,35 @@ impl SessionMachine {
 
         match snapshots {
             // Nothing to read anywhere: the usual case of a consumer at the end.
-            Some(snapshots) => {
-                self.handle_fetch_read(now, id, ReadSummary { snapshots, ..ReadSummary::default() }, effects)
-            }
-            None => self.start_read(id, effects),
+            Some(snapshots) => self.handle_fetch_read(now, id, ReadSummary { snapshots, ..ReadSummary::default() }),
+            None => self.start_read(id),
         }
     }
 
-    fn start_read(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
+    fn start_read(&mut self, id: FetchId) {
         let Some(pending) = self.fetches.get_mut(&id) else { return };
         if let FetchState::Parked(parked) = std::mem::replace(&mut pending.state, FetchState::Reading) {
             self.parked_fetches -= 1;
             for waiter in parked.waiters {
-                self.unpark(waiter.token, effects);
+                self.unpark(waiter.token);
             }
         }
 
         let PendingFetch { stream_id, fetch, .. } = &self.fetches[&id];
         let rotation = self.rotations.get(stream_id).copied().unwrap_or_default();
-        effects.push(Effect::ReadForFetch { id, first_index: rotation % fetch.partitions.len().max(1) });
+        self.effects.push(Effect::ReadForFetch { id, first_index: rotation % fetch.partitions.len().max(1) });
     }
 
     /// Completes a fetch with the available records, now or as soon as they are read.
-    pub(super) fn complete_fetch_early(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
+    pub(super) fn complete_fetch_early(&mut self, id: FetchId) {
         let Some(pending) = self.fetches.get_mut(&id) else { return };
         pending.skip_wait = true;
         if pending.is_parked() {
-            self.start_read(id, effects);
+            self.start_read(id);
         }
     }
 
-    pub(super) fn handle_fetch_read(
-        &mut self,
-        now: Instant,
-        id: FetchId,
-        summary: ReadSummary,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn handle_fetch_read(&mut self, now: Instant, id: FetchId, summary: ReadSummary) {
         let Some(pending) = self.fetches.get(&id) else { return };
         assert!(!pending.is_parked(), "a fetch that is waiting for new records should have no read in progress");
 
@@ -236,8 +227,8 @@ impl SessionMachine {
             || now >= pending.deadline
             || self.draining
         {
-            self.remove_fetch(id, effects);
-            effects.push(Effect::Respond { id });
+            self.remove_fetch(id);
+            self.effects.push(Effect::Respond { id });
             return;
         }
 
@@ -251,7 +242,7 @@ impl SessionMachine {
         } else {
             (FetchThresholdUnit::Records, records_missing)
         };
-        self.park_fetch_waiters(id, unit, missing, &summary.snapshots, effects);
+        self.park_fetch_waiters(id, unit, missing, &summary.snapshots);
     }
 
     /// Stores the progress of a fetch that keeps waiting, so that its next read does not check the same records again.
@@ -261,8 +252,8 @@ impl SessionMachine {
 
         let earlier = (*deadline).min(now + SKIP_REPORT_DELAY);
         let previous = std::mem::replace(deadline, earlier);
-        self.remove_deadline(previous, id);
-        self.add_deadline(earlier, id);
+        self.deadlines.remove(&(previous, id));
+        self.deadlines.insert((earlier, id));
     }
 
     fn park_fetch_waiters(
@@ -271,7 +262,6 @@ impl SessionMachine {
         unit: FetchThresholdUnit,
         missing: u64,
         snapshots: &[PartitionSnapshot],
-        effects: &mut Vec<Effect>,
     ) {
         assert!(missing > 0, "a fetch that has enough data should not wait for more");
         let fetch = self.fetches[&id].fetch.clone();
@@ -293,7 +283,7 @@ impl SessionMachine {
             } else {
                 (Some(unit.end_position(snapshot)), unit.wake_at(unit.end_position(snapshot) + distance))
             };
-            let token = self.park(WaiterOwner::Fetch(id, i), partition_of(request), wake_at, snapshot.epoch, effects);
+            let token = self.park(WaiterOwner::Fetch(id, i), partition_of(request), wake_at, snapshot.epoch);
             waiters.push(PartitionWaiter { token, epoch: snapshot.epoch, counted_up_to: counted });
         }
 
@@ -304,40 +294,28 @@ impl SessionMachine {
         pending.has_waited = true;
     }
 
-    pub(super) fn handle_fetch_wakeup(
-        &mut self,
-        id: FetchId,
-        index: usize,
-        ready: bool,
-        view: &impl PartitionView,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn handle_fetch_wakeup(&mut self, id: FetchId, index: usize, ready: bool, view: &impl PartitionView) {
         let Some(pending) = self.fetches.get_mut(&id) else { return };
         let FetchState::Parked(parked) = &mut pending.state else { return };
 
         let request = &pending.fetch.partitions[index];
         let waiter = &mut parked.waiters[index];
-        let snapshot = match classify_position(request, view.snapshot_for(request, pending.fetch.isolation)) {
-            ReaderPosition::Behind(snapshot) | ReaderPosition::AtEnd(snapshot)
-                if ready && snapshot.epoch == waiter.epoch =>
-            {
-                snapshot
-            }
-            ReaderPosition::Ahead(snapshot) if ready && snapshot.epoch == waiter.epoch => snapshot,
-            // The client must see any other change.
-            _ => return self.complete_fetch_early(id, effects),
+        let position = classify_position(request, view.snapshot_for(request, pending.fetch.isolation));
+        // The client must see any change other than new records.
+        let Some(snapshot) = position.in_epoch(waiter.epoch).filter(|_| ready) else {
+            return self.complete_fetch_early(id);
         };
 
         let Some(counted) = waiter.counted_up_to else {
             // This follower has reached the requested offset, or a transaction may have ended.
-            return self.start_read(id, effects);
+            return self.start_read(id);
         };
 
         let current = parked.unit.end_position(&snapshot);
         parked.missing = parked.missing.saturating_sub(current.saturating_sub(counted));
         waiter.counted_up_to = Some(current);
         if parked.missing == 0 {
-            return self.start_read(id, effects);
+            return self.start_read(id);
         }
 
         let unit = parked.unit;
@@ -345,46 +323,33 @@ impl SessionMachine {
         let distance = parked.wake_distance;
         if missing > parked.next_round_threshold {
             let partition = partition_of(request);
-            let token = self.park(
-                WaiterOwner::Fetch(id, index),
-                partition,
-                unit.wake_at(current + distance),
-                snapshot.epoch,
-                effects,
-            );
+            let token =
+                self.park(WaiterOwner::Fetch(id, index), partition, unit.wake_at(current + distance), snapshot.epoch);
             if let Some(PendingFetch { state: FetchState::Parked(parked), .. }) = self.fetches.get_mut(&id) {
                 parked.waiters[index].token = token;
             }
             return;
         }
 
-        self.recount_and_repark_fetch(id, view, effects);
+        self.recount_and_repark_fetch(id, view);
     }
 
     /// Recounts the data of all the fetch's partitions, and parks their waiters again at a shorter distance.
-    fn recount_and_repark_fetch(&mut self, id: FetchId, view: &impl PartitionView, effects: &mut Vec<Effect>) {
+    fn recount_and_repark_fetch(&mut self, id: FetchId, view: &impl PartitionView) {
         let Some(pending) = self.fetches.get_mut(&id) else { return };
         let fetch = pending.fetch.clone();
         let FetchState::Parked(parked) = &mut pending.state else { return };
 
         let mut snapshots = Vec::with_capacity(parked.waiters.len());
         for (waiter, request) in parked.waiters.iter().zip(&fetch.partitions) {
-            let snapshot = match classify_position(request, view.snapshot_for(request, fetch.isolation)) {
-                ReaderPosition::Behind(snapshot)
-                | ReaderPosition::AtEnd(snapshot)
-                | ReaderPosition::Ahead(snapshot)
-                    if snapshot.epoch == waiter.epoch =>
-                {
-                    snapshot
-                }
-                _ => return self.complete_fetch_early(id, effects),
-            };
+            let position = classify_position(request, view.snapshot_for(request, fetch.isolation));
+            let Some(snapshot) = position.in_epoch(waiter.epoch) else { return self.complete_fetch_early(id) };
             match waiter.counted_up_to {
                 Some(counted) => {
                     parked.missing =
                         parked.missing.saturating_sub(parked.unit.end_position(&snapshot).saturating_sub(counted));
                 }
-                None if request.offset <= snapshot.high_watermark => return self.start_read(id, effects),
+                None if request.offset <= snapshot.high_watermark => return self.start_read(id),
                 None => {}
             }
             snapshots.push(snapshot);
@@ -393,29 +358,29 @@ impl SessionMachine {
         let unit = parked.unit;
         let missing = parked.missing;
         if missing == 0 {
-            return self.start_read(id, effects);
+            return self.start_read(id);
         }
 
         let tokens: Vec<_> = parked.waiters.iter().map(|waiter| waiter.token).collect();
         for token in tokens {
-            self.unpark(token, effects);
+            self.unpark(token);
         }
-        self.park_fetch_waiters(id, unit, missing, &snapshots, effects);
+        self.park_fetch_waiters(id, unit, missing, &snapshots);
     }
 
-    pub(super) fn reject_fetch(&mut self, id: FetchId, rejection: Refused, effects: &mut Vec<Effect>) {
-        self.remove_fetch(id, effects);
-        effects.push(Effect::Reject { id, rejection });
+    pub(super) fn reject_fetch(&mut self, id: FetchId, rejection: Refused) {
+        self.remove_fetch(id);
+        self.effects.push(Effect::Reject { id, rejection });
     }
 
-    fn remove_fetch(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
+    fn remove_fetch(&mut self, id: FetchId) {
         let Some(pending) = self.fetches.remove(&id) else { return };
         self.partition_count -= partition_weight(&pending.fetch);
-        self.remove_deadline(pending.deadline, id);
+        self.deadlines.remove(&(pending.deadline, id));
         if let FetchState::Parked(parked) = pending.state {
             self.parked_fetches -= 1;
             for waiter in parked.waiters {
-                self.unpark(waiter.token, effects);
+                self.unpark(waiter.token);
             }
         }
     }

@@ -57,6 +57,10 @@ pub(super) enum Input {
         id: FetchId,
         summary: ReadSummary,
     },
+    FetchReadFailed {
+        id: FetchId,
+        rejection: Refused,
+    },
     Wakeup {
         token: WaiterToken,
         ready: bool,
@@ -190,12 +194,13 @@ pub(super) enum WaiterOwner {
 }
 
 /// The state of all fetches and subscriptions of one connection.
+#[derive(Default)]
 pub(super) struct SessionMachine {
     pub(super) fetches: BTreeMap<FetchId, PendingFetch>,
     pub(super) subscriptions: BTreeMap<SubscriptionId, Subscription>,
     pub(super) subscription_by_stream: BTreeMap<StreamId, SubscriptionId>,
     waiters: BTreeMap<WaiterToken, (WaiterOwner, TopicPartition)>,
-    deadlines: BTreeSet<(Instant, FetchId)>,
+    pub(super) deadlines: BTreeSet<(Instant, FetchId)>,
     /// The token counter, shared by all sessions of the node because partitions know waiters by token alone.
     last_token: Arc<AtomicU64>,
     /// The number of partitions in all fetches and subscriptions. The long filter of a fetch counts as several.
@@ -208,65 +213,49 @@ pub(super) struct SessionMachine {
     pub(super) draining: bool,
     /// The filter that was parsed last: a consumer sends the same one with every fetch.
     last_filter: Option<Filter>,
+    /// The effects of the current step.
+    pub(super) effects: Vec<Effect>,
 }
 
 impl SessionMachine {
     /// Creates a connection's state machine, which takes its tokens from the node's counter.
     pub(super) fn new(last_token: Arc<AtomicU64>) -> Self {
-        Self {
-            fetches: BTreeMap::new(),
-            subscriptions: BTreeMap::new(),
-            subscription_by_stream: BTreeMap::new(),
-            waiters: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
-            last_token,
-            partition_count: 0,
-            parked_fetches: 0,
-            rotations: BTreeMap::new(),
-            draining: false,
-            last_filter: None,
-        }
+        Self { last_token, ..Self::default() }
     }
 
-    /// Handles one input and adds the resulting actions to `effects`.
-    pub(super) fn step(&mut self, now: Instant, input: Input, view: &impl PartitionView, effects: &mut Vec<Effect>) {
+    /// Handles one input and returns the resulting actions.
+    pub(super) fn step(&mut self, now: Instant, input: Input, view: &impl PartitionView) -> Vec<Effect> {
         match input {
-            Input::Fetch { stream_id, id, fetch } => self.handle_fetch(now, stream_id, id, fetch, view, effects),
-            Input::FetchReadCompleted { id, summary } => self.handle_fetch_read(now, id, summary, effects),
+            Input::Fetch { stream_id, id, fetch } => self.handle_fetch(now, stream_id, id, fetch, view),
+            Input::FetchReadCompleted { id, summary } => self.handle_fetch_read(now, id, summary),
+            Input::FetchReadFailed { id, rejection } => self.reject_fetch(id, rejection),
             Input::Wakeup { token, ready } => match self.waiters.remove(&token) {
-                Some((WaiterOwner::Fetch(id, index), _)) => self.handle_fetch_wakeup(id, index, ready, view, effects),
-                Some((WaiterOwner::Subscription(id, index), _)) => {
-                    self.handle_subscription_wakeup(id, index, view, effects)
-                }
+                Some((WaiterOwner::Fetch(id, index), _)) => self.handle_fetch_wakeup(id, index, ready, view),
+                Some((WaiterOwner::Subscription(id, index), _)) => self.handle_subscription_wakeup(id, index, view),
                 None => {}
             },
-            Input::Deadline => self.expire_fetches(now, effects),
-            Input::Subscribe { stream_id, id, subscribe } => self.subscribe(stream_id, id, subscribe, view, effects),
-            Input::Grant { stream_id, records, bytes } => self.grant_credit(stream_id, records, bytes, view, effects),
-            Input::Unsubscribe { stream_id, partitions } => self.unsubscribe(stream_id, &partitions, effects),
+            Input::Deadline => self.expire_fetches(now),
+            Input::Subscribe { stream_id, id, subscribe } => self.subscribe(stream_id, id, subscribe, view),
+            Input::Grant { stream_id, records, bytes } => self.grant_credit(stream_id, records, bytes, view),
+            Input::Unsubscribe { stream_id, partitions } => self.unsubscribe(stream_id, &partitions),
             Input::SubscriptionReadCompleted { subscription, index, outcome } => {
-                self.handle_subscription_read(subscription, index, outcome, view, effects)
+                self.handle_subscription_read(subscription, index, outcome, view)
             }
-            Input::Written { stream_id, bytes } => self.handle_bytes_written(stream_id, bytes, view, effects),
+            Input::Written { stream_id, bytes } => self.handle_bytes_written(stream_id, bytes, view),
             Input::StreamClosed { stream_id } => {
                 self.rotations.remove(&stream_id);
-                self.unsubscribe(stream_id, &[], effects);
-                let stream_fetches: Vec<_> = self
-                    .fetches
-                    .iter()
-                    .filter(|(_, pending)| pending.stream_id == stream_id)
-                    .map(|(id, _)| *id)
-                    .collect();
-                for id in stream_fetches {
-                    self.complete_fetch_early(id, effects);
+                self.unsubscribe(stream_id, &[]);
+                for id in self.select_fetches(|pending| pending.stream_id == stream_id) {
+                    self.complete_fetch_early(id);
                 }
             }
             Input::RightsChanged => {
-                self.complete_rejected_fetches(view, effects);
-                self.remove_rejected_partitions(view, effects);
+                self.complete_rejected_fetches(view);
+                self.remove_rejected_partitions(view);
             }
-            Input::Drain => self.drain(effects),
+            Input::Drain => self.drain(),
         }
+        std::mem::take(&mut self.effects)
     }
 
     /// Returns the time at which the next [`Input::Deadline`] is due.
@@ -279,31 +268,27 @@ impl SessionMachine {
         self.waiters.iter().map(|(token, (_, partition))| (*token, *partition)).collect()
     }
 
-    fn expire_fetches(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+    fn expire_fetches(&mut self, now: Instant) {
         while let Some(&(at, id)) = self.deadlines.first()
             && at <= now
         {
             self.deadlines.pop_first();
-            self.complete_fetch_early(id, effects);
+            self.complete_fetch_early(id);
         }
     }
 
     /// Completes the fetches that name a partition which the client cannot read here.
-    fn complete_rejected_fetches(&mut self, view: &impl PartitionView, effects: &mut Vec<Effect>) {
+    fn complete_rejected_fetches(&mut self, view: &impl PartitionView) {
         let is_rejected = |pending: &PendingFetch| pending.fetch.partitions.iter().any(|it| view.snapshot(it).is_err());
-        let rejected: Vec<_> =
-            self.fetches.iter().filter(|(_, pending)| is_rejected(pending)).map(|(id, _)| *id).collect();
-        for id in rejected {
-            self.complete_fetch_early(id, effects);
+        for id in self.select_fetches(is_rejected) {
+            self.complete_fetch_early(id);
         }
     }
 
-    fn drain(&mut self, effects: &mut Vec<Effect>) {
+    fn drain(&mut self) {
         self.draining = true;
-        let parked: Vec<_> =
-            self.fetches.iter().filter(|(_, pending)| pending.is_parked()).map(|(id, _)| *id).collect();
-        for id in parked {
-            self.reject_fetch(id, shutting_down_error(), effects);
+        for id in self.select_fetches(PendingFetch::is_parked) {
+            self.reject_fetch(id, shutting_down_error());
         }
     }
 
@@ -345,26 +330,21 @@ impl SessionMachine {
         partition: TopicPartition,
         wake_at: WakeAt,
         epoch: u64,
-        effects: &mut Vec<Effect>,
     ) -> WaiterToken {
         let token = self.last_token.fetch_add(1, Ordering::Relaxed) + 1;
         self.waiters.insert(token, (owner, partition));
-        effects.push(Effect::Park { token, partition, wake_at, epoch });
+        self.effects.push(Effect::Park { token, partition, wake_at, epoch });
         token
     }
 
-    pub(super) fn unpark(&mut self, token: WaiterToken, effects: &mut Vec<Effect>) {
+    pub(super) fn unpark(&mut self, token: WaiterToken) {
         if let Some((_, partition)) = self.waiters.remove(&token) {
-            effects.push(Effect::Unpark { token, partition });
+            self.effects.push(Effect::Unpark { token, partition });
         }
     }
 
-    pub(super) fn add_deadline(&mut self, at: Instant, id: FetchId) {
-        self.deadlines.insert((at, id));
-    }
-
-    pub(super) fn remove_deadline(&mut self, at: Instant, id: FetchId) {
-        self.deadlines.remove(&(at, id));
+    fn select_fetches(&self, is_selected: impl Fn(&PendingFetch) -> bool) -> Vec<FetchId> {
+        self.fetches.iter().filter(|(_, pending)| is_selected(pending)).map(|(id, _)| *id).collect()
     }
 }
 
@@ -382,6 +362,14 @@ pub(super) enum ReaderPosition {
     AtEnd(PartitionSnapshot),
     /// The offset is above a follower's watermark, which will reach it.
     Ahead(PartitionSnapshot),
+}
+
+impl ReaderPosition {
+    /// Returns the snapshot, unless the read is rejected or the leader epoch is no longer `epoch`.
+    pub(super) fn in_epoch(self, epoch: u64) -> Option<PartitionSnapshot> {
+        let (Self::Behind(snapshot) | Self::AtEnd(snapshot) | Self::Ahead(snapshot)) = self else { return None };
+        (snapshot.epoch == epoch).then_some(snapshot)
+    }
 }
 
 /// Compares a reader's offset with the partition's log start and high watermark. Only an offset below the log start is

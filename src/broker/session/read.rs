@@ -429,6 +429,9 @@ pub(super) struct PreparedDelivery {
     pub(super) permit: Option<BytePermit>,
 }
 
+/// The result of a read for a subscription, with its delivery if it has one.
+pub(super) type SubscriptionRead = Result<(ReadOutcome, Option<PreparedDelivery>), Refused>;
+
 /// Builds the delivery that notifies the client that a partition was removed from its subscription.
 pub(super) fn partition_removed_notice(broker: &Broker, request: &FetchPartition, rejection: Refused) -> api::Delivery {
     api::Delivery {
@@ -445,17 +448,14 @@ pub(super) async fn read_for_subscription(
     request: FetchPartition,
     records_max: u64,
     bytes_max: u64,
-) -> (ReadOutcome, Option<PreparedDelivery>) {
+) -> SubscriptionRead {
     let snapshot = match classify_position(&request, broker.snapshot(&request)) {
-        ReaderPosition::Rejected(rejection) => return (ReadOutcome::Rejected(rejection), None),
-        ReaderPosition::AtEnd(_) | ReaderPosition::Ahead(_) => return (ReadOutcome::Empty, None),
+        ReaderPosition::Rejected(rejection) => return Err(rejection),
+        ReaderPosition::AtEnd(_) | ReaderPosition::Ahead(_) => return Ok((ReadOutcome::Empty, None)),
         ReaderPosition::Behind(snapshot) => snapshot,
     };
 
-    let handle = match broker.find_partition(Operation::Read, partition_of(&request)) {
-        Ok(handle) => handle,
-        Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
-    };
+    let handle = broker.find_partition(Operation::Read, partition_of(&request))?;
 
     await_downloads(&broker, &[(&request, request.offset)]).await;
 
@@ -480,17 +480,14 @@ pub(super) async fn read_for_subscription(
     let mut reservation = PoolReservation::new(&broker);
     let read_bytes = bytes_max.min(broker.response_pool.response_bytes_max());
     let read_bytes = u64::from(broker.meter().limit_response_bytes(u32::try_from(read_bytes).unwrap_or(u32::MAX)));
-    let batches = match reservation.read((&handle, false), request.offset, read_bytes, select).await {
-        Ok(Read::Batches(batches)) => batches,
-        Ok(Read::Deferred) => Vec::new(),
-        Ok(Read::Rejected(rejection)) | Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
+    let batches = match reservation.read((&handle, false), request.offset, read_bytes, select).await? {
+        Read::Batches(batches) => batches,
+        Read::Deferred => Vec::new(),
+        Read::Rejected(rejection) => return Err(rejection),
     };
-    let mut batches = match reservation.keep_committed(&handle, request.offset, batches).await {
-        Ok(committed) => committed,
-        Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
-    };
+    let mut batches = reservation.keep_committed(&handle, request.offset, batches).await?;
     let Some(last) = batches.last() else {
-        return (oversized.map_or(ReadOutcome::Empty, |bytes| ReadOutcome::TooLarge { bytes }), None);
+        return Ok((oversized.map_or(ReadOutcome::Empty, |bytes| ReadOutcome::TooLarge { bytes }), None));
     };
 
     let end = if last.is_gap() { last.end_offset } else { last.end_offset.min(end) };
@@ -509,5 +506,5 @@ pub(super) async fn read_for_subscription(
         Some(next_offset) => ReadOutcome::Filtered { records, bytes, next_offset },
         None => ReadOutcome::Batches { records, bytes },
     };
-    (outcome, Some(PreparedDelivery { delivery, body, permit: reservation.permit }))
+    Ok((outcome, Some(PreparedDelivery { delivery, body, permit: reservation.permit })))
 }

@@ -44,6 +44,7 @@ pub(super) fn credit_bytes(bytes: u64) -> u64 {
 }
 
 /// State of one push subscription.
+#[derive(Default)]
 pub(super) struct Subscription {
     stream_id: StreamId,
     filter: Option<Filter>,
@@ -138,14 +139,13 @@ impl SessionMachine {
         id: SubscriptionId,
         subscribe: api::Subscribe,
         view: &impl PartitionView,
-        effects: &mut Vec<Effect>,
     ) {
         let admitted = self.check_admission(subscribe.partitions.len());
         let filter = match admitted.and_then(|()| self.parse_filter(&subscribe.filter)) {
             Ok(filter) => filter,
             Err(rejection) => {
                 for partition in subscribe.partitions {
-                    effects.push(Effect::NotifyRemoval { stream_id, partition, rejection: rejection.clone() });
+                    self.effects.push(Effect::NotifyRemoval { stream_id, partition, rejection: rejection.clone() });
                 }
                 return;
             }
@@ -164,58 +164,30 @@ impl SessionMachine {
         let accepts_gaps = subscribe.accepts_gaps || filter.is_some();
         let previous = self.subscription_by_stream.insert(stream_id, id);
         assert!(previous.is_none(), "actor should reject a second subscription on a stream");
-        self.subscriptions.insert(
-            id,
-            Subscription {
-                stream_id,
-                filter,
-                accepts_gaps,
-                credit,
-                partitions,
-                ready,
-                reading: None,
-                unwritten_bytes: 0,
-            },
-        );
+        let subscription =
+            Subscription { stream_id, filter, accepts_gaps, credit, partitions, ready, ..Subscription::default() };
+        self.subscriptions.insert(id, subscription);
 
-        self.schedule_reads(id, view, effects);
+        self.schedule_reads(id, view);
     }
 
-    pub(super) fn grant_credit(
-        &mut self,
-        stream_id: StreamId,
-        records: u32,
-        bytes: u32,
-        view: &impl PartitionView,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn grant_credit(&mut self, stream_id: StreamId, records: u32, bytes: u32, view: &impl PartitionView) {
         let Some(&id) = self.subscription_by_stream.get(&stream_id) else { return };
         if let Some(subscription) = self.subscriptions.get_mut(&id) {
             subscription.credit.grant(records, bytes);
-            self.schedule_reads(id, view, effects);
+            self.schedule_reads(id, view);
         }
     }
 
-    pub(super) fn handle_bytes_written(
-        &mut self,
-        stream_id: StreamId,
-        bytes: u64,
-        view: &impl PartitionView,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn handle_bytes_written(&mut self, stream_id: StreamId, bytes: u64, view: &impl PartitionView) {
         let Some(&id) = self.subscription_by_stream.get(&stream_id) else { return };
         if let Some(subscription) = self.subscriptions.get_mut(&id) {
             subscription.unwritten_bytes = subscription.unwritten_bytes.saturating_sub(bytes);
-            self.schedule_reads(id, view, effects);
+            self.schedule_reads(id, view);
         }
     }
 
-    pub(super) fn unsubscribe(
-        &mut self,
-        stream_id: StreamId,
-        partitions: &[TopicPartition],
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn unsubscribe(&mut self, stream_id: StreamId, partitions: &[TopicPartition]) {
         let Some(&id) = self.subscription_by_stream.get(&stream_id) else { return };
         let Some(subscription) = self.subscriptions.get(&id) else { return };
 
@@ -228,7 +200,7 @@ impl SessionMachine {
             .collect();
 
         for index in removed {
-            self.remove_partition(id, index, effects);
+            self.remove_partition(id, index);
         }
 
         if partitions.is_empty() {
@@ -238,57 +210,52 @@ impl SessionMachine {
     }
 
     /// Removes from all subscriptions the partitions that the client cannot read here, and notifies it.
-    pub(super) fn remove_rejected_partitions(&mut self, view: &impl PartitionView, effects: &mut Vec<Effect>) {
+    pub(super) fn remove_rejected_partitions(&mut self, view: &impl PartitionView) {
         let mut rejected = Vec::new();
         for (id, subscription) in &self.subscriptions {
             for (index, entry) in subscription.partitions.iter().enumerate() {
                 if let Some(rejection) = entry.as_ref().and_then(|entry| view.snapshot(&entry.request).err()) {
-                    rejected.push((*id, subscription.stream_id, index, rejection));
+                    rejected.push((*id, index, rejection));
                 }
             }
         }
 
         let mut affected = BTreeSet::new();
-        for (id, stream_id, index, rejection) in rejected {
-            if let Some(partition) = self.remove_partition(id, index, effects) {
-                effects.push(Effect::NotifyRemoval { stream_id, partition, rejection });
-            }
+        for (id, index, rejection) in rejected {
+            self.reject_partition(id, index, rejection);
             affected.insert(id);
         }
         // A removed partition may have held back the others while it saved credit.
         for id in affected {
-            self.schedule_reads(id, view, effects);
+            self.schedule_reads(id, view);
+        }
+    }
+
+    /// Removes a partition from its subscription, and notifies the client.
+    fn reject_partition(&mut self, id: SubscriptionId, index: usize, rejection: Refused) {
+        if let Some(partition) = self.remove_partition(id, index) {
+            let stream_id = self.subscriptions[&id].stream_id;
+            self.effects.push(Effect::NotifyRemoval { stream_id, partition, rejection });
         }
     }
 
     /// Removes a partition from its subscription. Its entry in `ready` is skipped later.
-    fn remove_partition(
-        &mut self,
-        id: SubscriptionId,
-        index: usize,
-        effects: &mut Vec<Effect>,
-    ) -> Option<FetchPartition> {
+    fn remove_partition(&mut self, id: SubscriptionId, index: usize) -> Option<FetchPartition> {
         let subscription = self.subscriptions.get_mut(&id)?;
         let removed = subscription.partitions[index].take()?;
         self.partition_count -= 1;
         if let Some(token) = removed.token {
-            self.unpark(token, effects);
+            self.unpark(token);
         }
         Some(removed.request)
     }
 
-    pub(super) fn handle_subscription_wakeup(
-        &mut self,
-        id: SubscriptionId,
-        index: usize,
-        view: &impl PartitionView,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn handle_subscription_wakeup(&mut self, id: SubscriptionId, index: usize, view: &impl PartitionView) {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
         let Some(entry) = &mut subscription.partitions[index] else { return };
         entry.token = None;
         subscription.ready.push_back(index);
-        self.schedule_reads(id, view, effects);
+        self.schedule_reads(id, view);
     }
 
     pub(super) fn handle_subscription_read(
@@ -297,7 +264,6 @@ impl SessionMachine {
         index: usize,
         outcome: ReadOutcome,
         view: &impl PartitionView,
-        effects: &mut Vec<Effect>,
     ) {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
         assert_eq!(
@@ -308,7 +274,7 @@ impl SessionMachine {
         let Some(entry) = &mut subscription.partitions[index] else {
             // The partition was removed during the read: discard the result.
             subscription.credit.complete_reservation(CreditAmount::default());
-            return self.schedule_reads(id, view, effects);
+            return self.schedule_reads(id, view);
         };
 
         entry.bytes_needed = 1;
@@ -328,7 +294,7 @@ impl SessionMachine {
                 subscription.unwritten_bytes += bytes;
                 subscription.ready.push_back(index);
                 let stream_id = subscription.stream_id;
-                effects.push(Effect::Deliver { stream_id, subscription: id, index, records });
+                self.effects.push(Effect::Deliver { stream_id, subscription: id, index, records });
             }
             ReadOutcome::Filtered { records, bytes, next_offset } => {
                 assert!(next_offset > entry.request.offset, "filtered read should check at least one record");
@@ -337,7 +303,7 @@ impl SessionMachine {
                 subscription.unwritten_bytes += filtered_backlog_bytes(bytes);
                 subscription.ready.push_back(index);
                 let stream_id = subscription.stream_id;
-                effects.push(Effect::Deliver { stream_id, subscription: id, index, records });
+                self.effects.push(Effect::Deliver { stream_id, subscription: id, index, records });
             }
             ReadOutcome::TooLarge { bytes } => {
                 entry.bytes_needed = credit_bytes(bytes);
@@ -350,19 +316,16 @@ impl SessionMachine {
             }
             ReadOutcome::Rejected(rejection) => {
                 subscription.credit.complete_reservation(CreditAmount::default());
-                let stream_id = subscription.stream_id;
-                if let Some(partition) = self.remove_partition(id, index, effects) {
-                    effects.push(Effect::NotifyRemoval { stream_id, partition, rejection });
-                }
+                self.reject_partition(id, index, rejection);
             }
         }
 
-        self.schedule_reads(id, view, effects);
+        self.schedule_reads(id, view);
     }
 
     /// Starts a read of the next partition that has data, if credit allows. At each partition without data, leaves a
     /// waiter for new records.
-    fn schedule_reads(&mut self, id: SubscriptionId, view: &impl PartitionView, effects: &mut Vec<Effect>) {
+    fn schedule_reads(&mut self, id: SubscriptionId, view: &impl PartitionView) {
         let Some(subscription) = self.subscriptions.get(&id) else { return };
 
         // Reserve credit for a batch that needs more than is free, by holding back later partitions: small batches
@@ -395,7 +358,7 @@ impl SessionMachine {
 
                     subscription.credit.reserve(CreditAmount { records: available.records, bytes });
                     subscription.reading = Some(index);
-                    effects.push(Effect::ReadForSubscription {
+                    self.effects.push(Effect::ReadForSubscription {
                         subscription: id,
                         index,
                         partition: entry.request.clone(),
@@ -410,15 +373,12 @@ impl SessionMachine {
                     snapshot.epoch,
                 ),
                 ReaderPosition::Rejected(rejection) => {
-                    let stream_id = subscription.stream_id;
-                    if let Some(partition) = self.remove_partition(id, index, effects) {
-                        effects.push(Effect::NotifyRemoval { stream_id, partition, rejection });
-                    }
+                    self.reject_partition(id, index, rejection);
                     continue;
                 }
             };
 
-            let token = self.park(WaiterOwner::Subscription(id, index), partition, wake_at, epoch, effects);
+            let token = self.park(WaiterOwner::Subscription(id, index), partition, wake_at, epoch);
             if let Some(entry) = self.subscriptions.get_mut(&id).and_then(|s| s.partitions[index].as_mut()) {
                 entry.token = Some(token);
             }

@@ -163,8 +163,7 @@ impl Harness {
                 },
             };
 
-            let mut effects = Vec::new();
-            self.machine.step(self.now, input, &ModelView(&self.partitions, &self.snapshot_count), &mut effects);
+            let effects = self.machine.step(self.now, input, &ModelView(&self.partitions, &self.snapshot_count));
             effects.into_iter().for_each(|effect| self.execute(effect));
         }
     }

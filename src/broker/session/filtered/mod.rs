@@ -13,7 +13,10 @@ mod tests;
 use super::{
     long_poll::{FetchFilter, bytes_max},
     machine::{ReadOutcome, ReaderPosition, classify_position},
-    read::{FetchData, PoolReservation, PreparedDelivery, READ_TIME_MAX, await_downloads, partition_response},
+    read::{
+        FetchData, PoolReservation, PreparedDelivery, READ_TIME_MAX, SubscriptionRead, await_downloads,
+        partition_response,
+    },
     view::{PartitionSnapshot, PartitionView, partition_of},
 };
 use crate::{Broker, partition::ReadResult};
@@ -206,10 +209,10 @@ pub(super) async fn read_for_subscription(
     filter: Filter,
     records_max: u64,
     bytes_max: u64,
-) -> (ReadOutcome, Option<PreparedDelivery>) {
+) -> SubscriptionRead {
     let snapshot = match classify_position(&request, broker.snapshot(&request)) {
-        ReaderPosition::Rejected(rejection) => return (ReadOutcome::Rejected(rejection), None),
-        ReaderPosition::AtEnd(_) | ReaderPosition::Ahead(_) => return (ReadOutcome::Empty, None),
+        ReaderPosition::Rejected(rejection) => return Err(rejection),
+        ReaderPosition::AtEnd(_) | ReaderPosition::Ahead(_) => return Ok((ReadOutcome::Empty, None)),
         ReaderPosition::Behind(snapshot) => snapshot,
     };
 
@@ -222,11 +225,10 @@ pub(super) async fn read_for_subscription(
         work_max: limits::FILTER_READ_WORK_MAX,
     };
     let mut reservation = PoolReservation::new(&broker);
-    let selection = match scan(&broker, &request, &filter, bounds, &mut reservation).await {
-        Ok(Some(selection)) if selection.next_offset > request.offset => selection,
-        Ok(Some(Selection { bytes_needed: Some(bytes), .. })) => return (ReadOutcome::TooLarge { bytes }, None),
-        Ok(_) => return (ReadOutcome::Empty, None),
-        Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
+    let selection = match scan(&broker, &request, &filter, bounds, &mut reservation).await? {
+        Some(selection) if selection.next_offset > request.offset => selection,
+        Some(Selection { bytes_needed: Some(bytes), .. }) => return Ok((ReadOutcome::TooLarge { bytes }, None)),
+        _ => return Ok((ReadOutcome::Empty, None)),
     };
 
     let Selection { body, records, next_offset, .. } = selection;
@@ -239,5 +241,5 @@ pub(super) async fn read_for_subscription(
     };
     let body = if body.is_empty() { Vec::new() } else { vec![body] };
     let prepared = PreparedDelivery { delivery, body, permit: reservation.permit };
-    (ReadOutcome::Filtered { records, bytes, next_offset }, Some(prepared))
+    Ok((ReadOutcome::Filtered { records, bytes, next_offset }, Some(prepared)))
 }

@@ -2,9 +2,7 @@
 
 use super::{
     actor::Request,
-    classic,
-    handle::CommittedOffset,
-    kafka,
+    classic, kafka,
     machine::{self, CommitOffset, CoordinatorMachine, Group, GroupType, Rejection, Reply},
     progress, self_assigning, transactions,
 };
@@ -232,11 +230,11 @@ pub(super) fn describe_group(
 }
 
 /// Returns all committed offsets of a group.
-pub(super) fn committed_offsets(machine: &CoordinatorMachine, name: &GroupName) -> Vec<CommittedOffset> {
+pub(super) fn committed_offsets(machine: &CoordinatorMachine, name: &GroupName) -> Vec<CommitOffset> {
     let Some(group) = machine.group(name) else { return Vec::new() };
     let committed = |partition: TopicPartition| {
         let machine::OffsetAndMetadata { offset, leader_epoch, metadata } = group.committed(partition)?.clone();
-        Some(CommittedOffset { partition, offset, leader_epoch, metadata })
+        Some(CommitOffset { partition, offset, leader_epoch, metadata })
     };
     group.partitions().into_iter().filter_map(committed).collect()
 }

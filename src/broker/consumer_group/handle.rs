@@ -4,6 +4,7 @@
 //! *Native* members speak Highwater's protocol, *Kafka* members speak Kafka's classic group protocol.
 
 use super::{
+    CommittedOffset,
     actor::{CoordinatorLogic, Request},
     classic, kafka,
     lag::ConsumerLagTracker,
@@ -111,19 +112,6 @@ impl<T> LostResponse for CoordinatorResponse<T> {
             "the consumer group coordinator has moved; look up the coordinator again",
         )))
     }
-}
-
-/// A group's committed offset for a partition, with its epoch and metadata.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommittedOffset {
-    /// The topic and partition.
-    pub partition: TopicPartition,
-    /// The next offset to consume.
-    pub offset: u64,
-    /// The leader epoch of the last consumed record; 0 if the client gave none.
-    pub leader_epoch: u64,
-    /// Opaque metadata from the client.
-    pub metadata: String,
 }
 
 /// The offsets of a consumer group.
@@ -275,11 +263,20 @@ impl Groups {
 
     pub(super) async fn call<T: Send + 'static>(
         &self,
-        group: &GroupName,
+        group: GroupName,
+        request: impl FnOnce(ResponseSlot<T>) -> Request,
+    ) -> Result<T, Refused> {
+        self.call_coordinator(self.coordinator_of(&group), ("consumer group", &group), Duration::ZERO, request).await
+    }
+
+    /// Like [`call`](Self::call), for a request that the coordinator may hold for `max_wait`.
+    async fn call_waiting<T: Send + 'static>(
+        &self,
+        group: GroupName,
         max_wait: Duration,
         request: impl FnOnce(ResponseSlot<T>) -> Request,
     ) -> Result<T, Refused> {
-        self.call_coordinator(self.coordinator_of(group), ("consumer group", group), max_wait, request).await
+        self.call_coordinator(self.coordinator_of(&group), ("consumer group", &group), max_wait, request).await
     }
 
     /// Like [`call`](Self::call), for any coordinator. The kind and name of the request's subject are for errors.
@@ -320,41 +317,35 @@ impl Groups {
 
     /// Adds a member to a group, or changes its subscription.
     pub async fn join(&self, join: api::Join) -> Result<api::Joined, Refused> {
-        let group = join.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::Join(join, slot)).await
+        self.call(join.group.clone(), |slot| Request::Join(join, slot)).await
     }
 
     /// Reports that a member is alive and which partitions it holds. Returns when its assignment changes or its wait
     /// has passed.
     pub async fn heartbeat(&self, heartbeat: api::Heartbeat) -> Result<api::HeartbeatAnswer, Refused> {
-        let group = heartbeat.group.clone();
         let max_wait = Duration::from_millis(heartbeat.wait_ms.into());
-        self.call(&group, max_wait, |slot| Request::Heartbeat(heartbeat, slot)).await
+        self.call_waiting(heartbeat.group.clone(), max_wait, |slot| Request::Heartbeat(heartbeat, slot)).await
     }
 
     /// Removes a native member from its group at the member's request.
     pub async fn leave(&self, leave: api::Leave) -> Result<api::Done, Refused> {
-        let group = leave.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::Leave(leave, slot)).await
+        self.call(leave.group.clone(), |slot| Request::Leave(leave, slot)).await
     }
 
     /// Sets the start offsets of partitions that have no committed offset, and returns the offsets in effect.
     pub async fn set_start_offsets(&self, start: api::Start) -> Result<api::Started, Refused> {
-        let group = start.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::Start(start, slot)).await
+        self.call(start.group.clone(), |slot| Request::Start(start, slot)).await
     }
 
     /// Commits offsets.
     pub async fn commit(&self, commit: api::Commit) -> Result<api::Committed, Refused> {
-        let group = commit.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::Commit(commit, slot)).await
+        self.call(commit.group.clone(), |slot| Request::Commit(commit, slot)).await
     }
 
     /// Describes a group's members and offsets. The coordinator confirms its leadership first, so the response is never
     /// stale.
     pub async fn describe(&self, describe: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
-        let group = describe.group;
-        let mut description = self.call(&group.clone(), Duration::ZERO, |slot| Request::Describe(group, slot)).await?;
+        let mut description = self.call(describe.group.clone(), |slot| Request::Describe(describe.group, slot)).await?;
 
         let uncommitted_start = description.uncommitted_start.unwrap_or(description.start);
         let tracker = self.lag_tracker();
@@ -368,56 +359,46 @@ impl Groups {
 
     /// Sets the committed offsets of a group without members.
     pub async fn reset(&self, reset: api::ResetGroup) -> Result<api::Done, Refused> {
-        let group = reset.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::Reset(reset, slot)).await
+        self.call(reset.group.clone(), |slot| Request::Reset(reset, slot)).await
     }
 
     /// Sets a group's offsets in topics that are being restored. The cluster must have feature level 3.
     pub async fn restore_offsets(&self, restore: api::RestoreOffsets) -> Result<api::Done, Refused> {
-        let group = restore.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::RestoreOffsets(restore, slot)).await
+        self.call(restore.group.clone(), |slot| Request::RestoreOffsets(restore, slot)).await
     }
 
     pub(crate) async fn export(&self, group: &GroupName) -> Result<api::GroupState, Refused> {
-        self.call(group, Duration::ZERO, |slot| Request::Export(group.clone(), slot)).await
+        self.call(group.clone(), |slot| Request::Export(group.clone(), slot)).await
     }
 
     pub(crate) async fn set_start_position(&self, command: machine::SetStartPosition) -> Result<api::Done, Refused> {
-        let group = command.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::SetStartPosition(command, slot)).await
+        self.call(command.group.clone(), |slot| Request::SetStartPosition(command, slot)).await
     }
 
     /// Copies a group's offsets from the source of a mirror. The cluster must have feature level 4.
     pub async fn mirror_offsets(&self, offsets: api::MirrorOffsets) -> Result<api::Committed, Refused> {
-        let group = offsets.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::MirrorOffsets(offsets, slot)).await
+        self.call(offsets.group.clone(), |slot| Request::MirrorOffsets(offsets, slot)).await
     }
 
     /// Deletes committed offsets, unless the group has native members or a Kafka member reads one of the topics.
     pub async fn delete_offsets(&self, delete: api::DeleteOffsets) -> Result<api::Done, Refused> {
-        let group = delete.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::DeleteOffsets(delete, slot)).await
+        self.call(delete.group.clone(), |slot| Request::DeleteOffsets(delete, slot)).await
     }
 
     /// Removes a group without members.
     pub async fn delete(&self, delete: api::DeleteGroup) -> Result<api::Done, Refused> {
-        let group = delete.group;
-        self.call(&group.clone(), Duration::ZERO, |slot| Request::Delete(group, slot)).await
+        self.call(delete.group.clone(), |slot| Request::Delete(delete.group, slot)).await
     }
 
     /// Adds a self-assigning member. Like all their commands, this needs [`api::SELF_ASSIGNMENT_SINCE`].
     pub async fn register(&self, register: api::RegisterMember, timeout_ms: u32) -> Result<api::Done, Refused> {
         let group = register.group.clone();
-        self.call(&group, Duration::ZERO, |slot| {
-            Request::SelfAssigning(SelfAssigning::Register(register, timeout_ms, slot))
-        })
-        .await
+        self.call(group, |slot| Request::SelfAssigning(SelfAssigning::Register(register, timeout_ms, slot))).await
     }
 
     /// Commits offsets for self-assigning members.
     pub async fn commit_unfenced(&self, commit: api::CommitUnfenced) -> Result<api::Committed, Refused> {
-        let group = commit.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Commit(commit, slot))).await
+        self.call(commit.group.clone(), |slot| Request::SelfAssigning(SelfAssigning::Commit(commit, slot))).await
     }
 
     /// Acquires or renews a client's locks on partitions.
@@ -430,51 +411,47 @@ impl Groups {
         let held = async {
             tokio::time::sleep(SLOW_RENEWAL).await;
             let check = |slot| Request::SelfAssigning(SelfAssigning::CheckLocks(lock.clone(), slot));
-            self.call(&lock.group, Duration::ZERO, check).await
+            self.call(lock.group.clone(), check).await
         };
         tokio::select! {
             biased;
-            result = self.call(&lock.group, Duration::ZERO, commit) => result,
+            result = self.call(lock.group.clone(), commit) => result,
             Ok(Some(locked)) = held => Ok(locked),
         }
     }
 
     /// Releases a client's locks on partitions.
     pub async fn unlock(&self, unlock: api::UnlockPartitions) -> Result<api::Done, Refused> {
-        let group = unlock.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Unlock(unlock, slot))).await
+        self.call(unlock.group.clone(), |slot| Request::SelfAssigning(SelfAssigning::Unlock(unlock, slot))).await
     }
 
     /// Replaces a group's settings.
     pub async fn configure(&self, configure: api::ConfigureGroup) -> Result<api::Done, Refused> {
         let group = configure.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Configure(configure, slot)))
-            .await
+        self.call(group, |slot| Request::SelfAssigning(SelfAssigning::Configure(configure, slot))).await
     }
 
     /// Returns a group's settings, clients and offsets. The response is never stale.
     pub async fn read(&self, read: api::ReadGroup) -> Result<api::GroupRead, Refused> {
-        let group = read.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::SelfAssigning(SelfAssigning::Read(read, slot))).await
+        self.call(read.group.clone(), |slot| Request::SelfAssigning(SelfAssigning::Read(read, slot))).await
     }
 
     /// Joins a member by Kafka's protocol; returns when the rebalance has gathered the group's members.
     pub async fn join_classic(&self, join: classic::JoinRequest) -> classic::Outcome<classic::JoinResponse> {
-        let group = join.group.clone();
         let max_wait = join.rebalance_timeout.max(join.session_timeout);
-        self.call(&group, max_wait, |slot| Request::Classic(classic::Request::Join(join, slot))).await
+        let group = join.group.clone();
+        self.call_waiting(group, max_wait, |slot| Request::Classic(classic::Request::Join(join, slot))).await
     }
 
     /// Gets a Kafka member's assignment; returns once the group's leader has assigned the partitions.
     pub async fn sync_classic(&self, sync: classic::SyncRequest) -> classic::Outcome<classic::SyncResponse> {
         let group = sync.identity.group.clone();
-        self.call(&group, SYNC_TIMEOUT, |slot| Request::Classic(classic::Request::Sync(sync, slot))).await
+        self.call_waiting(group, SYNC_TIMEOUT, |slot| Request::Classic(classic::Request::Sync(sync, slot))).await
     }
 
     /// Handles a Kafka member's heartbeat.
     pub async fn heartbeat_classic(&self, identity: classic::MemberIdentity) -> classic::Outcome<()> {
-        let group = identity.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Heartbeat(identity, slot))).await
+        self.call(identity.group.clone(), |slot| Request::Classic(classic::Request::Heartbeat(identity, slot))).await
     }
 
     /// Removes Kafka members, each named by its member id or its instance id.
@@ -483,8 +460,7 @@ impl Groups {
         group: GroupName,
         members: Vec<(String, Option<String>)>,
     ) -> Result<Vec<Result<(), classic::GroupError>>, Refused> {
-        let name = group.clone();
-        self.call(&name, Duration::ZERO, |slot| Request::Classic(classic::Request::Leave(group, members, slot))).await
+        self.call(group.clone(), |slot| Request::Classic(classic::Request::Leave(group, members, slot))).await
     }
 
     /// Commits offsets for a member that speaks Kafka's protocol, or for a non-member while the group has no members.
@@ -494,8 +470,7 @@ impl Groups {
         offsets: Vec<api::CommitOffset>,
     ) -> classic::Outcome<api::Committed> {
         let group = identity.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Commit(identity, offsets, slot)))
-            .await
+        self.call(group, |slot| Request::Classic(classic::Request::Commit(identity, offsets, slot))).await
     }
 
     /// Handles a heartbeat of Kafka's consumer protocol or of a share group. `metadata_version` is that of the topics
@@ -507,31 +482,30 @@ impl Groups {
     ) -> classic::Outcome<kafka::HeartbeatResponse> {
         let group = heartbeat.group.clone();
         let request = |slot| Request::Kafka(kafka::Request::Heartbeat(Box::new(heartbeat), metadata_version, slot));
-        self.call(&group, Duration::ZERO, request).await
+        self.call(group, request).await
     }
 
     /// Checks that a member of Kafka's consumer protocol states its current epoch.
     pub async fn check_member_epoch(&self, identity: classic::MemberIdentity) -> classic::Outcome<()> {
-        let group = identity.group.clone();
-        self.call(&group, Duration::ZERO, |slot| Request::Kafka(kafka::Request::CheckEpoch(identity, slot))).await
+        self.call(identity.group.clone(), |slot| Request::Kafka(kafka::Request::CheckEpoch(identity, slot))).await
     }
 
     /// Describes a group whose partitions the coordinator assigns for Kafka clients; `None` if it does not exist.
     pub async fn describe_kafka(&self, group: GroupName) -> Result<Option<kafka::GroupDescription>, Refused> {
-        self.call(&group, Duration::ZERO, |slot| Request::Kafka(kafka::Request::Describe(group.clone(), slot))).await
+        self.call(group.clone(), |slot| Request::Kafka(kafka::Request::Describe(group, slot))).await
     }
 
     /// Creates a share group unless it exists. Fails if the group has members or another type. The cluster must have
     /// [`kafka::GroupType::FEATURE_LEVEL`].
     pub async fn ensure_empty_share_group(&self, group: GroupName) -> Result<(), Refused> {
         let request = |slot| Request::Kafka(kafka::Request::EnsureEmptyShareGroup(group.clone(), slot));
-        self.call(&group, Duration::ZERO, request).await.map(drop)
+        self.call(group.clone(), request).await.map(drop)
     }
 
     /// Stores the options of an existing group of Kafka clients. The cluster must have their feature level.
     pub async fn set_kafka_options(&self, group: GroupName, options: machine::KafkaOptions) -> Result<(), Refused> {
         let request = |slot| Request::Classic(classic::Request::SetOptions(group.clone(), options, slot));
-        self.call(&group, Duration::ZERO, request).await.map(drop)
+        self.call(group.clone(), request).await.map(drop)
     }
 
     /// Deletes committed offsets of an existing group, for a client that may commit by Kafka's protocol.
@@ -541,27 +515,18 @@ impl Groups {
         partitions: Vec<TopicPartition>,
     ) -> classic::Outcome<api::Committed> {
         let group = identity.group.clone();
-        self.call(&group, Duration::ZERO, |slot| {
-            Request::Classic(classic::Request::DeleteOffsets(identity, partitions, slot))
-        })
-        .await
+        self.call(group, |slot| Request::Classic(classic::Request::DeleteOffsets(identity, partitions, slot))).await
     }
 
-    /// Returns all committed offsets of a group, none if it does not exist. The response is never stale.
-    pub async fn committed_offsets(&self, group: GroupName) -> Result<Vec<CommittedOffset>, Refused> {
-        Ok(self.fetch_offsets(group).await?.committed)
-    }
-
-    /// Like [`committed_offsets`](Self::committed_offsets), with the partitions whose offsets are unstable.
+    /// Returns the committed offsets of a group, none if it does not exist, and the partitions whose offsets are
+    /// unstable. The response is never stale.
     pub async fn fetch_offsets(&self, group: GroupName) -> Result<GroupOffsets, Refused> {
-        let name = group.clone();
-        self.call(&name, Duration::ZERO, |slot| Request::Classic(classic::Request::FetchOffsets(group, slot))).await
+        self.call(group.clone(), |slot| Request::Classic(classic::Request::FetchOffsets(group, slot))).await
     }
 
     /// Describes a group for Kafka clients; `None` if it does not exist.
     pub async fn describe_classic(&self, group: GroupName) -> Result<Option<classic::GroupDescription>, Refused> {
-        let name = group.clone();
-        self.call(&name, Duration::ZERO, |slot| Request::Classic(classic::Request::Describe(group, slot))).await
+        self.call(group.clone(), |slot| Request::Classic(classic::Request::Describe(group, slot))).await
     }
 
     /// Lists, for Kafka clients, the groups that this node currently coordinates.

@@ -16,8 +16,9 @@ mod progress;
 mod self_assigning;
 mod transactions;
 
-pub use handle::{ClusterView, CommittedOffset, GroupListing, GroupOffsets, Groups};
+pub use handle::{ClusterView, GroupListing, GroupOffsets, Groups};
 pub use lag::{ConsumerLagTracker, Lag, WatermarkSamples};
+pub use machine::CommitOffset as CommittedOffset;
 pub use progress::TopicProgress;
 pub use transactions::{Executed, MarkerDelivery};
 

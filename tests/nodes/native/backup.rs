@@ -223,7 +223,7 @@ fn restored_consumer_groups_continue_at_their_offsets_even_if_they_have_members(
         drop(member);
 
         // This is what Kafka clients are told. An epoch of the old topic would look like a truncation to them.
-        let offsets = cluster.node(NodeId(1)).unwrap().groups().committed_offsets(AUDIT).await.unwrap();
+        let offsets = cluster.node(NodeId(1)).unwrap().groups().fetch_offsets(AUDIT).await.unwrap().committed;
         let offsets: Vec<_> = offsets.iter().map(|it| (it.offset, it.leader_epoch, it.metadata.as_str())).collect();
         assert_eq!(offsets, [(5, 0, "note")]);
 

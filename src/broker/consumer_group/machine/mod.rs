@@ -38,13 +38,7 @@ mod transactions;
 
 pub use assign::assign;
 pub use checkpoint::CHECKPOINT_VERSION;
-pub use command::{
-    COMMIT, COMMIT_UNFENCED, CONFIGURE, Command, Commit, CommitOffset, DELETE, DELETE_OFFSETS, Delete, DeleteOffsets,
-    EXPIRE, Expire, JOIN, Join, LEAVE, LOCK, Leave, MIRROR_OFFSETS, MirrorOffsets, RECONCILE, REGISTER, RESET,
-    RESTORE_OFFSETS, Reconcile, Reset, RestoreOffsets, SET_KAFKA_OPTIONS, SET_START_OFFSETS, STORE_ROSTER,
-    SetKafkaOptions, Start, StoreRoster, TOPICS_CHANGED, TopicInfo, TopicsChanged, UNLOCK,
-};
-pub use command::{ENSURE_EMPTY_SHARE_GROUP, KAFKA_HEARTBEAT, SET_START_POSITION, SetStartPosition};
+pub use command::*;
 pub use kafka::{Assignor, GroupType, KafkaHeartbeat, KafkaMember, MemberStage, to_native_id};
 pub use reply::{Effect, Rejection, Reply};
 pub use roster::{OpaqueBytes, Roster, RosterMember};

@@ -100,8 +100,7 @@ impl Groups {
         let offsets = offsets.into_iter().map(convert::to_commit_offset).collect();
         let member = member.map(|member| (member, generation, sequence));
         let stage = Box::new(StageOffsets { ticket, group: group.clone(), member, offsets });
-        self.call(&group, Duration::ZERO, |slot| actor::Request::Transaction(Request::Stage(stage, identity, slot)))
-            .await
+        self.call(group, |slot| actor::Request::Transaction(Request::Stage(stage, identity, slot))).await
     }
 
     /// Applies a marker to the offsets that its transaction has staged at a coordinator.

@@ -4,7 +4,7 @@ use crate::{
     Broker,
     consumer_group::OFFSETS_TOPIC_ID,
     operations::{
-        CommittedOffset, GroupOffsets,
+        GroupOffsets,
         classic::{self, Outcome},
     },
     security::auth::Resource,
@@ -63,11 +63,6 @@ impl AuthorizedGroups<'_> {
 
     /// Returns a consumer group's offsets; requires `Describe` on it. Topics that the caller may not describe are left
     /// out. Those that this node does not know yet remain, or the consumer would start as if it had no offset.
-    pub async fn committed_offsets(self, group: GroupName) -> Result<Vec<CommittedOffset>, Refused> {
-        Ok(self.fetch_offsets(group).await?.committed)
-    }
-
-    /// Like [`committed_offsets`](Self::committed_offsets), with the partitions whose offsets are unstable.
     pub async fn fetch_offsets(self, group: GroupName) -> Result<GroupOffsets, Refused> {
         self.0.check(Operation::Describe, (&group).into())?;
         let mut offsets = self.0.groups.fetch_offsets(group).await?;

@@ -56,7 +56,7 @@ async fn group_state(node: &TestNode) -> Option<&'static str> {
 }
 
 async fn committed_offsets(node: &TestNode) -> Vec<(u32, u64)> {
-    let committed = node.gateway.broker().groups().committed_offsets(BILLING).await.unwrap();
+    let committed = node.gateway.broker().groups().fetch_offsets(BILLING).await.unwrap().committed;
     committed.iter().map(|entry| (entry.partition.partition, entry.offset)).collect()
 }
 

@@ -13,12 +13,7 @@ use crate::{
     replica::{AppliedEntry, EntryAnnotation, Outbox, Outcome, RaftStatus, ReplicaLogic},
     runtime::ReplySlot,
 };
-use highwater_protocol::{
-    advice::Advice as _,
-    api::{Code, Refused},
-    limits,
-    types::TopicId,
-};
+use highwater_protocol::{advice::Advice as _, api::Code, limits, types::TopicId};
 use highwater_raft::machine::{Command as RawCommand, EntryContext, Machine as _};
 use std::{collections::VecDeque, sync::Arc};
 use tokio::time::Instant;
@@ -27,12 +22,8 @@ use tokio::time::Instant;
 /// request is in flight.
 const RETIRED_TOPIC_IDS_MAX: usize = 1024;
 
-/// Messages to the controller's replica on this node.
-#[derive(Debug)]
-pub(super) enum Request {
-    /// A controller command, which runs only if this replica leads, and the channel for its result.
-    Execute(RawCommand, ReplySlot<Result<ExecuteResponse, ExecuteError>>),
-}
+/// A controller command, which runs only if this node's replica leads, and the channel for its result.
+pub(super) type Request = (RawCommand, ExecuteReplySlot);
 
 pub(super) type ExecuteReplySlot = ReplySlot<Result<ExecuteResponse, ExecuteError>>;
 
@@ -60,7 +51,7 @@ impl ControllerLogic {
 
     /// Proposes a command, or rejects it if it fails the leader's checks.
     fn execute(&mut self, machine: &ControllerMachine, status: &RaftStatus, request: Request, out: &mut Outbox<Self>) {
-        let Request::Execute(command, slot) = request;
+        let (command, slot) = request;
         if !status.ready && [CREATE_TOPIC, ALTER_TOPIC, GRACE_PERIOD].contains(&command.kind) {
             // Commands of the previous leader may not be applied yet, and the precheck would miss them.
             return slot.respond(Err(ExecuteError::NotLeader { leader: status.leader }));
@@ -81,36 +72,33 @@ impl ControllerLogic {
             rejection.or_else(|| latest.precheck(&command, |node| replica_health.replica_capacity_of(node), level_of))
         };
 
-        match self.reject_stale_creation(machine, &command).or_else(precheck) {
+        if let Some(rejection) = self.reject_stale_creation(machine, &command).or_else(precheck) {
+            let mut error = rejection_to_api_error(&rejection);
             // A node that has just started has not reported its feature level (the commands that its release knows)
             // yet, so the rejection is retriable.
-            Some(
-                rejection @ (Rejection::UnsupportedByNode { node, .. } | Rejection::ClusterChangeUnsupported { node }),
-            ) if replica_health.feature_level_of(node).is_none() => {
-                slot.respond(Err(ExecuteError::Rejected(Refused {
-                    code: Code::NotReady,
-                    ..rejection_to_api_error(&rejection)
-                })));
+            if let Rejection::UnsupportedByNode { node, .. } | Rejection::ClusterChangeUnsupported { node } = rejection
+                && replica_health.feature_level_of(node).is_none()
+            {
+                error.code = Code::NotReady;
             }
-            Some(rejection) => slot.respond(Err(ExecuteError::Rejected(rejection_to_api_error(&rejection)))),
-            None => {
-                let raise = latest.feature_level_command_for(&command);
-                if let Some(Ok(Command::RaiseFeatureLevel(raise))) = raise.as_ref().and_then(Command::decode)
-                    && !is_removal(&command)
-                    && let Err(error) = self.state.check_no_node_is_down(raise.level)
-                {
-                    return slot.respond(Err(ExecuteError::Rejected(error)));
-                }
-                self.record_deletion(machine, &command);
-                if status.ready {
-                    self.projected.get_or_insert_with(|| machine.clone());
-                }
-                if let Some(raise) = raise {
-                    self.propose(raise, ReplySlot::ignored(), out);
-                }
-                self.propose(command, slot, out);
-            }
+            return slot.respond(Err(ExecuteError::Rejected(error)));
         }
+
+        let raise = latest.feature_level_command_for(&command);
+        if let Some(Ok(Command::RaiseFeatureLevel(raise))) = raise.as_ref().and_then(Command::decode)
+            && !is_removal(&command)
+            && let Err(error) = self.state.check_no_node_is_down(raise.level)
+        {
+            return slot.respond(Err(ExecuteError::Rejected(error)));
+        }
+        self.record_deletion(machine, &command);
+        if status.ready {
+            self.projected.get_or_insert_with(|| machine.clone());
+        }
+        if let Some(raise) = raise {
+            self.propose(raise, ReplySlot::ignored(), out);
+        }
+        self.propose(command, slot, out);
     }
 
     fn propose(&mut self, command: RawCommand, slot: ExecuteReplySlot, out: &mut Outbox<Self>) {
@@ -185,8 +173,7 @@ impl ReplicaLogic for ControllerLogic {
         received.push(request);
     }
 
-    fn handle_as_follower(&mut self, _: &ControllerMachine, status: &RaftStatus, request: Request) {
-        let Request::Execute(_, slot) = request;
+    fn handle_as_follower(&mut self, _: &ControllerMachine, status: &RaftStatus, (_, slot): Request) {
         slot.respond(Err(ExecuteError::NotLeader { leader: status.leader }));
     }
 

@@ -379,7 +379,7 @@ impl Controller {
             self.propose_racks().await;
         }
         let (slot, response) = ReplySlot::channel();
-        self.0.address.send(Request::Execute(command, slot));
+        self.0.address.send((command, slot));
         self.delays().timeout(timeout, response).await.unwrap_or(Err(ExecuteError::TimedOut))
     }
 
@@ -415,7 +415,7 @@ impl Controller {
             tokio::time::sleep(FIRST_REPORT_TIMEOUT / 20).await;
         }
         for command in self.unrecorded_racks() {
-            self.0.address.send(Request::Execute(command.encode(), ReplySlot::ignored()));
+            self.0.address.send((command.encode(), ReplySlot::ignored()));
         }
     }
 

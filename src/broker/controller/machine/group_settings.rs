@@ -1,10 +1,10 @@
 //! The settings of consumer groups, by Kafka's names for them. They are part of the metadata because they exist before
 //! and after their group, and because the leaders of partitions need those of share groups.
 
-use super::{ControllerMachine, Reply};
+use super::{ControllerMachine, Reply, security::Shared};
 use highwater_protocol::types::GroupName;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::{collections::BTreeMap, sync::Arc};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Number of the [`AlterGroupSettings`] command in the log.
 pub const ALTER_GROUP_SETTINGS: u8 = 55;
@@ -21,8 +21,9 @@ pub struct AlterGroupSettings {
 }
 
 /// The settings of all consumer groups that have any. Clones share them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AllGroupSettings(Arc<BTreeMap<GroupName, BTreeMap<String, String>>>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct AllGroupSettings(Shared<BTreeMap<GroupName, BTreeMap<String, String>>>);
 
 impl AllGroupSettings {
     /// Returns the settings by group.
@@ -35,21 +36,9 @@ impl AllGroupSettings {
     }
 }
 
-impl Serialize for AllGroupSettings {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.by_group().serialize(serializer)
-    }
-}
-
-impl<'de> Deserialize<'de> for AllGroupSettings {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        BTreeMap::deserialize(deserializer).map(|groups| Self(Arc::new(groups)))
-    }
-}
-
 impl ControllerMachine {
     pub(super) fn alter_group_settings(&mut self, AlterGroupSettings { group, changes }: AlterGroupSettings) -> Reply {
-        let groups = Arc::make_mut(&mut self.edit_metadata().group_settings.0);
+        let groups = self.edit_metadata().group_settings.0.edit();
         let mut settings = groups.remove(&group).unwrap_or_default();
         for (name, value) in changes {
             match value {

@@ -48,12 +48,7 @@ mod topics;
 pub use archive::{ArchiveRecord, FORK_ARCHIVE, ForkArchive};
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use cluster_command::*;
-pub use command::{
-    ALLOCATE_PRODUCER_IDS, ALTER_TOPIC, AllocateProducerIds, AlterTopic, BOOTSTRAP, Bootstrap, CREATE_TOPIC, Command,
-    CreateTopic, DELETE_TOPIC, DeleteTopic, RAISE_FEATURE_LEVEL, REGISTER_NODE, REPLICA_CAUGHT_UP, REPLICA_FAULTY,
-    RaiseFeatureLevel, RegisterNode, ReplicaCaughtUp, ReplicaFaulty, SET_CATCH_UP_RATE, Seed, SetCatchUpRate,
-    VOTERS_CHANGED, VotersChanged,
-};
+pub use command::*;
 pub use deleted_topics::{DeletedTopics, Deletion, EarlyPurge, PurgeCause};
 pub use grace_period::{GRACE_PERIOD, GracePeriod};
 pub use group_settings::{ALTER_GROUP_SETTINGS, AllGroupSettings, AlterGroupSettings};

@@ -35,10 +35,10 @@ pub struct ChangeSecurity {
 
 /// A value that its copies share until one of them is edited.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Shared<T: Eq>(Arc<T>);
+pub(super) struct Shared<T: Eq>(Arc<T>);
 
 impl<T: Clone + Eq> Shared<T> {
-    fn edit(&mut self) -> &mut T {
+    pub(super) fn edit(&mut self) -> &mut T {
         Arc::make_mut(&mut self.0)
     }
 }
@@ -177,11 +177,6 @@ impl Security {
     /// Returns the quotas, ordered by entity.
     pub fn quotas(&self) -> impl Iterator<Item = &Quota> {
         self.quotas.iter().map(Deref::deref)
-    }
-
-    /// Whether any quota is set.
-    pub fn has_quotas(&self) -> bool {
-        !self.quotas.is_empty()
     }
 
     /// Returns the most specific quota for a client, and its entity. As in Kafka, the user matters more than the client

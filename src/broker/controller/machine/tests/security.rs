@@ -155,7 +155,7 @@ fn most_specific_quota_applies_in_the_order_of_kafka() {
         assert_eq!(security.quota_for(&alice, "app", kind), Some((entity, limit)));
         security = security.with_changes(&[set(entity, None)]).unwrap();
     }
-    assert!(!security.has_quotas());
+    assert!(security.quotas().next().is_none());
 }
 
 /// Kafka's rules, written without the code under test.

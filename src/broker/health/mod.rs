@@ -13,6 +13,7 @@ mod storage;
 #[cfg(test)]
 mod tests;
 
+pub use crate::replica::Leader as LeaderHint;
 pub use lag::{FollowerProgress, LagTracker};
 pub use moves::describe_move;
 
@@ -56,15 +57,6 @@ pub struct PartitionCounts {
     pub leaderless: u32,
     /// Partitions with a majority of damaged replicas.
     pub offline: u32,
-}
-
-/// Where clients should look for a partition's leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LeaderHint {
-    /// The leader, if one is known.
-    pub node: Option<NodeId>,
-    /// The newest known leader epoch.
-    pub epoch: u64,
 }
 
 impl ClusterHealth {
@@ -118,7 +110,7 @@ impl ClusterHealth {
         let is_isolated = self.node_state(self.controller.node()) == NodeState::Isolated;
         // No epoch goes with an unreachable leader, so that a client that does reach it keeps it.
         let known = known.filter(|leader| is_isolated || leader.node.is_none_or(|node| self.is_reachable(node)));
-        known.map_or_else(LeaderHint::default, |leader| LeaderHint { node: leader.node, epoch: leader.epoch })
+        known.unwrap_or_default()
     }
 
     /// Counts the partitions of the whole cluster.
@@ -336,7 +328,7 @@ fn exclude(health: &mut RaftGroupHealth, reason: OutOfSyncReason, is_excluded: i
 }
 
 /// Returns the topic and the number of a partition; no topic for the controller and the coordinators.
-fn locate(metadata: &Metadata, placement: &Placement) -> (Option<TopicName>, u32) {
+pub(crate) fn locate(metadata: &Metadata, placement: &Placement) -> (Option<TopicName>, u32) {
     match placement.purpose {
         GroupPurpose::Partition(at) => (metadata.label_of(at.topic), at.partition),
         GroupPurpose::Controller | GroupPurpose::Coordinator => (None, 0),

@@ -353,9 +353,7 @@ impl Broker {
                 self.metadata(&query)?.into()
             }
             Message::InitProducer(_) => {
-                let producer =
-                    self.controller.allocate_producer_id(COMMAND_TIMEOUT).await.map_err(|e| e.to_api_error())?;
-                api::ProducerReady { producer, epoch: 0 }.into()
+                api::ProducerReady { producer: self.allocate_producer_id().await?, epoch: 0 }.into()
             }
             Message::InitTransactions(init) => self.init_transactions(init).boxed().await?.into(),
             Message::EnlistPartitions(enlist) => self.enlist_native_partitions(enlist).boxed().await?.into(),
@@ -434,8 +432,7 @@ impl Broker {
                 Done {}.into()
             }
             Message::PurgeSetAside(_) => {
-                let nodes = self.controller.metadata().nodes.keys().copied().collect();
-                crate::peer::recovery::purge_set_aside(&*self.peer_client, nodes).await?.into()
+                crate::peer::recovery::purge_set_aside(&*self.peer_client, self.nodes()).await?.into()
             }
             Message::AlterSecurity(alter) => self.alter_security(alter).await?.into(),
             Message::DescribeSecurity(_) => self.describe_security().into(),

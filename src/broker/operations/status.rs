@@ -4,9 +4,9 @@ use crate::{
     Broker,
     controller::{
         ReplicaProblem,
-        machine::{GroupPurpose, Metadata, ReplicaState},
+        machine::{Metadata, ReplicaState},
     },
-    health::ClusterHealth,
+    health::{ClusterHealth, locate},
     partition::Role,
     security::auth::Resource,
 };
@@ -128,11 +128,8 @@ impl Broker {
     /// Lists the unhealthy and catching-up replicas, from the metadata and from the health reports of their nodes.
     pub(super) fn unhealthy_replicas(&self, metadata: &Metadata) -> Vec<api::ReplicaStatus> {
         let replica_status = |group: &GroupId, node: NodeId, replica: u64, state| {
-            let purpose = metadata.groups.get(group).map(|placement| placement.purpose);
-            let topic_partition =
-                if let Some(GroupPurpose::Partition(topic_partition)) = purpose { Some(topic_partition) } else { None };
-            let topic = topic_partition.and_then(|topic_partition| metadata.label_of(topic_partition.topic));
-            let partition = topic_partition.map_or(0, |topic_partition| topic_partition.partition);
+            let (topic, partition) =
+                metadata.groups.get(group).map_or((None, 0), |placement| locate(metadata, placement));
             api::ReplicaStatus { group: group.0, topic, partition, node, replica, state }
         };
 

@@ -25,18 +25,14 @@ impl LetterHeaders {
     /// Kafka's names for the first headers of the history, without their prefix.
     const KAFKA_HISTORY: [&str; 6] = ["topic", "partition", "offset", "group", "delivery.count", "message"];
 
-    pub(super) fn new(topic: &TopicName, partition: u32, group: &GroupName) -> Self {
+    /// `protocol` is the queue's. The letters of a share group repeat their history under Kafka's names.
+    pub(super) fn new(topic: &TopicName, partition: u32, group: &GroupName, protocol: QueueProtocol) -> Self {
         let headers = DEAD_LETTER_HISTORY.map(|name| history_header(name, "")).into();
-        let mut letter = Self { headers, own_count: 0, failures: None, protocol: QueueProtocol::Native };
+        let mut letter = Self { headers, own_count: 0, failures: None, protocol };
         letter.set("topic", topic);
         letter.set("partition", &partition);
         letter.set("group", group);
         letter
-    }
-
-    /// Sets the queue's protocol. The letters of a share group repeat their history under Kafka's names.
-    pub(super) fn with_protocol(self, protocol: QueueProtocol) -> Self {
-        Self { protocol, ..self }
     }
 
     /// Sets the failures of the following records.

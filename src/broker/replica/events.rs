@@ -11,7 +11,7 @@ use highwater_raft::{
     env::TaskGroup,
     group::{BarrierError, Event, Owner},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 
 /// The queue of a replica's events: those from Raft, and those from the node and the replica's own tasks.
@@ -44,14 +44,10 @@ impl EventQueue {
         Self { state: Mutex::new(Some(QueueState::default())), wake, tasks }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<QueueState>> {
-        self.state.lock()
-    }
-
     pub(super) fn push(&self, event: ReplicaEvent) {
         // An event for a stopped replica is dropped outside of the lock, because the reply slots in it respond from
         // their `Drop`.
-        let (discarded, needs_turn) = match (&mut *self.lock(), event) {
+        let (discarded, needs_turn) = match (&mut *self.state.lock(), event) {
             (Some(state), ReplicaEvent::Raft(Event::Flushed { index })) => {
                 state.flushed = state.flushed.max(Some(index));
                 (None, state.eager)
@@ -72,7 +68,7 @@ impl EventQueue {
 
     /// Sets whether passive events trigger a turn, including those already queued.
     pub(super) fn set_wake_on_every_event(&self, eager: bool) {
-        let missed = match &mut *self.lock() {
+        let missed = match &mut *self.state.lock() {
             Some(state) => {
                 state.eager = eager;
                 eager && (state.flushed.is_some() || !state.events.is_empty())
@@ -85,26 +81,22 @@ impl EventQueue {
     }
 
     pub(super) fn pop(&self) -> Option<ReplicaEvent> {
-        self.lock().as_mut()?.events.pop_front()
+        self.state.lock().as_mut()?.events.pop_front()
     }
 
     /// Takes the highest index flushed to this replica's disk since the last call.
     pub(super) fn take_flushed_index(&self) -> Option<u64> {
-        self.lock().as_mut()?.flushed.take()
+        self.state.lock().as_mut()?.flushed.take()
     }
 
     /// Whether no event is queued.
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().as_ref().is_none_or(|state| state.events.is_empty())
-    }
-
-    pub(super) fn request_close(&self) {
-        self.push(ReplicaEvent::Close);
+        self.state.lock().as_ref().is_none_or(|state| state.events.is_empty())
     }
 
     /// Drops the queued events and discards further ones.
     pub(super) fn shut_down(&self) {
-        let remaining = self.lock().take();
+        let remaining = self.state.lock().take();
         drop(remaining);
     }
 }

@@ -7,7 +7,7 @@ use super::{
     Envelope, Replica, ReplicaLogic,
     turn::{LeaderState, Transition, TurnResult},
 };
-use crate::runtime::{self, Turn, Wake};
+use crate::runtime::{self, Turn};
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, SpawnHandle};
 use highwater_protocol::clock;
 use std::{
@@ -20,7 +20,6 @@ use tokio::time::Instant;
 /// The actor that holds a [`Replica`] while the replica does not lead.
 pub(super) struct FollowerActor<D: ReplicaLogic> {
     replica: Option<Replica<D>>,
-    wake: Wake,
     requests: VecDeque<D::Request>,
     timer: Option<(Instant, SpawnHandle)>,
 }
@@ -30,7 +29,7 @@ impl<D: ReplicaLogic> FollowerActor<D> {
         replica.actors.clone().start(move |context: &mut Context<Self>| {
             replica.address.set_recipient(Some(context.address().recipient()));
             replica.wake.set_target(context.address().recipient());
-            Self { wake: replica.wake.clone(), replica: Some(replica), requests: VecDeque::new(), timer: None }
+            Self { replica: Some(replica), requests: VecDeque::new(), timer: None }
         });
     }
 }
@@ -43,9 +42,9 @@ impl<D: ReplicaLogic> Handler<Envelope<D::Request>> for FollowerActor<D> {
     type Result = ();
 
     fn handle(&mut self, Envelope(request): Envelope<D::Request>, _: &mut Self::Context) {
-        if self.replica.is_some() {
+        if let Some(replica) = &self.replica {
             self.requests.push_back(request);
-            self.wake.arm();
+            replica.wake.arm();
         }
     }
 }

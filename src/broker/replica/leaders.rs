@@ -13,7 +13,7 @@ use tokio::sync::watch;
 const PAUSE_PER_GROUP: Duration = Duration::from_micros(20);
 
 /// The leader of a Raft group in one epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leader {
     /// The leading node; `None` while no leader of `epoch` is known.
     pub node: Option<NodeId>,
@@ -23,9 +23,10 @@ pub struct Leader {
 
 /// The table of known leaders. It is only a hint for clients; correctness does not depend on it. Clones share the
 /// table.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Leaders(Arc<SharedLeaderTable>);
 
+#[derive(Default)]
 struct SharedLeaderTable {
     table: Mutex<LeaderTable>,
     changed: watch::Sender<u64>,
@@ -50,12 +51,6 @@ impl LeaderTable {
     }
 }
 
-impl Default for Leaders {
-    fn default() -> Self {
-        Self(Arc::new(SharedLeaderTable { table: Mutex::default(), changed: watch::Sender::new(0) }))
-    }
-}
-
 impl Leaders {
     fn lock(&self) -> MutexGuard<'_, LeaderTable> {
         self.0.table.lock()
@@ -66,7 +61,7 @@ impl Leaders {
     pub fn record(&self, group: GroupId, node: Option<NodeId>, epoch: u64) {
         let changed = {
             let mut known = self.lock();
-            let known = known.groups.entry(group).or_insert(Leader { node: None, epoch: 0 });
+            let known = known.groups.entry(group).or_default();
             let newer = epoch > known.epoch || (epoch == known.epoch && known.node.is_none() && node.is_some());
             if newer {
                 *known = Leader { node, epoch };
@@ -74,7 +69,7 @@ impl Leaders {
             newer
         };
         if changed {
-            self.0.changed.send_modify(|count| *count += 1);
+            self.notify_subscribers();
         }
     }
 

@@ -165,7 +165,7 @@ impl ReplicaHandle {
 
     /// Stops the replica's actor once it has handled the events that are queued; pending requests get a response.
     pub fn close(&self) {
-        self.events.request_close();
+        self.events.push(events::ReplicaEvent::Close);
     }
 
     /// Waits until the replica's actor has stopped. Until then it may publish state, so a replica that succeeds it must

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// A lifecycle phase of a node, ordered from start to stop.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// The node recovers its log and connects to its peers.
+    #[default]
     Starting,
     /// The node serves clients.
     Serving,
@@ -20,14 +21,8 @@ pub enum Phase {
 }
 
 /// The current phase of one node, which tasks can read, advance and wait for. Clones share the same state.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct PhaseTracker(Arc<watch::Sender<Phase>>);
-
-impl Default for PhaseTracker {
-    fn default() -> Self {
-        Self(Arc::new(watch::Sender::new(Phase::Starting)))
-    }
-}
 
 impl PhaseTracker {
     /// Returns the current phase.

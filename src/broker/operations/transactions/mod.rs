@@ -219,7 +219,7 @@ impl Broker {
         }
     }
 
-    async fn allocate_producer_id(&self) -> Result<ProducerId, Refused> {
+    pub(super) async fn allocate_producer_id(&self) -> Result<ProducerId, Refused> {
         self.controller.allocate_producer_id(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())
     }
 }

@@ -47,11 +47,6 @@ impl Affinity {
         (limits::QUEUE_AFFINITY_RECORDS_MAX + reserve).saturating_sub(self.key_at.len())
     }
 
-    /// Whether any key is assigned.
-    pub(in crate::queue) fn has_assignments(&self) -> bool {
-        !self.assignments.is_empty()
-    }
-
     pub(super) fn insert(&mut self, key: u64, offset: u64) {
         self.key_at.insert(offset, key);
         self.records.insert((key, offset));
@@ -144,7 +139,7 @@ impl Backlog {
     }
 
     pub(in crate::queue) fn has_assigned_keys(&self) -> bool {
-        self.affinity.has_assignments()
+        !self.affinity.assignments.is_empty()
     }
 
     /// Assigns the unassigned keys of the records `first .. end` to a consumer that holds them.

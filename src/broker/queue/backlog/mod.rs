@@ -76,6 +76,7 @@ impl Readable {
 }
 
 /// The records that one filter matches.
+#[derive(Default)]
 struct Selection {
     /// The offset below which all records are checked, apart from the `deferred` ones.
     scanned: u64,

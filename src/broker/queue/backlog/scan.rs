@@ -282,14 +282,8 @@ impl Backlog {
             return;
         }
 
-        let selection = Selection {
-            scanned: cursor.start(),
-            deferred: RangeMap::default(),
-            matches: RangeMap::default(),
-            ready: Default::default(),
-            used_ms: now_ms,
-            sole_user: demand.consumer,
-        };
+        let selection =
+            Selection { scanned: cursor.start(), used_ms: now_ms, sole_user: demand.consumer, ..Selection::default() };
         self.selections.insert(filter.clone(), selection);
     }
 

@@ -10,10 +10,11 @@ use crate::{
         Partitions, Produce, ProduceError,
         machine::{self, CommandRejection},
     },
+    peer::ServiceHandler,
     runtime::{BytePermit, ReplySlot, Service},
 };
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use futures_util::future::{BoxFuture, FutureExt as _};
+use futures_util::FutureExt as _;
 use highwater_protocol::{
     api::{Code, Refused},
     batch::{self, Batch, BatchError},
@@ -57,8 +58,7 @@ impl AppendResponse {
 impl Forwarder {
     /// Returns the node that leads a partition, as far as this node knows.
     pub(super) fn leader_of(&self, partition: TopicPartition) -> Option<NodeId> {
-        let group = self.controller.metadata().group_of(partition)?;
-        self.controller.leaders().get(group)?.node
+        self.controller.leader_of(partition).map(|(node, _)| node)
     }
 
     /// Appends batches in order, and waits until a quorum has them.
@@ -106,10 +106,7 @@ pub(super) fn decode_request(mut request: Bytes) -> Result<(TopicPartition, Vec<
 }
 
 /// Returns the function that serves [`Service::Append`].
-pub fn append_handler(
-    partitions: Partitions,
-    controller: Controller,
-) -> Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync> {
+pub fn append_handler(partitions: Partitions, controller: Controller) -> ServiceHandler {
     Arc::new(move |request| {
         let partitions = partitions.clone();
         let controller = controller.clone();

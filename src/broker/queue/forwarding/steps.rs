@@ -219,8 +219,7 @@ impl<'a> Source<'a> {
 
         let encoder = Encoder {
             producer,
-            letter_headers: (!is_schedule)
-                .then(|| LetterHeaders::new(source_name, partition, group).with_protocol(protocol)),
+            letter_headers: (!is_schedule).then(|| LetterHeaders::new(source_name, partition, group, protocol)),
             batch_bytes_max: target.settings.batch_bytes_max() as usize,
             has_large_records: [source, target]
                 .iter()

@@ -20,7 +20,7 @@ use highwater_protocol::{
     api::{Code, EXPIRY_HEADER, Refused},
     batch::{Batch, Builder, Compression, Record, RecordHeader},
     limits,
-    types::{ProducerId, TARGET_QUEUE_HEADER, TopicId, TopicName},
+    types::{ProducerId, QueueProtocol, TARGET_QUEUE_HEADER, TopicId, TopicName},
 };
 use std::{cell::Cell, time::Duration};
 use tokio::time::sleep;
@@ -35,7 +35,12 @@ fn letter_encoder() -> Encoder {
             partition: 3,
             first_ordinal: 0,
         },
-        letter_headers: Some(LetterHeaders::new(&"jobs".parse().unwrap(), 2, &"workers".parse().unwrap())),
+        letter_headers: Some(LetterHeaders::new(
+            &"jobs".parse().unwrap(),
+            2,
+            &"workers".parse().unwrap(),
+            QueueProtocol::Native,
+        )),
         batch_bytes_max: limits::BATCH_BYTES_MAX as usize,
         has_large_records: false,
         compression: None,

@@ -43,6 +43,7 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const STALL_DELAY_MIN: Duration = Duration::from_millis(500);
 
 /// The leader's state for a partition's work queues, for one term.
+#[derive(Default)]
 pub(crate) struct LeaderQueues {
     term: u64,
     /// The end of the log when this leader became ready.
@@ -79,6 +80,12 @@ struct HandOver {
 struct MonotonicClock {
     at: Instant,
     ms: u64,
+}
+
+impl Default for MonotonicClock {
+    fn default() -> Self {
+        Self { at: clock::now(), ms: 0 }
+    }
 }
 
 impl MonotonicClock {
@@ -125,22 +132,7 @@ impl Turn<'_> {
 
 impl LeaderQueues {
     pub(crate) fn new(term: u64) -> Self {
-        Self {
-            term,
-            inherited_end: None,
-            lease_counter: 0,
-            queues: BTreeMap::new(),
-            touched: BTreeSet::new(),
-            watched: BTreeSet::new(),
-            deadlines: BTreeSet::new(),
-            seen_end: 0,
-            seen_settings: None,
-            deferred: Vec::new(),
-            hand_over: None,
-            was_unready: false,
-            attached_version: 0,
-            clock: MonotonicClock { at: clock::now(), ms: 0 },
-        }
+        Self { term, ..Self::default() }
     }
 
     /// Begins a step of a turn. Once the leader is ready, every queue that is not frozen has its [`Queue`] afterwards.

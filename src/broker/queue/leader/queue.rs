@@ -56,6 +56,7 @@ pub(super) struct ActiveConnection {
 }
 
 /// One queue at its partition's leader.
+#[derive(Default)]
 pub(super) struct Queue {
     pub(super) id: u64,
     pub(super) leases: LeaseTable,
@@ -88,24 +89,8 @@ pub(super) struct Queue {
 impl Queue {
     /// Takes a queue over at the start of a term, or when it is attached.
     pub(super) fn new(id: u64, cursor: &QueueCursor, turn: &mut Turn<'_>) -> Self {
-        let mut queue = Self {
-            id,
-            leases: LeaseTable::inherit(cursor, turn.now, turn.now_ms),
-            backlog: Backlog::new(cursor),
-            watches: Watches::default(),
-            is_configured: false,
-            reservation: ReservationProgress::default(),
-            active: None,
-            unlogged: VecDeque::new(),
-            changed_heads: Vec::new(),
-            to_log_again: Vec::new(),
-            writes_in_flight: 0,
-            expiring: RangeMap::default(),
-            expiring_from: 0,
-            drops_in_flight: 0,
-            forwarding_error: None,
-            deadline: None,
-        };
+        let leases = LeaseTable::inherit(cursor, turn.now, turn.now_ms);
+        let mut queue = Self { id, leases, backlog: Backlog::new(cursor), ..Self::default() };
         let leased: Vec<u64> = queue.leases.range(0, u64::MAX).map(|(offset, _)| offset).collect();
         ranges_of(&leased).for_each(|(first, end)| queue.backlog.withhold(first, end));
 

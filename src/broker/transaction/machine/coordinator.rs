@@ -57,7 +57,7 @@ enum Cause {
 }
 
 /// The state of one transactional id.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProducerRecord {
     /// The current producer id.
     #[serde(rename = "p")]
@@ -92,21 +92,6 @@ pub struct ProducerRecord {
 }
 
 impl ProducerRecord {
-    fn new(producer: ProducerId, timeout_ms: u32) -> Self {
-        Self {
-            producer,
-            epoch: 0,
-            previous: None,
-            timeout_ms,
-            last_number: 0,
-            started_ms: None,
-            last_outcome: None,
-            open: None,
-            ending: None,
-            updated_ms: 0,
-        }
-    }
-
     /// Whether this transaction is open or ending, so that its participants will get a marker.
     pub fn is_unfinished(&self, ticket: &Ticket) -> bool {
         let open = self.open.as_ref().map(|open| (self.producer, open.number));
@@ -390,7 +375,9 @@ impl Coordinator {
         let record = ProducerRecord {
             previous: init.current.map(|(producer, epoch)| (producer, epoch, Cause::Init)),
             updated_ms: stamp_ms,
-            ..ProducerRecord::new(init.spare, init.timeout_ms)
+            producer: init.spare,
+            timeout_ms: init.timeout_ms,
+            ..ProducerRecord::default()
         };
         let reply = record.ready();
         self.idle[usize::from(init.id.is_generated())].extend(record.idle_entry(&init.id));

@@ -326,9 +326,7 @@ fn binds_conflict(a: SocketAddr, b: SocketAddr) -> bool {
 
 fn check_sizes(config: &Config, report: &mut ProblemReport<'_>) {
     let batch_max = u64::from(limits::BATCH_BYTES_MAX);
-    let log = &config.log;
-    let pools = &config.pools;
-    let topics = &config.topics;
+    let Config { log, pools, topics, retention, .. } = config;
     let mut check_range = |path: &str, value: u64, min: u64, max: u64, reason: &str| {
         if !(min..=max).contains(&value) {
             report.add_for_key(path, &format!("{path} must be between {min} and {max}, but is {value}: {reason}"));
@@ -336,20 +334,10 @@ fn check_sizes(config: &Config, report: &mut ProblemReport<'_>) {
     };
 
     const GIB: u64 = 1 << 30;
-    check_range(
-        "log.wal_file_bytes",
-        log.wal_file_bytes,
-        4 * batch_max,
-        4 * GIB,
-        "a file must hold several maximum-size batches",
-    );
-    check_range(
-        "log.wal_files_max",
-        log.wal_files_max.into(),
-        2,
-        1_024,
-        "one file is written while another is being recycled",
-    );
+    let reason = "a file must hold several maximum-size batches";
+    check_range("log.wal_file_bytes", log.wal_file_bytes, 4 * batch_max, 4 * GIB, reason);
+    let reason = "one file is written while another is being recycled";
+    check_range("log.wal_files_max", log.wal_files_max.into(), 2, 1_024, reason);
     check_range("log.segment_bytes", log.segment_bytes, 4 << 10, 16 * GIB, "each segment takes several files");
     if log.scrub_interval_ms > 0 {
         let reason = "the unit is milliseconds (0 turns the scrubber off)";
@@ -357,24 +345,14 @@ fn check_sizes(config: &Config, report: &mut ProblemReport<'_>) {
     }
     check_range("log.scrub_bytes_per_s", log.scrub_bytes_per_s, 64 << 10, u64::MAX, "the unit is bytes per second");
     check_range("log.cache_bytes", log.cache_bytes, 4 * batch_max, u64::MAX, "this cache serves the newest records");
-    check_range(
-        "log.tail_bytes",
-        log.tail_bytes,
-        4 * batch_max,
-        u64::MAX,
-        "this cache serves consumers at the end of the log",
-    );
+    let reason = "this cache serves consumers at the end of the log";
+    check_range("log.tail_bytes", log.tail_bytes, 4 * batch_max, u64::MAX, reason);
 
     let reason = "the pool must hold several maximum-size batches";
     check_range("pools.produce_bytes", pools.produce_bytes, 4 * batch_max, u64::MAX, reason);
     check_range("pools.response_bytes", pools.response_bytes, 4 * batch_max, u64::MAX, reason);
-    check_range(
-        "pools.control_bytes",
-        pools.control_bytes,
-        batch_max,
-        u64::MAX,
-        "the pool must hold the largest control request",
-    );
+    let reason = "the pool must hold the largest control request";
+    check_range("pools.control_bytes", pools.control_bytes, batch_max, u64::MAX, reason);
     let reason = "operators need connections in addition to applications";
     check_range("pools.connections", pools.connections.into(), 20, 1_000_000, reason);
 
@@ -390,31 +368,16 @@ fn check_sizes(config: &Config, report: &mut ProblemReport<'_>) {
     );
 
     let forever = i64::MAX.unsigned_abs();
-    let ms = config.retention.ms.0.unwrap_or(forever);
+    let ms = retention.ms.0.unwrap_or(forever);
     check_range("retention.ms", ms, 1_000, forever, "records are retained for at least 1 s (-1 means forever)");
-    if let Some(bytes) = config.retention.bytes.0 {
-        check_range(
-            "retention.bytes",
-            bytes,
-            log.segment_bytes,
-            u64::MAX,
-            "retention removes whole segments (log.segment_bytes)",
-        );
+    if let Some(bytes) = retention.bytes.0 {
+        let reason = "retention removes whole segments (log.segment_bytes)";
+        check_range("retention.bytes", bytes, log.segment_bytes, u64::MAX, reason);
     }
-    check_range(
-        "retention.check_ms",
-        config.retention.check_ms,
-        100,
-        24 * 3_600_000,
-        "retention is checked at most every 100 ms and at least once a day",
-    );
-    check_range(
-        "retention.compaction_bytes",
-        config.retention.compaction_bytes,
-        16 << 10,
-        64 << 30,
-        "compaction needs about 30 bytes for each key that it takes in at once",
-    );
+    let reason = "retention is checked at most every 100 ms and at least once a day";
+    check_range("retention.check_ms", retention.check_ms, 100, 24 * 3_600_000, reason);
+    let reason = "compaction needs about 30 bytes for each key that it takes in at once";
+    check_range("retention.compaction_bytes", retention.compaction_bytes, 16 << 10, 64 << 30, reason);
 }
 
 fn check_timings(config: &Config, report: &mut ProblemReport<'_>) {

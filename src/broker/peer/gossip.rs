@@ -96,51 +96,42 @@ pub struct GossipMessage {
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
+    let node = controller.node();
+    let reports = controller.replica_health();
     let led_groups: Vec<_> =
-        controller.leaders().led_by(controller.node()).into_iter().map(|(group, epoch)| (group.0, epoch)).collect();
-    let replica_health = controller
-        .replica_health()
-        .problems_of(controller.node())
-        .into_iter()
-        .map(|(group, problem)| (group.0, problem as u8))
-        .collect();
+        controller.leaders().led_by(node).into_iter().map(|(group, epoch)| (group.0, epoch)).collect();
 
-    let shutting_down = controller.replica_health().is_shutting_down(controller.node());
-    let disk_full = controller.replica_health().is_disk_full(controller.node());
-    let replica_capacity = controller.replica_health().replica_capacity_of(controller.node()).unwrap_or(0);
-    let kafka_addresses = controller.replica_health().kafka_addresses_of(controller.node());
-    let feature_level = limits::FEATURE_LEVEL;
-    let rack = controller.replica_health().rack_of(controller.node());
-    let kafka_listener_names = controller.replica_health().kafka_listener_names_of(controller.node());
-    let starting = !controller.replica_health().has_started(controller.node());
+    let replica_health =
+        reports.problems_of(node).into_iter().map(|(group, problem)| (group.0, problem as u8)).collect();
+    let starting = !reports.has_started(node);
     let lagging_followers = led_groups
         .iter()
-        .map(|(group, _)| (*group, controller.replica_health().lagging_followers(GroupId(*group))))
+        .map(|(group, _)| (*group, reports.lagging_followers(GroupId(*group))))
         .filter(|(_, followers)| !followers.is_empty())
         .collect();
 
     encode(&GossipMessage {
         led_groups,
         replica_health,
-        shutting_down,
-        disk_full,
-        replica_capacity,
-        feature_level,
-        kafka_addresses,
-        rack,
-        kafka_listener_names,
+        shutting_down: reports.is_shutting_down(node),
+        disk_full: reports.is_disk_full(node),
+        replica_capacity: reports.replica_capacity_of(node).unwrap_or(0),
+        feature_level: limits::FEATURE_LEVEL,
+        kafka_addresses: reports.kafka_addresses_of(node),
+        rack: reports.rack_of(node),
+        kafka_listener_names: reports.kafka_listener_names_of(node),
         lagging_followers,
         starting,
-        free_bytes: controller.replica_health().free_bytes_of(controller.node()).map(round_down),
-        listeners: controller.replica_health().listeners_of(controller.node()),
+        free_bytes: reports.free_bytes_of(node).map(round_down),
+        listeners: reports.listeners_of(node),
         version: Some(VERSION.to_owned()),
-        storage: controller.replica_health().storage_of(controller.node()),
-        damage: controller.replica_health().damage_of(controller.node()),
-        is_sole_seed: controller.replica_health().is_sole_seed(controller.node()),
-        mirror_problems: controller.replica_health().mirror_problems_of(controller.node()),
+        storage: reports.storage_of(node),
+        damage: reports.damage_of(node),
+        is_sole_seed: reports.is_sole_seed(node),
+        mirror_problems: reports.mirror_problems_of(node),
         relayed_kafka_listeners: kafka_listeners_of_peers(controller),
         baseline_level: Some(controller.baseline_level()).filter(|level| *level > 0),
-        problems: controller.replica_health().node_problems_of(controller.node()),
+        problems: reports.node_problems_of(node),
     })
 }
 

@@ -170,38 +170,22 @@ impl Server for PeerServer {
                     delays.timeout(ENTRIES_READ_TIMEOUT, response).await.unwrap_or_default().into()
                 });
             }
-            Some(Service::Append) => {
-                let response = (self.append)(request);
-                return Box::pin(async move { response.await.into() });
-            }
-            Some(Service::Usage) => {
-                let response = (self.usage)(request);
-                return Box::pin(async move { response.await.into() });
-            }
-            Some(Service::Recovery) => {
-                let response = (self.recovery)(request);
-                return Box::pin(async move { response.await.into() });
-            }
-            Some(Service::Reply) => {
-                let response = (self.reply)(request);
-                return Box::pin(async move { response.await.into() });
-            }
-            Some(Service::Transaction) => {
-                let response = (self.transaction)(request);
-                return Box::pin(async move { response.await.into() });
-            }
-            Some(Service::Claim) => {
-                let response = (self.claim)(request);
-                return Box::pin(async move { response.await.into() });
-            }
-            Some(Service::Gateway) => {
-                let response = (self.gateway)(request);
-                return Box::pin(async move { response.await.into() });
-            }
+            Some(Service::Append) => return delegate(&self.append, request),
+            Some(Service::Usage) => return delegate(&self.usage, request),
+            Some(Service::Recovery) => return delegate(&self.recovery, request),
+            Some(Service::Reply) => return delegate(&self.reply, request),
+            Some(Service::Transaction) => return delegate(&self.transaction, request),
+            Some(Service::Claim) => return delegate(&self.claim, request),
+            Some(Service::Gateway) => return delegate(&self.gateway, request),
             // An unknown service, requested by a newer node, gets an empty response, which no known service returns.
             None => Bytes::new(),
         };
 
         Box::pin(std::future::ready(response.into()))
     }
+}
+
+fn delegate(handler: &ServiceHandler, request: Bytes) -> BoxFuture<'static, Payload> {
+    let response = handler(request);
+    Box::pin(async move { response.await.into() })
 }

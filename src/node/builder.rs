@@ -8,7 +8,7 @@ use crate::{
     cluster::bootstrap::ClusterDiscovery,
     directory_lock,
     log_filter::LogFilter,
-    monitoring::{lag, status::NodeHealth},
+    monitoring::{lag, queue_metrics, status::NodeHealth, storage_metrics},
     preflight,
     recovery::{entries_service, rollback_detection},
     reload, upgrade,
@@ -228,8 +228,8 @@ impl Builder {
             quota::fit_to_memory(&mut config);
         }
 
-        let peer_files =
-            if env.is_simulated() { Vec::new() } else { reload::peer_files(&config, certificates.as_ref()) };
+        let pem = certificates.as_ref();
+        let peer_files = if env.is_simulated() { Vec::new() } else { reload::peer_files(&config, pem) };
         let certificate_watch = tls::FileWatcher::new(peer_files).with_revocations(config.tls.revoked.is_some());
         let node = config.node.id;
         let boot = boot.unwrap_or_else(|| BootId(env.random_u64()));
@@ -244,7 +244,7 @@ impl Builder {
         let is_alone = network.is_none() && config.listeners.0.is_empty() && config.cluster.is_only(node);
         if network.is_none() && !is_alone && !env.is_simulated() {
             directory_lock::wait_for_control_port(&config.node).await;
-            preflight::check(&config, certificates.as_ref(), &env)?;
+            preflight::check(&config, pem, &env)?;
         }
 
         let metrics = Metrics::new(node);
@@ -286,16 +286,8 @@ impl Builder {
             Some(network) => (network, None),
             None if is_alone => (Arc::new(NoNetwork) as Arc<dyn Network>, None),
             None => {
-                let quic = start_quic_network(
-                    &config,
-                    &directory,
-                    certificates.as_ref(),
-                    boot,
-                    accept_older_copies,
-                    &env,
-                    &arbiters,
-                )
-                .await?;
+                let quic =
+                    start_quic_network(&config, &directory, pem, boot, accept_older_copies, &env, &arbiters).await?;
                 (quic.clone() as Arc<dyn Network>, Some(quic))
             }
         };
@@ -412,7 +404,7 @@ impl Builder {
             metrics: metrics.clone(),
         });
 
-        let listeners = open_listeners(&config, certificates.as_ref(), &gateway, &health, &phases, &env).await?;
+        let listeners = open_listeners(&config, pem, &health, &env).await?;
         let addresses = advertised_addresses(&config, &listeners, native_address);
 
         #[cfg(feature = "mirror")]
@@ -443,123 +435,72 @@ impl Builder {
 
         let clients = Arc::<ClientSet>::default();
         let failure = FirstFailure::new(node, clients.clone());
+        let arbiter_failure = failure.clone();
+        arbiters.on_unexpected_exit(move |error| arbiter_failure.report(NodeError::Threads(error.to_string())));
+
+        let startup = Startup {
+            config,
+            commits: Default::default(),
+            backlogs: Default::default(),
+            env,
+            arbiters,
+            directory,
+            host,
+            quic,
+            controller,
+            manager,
+            partitions,
+            peer_client,
+            discovery,
+            addresses,
+            gateway,
+            broker,
+            phases,
+            failure,
+            #[cfg(feature = "archive")]
+            archive,
+        };
         let state = NodeState {
-            config: config.clone(),
-            env: env.clone(),
+            components: startup.clone(),
             router,
-            broker: broker.clone(),
             _node_client: node_client,
             clients,
             client_thread: std::sync::OnceLock::new(),
             dialers: Arc::default(),
             log_filter,
-            arbiters,
-            phases: phases.clone(),
-            directory: directory.clone(),
-            host: host.clone(),
-            quic: quic.clone(),
-            controller: controller.clone(),
-            groups: groups.clone(),
-            partitions: partitions.clone(),
-            manager: manager.clone(),
-            peer_client: peer_client.clone(),
-            gateway: gateway.clone(),
             health,
             listeners,
-            failure: failure.clone(),
             locked_disk,
             log_is_closed: tokio::sync::Mutex::default(),
         };
-        let arbiter_failure = failure.clone();
-        state.arbiters.on_unexpected_exit(move |error| arbiter_failure.report(NodeError::Threads(error.to_string())));
-
-        let startup = Startup {
-            config,
-            commits: Default::default(),
-            env: env.clone(),
-            arbiters: state.arbiters.clone(),
-            directory,
-            host,
-            quic,
-            controller: controller.clone(),
-            manager,
-            partitions: partitions.clone(),
-            peer_client: peer_client.clone(),
-            discovery,
-            addresses,
-            gateway: gateway.clone(),
-            phases,
-            failure,
-            #[cfg(feature = "archive")]
-            archive: archive.clone(),
-        };
 
         if let Some(quic) = startup.quic.clone().filter(|_| !certificate_watch.is_empty()) {
-            let config = startup.config.clone();
-            let watch = certificate_watch.with_reloads(broker.watch_reloads());
-            let env = env.clone();
-            let background = controller.background().clone();
-            startup.spawn_restarting("certificate reloader", move || {
-                reload::peer_certificates(
-                    watch.clone(),
-                    config.clone(),
-                    certificates.clone(),
-                    quic.clone(),
-                    env.clone(),
-                    background.clone(),
-                )
+            let watch = certificate_watch.with_reloads(startup.broker.watch_reloads());
+            startup.spawn_task("certificate reloader", move |node| {
+                reload::peer_certificates(node, watch.clone(), certificates.clone(), quic.clone())
             });
         }
         #[cfg(feature = "archive")]
         if let Some(bucket) = bucket {
-            let background = controller.background().clone();
-            let reloads = broker.watch_reloads();
-            let credentials = highwater_protocol::tls::FileWatcher::new(Vec::from_iter(
-                startup.config.archive.credentials_file.clone(),
-            ));
-            startup.spawn_restarting("archive reloader", move || {
-                reload::archive_files(reloads.clone(), credentials.clone(), bucket.clone(), background.clone())
+            let reloads = startup.broker.watch_reloads();
+            let credentials = tls::FileWatcher::new(Vec::from_iter(startup.config.archive.credentials_file.clone()));
+            startup.spawn_task("archive reloader", move |node| {
+                reload::archive_files(reloads.clone(), credentials.clone(), bucket.clone(), node)
             });
         }
-        let data_dir = (!env.is_simulated()).then(|| startup.config.node.data_dir.clone());
-        let queue_monitor = {
-            let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
-            move || {
-                crate::monitoring::queue_metrics::run(
-                    partitions.clone(),
-                    controller.clone(),
-                    metrics.clone(),
-                    env.clone(),
-                )
-            }
-        };
-        startup.spawn_independent("queue monitor", queue_monitor);
-        let storage_monitor = {
-            let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
-            move || {
-                crate::monitoring::storage_metrics::run(
-                    partitions.clone(),
-                    controller.clone(),
-                    metrics.clone(),
-                    data_dir.clone(),
-                )
-            }
-        };
-        startup.spawn_independent("storage monitor", storage_monitor);
-        startup.spawn_independent("consumer lag monitor", move || {
-            lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
-        });
-        startup.spawn_independent("client monitor", move || gateway.monitor_clients());
+        startup.spawn_independent("queue monitor", queue_metrics::run);
+        startup.spawn_independent("storage monitor", storage_metrics::run);
+        startup.spawn_independent("consumer lag monitor", lag::run);
+        startup.spawn_independent("client monitor", |node| node.gateway.monitor_clients());
         #[cfg(feature = "mirror")]
-        startup.spawn_independent("mirrors", move || mirrors.clone().run());
+        startup.spawn_independent("mirrors", move |_| mirrors.clone().run());
         #[cfg(feature = "archive")]
-        if let Some(archive) = archive {
-            startup.spawn_independent("archive", move || archive.clone().run());
+        if let Some(archive) = startup.archive.clone() {
+            startup.spawn_independent("archive", move |_| archive.clone().run());
         }
-        let (security, quotas) = (broker.clone(), broker.clone());
-        startup.spawn_restarting("security monitor", move || security.clone().confirm_security());
-        startup.spawn_restarting("storage quota monitor", move || quotas.clone().monitor_storage_quotas());
-        startup.spawn_restarting("transactions", move || broker.clone().run_transactions());
+        startup.spawn_task("security monitor", |node| node.broker.confirm_security());
+        startup.spawn_task("storage quota monitor", |node| node.broker.monitor_storage_quotas());
+        startup.spawn_task("transactions", |node| node.broker.run_transactions());
         startup.spawn_critical("router", routed_connections);
         super::recovery::spawn(&startup, recovery_inbox);
         startup.spawn_tasks(failures);
@@ -621,11 +562,10 @@ async fn start_quic_network(
 async fn open_listeners(
     config: &Config,
     certificates: Option<&tls::Pem>,
-    gateway: &Gateway,
     health: &Arc<NodeHealth>,
-    phases: &PhaseTracker,
     env: &Env,
 ) -> Result<Vec<SocketAddr>, NodeError> {
+    let gateway = &health.gateway;
     let certificates = gateway::Certificates::new(config, certificates.cloned());
     let mut opened = Vec::new();
     let mut kafka_addresses = Vec::new();
@@ -645,7 +585,7 @@ async fn open_listeners(
             Protocol::Native => {
                 let native = gateway.listen_native(listener, &certificates).map_err(convert_error)?;
                 let address = native.local_addr().map_err(|error| listen_error(error.to_string()))?;
-                let stopping = phases.clone();
+                let stopping = health.phases.clone();
                 env.spawn(async move {
                     stopping.wait_for(Phase::Closing).await;
                     native.close().await;

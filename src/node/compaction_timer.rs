@@ -3,16 +3,14 @@
 //! All partitions are checked at an interval, and those of a topic also when its settings of compaction change. Only
 //! whole files are deleted, so all replicas seal theirs after a round, and as the topic's segments would end in Kafka.
 
-use super::{monitoring::storage_monitor::BusyTime, replicas::ReplicaManager, retention::delete_segments};
+use super::{replicas::ReplicaManager, retention::delete_segments, startup::Startup};
 use highwater_broker::{
     compaction::{Compactor, Destination, RoundError},
-    config,
     controller::{
         Controller,
         machine::{Metadata, ReplicaState},
     },
-    partition::{FetchError, Handle, Partitions, Role},
-    runtime::Env,
+    partition::{FetchError, Handle, Role},
 };
 use highwater_protocol::{
     clock, limits,
@@ -27,19 +25,12 @@ const SEAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest wait for the feature level of batches with gaps.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) async fn run(
-    manager: ReplicaManager,
-    controller: Controller,
-    env: Env,
-    compactor: Compactor,
-    retention: config::Retention,
-    busy: BusyTime,
-) {
-    let interval = Duration::from_millis(retention.check_ms.min(limits::COMPACTION_CHECK_MS_MAX));
+pub(super) async fn run(node: Startup) {
+    let interval = Duration::from_millis(node.config.retention.check_ms.min(limits::COMPACTION_CHECK_MS_MAX));
     tokio::select! {
         biased;
-        () = compact_leaders(manager.partitions().clone(), controller.clone(), env, compactor, interval, busy) => {}
-        _ = seal_segments(&manager, &controller, interval) => {}
+        () = compact_leaders(&node, interval) => {}
+        _ = seal_segments(&node.manager, &node.controller, interval) => {}
     }
 }
 
@@ -84,14 +75,10 @@ async fn seal_segments(manager: &ReplicaManager, controller: &Controller, interv
     }
 }
 
-async fn compact_leaders(
-    partitions: Partitions,
-    controller: Controller,
-    env: Env,
-    mut compactor: Compactor,
-    interval: Duration,
-    busy: BusyTime,
-) {
+async fn compact_leaders(node: &Startup, interval: Duration) {
+    let Startup { partitions, controller, env, manager, config, .. } = node;
+    let busy = &node.backlogs.compaction;
+    let mut compactor = Compactor::new(env.clone(), manager.metrics().clone(), config.retention.compaction_bytes);
     let mut metadata_changes = controller.watch_metadata_version();
     let mut next_check = clock::now() + interval;
     // The settings with which each partition was last checked, unless it has work left.
@@ -133,9 +120,9 @@ async fn compact_leaders(
 
             let now_ms = match reading {
                 Some(now_ms) => now_ms,
-                None => *reading.insert(controller.trusted_time(&env).await),
+                None => *reading.insert(controller.trusted_time(env).await),
             };
-            match compact(&mut compactor, (&controller, handle), &settings, now_ms).await {
+            match compact(&mut compactor, (controller, handle), &settings, now_ms).await {
                 Ok(false) => continue,
                 Ok(true) => has_backlog = true,
                 Err(error) => {

@@ -67,20 +67,19 @@ pub(crate) use recovery::entries_service::{EntriesPage, EntriesRequest, PageEntr
 
 use failure::FirstFailure;
 use highwater_broker::{
-    Broker,
     config::Config,
     consumer_group::Groups,
     controller::Controller,
     partition::Partitions,
     quota::Pools,
-    runtime::{Arbiters, Env, PeerClient, Phase, PhaseTracker},
+    runtime::{Phase, PhaseTracker},
 };
 use highwater_client::{ClientSet, Host};
 use highwater_gateway::{Gateway, Health as _, routing::Router};
 use highwater_protocol::{types::NodeId, wire::MemoryConnection};
-use highwater_raft::{disk::RealDisk, group::RaftHost, log::Directory, transport::quic::QuicNetwork};
+use highwater_raft::{disk::RealDisk, log::Directory};
 use monitoring::status::NodeHealth;
-use replicas::ReplicaManager;
+use startup::Startup;
 use std::{
     net::SocketAddr,
     sync::{Arc, OnceLock},
@@ -92,20 +91,7 @@ use std::{
 pub struct Node(Arc<NodeState>);
 
 struct NodeState {
-    config: Config,
-    env: Env,
-    arbiters: Arbiters,
-    phases: PhaseTracker,
-    directory: Directory,
-    host: RaftHost,
-    quic: Option<Arc<QuicNetwork>>,
-    controller: Controller,
-    groups: Groups,
-    partitions: Partitions,
-    manager: ReplicaManager,
-    peer_client: Arc<dyn PeerClient>,
-    gateway: Gateway,
-    broker: Broker,
+    components: Startup,
     router: Router,
     /// The broker holds this client only weakly.
     _node_client: Arc<dyn highwater_broker::operations::NodeClient>,
@@ -118,7 +104,6 @@ struct NodeState {
     log_filter: log_filter::LogFilter,
     health: Arc<NodeHealth>,
     listeners: Vec<SocketAddr>,
-    failure: FirstFailure,
     /// The data directory, if this node has locked it.
     locked_disk: Option<Arc<RealDisk>>,
     /// Whether the log's threads write no more. The lock is held while the node closes; if the closing future is
@@ -129,6 +114,14 @@ struct NodeState {
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Node").field("id", &self.id()).field("phase", &self.0.phases.current()).finish_non_exhaustive()
+    }
+}
+
+impl std::ops::Deref for NodeState {
+    type Target = Startup;
+
+    fn deref(&self) -> &Startup {
+        &self.components
     }
 }
 
@@ -226,7 +219,7 @@ impl Node {
     /// Returns this node's handle to the coordinators of consumer groups.
     #[doc(hidden)]
     pub fn groups(&self) -> &Groups {
-        &self.0.groups
+        self.0.manager.groups()
     }
 
     /// Returns the partitions that have a replica on this node.

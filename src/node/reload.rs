@@ -1,11 +1,8 @@
 //! Reloads the certificates of the peer network and the files of the archive. Listeners, OAuth providers and mirrors
 //! reload their own. If new files are unusable, the previous ones stay in use.
 
-use crate::{Node, preflight};
-use highwater_broker::{
-    config::Config,
-    runtime::{Background, Env, Reload},
-};
+use crate::{Node, preflight, startup::Startup};
+use highwater_broker::{config::Config, runtime::Reload};
 use highwater_protocol::tls::{FileWatcher, Pem};
 use highwater_raft::transport::{quic::QuicNetwork, tls::NodeIdentity};
 use std::{path::PathBuf, sync::Arc};
@@ -28,14 +25,12 @@ pub(crate) fn peer_files(config: &Config, supplied: Option<&Pem>) -> Vec<PathBuf
 }
 
 pub(crate) async fn peer_certificates(
+    Startup { config, env, controller, .. }: Startup,
     mut watch: FileWatcher,
-    config: Config,
     supplied: Option<Pem>,
     quic: Arc<QuicNetwork>,
-    env: Env,
-    background: Background,
 ) {
-    let mut reload = Reload::new(&background, "reload the [tls] files for peer connections");
+    let mut reload = Reload::new(controller.background(), "reload the [tls] files for peer connections");
     let mut in_use = quic.initial_identity().clone();
     loop {
         reload.due(watch.changed()).await;
@@ -62,9 +57,9 @@ pub(crate) async fn archive_files(
     mut requests: tokio::sync::watch::Receiver<()>,
     mut credentials: FileWatcher,
     bucket: highwater_archive::Bucket,
-    background: Background,
+    node: Startup,
 ) {
-    let mut reload = Reload::new(&background, "reload the [archive] files");
+    let mut reload = Reload::new(node.controller.background(), "reload the [archive] files");
     while requests.has_changed().is_ok() {
         reload.due(futures_util::future::select(Box::pin(requests.changed()), Box::pin(credentials.changed()))).await;
         if reload.record(&bucket.reload()) {

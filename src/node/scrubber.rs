@@ -8,10 +8,7 @@
 //! **Invariant:** between passes the scrubber neither reads nor writes.
 
 use crate::{
-    monitoring::{
-        progress::ProgressMeter,
-        storage_monitor::{BusyTime, publish_damage},
-    },
+    monitoring::{progress::ProgressMeter, storage_monitor::publish_damage},
     startup::Startup,
 };
 use highwater_protocol::{
@@ -74,8 +71,8 @@ struct Pass {
     requested_rate: Option<u64>,
 }
 
-/// Scrubs for as long as the node runs. `overdue` is busy while a pass is overdue or failing.
-pub(crate) async fn run(node: Startup, overdue: BusyTime) {
+/// Scrubs for as long as the node runs.
+pub(crate) async fn run(node: Startup) {
     let stored: Option<ScrubRecord> = node.directory.metadata(RECORD_KEY).and_then(|bytes| decode(&bytes).ok());
     let interval_ms = node.config.log.scrub_interval_ms;
     // The first pass ends within one interval.
@@ -84,7 +81,6 @@ pub(crate) async fn run(node: Startup, overdue: BusyTime) {
         record: stored.clone().unwrap_or(first),
         node,
         interval_ms,
-        overdue,
         saved_at: clock::now(),
         total_bytes: 0,
         meter: ProgressMeter::default(),
@@ -107,7 +103,6 @@ pub(crate) async fn run(node: Startup, overdue: BusyTime) {
 struct Scrubber {
     node: Startup,
     interval_ms: u64,
-    overdue: BusyTime,
     record: ScrubRecord,
     saved_at: Instant,
     /// Estimated size of the running pass.
@@ -207,7 +202,7 @@ impl Scrubber {
                 *status
             });
             let is_late = self.interval_ms > 0 && self.age_ms() > self.interval_ms.max(OVERDUE_MS_MIN);
-            self.overdue.set_busy(is_late || status.is_failing);
+            self.node.backlogs.overdue_scrub.set_busy(is_late || status.is_failing);
 
             if status.requested_rate != pass.requested_rate {
                 return None;
@@ -285,7 +280,7 @@ impl Scrubber {
         if pass.requested_rate.is_some() {
             self.edit_status(|status| status.requested_rate = None);
         }
-        self.overdue.set_busy(false);
+        self.node.backlogs.overdue_scrub.set_busy(false);
         tracing::info!(bytes, damaged_ranges = self.node.directory.damage().len(), "scrub complete");
     }
 

@@ -39,6 +39,7 @@ use tokio::sync::mpsc;
 /// The delays between attempts at a start-up command.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
+/// The components of a node, which its handle and its background tasks share.
 #[derive(Clone)]
 pub(super) struct Startup {
     pub(super) config: Config,
@@ -54,8 +55,10 @@ pub(super) struct Startup {
     pub(super) discovery: ClusterDiscovery,
     pub(super) addresses: Addresses,
     pub(super) gateway: highwater_gateway::Gateway,
+    pub(super) broker: highwater_broker::Broker,
     pub(super) phases: PhaseTracker,
     pub(super) failure: FirstFailure,
+    pub(super) backlogs: storage_monitor::Backlogs,
     pub(super) commits: crate::recovery::KnownCommits,
     /// The service of tiered storage, if the node has a bucket.
     #[cfg(feature = "archive")]
@@ -95,86 +98,57 @@ impl Startup {
         let is_sole_seed = self.config.cluster.is_only(self.config.node.id);
         self.controller.replica_health().set_sole_seed(self.config.node.id, is_sole_seed);
 
-        let (controller, host) = (self.controller.clone(), self.host.clone());
-        self.spawn_restarting("catch-up throttle", move || follow_throttle(controller.clone(), host.clone()));
+        self.spawn_task("catch-up throttle", |node| follow_throttle(node.controller, node.host));
+        self.spawn_task("health monitor", |node| HealthMonitor(node).run());
 
-        let monitor = HealthMonitor {
-            manager: self.manager.clone(),
-            controller: self.controller.clone(),
-            directory: self.directory.clone(),
-            peer_client: self.peer_client.clone(),
-            phases: self.phases.clone(),
-            gateway: self.gateway.clone(),
-            flush_age_max: crate::monitoring::disk_monitor::hung_after(&self.config),
-        };
-        self.spawn_restarting("health monitor", move || monitor.clone().run());
-
-        let directory = self.directory.clone();
-        let failure = self.failure.clone();
-        self.spawn_critical("storage monitor", async move {
-            failure.report(NodeError::Storage(directory.failed().await));
-        });
+        self.spawn_fallible(
+            "storage monitor",
+            |node| async move { Err(NodeError::Storage(node.directory.failed().await)) },
+        );
 
         if let Some(quic) = self.quic.clone() {
-            self.spawn_critical(
-                "rollback detector",
-                rollback_detection::run(
-                    quic,
-                    self.directory.clone(),
-                    self.phases.clone(),
-                    self.failure.clone(),
-                    self.host.delays().clone(),
-                ),
-            );
+            let Self { directory, phases, failure, host, .. } = self.clone();
+            let detector = rollback_detection::run(quic, directory, phases, failure, host.delays().clone());
+            self.spawn_critical("rollback detector", detector);
         }
 
-        let startup = self.clone();
-        self.spawn_critical("address book", async move { startup.failure.report(address_book::run(&startup).await) });
-
-        let startup = self.clone();
-        self.spawn_critical("upgrade monitor", async move {
-            if let Err(error) = upgrade::run(&startup).await {
-                startup.failure.report(error);
-            }
-        });
-
-        let env = self.env.clone();
-        let failure = self.failure.clone();
-        self.spawn_critical("critical task monitor", async move {
-            failure.report(NodeError::Threads(env.failed().await));
-        });
+        self.spawn_fallible("address book", |node| async move { Err(address_book::run(&node).await) });
+        self.spawn_fallible("upgrade monitor", |node| async move { upgrade::run(&node).await });
+        self.spawn_fallible(
+            "critical task monitor",
+            |node| async move { Err(NodeError::Threads(node.env.failed().await)) },
+        );
 
         let startup = self.clone();
         self.spawn_critical("replica failure handler", async move {
             let mut replaced = BTreeSet::new();
             while let Some(failed_replica) = failures.recv().await {
-                match startup
-                    .manager
-                    .fault_reason(failed_replica.group)
-                    .filter(|_| failed_replica.group == controller::CONTROLLER_GROUP)
-                {
+                let is_controller = failed_replica.group == controller::CONTROLLER_GROUP;
+                match startup.manager.fault_reason(failed_replica.group).filter(|_| is_controller) {
                     // The same failure may be reported more than once.
                     Some(_) if !replaced.insert(failed_replica.replica) => {}
                     // A replacement needs a leader of the controller group, so it gets its own task: other failures
                     // must not wait.
-                    Some(reason) => {
-                        let replacing = startup.clone();
-                        startup.spawn_critical("controller replica replacement", async move {
-                            if let Err(error) = replacing.replace_controller_replica(&reason).await {
-                                replacing.failure.report(error);
-                            }
-                        });
-                    }
+                    Some(reason) => startup.spawn_fallible("controller replica replacement", move |node| async move {
+                        node.replace_controller_replica(&reason).await.map(drop)
+                    }),
                     None => startup.manager.handle_failure(failed_replica).await,
                 }
             }
         });
 
-        let startup = self.clone();
-        let failure = self.failure.clone();
-        self.spawn_critical("node main task", async move {
-            if let Err(error) = startup.join_cluster().await {
-                failure.report(error);
+        self.spawn_fallible("node main task", Self::join_cluster);
+    }
+
+    /// Like [`spawn_critical`](Self::spawn_critical), for a task whose error stops the node too.
+    fn spawn_fallible<F>(&self, name: &'static str, task: impl FnOnce(Self) -> F + 'static)
+    where
+        F: Future<Output = Result<(), NodeError>> + 'static,
+    {
+        let node = self.clone();
+        self.spawn_critical(name, async move {
+            if let Err(error) = task(node.clone()).await {
+                node.failure.report(error);
             }
         });
     }
@@ -204,15 +178,24 @@ impl Startup {
         self.env.spawn_local(restart_until_closing(self.phases.clone(), name, make_task));
     }
 
-    /// Like [`spawn_restarting`](Self::spawn_restarting), but on any arbiter: for tasks that do not change the node's
-    /// replicas or membership.
-    pub(super) fn spawn_independent<F: Future<Output = ()> + 'static>(
-        &self,
-        name: &'static str,
-        make_task: impl FnMut() -> F + Send + 'static,
-    ) {
-        let phases = self.phases.clone();
-        self.arbiters.spawn_background(&self.env, move || restart_until_closing(phases, name, make_task));
+    /// Like [`spawn_restarting`](Self::spawn_restarting), and passes the node's components to the task.
+    pub(super) fn spawn_task<F>(&self, name: &'static str, task: impl Fn(Self) -> F + 'static)
+    where
+        F: Future<Output = ()> + 'static,
+    {
+        let node = self.clone();
+        self.spawn_restarting(name, move || task(node.clone()));
+    }
+
+    /// Like [`spawn_task`](Self::spawn_task), but on any arbiter: for tasks that do not change the node's replicas or
+    /// membership.
+    pub(super) fn spawn_independent<F>(&self, name: &'static str, task: impl Fn(Self) -> F + Send + 'static)
+    where
+        F: Future<Output = ()> + 'static,
+    {
+        let node = self.clone();
+        let start = move || restart_until_closing(node.phases.clone(), name, move || task(node.clone()));
+        self.arbiters.spawn_background(&self.env, start);
     }
 
     async fn join_cluster(self) -> Result<(), NodeError> {
@@ -287,63 +270,22 @@ impl Startup {
         self.phases.advance_to(Phase::Serving);
         tracing::info!(node = self.config.node.id.0, cluster_id = format!("{cluster_id:016x}"), "serving");
 
-        let manager = self.manager.clone();
-        let controller = self.controller.clone();
-        let peer_client = self.peer_client.clone();
-        let parts = move || (manager.clone(), controller.clone(), peer_client.clone());
-        let startup = self.clone();
-        let handles = parts.clone();
-        self.spawn_restarting("gossip", move || gossip::run(handles().1, handles().2, startup.env.clone()));
-        let handles = parts.clone();
-        self.spawn_restarting("membership manager", move || membership::run(handles().0, handles().1, handles().2));
-        let handles = parts.clone();
-        self.spawn_restarting("queue sync", move || queues::run(handles().0, handles().1));
-        let startup = self.clone();
-        let handles = parts.clone();
-        self.spawn_independent("forwarding", move || {
-            let pool_bytes = highwater_broker::quota::forwarding_bytes(&startup.config);
-            forwarding::run(handles().1, handles().2, startup.partitions.clone(), pool_bytes, startup.env.clone())
+        self.spawn_task("gossip", |node| gossip::run(node.controller, node.peer_client, node.env));
+        self.spawn_task("membership manager", |node| membership::run(node.manager, node.controller, node.peer_client));
+        self.spawn_task("queue sync", |node| queues::run(node.manager, node.controller));
+        self.spawn_independent("forwarding", |node| {
+            let pool_bytes = highwater_broker::quota::forwarding_bytes(&node.config);
+            forwarding::run(node.controller, node.peer_client, node.partitions, pool_bytes, node.env)
         });
-        let startup = self.clone();
-        self.spawn_independent("scheduling", move || {
-            scheduling::run(startup.partitions.clone(), startup.controller.clone(), startup.env.clone())
-        });
-        let startup = self.clone();
-        self.spawn_independent("retention", move || {
-            retention::run(parts().0, parts().1, parts().2, startup.env.clone(), startup.config.retention.clone())
-        });
-        let backlogs = storage_monitor::Backlogs::default();
-        let (startup, busy) = (self.clone(), backlogs.compaction.clone());
-        self.spawn_independent("compaction", move || {
-            let compactor = highwater_broker::compaction::Compactor::new(
-                startup.env.clone(),
-                startup.manager.metrics().clone(),
-                startup.config.retention.compaction_bytes,
-            );
-            super::compaction_timer::run(
-                startup.manager.clone(),
-                startup.controller.clone(),
-                startup.env.clone(),
-                compactor,
-                startup.config.retention.clone(),
-                busy.clone(),
-            )
-        });
-        let startup = self.clone();
-        self.spawn_restarting("cluster upkeep", move || {
-            let voters = startup.config.cluster.voters as usize;
-            crate::cluster::cluster_upkeep::run(startup.controller.clone(), startup.peer_client.clone(), voters)
-        });
-        let startup = self.clone();
-        self.spawn_restarting("disk monitor", move || crate::monitoring::disk_monitor::run(startup.clone()));
-        let startup = self.clone();
-        self.spawn_restarting("grace periods", move || crate::deleted_topics::run(startup.clone()));
-        let startup = self.clone();
-        self.spawn_restarting("catch-up monitor", move || catch_up::run(startup.clone()));
-        let (startup, overdue) = (self.clone(), backlogs.overdue_scrub.clone());
-        self.spawn_independent("scrubber", move || crate::scrubber::run(startup.clone(), overdue.clone()));
-        let startup = self.clone();
-        self.spawn_restarting("damage monitor", move || storage_monitor::run(startup.clone(), backlogs.clone()));
+        self.spawn_independent("scheduling", |node| scheduling::run(node.partitions, node.controller, node.env));
+        self.spawn_independent("retention", retention::run);
+        self.spawn_independent("compaction", crate::compaction_timer::run);
+        self.spawn_task("cluster upkeep", crate::cluster::cluster_upkeep::run);
+        self.spawn_task("disk monitor", crate::monitoring::disk_monitor::run);
+        self.spawn_task("grace periods", crate::deleted_topics::run);
+        self.spawn_task("catch-up monitor", catch_up::run);
+        self.spawn_independent("scrubber", crate::scrubber::run);
+        self.spawn_task("damage monitor", storage_monitor::run);
 
         std::future::pending().await
     }

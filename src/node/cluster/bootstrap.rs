@@ -26,7 +26,7 @@ use crate::error::NodeError;
 use bytes::Bytes;
 use highwater_broker::{
     config,
-    controller::{CommandOutput, ExecuteError, ExecuteResponse, machine},
+    controller::{CONTROLLER_GROUP, CommandOutput, ExecuteError, ExecuteResponse, machine},
     runtime::{Background, Env, PeerClient, Service},
 };
 use highwater_protocol::{
@@ -199,11 +199,7 @@ impl ClusterDiscovery {
         registration: machine::RegisterNode,
     ) -> Result<ReplicaId, NodeError> {
         former_cluster::wait_if_stopped_before(&self.directory).await?;
-        let local_replica = self
-            .directory
-            .groups()
-            .into_iter()
-            .find(|(group, ..)| *group == highwater_broker::controller::CONTROLLER_GROUP);
+        let local_replica = self.directory.groups().into_iter().find(|(group, ..)| *group == CONTROLLER_GROUP);
         match local_replica {
             Some((_, replica, Health::Good)) => return Ok(replica),
             Some((group, replica, Health::Faulty(reason))) => {
@@ -285,8 +281,7 @@ impl ClusterDiscovery {
             // The controller already assigns this node another replica, as it does when the directory's id has changed.
             return Ok(assigned);
         }
-        let faulty =
-            machine::ReplicaFaulty { group: highwater_broker::controller::CONTROLLER_GROUP, replica: assigned };
+        let faulty = machine::ReplicaFaulty { group: CONTROLLER_GROUP, replica: assigned };
         self.execute(&machine::Command::ReplicaFaulty(faulty)).await?;
         self.register(registration).await
     }

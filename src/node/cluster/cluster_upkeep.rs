@@ -4,6 +4,7 @@
 //! Each poll starts from the metadata alone, so a new leader continues where the previous one stopped. A voter that is
 //! merely down is never replaced; that takes its removal.
 
+use crate::startup::Startup;
 use highwater_broker::{
     controller::{
         COMMAND_TIMEOUT, Controller, ExecuteError,
@@ -15,14 +16,14 @@ use highwater_broker::{
 };
 use highwater_protocol::{api::Code, clock, limits, types::NodeId};
 use highwater_raft::GroupId;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval of looking for partitions that the plan of a removal has missed.
 const REPLAN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Maintains the cluster whenever this node leads the controller. `voters` is the configured number of voters.
-pub(crate) async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, voters: usize) {
+/// Maintains the cluster whenever this node leads the controller.
+pub(crate) async fn run(Startup { controller, peer_client, config, .. }: Startup) {
     let mut next_replan = clock::now();
     let mut replanned = Ok(());
     let round = async || {
@@ -32,7 +33,7 @@ pub(crate) async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>
             return Ok(());
         }
         let racks = record_racks(&controller).await;
-        let voters = maintain_voters(&controller, &peer_client.live_peers(), voters).await;
+        let voters = maintain_voters(&controller, &peer_client.live_peers(), config.cluster.voters as usize).await;
         let removals = finish_removals(&controller).await;
         if clock::now() >= next_replan {
             replanned = move_remaining_partitions(&controller, &*peer_client).await;

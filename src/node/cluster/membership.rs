@@ -43,7 +43,7 @@ pub(crate) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
 async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
     let false = Bug::CutLeaderKept.is_injected() else { return };
 
-    let mut liveness = manager.liveness();
+    let mut liveness = manager.host().liveness();
     // This task may have been restarted: leaders that it marked as isolated must still be notified when the majority
     // is back.
     let mut isolated = controller.leaders().isolated();

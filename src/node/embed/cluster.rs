@@ -6,8 +6,7 @@ use highwater_broker::config::{Config, Listener, ListenerKind};
 use highwater_client::{Client, ClientSet, ConnectError, shut_down_all, shutdown_reserve};
 use highwater_protocol::{
     clock, limits,
-    tls::{Authority, FOR_DAYS_DEFAULT, TlsError},
-    types::NodeId,
+    tls::{Authority, TlsError},
 };
 use highwater_raft::env::Env;
 use std::{
@@ -264,20 +263,12 @@ fn ensure_certificates(directory: &Path, configs: &[Config]) -> Result<(), TlsEr
         return Ok(());
     }
 
-    let authority = if certs.join("ca.pem").exists() {
-        Authority::read(&certs, CLUSTER_NAME, now_ms)?
-    } else {
-        let created = Authority::create(CLUSTER_NAME, FOR_DAYS_DEFAULT, now_ms)?;
+    if !certs.join("ca.pem").exists() {
         // A key without its certificate is left from an interrupted start, and has signed nothing.
         let _ = std::fs::remove_file(certs.join("ca.key"));
-        created.write(&certs)?;
-        created
-    };
-
-    for id in (1..).take(configs.len()) {
-        authority.issue_node(NodeId(id), &[], FOR_DAYS_DEFAULT)?.write(&certs, &format!("node-{id}"))?;
     }
-    Ok(())
+    let nodes = u16::try_from(configs.len()).unwrap_or(u16::MAX);
+    Authority::write_local_cluster(&certs, CLUSTER_NAME, nodes, now_ms, |_| None)
 }
 
 fn directory_error(directory: &Path, error: &io::Error) -> NodeError {

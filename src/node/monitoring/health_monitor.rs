@@ -3,17 +3,15 @@
 
 use super::problems::{self, BrokenLinks};
 use crate::{
-    replicas::{HostedReplica, ReplicaManager},
+    replicas::HostedReplica,
+    startup::Startup,
     sweep::{self, Sweep},
 };
 use highwater_broker::{
-    controller::{
-        Controller,
-        machine::{GroupPurpose, Placement, ReplicaState},
-    },
+    controller::machine::{GroupPurpose, Placement, ReplicaState},
     health::{FollowerProgress, LagTracker},
     peer::watermarks,
-    runtime::{PeerClient, Phase, PhaseTracker},
+    runtime::Phase,
 };
 use highwater_protocol::{
     api::{HEALTH_REPORTS_SINCE, NodeState},
@@ -22,7 +20,6 @@ use highwater_protocol::{
 };
 use highwater_raft::{
     BootId, GroupId,
-    log::Directory,
     transport::{
         delays::Delays,
         detector::{PeerLiveness, State, Suspicion},
@@ -30,7 +27,6 @@ use highwater_raft::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 use tokio::time::Instant;
@@ -47,18 +43,8 @@ const CATCH_UP_LAG_MAX: Duration = Duration::from_millis(500);
 /// Time after its start in which a node may win an election without having heard from the previous leader.
 const UNINFORMED_TIME: Duration = Duration::from_secs(5);
 
-/// The handles that the monitor reads.
-#[derive(Clone)]
-pub(crate) struct HealthMonitor {
-    pub(crate) manager: ReplicaManager,
-    pub(crate) controller: Controller,
-    pub(crate) directory: Directory,
-    pub(crate) peer_client: Arc<dyn PeerClient>,
-    pub(crate) phases: PhaseTracker,
-    pub(crate) gateway: highwater_gateway::Gateway,
-    /// Age of an unfinished flush above which this node's disk counts as stalled.
-    pub(crate) flush_age_max: Duration,
-}
+/// The monitor, with the components that it reads.
+pub(crate) struct HealthMonitor(pub(crate) Startup);
 
 /// What the monitor remembers between polls.
 #[derive(Default)]
@@ -87,24 +73,22 @@ impl HealthMonitor {
     }
 
     async fn poll(&self) {
-        let mut liveness = self.manager.liveness();
+        let mut liveness = self.0.host.liveness();
         let mut history = History::default();
         loop {
             let now = clock::now();
-            let peers = self.manager.liveness_snapshot();
+            let peers = self.0.manager.liveness_snapshot();
             let peers_changed = self.check_peers(now, &peers, &mut history);
             let state_changed = self.check_this_node(now, &peers, &mut history);
             let lag_changed = self.check_followers(now, &mut history);
             let problems_changed = self.check_problems(now, &peers, &mut history);
             self.check_kafka_listeners(&mut history);
             if problems_changed || peers_changed || state_changed || lag_changed {
-                self.controller.leaders().notify_subscribers();
+                self.0.controller.leaders().notify_subscribers();
             }
 
-            if let Ok(Err(_)) =
-                tokio::time::timeout_at(self.controller.background().tick_after(POLL_INTERVAL), liveness.changed())
-                    .await
-            {
+            let next_poll = self.0.controller.background().tick_after(POLL_INTERVAL);
+            if let Ok(Err(_)) = tokio::time::timeout_at(next_poll, liveness.changed()).await {
                 return;
             }
         }
@@ -113,7 +97,7 @@ impl HealthMonitor {
     /// Records stalled and restarted peers. Returns whether a peer has restarted or returned, and so needs this node's
     /// gossip.
     fn check_peers(&self, now: Instant, peers: &BTreeMap<NodeId, PeerLiveness>, history: &mut History) -> bool {
-        let reports = self.controller.replica_health();
+        let reports = self.0.controller.replica_health();
         let mut any_returned = false;
         for (node, peer) in peers {
             let is_stalled = peer.state == State::Suspected(Suspicion::Disk);
@@ -141,12 +125,12 @@ impl HealthMonitor {
 
     /// Records the problems that this node reports. Returns whether they have changed.
     fn check_problems(&self, now: Instant, peers: &BTreeMap<NodeId, PeerLiveness>, history: &mut History) -> bool {
-        let (this_node, host) = (self.controller.node(), self.manager.host());
-        let reports = self.controller.replica_health();
+        let (this_node, host) = (self.0.controller.node(), &self.0.host);
+        let reports = self.0.controller.replica_health();
         let nodes = peers.keys().copied().chain([this_node]);
         reports.set_slow_disks(nodes.filter(|node| host.delays().has_slow_disk((*node).into())).collect());
 
-        let slow_disk = problems::slow_disk(this_node, host, &self.directory);
+        let slow_disk = problems::slow_disk(this_node, host, &self.0.directory);
         match (std::mem::replace(&mut history.has_slow_disk, slow_disk.is_some()), &slow_disk) {
             (false, Some(problem)) => tracing::warn!("{}", problem.message),
             (true, None) => tracing::info!("disk is no longer slow"),
@@ -156,16 +140,16 @@ impl HealthMonitor {
         let mut problems =
             history.broken_links.update(now, this_node, peers, &host.rpc().network().connection_problems());
         problems.extend(slow_disk);
-        problems.extend(problems::expired_certificate(this_node, &self.gateway));
+        problems.extend(problems::expired_certificate(this_node, &self.0.gateway));
         problems.extend(peers.keys().filter_map(|peer| problems::slow_link(this_node, *peer, host)));
-        problems.extend(problems::failing_work(this_node, self.controller.background()));
+        problems.extend(problems::failing_work(this_node, self.0.controller.background()));
         reports.set_node_problems(this_node, problems)
     }
 
     /// Records whether this node can serve. Returns whether that has changed.
     fn check_this_node(&self, now: Instant, peers: &BTreeMap<NodeId, PeerLiveness>, history: &mut History) -> bool {
-        let this_node = self.controller.node();
-        let metadata = self.controller.metadata();
+        let this_node = self.0.controller.node();
+        let metadata = self.0.controller.metadata();
         let is_heard = |node: &NodeId| {
             let state = peers.get(node).map(|peer| peer.state);
             *node == this_node || !matches!(state, None | Some(State::Unknown | State::Suspected(Suspicion::Silent)))
@@ -175,7 +159,7 @@ impl HealthMonitor {
         // Of two equal halves, the one with the controller's leader serves.
         let is_minority = match (2 * heard).cmp(&members().count()) {
             std::cmp::Ordering::Less => true,
-            std::cmp::Ordering::Equal => heard > 0 && !self.controller.leader().is_some_and(|node| is_heard(&node)),
+            std::cmp::Ordering::Equal => heard > 0 && !self.0.controller.leader().is_some_and(|node| is_heard(&node)),
             std::cmp::Ordering::Greater => false,
         };
         // Quorums decide: with uneven racks, a minority of the nodes can have a majority of every Raft group.
@@ -190,13 +174,13 @@ impl HealthMonitor {
         };
         history.minority_since = is_isolated.then(|| history.minority_since.unwrap_or(now));
 
-        let fault = if self.directory.write_age() > self.flush_age_max {
+        let fault = if self.0.directory.write_age() > super::disk_monitor::hung_after(&self.0.config) {
             Some(NodeState::DiskStalled)
         } else {
             history.minority_since.filter(|since| now >= *since + OUTAGE_MIN).map(|_| NodeState::Isolated)
         };
 
-        let previous = self.controller.replica_health().set_fault(this_node, fault);
+        let previous = self.0.controller.replica_health().set_fault(this_node, fault);
         // The disk monitor logs a stalled disk.
         match (previous, fault) {
             _ if previous == fault => {}
@@ -213,21 +197,21 @@ impl HealthMonitor {
 
     /// Updates the lagging followers of the Raft groups that this node leads. Returns whether any joined or left them.
     fn check_followers(&self, now: Instant, history: &mut History) -> bool {
-        let reports = self.controller.replica_health();
+        let reports = self.0.controller.replica_health();
         let is_down = |node| history.unreachable_since.get(&node).is_some_and(|since| now >= *since + OUTAGE_MIN);
         let has_just_started = now < *history.started_at.get_or_insert(now) + UNINFORMED_TIME;
         let mut changed = false;
 
         // A verdict that says "in sync" must never wait for the sweep: an operator may stop another node because of it.
-        let mut urgent = self.manager.host().take_unloaded_groups();
+        let mut urgent = self.0.host.take_unloaded_groups();
         urgent.append(&mut history.undecided);
-        for (group, hosted) in self.manager.sweep(&mut history.sweep, urgent) {
+        for (group, hosted) in self.0.manager.sweep(&mut history.sweep, urgent) {
             let previous_tracker = history.trackers.remove(&group);
-            let Some((term, followers)) = follower_progress(&hosted, self.manager.host().delays(), is_down) else {
+            let Some((term, followers)) = follower_progress(&hosted, self.0.host.delays(), is_down) else {
                 continue;
             };
             // A leader that is cut off may learn of its successor by gossip before it does by Raft.
-            let is_replaced = self.controller.leaders().get(group).is_some_and(|leader| leader.epoch > term);
+            let is_replaced = self.0.controller.leaders().get(group).is_some_and(|leader| leader.epoch > term);
             let Some(last) = hosted.raft.log().last().filter(|_| !is_replaced) else { continue };
 
             let mut tracker = match previous_tracker {
@@ -247,24 +231,24 @@ impl HealthMonitor {
         if !history.sweep.is_complete() {
             return changed;
         }
-        history.trackers.retain(|group, _| self.manager.is_hosted(*group));
+        history.trackers.retain(|group, _| self.0.manager.is_hosted(*group));
 
         // A node that is starting hears of Raft groups before its metadata has them.
-        if reports.has_started(self.controller.node()) {
-            let metadata = self.controller.metadata();
+        if reports.has_started(self.0.controller.node()) {
+            let metadata = self.0.controller.metadata();
             reports.retain_lagging_followers(|group| metadata.groups.contains_key(&group));
             history.newest_group = history.newest_group.max(metadata.groups.keys().max().copied());
             let is_newer = |group| Some(group) > history.newest_group;
-            self.controller.leaders().retain(|group| metadata.groups.contains_key(&group) || is_newer(group));
+            self.0.controller.leaders().retain(|group| metadata.groups.contains_key(&group) || is_newer(group));
         }
         changed
     }
 
     /// Warns once of each peer that has no counterpart to a Kafka listener of this node.
     fn check_kafka_listeners(&self, history: &mut History) {
-        let reports = self.controller.replica_health();
-        let this_node = self.controller.node();
-        let metadata = self.controller.metadata();
+        let reports = self.0.controller.replica_health();
+        let this_node = self.0.controller.node();
+        let metadata = self.0.controller.metadata();
 
         for (index, listener) in reports.kafka_listener_names_of(this_node).into_iter().enumerate() {
             for peer in metadata.nodes.keys().filter(|node| reports.has_started(**node)) {
@@ -284,56 +268,56 @@ impl HealthMonitor {
 
     /// Marks this node as started once it can take the place of another.
     async fn watch_start(&self) {
-        let reports = self.controller.replica_health();
-        let this_node = self.controller.node();
-        self.phases.wait_for(Phase::Serving).await;
+        let reports = self.0.controller.replica_health();
+        let this_node = self.0.controller.node();
+        self.0.phases.wait_for(Phase::Serving).await;
 
         while !reports.has_started(this_node) {
             if self.has_opened_replicas() && self.keeps_up_with_older_leaders().await {
                 reports.set_started(this_node, true);
-                self.controller.leaders().notify_subscribers();
+                self.0.controller.leaders().notify_subscribers();
             } else {
-                tokio::time::sleep(sweep::pause_after(self.manager.hosted_count() / 4, POLL_INTERVAL / 5)).await;
+                tokio::time::sleep(sweep::pause_after(self.0.manager.hosted_count() / 4, POLL_INTERVAL / 5)).await;
             }
         }
     }
 
     /// Whether each replica of this node is open, or is reported as having a problem.
     fn has_opened_replicas(&self) -> bool {
-        let this_node = self.controller.node();
-        let problems = self.controller.replica_health().problems_of(this_node);
-        let metadata = self.controller.metadata();
+        let this_node = self.0.controller.node();
+        let problems = self.0.controller.replica_health().problems_of(this_node);
+        let metadata = self.0.controller.metadata();
         metadata.hosted_by(this_node).all(|(group, _, replica)| {
-            self.manager.is_hosted(group) || problems.contains_key(&group) || replica.state != ReplicaState::Voter
+            self.0.manager.is_hosted(group) || problems.contains_key(&group) || replica.state != ReplicaState::Voter
         })
     }
 
     /// Compares this node's partitions with those leaders whose release reports no lag. A rolling upgrade depends on
     /// it.
     pub(crate) async fn keeps_up_with_older_leaders(&self) -> bool {
-        let reports = self.controller.replica_health();
-        let this_node = self.controller.node();
-        let metadata = self.controller.metadata();
+        let reports = self.0.controller.replica_health();
+        let this_node = self.0.controller.node();
+        let metadata = self.0.controller.metadata();
 
-        for peer in self.peer_client.live_peers() {
+        for peer in self.0.peer_client.live_peers() {
             match reports.feature_level_of(peer) {
                 None => return false,
                 Some(level) if level >= HEALTH_REPORTS_SINCE => continue,
                 Some(_) => {}
             }
 
-            let led = self.controller.leaders().led_by(peer);
+            let led = self.0.controller.leaders().led_by(peer);
             let hosted_here = |(group, _): &(GroupId, u64)| {
                 let placement = metadata.groups.get(group)?;
                 let GroupPurpose::Partition(partition) = placement.purpose else { return None };
                 placement.hosted_by(this_node).map(|_| partition)
             };
             let partitions: Vec<TopicPartition> = led.iter().filter_map(hosted_here).collect();
-            let ranges = watermarks::fetch_from_node(peer, &partitions, &*self.peer_client).await;
+            let ranges = watermarks::fetch_from_node(peer, &partitions, &*self.0.peer_client).await;
 
             tokio::time::sleep(CATCH_UP_LAG_MAX).await;
             let is_behind = |(partition, range): &(TopicPartition, watermarks::OffsetRange)| {
-                let handle = self.manager.partitions().find(*partition);
+                let handle = self.0.partitions.find(*partition);
                 handle.is_some_and(|handle| handle.watermarks().high_watermark < range.high_watermark)
             };
             if ranges.iter().any(is_behind) {

@@ -4,14 +4,12 @@
 //! Partitions with a replica here are sampled even if no such group reads them. So the ages of their records are known
 //! when a group starts to read, or its coordinator moves here.
 
-use crate::sweep;
+use crate::{startup::Startup, sweep};
 use highwater_broker::{
     consumer_group::{Groups, Lag, TopicProgress, WatermarkSamples},
-    controller::Controller,
     metrics::{ConsumerGroupLabels, Metrics},
     partition::Partitions,
     peer::watermarks,
-    runtime::PeerClient,
 };
 use highwater_protocol::{
     api::TopicReader,
@@ -21,7 +19,6 @@ use highwater_protocol::{
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 use tokio::time::timeout;
@@ -32,18 +29,12 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const TIME_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Measures the lag of consumer groups for as long as the node runs.
-pub(crate) async fn run(
-    groups: Groups,
-    partitions: Partitions,
-    controller: Controller,
-    peer_client: Arc<dyn PeerClient>,
-    metrics: Metrics,
-) {
+pub(crate) async fn run(Startup { manager, partitions, controller, peer_client, .. }: Startup) {
+    let groups = manager.groups();
     let pause = || sweep::pause_after(partitions.all().len(), SAMPLE_INTERVAL);
     let round = async || {
         let (progress, coordinators) = groups.progress().await;
-        let mut topics = BTreeMap::new();
-        topics.extend(progress.iter().map(|it| (it.topic, it.partitions)));
+        let topics = BTreeMap::from_iter(progress.iter().map(|it| (it.topic, it.partitions)));
         let mut consumed = BTreeSet::new();
         for (topic, count) in topics {
             consumed.extend((0..count).map(|partition| TopicPartition { topic, partition }));
@@ -66,7 +57,7 @@ pub(crate) async fn run(
         groups.lag_tracker().record(clock::now(), samples, is_needed);
         drop(hosted);
 
-        publish(&progress, coordinators, &groups, &metrics).await;
+        publish(&progress, coordinators, groups, manager.metrics()).await;
     };
     controller.background().periodic_from_now("measure consumer lag", pause, round).await;
 }

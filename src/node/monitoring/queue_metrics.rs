@@ -3,10 +3,11 @@
 //! The depth of a dead-letter topic's own queue is reported as the dead records of the queue that fills it.
 
 use super::activity::Round;
+use crate::startup::Startup;
 use futures_util::future::join_all;
 use highwater_broker::{
-    controller::{Controller, machine::Metadata},
-    metrics::{Metrics, QueueLabels, QueueSample},
+    controller::machine::Metadata,
+    metrics::{QueueLabels, QueueSample},
     partition::{Handle, Partitions, Role},
     queue::DescribeRequest,
 };
@@ -32,7 +33,8 @@ const QUEUES_PER_TURN: usize = 32;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Samples the queues for as long as the node runs.
-pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics: Metrics, env: Env) {
+pub(crate) async fn run(Startup { partitions, controller, manager, env, .. }: Startup) {
+    let metrics = manager.metrics();
     let mut sampler = Sampler { partitions, env, sources: DeadLetterSources::default(), timestamps: BTreeMap::new() };
     let mut previous = None;
     loop {

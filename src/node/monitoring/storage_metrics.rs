@@ -1,19 +1,17 @@
 //! Samples the bytes that this node stores for each topic, for metrics. The size of a segment may have to be read from
 //! the disk, so a scrape does not wait for it.
 
-use crate::sweep;
-use highwater_broker::{
-    controller::Controller,
-    metrics::{Metrics, label_largest},
-    partition::Partitions,
-};
+use crate::{startup::Startup, sweep};
+use highwater_broker::metrics::label_largest;
 use highwater_protocol::types::TopicId;
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Samples the topics' sizes for as long as the node runs. `data_dir` is absent in a simulation.
-pub(crate) async fn run(partitions: Partitions, controller: Controller, metrics: Metrics, data_dir: Option<PathBuf>) {
+/// Samples the topics' sizes for as long as the node runs.
+pub(crate) async fn run(Startup { partitions, controller, manager, env, config, .. }: Startup) {
+    let metrics = manager.metrics();
+    let data_dir = (!env.is_simulated()).then_some(config.node.data_dir);
     let pause = || sweep::pause_after(partitions.all().len(), SAMPLE_INTERVAL);
     let round = async || {
         let hosted: Vec<_> = partitions.all().keys().copied().collect();

@@ -40,13 +40,15 @@ impl BusyTime {
 /// The background tasks that report their own delays.
 #[derive(Clone, Default)]
 pub(crate) struct Backlogs {
+    /// Busy during a pass of retention.
+    pub(crate) retention: BusyTime,
     pub(crate) compaction: BusyTime,
     /// Busy while a pass of the scrubber is overdue or failing.
     pub(crate) overdue_scrub: BusyTime,
 }
 
 /// Watches the storage for as long as the node runs.
-pub(crate) async fn run(node: Startup, backlogs: Backlogs) {
+pub(crate) async fn run(node: Startup) {
     let wal_excess = BusyTime::default();
     let retention_delay_max = RETENTION_DELAY_MAX.max(Duration::from_millis(node.config.retention.check_ms));
     let mut log = BehindLog::default();
@@ -61,9 +63,9 @@ pub(crate) async fn run(node: Startup, backlogs: Backlogs) {
         let delays = [
             (BackgroundTask::Wal, wal_excess.elapsed(), WAL_EXCESS_MAX),
             (BackgroundTask::Recycler, stats.recycler_delay, RECYCLER_DELAY_MAX),
-            (BackgroundTask::Retention, node.manager.retention_delay(), retention_delay_max),
-            (BackgroundTask::Compaction, backlogs.compaction.elapsed(), COMPACTION_DELAY_MAX),
-            (BackgroundTask::Scrub, backlogs.overdue_scrub.elapsed(), Duration::ZERO),
+            (BackgroundTask::Retention, node.backlogs.retention.elapsed(), retention_delay_max),
+            (BackgroundTask::Compaction, node.backlogs.compaction.elapsed(), COMPACTION_DELAY_MAX),
+            (BackgroundTask::Scrub, node.backlogs.overdue_scrub.elapsed(), Duration::ZERO),
         ];
         let mut behind = Vec::new();
         for (task, delay, delay_max) in delays {

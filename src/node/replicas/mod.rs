@@ -32,10 +32,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{
-    sync::{Notify, mpsc, oneshot, watch},
-    time::Instant,
-};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 /// Key whose presence says that the cluster has users, ACLs or quotas. After a start, the controller's replica has only
 /// its last checkpoint, which may be older than all of them.
@@ -97,14 +94,6 @@ struct ManagerState {
     reconcile_needed: Notify,
     /// Held while replicas are created or removed, so that the disk cannot change between comparing and acting.
     change_lock: tokio::sync::Mutex<()>,
-    /// The start of the running pass of retention.
-    retention_started: Mutex<Option<Instant>>,
-}
-
-impl ManagerState {
-    fn lock_restart_tracker(&self) -> MutexGuard<'_, RestartTracker> {
-        self.restarts.lock()
-    }
 }
 
 impl ReplicaManager {
@@ -138,7 +127,6 @@ impl ReplicaManager {
             restarts: Mutex::default(),
             reconcile_needed: Notify::new(),
             change_lock: tokio::sync::Mutex::default(),
-            retention_started: Mutex::default(),
         };
         (Self(Arc::new(state)), failure_receiver)
     }
@@ -162,15 +150,6 @@ impl ReplicaManager {
     /// Returns the node's metrics.
     pub(super) fn metrics(&self) -> &highwater_broker::metrics::Metrics {
         &self.0.context.metrics
-    }
-
-    pub(super) fn set_retention_started(&self, started: Option<Instant>) {
-        *self.0.retention_started.lock() = started;
-    }
-
-    /// Returns the time for which the running pass of retention has lasted; zero between passes.
-    pub(super) fn retention_delay(&self) -> Duration {
-        self.0.retention_started.lock().map_or(Duration::ZERO, |started| clock::now() - started)
     }
 
     /// The coordinators of consumer groups.
@@ -207,11 +186,7 @@ impl ReplicaManager {
     }
 
     fn lock_restart_tracker(&self) -> MutexGuard<'_, RestartTracker> {
-        self.0.lock_restart_tracker()
-    }
-
-    fn lock_opening_replicas(&self) -> MutexGuard<'_, BTreeMap<GroupId, Option<FailedReplica>>> {
-        self.0.opening.lock()
+        self.0.restarts.lock()
     }
 
     /// The groups whose local replica failed more than once and stays closed for now.
@@ -268,11 +243,6 @@ impl ReplicaManager {
         self.0.directory.group(group).is_some_and(|log| log.has_damage_after_checkpoint())
     }
 
-    /// Subscribes to the liveness of the other nodes.
-    pub(super) fn liveness(&self) -> watch::Receiver<BTreeMap<highwater_raft::NodeId, PeerLiveness>> {
-        self.0.host.liveness()
-    }
-
     /// Reports a replica's failure, which [`ReplicaManager::handle_failure`] then handles.
     pub(super) fn report_failure(&self, failed_replica: FailedReplica) {
         let _ = self.0.failures.send(failed_replica);
@@ -302,7 +272,7 @@ impl ReplicaManager {
                 GroupPurpose::Controller => (state.controller.start_replica(&state.env, identity), None),
                 GroupPurpose::Coordinator => (state.groups.start_replica(&state.env, identity), None),
                 GroupPurpose::Partition(partition) => {
-                    let served = state.lock_restart_tracker().served_watermarks(group, replica);
+                    let served = state.restarts.lock().served_watermarks(group, replica);
                     let (handle, replica_handle) = Handle::start(&state.context, partition, replica, identity, served);
                     (replica_handle, Some(handle))
                 }
@@ -337,9 +307,9 @@ impl ReplicaManager {
         };
 
         let arbiter = self.0.arbiters.index_for(group.0);
-        self.lock_opening_replicas().insert(group, None);
+        self.0.opening.lock().insert(group, None);
         let opened = self.0.arbiters.run(&self.0.env, arbiter, open).await;
-        let mut opening = self.lock_opening_replicas();
+        let mut opening = self.0.opening.lock();
         let failed_replica = opening.remove(&group).flatten();
 
         let opened = opened.map_err(|e| NodeError::Threads(e.to_string()))?;
@@ -403,17 +373,15 @@ impl ReplicaManager {
     /// reopened, after a delay if it failed before.
     pub(super) async fn handle_failure(&self, FailedReplica { group, replica, reason }: FailedReplica) {
         let hosted = {
-            let mut opening = self.lock_opening_replicas();
+            let mut opening = self.0.opening.lock();
             if let Some(failed_replica) = opening.get_mut(&group) {
                 failed_replica.get_or_insert(FailedReplica { group, replica, reason });
                 return;
             }
             // A failure report for a replica that is gone does not apply to its successor.
-            let Some(hosted) = self.hosted_replica(group).filter(|hosted| hosted.replica == replica) else {
-                return;
-            };
-            hosted
+            self.hosted_replica(group).filter(|hosted| hosted.replica == replica)
         };
+        let Some(hosted) = hosted else { return };
 
         {
             let mut restarts = self.lock_restart_tracker();
@@ -501,19 +469,16 @@ impl ReplicaManager {
 /// Whether an entry of a partition's log appends records.
 fn holds_records(entry: &Payload) -> bool {
     use partition_machine::{PRODUCE, PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER, RESTORE_BATCH};
-    let appends = |kind| {
-        [
-            PRODUCE,
-            PRODUCE_AFTER_GAP,
-            PRODUCE_ALLOWING_UNKNOWN_PRODUCER,
-            RESTORE_BATCH,
-            REWRITE_SCHEDULED,
-            partition_machine::COMPACTED_CHUNK,
-        ]
-        .contains(&kind)
-    };
+    let appending = [
+        PRODUCE,
+        PRODUCE_AFTER_GAP,
+        PRODUCE_ALLOWING_UNKNOWN_PRODUCER,
+        RESTORE_BATCH,
+        REWRITE_SCHEDULED,
+        partition_machine::COMPACTED_CHUNK,
+    ];
     highwater_raft::machine::decode(entry)
-        .is_ok_and(|(_, commands)| commands.iter().any(|command| appends(command.kind)))
+        .is_ok_and(|(_, commands)| commands.iter().any(|command| appending.contains(&command.kind)))
 }
 
 #[cfg(test)]

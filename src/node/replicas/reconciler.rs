@@ -85,20 +85,14 @@ impl ReplicaManager {
         self.reopen_controller_replica().await?;
 
         let metadata = self.0.controller.metadata();
-        if !metadata.security.is_unused() && self.0.directory.metadata(SECURITY_SEEN_KEY).is_none() {
-            self.0
-                .directory
-                .set_metadata(SECURITY_SEEN_KEY, Bytes::from_static(&[1]))
-                .await
-                .map_err(NodeError::Storage)?;
+        let directory = &self.0.directory;
+        if !metadata.security.is_unused() && directory.metadata(SECURITY_SEEN_KEY).is_none() {
+            directory.set_metadata(SECURITY_SEEN_KEY, Bytes::from_static(&[1])).await.map_err(NodeError::Storage)?;
         }
 
-        let seen_version = self
-            .0
-            .directory
-            .metadata(SEEN_METADATA_VERSION_KEY)
-            .and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
-        let has_this_directory = |node: &controller::machine::Node| node.directory == Some(self.0.directory.id());
+        let seen_version = directory.metadata(SEEN_METADATA_VERSION_KEY);
+        let seen_version = seen_version.and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
+        let has_this_directory = |node: &controller::machine::Node| node.directory == Some(directory.id());
         if seen_version.is_some_and(|seen_version| metadata.version < seen_version)
             || !metadata.nodes.get(&self.0.controller.node()).is_some_and(has_this_directory)
         {
@@ -107,12 +101,12 @@ impl ReplicaManager {
 
         let added =
             earlier.filter(|_| self.has_no_failed_replicas()).and_then(|it| metadata.with_groups_added_since(it));
-        let added = added.filter(|added| added.groups.keys().all(|group| self.0.directory.group(*group).is_none()));
+        let added = added.filter(|added| added.groups.keys().all(|group| directory.group(*group).is_none()));
         let (mut open, mut on_disk) = (BTreeMap::new(), BTreeMap::new());
         if added.is_none() {
             self.follow_deletions(&metadata).await;
             open.extend(self.0.hosted.lock().iter().map(|(group, hosted)| (*group, hosted.replica)));
-            let stored = self.0.directory.groups().into_iter();
+            let stored = directory.groups().into_iter();
             on_disk.extend(stored.map(|(group, replica, health)| (group, (replica, health))));
         }
         // The stored replica of a group that is not open is compared too, so that it is removed when the metadata drops
@@ -132,7 +126,7 @@ impl ReplicaManager {
 
         if seen_version != Some(metadata.version) {
             let version = Bytes::copy_from_slice(&metadata.version.to_be_bytes());
-            self.0.directory.set_metadata(SEEN_METADATA_VERSION_KEY, version).await.map_err(NodeError::Storage)?;
+            directory.set_metadata(SEEN_METADATA_VERSION_KEY, version).await.map_err(NodeError::Storage)?;
         }
 
         // Removals can wait until the end, except that a replaced replica must be gone before its successor is created.
@@ -162,7 +156,7 @@ impl ReplicaManager {
             }
 
             // A repair is about to restart the group from this replica.
-            if self.0.directory.quarantined(group).is_some_and(|log| log.replica() == replica) {
+            if directory.quarantined(group).is_some_and(|log| log.replica() == replica) {
                 continue;
             }
             if let Some((_, reason)) =
@@ -296,22 +290,19 @@ impl ReplicaManager {
     }
 
     async fn remove(&self, groups: &[GroupId]) -> Result<(), NodeError> {
-        let remove_one = |group: &GroupId| {
-            let group = *group;
-            async move {
-                tracing::info!(raft_group = %self.name_of(group), "removing replica");
-                self.close_quietly(group).await;
-                set_aside::keep_if_discarded(&self.0.directory, &self.0.controller, group, &self.name_of(group)).await;
-                // A Raft group that has only moved away still has its leader.
-                if !self.0.controller.metadata().groups.contains_key(&group) {
-                    self.0.controller.leaders().remove(group);
-                }
-                self.0.host.remove(group).await.map_err(NodeError::Storage)?;
-                self.lock_restart_tracker().forget(group);
-                Ok(())
+        let remove_one = |group: GroupId| async move {
+            tracing::info!(raft_group = %self.name_of(group), "removing replica");
+            self.close_quietly(group).await;
+            set_aside::keep_if_discarded(&self.0.directory, &self.0.controller, group, &self.name_of(group)).await;
+            // A Raft group that has only moved away still has its leader.
+            if !self.0.controller.metadata().groups.contains_key(&group) {
+                self.0.controller.leaders().remove(group);
             }
+            self.0.host.remove(group).await.map_err(NodeError::Storage)?;
+            self.lock_restart_tracker().forget(group);
+            Ok(())
         };
-        futures_util::future::try_join_all(groups.iter().map(remove_one)).await.map(drop)
+        futures_util::future::try_join_all(groups.iter().copied().map(remove_one)).await.map(drop)
     }
 
     /// Reports to the controller that a closed replica is damaged, so that the controller plans a replacement.

@@ -19,7 +19,10 @@
 
 mod idle_producers;
 
-use super::replicas::{HostedReplica, ReplicaManager};
+use super::{
+    replicas::{HostedReplica, ReplicaManager},
+    startup::Startup,
+};
 use futures_util::{StreamExt as _, stream};
 use highwater_broker::{
     config,
@@ -36,7 +39,6 @@ use highwater_raft::GroupId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::Arc,
     time::Duration,
 };
 
@@ -48,14 +50,8 @@ const METADATA_SEGMENT_BYTES: u64 = 1 << 20;
 const METADATA_SEGMENT_CHECKPOINTS: u64 = 8;
 
 /// Applies retention to every hosted replica, for as long as the node runs.
-pub(super) async fn run(
-    manager: ReplicaManager,
-    controller: Controller,
-    peer_client: Arc<dyn PeerClient>,
-    env: Env,
-    retention: config::Retention,
-) {
-    let interval = Duration::from_millis(retention.check_ms);
+pub(super) async fn run(Startup { manager, controller, peer_client, env, config, backlogs, .. }: Startup) {
+    let interval = Duration::from_millis(config.retention.check_ms);
     // A round that follows a failure early covers only the replicas that have failed.
     let mut failed = BTreeSet::new();
     let mut all_due_at = clock::now();
@@ -64,14 +60,14 @@ pub(super) async fn run(
     let round = async || {
         let now_ms = controller.trusted_time(&env).await;
         let started = clock::now();
-        manager.set_retention_started(Some(started));
+        backlogs.retention.set_busy(true);
 
         let metadata = controller.metadata();
         let leader_starts = match controller.replica_health().is_disk_full(controller.node()) {
             true => fetch_leaders_log_starts(&manager, &controller, &*peer_client).await,
             false => BTreeMap::new(),
         };
-        let (metadata, retention, leader_starts) = (&metadata, &retention, &leader_starts);
+        let (metadata, retention, leader_starts) = (&metadata, &config.retention, &leader_starts);
         let reader = (manager.partitions(), &env);
         let apply = |hosted: HostedReplica| async move {
             let advanced = advance_log_start(&hosted, reader, metadata, retention, now_ms).await;
@@ -86,7 +82,7 @@ pub(super) async fn run(
         };
         let outcomes = stream::iter(due).map(apply).buffer_unordered(CONCURRENT_REPLICAS_MAX);
         let errors: Vec<_> = outcomes.filter_map(std::future::ready).collect().await;
-        manager.set_retention_started(None);
+        backlogs.retention.set_busy(false);
 
         failed = errors.iter().map(|(group, _)| *group).collect();
         let result =
@@ -156,9 +152,7 @@ async fn fetch_leaders_log_starts(
     // Without local replicas to respond, each partition's leader is asked.
     let no_replicas = Partitions::default();
     let ranges = watermarks::fetch_offset_ranges(hosted.keys().copied(), &no_replicas, controller, peer_client).await;
-    let mut starts = BTreeMap::new();
-    starts.extend(ranges.into_iter().map(|(partition, range)| (partition, range.log_start.max(range.local_start))));
-    starts
+    ranges.into_iter().map(|(partition, range)| (partition, range.log_start.max(range.local_start))).collect()
 }
 
 /// Proposes a new log start if the replica leads a partition. Without `now_ms` nothing expires by time.
@@ -235,11 +229,6 @@ async fn cut_metadata_log(hosted: &HostedReplica) -> io::Result<()> {
     hosted.raft.compact(0).await
 }
 
-/// Returns the offset of the first record that was appended at or after `cutoff_ms`.
-async fn first_appended_since(handle: &Handle, cutoff_ms: u64) -> io::Result<Option<u64>> {
-    handle.first_appended_since(cutoff_ms).await.map_err(io::Error::other)
-}
-
 /// Returns the offset below which retention removes the partition's records; 0 if it keeps all.
 async fn retention_offset(
     hosted: &HostedReplica,
@@ -265,7 +254,7 @@ async fn retention_offset(
 
     let mut offset = 0;
     if let Some((ms, now_ms)) = topic.settings.retention_ms(retention.ms.0).zip(now_ms) {
-        offset = first_appended_since(handle, now_ms.saturating_sub(ms)).await?.unwrap_or(end);
+        offset = handle.first_appended_since(now_ms.saturating_sub(ms)).await.map_err(io::Error::other)?.unwrap_or(end);
     }
 
     if let Some(bytes) = topic.settings.retention_bytes(retention.bytes.0) {

@@ -259,15 +259,7 @@ async fn node_stays_unstarted_while_it_lags_behind_a_leader_that_reports_no_lag(
         let (world, partition, leader) = healthy_world(3, 215).await;
         let follower = (leader + 1) % 3;
         let node = world.node(follower);
-        let monitor = crate::monitoring::health_monitor::HealthMonitor {
-            manager: node.0.manager.clone(),
-            controller: node.controller().clone(),
-            directory: node.directory().clone(),
-            peer_client: node.0.peer_client.clone(),
-            phases: node.phases().clone(),
-            gateway: node.0.gateway.clone(),
-            flush_age_max: secs(2),
-        };
+        let monitor = crate::monitoring::health_monitor::HealthMonitor(node.0.components.clone());
         let keeps_up = async || {
             node.controller().replica_health().set_feature_level(world.node(leader).id(), 2);
             monitor.keeps_up_with_older_leaders().await

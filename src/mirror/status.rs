@@ -84,13 +84,8 @@ pub(crate) async fn describe(node: &Node) -> MirrorList {
     let mut transactions = BTreeMap::new();
     for follower in node.followers.all().iter().filter(|follower| follower.handle.has_open_transactions()) {
         // Those of this cluster's own producers have a number.
-        let open = follower
-            .handle
-            .open_transactions(None)
-            .await
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|it| it.ticket.number == 0);
+        let open = follower.handle.open_transactions(None).await.unwrap_or_default();
+        let open = open.into_iter().filter(|it| it.ticket.number == 0);
         let open = open.filter_map(|it| Some((it.ticket.producer.producer, it.first_offset?)));
         transactions.insert(follower.handle.partition(), open.collect());
     }
@@ -149,12 +144,10 @@ pub(crate) async fn publish(node: &Node) {
         for mirror in mirrors {
             let own = mirror.all_problems();
             let MirrorStatus { name, topics, .. } = mirror;
-            for topic in topics
-                .iter()
-                .filter(|topic| topic.state.is_mirror() && topic.partitions.iter().any(|it| it.lag().is_some()))
-            {
-                let lag = topic.partitions.iter().filter_map(MirroredPartition::lag).fold(0, u64::saturating_add);
-                lags.push((MirroredTopicLabels { mirror: name.clone(), topic: topic.name.clone() }, lag));
+            for topic in topics.iter().filter(|topic| topic.state.is_mirror()) {
+                let lag = topic.partitions.iter().filter_map(MirroredPartition::lag).reduce(u64::saturating_add);
+                let labels = MirroredTopicLabels { mirror: name.clone(), topic: topic.name.clone() };
+                lags.extend(lag.map(|lag| (labels, lag)));
             }
             let age =
                 followers.iter().filter(|follower| follower.link == name).map(|follower| follower.fetch_age()).max();

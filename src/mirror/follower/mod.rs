@@ -153,14 +153,8 @@ impl Link<'_> {
             self.needs_lookup.set(false);
             let metadata = self.node.metadata();
             // All of the mirror's topics, so that a new leader here finds its source at once.
-            let names = self
-                .node
-                .metadata()
-                .mirrors
-                .topics_of(&self.name)
-                .filter_map(|(id, _)| metadata.name_of(id).cloned())
-                .collect();
-            match self.source.topics(Some(names)).await {
+            let names = metadata.mirrors.topics_of(&self.name).filter_map(|(id, _)| metadata.name_of(id).cloned());
+            match self.source.topics(Some(names.collect())).await {
                 Ok(topics) => {
                     drop(self.topics.replace(Some(topics.into_iter().map(|it| (it.name.clone(), it)).collect())))
                 }

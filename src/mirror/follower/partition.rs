@@ -100,18 +100,16 @@ impl Drop for Appending {
 
 impl Follower {
     pub(super) fn new(handle: Handle, name: &TopicName, linked: &LinkedTopic, state: MirrorState) -> Self {
-        let (link, name, leader_epoch) = (linked.link.clone(), name.clone(), handle.watermarks().epoch);
-        let (source_id, created_at) = (linked.source_id, clock::now());
         Self {
+            link: linked.link.clone(),
+            name: name.clone(),
+            source_id: linked.source_id,
             was_primary: linked.was_primary,
-            handle,
-            link,
-            name,
-            source_id,
             state,
-            leader_epoch,
-            created_at,
+            leader_epoch: handle.watermarks().epoch,
+            created_at: clock::now(),
             fetches: RefCell::default(),
+            handle,
         }
     }
 

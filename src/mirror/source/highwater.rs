@@ -92,9 +92,7 @@ impl Highwater {
             replication_factor: topic.replication_factor,
             leaders: topic.partitions.iter().map(to_leader).collect(),
             settings: topic.settings,
-            creator: None,
-            error: None,
-            notes: Vec::new(),
+            ..Topic::default()
         };
         Ok(topics.into_iter().map(to_topic).collect())
     }
@@ -279,9 +277,7 @@ impl Highwater {
         let source = self.describe(mirror, Some(known_version.unwrap_or(u64::MAX))).await?;
         let is_valid = |change: &_| highwater_protocol::types::security::SecurityChange::validate(change).is_ok();
         let (changes, invalid): (Vec<_>, Vec<_>) = source.security.iter().flatten().cloned().partition(is_valid);
-        let notes = Some(invalid.len())
-            .filter(|count| *count > 0)
-            .map(|count| format!("{count} users, ACLs or quotas are invalid here"));
+        let notes = (!invalid.is_empty()).then(|| format!("{} users, ACLs or quotas are invalid here", invalid.len()));
         Ok(Security {
             changes: source.security.map(|_| changes),
             version: source.security_version,

@@ -34,7 +34,7 @@ pub(crate) enum Source {
 }
 
 /// A topic of the source.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Topic {
     pub(crate) name: String,
     pub(crate) id: TopicId,

@@ -151,10 +151,8 @@ fn to_topic(topic: MetadataResponseTopic) -> Topic {
         id,
         replication_factor: replicas.and_then(|count| u32::try_from(count).ok()).unwrap_or(1),
         leaders,
-        settings: Vec::new(),
-        creator: None,
         error: check(topic.error_code, "describing the topic").err().or_else(lacks_id),
-        notes: Vec::new(),
+        ..Topic::default()
     }
 }
 

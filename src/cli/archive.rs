@@ -3,15 +3,16 @@
 use crate::{
     CommandContext, await_response, error_with_advice,
     output::{self, OutputFormat, Row, or_dash, pluralize},
+    time::format_time,
 };
 use highwater_client::{Admin, ArchivedCluster, ClusterRestore, RecoveryPoint};
 use highwater_protocol::{
     api::Code,
-    types::{Position, TopicName, display::escape},
+    types::{TopicName, display::escape},
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
-use std::{cell::Cell, process::ExitCode};
+use std::cell::Cell;
 
 /// Subcommands of `archive`.
 #[derive(clap::Subcommand)]
@@ -51,10 +52,6 @@ pub(super) struct RestoreArgs {
 fn parse_cluster_id(text: &str) -> Result<u64, String> {
     let id = u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
     id.ok_or_else(|| "expected 16 hexadecimal digits; see `highwater archive list`".into())
-}
-
-fn format_time(time_ms: Option<u64>) -> String {
-    or_dash(time_ms.map(|ms| crate::time::format_position(Position::Time(i64::try_from(ms).unwrap_or(i64::MAX)))))
 }
 
 #[derive(Serialize)]
@@ -100,7 +97,7 @@ impl Row for ClusterRow {
         vec![
             self.id.clone(),
             or_dash(self.name.as_deref().map(escape)),
-            format_time(self.last_manifest_ms),
+            or_dash(self.last_manifest_ms.map(format_time)),
             Vec::from_iter(remarks.into_iter().flatten()).join(", "),
         ]
     }
@@ -133,15 +130,13 @@ impl Row for PartitionRow {
     const COLUMNS: &'static [&'static str] = &["TOPIC", "PARTITION", "START", "END", "LAST RECORD APPENDED"];
     fn cells(&self) -> Vec<String> {
         let numbers = [self.partition.into(), self.log_start, self.high_watermark].map(|it: u64| it.to_string());
-        [self.topic.clone()].into_iter().chain(numbers).chain([format_time(self.last_append_ms)]).collect()
+        let appended = or_dash(self.last_append_ms.map(format_time));
+        [self.topic.clone()].into_iter().chain(numbers).chain([appended]).collect()
     }
 }
 
-pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
-    let result = execute(&context, &client.admin(), command).await;
-    client.disconnect().await;
-    result.map(|()| ExitCode::SUCCESS)
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<()> {
+    context.with_connection(async |client| execute(&context, &client.admin(), command).await).await
 }
 
 async fn execute(context: &CommandContext, admin: &Admin, command: Command) -> anyhow::Result<()> {
@@ -191,7 +186,7 @@ async fn restore(context: &CommandContext, admin: &Admin, args: RestoreArgs) -> 
     let partitions = report.partitions.into_iter().map(PartitionRow::from).collect();
     let result = RestoreResult { partitions, groups: report.groups, notes: report.notes, omitted: report.omitted };
     context.output.print_value(&result, || {
-        let table = output::format_table(PartitionRow::COLUMNS, result.partitions.iter().map(Row::cells));
+        let table = output::format_rows(&result.partitions);
         let partitions = pluralize(result.partitions.len() as u64, "partition");
         format!("{table}\n\nrestored {partitions} and the offsets of {}", pluralize(result.groups, "consumer group"))
     })?;

@@ -7,16 +7,11 @@ use super::{
     record::JsonOutputRecord,
 };
 use highwater_client::{Client, DeadLetter, DeadLetters};
-use highwater_protocol::types::{DEAD_LETTER_QUEUE, GroupName, TopicName, settings::TopicSettings as _, time_to_ms};
+use highwater_protocol::types::{GroupName, TopicName, settings::TopicSettings as _, time_to_ms};
 use jiff::Timestamp;
 use serde::Serialize;
-use std::{
-    io::{IsTerminal as _, Write as _},
-    process::ExitCode,
-};
+use std::io::{IsTerminal as _, Write as _};
 
-/// Name of the work queue on a dead-letter topic that tracks which of its records are not yet replayed or purged.
-pub(super) const DLQ_GROUP: &str = DEAD_LETTER_QUEUE;
 /// The number of dead letters that are aligned in a table together.
 const TABLE_ROWS: usize = 10_000;
 /// The number of characters that a table shows of a key.
@@ -171,8 +166,8 @@ impl From<&DeadLetter> for LetterRow {
     }
 }
 
-pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
-    context.with_client(async |client| execute(&context, client, command).await).await.map(|()| ExitCode::SUCCESS)
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<()> {
+    context.with_client(async |client| execute(&context, client, command).await).await
 }
 
 async fn queues_of_topic(client: &Client, topic: &TopicName) -> anyhow::Result<Vec<String>> {

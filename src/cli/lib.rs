@@ -64,7 +64,11 @@ use highwater_protocol::{
     tls::Identity,
 };
 use output::OutputFormat;
-use std::{ffi::OsString, path::PathBuf, process::ExitCode};
+use std::{
+    ffi::OsString,
+    path::PathBuf,
+    process::{ExitCode, Termination},
+};
 use target::ServerOptions;
 
 /// Help heading that separates the global options from a command's own.
@@ -326,9 +330,10 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
         .any(|io| io.kind() == std::io::ErrorKind::BrokenPipe)
 }
 
-fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
+/// Runs a command. One that has no exit codes of its own returns `()`.
+fn block_on<T: Termination>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<ExitCode> {
     logs::init("warn", OutputFormat::Table);
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command).map(T::report)
 }
 
 /// Awaits a request to the cluster, printing a notice if it takes long.

@@ -110,18 +110,14 @@ fn to_text_and_base64(bytes: Option<&Bytes>) -> (Option<String>, Option<String>)
 /// The fields read from a JSON line.
 #[derive(Deserialize)]
 struct JsonInputRecord {
-    #[serde(default)]
     key: Option<String>,
-    #[serde(default)]
     key_base64: Option<String>,
     /// The record's value. It may be null, but the field is required: a line without it is not meant as a record.
     #[serde(deserialize_with = "Option::deserialize")]
     value: Option<String>,
-    #[serde(default)]
     value_base64: Option<String>,
     #[serde(default)]
     headers: Vec<JsonHeader>,
-    #[serde(default)]
     timestamp: Option<i64>,
     #[serde(flatten)]
     others: BTreeMap<String, serde_json::Value>,

@@ -200,7 +200,7 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
         return super::set_aside::print_records(file).await;
     }
     if args.purge {
-        context.with_client(async |client| client.admin().purge_set_aside().await.map_err(error_with_advice)).await?;
+        context.request(async |admin| admin.purge_set_aside().await).await?;
         let text = || "purged what repairs have set aside".into();
         context.output.print_value(&serde_json::json!({ "purged": true }), text)?;
         return Ok(ExitCode::SUCCESS);
@@ -273,7 +273,7 @@ impl Report {
         };
 
         let count = output::pluralize(self.lost_records.len() as u64, "damaged range");
-        let table = output::format_table(LostRow::COLUMNS, self.lost_records.iter().map(Row::cells));
+        let table = output::format_rows(&self.lost_records);
         let lost = match self.confirmed {
             true => format!("dropped {count}\n\n{table}"),
             false => format!("plan {plan}: {count} without an intact copy; nothing was changed\n\n{table}"),
@@ -298,8 +298,7 @@ impl Report {
             text += &format!("\n\nunreachable nodes, whose data is given up: {}", join(&self.lost_nodes));
         }
         if !self.offsets_beyond_end.is_empty() {
-            let rows = self.offsets_beyond_end.iter().map(Row::cells);
-            text += &format!("\n\n{}", output::format_table(OffsetRow::COLUMNS, rows));
+            text += &format!("\n\n{}", output::format_rows(&self.offsets_beyond_end));
         }
         text
     }

@@ -4,7 +4,6 @@ use super::{CommandContext, output};
 use highwater_client::Admin;
 use highwater_protocol::types::security::{Principal, SecurityMode};
 use serde_json::json;
-use std::process::ExitCode;
 
 /// Subcommands of `highwater security`.
 #[derive(clap::Subcommand)]
@@ -19,7 +18,7 @@ pub(super) enum Command {
     Off,
 }
 
-pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<()> {
     let mode = match command {
         Command::Status => return status(&context).await,
         Command::Audit => SecurityMode::Audit,
@@ -28,18 +27,16 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
     };
 
     context.request(async |admin| admin.set_security_mode(mode).await).await?;
-    context.output.print_value(&json!({ "mode": mode.name() }), || format!("security mode: {mode}"))?;
-    Ok(ExitCode::SUCCESS)
+    context.output.print_value(&json!({ "mode": mode.name() }), || format!("security mode: {mode}"))
 }
 
-async fn status(context: &CommandContext) -> anyhow::Result<ExitCode> {
+async fn status(context: &CommandContext) -> anyhow::Result<()> {
     let status = context.request(async |admin| admin.security().await).await?;
     let principal = status.principal.to_string();
     let value = json!({ "mode": status.mode.name(), "principal": principal, "superuser": status.is_superuser });
 
     let remark = if status.is_superuser { " (exempt from the ACLs)" } else { "" };
-    context.output.print_value(&value, || format!("security mode: {}\nprincipal: {principal}{remark}", status.mode))?;
-    Ok(ExitCode::SUCCESS)
+    context.output.print_value(&value, || format!("security mode: {}\nprincipal: {principal}{remark}", status.mode))
 }
 
 /// Warns that a listing may be incomplete if the command has not logged in although ACLs are enforced, and returns

@@ -28,4 +28,13 @@ impl ShutdownSignals {
             _ = self.terminate.recv() => SIGTERM_EXIT_CODE,
         }
     }
+
+    /// Awaits `work`, unless a signal arrives first: then drops it, and returns the signal's exit code.
+    pub(super) async fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, u8> {
+        tokio::select! {
+            biased;
+            code = self.recv() => Err(code),
+            output = work => Ok(output),
+        }
+    }
 }

@@ -36,6 +36,11 @@ pub(super) fn format_position(position: Position) -> String {
     }
 }
 
+/// Formats milliseconds since 1970 as a date.
+pub(super) fn format_time(ms: u64) -> String {
+    format_position(Position::Time(i64::try_from(ms).unwrap_or(i64::MAX)))
+}
+
 /// Returns a warning if the position is a future time, for which there are no records yet.
 pub(super) fn future_time_warning(position: Position) -> Option<String> {
     let Position::Time(ms) = position else { return None };

@@ -8,7 +8,6 @@ use super::{
 use highwater_client::{HoldingTransaction, TopicMetadata, TransactionDescription, TransactionState};
 use highwater_protocol::types::{TopicPartition, TransactionalId, format_duration};
 use serde::Serialize;
-use std::process::ExitCode;
 
 /// Subcommands of `highwater transaction`.
 #[derive(clap::Subcommand)]
@@ -116,7 +115,7 @@ pub(super) fn format_holding_transaction(holding: &HoldingTransaction) -> String
     format!("{waiting} for transaction {id}; {next} (highwater transaction describe {id})")
 }
 
-pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<()> {
     match command {
         Command::List { all } => {
             let list = context.request(async |admin| admin.transactions(all).await).await?;
@@ -124,9 +123,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
                 output::eprint_line("warning: the list is too long, and some transactional ids are missing");
             }
             let rows: Vec<_> = list.transactions.iter().map(TransactionRow::from).collect();
-            context
-                .output
-                .print_rows(&rows, if all { "no transactional ids" } else { "no unfinished transactions" })?;
+            context.output.print_rows(&rows, if all { "no transactional ids" } else { "no unfinished transactions" })
         }
         Command::Describe { id } => {
             let details = context
@@ -136,8 +133,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
                     Ok(TransactionDetails::new(&transaction, &admin.topics().await.unwrap_or_default()))
                 })
                 .await?;
-            context.output.print_value(&details, || details.format())?;
+            context.output.print_value(&details, || details.format())
         }
     }
-    Ok(ExitCode::SUCCESS)
 }

@@ -2,14 +2,14 @@
 
 use super::{
     CommandContext,
-    group::{WorkerSummary, warn_of_missing_groups},
+    group::{WorkerSummary, kind_name, warn_of_missing_groups},
     output::{self, Row},
     transaction::format_holding_transaction,
 };
-use highwater_client::{GroupKind, RecordHistory, RecordProgress};
+use highwater_client::{RecordHistory, RecordProgress};
 use highwater_protocol::types::TopicName;
 use serde::Serialize;
-use std::{process::ExitCode, str::FromStr};
+use std::str::FromStr;
 
 /// Arguments of `why`.
 #[derive(clap::Args)]
@@ -73,7 +73,7 @@ impl From<RecordHistory> for HistoryRow {
         };
         Self {
             group: history.group.to_string(),
-            kind: if history.kind == GroupKind::Offset { "offset" } else { "queue" },
+            kind: kind_name(history.kind),
             state,
             attempts: history.attempts,
             details: history.details,
@@ -93,7 +93,7 @@ impl Row for HistoryRow {
     }
 }
 
-pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<()> {
     let RecordLocation { topic, partition, offset } = args.record;
     let explanation = context.request(async |admin| admin.explain_record(&topic, partition, offset).await).await?;
 
@@ -102,6 +102,5 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
         output::eprint_line(format_args!("note: {}", format_holding_transaction(holding)));
     }
     let rows: Vec<_> = explanation.histories.into_iter().map(HistoryRow::from).collect();
-    context.output.print_rows(&rows, "no consumer group or work queue reads this topic")?;
-    Ok(ExitCode::SUCCESS)
+    context.output.print_rows(&rows, "no consumer group or work queue reads this topic")
 }

@@ -165,7 +165,7 @@ where
     let stats = stats.borrow();
     let acks = stats.latency_micros.len() as f64;
     let size = params.size as f64;
-    let cpu_s = after.zip(before).map(|(after, before)| after.cpu_s_since(&before)).filter(|_| acks > 0.0);
+    let cpu_s = after.zip(before).map(|(after, before)| after.cpu_s - before.cpu_s).filter(|_| acks > 0.0);
 
     RunResult {
         params,

@@ -18,10 +18,11 @@ mod routing;
 mod usage;
 mod work;
 
-use super::{ClusterNode, CommandContext, config, output, signals::ShutdownSignals};
+use super::{ClusterNode, CommandContext, output, signals::ShutdownSignals};
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::TryFutureExt;
+use highwater_broker::config::Config;
 use highwater_client::{Admin, Client, Code, NewTopic, Record};
 use highwater_protocol::types::TopicName;
 use highwater_protocol::types::units::Quantity;
@@ -127,7 +128,7 @@ impl SetupArgs {
 /// where the node runs.
 fn data_dir(node: &ClusterNode) -> anyhow::Result<PathBuf> {
     let config_dir = node.config.parent().unwrap_or(Path::new("."));
-    Ok(config_dir.join(config::load(&node.config)?.node.data_dir))
+    Ok(config_dir.join(Config::load(&node.config)?.node.data_dir))
 }
 
 #[derive(clap::Args)]
@@ -273,21 +274,13 @@ async fn with_temp_topics(
         anyhow::Ok(topics)
     };
     let mut result = match create.await {
-        Ok(topics) => tokio::select! {
-            biased;
-            code = signals.recv() => Ok(ExitCode::from(code)),
-            result = measure(topics) => result,
-        },
+        Ok(topics) => signals.run(measure(topics)).await.unwrap_or_else(|code| Ok(ExitCode::from(code))),
         Err(error) => Err(error),
     };
 
     for name in &names {
-        let deleted = tokio::select! {
-            biased;
-            _ = signals.recv() => Err(anyhow::anyhow!("interrupted by a signal")),
-            deleted = delete_temp_topic(&admin, name) => deleted,
-        };
-        if let Err(error) = deleted {
+        let deleted = signals.run(delete_temp_topic(&admin, name)).await;
+        if let Err(error) = deleted.unwrap_or_else(|_| Err(anyhow::anyhow!("interrupted by a signal"))) {
             output::eprint_line(format!(
                 "error: failed to delete temporary topic {name}: {error:#}; \
                  delete it with `highwater topic delete {name}`"

@@ -13,7 +13,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Sample of resource usage: the CPU time of all nodes and this process together, and the nodes' highest memory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ResourceUsage {
-    cpu_s: f64,
+    pub(super) cpu_s: f64,
     /// Highest resident memory of any node, in megabytes.
     pub(super) node_rss_mb: f64,
 }
@@ -25,11 +25,6 @@ impl ResourceUsage {
         let cpu_s = read_cpu_s(Path::new("/proc/self"))? + nodes.iter().map(|node| node.cpu_s).sum::<f64>();
         let node_rss_mb = nodes.iter().map(|node| node.rss_mb).fold(0.0, f64::max);
         Some(Self { cpu_s, node_rss_mb })
-    }
-
-    /// Seconds of CPU since `before`, in all processes together.
-    pub(super) fn cpu_s_since(&self, before: &Self) -> f64 {
-        self.cpu_s - before.cpu_s
     }
 }
 

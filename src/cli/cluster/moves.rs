@@ -120,16 +120,14 @@ async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow:
     if args.wait {
         let mut signals = ShutdownSignals::install()?;
         let mut display = ProgressDisplay::new();
-        let interrupted = tokio::select! {
-            result = admin.wait_for_moves(|progress| display.update(progress)) => {
-                result.map(|()| None).map_err(error_with_advice)?
-            }
-            code = signals.recv() => Some(code),
-        };
+        let outcome = signals.run(admin.wait_for_moves(|progress| display.update(progress))).await;
         drop(display);
-        if let Some(code) = interrupted {
-            output::eprint_line(format!("the cluster continues by itself; {WATCH_OR_CANCEL}"));
-            return Ok(ExitCode::from(code));
+        match outcome {
+            Ok(result) => result.map_err(error_with_advice)?,
+            Err(code) => {
+                output::eprint_line(format!("the cluster continues by itself; {WATCH_OR_CANCEL}"));
+                return Ok(ExitCode::from(code));
+            }
         }
     }
 

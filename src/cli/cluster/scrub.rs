@@ -83,10 +83,7 @@ struct Summary {
 }
 
 pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
-    let result = execute(&context, &client.admin(), args).await;
-    client.disconnect().await;
-    result
+    context.with_connection(async |client| execute(&context, &client.admin(), args).await).await
 }
 
 async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow::Result<ExitCode> {
@@ -96,10 +93,7 @@ async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow:
     } else {
         let mut signals = ShutdownSignals::install()?;
         let mut display = ProgressDisplay::new();
-        let outcome = tokio::select! {
-            scrubs = admin.scrub(&nodes, args.rate, |scrubs| show_progress(&mut display, scrubs)) => Ok(scrubs),
-            code = signals.recv() => Err(code),
-        };
+        let outcome = signals.run(admin.scrub(&nodes, args.rate, |scrubs| show_progress(&mut display, scrubs))).await;
         drop(display);
         match outcome {
             Ok(scrubs) => scrubs,
@@ -114,16 +108,13 @@ async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow:
     let has_damage = scrubs.iter().any(|scrub| scrub.storage.damaged_ranges > 0);
     let report = if has_damage { admin.cluster_health().await.ok() } else { None };
     let summary = Summary { nodes: scrubs.iter().map(Into::into).collect(), damage: DamageRow::all(report.as_ref()) };
-    context.output.print_value(&summary, || {
-        output::format_table(ScrubRow::COLUMNS, summary.nodes.iter().map(Row::cells))
-            + &DamageRow::table(&summary.damage)
-    })?;
+    let text = || output::format_rows(&summary.nodes) + &DamageRow::table(&summary.damage);
+    context.output.print_value(&summary, text)?;
 
     for row in &summary.nodes {
-        row.error
-            .iter()
-            .chain(&row.archive_problems)
-            .for_each(|error| output::eprint_line(format!("error: node {}: {error}", row.node)));
+        for error in row.error.iter().chain(&row.archive_problems) {
+            output::eprint_line(format!("error: node {}: {error}", row.node));
+        }
     }
     DamageRow::print_advice(context, &summary.damage);
     let is_running = |scrub: &NodeScrub| scrub.state == ScrubState::Running;

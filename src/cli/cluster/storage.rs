@@ -1,11 +1,8 @@
 //! Damage, rebuilds and background work in the output of commands, and `highwater cluster throttle`.
 
-use super::{
-    TABLE_ROWS_MAX,
-    moves::{format_throttle, parse_throttle},
-};
+use super::moves::{format_throttle, parse_throttle};
 use crate::{
-    CommandContext, error_with_advice,
+    CommandContext,
     output::{self, Row, pluralize},
 };
 use highwater_client::{HealthReport, StorageReport, TaskProgress};
@@ -56,12 +53,7 @@ impl DamageRow {
 
     /// Formats the first rows as a table that follows other output; empty if there are none.
     pub(crate) fn table(rows: &[Self]) -> String {
-        let table = output::format_table(Self::COLUMNS, rows.iter().take(TABLE_ROWS_MAX).map(Row::cells));
-        match rows.len().saturating_sub(TABLE_ROWS_MAX) {
-            _ if rows.is_empty() => String::new(),
-            0 => format!("\n\n{table}"),
-            hidden => format!("\n\n{table}\nand {hidden} more; -o json lists all"),
-        }
+        super::table_paragraph(rows.iter(), rows.len(), "-o json")
     }
 
     pub(crate) fn print_advice(context: &CommandContext, rows: &[Self]) {
@@ -84,13 +76,8 @@ pub(super) struct ProgressRow {
 }
 
 impl From<TaskProgress> for ProgressRow {
-    fn from(it: TaskProgress) -> Self {
-        Self {
-            bytes_done: it.bytes_done,
-            bytes: it.bytes,
-            bytes_per_second: it.bytes_per_s,
-            seconds_left: it.seconds_left,
-        }
+    fn from(TaskProgress { bytes_done, bytes, bytes_per_s, seconds_left, .. }: TaskProgress) -> Self {
+        Self { bytes_done, bytes, bytes_per_second: bytes_per_s, seconds_left }
     }
 }
 
@@ -176,19 +163,15 @@ pub(super) fn parse_catch_up_throttle(text: &str) -> Result<Throttle, String> {
 }
 
 pub(super) async fn throttle(context: CommandContext, change: Option<Throttle>) -> anyhow::Result<ExitCode> {
-    let rate = context
-        .with_client(async |client| match change {
-            Some(Throttle(rate)) => {
-                client.admin().set_catch_up_throttle(rate).await.map_err(error_with_advice)?;
-                Ok(rate.unwrap_or(limits::CATCH_UP_BYTES_PER_S_DEFAULT))
-            }
-            None => {
-                let report = client.admin().cluster_health().await.map_err(error_with_advice)?;
-                // Older releases always use the default.
-                Ok(report.catch_up_throttle.unwrap_or(limits::CATCH_UP_BYTES_PER_S_DEFAULT))
-            }
-        })
-        .await?;
+    let rate = match change {
+        Some(Throttle(rate)) => {
+            context.request(async |admin| admin.set_catch_up_throttle(rate).await).await?;
+            rate
+        }
+        // Older releases report none, and always use the default.
+        None => context.request(async |admin| admin.cluster_health().await).await?.catch_up_throttle,
+    };
+    let rate = rate.unwrap_or(limits::CATCH_UP_BYTES_PER_S_DEFAULT);
 
     let json = serde_json::json!({ "throttle": Some(rate).filter(|rate| *rate > 0) });
     context.output.print_value(&json, || format!("catch-up throttle: {}", format_throttle(rate)))?;

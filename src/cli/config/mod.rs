@@ -121,7 +121,7 @@ pub(super) fn run(output: OutputFormat, command: Command) -> anyhow::Result<Exit
     match command {
         Command::Check { files, effective } => check(output, &files, effective),
         Command::Node(args) => {
-            let config = node::derive(&load(&args.from)?, &args)?;
+            let config = node::derive(&Config::load(&args.from)?, &args)?;
             output.print_value(&config, || config.to_toml().trim_end().to_owned()).map(|()| ExitCode::SUCCESS)
         }
         Command::Template => {
@@ -192,11 +192,6 @@ fn print_check(result: &CheckResult) -> anyhow::Result<()> {
     problems.iter().for_each(super::output::eprint_line);
     warnings.iter().for_each(|warning| super::output::eprint_line(format!("{file}: {warning}")));
     Ok(())
-}
-
-/// Reads and checks a config file, as it is written.
-pub(super) fn load(path: &Path) -> anyhow::Result<Config> {
-    Ok(Config::load(path)?)
 }
 
 /// Reads and checks the config of a node in this environment: the file, overridden by the variables.
@@ -337,7 +332,7 @@ mod tests {
             );
             std::fs::write(&file, text).unwrap();
             let passes = check(OutputFormat::Json, std::slice::from_ref(&file), false).unwrap() == ExitCode::SUCCESS;
-            let warnings = collect_warnings(&file, &load(&file).unwrap(), &[]);
+            let warnings = collect_warnings(&file, &Config::load(&file).unwrap(), &[]);
             assert_eq!((passes, warnings.len()), expected, "{kind} {host} {keys}");
         }
     }

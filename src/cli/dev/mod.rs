@@ -83,11 +83,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let path = args.data_dir.join("dev.toml");
 
     let mut nodes: Vec<NodeProcess> = Vec::new();
-    let result = tokio::select! {
-        biased;
-        _ = signals.recv() => Ok(()),
-        failed = start_and_supervise(&args, &cluster, &path, &mut nodes) => failed,
-    };
+    let result = signals.run(start_and_supervise(&args, &cluster, &path, &mut nodes)).await.unwrap_or(Ok(()));
 
     // The nodes are stopped after a signal and after an error alike: no node outlives its supervisor.
     output::eprint_line(format!("stopping {}", output::pluralize(nodes.len() as u64, "node")));
@@ -194,17 +190,15 @@ fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
     let path = dir.join("dev.toml");
     if path.exists() {
         let existing = ClusterFile::read(&path)?;
-        if existing.nodes.len() != usize::from(args.nodes) {
-            bail!(
-                "{} holds a cluster of {} nodes; start it with --nodes {}, or choose another --data-dir",
-                dir.display(),
-                existing.nodes.len(),
-                existing.nodes.len()
-            );
-        }
+        let count = existing.nodes.len();
+        anyhow::ensure!(
+            count == usize::from(args.nodes),
+            "{} holds a cluster of {count} nodes; start it with --nodes {count}, or choose another --data-dir",
+            dir.display()
+        );
 
         let mut configs: Vec<Config> =
-            existing.nodes.iter().map(|node| super::config::load(&node.config)).collect::<Result<_, _>>()?;
+            existing.nodes.iter().map(|node| Config::load(&node.config)).collect::<Result<_, _>>()?;
         let first_port =
             configs.first().and_then(|config| config.listeners.0.first()).map(|listener| listener.bind.port());
         if let Some((port, first_port)) = args.port.zip(first_port).filter(|(port, first_port)| port != first_port) {
@@ -566,7 +560,7 @@ mod tests {
         std::fs::write(args.data_dir.join("node-1.toml"), "half").unwrap();
 
         prepare_cluster(&args).unwrap();
-        let config = super::super::config::load(&args.data_dir.join("node-1.toml")).unwrap();
+        let config = Config::load(&args.data_dir.join("node-1.toml")).unwrap();
         assert_eq!(config.node.peer_bind.port(), port + 1);
 
         // A directory that has node data but no `dev.toml` is rejected.
@@ -587,7 +581,7 @@ mod tests {
         for (option, host) in [(Some("one"), "one"), (Some("two"), "two"), (None, "two")] {
             let node = prepare(option);
             assert_eq!((node.native, node.kafka), (format!("{host}:{port}"), format!("{host}:{}", port + 4)));
-            super::super::config::load(&dir.path().join("dev/node-1.toml")).unwrap();
+            Config::load(&dir.path().join("dev/node-1.toml")).unwrap();
             let certificate =
                 highwater_protocol::tls::Certificate::read(&dir.path().join("dev/certs/node-1.pem")).unwrap();
             assert!(certificate.is_valid_for(host));
@@ -607,7 +601,7 @@ mod tests {
         assert!(nodes[0].rocketmq_grpc.starts_with("127.0.0.1:"));
         assert_ne!(nodes[0].rocketmq_grpc, format!("127.0.0.1:{}", port + 6));
         assert!(gateways::format_addresses(&nodes).contains(&format!("\nrocketmq {}\n", nodes[0].rocketmq)));
-        super::super::config::load(&nodes[0].config).unwrap();
+        Config::load(&nodes[0].config).unwrap();
     }
 
     #[test]
@@ -627,7 +621,7 @@ mod tests {
             gateways::format_addresses(std::slice::from_ref(&added))
                 .ends_with(&format!("\namqp amqp://{}", added.amqp))
         );
-        let config = super::super::config::load(&args.data_dir.join("node-1.toml")).unwrap();
+        let config = Config::load(&args.data_dir.join("node-1.toml")).unwrap();
         assert!(config.listeners.0.last().unwrap().require_login);
 
         let _taken = TcpListener::bind(("127.0.0.1", port + 6)).unwrap();

@@ -3,7 +3,7 @@
 use super::kind_name;
 use crate::{
     CommandContext, error_with_advice,
-    output::{self, OutputFormat, or_dash},
+    output::{self, OutputFormat, Row, or_dash},
     time,
 };
 use highwater_client::{Admin, GroupClient, GroupDetails, GroupLag};
@@ -41,8 +41,8 @@ struct ClientRow {
     topics: Vec<String>,
 }
 
-impl ClientRow {
-    const COLUMNS: [&'static str; 4] = ["MEMBER", "CLIENT ID", "ADDRESS", "TOPICS"];
+impl Row for ClientRow {
+    const COLUMNS: &'static [&'static str] = &["MEMBER", "CLIENT ID", "ADDRESS", "TOPICS"];
 
     fn cells(&self) -> Vec<String> {
         let topics = Some(self.topics.join(",")).filter(|topics| !topics.is_empty());
@@ -92,8 +92,7 @@ pub(super) async fn print(context: &CommandContext, admin: &Admin, group: &Group
 
     let mut ages_ms = BTreeMap::new();
     ages_ms.extend(response.partitions.iter().filter_map(|it| Some(((it.topic, it.partition), it.lag_ms?))));
-    let mut clients = BTreeMap::new();
-    clients.extend(response.kafka_members.iter().map(|it| (&it.member, it)));
+    let clients = BTreeMap::from_iter(response.kafka_members.iter().map(|it| (&it.member, it)));
     let to_row = |it: GroupLag| {
         let client = it.member.as_ref().and_then(|member| clients.get(member));
         let age_ms = if it.lag == Some(0) { Some(0) } else { ages_ms.get(&(it.topic_id, it.partition)).copied() };
@@ -162,7 +161,7 @@ fn print_table(description: &Description, has_kafka_members: bool) -> anyhow::Re
         description.lag.map_or_else(|| "unknown".into(), output::format_count)
     ))?;
     if !description.clients.is_empty() {
-        let table = output::format_table(&ClientRow::COLUMNS, description.clients.iter().map(ClientRow::cells));
+        let table = output::format_rows(&description.clients);
         output::print_line(format!("{table}\n"))?;
     }
     if description.partitions.is_empty() {

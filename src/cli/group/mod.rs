@@ -8,21 +8,19 @@ pub(super) use queue::WorkerSummary;
 
 use super::{
     CommandContext,
-    dlq::DLQ_GROUP,
     output::{self, OutputFormat, Row, or_dash},
     time,
     topic::queues_of_topic,
 };
 use highwater_client::{Admin, AdminError, Code, GroupKind, GroupListing, TopicMetadata};
 use highwater_protocol::types::{
-    GroupName, Position, QueueMode, TopicName,
+    DEAD_LETTER_QUEUE, GroupName, Position, QueueMode, TopicName,
     roles::TopicRole,
     settings::{TopicSettings as _, queue_setting},
 };
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    process::ExitCode,
     time::Duration,
 };
 use tokio::time::timeout;
@@ -64,7 +62,7 @@ pub(super) enum Command {
     },
 }
 
-fn kind_name(kind: GroupKind) -> &'static str {
+pub(super) fn kind_name(kind: GroupKind) -> &'static str {
     match kind {
         GroupKind::Offset => "offset",
         GroupKind::Lease => "queue",
@@ -98,7 +96,7 @@ fn work_queue_names(topics: &[TopicMetadata]) -> BTreeSet<String> {
             || dead_letter_topics.contains(&topic.name);
         for (group, queue) in queues_of_topic(topic) {
             let is_internal =
-                queue.mode == QueueMode::Schedule || (is_dead_letter_topic && group.as_str() == DLQ_GROUP);
+                queue.mode == QueueMode::Schedule || (is_dead_letter_topic && group.as_str() == DEAD_LETTER_QUEUE);
             if !is_internal {
                 names.insert(group.to_string());
             }
@@ -187,11 +185,8 @@ impl Row for ResetOffsetRow {
     }
 }
 
-pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
-    context
-        .with_client(async |client| execute(&context, client.admin(), command).await)
-        .await
-        .map(|()| ExitCode::SUCCESS)
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<()> {
+    context.with_client(async |client| execute(&context, client.admin(), command).await).await
 }
 
 async fn execute(context: &CommandContext, admin: Admin, command: Command) -> anyhow::Result<()> {

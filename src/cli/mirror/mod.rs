@@ -165,19 +165,13 @@ async fn execute(context: &CommandContext, admin: &Admin, command: Command) -> a
     let (name, action, result) = match command {
         Command::Check { name, config } => {
             let plan = await_response(admin.check_mirror(&name, config.into())).await.map_err(error_with_advice)?;
-            return print_plan(
-                context,
-                &plan,
-                &format!("{} can be mirrored", pluralize(plan.topics.len() as u64, "topic")),
-            );
+            let conclusion = format!("{} can be mirrored", pluralize(plan.topics.len() as u64, "topic"));
+            return print_plan(context, &plan, &conclusion);
         }
         Command::Create { name, config } => {
             let plan = await_response(admin.create_mirror(&name, config.into())).await.map_err(error_with_advice)?;
-            return print_plan(
-                context,
-                &plan,
-                &format!("created mirror {name}; `highwater mirror status` shows its lag"),
-            );
+            let conclusion = format!("created mirror {name}; `highwater mirror status` shows its lag");
+            return print_plan(context, &plan, &conclusion);
         }
         Command::Resync { name, topics } => {
             let plan = await_response(admin.resync_mirror(&name, &topics)).await.map_err(error_with_advice)?;
@@ -189,13 +183,8 @@ async fn execute(context: &CommandContext, admin: &Admin, command: Command) -> a
             return promote::run(context, admin, &name, construct!(Promotion { mode, topics, dry_run })).await;
         }
         Command::Switchover { name, dry_run } => {
-            return promote::run(
-                context,
-                admin,
-                &name,
-                construct!(Promotion { mode: PromotionMode::Switchover, dry_run }),
-            )
-            .await;
+            let promotion = construct!(Promotion { mode: PromotionMode::Switchover, dry_run });
+            return promote::run(context, admin, &name, promotion).await;
         }
         Command::Alter(args) => {
             let name = args.name.clone();

@@ -21,9 +21,7 @@ use highwater_client::{Acked, ProduceError, Producer, Record, SendError, produce
 use highwater_protocol::{
     batch::{Compression, RecordHeader},
     clock,
-    types::{
-        AckLevel, PRIORITY_MAX, Position, SCHEDULE_HEADER, TopicName, settings::TopicSettings as _, units::Quantity,
-    },
+    types::{AckLevel, PRIORITY_MAX, SCHEDULE_HEADER, TopicName, settings::TopicSettings as _, units::Quantity},
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use lines::{InputItem, LINE_BYTES_MAX};
@@ -176,10 +174,8 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     }
 
     let target_topic = args.topic.clone();
-    let deliver_at =
-        args.at.or_else(|| args.delay.map(|delay| super::time::now_ms().cast_unsigned().saturating_add(delay)));
-    args.at = deliver_at;
-    if let Some(at) = deliver_at {
+    args.at = args.at.or_else(|| args.delay.map(|delay| super::time::now_ms().cast_unsigned().saturating_add(delay)));
+    if let Some(at) = args.at {
         args.topic = super::await_response(client.admin().ensure_schedule(&target_topic))
             .await
             .map_err(super::error_with_advice)?;
@@ -216,7 +212,7 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
         context.print_hint(|| "enter one record per line (Ctrl-D to finish)".into());
     }
 
-    let scheduled = deliver_at.map(|_| ScheduledRecords::new(target_topic.clone(), args.topic.clone(), context.output));
+    let scheduled = args.at.map(|_| ScheduledRecords::new(target_topic.clone(), args.topic.clone(), context.output));
     let explain = ScheduledRecords::schedule_topic_explainer(scheduled.as_ref());
     let mut state = ProduceState::new(new_progress_bar(total_bytes, target), scheduled);
     let bar = state.progress.clone();
@@ -247,8 +243,8 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
         output::pluralize(state.acked, "record"),
         args.ack.summary_text()
     ));
-    if let Some((at, scheduled)) = deliver_at.zip(state.scheduled.as_ref()).filter(|_| state.acked > 0) {
-        let at = super::time::format_position(Position::Time(i64::try_from(at).unwrap_or(i64::MAX)));
+    if let Some((at, scheduled)) = args.at.zip(state.scheduled.as_ref()).filter(|_| state.acked > 0) {
+        let at = super::time::format_time(at);
         context.print_hint(|| {
             format!("scheduled for delivery to {target_topic} at {at}; {}", scheduled.cancel_hint(state.acked))
         });
@@ -258,18 +254,11 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     }
 
     if context.output == output::OutputFormat::Json {
-        let ProduceState { acked, failed, without_key, .. } = state;
+        let ProduceState { acked: acknowledged, failed, without_key, .. } = state;
         let unknown = state.pending.len();
         let scheduled = state.scheduled.as_ref().map(|scheduled| &scheduled.ids[..]);
-        let result = ProduceSummary {
-            topic: &target_topic,
-            acknowledged: acked,
-            failed,
-            unknown,
-            without_key,
-            seconds,
-            scheduled,
-        };
+        let result =
+            ProduceSummary { topic: &target_topic, acknowledged, failed, unknown, without_key, seconds, scheduled };
         context.output.print_value(&result, String::new)?;
     }
 

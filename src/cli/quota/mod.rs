@@ -6,7 +6,7 @@ use super::{CommandContext, UsageError, cluster::moves::parse_throttle, error_wi
 use highwater_client::Admin;
 use highwater_protocol::types::security::{EntityName, Quota, QuotaEntity, QuotaKind, QuotaScope, SecurityChange};
 use highwater_protocol::types::units::Quantity;
-use std::{fmt, process::ExitCode};
+use std::fmt;
 
 /// Subcommands of `highwater quota`.
 #[derive(clap::Subcommand)]
@@ -132,7 +132,7 @@ fn parse_count(text: &str) -> Result<Limit, &'static str> {
     }
 }
 
-pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Set { entity, limits: LimitArgs { produce, fetch, requests, connections, partitions, storage } } => {
             let limits = [
@@ -144,15 +144,14 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
                 (QuotaKind::StoredBytes, storage),
             ];
             let limits = limits.into_iter().filter_map(|(kind, limit)| Some((kind, limit?.0))).collect();
-            change(&context, entity.entity()?, Some(limits)).await?;
+            change(&context, entity.entity()?, Some(limits)).await
         }
-        Command::Remove { entity } => change(&context, entity.entity()?, None).await?,
+        Command::Remove { entity } => change(&context, entity.entity()?, None).await,
         Command::List => {
             let limits = context.with_client(async |client| list(&client.admin()).await).await?;
-            rows::print(&context, &limits, "no quotas; set one with `highwater quota set`")?;
+            rows::print(&context, &limits, "no quotas; set one with `highwater quota set`")
         }
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 /// One limit of an entity.

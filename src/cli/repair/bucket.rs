@@ -74,10 +74,10 @@ impl BucketReport {
     pub(super) fn text(&self, plan: &str, is_confirmed: bool) -> Option<String> {
         if self.lost_objects.is_empty() {
             let rows = Some(&self.archived_records).filter(|rows| !rows.is_empty())?;
-            return Some(output::format_table(ArchivedRow::COLUMNS, rows.iter().map(Row::cells)));
+            return Some(output::format_rows(rows));
         }
         let count = pluralize(self.lost_objects.len() as u64, "missing or damaged object");
-        let table = output::format_table(ObjectRow::COLUMNS, self.lost_objects.iter().map(Row::cells));
+        let table = output::format_rows(&self.lost_objects);
         Some(match is_confirmed {
             true => format!("replaced {count} by what could be read\n\n{table}"),
             false => format!("plan {plan}: {count}; nothing was changed\n\n{table}"),

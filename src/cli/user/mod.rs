@@ -10,13 +10,10 @@ use super::{
 };
 use anyhow::{anyhow, ensure};
 use highwater_client::{Admin, TokenInfo, UserList};
-use highwater_protocol::types::{
-    Position,
-    security::{TokenId, UserName},
-};
+use highwater_protocol::types::security::{TokenId, UserName};
 use serde::Serialize;
 use serde_json::json;
-use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 /// Subcommands of `highwater user`.
 #[derive(clap::Subcommand)]
@@ -139,16 +136,16 @@ impl Row for TokenRow {
     const COLUMNS: &'static [&'static str] = &["ID", "USER", "EXPIRES", "DESCRIPTION"];
 
     fn cells(&self) -> Vec<String> {
-        let expires = match self.expires_at_ms.map(|ms| i64::try_from(ms).unwrap_or(i64::MAX)) {
+        let expires = match self.expires_at_ms {
             None => "never".into(),
-            Some(ms) if ms <= time::now_ms() => "expired".into(),
-            Some(ms) => time::format_position(Position::Time(ms)),
+            Some(ms) if ms <= time::now_ms().cast_unsigned() => "expired".into(),
+            Some(ms) => time::format_time(ms),
         };
         vec![self.id.clone(), self.user.clone(), expires, self.description.clone()]
     }
 }
 
-pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Create(args) => create(&context, args).await,
         Command::Password(args) => change_password(&context, args).await,
@@ -170,8 +167,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         }
         Command::Token(TokenCommand::Revoke { id }) => revoke_token(&context, id.parse()?).await,
         Command::Key(command) => key::run(&context, command).await,
-    }?;
-    Ok(ExitCode::SUCCESS)
+    }
 }
 
 async fn with_admin<T>(

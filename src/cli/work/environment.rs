@@ -12,7 +12,6 @@ use std::{
     fs::File,
     io::{self, Seek as _, Write as _},
     os::unix::ffi::OsStrExt as _,
-    path::PathBuf,
     process::Command,
 };
 
@@ -23,10 +22,9 @@ const KEY_VARIABLE: &str = "HIGHWATER_KEY";
 /// The part of the commands' environment that is the same for all records.
 pub(super) struct JobEnvironment {
     group: GroupName,
-    /// Variables with the paths of cluster file, certificate and key, so that the command can itself run `highwater`.
-    path_variables: Vec<(&'static str, PathBuf)>,
-    /// Variables with the worker's nodes, CA and credentials; `None` removes one.
-    server_variables: Vec<(&'static str, Option<OsString>)>,
+    /// Variables with the worker's cluster and credentials, so that the command can itself run `highwater`. `None`
+    /// removes one.
+    cluster_variables: Vec<(&'static str, Option<OsString>)>,
     /// Variables of the worker that a command would take for its record's.
     hidden_variables: Vec<OsString>,
     console: Console,
@@ -40,6 +38,7 @@ impl JobEnvironment {
         let paths =
             paths.into_iter().filter_map(|(name, file)| Some((name, std::path::absolute(file.as_ref()?).ok()?)));
         let cluster = context.cluster.as_deref().map(|cluster| ("HIGHWATER_CLUSTER", target::for_child(cluster)));
+        let paths = paths.chain(cluster).map(|(name, path)| (name, Some(path.into_os_string())));
         let servers = context.target.child_variables(context.cluster.as_deref());
 
         let is_hidden = |name: &OsString| {
@@ -48,8 +47,7 @@ impl JobEnvironment {
         };
         Self {
             group,
-            path_variables: paths.chain(cluster).collect(),
-            server_variables: servers.into_iter().chain(context.login.child_variables()).collect(),
+            cluster_variables: servers.into_iter().chain(context.login.child_variables()).chain(paths).collect(),
             hidden_variables: std::env::vars_os().map(|(name, _)| name).filter(is_hidden).collect(),
             console,
             has_reported_nul: Cell::new(false),
@@ -65,13 +63,12 @@ impl JobEnvironment {
         for name in &self.hidden_variables {
             command.env_remove(name);
         }
-        for (name, value) in &self.server_variables {
+        for (name, value) in &self.cluster_variables {
             match value {
                 Some(value) => command.env(name, value),
                 None => command.env_remove(name),
             };
         }
-        command.envs(self.path_variables.iter().map(|(name, file)| (name, file)));
         command.envs([
             ("HIGHWATER_TOPIC", record.topic.to_string()),
             ("HIGHWATER_PARTITION", record.partition.to_string()),

@@ -45,7 +45,7 @@ impl JobOutput {
                 stream,
                 console: console.clone(),
                 is_lost: is_lost.clone(),
-                job_id: process.job_id().to_owned(),
+                job_id: process.job_id.clone(),
                 last_line: LastLine::default(),
                 launch_error: None,
             })

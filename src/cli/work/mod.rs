@@ -202,8 +202,8 @@ async fn connect_and_work(context: CommandContext, args: Args) -> anyhow::Result
     if is_flushed {
         match context.output {
             OutputFormat::Json if console.stdout_error().is_some() => {}
-            OutputFormat::Json => context.output.print_value(reporter.counts(), String::new)?,
-            OutputFormat::Table => output::eprint_line(reporter.counts()),
+            OutputFormat::Json => context.output.print_value(&reporter.counts, String::new)?,
+            OutputFormat::Table => output::eprint_line(&reporter.counts),
         }
     }
 
@@ -229,7 +229,7 @@ async fn run_jobs(
     let mut is_idle_notice_due = !args.drain;
 
     let result = loop {
-        console.set_status(|| format!("{}, {} running", reporter.counts(), running.len()));
+        console.set_status(|| format!("{}, {} running", reporter.counts, running.len()));
         tokio::select! {
             biased;
             signal = signals.recv() => {

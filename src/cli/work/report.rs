@@ -40,16 +40,12 @@ pub(super) fn location(record: &Delivery) -> String {
 pub(super) struct Reporter<'a> {
     monitor: &'a QueueMonitor<'a>,
     console: Console,
-    counts: JobCounts,
+    pub(super) counts: JobCounts,
 }
 
 impl<'a> Reporter<'a> {
     pub(super) fn new(monitor: &'a QueueMonitor<'a>, console: Console) -> Self {
         Self { monitor, console, counts: JobCounts::default() }
-    }
-
-    pub(super) fn counts(&self) -> &JobCounts {
-        &self.counts
     }
 
     pub(super) fn record(&mut self, FinishedJob { location, earlier_failures, outcome, settled }: FinishedJob) {

@@ -224,17 +224,13 @@ pub(super) struct JobProcess<'a> {
     supervisor: &'a Supervisor,
     child: Child,
     pid: Pid,
-    job_id: String,
+    pub(super) job_id: String,
     events: mpsc::UnboundedReceiver<ProcessEvent>,
 }
 
 impl JobProcess<'_> {
     pub(super) fn pid(&self) -> RawPid {
         self.pid.as_raw_pid()
-    }
-
-    pub(super) fn job_id(&self) -> &str {
-        &self.job_id
     }
 
     /// Takes the reading ends of the command's stdout and stderr.

@@ -34,9 +34,9 @@ pub(super) struct Fixture<'a> {
     pub(super) args: &'a QueuesArgs,
     pub(super) client: &'a Client,
     pub(super) records: u64,
-    case: Case,
+    pub(super) case: Case,
     value: Bytes,
-    topic_prefix: String,
+    pub(super) topic_prefix: String,
     topics: RefCell<BTreeSet<TopicName>>,
 }
 
@@ -53,10 +53,6 @@ impl<'a> Fixture<'a> {
             topic_prefix: format!("bench-{:016x}", highwater_raft::env::Env::real().random_u64()),
             topics: RefCell::default(),
         }
-    }
-
-    pub(super) fn topic_prefix(&self) -> &str {
-        &self.topic_prefix
     }
 
     pub(super) fn mode(&self) -> QueueMode {

@@ -15,7 +15,6 @@ use crate::{CommandContext, output, signals::ShutdownSignals};
 use clap::ValueEnum as _;
 use fixture::Fixture;
 use highwater_protocol::{batch::Compression, types::QueueMode};
-use obstacles::Obstacle;
 use std::process::ExitCode;
 
 /// Upper limit of `--records`.
@@ -97,10 +96,9 @@ impl Case {
             Self::Due => bursts::measure_due(fixture).await,
             Self::Fail => bursts::measure_failing(fixture).await,
             Self::Scheduled => leader_change::measure_scheduled(fixture).await,
-            Self::Retrying => obstacles::measure(fixture, Obstacle::Retrying).await,
-            Self::Expired => obstacles::measure(fixture, Obstacle::Expired).await,
-            Self::QueueFilter => obstacles::measure(fixture, Obstacle::QueueFilter).await,
-            Self::WorkerFilter => obstacles::measure(fixture, Obstacle::WorkerFilter).await,
+            Self::Retrying | Self::Expired | Self::QueueFilter | Self::WorkerFilter => {
+                obstacles::measure(fixture).await
+            }
             Self::OldRecord => leader_change::measure_old_record(fixture).await,
             Self::Partitions => partitions::measure(fixture).await,
         }
@@ -122,18 +120,11 @@ pub(crate) async fn run(context: CommandContext, args: QueuesArgs) -> anyhow::Re
     let mut result = Ok(ExitCode::SUCCESS);
     for &case in &args.cases {
         let fixture = Fixture::new(&context, &args, &client, case);
-        let measured = tokio::select! {
-            biased;
-            code = signals.recv() => Err(Ok(ExitCode::from(code))),
-            measured = Box::pin(case.measure(&fixture)) => measured.map_err(Err),
-        };
-        let deleted = tokio::select! {
-            biased;
-            _ = signals.recv() => Err(anyhow::anyhow!("interrupted by a signal")),
-            deleted = fixture.delete_topics() => deleted,
-        };
-        if let Err(error) = &deleted {
-            let prefix = fixture.topic_prefix();
+        let measured = signals.run(Box::pin(case.measure(&fixture))).await;
+
+        let deleted = signals.run(fixture.delete_topics()).await;
+        if let Err(error) = deleted.unwrap_or_else(|_| Err(anyhow::anyhow!("interrupted by a signal"))) {
+            let prefix = &fixture.topic_prefix;
             output::eprint_line(format!(
                 "error: failed to delete the temporary topics {prefix}*: {error:#}; delete them with \
                  `highwater topic delete`"
@@ -142,8 +133,11 @@ pub(crate) async fn run(context: CommandContext, args: QueuesArgs) -> anyhow::Re
         }
 
         match measured {
-            Ok(comparisons) => rows.extend(comparisons.into_iter().map(|it| it.into_row(case.name(), fixture.records))),
-            Err(end) => result = end,
+            Ok(Ok(comparisons)) => {
+                rows.extend(comparisons.into_iter().map(|it| it.into_row(case.name(), fixture.records)))
+            }
+            Ok(Err(error)) => result = Err(error),
+            Err(code) => result = Ok(ExitCode::from(code)),
         }
         if !result.as_ref().is_ok_and(|code| *code == ExitCode::SUCCESS) {
             break;

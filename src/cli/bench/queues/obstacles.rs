@@ -1,6 +1,7 @@
 //! Healthy jobs in a partition with many records that the worker does not get, compared with a partition without them.
 
 use super::{
+    Case,
     fixture::{Fixture, next_jobs, per_second, to_millis},
     report::{Comparison, Samples, Target},
 };
@@ -17,24 +18,15 @@ const KIND_HEADER: &str = "kind";
 const HEALTHY_KIND: &str = "healthy";
 const HEALTHY_FILTER: &str = "kind = 'healthy'";
 
-/// Why the worker does not get a record.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Obstacle {
-    Retrying,
-    Expired,
-    QueueFilter,
-    WorkerFilter,
-}
-
 struct Round {
     jobs_per_s: f64,
     first_job_ms: f64,
 }
 
-pub(super) async fn measure(fixture: &Fixture<'_>, obstacle: Obstacle) -> anyhow::Result<Vec<Comparison>> {
+pub(super) async fn measure(fixture: &Fixture<'_>) -> anyhow::Result<Vec<Comparison>> {
     let mut config = fixture.queue_config();
     config.spec.backoff_ms = 3_600_000;
-    config.filter = (obstacle == Obstacle::QueueFilter).then(|| HEALTHY_FILTER.to_owned());
+    config.filter = (fixture.case == Case::QueueFilter).then(|| HEALTHY_FILTER.to_owned());
     let alone = fixture.create_topic("alone", 1, Some(&config)).await?;
     let beside = fixture.create_topic("beside", 1, Some(&config)).await?;
 
@@ -42,12 +34,12 @@ pub(super) async fn measure(fixture: &Fixture<'_>, obstacle: Obstacle) -> anyhow
     let mut first_jobs = Samples::default();
     for round in 1..=fixture.args.rounds {
         // Records that leave the queue when they are passed are an obstacle only once.
-        if round == 1 || matches!(obstacle, Obstacle::Expired | Obstacle::QueueFilter) {
-            add_obstacles(fixture, &beside, obstacle).await?;
+        if round == 1 || matches!(fixture.case, Case::Expired | Case::QueueFilter) {
+            add_obstacles(fixture, &beside).await?;
         }
 
-        let baseline = run_healthy_jobs(fixture, &alone, obstacle).await?;
-        let measured = run_healthy_jobs(fixture, &beside, obstacle).await?;
+        let baseline = run_healthy_jobs(fixture, &alone).await?;
+        let measured = run_healthy_jobs(fixture, &beside).await?;
         fixture.report_progress(format!(
             "round {round}: {:.0} jobs/s, and {:.0} alone",
             measured.jobs_per_s, baseline.jobs_per_s
@@ -64,19 +56,19 @@ pub(super) async fn measure(fixture: &Fixture<'_>, obstacle: Obstacle) -> anyhow
     ])
 }
 
-async fn add_obstacles(fixture: &Fixture<'_>, topic: &TopicName, obstacle: Obstacle) -> anyhow::Result<()> {
+async fn add_obstacles(fixture: &Fixture<'_>, topic: &TopicName) -> anyhow::Result<()> {
     // Headers and reasons differ from record to record, so that the nodes cannot handle neighbours together.
     let record = |number: u64| {
         let record = fixture.record(topic, UNSETTLED as u64 + number);
-        match obstacle {
-            Obstacle::Retrying => record,
-            Obstacle::Expired => record.expires_at(1 + number),
-            Obstacle::QueueFilter | Obstacle::WorkerFilter => record.header(KIND_HEADER, format!("other-{number}")),
+        match fixture.case {
+            Case::Retrying => record,
+            Case::Expired => record.expires_at(1 + number),
+            _ => record.header(KIND_HEADER, format!("other-{number}")),
         }
     };
     fixture.produce((0..fixture.records).map(record)).await?;
 
-    if obstacle == Obstacle::Retrying {
+    if fixture.case == Case::Retrying {
         fixture.report_progress(format!("failing {}", output::pluralize(fixture.records, "record")));
         let fail = |job: Job| {
             let failure = Failure::again(format!("job {} failed", job.record.offset));
@@ -89,9 +81,9 @@ async fn add_obstacles(fixture: &Fixture<'_>, topic: &TopicName, obstacle: Obsta
 
 /// Runs a closed loop in which each acknowledged job is replaced by a new record. There is no warm-up, so the time that
 /// the queue takes to pass the obstacles is included.
-async fn run_healthy_jobs(fixture: &Fixture<'_>, topic: &TopicName, obstacle: Obstacle) -> anyhow::Result<Round> {
+async fn run_healthy_jobs(fixture: &Fixture<'_>, topic: &TopicName) -> anyhow::Result<Round> {
     let mut worker = fixture.worker(topic).concurrency(UNSETTLED);
-    if obstacle == Obstacle::WorkerFilter {
+    if fixture.case == Case::WorkerFilter {
         worker = worker.filter(HEALTHY_FILTER.parse()?);
     }
     let producer = fixture.prompt_producer();
